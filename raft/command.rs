@@ -158,6 +158,17 @@ pub struct Precondition {
     /// `If-None-Match`: its ETag is none of these.
     #[prost(string, repeated, tag = "4")]
     pub if_none_match: Vec<String>,
+    /// The version id of the key's object when the request or its upload began; all zeros if there was no object. If it is
+    /// given, the key must still hold the same.
+    #[prost(message, optional, tag = "5")]
+    pub base_version: Option<Bytes16>,
+}
+
+impl Precondition {
+    /// The [`Precondition::base_version`] of a key with this current object.
+    pub fn base_version_of(object: Option<&VersionRecord>) -> Bytes16 {
+        object.map(|object| object.version_id).unwrap_or_default()
+    }
 }
 
 /// Adds a version.

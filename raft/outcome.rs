@@ -45,6 +45,8 @@ pub enum Outcome {
     NoSuchKey,
     /// Refused: a precondition does not hold.
     PreconditionFailed,
+    /// Refused: a precondition holds, but another request has written or deleted the object since this one began.
+    Conflict,
     /// Refused: the upload was completed or aborted, or never existed.
     NoSuchUpload,
     /// Refused: this part was not uploaded, or its ETag or checksum differs. 0: the list is empty.

@@ -113,6 +113,7 @@ codes! {
         BucketAlreadyExists 409 "The requested bucket name is not available. Specify a different name and try again.",
         BucketAlreadyOwnedByYou 409 "The bucket that you tried to create already exists, and you own it.",
         BucketNotEmpty 409 "The bucket that you tried to delete is not empty.",
+        ConditionalRequestConflict 409 "The conditional request cannot succeed due to a conflicting operation against this resource.",
         InvalidBucketState 409 "The request is not valid for the current state of the bucket.",
         NotModified 304 "Not Modified",
         PreconditionFailed 412 "At least one of the preconditions that you specified did not hold.",

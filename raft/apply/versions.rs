@@ -20,15 +20,15 @@ pub(super) struct KeyState {
 
 impl KeyState {
     /// The current object.
-    pub(super) fn target(&self) -> Target {
+    pub(super) fn target(&self) -> Target<'_> {
         self.newest.as_ref().and_then(target_of)
     }
 }
 
-/// A version's MD5 and part count, if it is an object.
-pub(super) fn target_of(version: &VersionRecord) -> Target {
+/// A version, if it is an object.
+pub(super) fn target_of(version: &VersionRecord) -> Target<'_> {
     let is_object = !version.is_delete_marker() || engine::canary!("marker-counted-as-an-object");
-    is_object.then_some((version.md5, version.part_count))
+    is_object.then_some(version)
 }
 
 impl<R: Reader> Session<'_, R> {
@@ -52,7 +52,7 @@ impl<R: Reader> Session<'_, R> {
         mut version: VersionRecord,
         changes: &mut Vec<Change>,
     ) -> Result<Arc<VersionRecord>> {
-        let (target, versioning) = (state.target(), bucket.versioning());
+        let versioning = bucket.versioning();
         let forgets_lock = version.upload_id.is_some() && engine::canary!("uploads-get-no-default-retention");
         if !(version.is_delete_marker() || forgets_lock) {
             version.lock = self.lock_of_new(bucket, version.lock);
@@ -84,7 +84,8 @@ impl<R: Reader> Session<'_, R> {
             }
         }
         let version = Arc::new(self.put_newest(name, version));
-        if !(engine::canary!("new-headers-not-announced") && target == target_of(&version)) {
+        let keeps_bytes = || state.target().is_some_and(|old| old.md5 == version.md5);
+        if !(engine::canary!("new-headers-not-announced") && keeps_bytes()) {
             announce(name, Some(version.clone()), changes);
         }
         Ok(version)

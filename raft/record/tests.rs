@@ -141,6 +141,12 @@ fn the_bytes_of_encryption_are_frozen() {
     holds(&upload, GOLDEN_ENCRYPTED_UPLOAD);
 }
 
+/// An upload that began without an object differs from one that does not say.
+#[test]
+fn the_bytes_of_a_base_version_are_frozen() {
+    holds(&UploadRecord { base_version: Some(Bytes16::default()), ..UploadRecord::default() }, "010a006200");
+}
+
 #[test]
 fn the_bytes_of_an_upload_and_its_parts_are_frozen() {
     let upload = UploadRecord {

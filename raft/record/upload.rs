@@ -37,6 +37,9 @@ pub struct UploadRecord {
     /// The fingerprint of the client's key that encrypts the parts, if there is one.
     #[prost(fixed64, optional, tag = "11")]
     pub client_key: Option<u64>,
+    /// The [base version](crate::command::Precondition::base_version) of a conditional Complete.
+    #[prost(message, optional, tag = "12")]
+    pub base_version: Option<Bytes16>,
 }
 
 impl Record for UploadRecord {

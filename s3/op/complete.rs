@@ -22,7 +22,7 @@ use crate::xml::request::{self, CompletePart};
 /// Answers CompleteMultipartUpload.
 pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let upload_id = upload_id(ex).await?;
-    let precondition = headers::precondition_for_apply(ex);
+    let mut precondition = headers::precondition_for_apply(ex);
     let kind = checksum::checksum_type_from_head(ex.head)?;
     let value = object_checksum(ex)?;
     let expected_size = object_size(ex)?;
@@ -34,6 +34,9 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             encryption::check_upload_key_if_needed(&upload, client_key.as_ref())?;
             if let Some((algorithm, kind)) = upload.checksum.and_then(ChecksumSpec::known) {
                 check_parts(&parts, algorithm, kind)?;
+            }
+            if let Some(precondition) = &mut precondition {
+                precondition.base_version = upload.base_version;
             }
             upload.checksum
         }

@@ -1,7 +1,7 @@
 //! Translates between the headers of requests and responses and stored records.
 
 use engine::hash::Checksum;
-use raft::command::{Precondition, Selector};
+use raft::command::Precondition;
 use raft::record::{VersionRecord, Versioning};
 
 use super::Exchange;
@@ -38,16 +38,11 @@ pub(super) fn write_version_id(lines: &mut ResponseHead<'_>, version: &VersionRe
 /// The precondition of a write on the current object. It is checked here, so that no body is received in vain, and
 /// again by apply, whose result is decisive.
 pub(super) async fn write_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option<Precondition>> {
-    let precondition = precondition_for_apply(ex);
-    if precondition.is_some() {
-        let current = ex.service.metadata.resolve(ex.bucket()?, ex.key()?, Selector::Current(true)).await?;
-        let etag = current.filter(|version| !version.is_delete_marker()).map(|version| version.etag());
-        if etag.is_none() {
-            ex.existing_bucket().await?;
-        }
-        Conditions::from_head(ex.head).check_write(etag.as_deref())?;
-    }
-    Ok(precondition)
+    let Some(precondition) = precondition_for_apply(ex) else { return Ok(None) };
+    let current = ex.current_object().await?;
+    Conditions::from_head(ex.head).check_write(current.as_deref().map(VersionRecord::etag).as_deref())?;
+    let base_version = Some(Precondition::base_version_of(current.as_deref()));
+    Ok(Some(Precondition { base_version, ..precondition }))
 }
 
 /// The precondition of a write on the current object, if only apply checks it.
@@ -60,6 +55,7 @@ pub(super) fn precondition_for_apply(ex: &Exchange<'_, '_>) -> Option<Preconditi
         if_match: required.unwrap_or_default().to_vec(),
         if_none_match_any: is_any(forbidden),
         if_none_match: forbidden.unwrap_or_default().to_vec(),
+        base_version: None,
     };
     Some(precondition).filter(|precondition| *precondition != Precondition::default())
 }

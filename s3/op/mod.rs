@@ -39,7 +39,7 @@ use engine::budget::Holder;
 use engine::io;
 use engine::placement::{self, Partition};
 use raft::command::{ChangeBucket, ChangeVersion, Kind, Outcome, Selector, Setting, VersionChange};
-use raft::record::{BucketRecord, ObjectLock};
+use raft::record::{BucketRecord, ObjectLock, VersionRecord};
 
 use crate::access::{self, Principal, Resource};
 use crate::conn::{Body, Deferral, Reply};
@@ -105,6 +105,16 @@ impl Exchange<'_, '_> {
     async fn bucket_to_change(&self) -> S3Result<&str> {
         let name = self.bucket()?;
         self.service.metadata.known_bucket(name).await?.map(|_| name).ok_or_else(|| no_such_bucket(name))
+    }
+
+    /// The current object of the request's key, if it has one. Its bucket must exist.
+    async fn current_object(&self) -> S3Result<Option<Arc<VersionRecord>>> {
+        let newest =
+            self.service.metadata.resolve(self.bucket()?, self.key()?, Selector::Current(true)).await?;
+        if newest.is_none() {
+            self.existing_bucket().await?;
+        }
+        Ok(newest.filter(|version| !version.is_delete_marker()))
     }
 
     /// The key that the client sends in these headers, if it does.

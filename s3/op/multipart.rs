@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use engine::placement::{self, Partition};
-use raft::command::{AbortUpload, CreateUpload, Kind, Outcome};
+use raft::command::{AbortUpload, CreateUpload, Kind, Outcome, Precondition};
 use raft::record::{Bytes16, ChecksumSpec, UploadRecord};
 
 use super::{Exchange, headers, outcome, receive};
@@ -23,9 +23,9 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let storage_class = meta::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
     let client_key = ex.client_key_of_new()?;
-    let bucket = ex.existing_bucket().await?.to_owned();
+    let current = ex.current_object().await?;
     let lock = ex.lock_of_new().await?;
-    let key = ex.key()?.to_owned();
+    let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
     let upload_id = Bytes16::from(ex.service.new_id(ex.now_ms));
     let upload = UploadRecord {
         upload_id,
@@ -38,6 +38,7 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         lock,
         tags,
         client_key: client_key.as_ref().map(ClientKey::fingerprint),
+        base_version: Some(Precondition::base_version_of(current.as_deref())),
     };
     ex.commit(Kind::CreateUpload(Box::new(CreateUpload { upload }))).await?;
     let mut reply = Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));

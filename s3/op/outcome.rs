@@ -21,6 +21,7 @@ pub(super) fn accepted(outcome: Outcome) -> S3Result<Outcome> {
         }
         Outcome::NoSuchKey => Code::NoSuchKey.into(),
         Outcome::PreconditionFailed => Code::PreconditionFailed.into(),
+        Outcome::Conflict => Code::ConditionalRequestConflict.into(),
         Outcome::NoSuchUpload => Code::NoSuchUpload.into(),
         Outcome::InvalidPart { number } => Code::InvalidPart.field("PartNumber", number.to_string()),
         Outcome::InvalidPartOrder => Code::InvalidPartOrder.into(),
@@ -95,6 +96,7 @@ mod tests {
             (Outcome::NotEncrypted, Code::SlowDown, 503),
             (Outcome::NoSuchKey, Code::NoSuchKey, 404),
             (Outcome::PreconditionFailed, Code::PreconditionFailed, 412),
+            (Outcome::Conflict, Code::ConditionalRequestConflict, 409),
             (Outcome::NoSuchUpload, Code::NoSuchUpload, 404),
             (Outcome::InvalidPart { number: 3 }, Code::InvalidPart, 400),
             (Outcome::InvalidPartOrder, Code::InvalidPartOrder, 400),

@@ -125,6 +125,51 @@ def test_complete_multipart_obeys_if_none_match(s3, bucket, put, refused):
     assert s3.get_object(Bucket=bucket, Key="k")["Body"].read() == b"part"
 
 
+@pytest.mark.parametrize("keeps_versions", [False, True])
+def test_a_change_during_an_upload_is_a_conflict(s3, bucket, refused, keeps_versions):
+    if keeps_versions:
+        s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    named = {"Bucket": bucket, "Key": "k"}
+
+    def begin():
+        upload = {**named, "UploadId": s3.create_multipart_upload(**named)["UploadId"]}
+        parts = [{"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=b"part")["ETag"]}]
+        return lambda **condition: s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts}, **condition)
+
+    first = s3.put_object(**named, Body=b"first")["ETag"]
+    complete = begin()
+    for body in (b"first", b"second"):
+        etag = s3.put_object(**named, Body=body)["ETag"]
+        with refused(409, "ConditionalRequestConflict"):
+            complete(IfMatch=etag)
+    with refused(412, "PreconditionFailed"):
+        complete(IfMatch=first)
+    s3.delete_object(**named)
+    with refused(404, "NoSuchKey"):
+        complete(IfMatch=first)
+    with refused(409, "ConditionalRequestConflict"):
+        complete(IfNoneMatch="*")
+    etag = begin()(IfNoneMatch="*")["ETag"]
+    # New tags don't make it another object.
+    again = begin()
+    s3.put_object_tagging(**named, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    again(IfMatch=etag)
+    # Without a condition, nothing conflicts.
+    complete()
+
+
+def test_a_change_during_a_put_is_a_conflict(s3, raw, bucket, put):
+    data = raw.prepare("PUT", f"/{bucket}/k", headers={"if-match": put[0], "expect": "100-continue"}, body=b"late")
+    with raw.connect() as wire:
+        wire.send(data[:-4])
+        assert wire.reply().status == 100
+        assert s3.put_object(Bucket=bucket, Key="k", Body=b"body")["ETag"] == put[0]
+        wire.send(data[-4:])
+        reply = wire.final()
+    assert (reply.status, reply.code) == (409, "ConditionalRequestConflict")
+    assert s3.get_object(Bucket=bucket, Key="k")["Body"].read() == b"body"
+
+
 def test_a_missing_bucket_comes_before_a_condition(s3, refused):
     for call in (
         lambda: s3.put_object(Bucket="no-such-bucket", Key="k", Body=b"x", IfMatch='"x"'),

@@ -112,6 +112,7 @@ const OF_ANY_SEED: &[&str] = &[
     "marker-counted-as-an-object",
     "null-replaced-while-versioning-is-on",
     "uncovered-version-not-announced",
+    "conflict-overlooked",
     "locks-not-enforced",
     "uploads-get-no-default-retention",
     "nonce-used-twice",

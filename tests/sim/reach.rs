@@ -93,6 +93,7 @@ pub const REACHED: &[&str] = &[
     "reclaim-queue-refilled-from-the-store",
     "blobs-not-reclaimed",
     "condition-failed-at-commit",
+    "conditional-write-conflicts",
     "time-kept-from-going-back",
     "command-repeated",
     "part-replaced",

@@ -107,6 +107,7 @@ const NO_UPLOAD: Expected = (404, "NoSuchUpload");
 const NO_PART: Expected = (400, "InvalidPart");
 const UNCHANGED: Expected = (304, "");
 const FAILED_CONDITION: Expected = (412, "PreconditionFailed");
+const CONFLICT: Expected = (409, "ConditionalRequestConflict");
 const INVALID: Expected = (400, "InvalidRequest");
 const NO_RANGE: Expected = (416, "InvalidRange");
 const NO_PART_NUMBER: Expected = (416, "InvalidPartNumber");
@@ -428,9 +429,10 @@ impl Worker {
         let etag = quoted(&self.shared.values.borrow().get(expected).etag);
         let request = request.header("if-match", etag);
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK, FAILED_CONDITION, NO_KEY]).await;
+        let (fate, answer) = self.ask(&request, &[OK, FAILED_CONDITION, NO_KEY, CONFLICT]).await;
         // Any other failure, such as a 503 after the proposal, leaves open whether the value was replaced.
         match answer.as_ref().map(|answer| answer.status) {
+            Some(409) => self.note(key, self.conflicted(Some(expected)), invoked, fate),
             Some(412) => self.note(key, Action::HoldsAnother(expected), invoked, fate),
             Some(404) => self.note(key, Action::Read(None), invoked, fate),
             _ => {

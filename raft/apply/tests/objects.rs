@@ -262,3 +262,23 @@ fn an_id_from_a_slow_clock_is_moved_after_the_newest_and_not_given_out_twice() {
         world.run(delete("k", Selector::Id(newest.unwrap().version_id), 1));
     }
 }
+
+#[test]
+fn a_condition_that_holds_conflicts_if_the_object_has_changed() {
+    let exists =
+        |base| Some(Precondition { if_match_any: true, base_version: Some(base), ..Default::default() });
+    let absent =
+        |base| Some(Precondition { if_none_match_any: true, base_version: Some(base), ..Default::default() });
+    for versioning in [Versioning::Unversioned, Versioning::Enabled, Versioning::Suspended] {
+        let (mut world, nothing) = (World::with_bucket(versioning), Precondition::base_version_of(None));
+        written(&world.run(put("k", 1, absent(nothing))));
+        assert_eq!(world.run(put("k", 2, absent(nothing))), Outcome::PreconditionFailed);
+        written(&world.run(put("k", 3, exists(id(1)))));
+        assert_eq!(world.run(put("k", 4, exists(id(1)))), Outcome::Conflict);
+        assert_eq!(world.reclaimed_now(), [id(4)]);
+        world.run(delete("k", Selector::Current(true), 5));
+        assert_eq!(world.run(put("k", 6, exists(id(3)))), Outcome::NoSuchKey);
+        assert_eq!(world.run(put("k", 7, absent(id(3)))), Outcome::Conflict);
+        written(&world.run(put("k", 8, absent(nothing))));
+    }
+}

@@ -1,6 +1,8 @@
 //! Requests under conditions on what the client saw at a key before, and reads that ask for more than the object.
 
-use super::{Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, UNCHANGED, Worker, object, quoted};
+use super::{
+    CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, UNCHANGED, Worker, object, quoted,
+};
 use crate::check::durability::{self, Span};
 use crate::client::{Answer, Request, http_date};
 use crate::headers::{REPLACEABLE, REPLACEMENT};
@@ -85,6 +87,13 @@ impl Worker {
         })
     }
 
+    /// What a conflict says about a key: the condition held, which asked for the ETag of this value, or for no object.
+    pub(super) fn conflicted(&self, wanted: Option<ValueId>) -> Action {
+        wanted.map_or(Action::Read(None), |value| {
+            Action::held(self.shared.values.borrow().alike(value).to_vec())
+        })
+    }
+
     /// Deletes a key if it still holds what the client saw there.
     pub(super) async fn delete_known(&mut self, key: &'static str) {
         let Some(known) = self.shared.seen.borrow().get(key).copied() else { return };
@@ -94,9 +103,10 @@ impl Worker {
             (Condition::Is(known).add_to(request, "", &values), values.varies(known))
         };
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[GONE, NO_KEY, FAILED_CONDITION]).await;
+        let (fate, answer) = self.ask(&request, &[GONE, NO_KEY, FAILED_CONDITION, CONFLICT]).await;
         let action = match answer.map(|answer| answer.status) {
             Some(404) => Action::Read(None),
+            Some(409) => self.conflicted(Some(known)),
             Some(412) => Action::HoldsAnother(known),
             // Of values with the same ETag, any may have been deleted.
             _ if varies => Action::Delete,

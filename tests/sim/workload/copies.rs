@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::conditions::Condition;
-use super::{FAILED_CONDITION, Fate, INVALID, NO_KEY, OK, Worker, object, quoted};
+use super::{CONFLICT, FAILED_CONDITION, Fate, INVALID, NO_KEY, OK, Worker, object, quoted};
 use crate::client::{Request, element};
 use crate::history::Action;
 use crate::value::ValueId;
@@ -94,8 +94,9 @@ impl Worker {
         let Copy { source, request, target, condition, value } = copy;
         let is_free = condition.is_none() && matches!(target, Target::Anything);
         let refusal = if is_free { OK } else { FAILED_CONDITION };
+        let conflict = if matches!(target, Target::Is(_)) { CONFLICT } else { OK };
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK, NO_KEY, refusal]).await;
+        let (fate, answer) = self.ask(&request, &[OK, NO_KEY, refusal, conflict]).await;
         let answer = answer.filter(|_| fate == Fate::Done);
         let text = answer.as_ref().map(|answer| answer.text()).unwrap_or_default();
         let unknown = value.map_or(Action::CopyOf(source.to_owned()), Action::Write);
@@ -103,6 +104,7 @@ impl Worker {
             // It does not say which of the two holds nothing.
             (Some(404), _) if matches!(target, Target::Is(_)) => return,
             (Some(404), _) => Action::Read(None),
+            (Some(409), _) => return self.note(key, Action::Exists, invoked, Fate::Done),
             (Some(412), Some(condition)) => condition.refused(&self.shared.values.borrow()),
             (Some(412), None) => {
                 let held = match target {

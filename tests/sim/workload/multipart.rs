@@ -7,7 +7,7 @@ use std::rc::Rc;
 use engine::limits::LOCATED_PARTS;
 
 use super::uploads::{NUMBER_MAX, Upload};
-use super::{Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, NO_PART, NO_UPLOAD, OK};
+use super::{CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, NO_PART, NO_UPLOAD, OK};
 use super::{Worker, object, quoted, steered};
 use crate::check::durability;
 use crate::client::{Answer, Request, element};
@@ -317,7 +317,7 @@ impl Worker {
                 (request, action, Action::HoldsAnother(known))
             }
         };
-        let expected = [NO_PART, FAILED_CONDITION, NO_KEY];
+        let expected = [NO_PART, FAILED_CONDITION, NO_KEY, CONFLICT];
         let (invoked, said) = self.ask_upload(upload, request, &expected).await;
         let fate = match said {
             Said::Done(_) => Fate::Done,
@@ -325,6 +325,9 @@ impl Worker {
             Said::Refused(text) => {
                 return match element(&text, "Code") {
                     Some("PreconditionFailed") => self.look(upload.key, refused, invoked),
+                    Some("ConditionalRequestConflict") => {
+                        self.look(upload.key, self.conflicted(known), invoked)
+                    }
                     Some("NoSuchKey") => self.look(upload.key, Action::Read(None), invoked),
                     Some("InvalidPart") => self.note_invalid(upload, parts, &text, invoked),
                     _ => {}

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use engine::io::sim::{Random, control};
 use raft::record::Versioning;
 
-use super::{Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, Worker};
+use super::{CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, Worker};
 use crate::check::durability::{self, Span};
 use crate::client::{Answer, Request, element, elements, text_of};
 use crate::headers::Headers;
@@ -71,6 +71,10 @@ impl VersionedBucket {
 
     fn versions(&self, key: &str) -> &[Version] {
         self.keys.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    fn has_object(&self, key: &str) -> bool {
+        self.versions(key).first().is_some_and(|newest| newest.value.is_some())
     }
 
     /// The id that readers are told.
@@ -227,12 +231,11 @@ impl Worker {
         let value = self.short_value();
         let body = self.shared.values.borrow().get(value).contents.bytes();
         let mut request = self.write("PUT", bucket.object(key), body);
-        let is_there = bucket.versions(key).first().is_some_and(|newest| newest.value.is_some());
         let creates = self.random.one_in(3);
         if creates {
             request = request.header("if-none-match", "*");
         }
-        let is_refused = creates && is_there;
+        let is_refused = creates && bucket.has_object(key);
         let (fate, answer) = self.ask(&request, &[if is_refused { FAILED_CONDITION } else { OK }]).await;
         if let Some(answer) = answer.filter(|_| fate == Fate::Done && !is_refused) {
             self.add_version(bucket, key, &answer, Some(value));
@@ -240,7 +243,7 @@ impl Worker {
         fate != Fate::Unknown
     }
 
-    /// Makes a version of one part.
+    /// Makes a version of one part. Sometimes it deletes the key meanwhile, and completes on condition that there is no object.
     async fn upload_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let begin = Request::new("POST", bucket.object(key)).query("uploads", "");
         let (Fate::Done, Some(begun)) = self.ask(&begin, &[OK]).await else { return true };
@@ -254,14 +257,37 @@ impl Worker {
             "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
         );
         let body = list.into_bytes().into();
-        let complete = Request { body, ..Request::new("POST", bucket.object(key)) }.query("uploadId", &id);
-        let (fate, answer) = self.ask(&complete, &[OK]).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return fate != Fate::Unknown };
-        let value = self.shared.values.borrow_mut().of_parts(&id, Headers::NONE, &[(1, part)]);
-        // Another upload may have the same ETag. An answer that began early can't say which version it made.
-        let Some(value) = value.filter(|_| answer.header("transfer-encoding").is_none()) else {
+        let mut complete =
+            Request { body, ..Request::new("POST", bucket.object(key)) }.query("uploadId", &id);
+        let had_object = bucket.has_object(key);
+        if self.random.one_in(3) && !self.hide(bucket, key).await {
             return false;
-        };
+        }
+        if !bucket.has_object(key) {
+            complete = complete.header("if-none-match", "*");
+        }
+        let (fate, answer) = self.ask(&complete, &[OK, CONFLICT]).await;
+        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return fate != Fate::Unknown };
+        // An answer that began early can't say which version it made.
+        if answer.header("transfer-encoding").is_some() {
+            return false;
+        }
+        let conflicts = had_object && !bucket.has_object(key);
+        if conflicts != (answer.status == CONFLICT.0) {
+            self.differs(format!(
+                "an upload of {key:?} was answered {}; conflict: {conflicts}",
+                answer.status
+            ));
+            return false;
+        }
+        if conflicts {
+            let abort = Request::new("DELETE", bucket.object(key)).query("uploadId", &id);
+            self.ask(&abort, &[GONE]).await;
+            return true;
+        }
+        let value = self.shared.values.borrow_mut().of_parts(&id, Headers::NONE, &[(1, part)]);
+        // Another upload may have the same ETag.
+        let Some(value) = value else { return false };
         self.add_version(bucket, key, &answer, Some(value));
         true
     }
@@ -410,9 +436,7 @@ impl Worker {
         let (fate, answer) = self.ask(&request, &[OK]).await;
         let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
         let text = answer.text();
-        let has_object =
-            |key: &&str| bucket.versions(key).first().is_some_and(|newest| newest.value.is_some());
-        let expected: Vec<&str> = KEYS.into_iter().filter(has_object).collect();
+        let expected: Vec<&str> = KEYS.into_iter().filter(|key| bucket.has_object(key)).collect();
         let listed: Vec<&str> =
             elements(&text, "Contents").iter().filter_map(|entry| element(entry, "Key")).collect();
         if listed != expected {
