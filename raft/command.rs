@@ -16,7 +16,7 @@ use crate::record::{
     Retention, Tags, UploadRecord, VersionRecord, Versioning, WrappedKey,
 };
 
-/// The maximum length of an encoded command: a Complete of 10,000 parts with SHA-256 checksums takes 650 KiB.
+/// The maximum length of an encoded command: a Complete of 10,000 parts with SHA-512 checksums takes 890 KiB.
 pub const MAX_COMMAND_BYTES: usize = 1024 * 1024;
 
 /// A command, as a log entry carries it.

@@ -183,7 +183,7 @@ fn entries_that_are_not_commands_are_refused() {
 
 #[test]
 fn the_longest_complete_fits_and_what_is_longer_is_refused() {
-    let parts = (1..=10_000).map(|number| CompletedPart { number, md5: id(1), checksum: vec![0xff; 32] });
+    let parts = (1..=10_000).map(|number| CompletedPart { number, md5: id(1), checksum: vec![0xff; 64] });
     let mut complete = CompleteUpload { parts: parts.collect(), key: "k".repeat(1024), ..Default::default() };
     assert!(Proposal::bytes_of(&command(Kind::CompleteUpload(Box::new(complete.clone())))).is_ok());
     complete.parts.extend_from_within(..);

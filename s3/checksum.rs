@@ -1,4 +1,4 @@
-//! The checksums of S3: CRC32, CRC32C, CRC64NVME, SHA1 and SHA256, sent as header or trailer, and Content-MD5 (AWS,
+//! The checksums of S3: those of [`ChecksumAlgorithm`], sent as header or trailer, and Content-MD5 (AWS,
 //! "Checking object integrity").
 //!
 //! Values are sent as base64 of the big-endian bytes. A multipart object has either a *composite* value, which is the
@@ -25,6 +25,11 @@ fn spellings(algorithm: ChecksumAlgorithm) -> [&'static str; 3] {
         ChecksumAlgorithm::Crc64Nvme => ["CRC64NVME", "x-amz-checksum-crc64nvme", "ChecksumCRC64NVME"],
         ChecksumAlgorithm::Sha1 => ["SHA1", "x-amz-checksum-sha1", "ChecksumSHA1"],
         ChecksumAlgorithm::Sha256 => ["SHA256", "x-amz-checksum-sha256", "ChecksumSHA256"],
+        ChecksumAlgorithm::Sha512 => ["SHA512", "x-amz-checksum-sha512", "ChecksumSHA512"],
+        ChecksumAlgorithm::Md5 => ["MD5", "x-amz-checksum-md5", "ChecksumMD5"],
+        ChecksumAlgorithm::XxHash64 => ["XXHASH64", "x-amz-checksum-xxhash64", "ChecksumXXHASH64"],
+        ChecksumAlgorithm::XxHash3 => ["XXHASH3", "x-amz-checksum-xxhash3", "ChecksumXXHASH3"],
+        ChecksumAlgorithm::XxHash128 => ["XXHASH128", "x-amz-checksum-xxhash128", "ChecksumXXHASH128"],
     }
 }
 
@@ -173,10 +178,10 @@ fn algorithm_of_suffix(name: &str) -> Result<ChecksumAlgorithm, S3Error> {
 /// Parses the name of an algorithm, as in a header.
 pub fn parse_algorithm(name: &str) -> Result<ChecksumAlgorithm, S3Error> {
     algorithm_named(name).ok_or_else(|| {
-        Code::InvalidRequest.with(
-            "Checksum algorithm provided is unsupported. Please try again with any of the valid types: \
-             [CRC32, CRC32C, CRC64NVME, SHA1, SHA256]",
-        )
+        let valid = ChecksumAlgorithm::ALL.map(self::name).join(", ");
+        Code::InvalidRequest.with(format!(
+            "Checksum algorithm provided is unsupported. Please try again with any of the valid types: [{valid}]"
+        ))
     })
 }
 

@@ -45,7 +45,7 @@ fn contradictions_and_malformed_values_are_refused() {
         ("x-amz-checksum-crc32: AAAAAA==\r\nx-amz-trailer: x-amz-checksum-crc32\r\n", Code::InvalidRequest),
         ("x-amz-checksum-crc32: AAAA\r\n", Code::InvalidRequest),
         ("x-amz-checksum-crc32: \r\n", Code::InvalidRequest),
-        ("x-amz-checksum-md5: AAAA\r\n", Code::NotImplemented),
+        ("x-amz-checksum-md4: AAAA\r\n", Code::NotImplemented),
         ("x-amz-sdk-checksum-algorithm: CRC32\r\n", Code::InvalidRequest),
         ("x-amz-sdk-checksum-algorithm: CRC32\r\nx-amz-checksum-crc32c: 4waSgw==\r\n", Code::InvalidRequest),
         ("x-amz-sdk-checksum-algorithm: MD4\r\n", Code::InvalidRequest),

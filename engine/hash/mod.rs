@@ -24,6 +24,10 @@ pub use stream::update_many;
 
 use crc_fast::CrcAlgorithm;
 use sha1::Digest as _;
+use xxhash_rust::{xxh3::Xxh3Default, xxh64::Xxh64};
+
+/// Length of the longest checksum, bytes.
+const VALUE_BYTES_MAX: usize = ChecksumAlgorithm::Sha512.value_len();
 
 /// S3's additional checksum algorithms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -38,25 +42,42 @@ pub enum ChecksumAlgorithm {
     Sha1,
     /// SHA-256.
     Sha256,
+    /// SHA-512.
+    Sha512,
+    /// MD5.
+    Md5,
+    /// XXH64.
+    XxHash64,
+    /// XXH3 of 64 bits.
+    XxHash3,
+    /// XXH3 of 128 bits.
+    XxHash128,
 }
 
 impl ChecksumAlgorithm {
     /// All algorithms.
-    pub const ALL: [ChecksumAlgorithm; 5] = [
+    pub const ALL: [ChecksumAlgorithm; 10] = [
         ChecksumAlgorithm::Crc32,
         ChecksumAlgorithm::Crc32c,
         ChecksumAlgorithm::Crc64Nvme,
         ChecksumAlgorithm::Sha1,
         ChecksumAlgorithm::Sha256,
+        ChecksumAlgorithm::Sha512,
+        ChecksumAlgorithm::Md5,
+        ChecksumAlgorithm::XxHash64,
+        ChecksumAlgorithm::XxHash3,
+        ChecksumAlgorithm::XxHash128,
     ];
 
     /// Length of a value, bytes.
     pub const fn value_len(self) -> usize {
         match self {
             ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c => 4,
-            ChecksumAlgorithm::Crc64Nvme => 8,
+            ChecksumAlgorithm::Crc64Nvme | ChecksumAlgorithm::XxHash64 | ChecksumAlgorithm::XxHash3 => 8,
+            ChecksumAlgorithm::Md5 | ChecksumAlgorithm::XxHash128 => 16,
             ChecksumAlgorithm::Sha1 => 20,
             ChecksumAlgorithm::Sha256 => 32,
+            ChecksumAlgorithm::Sha512 => 64,
         }
     }
 
@@ -65,24 +86,22 @@ impl ChecksumAlgorithm {
             ChecksumAlgorithm::Crc32 => Some(CrcAlgorithm::Crc32IsoHdlc),
             ChecksumAlgorithm::Crc32c => Some(CrcAlgorithm::Crc32Iscsi),
             ChecksumAlgorithm::Crc64Nvme => Some(CrcAlgorithm::Crc64Nvme),
-            ChecksumAlgorithm::Sha1 | ChecksumAlgorithm::Sha256 => None,
+            _ => None,
         }
     }
 }
 
-/// A checksum's value. Its bytes are in the order that S3 encodes in base64 (big-endian for CRCs).
+/// A checksum's value. Its bytes are in the order that S3 encodes in base64 (big-endian for numbers).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Checksum {
     algorithm: ChecksumAlgorithm,
-    bytes: [u8; 32],
+    bytes: [u8; VALUE_BYTES_MAX],
 }
 
 impl Checksum {
     /// A value from its bytes; `None` if their number is wrong for the algorithm.
     pub fn new(algorithm: ChecksumAlgorithm, value: &[u8]) -> Option<Checksum> {
-        let mut bytes = [0; 32];
-        bytes.get_mut(..value.len())?.copy_from_slice(value);
-        (value.len() == algorithm.value_len()).then_some(Checksum { algorithm, bytes })
+        (value.len() == algorithm.value_len()).then(|| Checksum::ending(algorithm, value))
     }
 
     /// The checksum of `bytes`.
@@ -92,10 +111,10 @@ impl Checksum {
         state.finish()
     }
 
-    fn of_crc(algorithm: ChecksumAlgorithm, value: u64) -> Checksum {
-        let mut bytes = [0; 32];
-        let len = algorithm.value_len();
-        bytes[..len].copy_from_slice(&value.to_be_bytes()[8 - len..]);
+    /// The value with which `digest` ends: a CRC-32 may come as a wider number.
+    fn ending(algorithm: ChecksumAlgorithm, digest: &[u8]) -> Checksum {
+        let (mut bytes, len) = ([0; VALUE_BYTES_MAX], algorithm.value_len());
+        bytes[..len].copy_from_slice(&digest[digest.len() - len..]);
         Checksum { algorithm, bytes }
     }
 
@@ -117,7 +136,7 @@ impl Checksum {
             checksum.as_bytes().iter().fold(0u64, |value, byte| value << 8 | u64::from(*byte))
         };
         let combined = crc_fast::checksum_combine(algorithm, number(self), number(next), next_len);
-        Some(Checksum::of_crc(self.algorithm, combined))
+        Some(Checksum::ending(self.algorithm, &combined.to_be_bytes()))
     }
 }
 
@@ -140,16 +159,28 @@ enum Inner {
     Crc(crc_fast::Digest),
     Sha1(sha1::Sha1),
     Sha256(Sha256),
+    Md5(Md5),
+    XxHash64(Xxh64),
+    // Every request carries this state, so the large and rare ones are boxed.
+    Sha512(Box<sha2::Sha512>),
+    XxHash3(Box<Xxh3Default>),
+    XxHash128(Box<Xxh3Default>),
 }
 
 impl ChecksumState {
     /// The state before any bytes.
     pub fn new(algorithm: ChecksumAlgorithm) -> ChecksumState {
-        let inner = match algorithm.crc() {
-            Some(CrcAlgorithm::Crc32Iscsi) => Inner::Crc32c(Crc32c::new()),
-            Some(algorithm) => Inner::Crc(crc_fast::Digest::new(algorithm)),
-            None if algorithm == ChecksumAlgorithm::Sha1 => Inner::Sha1(sha1::Sha1::new()),
-            None => Inner::Sha256(Sha256::new()),
+        let inner = match algorithm {
+            ChecksumAlgorithm::Crc32 => Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc)),
+            ChecksumAlgorithm::Crc32c => Inner::Crc32c(Crc32c::new()),
+            ChecksumAlgorithm::Crc64Nvme => Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme)),
+            ChecksumAlgorithm::Sha1 => Inner::Sha1(sha1::Sha1::new()),
+            ChecksumAlgorithm::Sha256 => Inner::Sha256(Sha256::new()),
+            ChecksumAlgorithm::Sha512 => Inner::Sha512(Box::default()),
+            ChecksumAlgorithm::Md5 => Inner::Md5(Md5::new()),
+            ChecksumAlgorithm::XxHash64 => Inner::XxHash64(Xxh64::new(0)),
+            ChecksumAlgorithm::XxHash3 => Inner::XxHash3(Box::default()),
+            ChecksumAlgorithm::XxHash128 => Inner::XxHash128(Box::default()),
         };
         ChecksumState { algorithm, inner }
     }
@@ -161,19 +192,27 @@ impl ChecksumState {
             Inner::Crc(digest) => digest.update(bytes),
             Inner::Sha1(digest) => digest.update(bytes),
             Inner::Sha256(digest) => digest.update(bytes),
+            Inner::Sha512(digest) => digest.update(bytes),
+            Inner::Md5(digest) => digest.update(bytes),
+            Inner::XxHash64(digest) => digest.update(bytes),
+            Inner::XxHash3(digest) | Inner::XxHash128(digest) => digest.update(bytes),
         }
     }
 
     /// The value.
     pub fn finish(self) -> Checksum {
-        let mut bytes = [0; 32];
+        let value = |digest: &[u8]| Checksum::ending(self.algorithm, digest);
         match self.inner {
-            Inner::Crc32c(crc) => return Checksum::of_crc(self.algorithm, crc.finish().into()),
-            Inner::Crc(digest) => return Checksum::of_crc(self.algorithm, digest.finalize()),
-            Inner::Sha1(digest) => bytes[..20].copy_from_slice(&digest.finalize()),
-            Inner::Sha256(digest) => bytes.copy_from_slice(&digest.finish()),
+            Inner::Crc32c(crc) => value(&crc.finish().to_be_bytes()),
+            Inner::Crc(digest) => value(&digest.finalize().to_be_bytes()),
+            Inner::Sha1(digest) => value(&digest.finalize()),
+            Inner::Sha256(digest) => value(&digest.finish()),
+            Inner::Sha512(digest) => value(&digest.finalize()),
+            Inner::Md5(digest) => value(&digest.finish()),
+            Inner::XxHash64(digest) => value(&digest.digest().to_be_bytes()),
+            Inner::XxHash3(digest) => value(&digest.digest().to_be_bytes()),
+            Inner::XxHash128(digest) => value(&digest.digest128().to_be_bytes()),
         }
-        Checksum { algorithm: self.algorithm, bytes }
     }
 }
 

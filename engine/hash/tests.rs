@@ -22,6 +22,15 @@ fn checksums_have_their_published_values() {
         (ChecksumAlgorithm::Crc64Nvme, "ae8b14860a799888"),
         (ChecksumAlgorithm::Sha1, "f7c3bc1d808e04732adf679965ccc34ca7ae3441"),
         (ChecksumAlgorithm::Sha256, "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"),
+        (
+            ChecksumAlgorithm::Sha512,
+            "d9e6762dd1c8eaf6d61b3c6192fc408d4d6d5f1176d0c29169bc24e71c3f274a\
+             d27fcd5811b313d681f7e55ec02d73d499c95455b6b5bb503acf574fba8ffe85",
+        ),
+        (ChecksumAlgorithm::Md5, "25f9e794323b453885f5181f1b624d0b"),
+        (ChecksumAlgorithm::XxHash64, "8cb841db40e6ae83"),
+        (ChecksumAlgorithm::XxHash3, "72dcb18b67a17dff"),
+        (ChecksumAlgorithm::XxHash128, "33119477ede5dcd5e9716427681d5860"),
     ] {
         let made = Checksum::of(algorithm, b"123456789");
         assert_eq!(hex(made.as_bytes()), value, "{algorithm:?}");

@@ -45,6 +45,11 @@ fn number_of(algorithm: ChecksumAlgorithm) -> i32 {
         ChecksumAlgorithm::Crc64Nvme => 3,
         ChecksumAlgorithm::Sha1 => 4,
         ChecksumAlgorithm::Sha256 => 5,
+        ChecksumAlgorithm::Sha512 => 6,
+        ChecksumAlgorithm::Md5 => 7,
+        ChecksumAlgorithm::XxHash64 => 8,
+        ChecksumAlgorithm::XxHash3 => 9,
+        ChecksumAlgorithm::XxHash128 => 10,
     }
 }
 
@@ -94,7 +99,7 @@ impl ChecksumSpec {
         self.known().is_some_and(|(algorithm, kind)| match algorithm {
             ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c => true,
             ChecksumAlgorithm::Crc64Nvme => kind == ChecksumType::FullObject,
-            ChecksumAlgorithm::Sha1 | ChecksumAlgorithm::Sha256 => kind == ChecksumType::Composite,
+            _ => kind == ChecksumType::Composite,
         })
     }
 

@@ -174,7 +174,7 @@ fn the_bytes_of_an_upload_and_its_parts_are_frozen() {
 #[test]
 fn the_numbers_of_checksum_algorithms_are_frozen() {
     let number = |algorithm| ChecksumSpec::new(algorithm, ChecksumType::FullObject).algorithm;
-    assert_eq!(ChecksumAlgorithm::ALL.map(number), [1, 2, 3, 4, 5]);
+    assert_eq!(ChecksumAlgorithm::ALL.map(number), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
     let default = ChecksumSpec::new(ChecksumAlgorithm::Crc64Nvme, ChecksumType::FullObject);
     assert_eq!(ChecksumSpec::DEFAULT, default);
     assert_eq!(

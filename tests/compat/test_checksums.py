@@ -6,10 +6,12 @@ import zlib
 
 import pytest
 
-from support.sigv4 import checksum
+from support.sigv4 import ALGORITHMS, checksum
 from support.values import value
 
-FAMILY = ["CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"]
+FAMILY = [name.upper() for name in ALGORITHMS]
+# boto3 sends an MD5 only if it is given the value.
+COMPUTED = [name for name in FAMILY if name != "MD5"]
 PART = 5 << 20
 
 
@@ -37,7 +39,7 @@ def test_a_checksum_is_verified_stored_and_returned(s3, bucket, algorithm, refus
         s3.head_object(Bucket=bucket, Key="bad")
 
 
-@pytest.mark.parametrize("algorithm", FAMILY)
+@pytest.mark.parametrize("algorithm", COMPUTED)
 @pytest.mark.parametrize("size", [0, 300_000])
 def test_the_sdk_computes_and_checks_it(s3, bucket, algorithm, size):
     body = value(size, size)
@@ -64,12 +66,13 @@ def upload(s3, bucket, algorithm, kind, bodies):
     assert created["ChecksumAlgorithm"] == algorithm
     parts = []
     for number, body in enumerate(bodies, 1):
-        reply = s3.upload_part(Bucket=bucket, Key="k", UploadId=created["UploadId"], PartNumber=number, Body=body, ChecksumAlgorithm=algorithm)
+        summed = {"ChecksumAlgorithm": algorithm} if algorithm in COMPUTED else {field(algorithm): checksum(algorithm, body)}
+        reply = s3.upload_part(Bucket=bucket, Key="k", UploadId=created["UploadId"], PartNumber=number, Body=body, **summed)
         parts.append({"PartNumber": number, "ETag": reply["ETag"], field(algorithm): reply[field(algorithm)]})
     return created["UploadId"], parts
 
 
-@pytest.mark.parametrize("algorithm", ["CRC32", "CRC32C", "SHA1", "SHA256"])
+@pytest.mark.parametrize("algorithm", [name for name in FAMILY if name != "CRC64NVME"])
 def test_a_composite_checksum_is_that_of_the_parts_checksums(s3, bucket, algorithm):
     bodies = [value(1, PART), value(2, 1000)]
     upload_id, parts = upload(s3, bucket, algorithm, None, bodies)

@@ -3,7 +3,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use engine::hash::ChecksumAlgorithm::{self, Crc32, Crc32c, Crc64Nvme, Sha1, Sha256};
+use engine::hash::ChecksumAlgorithm;
 use engine::io::sim::Random;
 
 use crate::client::Answer;
@@ -23,8 +23,6 @@ pub const REPLACEMENT: &str = "replaced";
 const USER_PREFIX: &str = "x-amz-meta-";
 const CLASS: &str = "x-amz-storage-class";
 const CLASSES: [&str; 3] = ["STANDARD_IA", "GLACIER", "INTELLIGENT_TIERING"];
-/// Most SDKs choose the first.
-const ALGORITHMS: [ChecksumAlgorithm; 8] = [Crc32, Crc32, Crc32, Crc32, Crc32c, Crc64Nvme, Sha1, Sha256];
 
 /// The headers and the storage class of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +70,9 @@ impl Headers {
 
     /// The algorithm of the checksum that their client asks for; `None` if any will do.
     pub fn algorithm(self) -> Option<ChecksumAlgorithm> {
-        self.summed.then(|| ALGORITHMS[self.number as usize % ALGORITHMS.len()])
+        // Half of the clients choose CRC-32, as most SDKs do.
+        let drawn = ChecksumAlgorithm::ALL.get(self.number as usize % (2 * ChecksumAlgorithm::ALL.len()));
+        self.summed.then(|| drawn.copied().unwrap_or(ChecksumAlgorithm::Crc32))
     }
 
     /// As a request names them.

@@ -156,6 +156,13 @@ def _crc(table, bits, data):
     return value ^ mask
 
 
+def _xxhash():
+    """Imported late: the scripts that only sign need no packages."""
+    from awscrt.checksums import XXHash
+
+    return XXHash
+
+
 def checksum(algorithm, data):
     """Base64 of a checksum of S3's family; the two slow ones are for small bodies."""
     raw = {
@@ -164,8 +171,13 @@ def checksum(algorithm, data):
         "crc64nvme": lambda: _crc(_CRC64NVME, 64, data).to_bytes(8, "big"),
         "sha1": lambda: hashlib.sha1(data).digest(),
         "sha256": lambda: hashlib.sha256(data).digest(),
+        "sha512": lambda: hashlib.sha512(data).digest(),
+        "md5": lambda: hashlib.md5(data).digest(),
+        "xxhash64": lambda: _xxhash().compute_xxhash64(data),
+        "xxhash3": lambda: _xxhash().compute_xxhash3_64(data),
+        "xxhash128": lambda: _xxhash().compute_xxhash3_128(data),
     }[algorithm.lower()]()
     return base64.b64encode(raw).decode()
 
 
-ALGORITHMS = ("crc32", "crc32c", "crc64nvme", "sha1", "sha256")
+ALGORITHMS = ("crc32", "crc32c", "crc64nvme", "sha1", "sha256", "sha512", "md5", "xxhash64", "xxhash3", "xxhash128")
