@@ -113,7 +113,7 @@ proptest! {
             (
                 (0usize..60_000, prop::collection::vec(0usize..20_000, 0..8), 1usize..9000),
                 any::<u8>(),
-                0usize..6,
+                0..=ChecksumAlgorithm::ALL.len(),
                 prop::collection::vec(0usize..60_000, 0..9),
             ),
             1..40,

@@ -168,8 +168,8 @@ impl Metadata {
 
     /// Visits all blobs that parts and versions name, a few hundred at a time, each with the key of the row that names it.
     ///
-    /// A blob that existed when this began and still does is visited: blobs only ever move from a part to a version. A newer
-    /// one may be missed.
+    /// A blob that existed when this began and still does is visited, also if it moves from a part to a version, or if its
+    /// version becomes the newest. A newer one may be missed.
     ///
     /// # Errors
     /// The store can't be read.

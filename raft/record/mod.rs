@@ -36,7 +36,7 @@ pub use process::{ExecutedCommands, ProcessRecord, TimeRecord};
 pub use reclaim::{ReclaimRecord, Released, ReleasedBlob};
 pub use tag::{Tag, Tags};
 pub use upload::{PartRecord, UploadRecord};
-pub use version::{BlobListRecord, NullRecord, VersionKind, VersionRecord, etag, public_id};
+pub use version::{BlobListRecord, NullRecord, VersionKind, VersionRecord, public_id};
 
 use crate::error::corrupt;
 

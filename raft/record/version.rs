@@ -66,9 +66,10 @@ pub struct VersionRecord {
 }
 
 impl VersionRecord {
-    /// The ETag's text, without quotes.
+    /// The ETag's text, without quotes: the MD5 in hexadecimal, followed by `-N` for a multipart object.
     pub fn etag(&self) -> String {
-        etag(self.md5, self.part_count)
+        let md5 = self.md5.to_hex();
+        if self.part_count == 0 { md5 } else { format!("{md5}-{}", self.part_count) }
     }
 
     /// The id by which clients know it, in a bucket that keeps or kept versions.
@@ -129,9 +130,4 @@ impl Record for VersionRecord {
 /// The id by which clients know a version.
 pub fn public_id(version_id: Bytes16, null_version: bool) -> String {
     if null_version { "null".to_owned() } else { version_id.to_hex() }
-}
-
-/// The ETag's text, without quotes: the MD5 in hexadecimal, followed by `-N` for a multipart object.
-pub fn etag(md5: Bytes16, part_count: u32) -> String {
-    if part_count == 0 { md5.to_hex() } else { format!("{}-{part_count}", md5.to_hex()) }
 }

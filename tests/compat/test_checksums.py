@@ -202,6 +202,6 @@ def test_an_upload_without_algorithm_takes_parts_with_any(s3, bucket):
 
 
 def test_etags_do_not_depend_on_checksums(s3, bucket):
-    for algorithm in FAMILY:
+    for algorithm in COMPUTED:
         put = s3.put_object(Bucket=bucket, Key="k", Body=b"same", ChecksumAlgorithm=algorithm)
         assert put["ETag"] == f'"{hashlib.md5(b"same").hexdigest()}"'

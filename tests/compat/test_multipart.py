@@ -219,6 +219,10 @@ def test_a_complete_can_demand_what_it_replaces(s3, bucket, refused):
         upload.complete(IfMatch='"x"')
     with refused(412, "PreconditionFailed"):
         upload.complete(IfNoneMatch=etag)
+    with refused(409, "ConditionalRequestConflict"):
+        upload.complete(IfMatch=etag)
+    upload = Upload(s3, bucket, "k")
+    upload.part(1, b"new")
     upload.complete(IfMatch=etag)
     assert read(s3, bucket, "k") == b"new"
 
