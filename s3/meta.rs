@@ -258,12 +258,13 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         b"website-redirect-location" => require(Feature::WebsiteRedirect, "Website redirection is"),
         b"write-offset-bytes" => require(Feature::Append, "Appending is"),
         b"mfa" => require(Feature::Mfa, "Multi-factor authentication is"),
-        b"if-match-size" | b"if-match-last-modified-time" => {
+        b"if-match-size" | b"if-match-last-modified-time" | b"if-match-initiated-time" => {
             require(Feature::ConditionOnSizeOrTime, "Conditions on size and time are")
         }
         b"rename-source" => require(Feature::Rename, "Renaming is"),
         b"expected-bucket-owner" | b"source-expected-bucket-owner" => expected_owner(value, owner),
         _ if name.starts_with(b"grant-") => Err(Code::AccessControlListNotSupported.into()),
+        _ if name.starts_with(b"object-lock-event-hold") => require(Feature::EventHold, "Event holds are"),
         _ if name.starts_with(b"object-lock-") => require(Feature::ObjectLock, "Object lock is"),
         _ if name.starts_with(b"server-side-encryption-customer-")
             || name.starts_with(b"copy-source-server-side-encryption-") =>

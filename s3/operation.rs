@@ -33,6 +33,7 @@ pub enum Feature {
     ClientKey,
     ConditionOnSizeOrTime,
     Encryption,
+    EventHold,
     Mfa,
     ObjectLock,
     ObjectOwnership,
@@ -118,6 +119,8 @@ macro_rules! operations {
             GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] unconfigured::answer;
             PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] refused::not_implemented;
             DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] refused::not_implemented;
+            GetBucketDefaultStorageClass Bucket Get ["default-storage-class"] "s3:GetBucketDefaultStorageClass" Other [] refused::not_implemented;
+            PutBucketDefaultStorageClass Bucket Put ["default-storage-class"] "s3:PutBucketDefaultStorageClass" Other [] refused::not_implemented;
             GetBucketEncryption Bucket Get ["encryption"] "s3:GetEncryptionConfiguration" Other [] encryption::get;
             PutBucketEncryption Bucket Put ["encryption"] "s3:PutEncryptionConfiguration" Other [] encryption::put;
             DeleteBucketEncryption Bucket Delete ["encryption"] "s3:PutEncryptionConfiguration" Other [] encryption::delete;
@@ -137,6 +140,7 @@ macro_rules! operations {
             GetBucketMetadataConfiguration Bucket Get ["metadataConfiguration"] "s3:GetBucketMetadataTableConfiguration" Other [] refused::not_implemented;
             CreateBucketMetadataConfiguration Bucket Post ["metadataConfiguration"] "s3:CreateBucketMetadataTableConfiguration" Other [] refused::not_implemented;
             DeleteBucketMetadataConfiguration Bucket Delete ["metadataConfiguration"] "s3:DeleteBucketMetadataTableConfiguration" Other [] refused::not_implemented;
+            UpdateBucketMetadataAnnotationTableConfiguration Bucket Put ["metadataAnnotationTable"] "s3:UpdateBucketMetadataAnnotationTableConfiguration" Other [] refused::not_implemented;
             UpdateBucketMetadataInventoryTableConfiguration Bucket Put ["metadataInventoryTable"] "s3:UpdateBucketMetadataInventoryTableConfiguration" Other [] refused::not_implemented;
             UpdateBucketMetadataJournalTableConfiguration Bucket Put ["metadataJournalTable"] "s3:UpdateBucketMetadataJournalTableConfiguration" Other [] refused::not_implemented;
             GetBucketMetadataTableConfiguration Bucket Get ["metadataTable"] "s3:GetBucketMetadataTableConfiguration" Other [] refused::not_implemented;
@@ -187,7 +191,8 @@ macro_rules! operations {
 
             GetObjectAcl Object Get ["acl"] "s3:GetObjectAcl" Other [] acl::get;
             PutObjectAcl Object Put ["acl"] "s3:PutObjectAcl" Other [] acl::put;
-            GetObjectAnnotation Object Get ["annotation"] "s3:GetObjectAnnotation" Other [] refused::not_implemented;
+            GetObjectAnnotation Object Get ["annotation", "annotationName"] "s3:GetObjectAnnotation" Other [] refused::not_implemented;
+            ListObjectAnnotations Object Get ["annotation"] "s3:ListObjectAnnotations" Other [] refused::not_implemented;
             PutObjectAnnotation Object Put ["annotation"] "s3:PutObjectAnnotation" Other [] refused::not_implemented;
             DeleteObjectAnnotation Object Delete ["annotation"] "s3:DeleteObjectAnnotation" Other [] refused::not_implemented;
             GetObjectAttributes Object Get ["attributes"] "s3:GetObjectAttributes" Other [ClientKey] attributes::get;
@@ -204,6 +209,7 @@ macro_rules! operations {
             DeleteObjectTagging Object Delete ["tagging"] "s3:DeleteObjectTagging" Other [] tagging::delete_of_object;
             GetObjectTorrent Object Get ["torrent"] "s3:GetObjectTorrent" Other [] refused::not_implemented;
             CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [ClientKey, Encryption, ObjectLock, Tags] multipart::create;
+            GetPart Object Get ["uploadId", "part"] "s3:GetObject" Other [] refused::not_implemented;
             ListParts Object Get ["uploadId"] "s3:ListMultipartUploadParts" List [ClientKey] list_uploads::parts;
             UploadPartCopy Object Put ["uploadId", "partNumber", "x-amz-copy-source"] "s3:PutObject" Put [ClientKey] copy::part;
             UploadPart Object Put ["uploadId", "partNumber"] "s3:PutObject" Put [ClientKey] multipart::upload_part;

@@ -46,6 +46,8 @@ def test_a_subresource_is_not_taken_for_the_object(s3, raw, bucket, method, quer
 
 @pytest.mark.parametrize("headers", [
     {"x-amz-write-offset-bytes": "3"}, {"x-amz-server-side-encryption": "aws:kms"},
+    {"x-amz-object-lock-event-hold": "ON"}, {"x-amz-object-lock-event-hold-duration-days": "1"},
+    {"x-amz-if-match-initiated-time": "Thu, 01 Jan 2026 00:00:00 GMT"},
 ])
 def test_a_header_that_would_change_the_meaning_is_not_ignored(raw, bucket, headers):
     reply = raw.request("PUT", f"/{bucket}/k", headers=headers, body=b"x")
