@@ -1,6 +1,7 @@
 """The aws CLI as installed, with nothing but the exported environment."""
 
 import filecmp
+import json
 import os
 import shutil
 import subprocess
@@ -103,3 +104,18 @@ def test_s3api_reads_and_writes(aws, bucket, tmp_path):
     assert (tmp_path / "g").read_bytes() == b"s3api body"
     out = aws("s3api", "list-object-versions", "--bucket", bucket).stdout
     assert '"VersionId": "null"' in out
+
+
+def test_a_locked_upload_outlives_rm_and_a_copy_keeps_its_tags(aws, s3, bucket, tmp_path_disk):
+    rule = "ObjectLockEnabled=Enabled,Rule={DefaultRetention={Mode=COMPLIANCE,Days=1}}"
+    aws("s3api", "put-bucket-versioning", "--bucket", bucket, "--versioning-configuration", "Status=Enabled")
+    aws("s3api", "put-object-lock-configuration", "--bucket", bucket, "--object-lock-configuration", rule)
+    up = write(tmp_path_disk / "up", 9 * MIB)
+    aws("s3", "cp", up, f"s3://{bucket}/k")
+    named = ["--bucket", bucket, "--key", "k"]
+    version = json.loads(aws("s3api", "put-object-tagging", *named, "--tagging", "TagSet=[{Key=a,Value=b}]").stdout)["VersionId"]
+    aws("s3", "rm", f"s3://{bucket}/k")
+    assert "AccessDenied" in aws("s3api", "delete-object", *named, "--version-id", version, ok=False).stderr
+    aws("s3api", "copy-object", *named, "--copy-source", f"{bucket}/k?versionId={version}", "--if-none-match", "*")
+    restored = s3.get_object(Bucket=bucket, Key="k")
+    assert restored["Body"].read() == up.read_bytes() and restored["TagCount"] == 1

@@ -14,6 +14,7 @@ MIB = 1 << 20
 KEY, OTHER = bytes(range(32)), bytes(range(32, 64))
 AES = {"ServerSideEncryption": "AES256"}
 MARK = b"what nobody may find on the disk"
+LOCKS = {"retained": {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": "2100-01-01"}, "held": {"ObjectLockLegalHoldStatus": "ON"}}
 _numbers = itertools.count(1)
 
 
@@ -249,13 +250,14 @@ def test_nothing_that_arrives_after_encrypt_lies_on_the_disk_in_plain_text(own_s
 
 def dataset(s3):
     """Objects of each kind. Returns what every one of them must hold, and an open upload with a part."""
-    s3.create_bucket(Bucket="bkt")
-    s3.put_bucket_versioning(Bucket="bkt", VersioningConfiguration={"Status": "Enabled"})
     bodies = {}
     for key, size in [("small", 1000), ("large", 2 * MIB), ("versions", 10), ("versions", 300_000), ("empty", 0)]:
         body = os.urandom(size)
         bodies[key, s3.put_object(Bucket="bkt", Key=key, Body=body)["VersionId"]] = body
     bodies["own", s3.put_object(Bucket="bkt", Key="own", Body=b"own", **client_key(OTHER))["VersionId"]] = b"own"
+    for key, lock in LOCKS.items():
+        bodies[key, s3.copy_object(Bucket="bkt", Key=key, CopySource="bkt/plain", **lock)["VersionId"]] = b"plain"
+    s3.delete_object(Bucket="bkt", Key="versions")
     uploads = []
     for key in ("parts", "open"):
         upload = {"Bucket": "bkt", "Key": key, "UploadId": s3.create_multipart_upload(Bucket="bkt", Key=key)["UploadId"]}
@@ -271,38 +273,61 @@ def complete(s3, bodies, upload, done, body):
 
 
 def check(s3, bodies):
+    """Reads every version. Returns all else that clients are told about versions and markers."""
+    listed = s3.list_object_versions(Bucket="bkt")
+    told = [listed["Versions"], listed["DeleteMarkers"]]
     for (key, version), body in bodies.items():
-        sent = client_key(OTHER) if key == "own" else {}
-        assert read(s3, "bkt", key, VersionId=version, **sent) == body, key
+        reply = s3.get_object(Bucket="bkt", Key=key, VersionId=version, **(client_key(OTHER) if key == "own" else {}))
+        assert reply.pop("Body").read() == body, key
+        told.append({**reply, "ResponseMetadata": None})
+    return told
 
 
-def test_a_rotation_leaves_nothing_that_needs_the_old_key(own_server, refused):
-    old, new = ["--master-key-file", key_file(KEY)], key_file(OTHER)
-    node = own_server(serve_args=[*old, "--sse-c-without-tls"])
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_rotation_leaves_nothing_that_needs_the_old_key(own_server, refused, count):
+    old, new, nodes = ["--master-key-file", key_file(KEY)], key_file(OTHER), []
+    for number in range(count):
+        nodes.append(own_server(name=f"node{number}", first=nodes[0] if nodes else None, cores=1, serve_args=[*old, "--sse-c-without-tls"]))
+    node = nodes[-1]
+    s3 = node.boto3()
+    s3.create_bucket(Bucket="bkt", ObjectLockEnabledForBucket=True)
+    s3.put_object(Bucket="bkt", Key="plain", Body=b"plain")
     encrypt(node)
-    bodies, (whole, still_open) = dataset(node.boto3())
-    complete(node.boto3(), bodies, *whole)
+    bodies, (whole, still_open) = dataset(s3)
+    complete(s3, bodies, *whole)
+    told = check(s3, bodies)
     rotate = [binary(), "rotate-key", "--data-dir", node.data_dir]
-    refusal = subprocess.run(rotate, capture_output=True, text=True)
-    assert refusal.returncode == 1 and "--new-master-key-file" in refusal.stderr
 
-    def restart(*keys):
-        assert node.stop() == 0
-        node.serve_args = [*keys, "--sse-c-without-tls"]
-        node.start()
+    def refusal():
+        done = subprocess.run(rotate, capture_output=True, text=True)
+        assert done.returncode == 1
+        return done.stderr
+
+    def restart(*keys, which=nodes):
+        for each in which:
+            assert each.stop() == 0
+            each.serve_args = [*keys, "--sse-c-without-tls"]
+            each.start()
         return node.boto3()
 
-    restart(*old, "--new-master-key-file", new)
+    assert "--new-master-key-file" in refusal()
+    restart(*old, "--new-master-key-file", new, which=nodes[1:])
+    assert count == 1 or "node0 does not have the master key" in refusal()
+    restart(*old, "--new-master-key-file", new, which=nodes[:1])
     said = node.cli(*rotate[1:])
     assert "start the nodes with" in said and node.cli(*rotate[1:]).splitlines()[-1] == said.splitlines()[-1]
     s3 = restart("--master-key-file", new)
-    check(s3, bodies)
+    assert check(s3, bodies) == told
+    for key, version in bodies:
+        if key in LOCKS:
+            with refused(403, "AccessDenied"):
+                s3.delete_object(Bucket="bkt", Key=key, VersionId=version, BypassGovernanceRetention=True)
     complete(s3, bodies, *still_open)
     s3.put_object(Bucket="bkt", Key="after", Body=b"x")
     check(s3, bodies)
 
     # With the old key alone, the node serves what is not encrypted, and says what it lacks.
-    s3 = restart(*old)
+    s3 = restart(*old, which=[node])
     status = node.cli("status", "--data-dir", node.data_dir)
     assert "LACKS the master key" in status and node.metric("hamster_master_key_missing") == 1
     with refused(503, "ServiceUnavailable", message="master key"):
@@ -310,4 +335,5 @@ def test_a_rotation_leaves_nothing_that_needs_the_old_key(own_server, refused):
     with refused(503, "ServiceUnavailable", message="master key"):
         s3.put_object(Bucket="bkt", Key="k", Body=b"x")
     assert read(s3, "bkt", "own", **client_key(OTHER)) == b"own"
-    assert s3.list_objects_v2(Bucket="bkt")["KeyCount"] == 8
+    assert read(s3, "bkt", "plain") == b"plain"
+    assert s3.list_objects_v2(Bucket="bkt")["KeyCount"] == 10

@@ -25,6 +25,17 @@ def put(s3, bucket, **more):
     return s3.put_object(Bucket=bucket, Key="k", Body=b"x", **more)["VersionId"]
 
 
+def copy(s3, bucket, **more):
+    s3.put_object(Bucket=bucket, Key="source", Body=b"x")
+    return s3.copy_object(Bucket=bucket, Key="k", CopySource=f"{bucket}/source", **more)["VersionId"]
+
+
+def upload(s3, bucket, **more):
+    named = {"Bucket": bucket, "Key": "k", "UploadId": s3.create_multipart_upload(Bucket=bucket, Key="k", **more)["UploadId"]}
+    etag = s3.upload_part(**named, PartNumber=1, Body=b"x")["ETag"]
+    return s3.complete_multipart_upload(**named, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})["VersionId"]
+
+
 def test_a_bucket_with_object_lock_keeps_versions_for_ever(s3, locking, refused):
     assert s3.get_bucket_versioning(Bucket=locking)["Status"] == "Enabled"
     assert s3.get_object_lock_configuration(Bucket=locking)["ObjectLockConfiguration"] == {"ObjectLockEnabled": "Enabled"}
@@ -59,9 +70,18 @@ def test_a_default_retention_has_a_mode_and_one_length(s3, locking, refused, rul
             Bucket=locking, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": rule}})
 
 
-def test_nobody_gets_round_compliance(s3, locking, refused):
+@pytest.mark.parametrize("by_rule", [False, True], ids=["header", "rule"])
+@pytest.mark.parametrize("write", [put, copy, upload])
+def test_nobody_gets_round_compliance(s3, locking, refused, write, by_rule):
     until = later(days=3)
-    version = put(s3, locking, ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until)
+    if by_rule:
+        rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 3}}
+        s3.put_object_lock_configuration(Bucket=locking, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule})
+        version = write(s3, locking)
+        until = s3.head_object(Bucket=locking, Key="k")["ObjectLockRetainUntilDate"]
+        s3.put_object_lock_configuration(Bucket=locking, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
+    else:
+        version = write(s3, locking, ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until)
     named = {"Bucket": locking, "Key": "k", "VersionId": version}
     for bypass in ({}, {"BypassGovernanceRetention": True}):
         with refused(403, *LOCKED):
@@ -128,10 +148,7 @@ def test_every_way_to_write_gets_the_default_retention(s3, locking, refused):
     versions = [put(s3, locking)]
     versions.append(s3.copy_object(Bucket=locking, Key="k", CopySource=f"{locking}/k", MetadataDirective="REPLACE")["VersionId"])
     for lock in ({}, {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": later(days=1)}):
-        upload = {"Bucket": locking, "Key": "k", "UploadId": s3.create_multipart_upload(Bucket=locking, Key="k", **lock)["UploadId"]}
-        etag = s3.upload_part(**upload, PartNumber=1, Body=b"x")["ETag"]
-        done = s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
-        versions.append(done["VersionId"])
+        versions.append(upload(s3, locking, **lock))
     heads = [s3.head_object(Bucket=locking, Key="k", VersionId=version) for version in versions]
     assert [head["ObjectLockMode"] for head in heads] == ["COMPLIANCE"] * 3 + ["GOVERNANCE"]
     assert all(later(days=364) < head["ObjectLockRetainUntilDate"] < later(days=366) for head in heads[:3])

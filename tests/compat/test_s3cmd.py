@@ -66,3 +66,14 @@ def test_mb_and_rb(s3cmd, bucket):
     assert f"s3://{bucket}-new" in s3cmd("ls")
     s3cmd("rb", f"s3://{bucket}-new")
     assert f"s3://{bucket}-new" not in s3cmd("ls")
+
+
+def test_a_bucket_with_versions_keeps_what_mv_removes(s3cmd, s3, bucket, tmp_path):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    (tmp_path / "f").write_bytes(b"body")
+    s3cmd("put", "--storage-class=STANDARD_IA", tmp_path / "f", f"s3://{bucket}/old")
+    info = s3cmd("info", f"s3://{bucket}/old")
+    assert "STANDARD_IA" in info and "FULL_CONTROL" in info
+    s3cmd("mv", f"s3://{bucket}/old", f"s3://{bucket}/new")
+    listed = s3.list_object_versions(Bucket=bucket)
+    assert [[entry["Key"] for entry in listed[kind]] for kind in ("Versions", "DeleteMarkers")] == [["new", "old"], ["old"]]

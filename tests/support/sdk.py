@@ -1,4 +1,5 @@
-"""Runs the programs of tests/compat/sdk, one for each SDK, against one server over http and one over TLS."""
+"""Runs the programs of tests/compat/sdk, one for each SDK, against one server over http and one over TLS, which also
+encrypts at rest."""
 
 import contextlib
 import os
@@ -131,7 +132,11 @@ def run(own_server, folder, scheme, command, **env):
     if scheme == "https":
         tls, more = folder, ["--tls-cert", str(folder / "cert.pem"), "--tls-key", str(folder / "key.pem")]
         authority(folder)
+        (folder / "master.key").write_bytes(os.urandom(32))
+        more += ["--master-key-file", folder / "master.key"]
     node, bucket = own_server(serve_args=more), "sdk-" + scheme
+    if tls:
+        node.cli("encrypt", "--data-dir", node.data_dir)
     slow = Slow(node.s3_port, tls)
     settings = {"SDK_ENDPOINT": f"{'https' if tls else 'http'}://{HOST}:{node.s3_port}", "SDK_SLOW_ENDPOINT": slow.endpoint, "SDK_BUCKET": bucket,
                 "SDK_REGION": node.region, "SDK_ACCESS_KEY": node.access_key, "SDK_SECRET_KEY": node.secret_key, "SDK_CA": str(tls / "ca.pem") if tls else "",

@@ -168,11 +168,53 @@ async function applications() {
   });
 }
 
+/** Follows one locked version from its upload to its deletion. */
+async function versions() {
+  const named = { Bucket: `${Bucket}-locked`, Key: "k" };
+  const until = new Date(Math.floor(Date.now() / 1000 + 3600) * 1000);
+  let version;
+  await step("a locked version is replaced and hidden", async () => {
+    await send("CreateBucket", { Bucket: named.Bucket, ObjectLockEnabledForBucket: true });
+    const { ETag, VersionId } = await send("PutObject", { ...named, Body: "first", Tagging: "a=b%20c", ObjectLockMode: "GOVERNANCE", ObjectLockRetainUntilDate: until });
+    version = { ...named, VersionId };
+    await send("PutObject", { ...named, Body: "second", IfMatch: ETag });
+    await refused("PreconditionFailed", send("DeleteObject", { ...named, IfMatch: ETag }));
+    assert((await send("DeleteObject", named)).DeleteMarker);
+    const list = await send("ListObjectVersions", { Bucket: named.Bucket });
+    assert.deepEqual([list.Versions.length, list.DeleteMarkers.length], [2, 1]);
+  });
+  await step("it keeps its bytes, tags, retention and attributes", async () => {
+    assert.equal(await (await send("GetObject", version)).Body.transformToString(), "first");
+    assert.deepEqual((await send("GetObjectTagging", version)).TagSet, [{ Key: "a", Value: "b c" }]);
+    assert.deepEqual((await send("GetObjectRetention", version)).Retention, { Mode: "GOVERNANCE", RetainUntilDate: until });
+    assert.equal((await send("GetObjectAttributes", { ...version, ObjectAttributes: ["ETag", "ObjectSize"] })).ObjectSize, 5);
+  });
+  await step("only a bypass deletes it", async () => {
+    await refused("AccessDenied", send("DeleteObject", version));
+    await send("DeleteObject", { ...version, BypassGovernanceRetention: true });
+    await refused("NoSuchVersion", send("GetObject", version));
+  });
+}
+
+/** Needs the server with TLS, which also encrypts. */
+async function encryption() {
+  await step("an object with a client's key is copied to one with the cluster's", async () => {
+    const [body, key] = [value(100_000), value(32)];
+    await send("PutObject", { Key: "own", Body: body, SSECustomerAlgorithm: "AES256", SSECustomerKey: key });
+    await refused("InvalidRequest", send("GetObject", { Key: "own" }));
+    const copy = await send("CopyObject", { Key: "copy", CopySource: `${Bucket}/own`, CopySourceSSECustomerAlgorithm: "AES256", CopySourceSSECustomerKey: key });
+    assert.equal(copy.ServerSideEncryption, "AES256");
+    await read("copy", body);
+  });
+}
+
 await step("a bucket", () => send("CreateBucket", {}));
 await bodies();
 await multipart();
 await keys();
 await applications();
+await versions();
+if (env.SDK_CA) await encryption();
 await step("the bucket's end", async () => {
   for await (const page of aws.paginateListObjectsV2({ client }, { Bucket })) {
     for (const { Key } of page.Contents ?? []) await send("DeleteObject", { Key });

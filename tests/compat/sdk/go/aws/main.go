@@ -275,6 +275,8 @@ func main() {
 	multipart(client)
 	keys(client)
 	applications(client)
+	versions(client)
+	encryption(client)
 	check.Step("the bucket's end", func() error {
 		pages := s3.NewListObjectsV2Paginator(client, &s3.ListObjectsV2Input{Bucket: bucket})
 		for pages.HasMorePages() {
