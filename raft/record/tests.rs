@@ -182,7 +182,7 @@ fn the_numbers_of_checksum_algorithms_are_frozen() {
         ChecksumAlgorithm::ALL.map(Some)
     );
     let of_number = |algorithm| ChecksumSpec { algorithm, kind: 0 }.algorithm();
-    assert_eq!((of_number(0), of_number(6), of_number(-1)), (None, None, None));
+    assert_eq!((of_number(0), of_number(11), of_number(-1)), (None, None, None));
 }
 
 #[test]
