@@ -65,8 +65,8 @@ mod x86 {
     use crate::limits::BLOCK_BYTES;
 
     /// Length of each of three parts, bytes: for whole blocks, and for pages.
-    const LONG: usize = 21_824;
-    const SHORT: usize = 1360;
+    const LONG: usize = 341 * LINE;
+    const SHORT: usize = 21 * LINE;
     /// How far ahead bytes are fetched into the cache: they may come from the disk.
     const AHEAD: usize = 1024;
     const LINE: usize = 64;
@@ -120,19 +120,22 @@ mod x86 {
         // The instruction multiplies by x^32, and the product of two reversed numbers is short of one x.
         let (one, two) = const { (power(8 * PART - 33), power(16 * PART - 33)) };
         while let Some((three, rest)) = bytes.split_at_checked(3 * PART) {
-            let (first, others) = three.split_at(PART);
-            let (second, third) = others.split_at(PART);
+            let (first, others) = three.as_chunks::<LINE>().0.split_at(PART / LINE);
+            let (second, third) = others.split_at(PART / LINE);
             let (mut b, mut c) = (0, 0);
-            let parts = first.as_chunks().0.iter().zip(second.as_chunks().0).zip(third.as_chunks().0);
-            for (at, ((x, y), z)) in parts.enumerate() {
-                if PART == LONG && at % (LINE / 8) == 0 {
-                    for part in [first, second, third] {
-                        _mm_prefetch::<_MM_HINT_T0>(part.as_ptr().wrapping_add(8 * at + AHEAD).cast());
+            // Each turn takes a cache line of each part. A loop over single words was a fifth slower in builds that placed
+            // its code across two cache lines.
+            for ((x, y), z) in first.iter().zip(second).zip(third) {
+                if PART == LONG {
+                    for line in [x, y, z] {
+                        _mm_prefetch::<_MM_HINT_T0>(line.as_ptr().wrapping_add(AHEAD).cast());
                     }
                 }
-                state = _mm_crc32_u64(state, u64::from_le_bytes(*x));
-                b = _mm_crc32_u64(b, u64::from_le_bytes(*y));
-                c = _mm_crc32_u64(c, u64::from_le_bytes(*z));
+                for ((x, y), z) in x.as_chunks().0.iter().zip(y.as_chunks().0).zip(z.as_chunks().0) {
+                    state = _mm_crc32_u64(state, u64::from_le_bytes(*x));
+                    b = _mm_crc32_u64(b, u64::from_le_bytes(*y));
+                    c = _mm_crc32_u64(c, u64::from_le_bytes(*z));
+                }
             }
             let shift = |state: u64, by| {
                 _mm_clmulepi64_si128::<0>(_mm_cvtsi64_si128(state as i64), _mm_cvtsi64_si128(by))
@@ -153,7 +156,7 @@ mod tests {
     fn it_is_castagnoli_however_the_bytes_are_split() {
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
         let bytes: Vec<u8> = (0..140_000u32).map(|at| (at.wrapping_mul(0x9e37_79b1) >> 24) as u8).collect();
-        for len in [0, 1, 7, 8, 9, 4079, 4080, 4096, 65_471, 65_472, 65_536, 69_553, 140_000] {
+        for len in [0, 1, 7, 8, 9, 4031, 4032, 4096, 65_471, 65_472, 65_536, 69_553, 140_000] {
             let whole = crc32c(&bytes[..len]);
             let mut elsewhere = Crc32c::new();
             elsewhere.update_anywhere(&bytes[..len]);
