@@ -18,7 +18,9 @@ use smallvec::SmallVec;
 use crate::budget::{Class as MemoryClass, Held, Holder};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
-use crate::frame::{BlockPlace, Content, block_len, blocks_of, content_of, payload_of_block, verify_block};
+use crate::frame::{
+    BlockPlace, Content, block_len, block_of, blocks_of, content_of, payload_of_block, verify_block,
+};
 use crate::io::{self, ALIGNMENT, JoinHandle, timeout};
 use crate::limits::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES, PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
@@ -178,8 +180,8 @@ impl BlobReader {
         self
     }
 
-    /// The next verified payload bytes, at most one block; none at the end of the range. The same bytes are returned
-    /// until they are [consumed](BlobReader::consume).
+    /// The next verified payload bytes: at most one block, or [`SLICE_BLOCKS`] decrypted ones; none at the end of the
+    /// range. The same bytes are returned until they are [consumed](BlobReader::consume).
     ///
     /// # Errors
     /// [`Error::Corrupt`] for rotten blocks, [`Error::NotFound`] if the blob is not stored (before the first byte it
@@ -204,9 +206,8 @@ impl BlobReader {
         debug_assert!(count <= self.verified.len(), "more than was returned");
         self.verified.start += count;
         self.range.start += count as u64;
-        if self.verified.is_empty() && count > 0 {
-            self.blocks.start += 1;
-        }
+        self.blocks.start =
+            if self.range.is_empty() { self.blocks.end } else { block_of(self.range.start).0 };
     }
 
     /// Releases all memory. What was not consumed is read again when it is needed, even if the blob is deleted
@@ -289,7 +290,7 @@ impl BlobReader {
             self.piece = Some(self.load().await?);
         }
         let piece = self.piece.as_mut().unwrap_or_else(|| unreachable!("loaded above"));
-        let start = piece.start + (block - piece.blocks.start) as usize * BLOCK_BYTES;
+        let start = piece.start_of(block);
         let len = block_len(payload_of_block(self.blob.size, block));
         let framed = piece.buf.get_mut(start..start + len).ok_or(Corrupt::Short)?;
         let place = self.blob.place(block);
@@ -318,10 +319,14 @@ impl BlobReader {
         if len as u64 == self.blob.size && self.tag.is_none() {
             self.bytes.note_read(self.blob.data_id, payload);
         }
+        let end = match &self.encryption {
+            Encryption::With(key) => piece.decrypt_after(block, start + len, self.blob.size, key),
+            _ => start + len,
+        };
         let first = block * BLOCK_PAYLOAD_BYTES as u64;
         let from = self.range.start.saturating_sub(first) as usize;
-        let to = len.min((self.range.end - first) as usize);
-        Ok(start + from..start + to)
+        let to = (self.range.end - first) as usize;
+        Ok(start + from..end.min(start + to))
     }
 
     async fn load(&mut self) -> Result<Piece> {
@@ -385,6 +390,29 @@ impl Piece {
     async fn read(shard: &ShardReader, blocks: Range<u64>, held: Held) -> Result<Piece> {
         let (buf, start) = shard.read(blocks.clone()).await?;
         Ok(Piece { buf, start, blocks, held })
+    }
+
+    fn start_of(&self, block: u64) -> usize {
+        self.start + (block - self.blocks.start) as usize * BLOCK_BYTES
+    }
+
+    /// Decrypts the blocks after `first` and appends them to its plaintext, which ends at `end`. Returns the new end. No
+    /// trailers remain between them, so one write sends them all.
+    ///
+    /// It stops at a damaged block. That block fails again when the reader reaches it, and is restored or reported then.
+    fn decrypt_after(&mut self, first: u64, mut end: usize, blob_size: u64, key: &BlobKey) -> usize {
+        for block in (first..self.blocks.end).take(SLICE_BLOCKS).skip(1) {
+            let (start, len) = (self.start_of(block), payload_of_block(blob_size, block));
+            let Some(framed) = self.buf.get(start..start + block_len(len)) else { break };
+            let Ok(Content { payload, tag: Some(tag) }) = content_of(framed, block as u32) else { break };
+            if payload.len() != len
+                || key.open_shifted(block, &mut self.buf[end..start + len], start - end, &tag).is_err()
+            {
+                break;
+            }
+            end += len;
+        }
+        end
     }
 }
 

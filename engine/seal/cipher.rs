@@ -26,10 +26,18 @@ impl Cipher {
         tag.as_ref().try_into().unwrap_or_else(|_| unreachable!("GCM's tags have 16 bytes"))
     }
 
-    /// False if the bytes are not what was encrypted with this nonce and context. Then they are of no use.
-    pub(super) fn open(&self, nonce: [u8; 12], context: &[u8], bytes: &mut [u8], tag: &Tag) -> bool {
+    /// Decrypts `bytes[gap..]` to the start of `bytes`. False if they are not what was encrypted with this nonce and
+    /// context. Then they are of no use.
+    pub(super) fn open(
+        &self,
+        nonce: [u8; 12],
+        context: &[u8],
+        bytes: &mut [u8],
+        gap: usize,
+        tag: &Tag,
+    ) -> bool {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        self.0.open_in_place_separate_tag(nonce, Aad::from(context), (*tag).into(), bytes, 0..).is_ok()
+        self.0.open_in_place_separate_tag(nonce, Aad::from(context), (*tag).into(), bytes, gap..).is_ok()
     }
 }
 

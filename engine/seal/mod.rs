@@ -61,8 +61,13 @@ impl BlobKey {
     /// # Errors
     /// [`Corrupt::Block`] if it is not what was encrypted there. Then the bytes are of no use.
     pub fn open(&self, block: u64, payload: &mut [u8], tag: &Tag) -> Result<()> {
-        let context = context(self.blob, block, payload.len());
-        match self.cipher.open(nonce(block), &context, payload, tag) {
+        self.open_shifted(block, payload, 0, tag)
+    }
+
+    /// Like [`BlobKey::open`] for `area[gap..]`, but writes the plaintext to the start of `area`. The move costs nothing.
+    pub(crate) fn open_shifted(&self, block: u64, area: &mut [u8], gap: usize, tag: &Tag) -> Result<()> {
+        let context = context(self.blob, block, area.len() - gap);
+        match self.cipher.open(nonce(block), &context, area, gap, tag) {
             true => Ok(()),
             false => Err(Corrupt::Block(block as u32).into()),
         }

@@ -65,7 +65,7 @@ impl WrappingKey {
         let (nonce, rest) = wrapped.split_first_chunk()?;
         let (bytes, tag) = rest.split_first_chunk()?;
         let mut key = Zeroizing::new(*bytes);
-        self.cipher_for(blob).open(*nonce, &blob.0, &mut *key, &tag.try_into().ok()?).then_some(key)
+        self.cipher_for(blob).open(*nonce, &blob.0, &mut *key, 0, &tag.try_into().ok()?).then_some(key)
     }
 
     /// Draws a key for a new blob. Returns what encrypts the blob, and the key as its record keeps it.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::spread_tests::on_nodes;
 use super::*;
 use crate::heal::{Pace, rebuild_shard};
-use crate::peer::Node;
-use crate::peer::harness::{fill, keep, on_one_core, pattern};
+use crate::peer::harness::{self, fill, flip, keep, on_one_core, pattern};
+use crate::peer::{Hold, Node};
 use crate::read::BlobReader;
 use crate::seal::{BlobKey, WrappingKey};
 
@@ -81,11 +81,64 @@ fn an_encrypted_blob_is_read_with_its_key_alone_whichever_shards_are_lost() {
     }
 }
 
+#[test]
+fn decrypted_blocks_are_joined_and_a_release_among_them_loses_no_byte() {
+    on_nodes(1, async |profile, stores, _| {
+        let payload = pattern(2_000_003);
+        let (blob, key) = write(profile, &stores, 1, &payload).await;
+        for range in [0..payload.len(), 70_001..1_900_001, 1..9 * BLOCK_PAYLOAD_BYTES] {
+            for step in [50_000, BLOCK_PAYLOAD_BYTES, 150_000] {
+                let reader = harness::reader(&stores[0], blob, range.start as u64..range.end as u64);
+                let (mut reader, mut found, mut longest) = (reader.decrypt(key.clone()), Vec::new(), 0);
+                for turn in 1.. {
+                    let run = reader.fill().await.expect("read");
+                    if run.is_empty() {
+                        break;
+                    }
+                    let count = run.len().min(step);
+                    longest = longest.max(run.len());
+                    found.extend_from_slice(&run[..count]);
+                    reader.consume(count);
+                    if turn % 4 == 0 {
+                        reader.release().await;
+                    }
+                }
+                assert!(found == payload[range.clone()], "{range:?} in steps of {step}");
+                assert!(longest > 3 * BLOCK_PAYLOAD_BYTES, "{range:?} in runs of {longest}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_damaged_encrypted_block_spoils_none_before_it_and_is_restored_if_there_is_parity() {
+    for nodes in [1, 3] {
+        on_nodes(nodes, async |profile, stores, _| {
+            let payload = pattern(1_000_000);
+            // The payload, then the length, tag and flags in the trailer.
+            let offsets = [10, BLOCK_PAYLOAD_BYTES + 4, BLOCK_PAYLOAD_BYTES + 8, BLOCK_PAYLOAD_BYTES + 25];
+            for (id, (block, offset)) in (1..).zip((0..4).flat_map(|block| offsets.map(|at| (block, at)))) {
+                let (blob, key) = write(profile, &stores, id, &payload).await;
+                let shard =
+                    stores[0].locate(PARTITION, blob.data_id, 0, Hold::Extents).await.expect("located");
+                flip(&stores[0], 0, &shard.locations[0], (block * BLOCK_BYTES + offset) as u64).await;
+                let (mut reader, mut found) = (reader(&stores, blob).decrypt(key), Vec::new());
+                while let Ok(Some(run)) = reader.next().await {
+                    found.extend_from_slice(run);
+                }
+                let sound = if profile.m > 0 { payload.len() } else { block * BLOCK_PAYLOAD_BYTES };
+                assert!(found == payload[..sound], "byte {offset} of block {block} with {profile:?}");
+                assert_eq!(reader.next().await.is_ok(), profile.m > 0);
+            }
+        });
+    }
+}
+
 /// Otherwise whoever writes to the disk could give a reader whatever he likes.
 #[test]
 fn a_plain_blob_does_not_pass_for_an_encrypted_one() {
     on_one_core(|bytes| async move {
-        let (finished, _) = crate::peer::harness::write(&bytes, PARTITION, 1, &pattern(300_000), true).await;
+        let (finished, _) = harness::write(&bytes, PARTITION, 1, &pattern(300_000), true).await;
         let blob = keep(finished).await;
         let key = WrappingKey::new(&[9; 32]);
         let key = key.unwrap(blob.data_id, &key.new_blob_key(blob.data_id).1).expect("a key");
