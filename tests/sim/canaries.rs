@@ -161,7 +161,7 @@ pub fn hunt_all(first: u64, flags: &Flags) -> ExitCode {
             Hunted::Unfinished => say(&format!("canary {canary}: not found in its time")),
             // A seed that fails without the bug has not found it.
             Hunted::Found(count)
-                if first_failed(chunk(first.wrapping_add(count - 1), 1, flags, None)).is_some() =>
+                if first_failed(chunk(first.wrapping_add(count - 1), 1, flags, None).output()).is_some() =>
             {
                 missed += 1;
                 say(&format!("canary {canary}: missed: seed {count} fails without it, too"));
@@ -191,7 +191,11 @@ fn hunt(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Hunte
                         return;
                     }
                     let from = first.wrapping_add(from);
-                    if let Some(seed) = first_failed(chunk(from, count, flags, Some(canary))) {
+                    let mut command = chunk(from, count, flags, Some(canary));
+                    if flags.minutes.is_some() {
+                        command.arg(format!("--minutes={}", timer.left().as_secs_f64() / 60.0));
+                    }
+                    if let Some(seed) = first_failed(command.output()) {
                         found.fetch_min(seed.unwrap_or(from).wrapping_sub(first) + 1, Ordering::Relaxed);
                     }
                 }

@@ -242,6 +242,9 @@ pub fn main() -> ExitCode {
 
 /// Runs the seeds one after another.
 fn here(first: u64, flags: &Flags) -> ExitCode {
+    if flags.canary.is_some() && flags.minutes.is_some() {
+        Timer::start(flags).exit_when_over();
+    }
     let mut total = Total::default();
     let seeds = (0..flags.seeds).map(|count| first.wrapping_add(count));
     for seed in seeds.filter(|seed| !flags.clusters || cluster::is_chosen(*seed)) {
@@ -269,7 +272,7 @@ fn apart(first: u64, flags: &Flags) -> ExitCode {
                         return;
                     }
                     let count = CHUNK.min(flags.seeds - from);
-                    let output = chunk(first.wrapping_add(from), count, flags, flags.canary);
+                    let output = chunk(first.wrapping_add(from), count, flags, flags.canary).output();
                     sums.lock().unwrap_or_else(PoisonError::into_inner).add(output);
                 }
             });
@@ -285,15 +288,15 @@ fn apart(first: u64, flags: &Flags) -> ExitCode {
     if sums.broken { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Runs some seeds in another process; with a planted bug, up to the seed that finds it.
-pub fn chunk(from: u64, seeds: u64, flags: &Flags, planted: Option<&'static str>) -> std::io::Result<Output> {
-    let mut command = Command::new(std::env::current_exe()?);
+/// The command that runs some seeds in another process; with a planted bug, up to the seed that finds it.
+pub fn chunk(from: u64, seeds: u64, flags: &Flags, planted: Option<&'static str>) -> Command {
+    let mut command = Command::new("/proc/self/exe");
     command.args(["--here", "--from", &from.to_string(), "--seeds", &seeds.to_string()]);
     command.args(flags.fault.iter().flat_map(|fault| ["--fault", fault.name()]));
     command.args(planted.iter().flat_map(|canary| ["--canary", *canary]));
     command.args(flags.long.then_some("--long"));
     command.args((flags.clusters || planted.is_some_and(canaries::needs_a_cluster)).then_some("--clusters"));
-    command.output()
+    command
 }
 
 /// Adds up the summaries of several processes.
@@ -421,8 +424,21 @@ impl Timer {
 
     /// A timer for one of several jobs, which may take a tenth of the time, and no more than is left.
     pub fn of_one(&self) -> Timer {
-        let left = self.limit.saturating_sub(self.elapsed());
-        Timer { started: wall_clock(), limit: left.min(self.limit / 10) }
+        Timer { started: wall_clock(), limit: self.left().min(self.limit / 10) }
+    }
+
+    /// The time until the limit.
+    pub fn left(&self) -> Duration {
+        self.limit.saturating_sub(self.elapsed())
+    }
+
+    /// Ends this process at the limit, with nothing found. A planted bug can keep one seed busy for twenty minutes.
+    #[allow(clippy::disallowed_methods)]
+    fn exit_when_over(self) {
+        std::thread::spawn(move || {
+            std::thread::sleep(self.left());
+            std::process::exit(0)
+        });
     }
 
     fn elapsed(&self) -> Duration {
