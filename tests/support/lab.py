@@ -1,0 +1,117 @@
+"""Clusters of real processes on loopback, for the scenarios in tests/cluster. Needs no root."""
+
+import json
+import os
+import shutil
+import subprocess
+import time
+
+from .server import Server, binary
+
+BUCKET = "lab"
+
+
+def until(condition, seconds=30, what=None):
+    """Polls `condition` until it returns a true value, and returns that value. Fails after `seconds`."""
+    deadline = time.monotonic() + seconds
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for {what or condition}"
+        time.sleep(0.1)
+    return value
+
+
+class Member(Server):
+    """A node of a lab. `extra_env` is added to the environment of its next process."""
+
+    def __init__(self, extra_env=(), **settings):
+        super().__init__(**{"cores": 1, **settings})
+        self.extra_env = dict(extra_env)
+
+    def env(self):
+        return {**super().env(), **self.extra_env}
+
+    def verb(self, name, *flags):
+        """(exit code, output) of a verb on this node's data directory."""
+        command = [binary(), name, "--data-dir", self.data_dir, *flags]
+        done = subprocess.run(command, env=self.env(), capture_output=True, text=True, timeout=120)
+        return done.returncode, done.stdout + done.stderr
+
+    def status(self):
+        return json.loads(self.cli("status", "--json", "--data-dir", self.data_dir))
+
+    def is_ready(self):
+        return self.admin("/health/ready")[0] == 200
+
+    def log(self):
+        return self.log_path.read_text(errors="replace")
+
+    def s3(self, attempts=1):
+        return self.boto3(retries={"total_max_attempts": attempts, "mode": "standard"}, read_timeout=40)
+
+    def fill(self, prefix, count, size):
+        """Writes random objects, with the retries of an SDK. Returns their bytes by key."""
+        objects, s3 = {f"{prefix}{n}": os.urandom(size) for n in range(count)}, self.s3(6)
+        for key, body in objects.items():
+            s3.put_object(Bucket=BUCKET, Key=key, Body=body)
+        return objects
+
+    def check(self, objects):
+        """Reads back the result of `fill`."""
+        s3 = self.s3(6)
+        for key, body in objects.items():
+            assert s3.get_object(Bucket=BUCKET, Key=key)["Body"].read() == body, f"{key} at {self.name}"
+
+
+class Lab:
+    """The nodes of one test."""
+
+    def __init__(self):
+        self.nodes = []
+
+    def node(self, **settings):
+        """A node that is not started yet. It will join the first running node, or found a cluster if none runs."""
+        first = next((node for node in self.nodes if node.alive()), None)
+        node = Member(**{"name": f"node{len(self.nodes) + 1}", "first": first, **settings})
+        cpus = sorted(os.sched_getaffinity(0))
+        if node.cores == 1:
+            # Otherwise all nodes would share the first CPU.
+            node.serve_args += ["--cpus", str(cpus[len(self.nodes) % len(cpus)])]
+        self.nodes.append(node)
+        return node
+
+    def add(self, **settings):
+        """Starts a new node. The first node also creates BUCKET."""
+        node = self.node(**settings)
+        node.start()
+        if len(self.nodes) == 1:
+            node.s3(6).create_bucket(Bucket=BUCKET)
+        return node
+
+    def cluster(self, count, **settings):
+        nodes = [self.add(**settings) for _ in range(count)]
+        self.settle()
+        return nodes
+
+    def settle(self):
+        """Waits until the running nodes reach each other and all voters are chosen."""
+        running = [node for node in self.nodes if node.alive()]
+        seats = 3 if len(running) == 4 else min(len(running), 5)
+
+        def is_settled(node):
+            members = [member for member in node.status()["members"] if member["reachable"]]
+            return len(members) == len(running) and sum(member["role"] != "learner" for member in members) >= seats
+
+        until(lambda: all(node.is_ready() and is_settled(node) for node in running), 60, "the cluster to settle")
+
+    def leader(self):
+        def leads(node):
+            return node.alive() and node.metric("hamster_raft_state", state="leader")
+
+        return until(lambda: next(filter(leads, self.nodes), None), what="a leader")
+
+    def close(self):
+        for node in self.nodes:
+            node.kill()
+            print(f"--- log of {node.name}\n{node.log_tail()}")
+            if not os.environ.get("HAMSTER_TEST_KEEP"):
+                shutil.rmtree(node.data_dir, True)
