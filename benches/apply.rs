@@ -51,7 +51,7 @@ fn apply(applier: &mut Applier, kv: &MemoryKv, entry: &[u8]) -> raft::kv::Batch 
     let mut session = applier.begin(&snapshot);
     let mut changes = Vec::new();
     let entry = Proposal::from_bytes(entry.to_vec()).take_commands().expect("commands");
-    session.begin_entry(entry.at_ms).expect("a time");
+    session.begin_entry(raft::proposal::Stamp::at(entry.at_ms)).expect("a time");
     for command in entry.commands {
         let outcome = session.apply(command, &mut changes).expect("an outcome");
         assert!(matches!(outcome, Some(Outcome::Written { .. } | Outcome::Done)), "{outcome:?}");

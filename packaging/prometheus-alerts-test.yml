@@ -178,3 +178,20 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations: {summary: a closes new connections at its limit, runbook_url: docs/MONITORING.md#hamsterconnectionsrefused}
       - {alertname: HamsterAccessLogDropped, eval_time: 49m, exp_alerts: []}
+  - interval: 1m
+    input_series:
+      - {series: 'hamster_clock_skew_seconds{instance="a"}', values: '-40x60'}
+      - {series: 'hamster_clock_skew_seconds{instance="b"}', values: '1x60'}
+      - {series: 'hamster_log_events_total{instance="a",level="error",target="raft"}', values: '0+1x60'}
+      - {series: 'hamster_log_events_total{instance="b",level="info",target="raft"}', values: '0+1x60'}
+    alert_rule_test:
+      - alertname: HamsterClockSkew
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: "The clock of a is -40 s off the cluster's time", runbook_url: docs/MONITORING.md#hamsterclockskew}
+      - alertname: HamsterErrorsLogged
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: a keeps logging errors, runbook_url: docs/MONITORING.md#hamstererrorslogged}

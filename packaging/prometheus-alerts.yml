@@ -130,6 +130,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows no Raft leader: nothing can be written"
           runbook_url: docs/MONITORING.md#hamsternoleader
+      - alert: HamsterClockSkew
+        expr: hamster_clock_skew_seconds > 2 or hamster_clock_skew_seconds < -2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is {{ $value }} s off the cluster's time"
+          runbook_url: docs/MONITORING.md#hamsterclockskew
+      - alert: HamsterErrorsLogged
+        expr: sum by (instance) (increase(hamster_log_events_total{level="error"}[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps logging errors"
+          runbook_url: docs/MONITORING.md#hamstererrorslogged
       - alert: HamsterApplyLag
         expr: hamster_raft_last_log_index - hamster_raft_applied_index > 10000
         for: 5m

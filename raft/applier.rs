@@ -16,11 +16,11 @@ use tokio::sync::oneshot;
 
 use crate::apply::{self, Change};
 use crate::feed::{Applied, Feed, Progress, distribute, partition_of};
-use crate::key::APPLIED;
+use crate::key::{APPLIED, DIGEST};
 use crate::kv::{Batch, Kv, Reader};
-use crate::proposal::Commands;
+use crate::proposal::{Commands, Stamp};
 use crate::reconcile::StoreContents;
-use crate::record::{Member, MemberState};
+use crate::record::{Member, Record};
 use crate::types::{Entry, LogId, Payload, StoredMembership};
 use crate::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
 use crate::{read, snapshot};
@@ -211,9 +211,9 @@ struct Thread<K> {
     narrow: u64,
 }
 
-/// Those that are not removed.
+/// The members that count for the profile.
 fn members_left(members: &[Member]) -> usize {
-    members.iter().filter(|member| member.record.state() != MemberState::Removed).count()
+    members.iter().filter(|member| member.record.is_counted()).count()
 }
 
 impl<K: Kv> Thread<K> {
@@ -244,6 +244,7 @@ impl<K: Kv> Thread<K> {
     async fn tell_cluster(&mut self) -> crate::Result<()> {
         let rows = self.kv.snapshot();
         let (members, encryption) = (Arc::new(read::members(&rows)?), read::encryption(&rows)?);
+        self.progress.digests.load(&rows)?;
         drop(rows);
         self.nodes = members_left(&members);
         for feed in &self.feeds {
@@ -277,7 +278,7 @@ impl<K: Kv> Thread<K> {
         let rows = self.kv.snapshot();
         let export = async move || drop(reply.send(snapshot::export(&rows, target)));
         if let Err(error) = spawn_worker("export", export) {
-            engine::io::log_line(&format!("hamster: no thread for a snapshot: {error}"));
+            tracing::error!("cannot start a thread to export a snapshot: {error}");
         }
     }
 
@@ -289,6 +290,9 @@ impl<K: Kv> Thread<K> {
         let mut batch = self.execute(entries, &mut updates)?;
         self.mark.last = Some(last.log_id);
         batch.put(APPLIED, self.mark.to_row());
+        if let Some(digest) = self.progress.digests.latest() {
+            batch.put(DIGEST, digest.to_row());
+        }
         let announce = || {
             for (core, _) in updates.iter().enumerate().filter(|(_, update)| !update.is_empty()) {
                 self.progress.announce(core, last.log_id.index);
@@ -326,15 +330,19 @@ impl<K: Kv> Thread<K> {
         let mut session = self.applier.begin(&snapshot);
         let mut changes = Vec::new();
         for entry in entries {
-            let Commands { at_ms, commands, .. } = match &entry.payload {
+            let proposal = match &entry.payload {
                 Payload::Blank => continue,
                 Payload::Membership(membership) => {
                     self.mark.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
                     continue;
                 }
-                Payload::Normal(proposal) => proposal.take_commands()?,
+                Payload::Normal(proposal) => proposal,
             };
-            session.begin_entry(at_ms)?;
+            let Commands { at_ms, commands, stamp, .. } = proposal.take_commands()?;
+            if let Some(stamp) = stamp {
+                self.progress.digests.add(entry.log_id.index, proposal.bytes(), stamp.digest)?;
+            }
+            session.begin_entry(stamp.unwrap_or(Stamp::at(at_ms)))?;
             for command in commands {
                 let id = command.command_id;
                 let partition = command.kind.as_ref().and_then(partition_of).unwrap_or_default();
@@ -376,7 +384,7 @@ impl<K: Kv> Thread<K> {
         self.kv.replace(&mut std::iter::empty())?;
         self.applier.reset();
         self.mark = Mark::default();
-        Ok(())
+        self.progress.digests.load(&self.kv.snapshot())
     }
 
     async fn install(&mut self, source: snapshot::Source, expected: &Mark) -> crate::Result<Mark> {
@@ -413,6 +421,7 @@ pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
     // The only core has ended, so nobody is told.
     let (feeds, progress) = (vec![mailbox(1).0], Arc::new(Progress::new(1)));
     let (applier, stats) = (apply::Applier::new(), Arc::default());
+    progress.digests.load(&kv.snapshot())?;
     let mut thread = Thread { node: 0, kv, feeds, progress, mark, applier, stats, nodes: 0, narrow: 0 };
     for entry in entries {
         thread.apply(std::slice::from_ref(entry)).await?;

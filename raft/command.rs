@@ -82,7 +82,7 @@ pub enum Kind {
     /// Changes what a version has besides its bytes: [`Outcome::Written`].
     #[prost(message, tag = "30")]
     ChangeVersion(ChangeVersion),
-    /// Only tells what time it is at a node: [`Outcome::Done`].
+    /// Does nothing; logs of earlier versions contain it: [`Outcome::Done`].
     #[prost(message, tag = "31")]
     TellTime(TellTime),
     /// Changes how the cluster encrypts: [`Outcome::Done`].
@@ -269,7 +269,7 @@ pub struct ChangeRetention {
     pub bypasses_governance: bool,
 }
 
-/// Tells what time it is at a node, which is the time of its entry.
+/// A command of earlier versions without effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct TellTime {}
 
@@ -404,6 +404,9 @@ pub struct Join {
     /// The id of the member that is gone for good, and whose place the node takes.
     #[prost(message, optional, tag = "4")]
     pub replaces: Option<Bytes16>,
+    /// The public key of the member that signed the token. Empty in logs of earlier versions.
+    #[prost(bytes = "vec", tag = "5")]
+    pub issuer: Vec<u8>,
 }
 
 /// Replaces a blob in the record that names it, if that is still there.
@@ -511,6 +514,16 @@ impl Kind {
 }
 
 impl Command {
+    /// Whether this version can execute the command. A command that it cannot execute stops apply.
+    pub fn is_known(&self) -> bool {
+        match &self.kind {
+            Some(Kind::DeleteVersion(delete)) => delete.selector.is_some(),
+            Some(Kind::ChangeBucket(change)) => change.setting.is_some(),
+            Some(Kind::ChangeVersion(change)) => change.selector.is_some() && change.change.is_some(),
+            kind => kind.is_some(),
+        }
+    }
+
     /// A command in an entry that has a time.
     pub fn new(command_id: impl Into<Bytes16>, kind: Kind) -> Self {
         Self { command_id: command_id.into(), at_ms: 0, kind: Some(kind) }
@@ -519,4 +532,4 @@ impl Command {
 
 #[cfg(test)]
 #[path = "command_tests.rs"]
-mod tests;
+pub(crate) mod tests;

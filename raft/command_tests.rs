@@ -28,7 +28,7 @@ fn command(kind: Kind) -> Command {
     Command { at_ms: 300, ..Command::new([7; 16], kind) }
 }
 
-fn one_of_each() -> Vec<Command> {
+pub(crate) fn one_of_each() -> Vec<Command> {
     let (bucket, key) = (String::from("b"), String::from("k"));
     let precondition =
         Some(Precondition { if_match: vec!["e".into()], if_none_match_any: true, ..Precondition::default() });
@@ -74,6 +74,7 @@ fn one_of_each() -> Vec<Command> {
         Kind::Reclaimed(Reclaimed { data_ids: vec![id(9)], rows: vec![id(8)], node: 0 }),
         Kind::StartProcess(StartProcess { node: 1, nonce: 2, ..StartProcess::default() }),
         Kind::Join(Join {
+            issuer: vec![],
             token_id: id(10),
             expires_ms: 5,
             member: Some(MemberRecord { node_id: id(11), ..MemberRecord::default() }),
@@ -149,10 +150,14 @@ fn an_entry_holds_many_commands() {
     assert_eq!((commands.at_ms, &commands.commands), (u64::MAX, &one_of_each()));
     assert_eq!(proposal.take_commands().unwrap(), commands, "those that it was made of");
     let each = one_of_each().iter().map(|command| Proposal::bytes_of(command).unwrap()).sum::<usize>();
-    assert!(proposal.bytes().len() <= FRAME_BYTES + each);
+    let digest = Some(crate::record::DigestRecord { index: u64::MAX, hash: 1 });
+    let stamp = crate::proposal::Stamp { at_ms: u64::MAX, passed_ms: u64::MAX, proposer: u32::MAX, digest };
+    let stamped = proposal.stamped(stamp);
+    assert!(stamped.bytes().len() <= FRAME_BYTES + each);
+    assert_eq!(stamped.take_commands().unwrap().stamp, Some(stamp));
     let two = Proposal::of(300, one_of_each()[..2].to_vec());
     assert_eq!(hex::encode(two.bytes()), TWO);
-    let of_generation_1 = TWO.replacen("1003", "1001", 1);
+    let of_generation_1 = TWO.replacen("1004", "1001", 1);
     assert_eq!(decoded(&hex::decode(of_generation_1).unwrap()).unwrap(), one_of_each()[..2]);
 }
 
@@ -174,8 +179,8 @@ fn a_kind_of_a_later_version_decodes_as_none() {
 
 #[test]
 fn entries_that_are_not_commands_are_refused() {
-    // The last one needs the formats of generation 4.
-    for entry in [&b""[..], &[3], &[2, 0xff], &[1, 0xff], &[2, 0x10, 4]] {
+    // The last one needs the formats of generation 5.
+    for entry in [&b""[..], &[3], &[2, 0xff], &[1, 0xff], &[2, 0x10, 5]] {
         assert!(matches!(decoded(entry), Err(Error::Corrupt { .. } | Error::Refused(_))), "{entry:?}");
     }
     assert!(decoded(&vec![1; MAX_ENTRY_BYTES + 1]).is_err());
@@ -206,7 +211,7 @@ proptest! {
     }
 }
 
-const TWO: &str = "0208ac0210031a200a1209070707070707070711070707070707070710ac028201060a016212016f1a1d0a1209\
+const TWO: &str = "0208ac0210041a200a1209070707070707070711070707070707070710ac028201060a016212016f1a1d0a1209\
      070707070707070711070707070707070710ac028a01030a0162";
 
 const GOLDEN: &[&str] = &[

@@ -62,6 +62,14 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 impl Error {
+    /// The data directory lacks state that this node once had, or contradicts the cluster.
+    pub(crate) fn stale(cause: &str) -> Error {
+        Error::Refused(format!(
+            "this data directory is stale: {cause}. Put this node's current directory back, or start a new node on an empty \
+             directory with --token and --replaces"
+        ))
+    }
+
     /// The log holds what only a later version of this program can execute.
     pub(crate) fn later_version() -> Error {
         Error::Refused("the log was continued by a later version of Hamster: start that version".to_owned())

@@ -9,6 +9,7 @@ use engine::placement::{PARTITIONS, Partition, home_core, partition_of_key};
 
 use crate::apply::Change;
 use crate::command::{Kind, Outcome};
+use crate::digest::Digests;
 use crate::record::{Bytes16, EncryptionRecord, Member, Released};
 
 /// The first interval between checks of the cores' progress, and the longest: an update takes some 50 µs, a core that is
@@ -58,6 +59,8 @@ pub struct Progress {
     applied: AtomicU64,
     /// How many commands have brought blobs of less than full width.
     narrow: AtomicU64,
+    /// The hashes of the applied entries.
+    pub digests: Digests,
 }
 
 #[derive(Debug, Default)]
@@ -72,7 +75,7 @@ impl Progress {
     /// For `cores` cores that have seen nothing yet.
     pub fn new(cores: usize) -> Progress {
         let cores = (0..cores).map(|_| CoreProgress::default()).collect();
-        Progress { cores, applied: AtomicU64::new(0), narrow: AtomicU64::new(0) }
+        Progress { cores, applied: AtomicU64::new(0), narrow: AtomicU64::new(0), digests: Digests::default() }
     }
 
     /// Records that the store holds so many more blobs that may have less than full width.

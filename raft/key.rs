@@ -45,8 +45,10 @@ pub const TAG_RECLAIM: u8 = b'g';
 
 /// The row in which the state machine records what it has applied, in an encoding of its own.
 pub const APPLIED: &[u8] = b"sapplied";
-/// The row of the cluster's time.
-pub const TIME: &[u8] = b"stime";
+/// The row of the running hash of applied entries.
+pub const DIGEST: &[u8] = b"sdigest";
+/// The row of the cluster's root credential and region.
+pub const SIGNING: &[u8] = b"ssigning";
 /// The row that says how the cluster encrypts.
 pub const ENCRYPTION: &[u8] = b"sencryption";
 

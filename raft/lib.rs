@@ -7,6 +7,7 @@
 mod applier;
 pub mod apply;
 pub mod command;
+mod digest;
 pub mod error;
 mod feed;
 mod group;
@@ -33,7 +34,7 @@ pub mod wal;
 pub use applier::replay;
 pub use applier::{Mark, OnFatal};
 pub use error::Error;
-pub use group::{Answers, Peers};
+pub use group::{Answers, Peers, Unavailable, Witness};
 pub use metadata::{Metadata, MetadataSeed};
 pub use node::{GroupConfig, Node, NodeSeed, assemble};
 #[cfg(sim)]

@@ -13,32 +13,32 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use engine::io::{
-    DiskSpace, Pacer, Receiver, Sender, Writers, log_line, mailbox, mailboxes, now, random_u64, sleep, spawn,
-    unix_ms,
+    DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, now, random_u64, sleep, spawn, unix_ms,
 };
 use engine::peer::link::Message;
 use futures_lite::future::BoxedLocal;
 use openraft::async_runtime::WatchReceiver;
-use openraft::metrics::WaitError;
+use openraft::errors::Fatal;
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 
 use crate::applier::{self, ApplierHandle, OnFatal};
 use crate::command::{Command, Kind, StartProcess};
 use crate::feed::{Feed, Progress};
-use crate::group::{Answers, Fate, LEADER_PAUSE, Line, Network, Outbox, Peers, tend};
+use crate::group::{
+    Answers, Fate, Fence, LEADER_PAUSE, Line, Monitor, Network, Outbox, Peers, Shared, Unavailable, tend,
+};
 use crate::kv::Kv;
 use crate::log::LogStore;
 use crate::metadata::reads::{self, Readers};
 use crate::metadata::{Metadata, MetadataSeed, Process, Submission};
-use crate::past;
 use crate::proposal::Proposal;
 use crate::proposer::{self, ProposalCounts};
 use crate::reconcile::{self, LogContents, Start, StoreContents};
-use crate::record::MemberRecord;
+use crate::record::{MemberRecord, SigningRecord};
 use crate::state_machine::StateMachine;
 use crate::types::TypeConfig;
 use crate::wal::{Wal, WalConfig, WalStats};
-use crate::{Error, Result, read};
+use crate::{Error, Result, key, read};
 
 /// Maximum number of messages queued for one core; each is at most one apply batch.
 const FEED_MAILBOX: usize = if cfg!(sim) { 4 } else { 256 };
@@ -50,14 +50,16 @@ const MAX_SEGMENTS: usize = 4;
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two early snapshots.
 const EARLY_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
-/// A node that still waits for a leader, or for the end of the log, says so at this interval.
-const START_REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// A copy of the only voter's directory waits this long before it serves: members that joined after the copy may dial it.
+const COPY_DELAY: Duration = Duration::from_secs(3);
 
 /// How a node takes part in its group.
 #[derive(Clone)]
 pub struct GroupConfig {
     /// This node's id in the group; 1 for the founder.
     pub node_id: u64,
+    /// Whether the node may found the group: only between `init` and the node's first complete start.
+    pub founds: bool,
     /// What the node says of itself to others.
     pub member: MemberRecord,
     /// The group's name in log messages.
@@ -85,6 +87,7 @@ impl GroupConfig {
     ) -> GroupConfig {
         GroupConfig {
             node_id,
+            founds: false,
             member: MemberRecord::default(),
             cluster_name: "hamster".to_owned(),
             wal: WalConfig::new(directory, disk),
@@ -125,7 +128,7 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeSeed, Vec
     let (submit, submissions) = mailbox(SUBMIT_MAILBOX);
     let node =
         u16::try_from(config.node_id).map_err(|_| Error::Refused("a node has no such id".to_owned()))?;
-    let process = Arc::new(Process { node, incarnation: OnceLock::new() });
+    let process = Arc::new(Process { node, nonce: random_u64().max(1), incarnation: OnceLock::new() });
     let (applier, store) =
         applier::start(node, kv.clone(), feeds.clone(), progress.clone(), config.on_fatal.clone())?;
     let readers = reads::start(kv)?;
@@ -157,6 +160,8 @@ pub struct Node(Rc<Inner>);
 
 struct Inner {
     line: Line,
+    monitor: Rc<Monitor>,
+    readers: Readers,
     wal: Wal,
     applier: ApplierHandle,
     proposals: Rc<Cell<ProposalCounts>>,
@@ -167,10 +172,16 @@ struct Inner {
 pub struct Stats {
     /// The current term.
     pub term: u64,
-    /// `leader`, `follower`, `candidate`, `learner` or `shutdown`.
+    /// `leader`, `follower`, `candidate`, `learner`, `shutdown`, or `isolated` for a leader that has lost its quorum.
     pub state: &'static str,
-    /// The leader's node id.
+    /// The leader's node id; `None` unless a leader with a quorum has answered recently.
     pub leader: Option<u64>,
+    /// Why the metadata cannot serve requests; `None` if it can.
+    pub unavailable: Option<Unavailable>,
+    /// How far this node's clock is ahead of the cluster's time, milliseconds; negative if it is behind.
+    pub clock_skew_ms: i64,
+    /// How far the clock of each reachable member is ahead of this node's, milliseconds.
+    pub clock_offsets_ms: BTreeMap<u64, i64>,
     /// The members that vote.
     pub voters: Vec<u64>,
     /// Index of the last entry in the log.
@@ -205,17 +216,6 @@ pub struct Stats {
     pub kv_longest_write_us: u64,
 }
 
-fn still_starting(metrics: &openraft::RaftMetrics<TypeConfig>) -> String {
-    let applied = metrics.last_applied.map_or(0, |id| id.index);
-    match metrics.current_leader {
-        None => "hamster: still waiting for the cluster's leader".to_owned(),
-        Some(_) => format!(
-            "hamster: still applying the log: {applied} of {} entries",
-            metrics.last_log_index.unwrap_or_default()
-        ),
-    }
-}
-
 fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
     let settings = Config {
         cluster_name: config.cluster_name.clone(),
@@ -225,6 +225,8 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         enable_leader_restore: Some(engine::canary!("restarted-leader-leads-on")),
         // A member that was cut off deposes nobody when it returns.
         enable_pre_vote: Some(true),
+        // A follower whose log went backwards stops at the handshake. If it does not, it must not stop the leader.
+        allow_log_reversion: Some(true),
         election_timeout_min: 600,
         election_timeout_max: 1000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
@@ -237,18 +239,15 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
 
 /// The founder's number.
 const FOUNDER: u64 = 1;
-/// Interval between looks at whether this node has caught up.
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(1);
 
 impl NodeSeed {
-    /// Opens the log, and founds the group if this node is its founder, neither log nor store exists, and `may_found`
-    /// agrees.
+    /// Opens the log. If neither log nor store exists, `may_found` must agree.
     ///
     /// # Errors
     /// The log is damaged, the directory is unusable, or log and store do not match; the message is one line that
     /// says what to do.
     pub async fn open(
-        self,
+        mut self,
         may_found: impl Future<Output = Result<()>>,
         peers: Rc<dyn Peers>,
     ) -> Result<Starting> {
@@ -265,26 +264,73 @@ impl NodeSeed {
             Start::Cleared => self.applier.clear().await.map_err(fatal)?,
             Start::Apply => {}
         }
+        if engine::canary!("emptied-founder-founds-again") {
+            self.config.founds = self.config.node_id == FOUNDER;
+        }
+        if start == Start::New && self.config.node_id == FOUNDER && !self.config.founds {
+            return Err(Error::stale(
+                "it has the founder's identity but no Raft log, and a cluster is founded only once",
+            ));
+        }
         let machine = StateMachine::new(self.applier.clone(), self.store.mark.clone());
         let (id, folder) = (self.config.node_id, self.config.wal.directory.clone());
         let outbox = Outbox::new(self.applier.clone(), folder.clone());
-        let network = Network { peers: peers.clone(), outbox, alone: self.alone.clone() };
+        let shared = Rc::new(Shared {
+            peers,
+            alone: self.alone.clone(),
+            progress: self.progress.clone(),
+            fence: Fence::open(folder.clone(), self.config.on_fatal.clone())?,
+            clocks: Default::default(),
+        });
+        let network = Network { shared: shared.clone(), outbox };
         let group = Raft::new(id, raft_config(&self.config)?, network, LogStore::new(wal.clone()), machine)
             .await
             .map_err(|error| Error::Store(format!("raft: {error}")))?;
-        let line = Line { id, group, peers };
-        let answers = Answers::new(line.clone(), self.alone.clone(), folder);
-        let applier = self.applier.clone();
-        let node = Node(Rc::new(Inner { line, wal, applier, proposals: Rc::default() }));
-        Ok(Starting { seed: self, node, answers, is_new: start == Start::New })
+        let line = Line { id, group, shared };
+        spawn(end_with_group(line.clone(), self.config.on_fatal.clone()));
+        let is_initialized = line.group.is_initialized().await.map_err(|error| failed(&error))?;
+        if self.config.founds && !is_initialized {
+            found(&line, &self.config.member.address).await?;
+        }
+        // The only voter need not wait for an election timeout.
+        if is_initialized && line.is_only_voter() {
+            line.group.trigger().elect(false).await.map_err(|error| failed(&error))?;
+        }
+        let monitor = Monitor::start(line.clone(), wal.clone(), self.config.wal.disk.clone());
+        let (applier, readers) = (self.applier.clone(), self.readers.clone());
+        let answers = Answers::new(line.clone(), monitor.clone(), readers.clone(), folder);
+        let node = Node(Rc::new(Inner { line, monitor, readers, wal, applier, proposals: Rc::default() }));
+        Ok(Starting { seed: self, node, answers })
     }
 
-    /// Opens the only member of a group, and starts it.
+    /// Founds or opens a group of one member, and starts it.
     ///
     /// # Errors
     /// Those of [`NodeSeed::open`] and [`Starting::join`].
-    pub async fn start(self, may_found: impl Future<Output = Result<()>>) -> Result<Node> {
+    pub async fn start(mut self, may_found: impl Future<Output = Result<()>>) -> Result<Node> {
+        self.config.founds = true;
         self.open(may_found, Rc::new(Nobody)).await?.join().await
+    }
+}
+
+fn failed(error: &dyn std::fmt::Display) -> Error {
+    Error::Store(format!("raft: {error}"))
+}
+
+/// Founds a group whose only voter is this node.
+async fn found(Line { id, group, .. }: &Line, address: &str) -> Result<()> {
+    let members = BTreeMap::from([(*id, BasicNode { addr: address.to_owned() })]);
+    group.initialize(members).await.map_err(|error| failed(&error))
+}
+
+/// Ends the process if openraft fails.
+async fn end_with_group(line: Line, on_fatal: OnFatal) {
+    while line.is_running() {
+        sleep(PURGE_INTERVAL).await;
+    }
+    let state = line.group.metrics().borrow_watched().running_state.clone();
+    if let Some(error) = state.err().filter(|error| !matches!(error, Fatal::Stopped)) {
+        on_fatal(&failed(&error).to_string());
     }
 }
 
@@ -296,7 +342,9 @@ impl Peers for Nobody {
         Box::pin(async { Err(std::io::ErrorKind::NotConnected.into()) })
     }
 
-    fn locate(&self, _: u64, _: &str) {}
+    fn connected(&self) -> Vec<u64> {
+        Vec::new()
+    }
 }
 
 /// The Raft core's part, which takes part in the group but proposes nothing yet.
@@ -304,8 +352,6 @@ pub struct Starting {
     seed: NodeSeed,
     node: Node,
     answers: Answers,
-    /// There was no log and no row.
-    is_new: bool,
 }
 
 impl Starting {
@@ -314,15 +360,23 @@ impl Starting {
         self.answers.clone()
     }
 
-    /// Returns once this node has applied everything that was acknowledged before, and every core has seen it.
+    /// The node, for its statistics and for stopping it.
+    pub fn node(&self) -> Node {
+        self.node.clone()
+    }
+
+    /// Returns once this node has applied everything that was acknowledged before, and every core has seen it. Waits for a
+    /// quorum without a deadline: drop the future to give up.
     ///
     /// # Errors
     /// The group has ended, or another process of this node has started.
     pub async fn join(self) -> Result<Node> {
-        let Starting { seed, node, is_new, .. } = self;
+        let Starting { seed, node, .. } = self;
         let line = &node.0.line;
-        node.found_or_follow(&seed.config.member.address).await?;
-        node.begin_process(&seed, is_new).await?;
+        if !seed.config.founds && !line.shared.fence.is_confirmed() && line.is_only_voter() {
+            sleep(COPY_DELAY).await;
+        }
+        node.begin_process(&seed).await?;
         // A core that is still behind would answer with a row that a later entry of the log replaced.
         seed.progress.wait().await;
         let pacer = Pacer::new(seed.writers, seed.config.cores);
@@ -349,86 +403,48 @@ impl Node {
         &self.0.applier
     }
 
-    async fn found_or_follow(&self, address: &str) -> Result<()> {
-        let failed = |error: &dyn std::fmt::Display| Error::Store(format!("raft: {error}"));
-        let Line { id, group, peers } = &self.0.line;
-        if group.is_initialized().await.map_err(|error| failed(&error))? {
-            // The only voter need not wait for an election timeout.
-            if group.voter_ids().eq([*id]) {
-                group.trigger().elect(false).await.map_err(|error| failed(&error))?;
-            }
-            let membership = group.metrics().borrow_watched().membership_config.clone();
-            let others = membership.nodes().filter(|(member, _)| *member != id);
-            others.for_each(|(member, node)| peers.locate(*member, &node.addr));
-        } else if *id == FOUNDER {
-            let members = BTreeMap::from([(*id, BasicNode { addr: address.to_owned() })]);
-            group.initialize(members).await.map_err(|error| failed(&error))?;
-        }
-        let ready = |metrics: &openraft::RaftMetrics<TypeConfig>| {
-            metrics.running_state.is_err()
-                || (metrics.current_leader.is_some()
-                    && metrics.last_applied.map(|id| id.index) >= metrics.last_log_index
-                    && metrics.last_applied.is_some())
-        };
-        // After a power failure, others of the group may come back much later.
-        let metrics = loop {
-            match group.wait(Some(START_REPORT_INTERVAL)).metrics(ready, "the log is applied").await {
-                Err(WaitError::Timeout(..)) => log_line(&still_starting(&group.metrics().borrow_watched())),
-                metrics => break metrics.map_err(|error| failed(&error))?,
-            }
-        };
-        metrics.running_state.map_err(|error| failed(&error))
-    }
-
-    /// Commits the start of this process. From then on, apply ignores what earlier ones of this node proposed.
-    async fn begin_process(
-        &self,
-        NodeSeed { process, readers, config, .. }: &NodeSeed,
-        is_new: bool,
-    ) -> Result<()> {
-        let (node, nonce) = (process.node, random_u64());
-        let folder = &config.wal.directory;
-        let failed = |error: std::io::Error| Error::Store(format!("the log's folder: {error}"));
-        let known = past::read(folder).map_err(failed)?;
-        // The directories of earlier versions remember nothing.
-        let remembers = known.is_some() || is_new;
-        let known = known.unwrap_or_default();
-        past::write(folder, &[&known[..], &[nonce]].concat()).await.map_err(failed)?;
-        let member = Some(config.member.clone());
-        let start = Kind::StartProcess(StartProcess { node: node.into(), nonce, member, known, remembers });
-        let line = &self.0.line;
-        while line.propose(Proposal::of(unix_ms(), vec![Command::new([0; 16], start.clone())])).await
-            != Fate::Committed
-        {
-            if !line.is_running() {
-                return Err(Error::Store("raft: the group has ended".to_owned()));
+    /// Waits for a leader, and until this node has applied all entries that are committed then.
+    async fn catch_up(&self) -> Result<()> {
+        let Inner { line, monitor, .. } = &*self.0;
+        loop {
+            line.group.metrics().borrow_watched().running_state.clone().map_err(|error| failed(&error))?;
+            let may_ask = line.leader().is_some() && (line.shared.fence.is_open() || line.is_only_voter());
+            if may_ask && let Some(index) = monitor.test_quorum().await {
+                line.shared.progress.wait_for(index).await;
+                return Ok(());
             }
             sleep(LEADER_PAUSE).await;
         }
-        let committed = loop {
-            match line.read_index().await {
-                Ok(index) => break index,
-                Err(_) if line.is_running() => {}
-                Err(error) => return Err(error),
-            }
-        };
-        let latest = loop {
-            match readers.read(move |view| read::process(view, node)).await? {
-                (index, latest) if index >= committed => break latest,
-                _ => sleep(CATCH_UP_INTERVAL).await,
-            }
-        };
-        match latest.filter(|latest| latest.nonce == nonce) {
-            Some(latest) => {
-                process.incarnation.get_or_init(|| latest.incarnation);
-                past::write(folder, &[nonce]).await.map_err(failed)
-            }
-            None => Err(Error::Refused(
-                "the cluster knows of a later process of this node than its data directory, which was emptied or is an older \
-                 copy: put the latest one back, or join as a new node"
-                    .to_owned(),
-            )),
+    }
+
+    /// Commits the start of this process. From then on, apply ignores what earlier ones of this node proposed.
+    async fn begin_process(&self, NodeSeed { process, readers, config, .. }: &NodeSeed) -> Result<()> {
+        let (line, node, nonce) = (&self.0.line, process.node, process.nonce);
+        let fence = &line.shared.fence;
+        self.catch_up().await?;
+        let (known, member) = (fence.record_start(nonce).await?, Some(config.member.clone()));
+        let start = StartProcess { node: node.into(), nonce, member, known, remembers: true };
+        let proposal = Proposal::of(unix_ms(), vec![Command::new([0; 16], Kind::StartProcess(start))]);
+        while line.propose(proposal.clone()).await != Fate::Committed && line.is_running() {
+            sleep(LEADER_PAUSE).await;
         }
+        self.catch_up().await?;
+        let latest = readers.read(move |view| read::process(view, node)).await?.1.unwrap_or_default();
+        if latest.nonce != nonce {
+            return Err(fence.mark_stale(&crate::past::ran_elsewhere(latest.incarnation)).await);
+        }
+        process.incarnation.get_or_init(|| latest.incarnation);
+        // A follower applies entries before they are durable in its own log.
+        self.0.wal.flush().await.map_err(|error| failed(&error))?;
+        fence.confirm(nonce, latest.incarnation).await
+    }
+
+    /// The cluster's root credential and region, as far as this node has applied the log; `None` if no node has served S3.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn signing(&self) -> Result<Option<SigningRecord>> {
+        Ok(self.0.readers.read(|view| read::record(view, key::SIGNING)).await?.1)
     }
 
     /// Lets the reads of all cores ask the group's leader, through the Raft core's part of the metadata.
@@ -442,16 +458,22 @@ impl Node {
         let index = |id: Option<crate::types::LogId>| id.map_or(0, |id| id.index);
         let applier = self.0.applier.stats();
         let proposals = self.0.proposals.get();
+        let unavailable = self.0.monitor.unavailable();
+        let has_quorum = matches!(unavailable, None | Some(Unavailable::Behind));
         Stats {
+            unavailable,
+            clock_skew_ms: self.0.line.time().skew_ms,
+            clock_offsets_ms: self.0.monitor.clock_offsets(),
             term: metrics.current_term,
             state: match metrics.state {
                 ServerState::Learner => "learner",
                 ServerState::Follower => "follower",
                 ServerState::Candidate => "candidate",
-                ServerState::Leader => "leader",
+                ServerState::Leader if has_quorum => "leader",
+                ServerState::Leader => "isolated",
                 ServerState::Shutdown => "shutdown",
             },
-            leader: metrics.current_leader,
+            leader: metrics.current_leader.filter(|_| has_quorum),
             voters: metrics.membership_config.membership().voter_ids().collect(),
             last_log: metrics.last_log_index.unwrap_or(0),
             committed: index(metrics.cluster_committed),
@@ -474,13 +496,6 @@ impl Node {
     /// Whether this node leads the group, as far as it knows.
     pub fn leads(&self) -> bool {
         self.0.line.group.metrics().borrow_watched().state == ServerState::Leader
-    }
-
-    /// Whether this node can serve: it sees a leader, and its group runs.
-    pub fn is_ready(&self) -> bool {
-        let metrics = self.0.line.group.metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.running_state.is_ok() && metrics.current_leader.is_some()
     }
 
     /// Makes the store durable, so that the log up to there can be purged.
@@ -523,13 +538,17 @@ async fn bound_log(node: Node, kept_entries: u64) {
         if is_long && last_early.elapsed() >= EARLY_SNAPSHOT_INTERVAL {
             engine::reach!("early-snapshot");
             last_early = now();
-            let _ = node.snapshot().await;
+            if let Err(error) = node.snapshot().await {
+                tracing::warn!("cannot take a snapshot of the metadata: {error}");
+            }
         }
         let snapshot = group.metrics().borrow_watched().snapshot.map_or(0, |last| last.index);
         let upto = if is_long { snapshot } else { snapshot.saturating_sub(kept_entries) };
         if upto > purged {
             purged = upto;
-            let _ = group.trigger().purge_log(upto).await;
+            if let Err(error) = group.trigger().purge_log(upto).await {
+                tracing::warn!("cannot purge the Raft log up to entry {upto}: {error}");
+            }
         }
     }
 }

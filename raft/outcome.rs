@@ -87,6 +87,10 @@ pub enum Outcome {
 pub enum JoinRefusal {
     /// Another node has joined with this token.
     TokenUsed,
+    /// The member that signed the token was removed.
+    IssuerRemoved,
+    /// A member with another key has this id.
+    IdTaken,
     /// The token has expired.
     TokenExpired,
     /// Another member has this name.

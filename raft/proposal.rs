@@ -7,24 +7,25 @@
 //! command, or writes a record, whose fields it does not know.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prost::Message;
 
 use crate::command::{Command, MAX_COMMAND_BYTES};
 use crate::error::corrupt;
+use crate::record::DigestRecord;
 use crate::{Error, Result};
 
-/// The maximum length of what an entry holds besides commands: the version, the time, and the generation.
-pub const FRAME_BYTES: usize = 18;
+/// The maximum length of what an entry holds besides commands: the version, the time, the generation and the stamp.
+pub const FRAME_BYTES: usize = 80;
 /// The maximum length of an encoded entry: the longest command and its frame.
 pub const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + 8 + FRAME_BYTES;
 const VERSION: u8 = 2;
 /// An entry of this version is one command.
 const SINGLE: u8 = 1;
 /// The latest generation of commands and records that this program knows. 2 adds several nodes, 3 settings
-/// of buckets, locks and tags.
-const GENERATION: u32 = 3;
+/// of buckets, locks and tags, 4 stamps and joining members.
+const GENERATION: u32 = 4;
 
 /// The encoded commands of an entry. Clones share them.
 ///
@@ -40,7 +41,7 @@ struct Inner {
 /// The decoded form of an entry.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Commands {
-    /// The time at the node that proposed them, milliseconds since 1970.
+    /// The time at the node that proposed them, milliseconds since 1970. It counts only if there is no stamp.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
     /// The generation of formats that they need.
@@ -49,6 +50,33 @@ pub struct Commands {
     /// The commands, in order.
     #[prost(message, repeated, tag = "3")]
     pub commands: Vec<Command>,
+    /// The leader's stamp. Entries of earlier generations have none.
+    #[prost(message, optional, tag = "4")]
+    pub stamp: Option<Stamp>,
+}
+
+/// The facts that the leader adds to an entry. Times are milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Stamp {
+    /// The cluster's time: the median of the voters' clocks.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    /// A time that a quorum of the voters' clocks has passed. Retentions end by this time.
+    #[prost(uint64, tag = "2")]
+    pub passed_ms: u64,
+    /// The member that proposed the commands; 0 if unknown.
+    #[prost(uint32, tag = "3")]
+    pub proposer: u32,
+    /// The leader's hash of the entries that it had applied.
+    #[prost(message, optional, tag = "4")]
+    pub digest: Option<DigestRecord>,
+}
+
+impl Stamp {
+    /// The stamp of a single clock.
+    pub fn at(unix_ms: u64) -> Stamp {
+        Stamp { at_ms: unix_ms, passed_ms: unix_ms, ..Stamp::default() }
+    }
 }
 
 impl Proposal {
@@ -67,12 +95,41 @@ impl Proposal {
     /// Commands that this node proposes at `at_ms`, milliseconds since 1970. What they add to an entry must add up to at
     /// most [`MAX_ENTRY_BYTES`] less [`FRAME_BYTES`].
     pub fn of(at_ms: u64, commands: Vec<Command>) -> Proposal {
-        let message = Commands { at_ms, generation: GENERATION, commands };
+        let message = Commands { at_ms, generation: GENERATION, commands, stamp: None };
         let mut bytes = Vec::with_capacity(1 + message.encoded_len());
         bytes.push(VERSION);
         message.encode_raw(&mut bytes);
         debug_assert!(bytes.len() <= MAX_ENTRY_BYTES, "an entry of {} bytes", bytes.len());
         Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(Some(message)) }))
+    }
+
+    /// The entry for the leader's log. `self` must come from [`Proposal::of`].
+    pub(crate) fn stamped(&self, stamp: Stamp) -> Proposal {
+        let stamp = Some(stamp);
+        // Concatenated protobuf messages decode as one.
+        let suffix = Commands { stamp, ..Commands::default() };
+        let mut bytes = Vec::with_capacity(self.0.bytes.len() + suffix.encoded_len());
+        bytes.extend_from_slice(&self.0.bytes);
+        suffix.encode_raw(&mut bytes);
+        let decoded = self.decoded().take().map(|commands| Commands { stamp, ..commands });
+        Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(decoded) }))
+    }
+
+    /// Checks that apply can execute an entry from a peer, and keeps the decoded commands for apply.
+    ///
+    /// # Errors
+    /// The entry is malformed, or needs a later version of this program.
+    pub(crate) fn validate(&self) -> Result<()> {
+        let entry = self.take_commands()?;
+        if !entry.commands.iter().all(Command::is_known) {
+            return Err(Error::later_version());
+        }
+        *self.decoded() = Some(entry);
+        Ok(())
+    }
+
+    fn decoded(&self) -> MutexGuard<'_, Option<Commands>> {
+        self.0.decoded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// An entry as the log or a peer holds it.
@@ -90,7 +147,7 @@ impl Proposal {
     /// # Errors
     /// This program can't read the entry.
     pub fn take_commands(&self) -> Result<Commands> {
-        let kept = self.0.decoded.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let kept = self.decoded().take();
         kept.map_or_else(|| decode(&self.0.bytes), Ok)
     }
 }
@@ -106,6 +163,7 @@ fn decode(entry: &[u8]) -> Result<Commands> {
             at_ms: command.at_ms,
             generation: GENERATION,
             commands: vec![command],
+            stamp: None,
         }),
         Some(_) => return Err(Error::later_version()),
         None => return Err(corrupt(WHAT, "empty")),

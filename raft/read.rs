@@ -18,7 +18,8 @@ use std::ops::ControlFlow;
 /// one command. A bucket that does not keep versions has just one per key.
 const MAX_VERSIONS_OF_REPEAT: usize = 1000;
 
-fn record<T: Record>(reader: &impl Reader, row: &[u8]) -> Result<Option<T>> {
+/// The record in a row.
+pub(crate) fn record<T: Record>(reader: &impl Reader, row: &[u8]) -> Result<Option<T>> {
     reader.get(row)?.map(|value| T::from_row(&value)).transpose()
 }
 

@@ -8,7 +8,7 @@
 //!
 //! |     | the log                                 | the store                  | meaning                                                | action                                       |
 //! |-----|-----------------------------------------|----------------------------|--------------------------------------------------------|----------------------------------------------|
-//! | T1  | nothing                                 | nothing                    | a new node, or one killed before it founded its group  | found the group, unless the cores hold blobs |
+//! | T1  | nothing                                 | nothing                    | a new node, or one killed before it founded its group  | found after `init`, else join or refuse      |
 //! | T2  | nothing                                 | a mark                     | the log is gone                                        | refuse                                       |
 //! | T3  | nothing                                 | rows, no mark              | the log is gone                                        | refuse                                       |
 //! | T4  | only the founding entry                 | nothing                    | a crash while the group was founded                    | apply it, lead                               |

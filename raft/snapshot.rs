@@ -98,15 +98,24 @@ pub fn export(reader: &impl Reader, target: Target) -> Result<Mark> {
 /// # Errors
 /// The stream is damaged or not accepted (then nothing was changed), or the store fails.
 pub fn install<K: Kv>(kv: &K, mut source: Source, accept: impl FnOnce(&Mark) -> Result<()>) -> Result<Mark> {
+    let mark = verify(&mut source)?;
+    accept(&mark)?;
+    kv.replace(&mut Rows::start(&mut source)?)?;
+    Ok(mark)
+}
+
+/// Reads a whole stream, and returns its mark. Blocks.
+///
+/// # Errors
+/// The stream is damaged.
+pub fn verify(source: &mut Source) -> Result<Mark> {
     let mut mark = Mark::default();
-    for row in Rows::start(&mut source)? {
+    for row in Rows::start(source)? {
         let (key, value) = row?;
         if key == APPLIED {
             mark = Mark::from_row(&value)?;
         }
     }
-    accept(&mark)?;
-    kv.replace(&mut Rows::start(&mut source)?)?;
     Ok(mark)
 }
 

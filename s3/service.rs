@@ -89,6 +89,7 @@ pub struct Service {
     dates: RefCell<DateCache>,
     request_prefix: u64,
     requests: Cell<u64>,
+    starting: Cell<bool>,
     draining: Cell<bool>,
     drain: Event,
     tls: TlsSource,
@@ -116,6 +117,7 @@ impl Service {
             // Within a process, ids differ by core and count; between processes, by the random part.
             request_prefix: (io::random_u64() << 8 | config.core as u64) << 32,
             requests: Cell::new(0),
+            starting: Cell::new(false),
             draining: Cell::new(false),
             drain: Event::new(),
             tls: config.tls,
@@ -137,6 +139,15 @@ impl Service {
         }
         self.deadlines.expire_all();
         self.counters.connections.get() == 0
+    }
+
+    /// While the node starts, the service answers health checks, and refuses S3 requests with 503.
+    pub fn set_starting(&self, starting: bool) {
+        self.starting.set(starting);
+    }
+
+    pub(crate) fn is_starting(&self) -> bool {
+        self.starting.get()
     }
 
     pub(crate) fn draining(&self) -> bool {

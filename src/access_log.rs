@@ -7,7 +7,7 @@
 //! The file may be renamed at any time: a new one is created under its name.
 
 use crate::config::{AccessLog, LogForm};
-use crate::error::{Error, Result, note};
+use crate::error::{Error, Result};
 use crate::files;
 use crate::metrics::Board;
 use serde::Serialize;
@@ -356,7 +356,7 @@ impl Sink {
             Ok(()) => self.failed = false,
             Err(error) if !self.failed => {
                 self.failed = true;
-                note(format_args!("the access log cannot be written: {error}"));
+                tracing::error!("the access log cannot be written: {error}");
             }
             Err(_) => {}
         }

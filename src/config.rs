@@ -3,6 +3,7 @@
 use crate::cpus::CpuList;
 use crate::data_dir::CORES_MAX;
 use crate::error::{Error, Result};
+use crate::event_log;
 use crate::keys::KeySource;
 use s3::health::HealthPath;
 use s3::service::Settings;
@@ -35,7 +36,7 @@ pub struct Config {
     /// The cluster port; `None` takes the one that `init` recorded.
     pub listen: Option<SocketAddr>,
     /// What other nodes dial; `None` keeps what was recorded.
-    pub advertise: Option<SocketAddr>,
+    pub advertise: Option<String>,
     /// The admin port.
     pub admin: SocketAddr,
     /// How S3 is served on its ports.
@@ -46,6 +47,8 @@ pub struct Config {
     pub cpus: Option<CpuList>,
     /// Certificate and key of the S3 port.
     pub tls: Option<TlsFiles>,
+    /// The event log.
+    pub event_log: event_log::Settings,
     /// The access log.
     pub access_log: AccessLog,
     /// How many bytes a second repair may move; `None` follows the number of cores.
@@ -66,6 +69,7 @@ impl Default for Config {
             cores: None,
             cpus: None,
             tls: None,
+            event_log: event_log::Settings::default(),
             access_log: AccessLog { form: LogForm::Off, file: None },
             repair_rate: None,
             keys: Vec::new(),
@@ -109,6 +113,22 @@ pub fn parse_address(text: &str) -> std::result::Result<SocketAddr, String> {
         None => text.to_owned(),
     };
     numeric.parse().map_err(|_| "an address is IP:PORT, such as 127.0.0.1:9000 or [::]:9000".to_owned())
+}
+
+/// Parses an address that other nodes dial: `IP:PORT` or `NAME:PORT`. A name is not resolved here.
+pub fn parse_host_port(text: &str) -> std::result::Result<String, String> {
+    if let Ok(address) = parse_address(text) {
+        return Ok(address.to_string());
+    }
+    // Container runtimes give out names with underscores.
+    let is_name =
+        |host: &str| check_domain(&host.replace('_', "x")).is_ok() && host.contains(char::is_alphabetic);
+    match text.rsplit_once(':') {
+        Some((host, port)) if is_name(host) && port.parse::<u16>().is_ok_and(|port| port > 0) => {
+            Ok(text.to_owned())
+        }
+        _ => Err("an address is HOST:PORT, such as node1.example.com:7946 or 192.0.2.7:7946".to_owned()),
+    }
 }
 
 /// Parses a number of bytes: `1000`, `500GB`, `10TiB`.
@@ -199,6 +219,10 @@ mod tests {
     fn addresses_take_an_ip_or_localhost_and_a_port() {
         assert_eq!(parse_address("localhost:9000").unwrap(), S3_ADDRESS);
         assert!(parse_address("[::1]:1").is_ok());
+        assert!(["pod-0.ns:1", "a_b:1", "[::1]:1"].iter().all(|good| parse_host_port(good).is_ok()));
+        assert!(
+            ["pod", ":1", "a b:1", "pod:0", "1.2.3.999:1"].iter().all(|bad| parse_host_port(bad).is_err())
+        );
         assert!(parse_address("9000").is_err());
         assert!(parse_address("127.0.0.1:99999").is_err());
     }

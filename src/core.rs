@@ -1,7 +1,8 @@
 //! One core's life: its segments, its share of the metadata, its ports; then draining.
 
-use std::cell::Cell;
+use std::cell::{Cell, LazyCell};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,10 +10,11 @@ use std::time::Duration;
 
 use engine::heal::Pace;
 use engine::ids::DataId;
-use engine::io::{Listener, sleep, spawn, timeout};
+use engine::io::{self, Listener, sleep, spawn, timeout};
 use engine::peer::{ByteStore, Fleet, Home};
 use engine::segment::{Config, Files};
-use raft::command::{CreateBucket, Join, JoinRefusal, Kind, Outcome, TellTime};
+use futures_lite::future;
+use raft::command::{CreateBucket, Join, JoinRefusal, Kind, Outcome};
 use raft::record::{Bytes16, MemberRecord, ReleasedBlob};
 use raft::{Metadata, NodeSeed};
 use s3::service::{Service, ServiceConfig};
@@ -22,9 +24,10 @@ use crate::admin::serve_admin;
 use crate::cluster::admission::{Admission, Candidate};
 use crate::cluster::neighbours::Neighbours;
 use crate::cluster::server::{Answers, serve_cluster};
-use crate::data_dir::{LOG_FOLDER, METADATA_FOLDER};
+use crate::data_dir::{FOUNDING_MARK, LOG_FOLDER, METADATA_FOLDER};
 use crate::encryption::KeyKeeper;
 use crate::error::Error;
+use crate::health::HealthCheck;
 use crate::latch::Latch;
 use crate::node::{InnerPorts, Shared, end};
 use crate::repair::{RepairCounts, Repairer};
@@ -38,14 +41,19 @@ pub const DRAIN_LIMIT: Duration = Duration::from_secs(20);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause between two attempts to make the first bucket.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Interval at which a node tells the others what time it is.
-const TIME_INTERVAL: Duration = Duration::from_secs(60);
+/// How long closing the segments and the log may take. Only a disk that hangs takes longer.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a call to a node that is starting waits for the start.
+const START_WAIT: Duration = Duration::from_secs(8);
 /// Interval between reports of the core's counters.
 const REPORT_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 1 });
 
 /// Runs core `core` from start to end.
 pub async fn run(core: usize, shared: Arc<Shared>) {
     let Some(parts) = shared.take_parts(core) else { return };
+    if core == 0 {
+        spawn(serve_admin(bind("the admin port", shared.plan.addresses.admin), shared.plan.board.clone()));
+    }
     let config = Config { sizes: shared.plan.sizes, ..Config::new(&shared.disk, core) };
     let home = match Home::open(config).await {
         Ok(home) => home,
@@ -57,9 +65,16 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
     let files = Rc::new(Files::new(&shared.plan.config.data_dir));
     let bytes = ByteStore::start(parts.bytes, home.clone(), files);
     let metadata = parts.metadata.start(&bytes);
-    let neighbours = Neighbours::start(&shared.plan.inner, parts.handover, &bytes, &shared.doubts);
+    let neighbours =
+        Neighbours::start(&shared.plan.inner, parts.handover, &bytes, &shared.doubts, metadata.nonce());
     let learner = neighbours.clone();
     metadata.watch_members(move |members| learner.learn(members));
+    let service =
+        LazyCell::new(|| open_s3(core, &shared, &metadata, &neighbours.fleet, &bytes, parts.spread));
+    // Without health checks, a closed port tells a load balancer best that the node does not serve yet.
+    if shared.plan.config.settings.health.is_some() {
+        LazyCell::force(&service);
+    }
     let mut group = None;
     if let Some((seed, opener)) = parts.group {
         match take_part(seed, &shared, &metadata, &neighbours).await {
@@ -69,6 +84,9 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
         drop(opener);
     }
     shared.group_started.wait().await;
+    if shared.start_cancelled.load(Ordering::Acquire) {
+        return close(&shared, &bytes, group).await;
+    }
     bytes.set_incarnation(metadata.incarnation());
     metadata.start_reclaim(Box::new(move |records| Box::pin(reclaim(home.clone(), records))));
     let Upkeep { swept, repaired } = look_after_blobs(&shared, &metadata, &bytes, &neighbours.fleet);
@@ -77,10 +95,7 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
     {
         make_bucket(&metadata, name, &shared.plan.shutdown).await;
     }
-    if group.is_some() {
-        spawn(tell_time(metadata.clone()));
-    }
-    let service = open_ports(core, &shared, &metadata, &neighbours.fleet, &bytes, parts.spread);
+    service.iter().for_each(|service| service.set_starting(false));
     spawn(report::every(
         REPORT_INTERVAL,
         core,
@@ -90,41 +105,45 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
             bytes: bytes.clone(),
             metadata: metadata.clone(),
             store: store.clone(),
-            group: group.clone(),
             repaired,
             neighbours: neighbours.clone(),
         },
     ));
     shared.core_serves();
     shared.plan.shutdown.wait().await;
-    let all_ended = match &service {
+    if core == 0 {
+        tracing::info!("shutting down");
+        shared.plan.board.set_waits_for(vec!["its shutdown".to_owned()]);
+    }
+    let all_ended = match &*service {
         Some(service) => service.drain(DRAIN_LIMIT).await,
         None => true,
     };
+    close(&shared, &bytes, group).await;
+    if swept.get() && all_ended && !store.may_hold_leftovers() {
+        shared.tidy.fetch_add(1, Ordering::AcqRel);
+    }
+}
+
+/// Closes a core's segments and its part of the Raft group, once all cores have finished their requests.
+async fn close(shared: &Shared, bytes: &ByteStore, group: Option<raft::Node>) {
     shared.drained.fetch_add(1, Ordering::AcqRel);
     // Others may still need this core's segments, and core 0's log.
     while shared.drained.load(Ordering::Acquire) < shared.cores {
         sleep(CHECK_INTERVAL).await;
     }
-    bytes.home().close().await;
-    if swept.get() && all_ended && !store.may_hold_leftovers() {
-        shared.tidy.fetch_add(1, Ordering::AcqRel);
-    }
-    if let Some(group) = group
-        && let Err(error) = group.stop().await
-    {
-        end(&Error::failed(format!("the metadata did not close: {error}")));
-    }
-}
-
-/// Tells the others what time it is here: a retention ends once two nodes say so, and an idle one says nothing else.
-async fn tell_time(metadata: Metadata) {
-    loop {
-        sleep(TIME_INTERVAL).await;
-        if metadata.members().len() > 1 {
-            // What fails is told next time.
-            let _ = metadata.commit(Kind::TellTime(TellTime {})).await;
+    let closed = async {
+        bytes.home().close().await;
+        if let Some(group) = group
+            && let Err(error) = group.stop().await
+        {
+            end(&Error::failed(format!("the metadata did not close: {error}")));
         }
+    };
+    if timeout(CLOSE_TIMEOUT, closed).await.is_err() {
+        end(&Error::failed(format!(
+            "the data directory did not close within {CLOSE_TIMEOUT:?}: check the disk"
+        )));
     }
 }
 
@@ -169,7 +188,7 @@ async fn take_part(
 ) -> raft::Result<raft::Node> {
     let starting = seed.open(no_blobs(shared), neighbours.peers()).await?;
     neighbours.answer_with(starting.answers());
-    let InnerPorts { record, cluster_tls } = &shared.plan.inner;
+    let InnerPorts { record, cluster_tls, .. } = &shared.plan.inner;
     let (attending, surveying, knowing) = (neighbours.clone(), neighbours.clone(), neighbours.clone());
     let keeper = Rc::new(KeyKeeper {
         metadata: metadata.clone(),
@@ -177,21 +196,20 @@ async fn take_part(
         neighbours: neighbours.clone(),
         board: shared.plan.board.clone(),
     });
-    let (encrypting, ready) = (keeper.clone(), shared.group_started.clone());
-    let (admitting, fleet, started) =
-        (metadata.clone(), neighbours.fleet.clone(), shared.group_started.clone());
+    let (encrypting, ready) = (keeper.clone(), shared.clone());
+    let (admitting, fleet, started) = (metadata.clone(), neighbours.fleet.clone(), shared.clone());
     let answers = Answers {
         record: record.clone(),
         board: shared.plan.board.clone(),
         admit: Some(Rc::new(move |candidate| {
             let (metadata, fleet, started) = (admitting.clone(), fleet.clone(), started.clone());
             Box::pin(async move {
-                started.wait().await;
+                has_started(&started).await?;
                 admit(metadata, fleet, candidate).await
             })
         })),
         attend: Some(Rc::new(move |hello, stream| attending.adopt(hello, stream))),
-        objection: Rc::new(move |node, number| knowing.objection(node, number)),
+        authorize: Rc::new(move |hello, key| Box::pin(knowing.clone().authorize(hello, key))),
         repair_rate: shared.repair_rate.clone(),
         survey: Some(Rc::new(move |ask| {
             let neighbours = surveying.clone();
@@ -200,17 +218,54 @@ async fn take_part(
         encrypt: Some(Rc::new(move |rotate| {
             let (keeper, ready) = (encrypting.clone(), ready.clone());
             Box::pin(async move {
-                ready.wait().await;
+                has_started(&ready).await?;
                 keeper.change(rotate).await.map(|record| Encryption::of(record, 0))
             })
         })),
     };
     let listener = bind("the cluster", shared.plan.addresses.listen);
     spawn(serve_cluster(listener, cluster_tls.clone(), Rc::new(answers)));
-    let node = starting.join().await?;
+    let node = starting.node();
     node.serve_reads(metadata);
+    let mut health = HealthCheck::new(shared.clone(), node.clone(), metadata.clone(), neighbours.clone());
+    let cancelled = async {
+        shared.plan.shutdown.wait().await;
+        tracing::info!("shutting down before the start is complete");
+        shared.start_cancelled.store(true, Ordering::Release);
+        Ok(node.clone())
+    };
+    future::or(starting.join(), future::or(cancelled, health.run())).await?;
+    if shared.start_cancelled.load(Ordering::Acquire) {
+        return Ok(node);
+    }
+    let founded = remove_founding_mark(&shared.plan.config.data_dir).await;
+    founded
+        .map_err(|error| raft::Error::Store(format!("cannot remove the file {FOUNDING_MARK}: {error}")))?;
+    neighbours.set_started();
+    health.check().await;
+    spawn(async move { health.run::<()>().await });
     spawn(keeper.run(node.clone()));
     Ok(node)
+}
+
+/// Waits until the node can commit commands.
+async fn has_started(shared: &Shared) -> Result<(), String> {
+    match timeout(START_WAIT, shared.group_started.wait()).await {
+        Ok(()) if shared.start_cancelled.load(Ordering::Acquire) => {
+            Err("the node is shutting down".to_owned())
+        }
+        Ok(()) => Ok(()),
+        Err(_) => Err(format!("the node still waits for {}", shared.plan.board.waits_for().join(", "))),
+    }
+}
+
+async fn remove_founding_mark(data_dir: &Path) -> std::io::Result<()> {
+    let mark = data_dir.join(FOUNDING_MARK);
+    if !io::file_exists(&mark) {
+        return Ok(());
+    }
+    io::remove_file(&mark).await?;
+    io::sync_dir(data_dir).await
 }
 
 /// Makes a node a member.
@@ -226,23 +281,28 @@ async fn admit(metadata: Metadata, fleet: Fleet, candidate: Candidate) -> Result
     let member = MemberRecord {
         node_id: candidate.node.0.into(),
         name: candidate.name.clone(),
-        address: candidate.address.to_string(),
+        address: candidate.address,
+        public_key: candidate.key,
         host: candidate.host,
         zone: candidate.zone,
         capacity_bytes: candidate.capacity_bytes,
         ..MemberRecord::default()
     };
     let token_id = Bytes16::from_slice(&candidate.token).ok_or("the token has an id of another length")?;
-    let join = Join { token_id, expires_ms: candidate.token_expires_ms, member: Some(member), replaces };
+    let join = Join {
+        token_id,
+        expires_ms: candidate.token_expires_ms,
+        member: Some(member),
+        replaces,
+        issuer: candidate.token_issuer,
+    };
     let outcome = metadata.commit(Kind::Join(join)).await;
     let number = match outcome.map_err(|error| error.to_string())? {
         Outcome::Joined { number } => number,
         Outcome::JoinRefused(refusal) => return Err(refused(refusal, &candidate.name)),
         other => return Err(format!("the cluster answered {other:?}")),
     };
-    let addresses =
-        metadata.members().iter().filter_map(|member| member.record.address.parse().ok()).collect();
-    Ok(Admission { number, members: addresses })
+    Ok(Admission { number, members: metadata.members().to_vec() })
 }
 
 fn refused(refusal: JoinRefusal, name: &str) -> String {
@@ -251,6 +311,13 @@ fn refused(refusal: JoinRefusal, name: &str) -> String {
             "another node has joined with this token: make one with `hamster token`".to_owned()
         }
         JoinRefusal::TokenExpired => "the token has expired: make another with `hamster token`".to_owned(),
+        JoinRefusal::IssuerRemoved => {
+            "the node that made this token is not a member: make another with `hamster token` at a member"
+                .to_owned()
+        }
+        JoinRefusal::IdTaken => {
+            "a member with another key has this node's id: join with a new data directory".to_owned()
+        }
         JoinRefusal::NameTaken => format!("another member is called {name}: give this node another --node"),
         JoinRefusal::Removed => {
             "this node was removed from the cluster: join with a new data directory".to_owned()
@@ -286,8 +353,8 @@ fn bind(what: &str, address: SocketAddr) -> Listener {
     }
 }
 
-/// Binds the ports of this core and starts serving them.
-fn open_ports(
+/// Binds the S3 ports of this core. The service refuses requests until it is told that the node has started.
+fn open_s3(
     core: usize,
     shared: &Arc<Shared>,
     metadata: &Metadata,
@@ -296,9 +363,6 @@ fn open_ports(
     (spread, inbox): (Spread, Inbox),
 ) -> Option<Rc<Service>> {
     let plan = &shared.plan;
-    if core == 0 {
-        spawn(serve_admin(bind("the admin port", plan.addresses.admin), Arc::clone(&plan.board)));
-    }
     let credentials = plan.credentials.clone()?;
     let listeners: Vec<_> = plan.addresses.s3.iter().map(|address| bind("S3", *address)).collect();
     let (tls, logger, board) = (plan.s3_tls.clone(), plan.logger.clone(), plan.board.clone());
@@ -314,6 +378,7 @@ fn open_ports(
         ready: Box::new(move || board.waits_for().is_empty()),
     };
     let service = Service::new(config, metadata.clone(), bytes.clone(), fleet.clone());
+    service.set_starting(true);
     s3::serve(&service, listeners, inbox);
     Some(service)
 }

@@ -5,6 +5,7 @@
 
 use crate::error::{Error, Result};
 use crate::files::{self, Secrecy};
+use engine::hash::{Checksum, ChecksumAlgorithm};
 use std::fmt;
 use std::path::Path;
 use zeroize::Zeroizing;
@@ -13,6 +14,8 @@ use zeroize::Zeroizing;
 pub const ACCESS_KEY_ID: &str = "HAMSTER_ACCESS_KEY_ID";
 /// The variable with the secret; with `_FILE` appended, the variable that names a file with it.
 pub const SECRET_ACCESS_KEY: &str = "HAMSTER_SECRET_ACCESS_KEY";
+/// The variables of the previous credential, which a node also accepts while the root credential is changed.
+const OLD: [&str; 2] = ["HAMSTER_OLD_ACCESS_KEY_ID", "HAMSTER_OLD_SECRET_ACCESS_KEY"];
 const QUICKSTART_FILE: &str = "quickstart.env";
 
 /// An access key and its secret.
@@ -49,17 +52,44 @@ impl Credentials {
         }
         Ok(Self { access_key_id: access_key_id.to_owned(), secret_access_key })
     }
+
+    /// A number by which the members of a cluster compare their credentials: the start of a SHA-256, salted with the cluster's id.
+    pub fn fingerprint(&self, cluster: &[u8]) -> u64 {
+        let text = Zeroizing::new(
+            [cluster, self.access_key_id.as_bytes(), b":", self.secret_access_key.as_bytes()].concat(),
+        );
+        let hash = Checksum::of(ChecksumAlgorithm::Sha256, &text);
+        hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
+    }
 }
 
 /// The credential in the environment, if there is one. `variable` looks up a name.
 pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Credentials>> {
-    let id = one_of(&variable, ACCESS_KEY_ID)?;
-    let secret = one_of(&variable, SECRET_ACCESS_KEY)?;
+    pair(&variable, [ACCESS_KEY_ID, SECRET_ACCESS_KEY])
+}
+
+/// The credentials that a node accepts: `root`, and then the previous credential if the environment has it.
+pub fn accepted(root: Credentials, variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Credentials>> {
+    let old = pair(&variable, OLD)?;
+    if old.as_ref().is_some_and(|old| old.access_key_id == root.access_key_id) {
+        return Err(Error::usage(format!(
+            "{ACCESS_KEY_ID} equals {}: give the new credential a new access key id",
+            OLD[0]
+        )));
+    }
+    Ok([root].into_iter().chain(old).collect())
+}
+
+fn pair(
+    variable: &impl Fn(&str) -> Option<String>,
+    [id_name, secret_name]: [&str; 2],
+) -> Result<Option<Credentials>> {
+    let (id, secret) = (one_of(variable, id_name)?, one_of(variable, secret_name)?);
     match (id, secret) {
         (Some(id), Some(secret)) => Ok(Some(Credentials::new(&id, secret)?)),
         (None, None) => Ok(None),
-        (Some(_), None) => Err(unpaired(ACCESS_KEY_ID, SECRET_ACCESS_KEY)),
-        (None, Some(_)) => Err(unpaired(SECRET_ACCESS_KEY, ACCESS_KEY_ID)),
+        (Some(_), None) => Err(unpaired(id_name, secret_name)),
+        (None, Some(_)) => Err(unpaired(secret_name, id_name)),
     }
 }
 
@@ -117,7 +147,11 @@ fn random() -> Credentials {
     Credentials { access_key_id, secret_access_key: secret }
 }
 
-fn one_of(variable: &impl Fn(&str) -> Option<String>, name: &str) -> Result<Option<Zeroizing<String>>> {
+/// The value of a variable, or the content of the file that the variable with `_FILE` appended names.
+pub(crate) fn one_of(
+    variable: &impl Fn(&str) -> Option<String>,
+    name: &str,
+) -> Result<Option<Zeroizing<String>>> {
     let file_name = format!("{name}_FILE");
     match (variable(name).map(Zeroizing::new), variable(&file_name)) {
         (Some(_), Some(_)) => Err(Error::usage(format!("both {name} and {file_name} are set: unset one"))),

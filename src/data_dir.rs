@@ -7,6 +7,7 @@
 //! | `cores`          | the number of cores the segments are divided over | here                   |
 //! | `addresses`      | where the running node listens                    | here                   |
 //! | `clean`          | the mark of a clean shutdown                      | here                   |
+//! | `founding`       | lets the first start after `init` found the group | `src/identity`         |
 //! | `quickstart.env` | the credential that `quickstart` made             | [`crate::credentials`] |
 //!
 //! The cores' own files (segments, log, metadata) are described with them. Each file here is written whole under
@@ -49,6 +50,10 @@ pub const CORES_MAX: u16 = 256;
 const CORES_FILE: &str = "cores";
 /// The file that a clean shutdown leaves: without it the next start looks for bytes that nothing refers to.
 const CLEAN_MARK: &str = "clean";
+
+/// The file with which `init` lets the first start found the Raft group. It is removed before the node serves. It is outside of
+/// `identity/`, so that a restored identity founds no second group.
+pub const FOUNDING_MARK: &str = "founding";
 
 /// The folders of the log and of the metadata.
 pub const LOG_FOLDER: &str = "raft";

@@ -86,7 +86,13 @@ impl KeyKeeper {
             return Err(format!("this node does not have the master key {}", shown(*lacking)));
         }
         let number = u32::from(self.neighbours.number());
-        for member in self.neighbours.survey(true).await.iter().filter(|member| member.number != number) {
+        for member in self
+            .neighbours
+            .survey(true)
+            .await
+            .iter()
+            .filter(|member| member.number != number && member.state != "joining")
+        {
             let Some(status) = &member.status else {
                 return Err(format!("{} does not answer: every member has to show its keys", member.name));
             };

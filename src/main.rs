@@ -12,11 +12,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     end_on_panic();
     let arguments = std::env::args_os().skip(1).collect();
-    match hamster::cli::run(arguments, &mut std::io::stdout()) {
+    let result = hamster::cli::run(arguments, &mut std::io::stdout());
+    let is_logged = hamster::event_log::finish(result.as_ref().err());
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let line = error.to_string();
-            if !line.is_empty() {
+            if !line.is_empty() && !is_logged {
                 // If standard error is closed, there is nobody left to tell.
                 let _ = writeln!(std::io::stderr(), "hamster: {line}");
             }

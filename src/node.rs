@@ -1,6 +1,6 @@
 //! Assembles a node: what its cores share, the start of their executors, and its orderly end.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use engine::io::{DiskSpace, run_executors};
@@ -8,7 +8,7 @@ use engine::peer;
 use engine::seal::KeyRing;
 use engine::segment::Sizes;
 use raft::kv::{FjallKv, Kv};
-use raft::record::MemberRecord;
+use raft::record::{MemberRecord, SigningRecord};
 use raft::{GroupConfig, MetadataSeed, NodeSeed, OnFatal};
 use s3::sigv4::keys::Credentials;
 use s3::{Inbox, Spread};
@@ -18,7 +18,7 @@ use crate::cluster::neighbours::Handover;
 use crate::cluster::tls::ClusterKeys;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_OF_CORE};
 use crate::core;
-use crate::data_dir::{Addresses, LOG_FOLDER, METADATA_FOLDER};
+use crate::data_dir::{Addresses, FOUNDING_MARK, LOG_FOLDER, METADATA_FOLDER};
 use crate::error::{Error, Result};
 use crate::identity::NodeRecord;
 use crate::latch::{Latch, Opener};
@@ -68,6 +68,10 @@ pub struct InnerPorts {
     pub record: NodeRecord,
     /// What the cluster port speaks TLS with.
     pub cluster_tls: Arc<ClusterKeys>,
+    /// The key in the node's certificate.
+    pub public_key: Vec<u8>,
+    /// The fingerprints of the credentials that the S3 port accepts, the root credential first.
+    pub credentials: Vec<u64>,
 }
 
 #[cfg(sim)]
@@ -91,7 +95,12 @@ impl InnerPorts {
         };
         let minted = crate::identity::mint(record.clone());
         let keys = minted.and_then(|(identity, _)| ClusterKeys::new(identity));
-        InnerPorts { record, cluster_tls: keys.expect("keys") }
+        InnerPorts {
+            record,
+            cluster_tls: keys.expect("keys"),
+            public_key: Vec::new(),
+            credentials: Vec::new(),
+        }
     }
 }
 
@@ -100,7 +109,7 @@ pub fn describe(record: &NodeRecord, addresses: &Addresses, cores: usize) -> Mem
     MemberRecord {
         node_id: record.node_id().0.into(),
         name: record.node_name.clone(),
-        address: record.advertised(addresses.listen).to_string(),
+        address: record.advertised(addresses.listen),
         host: record.host.clone(),
         zone: record.zone.clone(),
         capacity_bytes: record.capacity_bytes,
@@ -122,6 +131,8 @@ pub struct Shared {
     pub started_ms: u64,
     /// Opens once this node's part of the Raft group has applied its log.
     pub group_started: Latch,
+    /// Set before `group_started` opens if the node was told to stop first.
+    pub start_cancelled: AtomicBool,
     /// Cores that have opened their segments, and the entries of blobs that they found.
     opened: AtomicUsize,
     found: AtomicUsize,
@@ -181,6 +192,7 @@ impl Shared {
             disk,
             started_ms: engine::io::unix_ms(),
             group_started,
+            start_cancelled: AtomicBool::new(false),
             opened: AtomicUsize::new(0),
             found: AtomicUsize::new(0),
             serving: AtomicUsize::new(0),
@@ -200,7 +212,9 @@ impl Shared {
     /// Records that one more core has opened its segments, with this many entries of blobs.
     pub fn core_opened(&self, entries: usize) {
         self.found.fetch_add(entries, Ordering::AcqRel);
-        self.opened.fetch_add(1, Ordering::AcqRel);
+        if self.opened.fetch_add(1, Ordering::AcqRel) + 1 == self.cores {
+            self.plan.board.set_waits_for(vec!["metadata".to_owned()]);
+        }
     }
 
     /// Entries of blobs that all cores found; `None` until all have opened their segments.
@@ -223,6 +237,9 @@ impl Shared {
 
 /// Ends the process with one line: what is durable stays, what was not acknowledged may be lost.
 pub fn end(error: &Error) -> ! {
+    if crate::event_log::finish(Some(error)) {
+        std::process::exit(error.exit_code().into());
+    }
     engine::io::end_process(&format!("hamster: {error}"), error.exit_code())
 }
 
@@ -244,9 +261,16 @@ pub fn run(startup: Startup) -> Result<()> {
     })?;
     let disk = DiskSpace::new(data.path());
     let number = plan.inner.record.number().into();
-    let member = describe(&plan.inner.record, &plan.addresses, cores);
+    let signing = |&credential| SigningRecord { credential, region: plan.config.settings.region.clone() };
+    let member = MemberRecord {
+        public_key: plan.inner.public_key.clone(),
+        signing: plan.inner.credentials.first().map(signing),
+        ..describe(&plan.inner.record, &plan.addresses, cores)
+    };
+    // An interrupted `init` leaves its mark to a later `join`.
+    let founds = number == 1 && data.path().join(FOUNDING_MARK).exists();
     let group = GroupConfig::new(number, data.path().join(LOG_FOLDER), disk, cores, on_fatal());
-    let group = GroupConfig { member, ..group };
+    let group = GroupConfig { member, founds, ..group };
     let shared = Shared::assemble(plan, group, Arc::new(kv))?;
     let tidy = shared.tidy.clone();
     let executors = run_executors(cores, move |core| core::run(core, shared.clone()))

@@ -27,8 +27,6 @@ pub struct Sources {
     pub bytes: ByteStore,
     pub metadata: Metadata,
     pub store: Store,
-    /// The Raft group, on the core that hosts it.
-    pub group: Option<raft::Node>,
     /// What repair has found and done.
     pub repaired: Rc<Cell<RepairCounts>>,
     pub neighbours: Rc<Neighbours>,
@@ -37,14 +35,13 @@ pub struct Sources {
 /// Maximum length of `/proc/self/status`.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
-/// Publishes a core's numbers at every interval, forever, and tells other nodes whether the disk is full. The core that
-/// hosts the Raft group also publishes those of the group and of the process.
+/// Publishes a core's numbers at every interval, forever, and tells other nodes whether the disk is full. Core 0
+/// also publishes the numbers of the process.
 pub async fn every(interval: Duration, core: usize, shared: Arc<Shared>, sources: Sources) {
     loop {
         shared.plan.board.publish(u16::try_from(core).unwrap_or(u16::MAX), core_stats(&sources));
         sources.neighbours.fleet.tell_full();
-        if let Some(group) = &sources.group {
-            shared.plan.board.publish_raft(group.stats());
+        if core == 0 {
             shared.plan.board.publish_system(system(&shared.plan.config.data_dir));
         }
         sleep(interval).await;
@@ -141,7 +138,7 @@ fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
 /// Prints what recovery found damaged in a core's segments. It stays in place for repair and is never dropped silently.
 pub fn damage(core: usize, store: &Store) {
     for damage in store.report().damage {
-        io::log_line(&format!("hamster: core {core}: damaged: {damage:?}"));
+        tracing::error!("core {core}: damaged: {damage:?}");
     }
 }
 

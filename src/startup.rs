@@ -30,11 +30,11 @@ pub struct Startup {
     pub plan: Plan,
 }
 
-/// Checks the machine, and takes from it what the node needs.
+/// Checks the machine, and takes from it what the node needs. `credentials` begins with the root credential.
 pub fn prepare(
     mut config: Config,
     data: DataDir,
-    credentials: Option<Credentials>,
+    mut credentials: Vec<Credentials>,
     first_bucket: Option<String>,
     ready: Ready,
 ) -> Result<Startup> {
@@ -53,11 +53,12 @@ pub fn prepare(
         admin: checks::port("--admin", config.admin)?,
     };
     let keys = Arc::new(keys::load(&config.keys, &record.cluster)?);
+    let public_key = identity.public_key()?;
     let cluster_tls = ClusterKeys::new(identity)?;
     let s3_tls = config.tls.as_ref().map(S3Tls::load).transpose()?;
     let board = Board::new(cores);
     let (logger, log_writer) = access_log::start(&config.access_log, &board)?.unzip();
-    config.advertise.map(|address| identity::advertise(&data, &mut record, address)).transpose()?;
+    config.advertise.as_ref().map(|address| identity::advertise(&data, &mut record, address)).transpose()?;
     data.fix_cores(cores)?;
     data.close_folders(cores)?;
     data.note_addresses(&addresses)?;
@@ -66,15 +67,16 @@ pub fn prepare(
     let unclean = !data.take_clean_mark()?;
     config.data_dir = data.path().to_owned();
     let s3_is_on = !config.s3.is_empty();
+    credentials.retain(|_| s3_is_on);
+    let fingerprints = credentials.iter().map(|credential| credential.fingerprint(&record.cluster)).collect();
+    let signer = |pair: Credentials| (pair.access_key_id, Secret::new(pair.secret_access_key.as_str()));
     let plan = Plan {
         config,
         connections_per_core: checks::connections_per_core(open_files, cores),
         sizes: Sizes::default(),
-        credentials: credentials
-            .filter(|_| s3_is_on)
-            .map(|root| Signers::single(root.access_key_id, Secret::new(root.secret_access_key.as_str()))),
+        credentials: s3_is_on.then(|| Signers::new(credentials.into_iter().map(signer))),
         keys,
-        inner: InnerPorts { record, cluster_tls },
+        inner: InnerPorts { record, cluster_tls, public_key, credentials: fingerprints },
         s3_tls,
         board,
         logger,

@@ -45,6 +45,9 @@ pub struct Status {
     /// The fingerprints of the master keys that this node has.
     #[prost(string, repeated, tag = "11")]
     pub master_keys: Vec<String>,
+    /// Problems that do not keep the node from serving.
+    #[prost(string, repeated, tag = "20")]
+    pub warnings: Vec<String>,
 }
 
 /// How the cluster encrypts. Master keys are named by their fingerprints.
@@ -99,7 +102,7 @@ pub struct Member {
     /// The version that it last started with.
     #[prost(string, tag = "9")]
     pub version: String,
-    /// What it does in the cluster: active, out or draining.
+    /// What it does in the cluster: joining, active, out or draining.
     #[prost(string, tag = "10")]
     pub state: String,
     /// Whether the node that answers can reach it.
@@ -109,6 +112,9 @@ pub struct Member {
     #[prost(message, optional, boxed, tag = "12")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<Box<Status>>,
+    /// Its pinned public key, in hex.
+    #[prost(string, tag = "20")]
+    pub public_key: String,
 }
 
 /// One core. Rates and latencies cover the last 5 to 10 seconds, unless a field says otherwise.
@@ -260,6 +266,7 @@ pub fn gather(record: &NodeRecord, board: &Board, mut members: Vec<Member>) -> S
         number: record.number().into(),
         uptime_ms: board.uptime().as_millis() as u64,
         waits_for: board.waits_for(),
+        warnings: board.health().warnings,
         members,
         cores: (0..board.cores())
             .filter_map(|core| board.span(core).map(|span| of_core(core, &span)))
@@ -392,6 +399,7 @@ pub fn table(status: &Status) -> String {
         );
     }
     keys(&mut out, status);
+    problems(&mut out, status);
     out.push('\n');
     let heads = [
         "member",
@@ -421,6 +429,20 @@ pub fn table(status: &Status) -> String {
     ];
     columns(&mut out, &heads, status.cores.iter().map(core_row).collect());
     out
+}
+
+/// The nodes that are not ready, and the warnings of all nodes that have answered.
+fn problems(out: &mut String, status: &Status) {
+    for node in status.all() {
+        let member = status.members.iter().find(|member| member.number == node.number);
+        let name = member.map_or("a node", |member| &member.name);
+        if node.number != status.number && !node.waits_for.is_empty() {
+            let _ = writeln!(out, "health  {name} is NOT READY: it waits for {}", node.waits_for.join(", "));
+        }
+        for warning in &node.warnings {
+            let _ = writeln!(out, "health  {name}: {warning}");
+        }
+    }
 }
 
 /// How the cluster encrypts, and which nodes can't take part in it.

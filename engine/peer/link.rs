@@ -168,6 +168,13 @@ impl Link {
         self.0.traffic.get()
     }
 
+    /// Ends the connection and all of its channels.
+    pub fn close(&self) {
+        self.0.reason.get_or_init(|| Rc::new(io::ErrorKind::ConnectionAborted.into()));
+        let task = self.0.table.borrow_mut().task.take();
+        task.into_iter().for_each(std::task::Waker::wake);
+    }
+
     /// Whether the connection has ended.
     pub fn is_broken(&self) -> bool {
         self.0.reason.get().is_some()

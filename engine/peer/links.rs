@@ -149,8 +149,16 @@ impl Links {
         }
     }
 
-    /// Forgets a node.
+    /// Closes the links to a node. The node is dialled again.
+    pub fn close(&self, node: u16) {
+        if let Some(neighbour) = self.0.nodes.borrow().get(&node) {
+            neighbour.links.borrow().iter().for_each(Link::close);
+        }
+    }
+
+    /// Closes the links to a node, and stops dialling it.
     pub fn forget(&self, node: u16) {
+        self.close(node);
         if let Some(neighbour) = self.0.nodes.borrow_mut().remove(&node) {
             self.note_change();
             neighbour.changed.notify();

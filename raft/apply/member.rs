@@ -7,29 +7,44 @@ use crate::{
     key,
     kv::Reader,
     read,
-    record::{MemberRecord, MemberState, Record, TokenRecord},
+    record::{Member, MemberRecord, MemberState, Record, TokenRecord},
 };
-use std::{ops::ControlFlow, sync::Arc};
+use std::sync::Arc;
 
 impl<R: Reader> Session<'_, R> {
-    /// Adds a node. One that asks again because the answer got lost gets the same number.
+    /// Adds a node. A node that asks again with the same id and key, because the reply was lost, gets the same number.
     pub(super) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let Join { token_id, expires_ms, member: Some(mut record), replaces } = command else {
+        let Join { token_id, expires_ms, member: Some(mut record), replaces, issuer } = command else {
             return Ok(Outcome::InvalidRecord);
         };
         let members = read::members(&self.rows)?;
-        let is_left = |member: &&crate::record::Member| member.record.state() != MemberState::Removed;
-        if let Some(known) = members.iter().find(|member| member.record.node_id == record.node_id) {
-            let refused = Outcome::JoinRefused(JoinRefusal::Removed);
-            return Ok(if is_left(&known) { Outcome::Joined { number: known.number } } else { refused });
-        }
-        if self.record::<TokenRecord>(&key::token(token_id))?.is_some() {
+        let is_left = |member: &&Member| member.record.state() != MemberState::Removed;
+        let known = members.iter().find(|member| member.record.node_id == record.node_id);
+        let retrying = known.filter(|known| known.record.public_key == record.public_key);
+        let used = self.record::<TokenRecord>(&key::token(token_id))?;
+        if used.is_some_and(|token| retrying.is_none_or(|member| token.member != u32::from(member.number))) {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
+        }
+        if let Some(known) = known {
+            if !is_left(&known) {
+                return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
+            }
+            if retrying.is_none() {
+                return Ok(Outcome::JoinRefused(JoinRefusal::IdTaken));
+            }
+            self.rows
+                .put(key::token(token_id), TokenRecord { member: known.number.into(), expires_ms }.to_row());
+            return Ok(Outcome::Joined { number: known.number });
+        }
+        if !issuer.is_empty()
+            && !members.iter().filter(is_left).any(|member| member.record.public_key == issuer)
+        {
+            return Ok(Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
         }
         if expires_ms <= self.now_ms {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenExpired));
         }
-        let is_replaced = |member: &&crate::record::Member| Some(member.record.node_id) == replaces;
+        let is_replaced = |member: &&Member| Some(member.record.node_id) == replaces;
         let replaced = members.iter().filter(is_left).find(is_replaced);
         if replaces.is_some() && replaced.is_none() {
             return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNobody));
@@ -41,7 +56,6 @@ impl<R: Reader> Session<'_, R> {
         let Some(number) = members.last().map_or(Some(1), |last| last.number.checked_add(1)) else {
             return Ok(Outcome::JoinRefused(JoinRefusal::Full));
         };
-        self.forget_expired_tokens()?;
         let token = TokenRecord { member: number.into(), expires_ms };
         self.rows.put(key::token(token_id), token.to_row());
         if let Some(replaced) = replaced {
@@ -49,12 +63,13 @@ impl<R: Reader> Session<'_, R> {
             self.put_member(replaced.number, &record, changes)?;
         }
         record.joined_ms = self.now_ms;
-        record.state = MemberState::Active.into();
+        record.state = MemberState::Joining.into();
         self.put_member(number, &record, changes)?;
         Ok(Outcome::Joined { number })
     }
 
-    /// Updates what a node says of itself when it starts. The founder has no other record.
+    /// Updates what a node says of itself when it starts, except for its id and key. A joining member becomes active. The
+    /// founder has no other record.
     pub(super) fn describe_member(
         &mut self,
         number: u16,
@@ -62,10 +77,17 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let known = self.record::<MemberRecord>(&key::member(number))?;
-        let record = match &known {
-            Some(known) => MemberRecord { joined_ms: known.joined_ms, state: known.state, ..described },
-            None => MemberRecord { joined_ms: self.now_ms, ..described },
-        };
+        let mut record =
+            MemberRecord { joined_ms: self.now_ms, state: MemberState::Active.into(), ..described };
+        if let Some(known) = &known {
+            (record.node_id, record.joined_ms) = (known.node_id, known.joined_ms);
+            if known.state() != MemberState::Joining {
+                record.state = known.state;
+            }
+            if !known.public_key.is_empty() {
+                record.public_key.clone_from(&known.public_key);
+            }
+        }
         if known.as_ref() != Some(&record) {
             self.put_member(number, &record, changes)?;
         }
@@ -92,19 +114,32 @@ impl<R: Reader> Session<'_, R> {
 
     fn put_member(&mut self, number: u16, record: &MemberRecord, changes: &mut Vec<Change>) -> Result<()> {
         self.rows.put(key::member(number), record.to_row());
-        changes.push(Change::Members(Arc::new(read::members(&self.rows)?)));
+        let members = read::members(&self.rows)?;
+        self.agree_on_signing(&members);
+        self.applier.members = None;
+        changes.push(Change::Members(Arc::new(members)));
         Ok(())
     }
 
-    fn forget_expired_tokens(&mut self) -> Result<()> {
-        let mut expired = Vec::new();
-        self.rows.scan(key::TOKENS, &key::prefix_end(key::TOKENS), &mut |row, value| {
-            if TokenRecord::from_row(value)?.expires_ms <= self.now_ms {
-                expired.push(row.to_vec());
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        expired.into_iter().for_each(|row| self.rows.delete(row));
-        Ok(())
+    /// A root credential and region become the cluster's once every member that serves S3, and is not out, has started with them.
+    fn agree_on_signing(&mut self, members: &[Member]) {
+        let records = members.iter().map(|member| &member.record);
+        let serving = records.filter(|record| record.is_counted() && record.state() != MemberState::Out);
+        let mut signings = serving.filter_map(|record| record.signing.as_ref());
+        if let Some(first) = signings.next()
+            && signings.all(|other| other == first)
+        {
+            self.rows.put(key::SIGNING.to_vec(), first.to_row());
+        }
+    }
+
+    /// Whether a node is a member that was not removed, or the founder before its first command.
+    pub(super) fn may_propose(&mut self, node: u32) -> Result<bool> {
+        if self.applier.members.is_none() {
+            let mut members = read::members(&self.rows)?;
+            members.retain(|member| member.record.state() != MemberState::Removed);
+            self.applier.members = Some(members.iter().map(|member| member.number.into()).collect());
+        }
+        Ok(self.applier.members.as_ref().is_some_and(|members| members.is_empty() || members.contains(&node)))
     }
 }

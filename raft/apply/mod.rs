@@ -13,7 +13,7 @@
 //! - The version ids of a key increase in log order. If a proposed id would not (two nodes' clocks disagreed),
 //!   apply moves it behind the newest. No id is given out twice.
 //! - A command is executed once, and only while the process that proposed it is the latest of its node.
-//! - Time does not go back.
+//! - Commands that a removed member proposed are not executed.
 //!
 //! Absent here: the write itself, and the row that says what was applied, which the state machine adds to the
 //! batch.
@@ -94,8 +94,8 @@ pub struct Applier {
     buckets: BTreeMap<String, Arc<BucketRecord>>,
     /// The process of each node that proposed something.
     processes: BTreeMap<u16, ProcessRecord>,
-    /// The time of the last entry, once it is known.
-    now_ms: Option<u64>,
+    /// The numbers of the members that were not removed, once they are known.
+    members: Option<Vec<u32>>,
     /// How the cluster encrypts, once that is known.
     encryption: Option<Option<EncryptionRecord>>,
 }
@@ -115,7 +115,15 @@ impl Applier {
     /// batches wrote. The commands see each other's changes.
     pub fn begin<'a, R: Reader>(&'a mut self, reader: &'a R) -> Session<'a, R> {
         let rows = Overlay::new(reader);
-        Session { applier: self, rows, now_ms: 0, told_ms: 0, released: Vec::new(), processes: Vec::new() }
+        Session {
+            applier: self,
+            rows,
+            now_ms: 0,
+            passed_ms: 0,
+            is_from_member: true,
+            released: Vec::new(),
+            processes: Vec::new(),
+        }
     }
 }
 
@@ -125,8 +133,10 @@ pub struct Session<'a, R> {
     rows: Overlay<'a, R>,
     /// The time of the entry whose commands are executed, milliseconds since 1970.
     now_ms: u64,
-    /// The time at the node that proposed the entry, milliseconds since 1970.
-    told_ms: u64,
+    /// A time that a quorum of clocks had passed when the entry was proposed, milliseconds since 1970.
+    passed_ms: u64,
+    /// Whether the node that proposed the entry is still a member.
+    is_from_member: bool,
     /// Blobs that the entry released, without those of rows that are written.
     released: Vec<ReleasedBlob>,
     /// The nodes whose processes changed.

@@ -62,7 +62,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(outcome);
         }
         let Some(version) = version else { return Ok(nothing_deleted()) };
-        if self.is_protected(&version, command.bypasses_governance)? {
+        if self.is_protected(&version, command.bypasses_governance) {
             return Ok(Outcome::ObjectLocked);
         }
         self.remove_version(name, &version, changes)?;
@@ -124,7 +124,7 @@ impl<R: Reader> Session<'_, R> {
             VersionChange::Tags(tags) => version.tags = Some(tags).filter(|tags| !tags.all.is_empty()),
             _ if bucket.object_lock.is_none() => return Ok(Outcome::NoObjectLock),
             VersionChange::Retention(ChangeRetention { retention, bypasses_governance }) => {
-                if !self.may_change_retention(&version, retention, bypasses_governance)? {
+                if !self.may_change_retention(&version, retention, bypasses_governance) {
                     return Ok(Outcome::ObjectLocked);
                 }
                 version.lock.get_or_insert_default().retention = retention;

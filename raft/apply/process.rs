@@ -6,40 +6,33 @@ use crate::{
     command::{Outcome, StartProcess},
     key,
     kv::Reader,
-    record::{Bytes16, ProcessRecord, Record, TimeRecord},
+    proposal::Stamp,
+    record::{Bytes16, ProcessRecord, Record},
 };
 use engine::ids::Origin;
 
 impl<R: Reader> Session<'_, R> {
-    /// Begins an entry that was proposed at `at_ms`, milliseconds since 1970.
-    ///
-    /// The time of its commands is never before that of earlier ones: clocks disagree and jump, and a client that polls
-    /// Last-Modified must not see it go back.
-    pub fn begin_entry(&mut self, at_ms: u64) -> Result<()> {
+    /// Begins an entry. Its time may be before that of earlier entries: a wrong clock has no effect once it is corrected.
+    pub fn begin_entry(&mut self, stamp: Stamp) -> Result<()> {
         self.write_released();
-        let latest = match self.applier.now_ms {
-            Some(latest) => latest,
-            None => self.record::<TimeRecord>(key::TIME)?.unwrap_or_default().unix_ms,
-        };
-        engine::reach!("time-kept-from-going-back", latest > at_ms);
-        let now_ms = if engine::canary!("modified-goes-back") { at_ms } else { latest.max(at_ms) };
-        self.applier.now_ms = Some(now_ms);
-        self.now_ms = now_ms;
-        self.told_ms = at_ms;
+        self.now_ms = stamp.at_ms;
+        self.passed_ms = stamp.passed_ms;
+        self.is_from_member = stamp.proposer == 0 || self.may_propose(stamp.proposer)?;
         Ok(())
     }
 
     /// Whether to execute a command: not if it was executed before, nor if the process that proposed it has ended.
     pub(super) fn admit(&mut self, command_id: Bytes16) -> Result<bool> {
+        if !self.is_from_member {
+            return Ok(false);
+        }
         // Earlier versions proposed each command once.
         let Some((origin, number)) = Origin::of(command_id.to_bytes()) else { return Ok(true) };
-        let told_ms = self.told_ms;
         let process = self.process(origin.node)?;
         if process.incarnation != origin.incarnation {
             engine::reach!("command-of-an-ended-process");
             return Ok(false);
         }
-        process.told_ms = told_ms;
         let core = usize::from(origin.core);
         if process.cores.len() <= core {
             process.cores.resize_with(core + 1, Default::default);
@@ -71,11 +64,8 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Writes what changed of time and processes.
+    /// Writes what changed of processes.
     pub(super) fn finish_processes(&mut self) {
-        if self.now_ms > 0 {
-            self.rows.put(key::TIME.to_vec(), TimeRecord { unix_ms: self.now_ms }.to_row());
-        }
         for node in std::mem::take(&mut self.processes) {
             self.rows.put(key::process(node), self.applier.processes[&node].to_row());
         }

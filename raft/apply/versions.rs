@@ -57,7 +57,7 @@ impl<R: Reader> Session<'_, R> {
         if !(version.is_delete_marker() || forgets_lock) {
             version.lock = self.lock_of_new(bucket, version.lock);
         }
-        version.modified_ms = self.now_ms;
+        version.modified_ms = modified_ms(self.now_ms, state.newest.as_ref());
         if engine::canary!("apply-reads-clock") {
             version.modified_ms = engine::io::unix_ms();
         }
@@ -216,6 +216,18 @@ impl<R: Reader> Session<'_, R> {
         blobs.iter().take(count).for_each(|blob| self.release(blob, changes));
         Ok(())
     }
+}
+
+/// The Last-Modified of a version that follows `newest`. It does not go back across ordinary clock skew, which would hide the
+/// change from If-Modified-Since. A larger lead came from a wrong clock, and is not inherited.
+fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
+    const ORDINARY_SKEW_MS: u64 = 60_000;
+    if engine::canary!("modified-goes-back") {
+        return now_ms;
+    }
+    let lead_ms = newest.map_or(0, |newest| newest.modified_ms.saturating_sub(now_ms));
+    engine::reach!("time-kept-from-going-back", (1..=ORDINARY_SKEW_MS).contains(&lead_ms));
+    if lead_ms <= ORDINARY_SKEW_MS { now_ms + lead_ms } else { now_ms }
 }
 
 /// Makes an id greater than the newest one out of a proposed one that is not, since its node's clock is behind. It has the

@@ -3,6 +3,9 @@
 //! Promise: field numbers and the numbers of kinds are frozen. Unknown fields are skipped, so a later version may add
 //! some as long as earlier ones need not know them.
 
+use std::collections::BTreeMap;
+
+use engine::io::unix_ms;
 use engine::peer::wire::Fault;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -29,8 +32,8 @@ pub enum Kind {
     Snapshot = 37,
     /// The answer to [`Kind::Snapshot`].
     Held = 38,
-    /// Asks the leader to propose commands: an empty body, followed by an entry as in the log, in which the leader puts its
-    /// own time in the place of the member's. Answered by [`Proposed`].
+    /// Asks the leader to propose commands: an empty body, followed by an entry as in the log, which the leader
+    /// validates and stamps. Answered by [`Proposed`].
     Propose = 39,
     /// The answer to [`Kind::Propose`].
     Proposed = 40,
@@ -42,6 +45,10 @@ pub enum Kind {
     Transfer = 43,
     /// The answer to [`Kind::Transfer`]: an empty body. The member may yet lose the election.
     Transferred = 44,
+    /// Asks a member for its state: an empty body, answered by [`PeerState`].
+    Probe = 45,
+    /// The answer to [`Kind::Probe`].
+    PeerState = 46,
 }
 
 /// The id of a log entry.
@@ -166,6 +173,9 @@ pub struct Appended {
     position: Option<Position>,
     #[prost(message, optional, tag = "3")]
     vote: Option<VoteMessage>,
+    /// The member's clock, milliseconds since 1970.
+    #[prost(uint64, optional, tag = "4")]
+    pub unix_ms: Option<u64>,
 }
 
 impl From<AppendEntriesResponse<TypeConfig>> for Appended {
@@ -176,7 +186,7 @@ impl From<AppendEntriesResponse<TypeConfig>> for Appended {
             AppendEntriesResponse::Conflict => (Ending::Conflict, None, None),
             AppendEntriesResponse::HigherVote(vote) => (Ending::HigherVote, None, Some(vote.into())),
         };
-        Appended { ending: ending.into(), position, vote }
+        Appended { ending: ending.into(), position, vote, unix_ms: Some(unix_ms()) }
     }
 }
 
@@ -227,16 +237,24 @@ pub struct Voted {
     granted: bool,
     #[prost(message, optional, tag = "3")]
     last: Option<Position>,
+    /// The member's clock, milliseconds since 1970.
+    #[prost(uint64, optional, tag = "4")]
+    pub unix_ms: Option<u64>,
 }
 
 impl From<VoteResponse<TypeConfig>> for Voted {
     fn from(VoteResponse { vote, vote_granted, last_log_id }: VoteResponse<TypeConfig>) -> Voted {
-        Voted { vote: vote.into(), granted: vote_granted, last: last_log_id.map(Position::from) }
+        Voted {
+            vote: vote.into(),
+            granted: vote_granted,
+            last: last_log_id.map(Position::from),
+            unix_ms: Some(unix_ms()),
+        }
     }
 }
 
 impl From<Voted> for VoteResponse<TypeConfig> {
-    fn from(Voted { vote, granted, last }: Voted) -> Self {
+    fn from(Voted { vote, granted, last, .. }: Voted) -> Self {
         VoteResponse { vote: vote.into(), vote_granted: granted, last_log_id: last.map(LogId::from) }
     }
 }
@@ -321,4 +339,53 @@ impl From<Handover> for TransferLeaderRequest<TypeConfig> {
     fn from(Handover { from, to, last }: Handover) -> Self {
         TransferLeaderRequest::new(from.into(), to, last.map(LogId::from))
     }
+}
+
+/// A set of voters.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Voters {
+    #[prost(uint64, repeated, tag = "1")]
+    pub members: Vec<u64>,
+}
+
+/// A member's state, which every other member polls.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct PeerState {
+    /// Its clock, milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub unix_ms: u64,
+    #[prost(message, required, tag = "2")]
+    pub vote: VoteMessage,
+    /// The end of its log.
+    #[prost(message, optional, tag = "3")]
+    pub last: Option<Position>,
+    /// The voters by its log: two sets during a change.
+    #[prost(message, repeated, tag = "4")]
+    pub voters: Vec<Voters>,
+    /// Its directory is known to be current.
+    #[prost(bool, tag = "5")]
+    pub confirmed: bool,
+    /// Its disk and its clock work.
+    #[prost(bool, tag = "6")]
+    pub can_lead: bool,
+    /// From the leader: the last committed index that each member has acknowledged as durable.
+    #[prost(btree_map = "uint64, uint64", tag = "7")]
+    pub acknowledged: BTreeMap<u64, u64>,
+}
+
+/// The sender's knowledge of the receiver, exchanged in the handshake. The receiver's directory is stale if it knows less.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Witness {
+    /// The receiver's latest committed incarnation; 0 if none is known.
+    #[prost(uint32, tag = "1")]
+    pub incarnation: u32,
+    /// The nonce of that incarnation.
+    #[prost(fixed64, tag = "2")]
+    pub nonce: u64,
+    /// A committed log index that the receiver has acknowledged as durable.
+    #[prost(uint64, tag = "3")]
+    pub acknowledged: u64,
+    /// The log index of the last membership that the sender has applied.
+    #[prost(uint64, tag = "4")]
+    pub membership: u64,
 }

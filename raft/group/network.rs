@@ -1,21 +1,20 @@
-//! Questions from one member of the group to another, and the answers.
+//! Requests from this member of the group to the others. Every request has a deadline.
 //!
 //! Left to others: how members are reached ([`Peers`]), and that a message comes from a member.
 
 use std::cell::RefCell;
 use std::future::Future;
 use std::io;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::buf::Buf;
-use engine::io::{Instant, now, sleep, timeout, unix_ms};
+use engine::io::{now, sleep, timeout, unix_ms};
 use engine::limits::LINK_BULK_BYTES;
 use engine::peer::link::Message;
-use engine::peer::wire::{self, Fault};
+use engine::peer::wire::Fault;
 use futures_lite::StreamExt;
 use futures_lite::future::{self, BoxedLocal};
 use openraft::async_runtime::WatchReceiver;
@@ -26,15 +25,16 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
+use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
-use super::message::{
-    Append, Appended, Ballot, Fate, Handover, Held, Kind, Piece, Proposed, ReadIndex, Voted,
-};
-use super::transfer::{Incoming, Outbox};
+use super::clock::{Clocks, ClusterTime};
+use super::message::{Append, Appended, Ballot, Fate, Handover, Held, Kind, Proposed, ReadIndex, Voted};
+use super::transfer::Outbox;
+use super::{Fence, validate};
+use crate::feed::Progress;
 use crate::node::Group;
-use crate::proposal::Proposal;
+use crate::proposal::{Proposal, Stamp};
 use crate::state_machine::SnapshotData;
 use crate::types::{TypeConfig, Vote};
 use crate::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
@@ -45,8 +45,12 @@ const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
 /// A leader that a quorum answered this recently is certainly still the leader: others wait twice as long for it before
 /// they call an election, and clocks do not differ that much in speed.
 const READ_LEASE: Duration = Duration::from_millis(500);
-/// A member that has just started votes for nobody for so long. It may have answered the leader before, who counts on it.
-const VOTES_AFTER: Duration = Duration::from_secs(1);
+/// The deadline of a request to a member. The member may have to sync its log first.
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(10);
+/// The deadline of a piece of a snapshot. The response to the last piece follows the installation.
+pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Interval at which a request to the leader checks whether another member leads by now.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a question to the leader may look for one.
 const LEADER_PATIENCE: Duration = Duration::from_secs(2);
 /// Pause before the leader is looked for again.
@@ -60,57 +64,82 @@ pub trait Peers {
     /// [`io::ErrorKind::NotConnected`] if nothing was sent. Any other: the connection broke before the answer came.
     fn ask(&self, member: u64, question: Message) -> BoxedLocal<io::Result<Message>>;
 
-    /// Records the address of a member.
-    fn locate(&self, member: u64, address: &str);
+    /// The other members to which a connection works now.
+    fn connected(&self) -> Vec<u64>;
 }
 
-fn message(kind: Kind, body: &impl prost::Message, bytes: &[u8]) -> Message {
+/// The state that this member's senders and handlers share.
+pub struct Shared {
+    /// The other members.
+    pub peers: Rc<dyn Peers>,
+    /// Cleared before the first message to or from another member.
+    pub alone: Arc<AtomicBool>,
+    /// How far the log is applied.
+    pub progress: Arc<Progress>,
+    /// This node's permission to take part in Raft.
+    pub fence: Fence,
+    /// The members' clocks.
+    pub clocks: RefCell<Clocks>,
+}
+
+impl Shared {
+    /// Records the clock reading in a member's response. Earlier versions send none.
+    pub(super) fn record_clock(&self, member: u64, unix_ms: Option<u64>) {
+        if let Some(unix_ms) = unix_ms {
+            self.clocks.borrow_mut().record(member, unix_ms, now());
+        }
+    }
+}
+
+pub(super) fn message(kind: Kind, body: &impl prost::Message, bytes: &[u8]) -> Message {
     let mut bulk = if bytes.is_empty() { Buf::empty() } else { Buf::with_capacity(bytes.len()) };
     bulk.extend_from_slice(bytes);
     Message { kind: kind as u16, body: body.encode_to_vec(), bulk }
 }
 
-async fn ask<A: prost::Message + Default>(
+pub(super) async fn ask<A: prost::Message + Default>(
     peers: &dyn Peers,
     member: u64,
     question: Message,
     expected: Kind,
+    limit: Duration,
 ) -> io::Result<A> {
-    let answer = peers.ask(member, question).await?;
+    let answer = timeout(limit, peers.ask(member, question)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    decode_response(&answer, expected)
+}
+
+fn decode_response<A: prost::Message + Default>(answer: &Message, expected: Kind) -> io::Result<A> {
     if answer.kind != expected as u16 {
         return Err(Fault::Kind(answer.kind).into());
     }
     Ok(decode(&answer.body)?)
 }
 
-fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M, Fault> {
+pub(super) fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M, Fault> {
     M::decode(body).map_err(|_| Fault::Body)
 }
 
 /// How openraft reaches the members.
 pub struct Network {
-    /// The other members.
-    pub peers: Rc<dyn Peers>,
+    /// See [`Shared`].
+    pub shared: Rc<Shared>,
     /// What is sent to members that need a snapshot.
     pub outbox: Outbox,
-    /// Cleared before the first message to another member.
-    pub alone: Arc<AtomicBool>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Member;
 
-    async fn new_client(&mut self, target: u64, node: &BasicNode) -> Member {
-        self.alone.store(false, Ordering::Release);
-        self.peers.locate(target, &node.addr);
-        Member { number: target, peers: self.peers.clone(), outbox: self.outbox.clone() }
+    async fn new_client(&mut self, target: u64, _: &BasicNode) -> Member {
+        self.shared.alone.store(false, Ordering::Release);
+        Member { number: target, shared: self.shared.clone(), outbox: self.outbox.clone() }
     }
 }
 
 /// Another member.
 pub struct Member {
     number: u64,
-    peers: Rc<dyn Peers>,
+    shared: Rc<Shared>,
     outbox: Outbox,
 }
 
@@ -120,8 +149,27 @@ impl Member {
         question: Message,
         expected: Kind,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let answer = ask(&*self.peers, self.number, question, expected).await;
+        let answer = ask(&*self.shared.peers, self.number, question, expected, RPC_TIMEOUT).await;
         answer.map_err(|error| unreachable(&error))
+    }
+
+    /// Asks for a vote or a pre-vote, unless this node may have forgotten a later vote or log entry.
+    async fn request_vote(
+        &self,
+        kind: Kind,
+        request: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let fence = &self.shared.fence;
+        if !fence.allows_log(request.last_log_id)
+            || kind == Kind::Vote && !fence.allows_campaign(&request.vote)
+        {
+            return Err(unreachable(&io::Error::other("this node's data directory is not confirmed yet")));
+        }
+        let voted: Voted = self.ask(message(kind, &Ballot::from(request), &[]), Kind::Voted).await?;
+        self.shared.record_clock(self.number, voted.unix_ms);
+        let response = VoteResponse::from(voted);
+        validate::term(&response.vote).map_err(|error| unreachable(&error))?;
+        Ok(response)
     }
 
     /// Sends what the member lacks of a snapshot; returns its vote once it has installed it.
@@ -134,9 +182,10 @@ impl Member {
         loop {
             let (piece, bytes) = rows.piece(vote, offset).await?;
             let piece = message(Kind::Snapshot, &piece, &bytes);
-            let held: Held = ask(&*self.peers, self.number, piece, Kind::Held).await?;
-            if let Some(vote) = held.vote {
-                return Ok(vote.into());
+            let held: Held =
+                ask(&*self.shared.peers, self.number, piece, Kind::Held, SNAPSHOT_TIMEOUT).await?;
+            if let Some(vote) = held.vote.map(Vote::from) {
+                return validate::term(&vote).map(|()| vote);
             }
             offset = Some(held.bytes.min(rows.length()));
         }
@@ -168,6 +217,8 @@ impl RaftNetworkV2<TypeConfig> for Member {
         let appended: Appended = self.ask(message(Kind::Append, &append, &entries), Kind::Appended).await?;
         let response =
             AppendEntriesResponse::try_from(appended).map_err(|fault| unreachable(&fault.into()))?;
+        validate::appended(&request, &response).map_err(|error| unreachable(&error))?;
+        self.shared.record_clock(self.number, appended.unix_ms);
         Ok(match response {
             AppendEntriesResponse::Success if !is_whole => AppendEntriesResponse::PartialSuccess(last),
             response => response,
@@ -179,8 +230,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let voted: Voted = self.ask(message(Kind::Vote, &Ballot::from(request), &[]), Kind::Voted).await?;
-        Ok(voted.into())
+        self.request_vote(Kind::Vote, request).await
     }
 
     async fn pre_vote(
@@ -188,8 +238,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let voted: Voted = self.ask(message(Kind::PreVote, &Ballot::from(request), &[]), Kind::Voted).await?;
-        Ok(voted.into())
+        self.request_vote(Kind::PreVote, request).await
     }
 
     async fn full_snapshot(
@@ -217,120 +266,6 @@ impl RaftNetworkV2<TypeConfig> for Member {
     }
 }
 
-/// Answers the questions of other members.
-#[derive(Clone)]
-pub struct Answers(Rc<Answering>);
-
-struct Answering {
-    line: Line,
-    started: Instant,
-    alone: Arc<AtomicBool>,
-    /// Where a snapshot is collected.
-    folder: PathBuf,
-    incoming: RefCell<Option<Incoming>>,
-}
-
-impl Answers {
-    /// Answers for this node, whose process has just started.
-    pub(crate) fn new(line: Line, alone: Arc<AtomicBool>, folder: PathBuf) -> Answers {
-        let incoming = RefCell::default();
-        Answers(Rc::new(Answering { line, started: now(), alone, folder, incoming }))
-    }
-
-    /// Answers a member's message.
-    ///
-    /// # Errors
-    /// It can't be read, or this node's group has ended.
-    pub async fn answer(&self, question: Message) -> io::Result<Message> {
-        let Message { kind, body, bulk } = question;
-        let body = &body[..];
-        let group = &self.0.line.group;
-        self.0.alone.store(false, Ordering::Release);
-        match wire::kind(kind)? {
-            Kind::Append => {
-                let request = decode::<Append>(body)?.decode_with(&bulk)?;
-                let response = group.append_entries(request).await.map_err(|error| ended(&error))?;
-                Ok(message(Kind::Appended, &Appended::from(response), &[]))
-            }
-            kind @ (Kind::Vote | Kind::PreVote) => {
-                Ok(message(Kind::Voted, &self.vote(kind, decode::<Ballot>(body)?.into()).await?, &[]))
-            }
-            Kind::Snapshot => Ok(message(Kind::Held, &self.take_piece(decode(body)?, &bulk).await?, &[])),
-            Kind::Propose => {
-                let commands =
-                    Proposal::from_bytes(bulk.to_vec()).take_commands().map_err(|_| Fault::Body)?;
-                let fate = self.0.line.begin_here(Proposal::of(unix_ms(), commands.commands)).await.await;
-                Ok(message(Kind::Proposed, &Proposed { fate: fate.into() }, &[]))
-            }
-            Kind::Read => {
-                let index = self.0.line.read_index_here().await;
-                Ok(message(Kind::ReadIndex, &ReadIndex { index }, &[]))
-            }
-            Kind::Transfer => {
-                let request = decode::<Handover>(body)?.into();
-                // If it refuses, the leader leads on.
-                let _ = group.handle_transfer_leader(request).await.map_err(|error| ended(&error))?;
-                Ok(message(Kind::Transferred, &(), &[]))
-            }
-            kind => Err(Fault::Kind(kind as u16).into()),
-        }
-    }
-
-    async fn vote(&self, kind: Kind, request: VoteRequest<TypeConfig>) -> io::Result<Voted> {
-        let group = &self.0.line.group;
-        let early = !request.leadership_transfer && self.0.started.elapsed() < VOTES_AFTER;
-        if early && !engine::canary!("vote-right-after-a-restart") {
-            engine::reach!("vote-withheld-after-a-restart");
-            let vote = group.metrics().borrow_watched().vote;
-            return Ok(VoteResponse::new(vote, None, false).into());
-        }
-        let voted = match kind {
-            Kind::PreVote => group.pre_vote(request).await,
-            _ => group.vote(request).await,
-        };
-        voted.map(Voted::from).map_err(|error| ended(&error))
-    }
-
-    /// Adds a piece to the snapshot that it belongs to, and installs that if it is complete.
-    async fn take_piece(&self, piece: Piece, bytes: &[u8]) -> io::Result<Held> {
-        let vote = Vote::from(piece.vote);
-        let known = self.0.incoming.take().filter(|incoming| incoming.is_of(&piece));
-        let mut incoming = match known {
-            Some(incoming) => incoming,
-            None => Incoming::begin(&piece, &self.0.folder).await?,
-        };
-        let held = incoming.take(&piece, bytes).await?;
-        let Some((mark, rows)) = incoming.complete() else {
-            *self.0.incoming.borrow_mut() = Some(incoming);
-            return Ok(held);
-        };
-        if mark.last.is_some_and(|last| last.leader_id > vote.leader_id) {
-            return Err(Fault::Body.into());
-        }
-        engine::reach!("snapshot-received");
-        let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: mark.last, last_membership: mark.membership };
-        let snapshot =
-            SnapshotOf::<TypeConfig, SnapshotData> { meta, snapshot: SnapshotData::received(Box::new(rows)) };
-        let group = &self.0.line.group;
-        let installed = group.install_full_snapshot(vote, snapshot).await.map_err(|error| ended(&error))?;
-        Ok(Held { vote: Some(installed.vote.into()), ..held })
-    }
-}
-
-fn ended(error: &dyn std::fmt::Display) -> io::Error {
-    io::Error::other(error.to_string())
-}
-
-/// Has another member propose an entry.
-async fn forward(peers: &dyn Peers, leader: u64, proposal: &Proposal) -> Fate {
-    engine::reach!("commands-forwarded");
-    match ask(peers, leader, message(Kind::Propose, &(), proposal.bytes()), Kind::Proposed).await {
-        Ok(Proposed { fate }) => Fate::try_from(fate).unwrap_or(Fate::Unknown),
-        Err(error) if error.kind() == io::ErrorKind::NotConnected => Fate::NotTaken,
-        Err(_) => Fate::Unknown,
-    }
-}
-
 /// The way to the group's leader, wherever it is.
 #[derive(Clone)]
 pub struct Line {
@@ -338,11 +273,54 @@ pub struct Line {
     pub id: u64,
     /// This node's part of the group.
     pub group: Group,
-    /// The other members.
-    pub peers: Rc<dyn Peers>,
+    /// See [`Shared`].
+    pub shared: Rc<Shared>,
 }
 
 impl Line {
+    /// Whether this node is a quorum by itself.
+    pub fn is_only_voter(&self) -> bool {
+        self.group.voter_ids().eq([self.id])
+    }
+
+    /// The cluster's time now.
+    pub fn time(&self) -> ClusterTime {
+        let metrics = self.group.metrics();
+        let metrics = metrics.borrow_watched();
+        let voters = metrics.membership_config.membership().get_joint_config();
+        self.shared.clocks.borrow_mut().time(self.id, unix_ms(), voters, now())
+    }
+
+    /// Sends `leader` a request. Gives up when another member leads: a leader whose disk hangs keeps its connections.
+    async fn ask_leader<A: prost::Message + Default>(
+        &self,
+        leader: u64,
+        request: Message,
+        expected: Kind,
+    ) -> io::Result<A> {
+        let deadline = now() + RPC_TIMEOUT;
+        let mut response = self.shared.peers.ask(leader, request);
+        while now() < deadline {
+            if let Ok(response) = timeout(LEADER_CHECK_INTERVAL, &mut response).await {
+                return decode_response(&response?, expected);
+            }
+            if self.leader() != Some(leader) {
+                break;
+            }
+        }
+        Err(io::ErrorKind::TimedOut.into())
+    }
+
+    /// Has another member propose an entry.
+    async fn forward(self, leader: u64, proposal: Proposal) -> Fate {
+        engine::reach!("commands-forwarded");
+        match self.ask_leader(leader, message(Kind::Propose, &(), proposal.bytes()), Kind::Proposed).await {
+            Ok(Proposed { fate }) => Fate::try_from(fate).unwrap_or(Fate::Unknown),
+            Err(error) if error.kind() == io::ErrorKind::NotConnected => Fate::NotTaken,
+            Err(_) => Fate::Unknown,
+        }
+    }
+
     /// The leader that this node knows of.
     pub fn leader(&self) -> Option<u64> {
         self.group.metrics().borrow_watched().current_leader
@@ -361,16 +339,25 @@ impl Line {
     /// Begins to propose an entry. If this node leads, the entry has its place in the log when this returns.
     pub async fn begin(&self, proposal: Proposal) -> BoxedLocal<Fate> {
         match self.leader() {
-            Some(leader) if leader != self.id => {
-                let peers = self.peers.clone();
-                Box::pin(async move { forward(&*peers, leader, &proposal).await })
-            }
-            _ => self.begin_here(proposal).await,
+            Some(leader) if leader != self.id => Box::pin(self.clone().forward(leader, proposal)),
+            _ => self.begin_here(self.id, &proposal).await,
         }
     }
 
-    async fn begin_here(&self, proposal: Proposal) -> BoxedLocal<Fate> {
-        let answers = self.group.client_write_many([proposal]).await;
+    /// Stamps the commands of member `proposer`, and appends them to the log if this node leads.
+    pub(super) async fn begin_here(&self, proposer: u64, proposal: &Proposal) -> BoxedLocal<Fate> {
+        // Only a leader has heard the clocks of a quorum.
+        if self.leader() != Some(self.id) {
+            return Box::pin(async { Fate::NotTaken });
+        }
+        let ClusterTime { at_ms, passed_ms, .. } = self.time();
+        let stamp = Stamp {
+            at_ms,
+            passed_ms,
+            proposer: proposer as u32,
+            digest: self.shared.progress.digests.latest(),
+        };
+        let answers = self.group.client_write_many([proposal.stamped(stamp)]).await;
         Box::pin(async move {
             let Ok(mut answers) = answers else { return Fate::Unknown };
             match answers.next().await {
@@ -393,7 +380,7 @@ impl Line {
                     Some(leader) if leader == self.id => self.read_index_here().await,
                     Some(leader) => {
                         let question = message(Kind::Read, &(), &[]);
-                        let answer = ask(&*self.peers, leader, question, Kind::ReadIndex).await;
+                        let answer = self.ask_leader(leader, question, Kind::ReadIndex).await;
                         answer.ok().and_then(|ReadIndex { index }| index)
                     }
                     None => None,
@@ -411,50 +398,12 @@ impl Line {
     }
 
     /// The same, if this node leads.
-    async fn read_index_here(&self) -> Option<u64> {
+    pub(super) async fn read_index_here(&self) -> Option<u64> {
         if engine::canary!("lease-outlives-the-leader") {
             return self.group.metrics().borrow_watched().last_applied.map(|id| id.index);
         }
         let option = LinearizerOption::new(Some(READ_LEASE), true);
         let (read, _) = self.group.get_read_log_id(option).await.ok()?;
         Some(read.log_id().index)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Mutex;
-
-    use engine::io::{DiskSpace, run_executors};
-
-    use super::*;
-    use crate::kv::MemoryKv;
-    use crate::node::{GroupConfig, Nobody, assemble};
-
-    /// The leader may count on what it answered before, and still read without asking anybody.
-    #[test]
-    fn a_member_that_has_just_started_votes_for_nobody() {
-        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
-        let on_fatal = Arc::new(|why: &str| panic!("{why}"));
-        let disk = DiskSpace::new(directory.path());
-        let config = GroupConfig::new(2, directory.path().join("raft"), disk, 1, on_fatal);
-        let (seed, _cores) = assemble(config, Arc::new(MemoryKv::new())).expect("assembles");
-        let seed = Arc::new(Mutex::new(Some(seed)));
-        let executors = run_executors(1, move |_| {
-            let seed = seed.lock().expect("lock").take().expect("one core");
-            async move {
-                let starting = seed.open(async { Ok(()) }, Rc::new(Nobody)).await.expect("opens");
-                let is_granted = async |term| {
-                    let request = VoteRequest::new(Vote::new(term, 3), None);
-                    let question = message(Kind::Vote, &Ballot::from(request), &[]);
-                    let answer = starting.answers().answer(question).await.expect("answers");
-                    VoteResponse::from(decode::<Voted>(&answer.body).expect("reads")).vote_granted
-                };
-                assert!(!is_granted(5).await);
-                sleep(VOTES_AFTER).await;
-                assert!(is_granted(6).await);
-            }
-        });
-        executors.expect("starts").join().expect("no core fails");
     }
 }

@@ -1,21 +1,20 @@
-//! The leader's care for the group: members that have joined follow its log, those that were removed do not, and as many
-//! vote as the cluster's size asks for.
+//! Reconciles Raft membership on the leader: adds learners, drops removed nodes, selects voters, and marks members out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine::io::{Instant, now, sleep, unix_ms};
+use engine::io::{Instant, now, sleep, timeout, unix_ms};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers};
 
-use super::Line;
 use super::voters::{Candidate, voters};
+use super::{Fate, Line};
 use crate::command::{ChangeMember, Command, Kind};
 use crate::metadata::reads::Readers;
 use crate::proposal::Proposal;
 use crate::record::{Member, MemberState};
 use crate::types::Membership;
-use crate::{read, runtime};
+use crate::{Error, Result, read, runtime};
 
 /// Interval between looks at the members.
 const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
@@ -26,57 +25,72 @@ const THERE_WITHIN: Duration = Duration::from_secs(2);
 /// A member that lacks at most so many entries follows the log.
 const FOLLOWS_WITHIN: u64 = 1000;
 
+/// The deadline of one round.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
+
 type Change = ChangeMembers<u64, BasicNode>;
 
 /// Looks after the group while this node leads it, for as long as the node lives.
 pub async fn tend(line: Line, readers: Readers) {
     // Since when this leader has not heard of them.
     let mut silent: BTreeMap<u16, Instant> = BTreeMap::new();
-    loop {
+    let mut term = 0;
+    while line.is_running() {
         sleep(INTERVAL).await;
-        let metrics = line.group.metrics().borrow_watched().clone();
-        if metrics.running_state.is_err() {
-            return;
-        }
-        let (Some(replication), Some(last)) = (&metrics.replication, metrics.last_log_index) else {
+        if line.leader() != Some(line.id) {
             continue;
-        };
-        let Ok((_, members)) = readers.read(|view| read::members(view)).await else { continue };
-        let follows = |member: u64| {
-            let matched = replication.get(&member).copied().flatten();
-            matched.is_some_and(|matched| matched.index + FOLLOWS_WITHIN >= last)
-        };
-        let heard = metrics.heartbeat.as_ref().unwrap_or_else(|| unreachable!("a leader has heartbeats"));
-        for member in &members {
-            let last = heard.get(&member.number.into()).copied().flatten();
-            let is_there = last
-                .is_some_and(|last| <runtime::Instant as openraft_rt::Instant>::now() - *last < THERE_WITHIN);
-            if is_there || u64::from(member.number) == line.id {
-                silent.remove(&member.number);
-            } else {
-                silent.entry(member.number).or_insert_with(now);
-            }
-            let silent_for = silent.get(&member.number).map(|since| since.elapsed());
-            let (from, to) = match (member.record.state(), silent_for) {
-                (MemberState::Active, Some(time)) if time > OUT_AFTER => {
-                    (MemberState::Active, MemberState::Out)
-                }
-                (MemberState::Out, None) => (MemberState::Out, MemberState::Active),
-                _ => continue,
-            };
-            engine::reach!("member-out-or-back");
-            let change = ChangeMember { number: member.number.into(), from: from.into(), to: to.into() };
-            let command = Command::new([0; 16], Kind::ChangeMember(change));
-            // What fails is tried again.
-            let _ = line.propose(Proposal::of(unix_ms(), vec![command])).await;
         }
-        let change = next_change(&members, metrics.membership_config.membership(), line.id, follows);
-        if let Some((change, keeps_voters_as_learners)) = change {
-            engine::reach!("membership-changed");
-            // What fails is tried again.
-            let _ = line.group.change_membership(change, keeps_voters_as_learners).await;
+        // Another leader may have heard the members in between.
+        if std::mem::replace(&mut term, line.group.metrics().borrow_watched().current_term) != term {
+            silent.clear();
+        }
+        let round = timeout(ROUND_TIMEOUT, reconcile(&line, &readers, &mut silent)).await;
+        if let Err(error) = round.unwrap_or(Err(Error::OutcomeUnknown)) {
+            tracing::warn!("cannot update the Raft membership, and will retry: {error}");
         }
     }
+}
+
+/// Takes one step towards the membership that the member records ask for.
+async fn reconcile(line: &Line, readers: &Readers, silent: &mut BTreeMap<u16, Instant>) -> Result<()> {
+    // A new leader's rows may lack members that vote already. The monitor reports a lost quorum.
+    let Some(index) = line.read_index_here().await else { return Ok(()) };
+    line.shared.progress.wait_for(index).await;
+    let (_, members) = readers.read(|view| read::members(view)).await?;
+    let metrics = line.group.metrics().borrow_watched().clone();
+    let (Some(replication), Some(heard)) = (&metrics.replication, &metrics.heartbeat) else { return Ok(()) };
+    let is_up = |member: u64| {
+        let last = heard.get(&member).copied().flatten();
+        member == line.id
+            || last
+                .is_some_and(|last| <runtime::Instant as openraft_rt::Instant>::now() - *last < THERE_WITHIN)
+    };
+    let follows = |member: u64| {
+        let matched = replication.get(&member).copied().flatten();
+        is_up(member) && matched.is_some_and(|matched| matched.index + FOLLOWS_WITHIN >= index)
+    };
+    silent.retain(|member, _| !is_up((*member).into()));
+    for member in &members {
+        let down_for =
+            (!is_up(member.number.into())).then(|| silent.entry(member.number).or_insert_with(now).elapsed());
+        let to = match (member.record.state(), down_for) {
+            (MemberState::Active, Some(time)) if time > OUT_AFTER => MemberState::Out,
+            (MemberState::Out, None) => MemberState::Active,
+            _ => continue,
+        };
+        engine::reach!("member-out-or-back");
+        let change = ChangeMember { number: member.number.into(), from: member.record.state, to: to.into() };
+        let command = Command::new([0; 16], Kind::ChangeMember(change));
+        let fate = line.propose(Proposal::of(unix_ms(), vec![command])).await;
+        return if fate == Fate::Committed { Ok(()) } else { Err(Error::OutcomeUnknown) };
+    }
+    let change = next_change(&members, metrics.membership_config.membership(), line.id, follows);
+    if let Some((change, keeps_voters_as_learners)) = change {
+        engine::reach!("membership-changed");
+        let changed = line.group.change_membership(change, keeps_voters_as_learners).await;
+        changed.map_err(|error| Error::Refused(error.to_string()))?;
+    }
+    Ok(())
 }
 
 /// The next step from the group's membership to the one that the members' records ask for, and whether those who lose
@@ -105,18 +119,21 @@ fn next_change(
     }
     let candidates: Vec<Candidate<'_>> = left
         .iter()
-        .filter(|member| member.record.state() != MemberState::Out)
+        .filter(|member| member.record.is_counted())
         .map(|member| Candidate {
             number: member.number.into(),
             zone: &member.record.zone,
             host: &member.record.host,
             votes: voting.contains(&member.number.into()),
             follows: follows(member.number.into()),
+            is_out: member.record.state() == MemberState::Out,
         })
         .collect();
     let chosen = voters(&candidates, leader);
     if membership.get_joint_config().len() > 1 || chosen != voting {
-        return Some((Change::ReplaceAllVoters(chosen), true));
+        // A change to voters without a live quorum could never be committed or undone.
+        let live = chosen.iter().filter(|voter| **voter == leader || follows(**voter)).count();
+        return (live > chosen.len() / 2).then_some((Change::ReplaceAllVoters(chosen), true));
     }
     let gone: BTreeSet<u64> = known
         .into_keys()
@@ -157,6 +174,8 @@ mod tests {
         let learns = membership(&[&[1]], &[(1, "a"), (2, "b")]);
         assert_eq!(change(&two, &learns, false), None);
         assert_eq!(change(&two, &learns, true), Some(Change::ReplaceAllVoters(BTreeSet::from([1, 2]))));
+        let joining = [member(1, "a", Active), member(2, "b", MemberState::Joining)];
+        assert_eq!(change(&joining, &learns, true), None);
         let both = membership(&[&[1, 2]], &[(1, "a"), (2, "b")]);
         assert_eq!(change(&two, &both, true), None);
 

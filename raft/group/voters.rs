@@ -16,8 +16,10 @@ pub struct Candidate<'a> {
     pub host: &'a str,
     /// It votes now.
     pub votes: bool,
-    /// It follows the log.
+    /// It answers the leader, and follows the log.
     pub follows: bool,
+    /// It has been down for long.
+    pub is_out: bool,
 }
 
 /// Number of voters among so many members.
@@ -30,8 +32,8 @@ const fn seats(members: usize) -> usize {
 }
 
 /// The members that should vote: the leader, and others in as many zones, and then on as many machines, as there are. Those
-/// that vote already are preferred, even if they are away for the moment; `members` lacks those that are gone for good. A
-/// new one must follow the log, since the others will soon wait for it.
+/// that vote already are preferred, even if they are down. A voter that is out keeps its seat unless another member can take it.
+/// A new voter must follow the log, since the others will soon wait for it. `members` lacks joining and removed members.
 pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
     let fit = |member: &&Candidate<'_>| member.votes || member.follows || member.number == leader;
     let mut left: Vec<&Candidate<'_>> = members.iter().filter(fit).collect();
@@ -40,7 +42,15 @@ pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
         let order = |member: &Candidate<'_>| {
             let in_zone = chosen.iter().filter(|other| other.zone == member.zone);
             let on_host = in_zone.clone().filter(|other| other.host == member.host).count();
-            (member.number != leader, in_zone.count(), on_host, !member.votes, member.number)
+            (
+                member.number != leader,
+                member.is_out,
+                in_zone.count(),
+                on_host,
+                !member.votes,
+                !member.follows,
+                member.number,
+            )
         };
         let Some(at) = (0..left.len()).min_by_key(|at| order(left[*at])) else { break };
         chosen.push(left.swap_remove(at));
@@ -53,7 +63,7 @@ mod tests {
     use super::*;
 
     const PLAIN: Candidate<'static> =
-        Candidate { number: 0, zone: "a", host: "", votes: false, follows: true };
+        Candidate { number: 0, zone: "a", host: "", votes: false, follows: true, is_out: false };
 
     /// Members 1 to 9 in these zones, of which some vote already.
     fn members<'a>(zones: &[&'a str], voting: &[u64]) -> Vec<Candidate<'a>> {
@@ -86,6 +96,17 @@ mod tests {
         let three_zones = ["a", "a", "a", "a", "b", "c"];
         assert_eq!(chosen(&members(&three_zones, &[1, 2, 3]), 2), [1, 2, 3, 5, 6]);
         assert_eq!(chosen(&members(&three_zones[2..], &[1]), 2), [2, 3, 4]);
+    }
+
+    /// Of three nodes, the one that was out lost its vote. When it returned and another failed, two live nodes had no quorum.
+    #[test]
+    fn a_voter_that_is_out_loses_its_seat_only_to_a_replacement() {
+        let mut four = members(&["a", "b", "c", "a"], &[1, 2, 3]);
+        (four[2].follows, four[2].is_out) = (false, true);
+        assert_eq!(chosen(&four[..3], 1), [1, 2, 3]);
+        assert_eq!(chosen(&four, 1), [1, 2, 4]);
+        four[3].follows = false;
+        assert_eq!(chosen(&four, 1), [1, 2, 3]);
     }
 
     #[test]

@@ -98,6 +98,8 @@ pub struct MetadataSeed {
 pub(crate) struct Process {
     /// The node's number.
     pub(crate) node: u16,
+    /// Drawn at the start, never 0.
+    pub(crate) nonce: u64,
     /// Known once the group has committed it.
     pub(crate) incarnation: OnceLock<u32>,
 }
@@ -267,7 +269,7 @@ impl Metadata {
     /// # Panics
     /// If the node has not started: an id of a process without a number would be given out again by the next one.
     fn origin(&self) -> Origin {
-        let Process { node, incarnation } = &*self.0.process;
+        let Process { node, incarnation, .. } = &*self.0.process;
         let incarnation = *incarnation.get().expect("ids are made once the node has started");
         Origin { node: *node, incarnation, core: u16::try_from(self.0.core).unwrap_or_default() }
     }
@@ -278,6 +280,11 @@ impl Metadata {
     /// If the node has not started.
     pub fn incarnation(&self) -> u32 {
         self.origin().incarnation
+    }
+
+    /// A random number that identifies this process to its peers.
+    pub fn nonce(&self) -> u64 {
+        self.0.process.nonce
     }
 
     /// An id for a new blob that this node writes.

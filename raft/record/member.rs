@@ -14,6 +14,8 @@ pub enum MemberState {
     Draining = 2,
     /// It belongs to the cluster no more, and its number is never given out again.
     Removed = 3,
+    /// It was admitted and has never served. It follows the log, and counts for neither quorum nor profile.
+    Joining = 4,
 }
 
 /// A node of the cluster. Its number is in the row's key.
@@ -52,6 +54,40 @@ pub struct MemberRecord {
     /// When it joined, milliseconds since 1970. Apply decides this.
     #[prost(uint64, tag = "11")]
     pub joined_ms: u64,
+    /// The public key (Ed25519, 32 bytes) that its certificate must carry. Empty in records of earlier versions, until the
+    /// node's next start.
+    #[prost(bytes = "vec", tag = "12")]
+    pub public_key: Vec<u8>,
+    /// The root credential and region of its last start; `None` if it does not serve S3.
+    #[prost(message, optional, tag = "13")]
+    pub signing: Option<SigningRecord>,
+}
+
+impl MemberRecord {
+    /// Whether `key` is the pinned key, or no key is pinned yet.
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.public_key.is_empty() || self.public_key == key
+    }
+
+    /// Whether the member counts for quorum and profile: it has served, and was not removed.
+    pub fn is_counted(&self) -> bool {
+        !matches!(self.state(), MemberState::Joining | MemberState::Removed)
+    }
+}
+
+/// How clients sign their requests. The `s/signing` row holds the last value on which all members agreed.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct SigningRecord {
+    /// The fingerprint of the root credential.
+    #[prost(fixed64, tag = "1")]
+    pub credential: u64,
+    /// The region.
+    #[prost(string, tag = "2")]
+    pub region: String,
+}
+
+impl Record for SigningRecord {
+    const WHAT: &'static str = "signing record";
 }
 
 impl Record for MemberRecord {
@@ -68,7 +104,7 @@ pub struct TokenRecord {
     /// The node's number.
     #[prost(uint32, tag = "1")]
     pub member: u32,
-    /// From then on the token is refused anyway, and the row can go; milliseconds since 1970.
+    /// When it expires, milliseconds since 1970. The row stays, so that a wrong clock cannot make the token usable again.
     #[prost(uint64, tag = "2")]
     pub expires_ms: u64,
 }

@@ -1,4 +1,4 @@
-//! The `s/time` row and the `s/process` rows: what makes apply independent of clocks and of repeated proposals.
+//! The `s/digest` row and the `s/process` rows: which entries and commands were applied.
 
 use engine::ids::Origin;
 
@@ -7,16 +7,19 @@ use super::Record;
 /// Maximum number of gaps that are kept per core.
 const MAX_GAPS: usize = 64;
 
-/// The cluster's time.
+/// A running hash of the applied entries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct TimeRecord {
-    /// The latest time of an applied entry, milliseconds since 1970.
+pub struct DigestRecord {
+    /// The log index of the last entry that the hash covers.
     #[prost(uint64, tag = "1")]
-    pub unix_ms: u64,
+    pub index: u64,
+    /// The hash.
+    #[prost(fixed64, tag = "2")]
+    pub hash: u64,
 }
 
-impl Record for TimeRecord {
-    const WHAT: &'static str = "time record";
+impl Record for DigestRecord {
+    const WHAT: &'static str = "digest record";
 }
 
 /// The process of a node that proposes commands.
@@ -31,9 +34,7 @@ pub struct ProcessRecord {
     /// Which of its commands were executed, by core.
     #[prost(message, repeated, tag = "3")]
     pub cores: Vec<ExecutedCommands>,
-    /// The time at its node when it proposed the last one, milliseconds since 1970.
-    #[prost(uint64, tag = "4")]
-    pub told_ms: u64,
+    // Tag 4 is reserved: it was the time at the node.
 }
 
 impl ProcessRecord {

@@ -97,10 +97,11 @@ fn the_bytes_of_the_rows_beside_a_version_are_frozen() {
 
 #[test]
 fn the_bytes_of_time_and_a_process_are_frozen() {
-    holds(&TimeRecord { unix_ms: 300 }, "0108ac02");
+    holds(&DigestRecord { index: 300, hash: 1 }, "0108ac02110100000000000000");
+    holds(&SigningRecord { credential: 1, region: "r".into() }, "01090100000000000000120172");
     let core = ExecutedCommands { next: 9, gaps: vec![3, 5] };
-    let process = ProcessRecord { incarnation: 1, nonce: 2, cores: vec![core], told_ms: 300 };
-    holds(&process, "0108011102000000000000001a0608091202030520ac02");
+    let process = ProcessRecord { incarnation: 1, nonce: 2, cores: vec![core] };
+    holds(&process, "0108011102000000000000001a06080912020305");
 }
 
 #[test]

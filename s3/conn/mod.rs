@@ -280,6 +280,9 @@ async fn handle(
 ) -> S3Result<Reply> {
     let route = service.route(head);
     record.operation = route.as_ref().ok().map(|route| route.operation);
+    if service.is_starting() {
+        return Err(Code::ServiceUnavailable.with("The node is starting. Try again."));
+    }
     let now_ms = io::unix_ms();
     let verified = service.verify(head, now_ms / 1000)?;
     let principal = verified.principal;

@@ -17,9 +17,9 @@ pub struct Flags {
     /// The address of the cluster port
     #[arg(long, value_name = "IP:PORT", default_value_t = config::LISTEN_ADDRESS, value_parser = parse_address)]
     listen: SocketAddr,
-    /// The address that other nodes dial, if it is not that of --listen
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    advertise: Option<SocketAddr>,
+    /// The host name or address that other nodes dial, if it is not that of --listen
+    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
+    advertise: Option<String>,
     /// The cluster's name, for people
     #[arg(long, value_name = "NAME", default_value = "hamster")]
     cluster: String,
@@ -46,11 +46,11 @@ pub struct Labels {
 
 impl Labels {
     /// The record of the node that they describe.
-    pub fn record(&self, listen: SocketAddr, advertise: Option<SocketAddr>) -> Result<NodeRecord> {
+    pub fn record(&self, listen: SocketAddr, advertise: Option<&str>) -> Result<NodeRecord> {
         let or_host = |name: &Option<String>| name.clone().unwrap_or_else(identity::host_name);
         let record = NodeRecord {
             listen: listen.to_string(),
-            advertise: advertise.map_or_else(String::new, |address| address.to_string()),
+            advertise: advertise.unwrap_or_default().to_owned(),
             node_name: or_host(&self.node),
             host: or_host(&self.host),
             zone: self.zone.clone().unwrap_or_else(|| "default".to_owned()),
@@ -65,7 +65,7 @@ impl Labels {
 /// Founds the cluster and prints what to do next.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     identity::check_label("cluster", &flags.cluster)?;
-    let record = flags.labels.record(flags.listen, flags.advertise)?;
+    let record = flags.labels.record(flags.listen, flags.advertise.as_deref())?;
     let record = NodeRecord { cluster_name: flags.cluster.clone(), ..record };
     let record = identity::init(&DataDir::lock(&flags.data_dir)?, &record)?;
     say(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;

@@ -5,27 +5,50 @@ use super::{Out, say};
 use crate::cluster::joining;
 use crate::config::{self, parse_address};
 use crate::data_dir::DataDir;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::files::{self, Secrecy};
 use crate::identity::Token;
 use engine::ids::NodeId;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+/// The sources of a join token.
+#[derive(clap::Args)]
+pub struct TokenFlags {
+    /// Join a cluster with the token that `hamster token` printed at a member [default: $HAMSTER_TOKEN]
+    #[arg(long, value_name = "TOKEN")]
+    token: Option<String>,
+    /// Read the token from a file, which keeps it out of the process list [default: $HAMSTER_TOKEN_FILE]
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+}
+
+impl TokenFlags {
+    /// The token from the flags, or else from the environment.
+    pub fn read(&self) -> Result<Option<String>> {
+        let token = match (&self.token, &self.token_file) {
+            (Some(token), _) => return Ok(Some(token.clone())),
+            (None, Some(path)) => Some(files::read_secret_text(path, Secrecy::Public)?),
+            (None, None) => crate::credentials::one_of(&super::serve::environment, "HAMSTER_TOKEN")?,
+        };
+        Ok(token.map(|token| token.trim().to_owned()))
+    }
+}
+
 /// The flags of `join`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// The token: what `hamster token` printed at a member
-    #[arg(long, value_name = "TOKEN")]
-    token: String,
+    #[command(flatten)]
+    token: TokenFlags,
     /// The data directory to create
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
     /// The address of the cluster port
     #[arg(long, value_name = "IP:PORT", default_value_t = config::LISTEN_ADDRESS, value_parser = parse_address)]
     listen: SocketAddr,
-    /// The address that other nodes dial, if it is not that of --listen
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    advertise: Option<SocketAddr>,
+    /// The host name or address that other nodes dial, if it is not that of --listen
+    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
+    advertise: Option<String>,
     #[command(flatten)]
     labels: Labels,
     /// The id of a member that is gone for good and whose place the node takes
@@ -35,11 +58,14 @@ pub struct Flags {
 
 /// Joins and prints what to do next.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let record = flags.labels.record(flags.listen, flags.advertise)?;
+    let record = flags.labels.record(flags.listen, flags.advertise.as_deref())?;
     // Before taking the lock, which would create the directory.
-    Token::read(&flags.token)?;
+    let token = flags.token.read()?.ok_or_else(|| {
+        Error::usage("join needs a token: give --token or --token-file, or set HAMSTER_TOKEN")
+    })?;
+    Token::read(&token)?;
     let data = DataDir::lock(&flags.data_dir)?;
-    let record = joining::join(&data, &flags.token, &record, flags.replaces)?;
+    let record = joining::join(&data, &token, &record, flags.replaces)?;
     say(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
     say(
         out,

@@ -23,10 +23,11 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     if config.s3.is_empty() {
         return Err(Error::usage("quickstart shows the S3 port: leave --no-s3 out, or run `hamster serve`"));
     }
+    crate::event_log::start(&config.event_log)?;
     let data = DataDir::lock(&config.data_dir)?;
     if !identity::exists(data.path()) {
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
-        let record = init::Labels::default().record(listen, config.advertise)?;
+        let record = init::Labels::default().record(listen, config.advertise.as_deref())?;
         identity::init(&data, &NodeRecord { cluster_name: "hamster".to_owned(), ..record })?;
     }
     let credentials = match credentials::from_environment(serve::environment)? {
@@ -50,7 +51,13 @@ fn serve_with_bucket(
     credentials: Credentials,
     ready: Box<dyn FnOnce(&Addresses) + Send>,
 ) -> Result<()> {
-    node::run(startup::prepare(config, data, Some(credentials), Some(BUCKET.to_owned()), ready)?)
+    node::run(startup::prepare(
+        config,
+        data,
+        credentials::accepted(credentials, serve::environment)?,
+        Some(BUCKET.to_owned()),
+        ready,
+    )?)
 }
 
 /// Export lines for a shell, then commands to try. All of it can be pasted as it is.

@@ -1,6 +1,7 @@
 //! `hamster serve`: runs a node until SIGTERM.
 
 use super::init::Labels;
+use super::join::TokenFlags;
 use super::keys::KeyFlags;
 use super::{Out, say};
 use crate::cluster::joining::join;
@@ -8,9 +9,9 @@ use crate::config::{self, AccessLog, Config, LogForm, TlsFiles, parse_address, p
 use crate::cpus::{self, CpuList};
 use crate::credentials;
 use crate::data_dir::{Addresses, DataDir};
-use crate::error::{Error, Result, note};
+use crate::error::{Error, Result};
 use crate::identity::{NodeRecord, Token};
-use crate::{identity, node, startup};
+use crate::{event_log, identity, node, startup};
 use engine::ids::NodeId;
 use s3::proxies::{Cidr, Proxies};
 use s3::service::Settings;
@@ -24,13 +25,12 @@ use std::sync::Arc;
 pub struct ServeFlags {
     #[command(flatten)]
     serve: Flags,
-    /// Join a cluster first, with what `hamster token` printed there; a node that has joined already ignores it
-    #[arg(long, value_name = "TOKEN")]
-    token: Option<String>,
+    #[command(flatten)]
+    token: TokenFlags,
     #[command(flatten)]
     labels: Labels,
     /// With --token: the id of a member that is gone for good and whose place the node takes
-    #[arg(long, value_name = "ID", requires = "token")]
+    #[arg(long, value_name = "ID")]
     replaces: Option<NodeId>,
 }
 
@@ -58,9 +58,9 @@ pub struct Flags {
     /// The address of the cluster port [default: the one recorded by init]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub listen: Option<SocketAddr>,
-    /// The address that other nodes dial, if it is not that of --listen [default: the one recorded before]
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    advertise: Option<SocketAddr>,
+    /// The host name or address that other nodes dial, if it is not that of --listen [default: the one recorded before]
+    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
+    advertise: Option<String>,
     /// The address of the admin port: metrics and health checks
     #[arg(long, value_name = "IP:PORT", default_value_t = config::ADMIN_ADDRESS, value_parser = parse_address)]
     admin: SocketAddr,
@@ -90,6 +90,12 @@ pub struct Flags {
     /// Let clients send encryption keys of their own (SSE-C) over connections without TLS, as behind a proxy that has it
     #[arg(long)]
     sse_c_without_tls: bool,
+    /// The format of the event log on standard error
+    #[arg(long, value_name = "FORM", default_value = "text")]
+    log_format: event_log::Format,
+    /// The events to log: a level (error, warn, info, debug), and levels of modules, such as warn,raft=debug
+    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = event_log::parse_filter)]
+    log_filter: event_log::Filter,
     /// The format of the access log
     #[arg(long, value_name = "FORM", default_value = "off")]
     access_log: LogForm,
@@ -101,14 +107,23 @@ pub struct Flags {
 /// Runs the node.
 pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let ServeFlags { serve, token, labels, replaces } = flags;
-    if token.is_none() && labels != Labels::default() {
-        return Err(Error::usage("--node, --host, --zone and --capacity describe a new node: add --token"));
-    }
+    let token = match token.read() {
+        // The file of a used token may be gone.
+        Err(_) if identity::exists(&serve.data_dir) => None,
+        Ok(None) if labels != Labels::default() || replaces.is_some() => {
+            return Err(Error::usage(
+                "--node, --host, --zone, --capacity and --replaces describe a new node: add --token",
+            ));
+        }
+        token => token?,
+    };
     let config = config(serve)?;
+    event_log::start(&config.event_log)?;
     let credentials = credentials::from_environment(environment)?;
     if !config.s3.is_empty() && credentials.is_none() {
         return Err(credentials::missing());
     }
+    let credentials = credentials.map_or(Ok(Vec::new()), |root| credentials::accepted(root, environment))?;
     // Before taking the lock, which would create the directory.
     let joining = joining(token, &labels, &config)?;
     let data = DataDir::lock(&config.data_dir)?;
@@ -129,7 +144,7 @@ fn joining(token: Option<String>, labels: &Labels, config: &Config) -> Result<Op
     if !identity::exists(data_dir) {
         Token::read(&token)?;
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
-        return Ok(Some((token, labels.record(listen, config.advertise)?)));
+        return Ok(Some((token, labels.record(listen, config.advertise.as_deref())?)));
     }
     let record = identity::load(data_dir)?.record;
     if Token::read(&token).is_ok_and(|token| token.cluster != record.cluster) {
@@ -138,7 +153,7 @@ fn joining(token: Option<String>, labels: &Labels, config: &Config) -> Result<Op
             data_dir.display()
         )));
     }
-    note(format_args!("this node is a member of {} already: --token is ignored", record.cluster_name));
+    tracing::info!("this node is a member of {} already: --token is ignored", record.cluster_name);
     Ok(None)
 }
 
@@ -174,6 +189,7 @@ pub fn config(flags: Flags) -> Result<Config> {
         cpus: flags.cpus,
         tls: flags.tls_cert.zip(flags.tls_key).map(|(certificate, key)| TlsFiles { certificate, key }),
         access_log: AccessLog { form: flags.access_log, file: flags.access_log_file },
+        event_log: event_log::Settings { format: flags.log_format, filter: flags.log_filter },
         repair_rate: flags.repair_rate,
         keys: flags.keys.sources(),
     })

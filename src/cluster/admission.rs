@@ -11,8 +11,9 @@ use engine::io::{timeout, unix_ms};
 use futures_lite::future::BoxedLocal;
 use jiff::SignedDuration;
 use prost::Message;
+use raft::record::{Member, MemberRecord};
 use rcgen::{PublicKey, PublicKeyData};
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -56,9 +57,13 @@ pub struct Joined {
     /// The cluster's name.
     #[prost(string, tag = "4")]
     pub cluster_name: String,
-    /// The addresses of all members.
-    #[prost(string, repeated, tag = "5")]
-    pub members: Vec<String>,
+    // Tag 5 is reserved: it held the addresses of the members.
+    /// All members, by number.
+    #[prost(btree_map = "uint32, message", tag = "6")]
+    pub members: BTreeMap<u32, MemberRecord>,
+    /// The CA's key, PEM, with which the new member can admit others.
+    #[prost(string, tag = "7")]
+    pub ca_key: String,
 }
 
 /// A node that may become a member if the others agree.
@@ -70,12 +75,14 @@ pub struct Candidate {
     pub key: Vec<u8>,
     /// The id of its token, which admits one node.
     pub token: Vec<u8>,
-    /// When that expires, milliseconds since 1970.
+    /// The public key of the member that signed the token.
+    pub token_issuer: Vec<u8>,
+    /// When the token expires, milliseconds since 1970.
     pub token_expires_ms: u64,
     /// The member that it replaces.
     pub replaces: Option<NodeId>,
     /// What others dial.
-    pub address: SocketAddr,
+    pub address: String,
     /// Its name.
     pub name: String,
     /// Its machine.
@@ -91,8 +98,8 @@ pub struct Candidate {
 pub struct Admission {
     /// Its number, which no other member has or had.
     pub number: u16,
-    /// The addresses of all members.
-    pub members: Vec<SocketAddr>,
+    /// All members.
+    pub members: Vec<Member>,
 }
 
 /// Commits a new member, or says in one line why it can't be one and what to do.
@@ -106,9 +113,10 @@ pub type Admit = Rc<dyn Fn(Candidate) -> BoxedLocal<Result<Admission, String>>>;
 /// Why it can't, in one line that says what to do.
 pub async fn admit(call: &[u8], keys: &ClusterKeys, answers: &Answers) -> Result<Joined, String> {
     let call = Join::decode(call).map_err(|_| "the call can't be read: use the same version of hamster")?;
-    let authority = keys.authority.as_ref().ok_or(
-        "this node lacks the authority's key: make the token where `hamster init` ran, and join there",
-    )?;
+    let authority = keys
+        .authority
+        .as_ref()
+        .ok_or("this node lacks identity/ca.key: make the token at another member, and join there")?;
     let token = Token::verify(&call.token, authority).map_err(|error| error.to_string())?;
     check_time(unix_ms(), call.unix_ms, token.expires_unix_ms)?;
     let key = identity::requested_key(&call.request).ok_or("the request for a certificate is not valid")?;
@@ -123,7 +131,8 @@ pub async fn admit(call: &[u8], keys: &ClusterKeys, answers: &Answers) -> Result
         authority: authority.certificate.clone(),
         number: admission.number.into(),
         cluster_name: answers.record.cluster_name.clone(),
-        members: admission.members.iter().map(SocketAddr::to_string).collect(),
+        members: admission.members.into_iter().map(|member| (member.number.into(), member.record)).collect(),
+        ca_key: authority.key(),
     })
 }
 
@@ -142,6 +151,11 @@ fn check_time(now: u64, at_node: u64, expires: u64) -> Result<(), String> {
         let since = span(now - expires);
         return Err(format!("the token expired {since:#} ago: make another with `hamster token`"));
     }
+    if expires - now > Token::TTL_MAX.as_millis() as u64 + CLOCK_DIFFERENCE_MS_MAX {
+        return Err(
+            "the token was made while a clock was ahead: make another with `hamster token`".to_owned()
+        );
+    }
     Ok(())
 }
 
@@ -152,6 +166,7 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
         node: node.node_id(),
         key: key.der_bytes().to_vec(),
         token_expires_ms: token.expires_unix_ms,
+        token_issuer: token.issuer,
         token: token.id,
         replaces: call.replaces.try_into().ok().map(NodeId),
         address: node.advertised(node.listen_address()),
@@ -177,6 +192,7 @@ mod tests {
         };
         refused(now - 1000, now - 3 * HOUR, "expired 3h ago: make another");
         refused(now + 2 * HOUR, now - 3 * HOUR, "your clock is 2h ahead of the cluster's");
+        refused(now, now + 800 * HOUR, "while a clock was ahead");
         refused(0, now + HOUR, "behind the cluster's: set both by NTP");
         refused(u64::MAX, now + HOUR, "ahead of");
     }

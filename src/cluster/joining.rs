@@ -39,13 +39,13 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Option<No
     let own = socket.own_address().map_err(absent)?;
     check_reachable(record, own)?;
 
-    // Any member will do.
+    // The member is known by its key.
     let anybody = NodeId::default();
-    let connection =
-        tls::joining_client(&token.authority).and_then(|config| Connection::new(socket, config, anybody));
+    let connection = tls::joining_client(&token.authority, &token.issuer)
+        .and_then(|config| Connection::new(socket, config, anybody));
     let mut connection = connection.map_err(|error| {
         Error::failed(format!(
-            "{at} is not of the token's cluster ({error}): check the address; if it is right, somebody is in between"
+            "{at} is not the member that made the token ({error}): check the address; if it is right, somebody is in between"
         ))
     })?;
     let call = Join {
@@ -67,7 +67,7 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Option<No
     applicant.record.number = joined.number;
     applicant.record.cluster_name = joined.cluster_name;
     applicant.record.members = joined.members;
-    applicant.finish(joined.certificate, joined.authority)
+    applicant.finish(joined.certificate, joined.authority, &zeroize::Zeroizing::new(joined.ca_key))
 }
 
 /// Connects to a node that may still be starting.
@@ -85,7 +85,8 @@ fn dial_starting(address: &str) -> io::Result<Socket> {
 
 /// Refuses an address that others can't dial. `own` is the one from which this machine reaches the cluster.
 fn check_reachable(record: &NodeRecord, own: IpAddr) -> Result<()> {
-    let address = record.advertised(record.listen_address());
+    // A host name may resolve only once this node runs.
+    let Ok(address) = record.advertised(record.listen_address()).parse::<SocketAddr>() else { return Ok(()) };
     let ip = address.ip();
     if !ip.is_unspecified() && (!ip.is_loopback() || own.is_loopback()) {
         return Ok(());

@@ -5,15 +5,31 @@ use super::tls::{self, ClusterKeys};
 use super::{CALL_BYTES_MAX, Hello, Kind, decode_reply, encode};
 use crate::identity::NodeRecord;
 use engine::ids::NodeId;
-use engine::io::Stream;
+use engine::io::{Stream, resolve};
 use engine::peer::wire;
+use raft::record::MemberRecord;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a member may take to answer the hello.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long an address of a host name may take to connect, if the name has further addresses.
+const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Resolves `HOST:PORT`, and connects to the first of its addresses that answers.
+async fn dial(address: &str) -> io::Result<Stream> {
+    let addresses = resolve(address).await?;
+    let (last, others) = addresses.split_last().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    for other in others {
+        match in_time(ADDRESS_TIMEOUT, Stream::connect(*other)).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => tracing::debug!("cannot connect to {address} at {other}: {error}"),
+        }
+    }
+    Stream::connect(*last).await
+}
 
 /// Connects this node to other members.
 pub struct Members {
@@ -23,34 +39,49 @@ pub struct Members {
 }
 
 impl Members {
-    /// For a core of the node of this record, which has so many cores.
-    pub fn new(keys: Arc<ClusterKeys>, record: &NodeRecord, core: usize, cores: usize) -> Members {
+    /// For a core of the node of this record, which has so many cores. `process` is the nonce of this process.
+    pub fn new(
+        keys: Arc<ClusterKeys>,
+        record: &NodeRecord,
+        core: usize,
+        cores: usize,
+        process: u64,
+    ) -> Members {
         let hello = Hello {
             cluster: record.cluster.clone(),
             node: record.node.clone(),
-            purpose: 0,
+            process,
             cores: cores as u32,
             number: record.number().into(),
             core: core as u32,
+            ..Hello::default()
         };
         Members { keys, hello }
     }
 
-    /// Connects to `node`, which has proven to be at this address, for a purpose such as [`super::PURPOSE_RAFT`].
+    /// Connects to a member, which must show its pinned key at this address, for a purpose such as [`super::PURPOSE_RAFT`].
     /// Returns its hello as well.
     ///
     /// # Errors
     /// Those of the connection, and the node's refusal.
     pub async fn connect(
         &self,
-        address: SocketAddr,
-        node: NodeId,
+        address: &str,
+        member: &MemberRecord,
         purpose: u32,
+        witness: Option<raft::Witness>,
     ) -> io::Result<(Stream, Hello)> {
+        let node = NodeId(member.node_id.to_bytes());
         let connect = async {
-            let stream = Stream::connect(address).await?;
+            let stream = dial(address).await?;
             let mut stream = stream.connect_tls(self.keys.client.clone(), tls::name(node)?).await?;
-            stream.write_all(&encode(Kind::Hello, &Hello { purpose, ..self.hello.clone() })).await?;
+            if !member.has_key(&tls::peer_key(&stream)) {
+                return Err(io::Error::other(format!(
+                    "the certificate at {address} lacks the pinned key of {}",
+                    member.name
+                )));
+            }
+            stream.write_all(&encode(Kind::Hello, &Hello { purpose, witness, ..self.hello.clone() })).await?;
             let (kind, body) = wire::receive(&mut stream, CALL_BYTES_MAX).await?;
             let hello: Hello = decode_reply(kind, &body, Kind::Hello)?;
             // Where TLS is simulated, only the hello tells.

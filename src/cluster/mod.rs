@@ -16,6 +16,8 @@ pub mod members;
 #[cfg(not(fuzzing))]
 pub mod neighbours;
 #[cfg(not(fuzzing))]
+mod roster;
+#[cfg(not(fuzzing))]
 pub mod server;
 #[cfg(not(fuzzing))]
 pub mod tls;
@@ -79,6 +81,15 @@ pub struct Hello {
     /// The core that sends it. The bytes of objects go to the core of the same number, modulo the receiver's cores.
     #[prost(uint32, tag = "6")]
     pub core: u32,
+    /// The nonce of the sending process; 0 from a command or an earlier version.
+    #[prost(fixed64, tag = "7")]
+    pub process: u64,
+    /// With [`PURPOSE_RAFT`]: the sender's knowledge of the receiver.
+    #[prost(message, optional, tag = "8")]
+    pub witness: Option<raft::Witness>,
+    /// In a reply: the connection is refused, because another process of the receiver's node is still connected.
+    #[prost(bool, tag = "9")]
+    pub duplicate: bool,
 }
 
 /// The purpose of connections that carry status and metrics calls.

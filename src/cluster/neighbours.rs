@@ -1,15 +1,19 @@
 //! The links of one core to the other members: those that carry the bytes of objects, and on the Raft core also those that
 //! carry the group's messages.
 
+mod handshake;
+
 use super::members::Members;
+use super::roster::{REMOVED, Roster, Verdict};
 use super::server::in_time;
-use super::tls::ClusterKeys;
+use super::tls::{self, ClusterKeys};
 use super::{
     Hello, Kind, PURPOSE_BYTES, PURPOSE_CONTROL, PURPOSE_RAFT, REPLY_BYTES_MAX, StatusCall, decode_reply,
     encode,
 };
+use crate::error::Error;
 use crate::metrics::PeerStats;
-use crate::node::InnerPorts;
+use crate::node::{InnerPorts, end};
 use crate::status::{self, Status};
 use crate::sweep::Doubts;
 use engine::ids::NodeId;
@@ -19,12 +23,12 @@ use engine::peer::link::{Channel, Message};
 use engine::peer::links::{Links, Peer, Serve};
 use engine::peer::{ByteStore, Fleet, serve, wire};
 use futures_lite::future::BoxedLocal;
-use raft::record::{Member, MemberState};
+use handshake::Handshakes;
+use raft::record::{Member, MemberRecord, MemberState};
 use raft::{Answers, Peers};
 use std::cell::{OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -67,14 +71,15 @@ pub struct Neighbours {
     core: usize,
     inboxes: Arc<[Sender<Handed>]>,
     keys: Arc<ClusterKeys>,
-    /// The ids of the members by number, which their certificates must name.
-    ids: Rc<RefCell<BTreeMap<u16, NodeId>>>,
+    /// The nonce of this process.
+    process: u64,
+    roster: RefCell<Roster>,
+    handshakes: Handshakes,
     group: Links,
     bytes: Links,
     connect: Rc<Members>,
     /// Those that are left.
     members: RefCell<Vec<Member>>,
-    removed: RefCell<BTreeSet<NodeId>>,
     /// Answers the group's messages, on the Raft core.
     answers: Rc<OnceCell<Answers>>,
     /// The nodes that hold shards.
@@ -88,30 +93,26 @@ impl Neighbours {
         handover: Handover,
         bytes: &ByteStore,
         doubts: &Doubts,
+        process: u64,
     ) -> Rc<Neighbours> {
         let Handover { core, inboxes, inbox } = handover;
         let keys = ports.cluster_tls.clone();
-        let connect = Rc::new(Members::new(keys.clone(), &ports.record, core, inboxes.len()));
-        let own = (ports.record.number(), ports.record.node_id());
-        let ids = Rc::new(RefCell::new(BTreeMap::from([own])));
-        let links = |purpose, serve: Serve| {
-            let (connect, ids) = (connect.clone(), ids.clone());
-            let dial = move |number, address: String| {
-                let (connect, id) = (connect.clone(), ids.borrow().get(&number).copied());
-                let dialled: BoxedLocal<io::Result<Stream>> = Box::pin(async move {
-                    let id = id.ok_or(io::ErrorKind::NotFound)?;
-                    let address = address.parse().map_err(io::Error::other)?;
-                    connect.connect(address, id, purpose).await.map(|(stream, _)| stream)
-                });
-                dialled
+        let connect = Rc::new(Members::new(keys.clone(), &ports.record, core, inboxes.len(), process));
+        let links = |this: &Weak<Neighbours>, purpose, serve: Serve| {
+            let this = this.clone();
+            let dial = move |number, address: String| -> BoxedLocal<io::Result<Stream>> {
+                let this = this.upgrade();
+                Box::pin(async move {
+                    this.ok_or(io::ErrorKind::NotConnected)?.dial(number, &address, purpose).await
+                })
             };
             Links::new(Box::new(dial), serve)
         };
         let answers: Rc<OnceCell<Answers>> = Rc::default();
         let answerer = answers.clone();
-        let to_group = move |_, channel| {
+        let to_group = move |member, channel| {
             if let Some(answers) = answerer.get() {
-                spawn(answer(answers.clone(), channel));
+                spawn(answer(answers.clone(), member, channel));
             }
         };
         let (store, unheard) = (bytes.clone(), doubts.clone());
@@ -123,23 +124,24 @@ impl Neighbours {
                 }
             });
         };
-        let (group, byte_links) =
-            (links(PURPOSE_RAFT, Box::new(to_group)), links(PURPOSE_BYTES, Box::new(to_bytes)));
         let number = ports.record.number();
-        let fleet = Fleet::new(number, bytes.clone(), byte_links.clone());
-        let neighbours = Rc::new(Neighbours {
-            number,
-            core,
-            inboxes,
-            keys,
-            ids,
-            group,
-            bytes: byte_links,
-            connect,
-            members: RefCell::default(),
-            removed: RefCell::default(),
-            answers,
-            fleet,
+        let neighbours = Rc::new_cyclic(|this| {
+            let byte_links = links(this, PURPOSE_BYTES, Box::new(to_bytes));
+            Neighbours {
+                number,
+                core,
+                inboxes,
+                keys,
+                process,
+                roster: RefCell::new(first_roster(ports)),
+                handshakes: Handshakes::default(),
+                group: links(this, PURPOSE_RAFT, Box::new(to_group)),
+                fleet: Fleet::new(number, bytes.clone(), byte_links.clone()),
+                bytes: byte_links,
+                connect,
+                members: RefCell::default(),
+                answers,
+            }
         });
         spawn(neighbours.clone().receive(inbox));
         neighbours
@@ -152,20 +154,27 @@ impl Neighbours {
 
     /// The group's way to the other members.
     pub fn peers(&self) -> Rc<dyn Peers> {
-        Rc::new(GroupLinks(self.group.clone()))
+        Rc::new(GroupLinks { own: self.number, links: self.group.clone() })
     }
 
     /// Lets `answers` answer the group's messages. Before that, members get no answer.
     pub fn answer_with(&self, answers: Answers) {
-        let _ = self.answers.set(answers);
+        self.answers.get_or_init(|| answers);
+        self.follow_roster();
     }
 
     /// Takes over a connection that another member has opened, or gives it to the core that it is for. One that this core
     /// can't give away ends, and the member dials again.
     pub fn adopt(&self, hello: Hello, stream: Stream) {
-        let Ok(number) = u16::try_from(hello.number) else { return };
+        let peer = self.peer_id(&hello, tls::peer_key(&stream));
+        // The member may have been removed since the handshake.
+        if let Verdict::Refused(_) = self.verdict(&peer) {
+            return;
+        }
+        let number = peer.number;
         let core = hello.core as usize % self.inboxes.len();
         if hello.purpose == PURPOSE_RAFT {
+            self.bind_process(number, hello.process);
             self.group.adopt(number, stream);
         } else if core == self.core {
             self.bytes.adopt(number, stream);
@@ -185,29 +194,33 @@ impl Neighbours {
         let bound = in_time(HANDOVER_PATIENCE, connection.into_stream(self.keys.server.clone()));
         let Ok(stream) = bound.await else { return };
         engine::reach!("link-handed-over");
-        let node = NodeId(hello.node.as_slice().try_into().unwrap_or_default());
-        // The member may have been removed meanwhile.
-        if self.objection(node, hello.number).is_none() {
-            self.adopt(hello, stream);
-        }
+        self.adopt(hello, stream);
     }
 
     /// Learns who the members are.
     pub fn learn(&self, members: &[Member]) {
         let is_left = |member: &&Member| member.record.state() != MemberState::Removed;
-        for member in members.iter().filter(is_left).filter(|member| member.number != self.number) {
-            let id = NodeId(member.record.node_id.to_bytes());
-            self.ids.borrow_mut().insert(member.number, id);
-            self.bytes.locate(member.number, &member.record.address);
+        members.iter().for_each(|member| self.roster.borrow_mut().update(member.number, &member.record));
+        if members.iter().any(|member| member.number == self.number && !is_left(&member)) {
+            end(&Error::refused(REMOVED));
         }
-        for member in members.iter().filter(|member| !is_left(member)) {
-            self.removed.borrow_mut().insert(NodeId(member.record.node_id.to_bytes()));
-            self.ids.borrow_mut().remove(&member.number);
-            self.bytes.forget(member.number);
-            self.group.forget(member.number);
-        }
+        self.review_guests();
+        self.follow_roster();
         self.fleet.set_layout(layout(members));
         *self.members.borrow_mut() = members.iter().filter(is_left).cloned().collect();
+    }
+
+    /// Dials the members, and disconnects those that were removed.
+    fn follow_roster(&self) {
+        let roster = self.roster.borrow();
+        for (number, record) in roster.members().iter().filter(|(number, _)| **number != self.number) {
+            for links in self.answers.get().map(|_| &self.group).into_iter().chain([&self.bytes]) {
+                match record.state() {
+                    MemberState::Removed => links.forget(*number),
+                    _ => links.locate(*number, &record.address),
+                }
+            }
+        }
     }
 
     /// What this core's links know of the other members.
@@ -220,12 +233,6 @@ impl Neighbours {
             links.peers().into_iter().filter_map(describe).collect::<Vec<_>>()
         };
         [of("bytes", &self.bytes), of("raft", &self.group)].concat()
-    }
-
-    /// Why no connection is accepted from a node that shows the certificate of `node` and calls itself `number`; `None` if
-    /// one is.
-    pub fn objection(&self, node: NodeId, number: u32) -> Option<&'static str> {
-        objection(&self.ids.borrow(), &self.removed.borrow(), node, number)
     }
 
     /// The members as this node sees them; if `ask`, with what they say of themselves.
@@ -246,6 +253,7 @@ impl Neighbours {
             seen.push(status::Member {
                 node_id: NodeId(record.node_id.to_bytes()).to_string(),
                 state: format!("{:?}", record.state()).to_lowercase(),
+                public_key: hex::encode(&record.public_key),
                 name: record.name,
                 listen: record.address,
                 host: record.host,
@@ -262,25 +270,22 @@ impl Neighbours {
     }
 }
 
-fn objection(
-    ids: &BTreeMap<u16, NodeId>,
-    removed: &BTreeSet<NodeId>,
-    node: NodeId,
-    number: u32,
-) -> Option<&'static str> {
-    if removed.contains(&node) {
-        return Some("this node was removed from the cluster: join with a new data directory");
+/// The members that a node knows before it has read its metadata: itself, and those that the cluster named when it joined.
+fn first_roster(InnerPorts { record, public_key, .. }: &InnerPorts) -> Roster {
+    let mut roster = Roster::default();
+    for (number, member) in &record.members {
+        roster.update(u16::try_from(*number).unwrap_or_default(), member);
     }
-    let known = u16::try_from(number).ok().and_then(|number| ids.get(&number));
-    known.is_some_and(|id| *id != node).then_some("another member has that number")
+    let (node_id, public_key) = (record.node_id().0.into(), public_key.clone());
+    roster.update(record.number(), &MemberRecord { node_id, public_key, ..MemberRecord::default() });
+    roster
 }
 
 /// Asks a member for its status.
 async fn ask_status(connect: Rc<Members>, member: Member) -> io::Result<Status> {
     let ask = async {
-        let address = member.record.address.parse().map_err(io::Error::other)?;
-        let node = NodeId(member.record.node_id.to_bytes());
-        let (mut stream, _) = connect.connect(address, node, PURPOSE_CONTROL).await?;
+        let (mut stream, _) =
+            connect.connect(&member.record.address, &member.record, PURPOSE_CONTROL, None).await?;
         stream.write_all(&encode(Kind::Status, &StatusCall { alone: true })).await?;
         let (kind, body) = wire::receive(&mut stream, REPLY_BYTES_MAX).await?;
         decode_reply(kind, &body, Kind::StatusReply)
@@ -292,7 +297,10 @@ async fn ask_status(connect: Rc<Members>, member: Member) -> io::Result<Status> 
 fn layout(members: &[Member]) -> Layout {
     // One that is out can't be reached, but counts for the profile, which does not depend on health.
     let takes_shards = |member: &&Member| {
-        member.record.state() != MemberState::Removed || engine::canary!("removed-member-counted")
+        if engine::canary!("removed-member-counted") {
+            return member.record.state() != MemberState::Joining;
+        }
+        member.record.is_counted()
     };
     let node = |member: &Member| LayoutNode {
         number: member.number,
@@ -305,43 +313,36 @@ fn layout(members: &[Member]) -> Layout {
 }
 
 /// Answers a message of the group.
-async fn answer(answers: Answers, mut channel: Channel) {
+async fn answer(answers: Answers, member: u16, mut channel: Channel) {
     let Ok(question) = channel.receive().await else { return };
     // If it can't be answered, the member learns it from the end of the channel.
-    if let Ok(answer) = answers.answer(question).await {
-        let _ = channel.finish(answer).await;
+    let kind = question.kind;
+    match answers.answer(member, question).await {
+        // The member retries if the response does not reach it.
+        Ok(answer) => drop(channel.finish(answer).await),
+        Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+            tracing::debug!("cannot answer a Raft message of kind {kind} from member {member} now: {error}");
+        }
+        Err(error) => tracing::warn!("refused a Raft message of kind {kind} from member {member}: {error}"),
     }
 }
 
-struct GroupLinks(Links);
+struct GroupLinks {
+    own: u16,
+    links: Links,
+}
 
 impl Peers for GroupLinks {
     fn ask(&self, member: u64, question: Message) -> BoxedLocal<io::Result<Message>> {
-        let links = self.0.clone();
+        let links = self.links.clone();
         Box::pin(async move {
             let number = u16::try_from(member).map_err(|_| io::ErrorKind::NotConnected)?;
             links.ask(number, question).await
         })
     }
 
-    fn locate(&self, member: u64, address: &str) {
-        if let Ok(number) = u16::try_from(member) {
-            self.0.locate(number, address);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_removed_node_and_one_that_takes_another_number_are_not_listened_to() {
-        let [one, two, three] = [1, 2, 3].map(|byte| NodeId([byte; 16]));
-        let (ids, removed) = (BTreeMap::from([(1, one), (2, two)]), BTreeSet::from([three]));
-        let objects = |node, number| objection(&ids, &removed, node, number).is_some();
-        assert!(objects(three, 3) && objects(two, 1) && objects(one, 2));
-        // It joined a moment ago.
-        assert!(!objects(one, 1) && !objects(NodeId([4; 16]), 4));
+    fn connected(&self) -> Vec<u64> {
+        let peers = self.links.peers().into_iter();
+        peers.filter(|peer| peer.is_reachable && peer.node != self.own).map(|peer| peer.node.into()).collect()
     }
 }

@@ -36,8 +36,8 @@ pub struct Answers {
     pub admit: Option<Admit>,
     /// Takes over connections that are not for control calls; `None` where nobody can.
     pub attend: Option<Attend>,
-    /// Why no connection is accepted from a member with this id and number; `None` if one is.
-    pub objection: Rc<dyn Fn(NodeId, u32) -> Option<&'static str>>,
+    /// See [`Authorize`].
+    pub authorize: Authorize,
     /// How many bytes a second this node may repair.
     pub repair_rate: Arc<AtomicU64>,
     /// Sees the other members; `None` where nobody can.
@@ -52,6 +52,10 @@ pub type Encrypt = Rc<dyn Fn(bool) -> BoxedLocal<Result<status::Encryption, Stri
 /// Returns the members as this node sees them; if it is told to ask them, with what they say of themselves.
 pub type Survey = Rc<dyn Fn(bool) -> BoxedLocal<Vec<status::Member>>>;
 
+/// Decides whether a peer with this hello and public key is a member. Returns the fields that it adds to the hello of the reply,
+/// or the reason for a refusal.
+pub type Authorize = Rc<dyn Fn(Hello, Vec<u8>) -> BoxedLocal<Result<Hello, String>>>;
+
 /// Takes over a member's connection for the purpose that its hello names. The member is who it says it is.
 pub type Attend = Rc<dyn Fn(Hello, Stream)>;
 
@@ -61,7 +65,9 @@ pub async fn serve_cluster(listener: Listener, keys: Arc<ClusterKeys>, answers: 
         let (keys, answers) = (Arc::clone(&keys), Rc::clone(&answers));
         async move {
             // A peer that leaves or misbehaves ends only its own connection.
-            let _ = converse(stream, &keys, &answers).await;
+            if let Err(error) = converse(stream, &keys, &answers).await {
+                tracing::debug!("a connection to the cluster port ended: {error}");
+            }
         }
     };
     accept(listener, serve).await;
@@ -79,10 +85,20 @@ async fn converse(stream: Stream, keys: &ClusterKeys, answers: &Answers) -> io::
             Kind::Join => admission::admit(&body, keys, answers).await,
             _ => Err("this is for members only: ask to join first".to_owned()),
         };
+        let reply = reply.inspect_err(|reason| tracing::warn!("refused a request to join: {reason}"));
         return end(&mut stream, reply.map(|joined| encode(Kind::Joined, &joined))).await;
     }
     let hello = match greet(&stream, kind, &body, answers) {
         Ok(hello) => hello,
+        Err(message) => return end(&mut stream, Err(message)).await,
+    };
+    let key = tls::peer_key(&stream);
+    let authorize = async || {
+        let verdict = timeout(EXCHANGE_TIMEOUT, (answers.authorize)(hello.clone(), key.clone())).await;
+        verdict.unwrap_or_else(|_| Err("the handshake timed out".to_owned()))
+    };
+    let reply = match authorize().await {
+        Ok(reply) => reply,
         Err(message) => return end(&mut stream, Err(message)).await,
     };
     let own = Hello {
@@ -91,8 +107,11 @@ async fn converse(stream: Stream, keys: &ClusterKeys, answers: &Answers) -> io::
         purpose: hello.purpose,
         cores: u32::from(answers.board.cores()),
         number: answers.record.number().into(),
-        core: 0,
+        ..reply
     };
+    if own.duplicate {
+        return end(&mut stream, Ok(encode(Kind::Hello, &own))).await;
+    }
     in_time(EXCHANGE_TIMEOUT, stream.write_all(&encode(Kind::Hello, &own))).await?;
     if hello.purpose != PURPOSE_CONTROL
         && let Some(attend) = &answers.attend
@@ -102,6 +121,10 @@ async fn converse(stream: Stream, keys: &ClusterKeys, answers: &Answers) -> io::
     }
     loop {
         let (kind, body) = in_time(IDLE_TIMEOUT, receive(&mut stream)).await?;
+        // The caller may have been removed since its last call.
+        if let Err(message) = authorize().await {
+            return end(&mut stream, Err(message)).await;
+        }
         match answer(kind, &body, answers).await {
             Ok(reply) => in_time(EXCHANGE_TIMEOUT, stream.write_all(&reply)).await?,
             refusal => return end(&mut stream, refusal).await,
@@ -131,9 +154,6 @@ fn greet(stream: &Stream, kind: Kind, body: &[u8], answers: &Answers) -> Result<
     let node = NodeId(hello.node.as_slice().try_into().unwrap_or_default());
     if !tls::is_node(stream, node) {
         return Err(format!("your certificate is not that of the node {node}"));
-    }
-    if let Some(objection) = (answers.objection)(node, hello.number) {
-        return Err(objection.to_owned());
     }
     match hello.purpose {
         PURPOSE_CONTROL => Ok(hello),

@@ -12,6 +12,7 @@ use crate::metrics::{Board, CoreStats};
 use crate::status::Status;
 use engine::ids::NodeId;
 use engine::io::{Listener, Stream, block_on, spawn, spawn_thread};
+use raft::record::{Member, MemberRecord};
 use std::cell::RefCell;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -51,7 +52,10 @@ fn with_server<T: Send + 'static>(served: &Path, client: impl FnOnce(SocketAddr)
             board,
             admit: Some(register()),
             attend: Some(echo()),
-            objection: Rc::new(|_, number| (number == 77).then_some("another member has that number")),
+            authorize: Rc::new(|hello, _| {
+                let refusal = Err("another member has that number".to_owned());
+                Box::pin(std::future::ready(if hello.number == 77 { refusal } else { Ok(Hello::default()) }))
+            }),
             repair_rate: Arc::new(100.into()),
             survey: None,
             encrypt: None,
@@ -87,7 +91,10 @@ fn register() -> Admit {
                 if is_lost { Err("no leader: ask again".to_owned()) } else { Ok(members.len() - 1) }
             }
         };
-        let addresses = members.iter().map(|member| member.address).collect();
+        let record =
+            |member: &Candidate| MemberRecord { address: member.address.clone(), ..MemberRecord::default() };
+        let addresses =
+            (2..).zip(members.iter().map(record)).map(|(number, record)| Member { number, record }).collect();
         let admission = number.map(|at| Admission { number: at as u16 + 2, members: addresses });
         Box::pin(std::future::ready(admission))
     })
@@ -109,8 +116,7 @@ fn echo() -> Attend {
 
 /// A token of this node's cluster, to be used at `address`.
 fn token(member: &Identity, address: SocketAddr, ttl: Duration) -> String {
-    let authority = member.authority.as_ref().unwrap();
-    Token::issue(authority, &member.record.cluster, address.to_string(), ttl).unwrap()
+    Token::issue(member, address.to_string(), ttl).unwrap()
 }
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -186,7 +192,9 @@ async fn send_as_stranger(address: SocketAddr, config: rustls::ClientConfig, byt
 fn without_a_certificate_one_can_only_ask_to_join() {
     let (dir, founder) = found("c");
     with_server(dir.path(), move |address| {
-        let config = joining_client(&founder.authority.unwrap().fingerprint).unwrap();
+        let config =
+            joining_client(&founder.authority.as_ref().unwrap().fingerprint, &founder.public_key().unwrap())
+                .unwrap();
         let ask = |config: &rustls::ClientConfig, bytes: &[u8]| {
             let reply = block_on(send_as_stranger(address, config.clone(), bytes)).unwrap();
             String::from_utf8_lossy(&reply).into_owned()
@@ -217,30 +225,36 @@ fn a_node_joins_and_speaks_with_members() {
         let new = tempfile::tempdir().unwrap();
         let joined = join_in(new.path(), &token(&founder, address, HOUR), "m").unwrap();
         assert_eq!((joined.number(), joined.cluster_name.as_str()), (2, "c"));
-        assert_eq!(joined.members, ["127.0.0.1:0"]);
+        assert_eq!(joined.members[&2].address, "127.0.0.1:0");
         let identity = identity::load(new.path()).unwrap();
         assert_eq!(identity.record, joined);
 
         let keys = ClusterKeys::new(identity).unwrap();
-        let members = Members::new(keys.clone(), &joined, 0, 3);
-        let impostor = Members::new(keys.clone(), &NodeRecord { number: 77, ..joined.clone() }, 0, 3);
-        let pretender = Members::new(keys, &founder.record, 0, 3);
-        let node = founder.record.node_id();
+        let members = Members::new(keys.clone(), &joined, 0, 3, 1);
+        let impostor = Members::new(keys.clone(), &NodeRecord { number: 77, ..joined.clone() }, 0, 3, 1);
+        let pretender = Members::new(keys, &founder.record, 0, 3, 1);
+        let (node, address) = (founder.record.node_id(), &address.to_string());
+        let public_key = founder.public_key().unwrap();
+        let member = &MemberRecord { node_id: node.0.into(), public_key, ..MemberRecord::default() };
         block_on(async {
-            let (mut stream, hello) = members.connect(address, node, PURPOSE_RAFT).await.unwrap();
+            let (mut stream, hello) = members.connect(address, member, PURPOSE_RAFT, None).await.unwrap();
             assert_eq!((hello.cores, NodeId(hello.node.try_into().unwrap())), (1, node));
             let mut bytes = [0; 16];
             assert_eq!(stream.read(&mut bytes).await.unwrap(), 16);
             assert_eq!(bytes[..], joined.node);
 
             let refusal = |result: io::Result<(Stream, Hello)>| result.err().expect("a refusal").to_string();
-            let impostor = refusal(impostor.connect(address, node, PURPOSE_RAFT).await);
+            let impostor = refusal(impostor.connect(address, member, PURPOSE_RAFT, None).await);
             assert!(impostor.contains("another member has that number"), "{impostor}");
-            let unknown = refusal(members.connect(address, node, 9).await);
+            let unknown = refusal(members.connect(address, member, 9, None).await);
             assert!(unknown.contains("purpose 9"), "{unknown}");
-            let pretended = refusal(pretender.connect(address, node, PURPOSE_BYTES).await);
+            let pretended = refusal(pretender.connect(address, member, PURPOSE_BYTES, None).await);
             assert!(pretended.contains("not that of the node"), "{pretended}");
-            let elsewhere = refusal(members.connect(address, joined.node_id(), PURPOSE_BYTES).await);
+            let other_key = MemberRecord { public_key: vec![7; 32], ..member.clone() };
+            let forged = refusal(members.connect(address, &other_key, PURPOSE_BYTES, None).await);
+            assert!(forged.contains("pinned key"), "{forged}");
+            let other = MemberRecord { node_id: joined.node_id().0.into(), ..MemberRecord::default() };
+            let elsewhere = refusal(members.connect(address, &other, PURPOSE_BYTES, None).await);
             assert!(elsewhere.contains("certificate"), "{elsewhere}");
         })
         .unwrap();
@@ -272,7 +286,10 @@ fn a_node_that_may_not_join_is_told_why() {
         let join = |token: &str| join_in(new.path(), token, "m");
         refused(join(&token(&founder, address, Duration::ZERO)), &["expired", "hamster token"]);
         // Somebody else answers at the address, or is in between.
-        refused(join(&token(&other, address, HOUR)), &["not of the token's cluster", &address.to_string()]);
+        refused(
+            join(&token(&other, address, HOUR)),
+            &["not the member that made the token", &address.to_string()],
+        );
         let nobody = "127.0.0.1:1".parse().unwrap();
         refused(join(&token(&founder, nobody, HOUR)), &["nobody answers on 127.0.0.1:1"]);
         refused(join("hamster-join-"), &["whole line"]);

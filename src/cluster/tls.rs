@@ -3,7 +3,7 @@
 //! A certificate names its node. A node that asks to join has none yet, and knows the authority by its fingerprint.
 
 use crate::error::Result;
-use crate::identity::{Authority, Identity, WITHIN_VALIDITY, fingerprint, unfit};
+use crate::identity::{Authority, Identity, WITHIN_VALIDITY, fingerprint, public_key, unfit};
 use crate::tls::{certificates, provider};
 use engine::ids::NodeId;
 use engine::io::Stream;
@@ -57,6 +57,7 @@ fn server(identity: &Identity) -> Result<Arc<ServerConfig>> {
         .with_single_cert(chain, key)
         .map_err(|error| unfit("node.pem", &error))?;
     config.alpn_protocols = vec![JOINING.to_vec()];
+    config.time_provider = Arc::new(FixedTime);
     Ok(Arc::new(config))
 }
 
@@ -66,7 +67,7 @@ pub fn client(identity: &Identity) -> Result<Arc<ClientConfig>> {
     let mut provider = CryptoProvider::clone(&provider());
     // The client's order decides. AES-256 costs more, for every byte of a large object several times.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-    let config = ClientConfig::builder_with_provider(Arc::new(provider))
+    let config = ClientConfig::builder_with_details(Arc::new(provider), Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| unfit("node.pem", &error))?
         .with_root_certificates(roots(identity)?)
@@ -75,9 +76,10 @@ pub fn client(identity: &Identity) -> Result<Arc<ClientConfig>> {
     Ok(Arc::new(config))
 }
 
-/// The client side of a node that asks to join, at any member of the cluster whose authority has this fingerprint.
-pub fn joining_client(authority: &[u8]) -> io::Result<Arc<ClientConfig>> {
-    let verifier = Pinned { authority: authority.to_vec(), provider: provider() };
+/// The client side of a node that asks to join, at the member with the public key `issuer` of the cluster whose CA has
+/// this fingerprint. The CA alone is not enough: removed nodes hold its key.
+pub fn joining_client(authority: &[u8], issuer: &[u8]) -> io::Result<Arc<ClientConfig>> {
+    let verifier = Pinned { authority: authority.to_vec(), issuer: issuer.to_vec(), provider: provider() };
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?
@@ -108,6 +110,11 @@ pub fn is_node(stream: &Stream, node: NodeId) -> bool {
     cfg!(sim) || stream.peer_certificate().and_then(named).is_some()
 }
 
+/// The public key in the certificate of the other end; empty if it shows no Ed25519 key.
+pub fn peer_key(stream: &Stream) -> Vec<u8> {
+    stream.peer_certificate().and_then(public_key).unwrap_or_default()
+}
+
 /// Whether the other end of a connection has no certificate and asks to join.
 pub fn is_applicant(stream: &Stream) -> bool {
     stream.peer_certificate().is_none() && stream.protocol() == Some(JOINING)
@@ -133,11 +140,23 @@ fn own_certificate(identity: &Identity) -> Result<(Vec<CertificateDer<'static>>,
     Ok((chain, key))
 }
 
-/// Trusts the certificates of one authority, whichever node they name.
+/// Keeps a wrong clock from cutting a node off: the cluster's certificates do not expire.
+#[derive(Debug)]
+struct FixedTime;
+
+impl rustls::time_provider::TimeProvider for FixedTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(WITHIN_VALIDITY)
+    }
+}
+
+/// Trusts a certificate of one CA for one key.
 #[derive(Debug)]
 struct Pinned {
     /// The authority's fingerprint.
     authority: Vec<u8>,
+    /// The public key of the member that made the token.
+    issuer: Vec<u8>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -154,6 +173,9 @@ impl ServerCertVerifier for Pinned {
         let mut roots = RootCertStore::empty();
         roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned())?;
         let algorithms = self.provider.signature_verification_algorithms.all;
+        if public_key(node).as_ref() != Some(&self.issuer) {
+            return Err(rustls::Error::General("the token was made by another node".to_owned()));
+        }
         // The cluster compares this machine's clock with its own, and says so if they differ.
         let node = ParsedCertificate::try_from(node)?;
         verify_server_cert_signed_by_trust_anchor(&node, &roots, chain, WITHIN_VALIDITY, algorithms)?;

@@ -4,8 +4,8 @@
 //! recognises the node that it has admitted.
 
 use super::{
-    CA_CERTIFICATE, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NODE_RECORD, NodeRecord, certificates,
-    complete, discard, folder, joining_folder, refuse_used, rename, write_folder,
+    Authority, CA_CERTIFICATE, CA_KEY, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NODE_RECORD, NodeRecord,
+    certificates, complete, discard, folder, joining_folder, refuse_used, rename, write_folder,
 };
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
@@ -49,8 +49,13 @@ impl<'a> Applicant<'a> {
         certificates::request(&self.key)
     }
 
-    /// Makes it a member: stores its record, its certificate and the authority's.
-    pub fn finish(self, node_certificate: String, ca_certificate: String) -> Result<NodeRecord> {
+    /// Makes it a member: stores its record, its certificate, and the CA's certificate and key.
+    pub fn finish(
+        self,
+        node_certificate: String,
+        ca_certificate: String,
+        ca_key: &str,
+    ) -> Result<NodeRecord> {
         let identity = Identity {
             record: self.record,
             ca_certificate,
@@ -58,12 +63,15 @@ impl<'a> Applicant<'a> {
             node_key: self.key,
             authority: None,
         };
-        certificates::check(&identity).map_err(|_| {
-            Error::failed("the cluster answered with a certificate that does not fit: ask again")
-        })?;
+        certificates::check(&identity)
+            .and_then(|()| Authority::new(&identity.ca_certificate, ca_key))
+            .map_err(|_| {
+                Error::failed("the cluster answered with a certificate that does not fit: ask again")
+            })?;
         let joining = joining_folder(self.data.path());
         for (name, bytes) in [
             (CA_CERTIFICATE, identity.ca_certificate.as_bytes()),
+            (CA_KEY, ca_key.as_bytes()),
             (NODE_CERTIFICATE, identity.node_certificate.as_bytes()),
             (NODE, &record::encode(NODE_RECORD, &identity.record)),
         ] {

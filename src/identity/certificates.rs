@@ -18,6 +18,7 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureScheme};
 use std::sync::Arc;
@@ -71,11 +72,44 @@ impl Authority {
 
     /// Whether a signature is this authority's, and of this message.
     pub fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
-        let known = provider().signature_verification_algorithms.mapping;
-        let ed25519 = known.iter().find(|(scheme, _)| *scheme == SignatureScheme::ED25519);
-        let key = self.issuer.key().public_key_raw();
-        ed25519.is_some_and(|(_, algorithms)| algorithms[0].verify_signature(key, message, signature).is_ok())
+        verify(self.issuer.key().public_key_raw(), message, signature)
     }
+
+    /// Its key in PEM, for a new member.
+    pub fn key(&self) -> String {
+        self.issuer.key().serialize_pem()
+    }
+}
+
+impl Identity {
+    fn key_pair(&self) -> Result<KeyPair> {
+        KeyPair::from_pem(&self.node_key).map_err(|error| unfit(NODE_KEY, &error))
+    }
+
+    /// The node's public key (Ed25519, 32 bytes).
+    pub fn public_key(&self) -> Result<Vec<u8>> {
+        Ok(self.key_pair()?.public_key_raw().to_vec())
+    }
+
+    /// Signs a message with the node's key.
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
+        self.key_pair()?.sign(message).map_err(|error| unmade(&error))
+    }
+}
+
+/// Whether the holder of a public key (Ed25519) has signed a message.
+pub fn verify(key: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    let known = provider().signature_verification_algorithms.mapping;
+    let ed25519 = known.iter().find(|(scheme, _)| *scheme == SignatureScheme::ED25519);
+    ed25519.is_some_and(|(_, algorithms)| algorithms[0].verify_signature(key, message, signature).is_ok())
+}
+
+/// The public key in a certificate; `None` unless it is an Ed25519 key.
+pub fn public_key(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
+    /// The DER of a SubjectPublicKeyInfo up to the key (RFC 8410, section 4).
+    const ED25519: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+    let info = ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info();
+    info.strip_prefix(&ED25519).map(<[u8]>::to_vec)
 }
 
 /// The SHA-256 of a certificate.

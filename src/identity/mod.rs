@@ -5,7 +5,7 @@
 //! | file       | what                                                    |
 //! |------------|---------------------------------------------------------|
 //! | `ca.pem`   | the certificate authority's certificate                 |
-//! | `ca.key`   | its key, which signs new nodes; only the founder has it |
+//! | `ca.key`   | its key, which signs new nodes; every member has it     |
 //! | `node.pem` | this node's certificate                                 |
 //! | `node.key` | its key                                                 |
 //! | `node`     | the node record ([`NodeRecord`])                        |
@@ -28,7 +28,7 @@
 //! | I10 | `identity` that is not a folder           | an accident                                   | refuse: move it away                             |
 //! | I11 | `identity.join`                           | the cluster may have admitted this node       | `join` into that cluster asks as the same node   |
 //! | I12 | the same for another cluster, or damaged  | other plans, or damage                        | the next `join` or `init` discards it            |
-//! | I13 | `identity/` of a joined node, no `ca.key` | as it should be                               | load it; `token` refuses                         |
+//! | I13 | `identity/` of a joined node, no `ca.key` | an earlier version's member                   | load it; `token` refuses                         |
 //! | I14 | `identity/node.new`                       | a crash while a new address was noted         | load `identity/node`                             |
 
 mod applicant;
@@ -38,7 +38,7 @@ mod token;
 pub use applicant::Applicant;
 #[cfg(sim)]
 pub use certificates::mint;
-pub use certificates::{Authority, WITHIN_VALIDITY, fingerprint, requested_key};
+pub use certificates::{Authority, WITHIN_VALIDITY, fingerprint, public_key, requested_key};
 pub use token::Token;
 
 use crate::data_dir::{self, DataDir};
@@ -47,6 +47,8 @@ use crate::files::{self, Secrecy};
 use crate::record::{self, Kind};
 use engine::ids::{ClusterId, IdGenerator, NodeId};
 use engine::io::{random_u128, unix_ms};
+use raft::record::MemberRecord;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -98,9 +100,10 @@ pub struct NodeRecord {
     /// What other nodes dial, if that is not the address that the node listens on.
     #[prost(string, tag = "11")]
     pub advertise: String,
-    /// The addresses of all members when this one joined.
-    #[prost(string, repeated, tag = "12")]
-    pub members: Vec<String>,
+    // Tag 12 is reserved: it held the addresses of the members.
+    /// The members, by number, when this node joined. The node trusts them until its own metadata knows better.
+    #[prost(btree_map = "uint32, message", tag = "13")]
+    pub members: BTreeMap<u32, MemberRecord>,
 }
 
 impl NodeRecord {
@@ -125,17 +128,16 @@ impl NodeRecord {
     }
 
     /// What other nodes dial while this one listens on `listen`.
-    pub fn advertised(&self, listen: SocketAddr) -> SocketAddr {
-        self.advertise.parse().unwrap_or(listen)
+    pub fn advertised(&self, listen: SocketAddr) -> String {
+        if self.advertise.is_empty() { listen.to_string() } else { self.advertise.clone() }
     }
 
     /// Whether it has what every record has: ids and an address.
     pub fn is_whole(&self) -> bool {
-        let is_address = |text: &str| text.parse::<SocketAddr>().is_ok();
         self.cluster.len() == 16
             && self.node.len() == 16
-            && is_address(&self.listen)
-            && (self.advertise.is_empty() || is_address(&self.advertise))
+            && self.listen.parse::<SocketAddr>().is_ok()
+            && (self.advertise.is_empty() || crate::config::parse_host_port(&self.advertise).is_ok())
     }
 
     /// Checks the name and the labels.
@@ -203,6 +205,7 @@ pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
         (NODE_KEY, identity.node_key.as_bytes()),
         (NODE, &record::encode(NODE_RECORD, &identity.record)),
     ];
+    files::replace_secret(&data.path().join(data_dir::FOUNDING_MARK), b"")?;
     write_folder(data, &folder(data.path()), &files)?;
     Ok(identity.record)
 }
@@ -225,11 +228,11 @@ fn rename(data: &DataDir, from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Notes what other nodes dial from now on.
-pub fn advertise(data: &DataDir, record: &mut NodeRecord, address: SocketAddr) -> Result<()> {
-    if record.advertise == address.to_string() {
+pub fn advertise(data: &DataDir, record: &mut NodeRecord, address: &str) -> Result<()> {
+    if record.advertise == address {
         return Ok(());
     }
-    record.advertise = address.to_string();
+    address.clone_into(&mut record.advertise);
     files::replace_secret(&folder(data.path()).join(NODE), &record::encode(NODE_RECORD, record))
 }
 

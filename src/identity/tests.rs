@@ -173,7 +173,7 @@ fn the_node_record_on_disk_stays_what_it_was() {
         created_unix_ms: 1,
         number: 0,
         advertise: String::new(),
-        members: vec![],
+        members: BTreeMap::new(),
     };
     let golden = concat!(
         "484d53526e6f64650100000045000000",
@@ -194,9 +194,13 @@ fn the_node_record_on_disk_stays_what_it_was() {
     assert_eq!(record::decode::<NodeRecord>(NODE_RECORD, &bytes, Path::new("node")).unwrap(), record);
     assert_eq!(record.number(), 1, "the founder's, which was not recorded at first");
 
-    let later =
-        NodeRecord { number: 3, advertise: "a".into(), members: vec!["b".into()], ..NodeRecord::default() };
-    assert_eq!(hex::encode(later.encode_to_vec()), "50035a0161620162");
+    let later = NodeRecord {
+        number: 3,
+        advertise: "a".into(),
+        members: [(1, MemberRecord::default())].into(),
+        ..NodeRecord::default()
+    };
+    assert_eq!(hex::encode(later.encode_to_vec()), "50035a01616a020801");
 }
 
 /// A node that has asked to join the cluster of `member`, and its certificate.
@@ -231,10 +235,12 @@ fn a_node_that_joins_stays_the_same_until_it_is_a_member() {
         files::replace_secret(&joining.join(name), bytes).unwrap();
     }
     let (applicant, certificate) = admitted(&data, &member);
-    applicant.finish(certificate, member.ca_certificate).unwrap();
+    applicant.finish(certificate, member.ca_certificate, &member.authority.unwrap().key()).unwrap();
     let joined = load(dir.path()).unwrap();
     assert_eq!((joined.record.node_id(), joined.record.number()), (first.node_id(), 2));
-    assert!(joined.authority.is_none(), "I13: no `ca.key`");
+    assert!(joined.authority.is_some());
+    fs::remove_file(folder(dir.path()).join(CA_KEY)).unwrap();
+    assert!(load(dir.path()).unwrap().authority.is_none(), "I13: no `ca.key`");
     assert!(!joining.exists());
     refused("joined", Applicant::new(&data, &first).map(drop), &["already holds a node"]);
 }
@@ -259,10 +265,15 @@ fn an_answer_that_does_not_fit_is_not_stored() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     let (applicant, certificate) = admitted(&data, &clusters[0]);
-    refused("another authority", applicant.finish(certificate, clusters[1].ca_certificate.clone()), &["fit"]);
+    let key = |cluster: usize| clusters[cluster].authority.as_ref().unwrap().key();
+    refused(
+        "another authority",
+        applicant.finish(certificate, clusters[1].ca_certificate.clone(), &key(1)),
+        &["fit"],
+    );
     let (applicant, _) = admitted(&data, &clusters[0]);
     let (certificate, authority) = (clusters[0].node_certificate.clone(), clusters[0].ca_certificate.clone());
-    refused("another node's certificate", applicant.finish(certificate, authority), &["fit"]);
+    refused("another node's certificate", applicant.finish(certificate, authority, &key(0)), &["fit"]);
     assert!(!exists(dir.path()));
 }
 
@@ -273,8 +284,8 @@ fn a_new_address_is_noted() {
     let mut record = init(&data, &new_node()).unwrap();
     fs::write(folder(dir.path()).join("node.new"), "I14: half").unwrap();
     assert_eq!(load(dir.path()).unwrap().record, record);
-    let (listen, address) = (record.listen_address(), "192.0.2.7:1".parse().unwrap());
-    assert_eq!(record.advertised(listen), listen);
+    let (listen, address) = (record.listen_address(), "node.example:1");
+    assert_eq!(record.advertised(listen), listen.to_string());
     advertise(&data, &mut record, address).unwrap();
     assert_eq!(load(dir.path()).unwrap().record.advertised(listen), address);
 }
@@ -284,9 +295,7 @@ fn a_token_is_read_only_as_it_was_made() {
     let cluster = changed(|_| {});
     let member = load(cluster.path()).unwrap();
     let authority = member.authority.as_ref().unwrap();
-    let issue = |address: &str| {
-        Token::issue(authority, &member.record.cluster, address.to_owned(), Duration::from_secs(60)).unwrap()
-    };
+    let issue = |address: &str| Token::issue(&member, address.to_owned(), Duration::from_secs(60)).unwrap();
     let text = issue("host:1");
     assert_eq!(Token::verify(&text, authority).unwrap().address, "host:1");
     assert_eq!(Token::read(&format!(" {text}\n")).unwrap().authority, authority.fingerprint);

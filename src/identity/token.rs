@@ -1,11 +1,11 @@
 //! Tokens: what a node needs to join a cluster, as one line of text.
 //!
-//! A token says where to ask and whom to trust there. It is signed by the cluster's authority, so whoever has the
-//! authority's key can make and check tokens, and no list of them is kept. The text is a prefix and a
-//! [record] in base64url. Left to others: that each token admits one node.
+//! A token says where to ask and whom to trust there. It is signed by the cluster's CA, which keeps strangers out, and by the
+//! member that made it, with whose removal it ends. No list of tokens is kept. The text is a prefix and a [record] in base64url.
+//! Left to apply: that each token admits one node, and that its issuer is still a member.
 
-use super::certificates::Authority;
-use super::new_id;
+use super::certificates::{Authority, verify};
+use super::{Identity, new_id};
 use crate::error::{Error, Result};
 use crate::record::{self, Kind};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
@@ -35,6 +35,9 @@ pub struct Token {
     /// When it expires, milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub expires_unix_ms: u64,
+    /// The public key of the member that made it.
+    #[prost(bytes = "vec", tag = "6")]
+    pub issuer: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -44,20 +47,31 @@ struct Signed {
     token: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
     signature: Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    issuer_signature: Vec<u8>,
 }
 
 impl Token {
+    /// The longest time for which a token is valid.
+    pub const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
     /// Makes the text of a token that is valid for `ttl`.
-    pub fn issue(authority: &Authority, cluster: &[u8], address: String, ttl: Duration) -> Result<String> {
+    pub fn issue(issuer: &Identity, address: String, ttl: Duration) -> Result<String> {
+        let authority = issuer.authority.as_ref().ok_or_else(|| {
+            Error::refused("this node has no identity/ca.key: copy that file from another member and restart, or make the token there")
+        })?;
         let token = Token {
             address,
-            cluster: cluster.to_vec(),
+            cluster: issuer.record.cluster.clone(),
+            issuer: issuer.public_key()?,
             authority: authority.fingerprint.to_vec(),
             id: new_id(),
             expires_unix_ms: unix_ms() + ttl.as_millis() as u64,
         };
         let token = token.encode_to_vec();
-        let signed = Signed { signature: authority.sign(&signed_text(&token))?, token };
+        let text = signed_text(&token);
+        let signed =
+            Signed { signature: authority.sign(&text)?, issuer_signature: issuer.sign(&text)?, token };
         let record = record::encode(TOKEN_RECORD, &signed);
         Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(record)))
     }
@@ -75,7 +89,11 @@ impl Token {
                 "this token is of another cluster: make one with `hamster token` here",
             ));
         }
-        signed.token()
+        let token = signed.token()?;
+        if !verify(&token.issuer, &signed_text(&signed.token), &signed.issuer_signature) {
+            return Err(Error::refused("no member has signed this token: make another with `hamster token`"));
+        }
+        Ok(token)
     }
 }
 

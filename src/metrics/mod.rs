@@ -160,6 +160,15 @@ pub struct KeyStats {
     pub left: u64,
 }
 
+/// The problems of this node, each a phrase with the next step.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// The things that the node needs before it can serve S3.
+    pub waits_for: Vec<String>,
+    /// Problems that do not stop it.
+    pub warnings: Vec<String>,
+}
+
 /// Where cores publish and others read.
 pub struct Board {
     cores: Vec<Mutex<Window>>,
@@ -167,6 +176,7 @@ pub struct Board {
     system: Mutex<System>,
     keys: Mutex<KeyStats>,
     waits_for: Mutex<Vec<String>>,
+    health: Mutex<Health>,
     started: Instant,
     access_log_dropped: std::sync::atomic::AtomicU64,
 }
@@ -195,6 +205,7 @@ impl Board {
             system: Mutex::default(),
             keys: Mutex::default(),
             waits_for: Mutex::new(vec!["start".to_owned()]),
+            health: Mutex::default(),
             started: engine::io::now(),
             access_log_dropped: std::sync::atomic::AtomicU64::new(0),
         })
@@ -228,14 +239,25 @@ impl Board {
         *lock(&self.keys) = keys;
     }
 
-    /// Sets what the node waits for before it is ready; it is ready once the list is empty.
+    /// Publishes the node's problems.
+    pub fn publish_health(&self, health: Health) {
+        *lock(&self.health) = health;
+    }
+
+    /// The node's problems.
+    pub fn health(&self) -> Health {
+        lock(&self.health).clone()
+    }
+
+    /// Sets the steps of the node's start or shutdown that keep it from being ready.
     pub fn set_waits_for(&self, what: Vec<String>) {
         *lock(&self.waits_for) = what;
     }
 
     /// What the node waits for before it is ready.
     pub fn waits_for(&self) -> Vec<String> {
-        lock(&self.waits_for).clone()
+        let steps = lock(&self.waits_for).clone();
+        [steps, self.health().waits_for].concat()
     }
 
     /// The number of cores.

@@ -230,11 +230,14 @@ fn cores_themselves(out: &mut Families, cores: &Cores) {
 fn raft(out: &mut Families, board: &Board) {
     let raft = board.raft();
     let family = out.gauge("hamster_raft_state", "1 for the current state of this node", &["state"]);
-    for state in ["leader", "follower", "candidate", "learner"] {
+    for state in ["leader", "follower", "candidate", "learner", "isolated"] {
         family.sample(&[state], f64::from(u8::from(raft.state == state)));
     }
     let known = f64::from(u8::from(raft.leader.is_some()));
-    out.gauge("hamster_raft_leader_known", "1 when this node knows a leader", &[]).sample(&[], known);
+    out.gauge("hamster_raft_leader_known", "1 when a leader with a quorum answers this node", &[])
+        .sample(&[], known);
+    let help = "How far this node's clock is ahead of the median of the voters' clocks";
+    out.gauge("hamster_clock_skew_seconds", help, &[]).sample(&[], raft.clock_skew_ms as f64 / 1e3);
     for (name, help, value) in [
         ("hamster_raft_term", "The term", raft.term),
         ("hamster_raft_last_log_index", "The last entry in the log", raft.last_log),
@@ -310,6 +313,14 @@ fn node(out: &mut Families, board: &Board) {
     let dropped = board.access_log_dropped() as f64;
     let help = "Access log lines dropped because the file could not keep up";
     out.counter("hamster_access_log_dropped_total", help, &[]).sample(&[], dropped);
+    let counts = crate::event_log::counts();
+    let help = "Events of the event log, including those that its rate limits suppressed";
+    let family = out.counter("hamster_log_events_total", help, &["level", "target"]);
+    for ((level, target), count) in &counts.events {
+        family.sample(&[&level.as_str().to_lowercase(), target], *count as f64);
+    }
+    let help = "Event log lines dropped because standard error could not keep up";
+    out.counter("hamster_log_dropped_total", help, &[]).sample(&[], counts.dropped as f64);
     let family = out.gauge("hamster_build_info", "The running version", &["version"]);
     family.sample(&[env!("CARGO_PKG_VERSION")], 1.0);
 }

@@ -43,10 +43,11 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Connects to a node as a member would that nobody knows yet.
+    /// Connects to a node with the node's own identity, as commands do.
     pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
         let mut stream = Stream::connect(address(at.id, CLUSTER)).await?;
-        let hello = Hello { cluster: vec![1; 16], node: vec![0; 16], purpose, number: 999 };
+        let node = u128::from(at.number).to_be_bytes().to_vec();
+        let hello = Hello { cluster: vec![1; 16], node, purpose, number: at.number.into() };
         stream.write_all(&wire::encode(1, |out| hello.encode_raw(out))).await?;
         wire::receive(&mut stream, 1 << 16).await?;
         Ok(stream)

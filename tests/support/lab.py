@@ -20,6 +20,14 @@ def until(condition, seconds=30, what=None):
     return value
 
 
+def start_together(nodes):
+    """Starts nodes that need each other for a quorum."""
+    for node in nodes:
+        node.spawn()
+    for node in nodes:
+        node.wait_ready()
+
+
 class Member(Server):
     """A node of a lab. `extra_env` is added to the environment of its next process."""
 
@@ -38,6 +46,24 @@ class Member(Server):
 
     def status(self):
         return json.loads(self.cli("status", "--json", "--data-dir", self.data_dir))
+
+    def member(self, other):
+        """The entry of a node in this node's status."""
+        return next(member for member in self.status()["members"] if member["name"] == other.name)
+
+    def refusal(self):
+        """Starts a process that must end by itself with an error. Returns its last line."""
+        self.init()
+        self.spawn()
+        assert self.process.wait(40) in (1, 3)
+        return self.log_tail(1)
+
+    def wait_unready(self, reason):
+        """Waits until the readiness check fails with `reason` in its text."""
+        until(lambda: (reply := self.admin("/health/ready"))[0] == 503 and reason in reply[1], what=reason)
+
+    def wait_logged(self, text):
+        until(lambda: text in self.log(), what=f"{text!r} in the log of {self.name}")
 
     def is_ready(self):
         return self.admin("/health/ready")[0] == 200
@@ -85,6 +111,15 @@ class Lab:
         node.start()
         if len(self.nodes) == 1:
             node.s3(6).create_bucket(Bucket=BUCKET)
+        return node
+
+    def replace(self, lost):
+        """Starts a new node in the place of a node that was stopped."""
+        node = self.node()
+        until(lambda: node.first.is_ready() and not node.first.member(lost)["reachable"])
+        node.first.fill("quorum", 1, 1)
+        node.joining = ["--replaces", node.first.member(lost)["node_id"]]
+        node.start()
         return node
 
     def cluster(self, count, **settings):

@@ -1,6 +1,7 @@
 //! The few calls on directories and whole small files that the store needs.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::blocking;
@@ -39,6 +40,14 @@ pub fn read_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
 /// Whether a file exists. Blocks: for start-up.
 pub fn file_exists(path: &Path) -> bool {
     path.exists()
+}
+
+/// A number that survives renames and restarts, and differs in a copy of the file: its inode, and its birth time where the
+/// file system records one. Blocks: for start-up.
+pub fn file_identity(path: &Path) -> io::Result<u128> {
+    let metadata = std::fs::metadata(path)?;
+    let birth = metadata.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+    Ok(birth.unwrap_or_default().as_nanos() << 64 | u128::from(metadata.ino()))
 }
 
 /// Reads a whole small file of at most `limit` bytes. Blocks: for start-up.

@@ -12,6 +12,7 @@ mod clock;
 pub mod cores;
 mod directory;
 mod load;
+mod resolver;
 mod spool;
 pub mod stream;
 pub mod watchdog;
@@ -23,7 +24,9 @@ pub use clock::{
 };
 pub use cores::Executors;
 pub use directory::{
-    create_dir_all, file_exists, free_bytes, read_dir, read_small_file, remove_file, rename, sync_dir,
+    create_dir_all, file_exists, file_identity, free_bytes, read_dir, read_small_file, remove_file, rename,
+    sync_dir,
 };
 pub use load::{RequestInFlight, begin_request, requests_in_flight};
+pub use resolver::resolve;
 pub use spool::Spool;

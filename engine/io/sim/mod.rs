@@ -26,7 +26,7 @@ pub use faults::{Fault, FaultRates};
 pub use file::{
     File, create_dir_all, file_exists, free_bytes, read_dir, read_small_file, remove_file, rename, sync_dir,
 };
-pub use net::{Accepted, Listener, NetworkRates, Parked, Stream};
+pub use net::{Accepted, Listener, NetworkRates, Parked, Stream, resolve};
 pub use random::Random;
 pub use spool::Spool;
 pub use world::NodeId;

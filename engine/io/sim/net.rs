@@ -557,3 +557,8 @@ impl Drop for Stream {
         try_with(|world| world.close(self.connection, self.side));
     }
 }
+
+/// The socket address of `IP:PORT`. The simulated world has no host names.
+pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    Ok(vec![address.parse().map_err(io::Error::other)?])
+}

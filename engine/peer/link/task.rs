@@ -80,7 +80,7 @@ impl<S: Fn(Channel)> Task<S> {
 
     /// Ready after some progress.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if Rc::strong_count(&self.link) == 1 {
+        if Rc::strong_count(&self.link) == 1 || self.link.reason.get().is_some() {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         }
         let read = self.poll_read(cx)?;

@@ -1,8 +1,7 @@
 //! Object Lock: no command gets round it.
 
 use super::*;
-use crate::record::{BucketLock, DefaultRetention, LockMode, MemberRecord, ObjectLock, Retention, Tag, Tags};
-use engine::ids::Origin;
+use crate::record::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention, Tag, Tags};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const CURRENT: Selector = Selector::Current(true);
@@ -169,41 +168,18 @@ fn only_a_bucket_with_versioning_can_have_locks() {
     assert_eq!(world.versions("k"), "3 2n");
 }
 
-/// Of three nodes, one has a clock that is a thousand days ahead.
+/// Of two nodes, one has a clock that is a thousand days ahead.
 #[test]
 fn no_single_clock_ends_a_retention() {
     let mut world = locking();
-    for node in 1..=3u16 {
-        let name = format!("node-{node}");
-        let member = Some(MemberRecord { node_id: id(node.into()), name, ..MemberRecord::default() });
-        let join = Join { token_id: id(node.into()), expires_ms: 5000, member, replaces: None };
-        assert_eq!(world.run(Kind::Join(join)), Outcome::Joined { number: node });
-        world.run(Kind::StartProcess(StartProcess {
-            node: node.into(),
-            nonce: 1,
-            ..StartProcess::default()
-        }));
-    }
     let lock = ObjectLock { retention: until(LockMode::Compliance, DAY_MS), legal_hold: None };
     written(&world.run(put_locked(1, lock)));
-    let mut number = 0;
-    let mut at = |node: u16, at_ms: u64, kind: Kind| {
-        let snapshot = world.kv.snapshot();
-        let mut session = world.applier.begin(&snapshot);
-        session.begin_entry(at_ms).unwrap();
-        number += 1;
-        let command = Command::new(Origin { node, incarnation: 1, core: 0 }.id(number), kind);
-        let outcome = session.apply(command, &mut Vec::new()).unwrap().unwrap();
-        let batch = session.finish();
-        world.kv.write(batch).unwrap();
-        outcome
-    };
-    let tell = || Kind::TellTime(TellTime {});
-    at(2, 2000, tell());
-    assert_eq!(at(3, 1000 * DAY_MS, delete_version(1, false)), Outcome::ObjectLocked);
-    assert_eq!(at(1, 3000, delete_version(1, false)), Outcome::ObjectLocked);
-    at(2, DAY_MS, tell());
-    assert!(matches!(at(1, 4000, delete_version(1, false)), Outcome::Deleted { existed: true, .. }));
+    let stamp = |passed_ms| Stamp { passed_ms, ..Stamp::at(1000 * DAY_MS) };
+    for kind in [delete_version(1, true), retain(None, true)] {
+        assert_eq!(world.run_stamped(stamp(DAY_MS - 1), kind), Some(Outcome::ObjectLocked));
+    }
+    let deleted = world.run_stamped(stamp(DAY_MS), delete_version(1, false));
+    assert!(matches!(deleted, Some(Outcome::Deleted { existed: true, .. })));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::{
     key::{Name, RowKey},
     kv::{Kv, MemoryKv},
     list,
-    proposal::Proposal,
+    proposal::{Proposal, Stamp},
     record::{
         BlobListRecord, NullRecord, ObjectHeaders, PartRecord, ReclaimRecord, UploadRecord, VersionKind,
         Versioning, tests::blob,
@@ -80,7 +80,7 @@ impl World {
         for (at_ms, kind) in commands {
             let entry = Proposal::of(at_ms, vec![Command::new([0; 16], kind)]).bytes().to_vec();
             let entry = Proposal::from_bytes(entry).take_commands().unwrap();
-            session.begin_entry(entry.at_ms).unwrap();
+            session.begin_entry(Stamp::at(entry.at_ms)).unwrap();
             for command in entry.commands {
                 outcomes.push(session.apply(command, &mut self.changes).unwrap().expect("is new"));
             }
@@ -89,6 +89,16 @@ impl World {
         self.kv.write(batch).unwrap();
         check_invariants(&self.kv.snapshot());
         outcomes
+    }
+
+    /// Executes a command under a stamp; `None` if apply ignores the command.
+    fn run_stamped(&mut self, stamp: Stamp, kind: Kind) -> Option<Outcome> {
+        let snapshot = self.kv.snapshot();
+        let mut session = self.applier.begin(&snapshot);
+        session.begin_entry(stamp).unwrap();
+        let outcome = session.apply(Command::new([0; 16], kind), &mut self.changes).unwrap();
+        self.kv.write(session.finish()).unwrap();
+        outcome
     }
 
     fn put(&mut self, key: &str, number: u64) -> Outcome {
@@ -193,7 +203,11 @@ fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
                         assert!(!never_kept, "one version");
                         assert_eq!(version.version_id, id, "a record is in its row");
                         let newer = newer.expect("a newest version above it");
-                        assert!(newer.version_id > id && newer.modified_ms >= version.modified_ms);
+                        assert!(
+                            newer.version_id > id
+                                && !(1..=60_000)
+                                    .contains(&version.modified_ms.saturating_sub(newer.modified_ms))
+                        );
                         if version.null_version {
                             let record = NullRecord { version_id: id };
                             assert_eq!(older_nulls.insert(names(name), record), None, "one null version");

@@ -11,7 +11,7 @@ fn apply(world: &mut World, incarnation: u32, number: u64, kind: Kind) -> Option
     let snapshot = world.kv.snapshot();
     let mut session = world.applier.begin(&snapshot);
     world.changes.clear();
-    session.begin_entry(5).unwrap();
+    session.begin_entry(Stamp::at(5)).unwrap();
     let id = Origin { node: 1, incarnation, core: 2 }.id(number);
     let outcome = session.apply(Command::new(id, kind), &mut world.changes).unwrap();
     let batch = session.finish();
@@ -70,15 +70,15 @@ fn a_process_on_an_emptied_or_older_data_directory_does_not_begin() {
 /// A version had the time at which its request began. A PUT with a slow body, or one on a core whose clock had
 /// jumped back, made an object look older than the one it replaced, and If-Modified-Since hid it.
 #[test]
-fn time_never_goes_back() {
+fn last_modified_goes_back_only_after_a_wrong_clock() {
     for versioning in [Versioning::Unversioned, Versioning::Enabled, Versioning::Suspended] {
         let mut world = World::with_bucket(versioning);
         let mut times = Vec::new();
-        for (number, at_ms) in [(1, 1000), (2, 900), (3, 1000), (4, 1200), (5, 0)] {
+        for (number, at_ms) in [(1, 1000), (2, 900), (3, 1000), (4, 1200), (5, 0), (6, 900_000), (7, 1300)] {
             world.at_ms = at_ms;
             times.push(written(&world.put("k", number)).modified_ms);
             world.applier.reset();
         }
-        assert_eq!(times, [1000, 1000, 1000, 1200, 1200]);
+        assert_eq!(times, [1000, 1000, 1000, 1200, 1200, 900_000, 1300]);
     }
 }

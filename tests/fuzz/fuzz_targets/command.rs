@@ -106,12 +106,7 @@ fn commands(entry: &[u8]) -> Option<Vec<Command>> {
     let mut again = decode(&bytes).expect("ours decodes");
     assert!(again == commands, "commands changed in the round trip");
     again.iter_mut().for_each(squeeze);
-    again.retain(|command| match &command.kind {
-        Some(Kind::DeleteVersion(delete)) => delete.selector.is_some(),
-        Some(Kind::ChangeBucket(change)) => change.setting.is_some(),
-        Some(Kind::ChangeVersion(change)) => change.selector.is_some() && change.change.is_some(),
-        kind => kind.is_some(),
-    });
+    again.retain(Command::is_known);
     Some(again)
 }
 
@@ -125,7 +120,7 @@ fn apply(commands: &[Command], batch: usize) -> (Vec<Option<Outcome>>, Rows) {
         let mut session = applier.begin(&snapshot);
         let mut changes = Vec::new();
         for command in some {
-            session.begin_entry(1).expect("memory is read");
+            session.begin_entry(raft::proposal::Stamp::at(1)).expect("memory is read");
             outcomes.push(session.apply(command.clone(), &mut changes).expect("apply returns an outcome"));
         }
         kv.write(session.finish()).expect("memory is written");

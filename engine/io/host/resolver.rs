@@ -1,0 +1,48 @@
+//! Resolves host names off the cores.
+//!
+//! Each lookup has its own thread, so a name server that hangs delays neither file operations nor other names. Concurrent
+//! callers share a lookup, which bounds the threads by the number of names. Results are not cached.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::spawn_thread;
+
+type Lookups = BTreeMap<String, Vec<flume::Sender<Result<Vec<SocketAddr>, String>>>>;
+
+/// The lookups in progress, with their callers.
+fn lookups() -> MutexGuard<'static, Lookups> {
+    static LOOKUPS: Mutex<Lookups> = Mutex::new(BTreeMap::new());
+    LOOKUPS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The socket addresses of `HOST:PORT`, where the host is a name or an IP address. The caller sets the deadline.
+///
+/// # Errors
+/// The name does not resolve, or no thread can be started.
+pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(numeric) = address.parse() {
+        return Ok(vec![numeric]);
+    }
+    let (caller, result) = flume::bounded(1);
+    {
+        let mut lookups = lookups();
+        if !lookups.contains_key(address) {
+            let address = address.to_owned();
+            spawn_thread("resolver", move || look_up(&address))?;
+        }
+        let callers = lookups.entry(address.to_owned()).or_default();
+        callers.retain(|caller| !caller.is_disconnected());
+        callers.push(caller);
+    }
+    result.recv_async().await.map_err(io::Error::other)?.map_err(io::Error::other)
+}
+
+fn look_up(address: &str) {
+    let result = address.to_socket_addrs().map(Vec::from_iter).map_err(|error| error.to_string());
+    let callers = lookups().remove(address).unwrap_or_default();
+    // A send fails only if the caller has timed out.
+    callers.iter().for_each(|caller| drop(caller.send(result.clone())));
+}

@@ -1,0 +1,103 @@
+//! The cluster's time, from the clocks of its voters. Pure.
+//!
+//! A peer's reading is advanced by this node's monotonic clock from the moment of its arrival. It is therefore a lower bound of
+//! the peer's clock, and a jump of this node's wall clock does not move it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use engine::io::Instant;
+use smallvec::SmallVec;
+
+/// A reading counts towards the end of a retention for this long: the peer's clock may have been corrected since.
+const READING_TTL: Duration = Duration::from_secs(3);
+/// A clock that leads the median by less than this agrees with it: readings lag by their transit time.
+const TRANSIT_MS: u64 = 250;
+
+/// The latest reading of each member's clock: milliseconds since 1970, and when the reading arrived.
+#[derive(Default)]
+pub struct Clocks(BTreeMap<u64, (u64, Instant)>);
+
+/// The cluster's time at one moment, milliseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterTime {
+    /// The median of the voters' clocks; of two middle clocks the later, so that a slow clock shortens no new retention.
+    pub at_ms: u64,
+    /// A time that a quorum of the voters' clocks has passed; 0 without a quorum of recent readings.
+    pub passed_ms: u64,
+    /// How far this node's clock is ahead of the median, negative if behind. 0 for both of two middle clocks.
+    pub skew_ms: i64,
+}
+
+impl Clocks {
+    /// Records a member's reading.
+    pub fn record(&mut self, member: u64, unix_ms: u64, now: Instant) {
+        self.0.insert(member, (unix_ms, now));
+    }
+
+    /// The clocks of `voters` whose readings are at most `age` old, earliest first.
+    fn sorted(&self, voters: &BTreeSet<u64>, age: Duration, now: Instant) -> SmallVec<[u64; 5]> {
+        let readings = voters.iter().filter_map(|voter| self.0.get(voter)).filter(|(_, at)| now - *at <= age);
+        let mut clocks: SmallVec<_> =
+            readings.map(|(unix_ms, at)| unix_ms.saturating_add((now - *at).as_millis() as u64)).collect();
+        clocks.sort_unstable();
+        clocks
+    }
+
+    /// The time at member `own`, whose clock shows `own_ms`. `voters` has two sets during a change of membership.
+    pub fn time(&mut self, own: u64, own_ms: u64, voters: &[BTreeSet<u64>], now: Instant) -> ClusterTime {
+        if engine::canary!("leader-clock-is-trusted") {
+            return ClusterTime { at_ms: own_ms, passed_ms: own_ms, skew_ms: 0 };
+        }
+        self.record(own, own_ms, now);
+        let passed = |voters: &BTreeSet<u64>| {
+            self.sorted(voters, READING_TTL, now).into_iter().nth_back(voters.len() / 2).unwrap_or(0)
+        };
+        // The last reading of a voter that is down still breaks a tie between the others.
+        let clocks = voters.last().map(|voters| self.sorted(voters, Duration::MAX, now)).unwrap_or_default();
+        let (early, late) = match clocks.len() {
+            0 => (own_ms, own_ms),
+            count => (clocks[(count - 1) / 2], clocks[count / 2]),
+        };
+        ClusterTime {
+            at_ms: if own_ms.saturating_sub(late) < TRANSIT_MS { late.max(own_ms) } else { late },
+            passed_ms: voters.iter().map(passed).min().unwrap_or(0),
+            skew_ms: own_ms.wrapping_sub(own_ms.clamp(early, late)).cast_signed(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RIGHT: u64 = 1_000_000;
+    const AHEAD: u64 = 9_000_000;
+
+    /// The time at the first of `voters` voters. Each reading is a clock now, and the age of the reading in seconds.
+    fn time(voters: u64, own_ms: u64, readings: &[(u64, u64)]) -> (u64, u64, i64) {
+        let (mut clocks, now) = (Clocks::default(), Instant(0) + Duration::from_secs(100));
+        for (member, (unix_ms, age)) in (2..).zip(readings) {
+            clocks.record(member, unix_ms - 1000 * age, now - Duration::from_secs(*age));
+        }
+        let time = clocks.time(1, own_ms, &[(1..=voters).collect()], now);
+        (time.at_ms, time.passed_ms, time.skew_ms)
+    }
+
+    #[test]
+    fn a_minority_of_clocks_has_no_effect() {
+        assert_eq!(time(3, AHEAD, &[(RIGHT, 0), (RIGHT, 1)]), (RIGHT, RIGHT, 8_000_000));
+        assert_eq!(time(3, 0, &[(RIGHT, 0), (RIGHT, 1)]), (RIGHT, RIGHT, -1_000_000));
+        assert_eq!(time(3, RIGHT, &[(AHEAD, 0), (RIGHT, 0), (AHEAD, 0)]), (RIGHT, RIGHT, 0), "and a learner");
+        assert_eq!(time(3, AHEAD, &[(RIGHT, 0), (RIGHT, 50)]), (RIGHT, RIGHT, 8_000_000), "a voter is down");
+        assert_eq!(time(5, AHEAD, &[(AHEAD, 0), (RIGHT, 0)]).1, RIGHT, "a majority of the live voters only");
+    }
+
+    #[test]
+    fn without_a_majority_retentions_start_late_and_end_late() {
+        assert_eq!(time(2, AHEAD, &[(RIGHT, 0)]), (AHEAD, RIGHT, 0));
+        assert_eq!(time(2, RIGHT, &[(AHEAD, 0)]), (AHEAD, RIGHT, 0));
+        assert_eq!(time(3, AHEAD, &[(AHEAD, 50)]).1, 0);
+        assert_eq!(time(1, AHEAD, &[]), (AHEAD, AHEAD, 0));
+    }
+}

@@ -1,0 +1,88 @@
+//! The members that this node knows, with their pinned keys. Pure.
+//!
+//! Every member holds the CA key, and keeps it after its removal. A certificate alone therefore makes no member.
+
+use std::collections::BTreeMap;
+
+use engine::ids::NodeId;
+use raft::record::{MemberRecord, MemberState};
+
+/// The refusal that a removed node gets.
+pub const REMOVED: &str = "this node was removed from the cluster: join with a new data directory";
+
+/// The identity that a peer has proven in the handshake, and the number that it claims.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerId {
+    pub node: NodeId,
+    pub key: Vec<u8>,
+    pub number: u16,
+}
+
+/// The roster's verdict on a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Member,
+    /// The peer may have joined after the last entry that this node has applied.
+    Unknown,
+    Refused(&'static str),
+}
+
+/// The members by number, including removed ones.
+#[derive(Default)]
+pub struct Roster(BTreeMap<u16, MemberRecord>);
+
+impl Roster {
+    /// Updates a member. A removal is final, although a replay of the log shows the member as active again.
+    pub fn update(&mut self, number: u16, record: &MemberRecord) {
+        if self.0.get(&number).is_none_or(|known| known.state() != MemberState::Removed) {
+            self.0.insert(number, record.clone());
+        }
+    }
+
+    /// All members.
+    pub fn members(&self) -> &BTreeMap<u16, MemberRecord> {
+        &self.0
+    }
+
+    /// Whether a node that is no longer a member is known to hold the CA key.
+    pub fn has_removed(&self) -> bool {
+        self.0.values().any(|record| record.state() == MemberState::Removed)
+    }
+
+    /// Judges a peer.
+    pub fn verdict(&self, peer: &PeerId) -> Verdict {
+        match self.0.iter().find(|(_, record)| record.node_id.to_bytes() == peer.node.0) {
+            Some((_, record)) if record.state() == MemberState::Removed => Verdict::Refused(REMOVED),
+            Some((_, record)) if !record.has_key(&peer.key) => {
+                Verdict::Refused("the certificate does not have the key with which this member joined")
+            }
+            Some((number, _)) if *number == peer.number => Verdict::Member,
+            None if peer.number > 0 && !self.0.contains_key(&peer.number) => Verdict::Unknown,
+            _ => Verdict::Refused("another member has that number"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_node_and_one_with_another_number_or_key_are_refused() {
+        let mut roster = Roster::default();
+        for (byte, state) in [(1, MemberState::Active), (2, MemberState::Removed), (2, MemberState::Active)] {
+            let (node_id, public_key) = ([byte; 16].into(), vec![byte]);
+            roster.update(
+                byte.into(),
+                &MemberRecord { node_id, public_key, state: state.into(), ..MemberRecord::default() },
+            );
+        }
+        let verdict = |(node, key, number)| {
+            roster.verdict(&PeerId { node: NodeId([node; 16]), key: vec![key], number })
+        };
+        assert_eq!([(1, 1, 1), (4, 4, 4)].map(verdict), [Verdict::Member, Verdict::Unknown]);
+        for peer in [(2, 2, 2), (1, 9, 1), (1, 1, 4), (4, 4, 1), (4, 4, 2), (4, 4, 0)] {
+            assert!(matches!(verdict(peer), Verdict::Refused(_)), "{peer:?}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+"""Wall clocks that are wrong. Needs libfaketime."""
+
+import datetime
+import glob
+import time
+
+import pytest
+from botocore.exceptions import ClientError
+
+from support.lab import BUCKET, start_together, until
+
+LIBRARY = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+pytestmark = pytest.mark.skipif(not LIBRARY, reason="libfaketime is not installed")
+
+
+def add(lab, folder):
+    """Starts a node whose wall clock follows a file."""
+    clock = folder / f"clock{len(lab.nodes)}"
+    clock.write_text("+0\n")
+    node = lab.add(extra_env={"LD_PRELOAD": LIBRARY[0], "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_CACHE_DURATION": "1",
+                              "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"})
+    node.clock = clock
+    return node
+
+
+def set_clock(node, offset):
+    draft = node.clock.with_suffix(".new")
+    draft.write_text(offset + "\n")
+    draft.rename(node.clock)
+    # libfaketime caches the file, and peers poll the clock.
+    time.sleep(3)
+
+
+def lock(s3, seconds):
+    """Writes a version under a COMPLIANCE retention. Returns a function that tries to delete it."""
+    end = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=seconds)
+    version = s3.put_object(Bucket="locked", Key="k", Body=b"x", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=end)
+
+    def delete():
+        try:
+            return s3.delete_object(Bucket="locked", Key="k", VersionId=version["VersionId"])
+        except ClientError as error:
+            assert error.response["Error"]["Code"] == "AccessDenied"
+            return False
+
+    return delete
+
+
+@pytest.mark.parametrize("count, down", [(2, 0), (3, 0), (3, 1)])
+def test_the_leaders_clock_alone_ends_no_retention(lab, tmp_path, count, down):
+    nodes = [add(lab, tmp_path) for _ in range(count)]
+    lab.settle()
+    leader = lab.leader()
+    followers = [node for node in nodes if node is not leader]
+    s3 = followers[0].s3(6)
+    s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+    delete_long, delete_short = lock(s3, 86400), lock(s3, 5)
+    if down:
+        followers.pop().kill()
+    set_clock(leader, "+3650d")
+    followers[-1].fill("meanwhile", 1, 1)
+    assert not delete_long()
+    until(delete_short, what="the short retention to end")
+    assert "clock is over 2 s" in followers[0].verb("status")[1]
+    if count > 2:
+        until(lambda: lab.leader() is not leader, what="another leader")
+        leader.wait_unready("clock")
+
+
+def test_a_clock_that_was_ahead_leaves_no_trace(lab, tmp_path):
+    nodes = [add(lab, tmp_path) for _ in range(3)]
+    lab.settle()
+    leader = lab.leader()
+    follower = next(node for node in nodes if node is not leader)
+    s3 = follower.s3(6)
+    s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+    rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}
+    s3.put_object_lock_configuration(Bucket="locked", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule})
+    set_clock(leader, "+3650d")
+    follower.fill("meanwhile", 1, 1)
+    set_clock(leader, "+0")
+    for node in nodes:
+        node.kill()
+    start_together(nodes)
+    s3.put_object(Bucket="locked", Key="k", Body=b"x")
+    head = s3.head_object(Bucket="locked", Key="k")
+    assert abs(head["ObjectLockRetainUntilDate"].timestamp() - time.time() - 86400) < 600
+    for modified in (head["LastModified"], s3.head_object(Bucket=BUCKET, Key="meanwhile0")["LastModified"]):
+        assert abs(modified.timestamp() - time.time()) < 600
+    assert "clock jumped" in leader.log()
+    lab.add()
