@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::erasure::{Layout, Position, restore_block};
-use crate::error::{Error, Result};
+use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::{BlockPlace, Content, block_count, block_len, framed_len, verify_block};
 use crate::hash::Ranges;
@@ -68,12 +68,16 @@ pub async fn rebuild_shard(
     place: u8,
     pace: &Pace,
 ) -> Result<InHand> {
+    if !blob.profile.is_valid() || blob.profile.shards() != nodes.len() {
+        return Err(Error::Invalid("the blob's profile does not match its list of nodes"));
+    }
     let rebuilt = bytes.take_in_hand(blob.data_id);
     let others = (0..).zip(nodes).map(|(at, node)| (at, ShardReader::new(node, blob, at, Hold::All, None)));
     let mut sources = Sources { blob, place, shards: others.filter(|(at, _)| *at != place).collect() };
+    sources.shards.sort_by_key(|(_, shard)| shard.is_avoided());
     if blob.size <= SMALL_BLOB_BYTES as u64 {
         pace.take(blob.size as usize).await;
-        let copy = sources.copy().await?;
+        let copy = sources.copy(bytes).await?;
         bytes.store(copy).await?;
         return Ok(rebuilt);
     }
@@ -85,7 +89,7 @@ pub async fn rebuild_shard(
     for row in 0..block_count(shard_payload) {
         pace.take(BLOCK_BYTES).await;
         let held = holder.acquire(Class::Large, needed).await?;
-        let buf = sources.rebuild(row).await?;
+        let buf = sources.rebuild(bytes, row).await?;
         let (len, extent_bytes) = (buf.len(), holder.extent_bytes(row * BLOCK_BYTES as u64));
         let blocks = Blocks { buf, held: Some(held), unhashed: Ranges::new() };
         writer.append(&holder, extent_bytes, blocks, len).await?;
@@ -120,7 +124,7 @@ struct Sources {
 
 impl Sources {
     /// A small blob, of which each node has a copy.
-    async fn copy(&mut self) -> Result<SmallBlob> {
+    async fn copy(&mut self, bytes: &ByteStore) -> Result<SmallBlob> {
         let blocks = 0..block_count(self.blob.size);
         let mut failed = Error::NotFound;
         for (_, shard) in &self.shards {
@@ -137,6 +141,7 @@ impl Sources {
                 },
                 Err(error) => failed = error,
             }
+            bytes.note_failed_read(self.blob.data_id, &failed);
         }
         Err(failed)
     }
@@ -155,13 +160,18 @@ impl Sources {
             0 => Ok(Content { payload: &[], tag: None }),
             payload => {
                 let place = BlockPlace { data_id: self.blob.data_id, shard, block: row as u32 };
-                verify_block(&framed[..block_len(payload)], place)
+                let content = verify_block(&framed[..block_len(payload)], place)?;
+                if content.payload.len() == payload {
+                    Ok(content)
+                } else {
+                    Err(Corrupt::Block(place.block).into())
+                }
             }
         }
     }
 
     /// The framed block of the wanted shard in a row. A source that fails is not asked again.
-    async fn rebuild(&mut self, row: u64) -> Result<Buf> {
+    async fn rebuild(&mut self, bytes: &ByteStore, row: u64) -> Result<Buf> {
         let k = usize::from(self.blob.profile.k);
         let mut failed = Error::NotFound;
         loop {
@@ -195,6 +205,7 @@ impl Sources {
             }
             if let Some(bad) = bad {
                 drop(known);
+                bytes.note_failed_read(self.blob.data_id, &failed);
                 self.shards.remove(bad);
                 continue;
             }

@@ -74,18 +74,30 @@ pub const PEER_OPERATIONS: usize = 2048;
 /// Lower and upper bound of the limit on the reads, and on the writes, that one core has open at another.
 pub const PEER_OPERATIONS_PER_PAIR: (usize, usize) = if cfg!(sim) { (4, 4) } else { (32, 1024) };
 
-/// Maximum number of channels that each end of a link between two nodes may have open.
-pub const LINK_CHANNELS: usize = if cfg!(sim) { 4 } else { 256 };
+/// Longest wait for a place in a queue: a call of a link, a request to another core, a command.
+pub const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Longest wait for one step of a peer: an answer, or room for the next blocks.
+pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest wait for this node's disk. Writes give up sooner if the disk is found to be hung.
+pub const DISK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum number of calls (one request, one reply) that each end of a link between two nodes may have open.
+pub const LINK_CALLS: usize = if cfg!(sim) { 4 } else { 256 };
+/// The same for streams, which stay open for as long as an upload or a download takes: one for each connection of a core.
+pub const LINK_STREAMS: usize = if cfg!(sim) { 32 } else { 16_384 };
 /// Longest body of a message over a link, bytes.
 pub const LINK_BODY_BYTES: usize = 64 << 10;
 /// Longest run of blocks in a message over a link, bytes. The longest entry of the Raft log fits, too.
 pub const LINK_BULK_BYTES: usize = 16 * BLOCK_BYTES + 2 * LINK_BODY_BYTES;
 /// What a channel may have sent and the other end not finished with, bytes: two of the longest messages.
-pub const LINK_WINDOW_BYTES: usize = 2 * (LINK_BULK_BYTES + LINK_BODY_BYTES + 4096);
-/// The part of it that each channel has to itself, bytes: a small blob. The rest comes from [`LINK_POOL_BYTES`].
+pub const LINK_WINDOW_BYTES: usize =
+    (LINK_BULK_BYTES + LINK_BODY_BYTES + 4096) * if cfg!(sim) { 1 } else { 2 };
+/// The part of it that each call has to itself, bytes: a small blob. The rest comes from [`LINK_POOL_BYTES`].
 pub const LINK_SHARE_BYTES: usize = 160 << 10;
-/// What all channels of a link together may have sent beyond their own [`LINK_SHARE_BYTES`], bytes. So one link makes a
-/// node hold at most 72 MiB.
+/// The part of it that each stream has to itself, bytes: enough for messages without blocks.
+pub const LINK_STREAM_SHARE_BYTES: usize = 1 << 10;
+/// What all channels of a link together may have sent beyond their own shares, bytes. So the channels that a peer opens
+/// make a node hold at most 88 MiB per link.
 pub const LINK_POOL_BYTES: usize = if cfg!(sim) { LINK_WINDOW_BYTES } else { 32 << 20 };
 /// Maximum number of bytes of a long message that leave before others get their turn.
 pub const LINK_FRAME_BYTES: usize = 128 << 10;

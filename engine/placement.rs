@@ -72,6 +72,11 @@ impl Profile {
         }
     }
 
+    /// Whether a blob can have this profile. Sets of shards are 64-bit masks.
+    pub const fn is_valid(self) -> bool {
+        self.k > 0 && self.k as u32 + self.m as u32 <= u64::BITS
+    }
+
     /// The profile of a small blob: whole copies, one more than the number of shards that the profile can lose.
     pub const fn for_small(self) -> Profile {
         Profile { k: 1, m: self.m }

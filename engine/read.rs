@@ -7,12 +7,15 @@
 //! request is bounded, and none is held after [`BlobReader::release`]. Left to others: which version is read, and
 //! repair.
 
+mod hedge;
 mod spread;
 
 use std::cmp::Reverse;
 use std::ops::Range;
+use std::pin::pin;
 use std::rc::Rc;
 
+use futures_lite::future::{or, pending};
 use smallvec::SmallVec;
 
 use crate::budget::{Class as MemoryClass, Held, Holder};
@@ -29,6 +32,7 @@ use crate::peer::{BlobRef, ByteStore, Hold, LocatedShard, Node, ShardReader};
 use crate::placement::Profile;
 use crate::seal::{BlobKey, Tag};
 use crate::write::{first_window, piece_blocks};
+use hedge::{Event, Reads, Run};
 use spread::Spread;
 
 /// Reads one range of one blob from front to back.
@@ -105,10 +109,59 @@ enum Source {
 struct Copies {
     /// The next one last. Each node has its place among those of the blob.
     nodes: SmallVec<[(u8, Node); 2]>,
+    /// The copies whose reads a hedged read has overtaken. They are asked again if all others fail.
+    overtaken: Vec<ShardReader>,
     /// A node that could be asked has lost its copy.
     is_damaged: bool,
     /// Why another one could not be asked.
     failed: Option<Error>,
+}
+
+impl Copies {
+    /// Reads blocks from `first`, and also from the other copies if that is late. The copy that delivers becomes `first`.
+    async fn read(
+        &mut self,
+        blob: BlobRef,
+        first: &mut ShardReader,
+        blocks: Range<u64>,
+    ) -> Result<(Buf, usize)> {
+        let (winner, read) = {
+            let mut read = pin!(first.read(blocks.clone()));
+            if self.nodes.is_empty() {
+                return read.await;
+            }
+            if let Ok(result) = timeout(first.patience(), &mut read).await {
+                return result;
+            }
+            if crate::canary!("hedged-read-abandons-the-first") {
+                return Err(Error::Unreachable);
+            }
+            let hedged = Box::pin(async {
+                let (shard, run) = self.hedge(blob, blocks).await;
+                (Some(shard), Ok((run.buf, run.start)))
+            });
+            or(async { (None, read.await) }, hedged).await
+        };
+        self.overtaken.extend(winner.map(|winner| std::mem::replace(first, winner)));
+        read
+    }
+
+    /// Asks one more copy whenever a read is late or fails, and returns the first that delivers. If all fail, it never
+    /// returns: the first read decides.
+    async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
+        let reader = |(index, node): &(u8, Node)| ShardReader::new(node, blob, *index, Hold::Extents, None);
+        let (mut reads, mut unasked) = (Reads::default(), (0..self.nodes.len()).rev());
+        loop {
+            if let Some(at) = unasked.next() {
+                reads.start(at as u8, reader(&self.nodes[at]), blocks.clone());
+            }
+            match reads.next().await {
+                Some((at, Event::Done(Ok(run)))) => return (reader(&self.nodes.remove(at.into())), run),
+                Some(_) => {}
+                None => return pending().await,
+            }
+        }
+    }
 }
 
 /// A run of blocks in memory.
@@ -143,8 +196,8 @@ impl BlobReader {
             [node] => Source::Whole(ShardReader::new(node, blob, 0, Hold::Extents, located)),
             _ if blob.size > SMALL_BLOB_BYTES as u64 => Source::Spread(Spread::new(nodes, blob)),
             _ => {
-                copies.nodes = (0..).zip(nodes.iter().cloned()).collect();
-                copies.nodes.sort_by_key(|(_, node)| Reverse(node.read_patience()));
+                copies.nodes = (0..=u8::MAX).zip(nodes.iter().cloned()).collect();
+                copies.nodes.sort_by_key(|(_, node)| Reverse(node.read_rank()));
                 let (place, node) = copies.nodes.pop().unwrap_or_else(|| (0, bytes.clone().into()));
                 Source::Whole(ShardReader::new(&node, blob, place, Hold::Extents, located))
             }
@@ -258,9 +311,7 @@ impl BlobReader {
                     self.piece = None;
                 }
                 Err(error) => {
-                    if matches!(error, Error::Corrupt(_)) {
-                        self.bytes.note_corrupt_read();
-                    }
+                    self.bytes.note_failed_read(self.blob.data_id, &error);
                     self.piece = None;
                     self.turn_to_another_copy(error)?;
                 }
@@ -270,15 +321,17 @@ impl BlobReader {
 
     /// Goes on with another node's copy of a small blob, if there is one.
     fn turn_to_another_copy(&mut self, error: Error) -> Result<()> {
-        let Copies { nodes, is_damaged, failed } = &mut self.copies;
+        let Copies { nodes, overtaken, is_damaged, failed } = &mut self.copies;
+        let reader = |(place, node)| ShardReader::new(&node, self.blob, place, Hold::Extents, None);
+        let next = nodes.pop().map(reader).or_else(|| overtaken.pop());
         match error {
-            Error::NotFound | Error::Corrupt(_) if !nodes.is_empty() => *is_damaged = true,
+            Error::NotFound | Error::Corrupt(_) if next.is_some() => *is_damaged = true,
             Error::NotFound => {}
             error => *failed = Some(error),
         }
-        let Some((place, node)) = nodes.pop() else { return Err(failed.take().unwrap_or(Error::NotFound)) };
+        let Some(next) = next else { return Err(failed.take().unwrap_or(Error::NotFound)) };
         crate::reach!("another-copy-read");
-        self.source = Source::Whole(ShardReader::new(&node, self.blob, place, Hold::Extents, None));
+        self.source = Source::Whole(next);
         Ok(())
     }
 
@@ -298,12 +351,12 @@ impl BlobReader {
         if let Source::Spread(spread) = &self.source
             && opened.is_err()
         {
-            framed.copy_from_slice(&spread.restore(block).await?);
+            framed.copy_from_slice(&Box::pin(spread.restore(block)).await?);
             if spread.is_lost(block) {
                 self.bytes.note_damaged(self.blob.data_id);
             }
             if spread.is_rotten(block) {
-                self.bytes.note_corrupt_read();
+                self.bytes.note_failed_read(self.blob.data_id, &Corrupt::Block(place.block).into());
             }
             opened = self.encryption.open(framed, block, place);
         }
@@ -330,36 +383,35 @@ impl BlobReader {
     }
 
     async fn load(&mut self) -> Result<Piece> {
-        let shard = match &self.source {
-            Source::Whole(shard) => shard,
+        let blocks = self.next_blocks(self.blocks.start);
+        let piece = match &mut self.source {
             Source::Spread(spread) => {
-                let blocks = spread.piece(self.blocks.clone());
+                let window = piece_blocks(self.bytes.budget().free()).min(self.window);
+                let blocks = spread.piece(self.blocks.clone(), window)?;
+                let bytes = (blocks.end - blocks.start) as usize * BLOCK_BYTES;
                 // The shards' blocks, and the same in the order of the payload.
-                let bytes = 2 * (blocks.end - blocks.start) as usize * BLOCK_BYTES;
-                let held = self.holder.acquire(self.class, bytes).await?;
-                let (buf, is_damaged) = spread.read(blocks.clone()).await;
-                if is_damaged {
-                    self.bytes.note_damaged(self.blob.data_id);
-                }
-                return Ok(Piece { buf, start: 0, blocks, held });
+                let mut held = self.holder.acquire(self.class, 2 * bytes).await?;
+                let buf = Box::pin(spread.read(&self.bytes, blocks.clone())).await?;
+                held.shrink(bytes);
+                Piece { buf, start: 0, blocks, held }
             }
-        };
-        check_is_whole(&self.blob)?;
-        shard.locate().await?;
-        let piece = match self.ahead.take() {
-            Some(ahead) => ahead.await.ok_or(Error::Closed)??,
-            None => {
-                let blocks = self.next_blocks(self.blocks.start);
-                let held = self.holder.acquire(self.class, buffer_bytes(&self.blob, &blocks)).await?;
-                let read = Piece::read(shard, blocks, held);
-                match shard.patience().filter(|_| !self.copies.nodes.is_empty()) {
-                    Some(patience) => timeout(patience, read).await.unwrap_or(Err(Error::Unreachable))?,
-                    None => read.await?,
+            Source::Whole(shard) => {
+                check_is_whole(&self.blob)?;
+                shard.locate().await?;
+                match self.ahead.take() {
+                    Some(ahead) => ahead.await.ok_or(Error::Closed)??,
+                    None => {
+                        let held = self.holder.acquire(self.class, buffer_bytes(&self.blob, &blocks)).await?;
+                        let (buf, start) = self.copies.read(self.blob, shard, blocks.clone()).await?;
+                        Piece { buf, start, blocks, held }
+                    }
                 }
             }
         };
         self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
-        self.ahead = self.read_ahead(shard, piece.blocks.end);
+        if let Source::Whole(shard) = &self.source {
+            self.ahead = self.read_ahead(shard, piece.blocks.end);
+        }
         Ok(piece)
     }
 

@@ -58,6 +58,10 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
     let bytes = ByteStore::start(parts.bytes, home.clone(), files);
     let metadata = parts.metadata.start(&bytes);
     let neighbours = Neighbours::start(&shared.plan.inner, parts.handover, &bytes, &shared.doubts);
+    if core == 0 {
+        shared.disk.start_monitor();
+        spawn(neighbours.fleet.clone().log_disk_faults());
+    }
     let learner = neighbours.clone();
     metadata.watch_members(move |members| learner.learn(members));
     let mut group = None;

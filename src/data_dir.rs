@@ -7,6 +7,7 @@
 //! | `cores`          | the number of cores the segments are divided over | here                   |
 //! | `addresses`      | where the running node listens                    | here                   |
 //! | `clean`          | the mark of a clean shutdown                      | here                   |
+//! | `probe`          | a page that is overwritten to test the disk       | `engine/io/health.rs`  |
 //! | `quickstart.env` | the credential that `quickstart` made             | [`crate::credentials`] |
 //!
 //! The cores' own files (segments, log, metadata) are described with them. Each file here is written whole under

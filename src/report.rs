@@ -37,15 +37,14 @@ pub struct Sources {
 /// Maximum length of `/proc/self/status`.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
-/// Publishes a core's numbers at every interval, forever, and tells other nodes whether the disk is full. The core that
-/// hosts the Raft group also publishes those of the group and of the process.
+/// Publishes a core's numbers at every interval, forever. The core that hosts the Raft group also publishes those of
+/// the group and of the process.
 pub async fn every(interval: Duration, core: usize, shared: Arc<Shared>, sources: Sources) {
     loop {
         shared.plan.board.publish(u16::try_from(core).unwrap_or(u16::MAX), core_stats(&sources));
-        sources.neighbours.fleet.tell_full();
         if let Some(group) = &sources.group {
             shared.plan.board.publish_raft(group.stats());
-            shared.plan.board.publish_system(system(&shared.plan.config.data_dir));
+            shared.plan.board.publish_system(system(&shared.disk));
         }
         sleep(interval).await;
     }
@@ -117,8 +116,12 @@ fn core_stats(sources: &Sources) -> CoreStats {
     stats
 }
 
-fn system(data_dir: &Path) -> System {
-    System { disk_available_bytes: io::free_bytes(data_dir).ok(), memory_bytes: resident_bytes() }
+fn system(disk: &io::DiskSpace) -> System {
+    System {
+        disk_available_bytes: io::free_bytes(disk.path()).ok(),
+        disk_fault: disk.fault(),
+        memory_bytes: resident_bytes(),
+    }
 }
 
 /// Resident memory, from the line `VmRSS: N kB` of `/proc/self/status` (proc(5)).

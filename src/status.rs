@@ -105,6 +105,9 @@ pub struct Member {
     /// Whether the node that answers can reach it.
     #[prost(bool, tag = "11")]
     pub reachable: bool,
+    /// `hung` or `failing` while its disk takes no writes.
+    #[prost(string, optional, tag = "20")]
+    pub disk_fault: Option<String>,
     /// What it says of itself; absent where it was not asked, or did not answer in time.
     #[prost(message, optional, boxed, tag = "12")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -493,7 +496,11 @@ fn member_row(status: &Status, member: &Member) -> Vec<String> {
         bytes(member.capacity_bytes),
         member.version.clone(),
         member.role.clone(),
-        if member.reachable || member.state != "active" { member.state.clone() } else { "down".to_owned() },
+        match &member.disk_fault {
+            Some(fault) => format!("disk {fault}"),
+            None if member.reachable || member.state != "active" => member.state.clone(),
+            None => "down".to_owned(),
+        },
         seen,
         unless_silent(committed.saturating_sub(applied).to_string()),
         unless_silent(format!("{:.0}", cores.iter().map(|core| core.requests_per_second).sum::<f64>())),

@@ -8,6 +8,7 @@
 
 #[cfg(all(not(sim), feature = "glommio"))]
 mod glommio;
+mod health;
 #[cfg(not(sim))]
 mod host;
 mod mailbox;
@@ -27,6 +28,7 @@ use sim as machine;
 #[cfg(all(not(sim), not(feature = "glommio")))]
 use uring as machine;
 
+pub use health::{DiskFault, WriteSource};
 pub use machine::{
     Accepted, Executors, File, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool, Stream,
     begin_request, block_on, busy_share, create_dir_all, end_process, file_exists, fill_random, free_bytes,

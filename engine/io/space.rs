@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::health::Health;
 use super::{free_bytes, unix_ms};
 
 /// How long a reading of the free bytes stays valid where no growth depends on it, milliseconds.
@@ -26,6 +27,7 @@ pub struct DiskSpace {
     seen_ms: AtomicU64,
     /// When new bytes were last refused.
     refused_ms: AtomicU64,
+    pub(super) health: Health,
 }
 
 /// Bytes that a file is about to grow by. Drop it once the file has grown or has failed to grow.
@@ -44,6 +46,7 @@ impl DiskSpace {
             seen: AtomicU64::new(u64::MAX),
             seen_ms: AtomicU64::new(0),
             refused_ms: AtomicU64::new(0),
+            health: Health::default(),
         })
     }
 

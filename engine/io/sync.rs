@@ -7,6 +7,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 /// Lets every other ready task run once.
 pub async fn yield_now() {
@@ -155,6 +156,15 @@ impl Semaphore {
         }
         self.0.free.set(self.0.free.get() - units);
         Some(Permit { semaphore: self.clone(), units })
+    }
+
+    /// Acquires `units`, and waits for at most `limit` until they are free.
+    pub async fn acquire_within(&self, units: usize, limit: Duration) -> Option<Permit> {
+        match self.try_acquire(units) {
+            // Boxed, so that the state of this rare wait does not enlarge every caller.
+            None => Box::pin(super::timeout(limit, self.acquire(units))).await.ok(),
+            permit => permit,
+        }
     }
 
     /// Acquires `units`, and waits until they are free.

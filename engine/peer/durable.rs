@@ -86,9 +86,11 @@ impl Drop for Durable {
 /// Deletes a blob that no record names, at all of its nodes. Where this fails, the next start sweeps it.
 async fn delete(placement: &Placement, blob: BlobRef) {
     for node in &placement.nodes()[..blob.profile.shards()] {
-        if node.delete(blob.partition, vec![blob.data_id]).await.is_err()
-            && let Node::Here(bytes) = node
-        {
+        let Err(error) = node.delete(blob.partition, vec![blob.data_id]).await else { continue };
+        if error != Error::Unreachable {
+            tracing::warn!(blob = %blob.data_id, %error, "cannot delete a shard of an abandoned write");
+        }
+        if let Node::Here(bytes) = node {
             bytes.home().segments().note_leftovers();
         }
     }
@@ -121,11 +123,19 @@ impl Placement {
 }
 
 /// What the failure of one of a blob's shards means for the blob. If there are several, the next attempt goes round a node
-/// whose disk is full.
+/// whose disk is full or keeps failing.
 pub(crate) fn failure_of_shard(error: Error, shards: usize) -> Error {
     match error {
         Error::Full if shards > 1 => Error::Busy("the disk of a node is full"),
+        Error::Io { .. } if shards > 1 => Error::Busy("the disk of a node failed"),
         error => error,
+    }
+}
+
+/// Logs why a shard was not written: the write may succeed without it. A peer that goes down is logged once, elsewhere.
+pub(crate) fn log_failed_shard(error: &Error) {
+    if !matches!(error, Error::Unreachable | Error::Closed) {
+        tracing::warn!(%error, "cannot write a shard");
     }
 }
 
@@ -144,6 +154,7 @@ pub(crate) async fn all_durable(
         let error = shard.await.unwrap_or(Err(Error::Closed)).err();
         let durable = error.is_none() || crate::canary!("failed-shard-acknowledged");
         states.push(if durable { ShardState::Durable } else { ShardState::Failed });
+        error.iter().for_each(log_failed_shard);
         failed = failed.or(error);
     }
     match decide(profile, &states) {

@@ -1,11 +1,13 @@
 //! The nodes of the cluster, as one core reaches them: where new shards go, and who holds those of a blob.
 //!
-//! Writes go round a node that can't be reached or whose disk is full, and then narrower: a blob is spread over as many
-//! nodes as are left, by the profile for that many. With one node left of several, nothing is written: its loss would
-//! destroy what was acknowledged.
+//! Writes go round a node that can't be reached or whose disk is full or faulty, and then narrower: a blob is spread over
+//! as many nodes as are left, by the profile for that many. With one node left of several, nothing is written: its loss
+//! would destroy what was acknowledged.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
@@ -13,8 +15,12 @@ use super::links::Links;
 use super::{BlobRef, ByteStore, Node, Placement, RemoteNode};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
+use crate::io::{DiskFault, sleep};
 use crate::layout::{Layout, Nodes};
 use crate::placement::{Partition, Profile};
+
+/// How often the disk faults of peers are checked for the log.
+const LOG_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 60 } else { 1 });
 
 struct Inner {
     /// This node's number.
@@ -32,6 +38,7 @@ pub struct Fleet(Rc<Inner>);
 impl Fleet {
     /// The nodes that `links` leads to, and this one, whose number is `number`. It is the only one in the layout.
     pub fn new(number: u16, here: ByteStore, links: Links) -> Fleet {
+        links.report_disk(here.disk());
         Fleet(Rc::new(Inner { number, here, links, layout: RefCell::default(), layouts: Cell::default() }))
     }
 
@@ -51,9 +58,9 @@ impl Fleet {
         self.0.layout.borrow().len() <= 1
     }
 
-    /// How often the layout changed, or which nodes can be reached.
+    /// How often the layout changed, which nodes can be reached, or whether this node's disk works.
     pub fn changes(&self) -> u64 {
-        self.0.layouts.get() + self.0.links.changes()
+        self.0.layouts.get() + self.0.links.changes() + self.0.here.disk().fault_changes()
     }
 
     /// Whether enough nodes take bytes to store blobs at full width.
@@ -98,30 +105,54 @@ impl Fleet {
         number == self.0.number || self.0.links.link(number).is_some()
     }
 
-    /// Whether a node can be reached, and its disk has room.
+    /// Whether a node can be reached, and its disk works and has room.
     fn takes_bytes(&self, number: u16) -> bool {
         if number == self.0.number {
-            return !self.0.here.is_full();
+            return !self.0.here.is_full() && self.0.here.disk().fault().is_none();
         }
-        self.0.links.link(number).is_some_and(|link| !link.is_full())
+        self.0.links.link(number).is_some_and(|link| !link.is_full() && link.disk_fault().is_none())
     }
 
-    /// Tells the other nodes whether the disk of this one is full. Call it about once a second.
-    pub fn tell_full(&self) {
-        self.0.links.tell_full(self.0.here.is_full());
+    /// The fault of a node's disk; `None` if the disk works or the node is down.
+    pub fn disk_fault(&self, number: u16) -> Option<DiskFault> {
+        if number == self.0.number {
+            return self.0.here.disk().fault();
+        }
+        self.0.links.link(number)?.disk_fault()
+    }
+
+    /// Logs each change of a peer's disk, since the peer's own log may be on that disk. Run it on one core.
+    pub async fn log_disk_faults(self) {
+        let mut known = BTreeMap::new();
+        loop {
+            sleep(LOG_INTERVAL).await;
+            for peer in self.0.links.peers().into_iter().filter(|peer| peer.round_trip.is_some()) {
+                if known.insert(peer.node, peer.disk_fault).flatten() == peer.disk_fault {
+                    continue;
+                }
+                match peer.disk_fault {
+                    Some(fault) => tracing::warn!(node = peer.node, "a peer is down for writes: {fault}"),
+                    None => tracing::info!(node = peer.node, "a peer's disk works again"),
+                }
+            }
+        }
     }
 
     /// The nodes for the shards of a new blob.
     ///
     /// # Errors
-    /// [`Error::Busy`] if only one of several nodes can be reached; [`Error::Full`] if others have no room.
+    /// [`Error::Busy`] if only one of several nodes works, or this node's disk is hung; [`Error::Full`]
+    /// if others have no room.
     pub fn place(&self, partition: Partition) -> Result<Placement> {
+        // This node could not apply the commit either.
+        self.0.here.check_disk()?;
         let layout = self.0.layout.borrow();
         if layout.len() <= 1 {
             return Ok(Placement::here(&self.0.here));
         }
         let takers: Nodes = layout.numbers().filter(|number| self.takes_bytes(*number)).collect();
-        let are_full = || layout.numbers().filter(|number| self.is_reachable(*number)).count() > takers.len();
+        let works = |number: &u16| self.is_reachable(*number) && self.disk_fault(*number).is_none();
+        let are_full = || layout.numbers().filter(works).count() > takers.len();
         if takers.len() < 2 && !crate::canary!("written-to-one-of-several-nodes") {
             return Err(if are_full() { Error::Full } else { Error::Busy("too few nodes can be reached") });
         }

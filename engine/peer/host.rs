@@ -9,23 +9,33 @@
 //! | delete blobs | they are gone |
 //! | which of some blobs are in its writers' hands | those |
 //!
-//! Promise: field numbers and the numbers of kinds are frozen. Left to others: whether the blocks are intact.
+//! Promises: field numbers and the numbers of kinds are frozen; every field and length is checked before it is used; a stored
+//! shard is not overwritten. Left to others: whether the blocks are intact.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::link::{Channel, Message};
+use super::local::ALREADY_STORED;
 use super::reader::read_located;
 use super::writer::LocalWriter;
-use super::{Blocks, ByteStore, Hold, LocatedShard, SmallBlob};
+use super::{Blocks, ByteStore, Hold, LocatedShard, Request, SmallBlob};
+use crate::budget::Class;
 use crate::buf::Buf;
+use crate::erasure::REED_SOLOMON;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
+use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
 use crate::ids::DataId;
-use crate::limits::{BLOCK_BYTES, LINK_BULK_BYTES};
-use crate::placement::{PARTITIONS, Partition};
+use crate::limits::{
+    BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, MAX_EXTENTS, PIECE_BLOCKS, SMALL_BLOB_BYTES,
+};
+use crate::placement::{PARTITIONS, Partition, Profile};
+
+/// The longest error message of a peer that is passed on, characters.
+const MESSAGE_CHARS: usize = 300;
 
 /// What a message is. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
@@ -116,7 +126,7 @@ pub(super) struct Held {
 #[derive(Default)]
 pub(super) struct HeldShards {
     last: Cell<u64>,
-    shards: RefCell<BTreeMap<u64, Rc<LocatedShard>>>,
+    shards: RefCell<BTreeMap<u64, (Named, Rc<LocatedShard>)>>,
 }
 
 /// Some blocks of a shard, which lie in one extent.
@@ -180,7 +190,9 @@ impl From<Failed> for Error {
             Reason::Closed => Error::Unreachable,
             Reason::Other => {
                 let kind = std::io::ErrorKind::Other;
-                Error::Io { during: "at another node", kind, message: failed.message.into() }
+                let printable = failed.message.chars().filter(|letter| !letter.is_control());
+                let message = printable.take(MESSAGE_CHARS).collect::<String>().into();
+                Error::Io { during: "at another node", kind, message }
             }
         }
     }
@@ -225,11 +237,19 @@ fn shard_of(number: u32) -> Result<u8> {
 
 impl Blob {
     fn header(self) -> Result<BlobHeader> {
+        let profile = Profile { k: shard_of(self.k)?, m: shard_of(self.m)? };
+        let codec = if profile.k > 1 { REED_SOLOMON } else { 0 };
+        if !profile.is_valid() || self.codec != u32::from(codec) {
+            return Err(Error::Invalid("the shard header has an impossible profile or codec"));
+        }
+        if self.payload_bytes > MAX_EXTENTS as u64 * EXTENT_BYTES {
+            return Err(Error::Invalid("the shard header has a size above the limit"));
+        }
         Ok(BlobHeader {
             data_id: data_id_of(&self.data_id)?,
-            k: shard_of(self.k)?,
-            m: shard_of(self.m)?,
-            codec: shard_of(self.codec)?,
+            k: profile.k,
+            m: profile.m,
+            codec,
             partition: partition_of(self.partition)?,
             last: true,
             blocks: self.blocks,
@@ -248,7 +268,11 @@ fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M> {
 /// what is stored here.
 pub async fn serve(bytes: ByteStore, mut channel: Channel) -> bool {
     let Ok(question) = channel.receive().await else { return true };
+    let kind = question.kind;
     let answer = answer(&bytes, &mut channel, question).await;
+    if let Err(error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. })) = &answer {
+        tracing::warn!(kind, %error, "a peer's shard request failed");
+    }
     let answer = answer.unwrap_or_else(|error| message(Kind::Failed, &Failed::from(error), Buf::empty()));
     channel.finish(answer).await.is_ok()
 }
@@ -260,10 +284,7 @@ fn done() -> Message {
 async fn answer(bytes: &ByteStore, channel: &mut Channel, question: Message) -> Result<Message> {
     let Message { kind, body, bulk } = question;
     match Kind::try_from(i32::from(kind)) {
-        Ok(Kind::Store) => {
-            let header = decode::<Blob>(&body)?.header()?;
-            bytes.store(SmallBlob { header, framed: bulk }).await.map(|_| done())
-        }
+        Ok(Kind::Store) => store(bytes, decode::<Blob>(&body)?.header()?, bulk).await.map(|()| done()),
         Ok(Kind::Write) => write(bytes, channel, decode(&body)?).await.map(|()| done()),
         Ok(Kind::Delete) => {
             let Named { partition, ids, .. } = decode(&body)?;
@@ -280,7 +301,7 @@ async fn answer(bytes: &ByteStore, channel: &mut Channel, question: Message) -> 
             let HeldShards { last, shards } = &bytes.0.held_shards;
             let number = last.get() + 1;
             last.set(number);
-            shards.borrow_mut().insert(number, located);
+            shards.borrow_mut().insert(number, (shard, located));
             if channel.send(message(Kind::Done, &Held { number }, Buf::empty())).await.is_ok() {
                 // Until the other node drops the channel.
                 let _ = channel.receive().await;
@@ -290,11 +311,23 @@ async fn answer(bytes: &ByteStore, channel: &mut Channel, question: Message) -> 
         }
         Ok(Kind::Read) => {
             let Rows { shard, start, bytes: len, held } = decode(&body)?;
-            let len = usize::try_from(len).ok().filter(|len| *len <= LINK_BULK_BYTES).ok_or(MISFORMED)?;
-            let held = bytes.0.held_shards.shards.borrow().get(&held).cloned();
+            let len = usize::try_from(len)
+                .ok()
+                .filter(|len| (1..=LINK_BULK_BYTES).contains(len))
+                .ok_or(MISFORMED)?;
+            let shard = shard.ok_or(MISFORMED)?;
+            // A number from before a restart, or from another core, may name a different shard here.
+            let held = bytes
+                .0
+                .held_shards
+                .shards
+                .borrow()
+                .get(&held)
+                .filter(|(name, _)| *name == shard)
+                .map(|(_, located)| located.clone());
             let located = match held {
                 Some(located) => located,
-                None => Rc::new(locate(bytes, &shard.ok_or(MISFORMED)?, Hold::Extents).await?),
+                None => Rc::new(locate(bytes, &shard, Hold::Extents).await?),
             };
             let offset = start.checked_mul(BLOCK_BYTES as u64).ok_or(MISFORMED)?;
             let (mut blocks, from) = read_located(bytes, &located, offset, len).await?;
@@ -312,22 +345,57 @@ async fn locate(bytes: &ByteStore, shard: &Named, hold: Hold) -> Result<LocatedS
     bytes.locate(partition_of(shard.partition)?, data_id_of(id)?, shard_of(shard.shard)?, hold).await
 }
 
+/// Stores the copy of a small blob.
+async fn store(bytes: &ByteStore, header: BlobHeader, framed: Buf) -> Result<()> {
+    let size = header.payload_bytes;
+    if header.k != 1
+        || size > SMALL_BLOB_BYTES as u64
+        || framed.len() as u64 != framed_len(size)
+        || u64::from(header.blocks) != block_count(size)
+    {
+        return Err(Error::Invalid("the small blob does not match its header"));
+    }
+    bytes.check_disk()?;
+    bytes.call(header.partition, Request::StoreNew(SmallBlob { header, framed })).await.map(drop)
+}
+
 /// Writes a shard. If the other node drops the channel before it is complete, nothing is left of it.
 async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result<()> {
     let (partition, shard) = (partition_of(write.partition)?, shard_of(write.shard)?);
+    bytes.check_disk()?;
     let mut writer = LocalWriter::new(bytes, partition, shard, write.total);
     let holder = bytes.budget().holder();
-    let mut received = 0;
+    let mut received: u64 = 0;
     loop {
         let Message { kind, body, bulk } = channel.receive().await.map_err(|_| Error::Unreachable)?;
         if kind == Kind::Blocks as u16 {
             let len = bulk.len();
+            if !(1..=PIECE_BLOCKS * BLOCK_BYTES).contains(&len)
+                || !received.is_multiple_of(BLOCK_BYTES as u64)
+            {
+                return Err(Error::Invalid("a run of blocks is empty, too long, or follows a short block"));
+            }
+            let held = holder.try_acquire(Class::Large, len);
+            let is_budgeted = held.is_some();
             let extent_bytes = holder.extent_bytes(received);
-            let blocks = Blocks { buf: bulk, held: None, unhashed: Ranges::new() };
+            let blocks = Blocks { buf: bulk, held, unhashed: Ranges::new() };
             writer.append(&holder, extent_bytes, blocks, len).await?;
+            if !is_budgeted {
+                // Waiting for memory could deadlock with the peer. The link's window covers the blocks until the next receive.
+                writer.flush().await?;
+            }
             received += len as u64;
         } else if kind == Kind::Finish as u16 {
             let header = decode::<Blob>(&body)?.header()?;
+            if header.partition != partition
+                || shard >= header.k + header.m
+                || header.payload_bytes <= SMALL_BLOB_BYTES as u64
+            {
+                return Err(Error::Invalid("the shard does not match its header"));
+            }
+            if bytes.locate(partition, header.data_id, shard, Hold::Extents).await.is_ok() {
+                return Err(ALREADY_STORED);
+            }
             writer.flush().await?;
             return writer.finish(header).await;
         } else {

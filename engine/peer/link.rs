@@ -3,6 +3,10 @@
 //! A [`Link`] is one end of the connection. Either end opens channels, on which messages go both ways: a small body that
 //! the layer above encodes, and perhaps a run of blocks. One task per end reads and writes.
 //!
+//! A channel is a call or a stream, and each kind has its own slots. A call ends without help from a client, so callers may
+//! wait for a slot. A stream lasts as long as a client takes, and is refused if no slot is free. So no cycle of waits can
+//! form, on one link or across several.
+//!
 //! Promises: a channel whose messages are not taken holds up neither other channels nor pings; a small message waits for
 //! at most one frame of long ones; blocks are received into the buffer that the receiver gets; what the other node can
 //! make this one hold is bounded, and it is disconnected when it breaks a rule ([`Fault`]); a node that does not answer
@@ -21,6 +25,7 @@ use std::future::poll_fn;
 use std::io;
 use std::ops::AddAssign;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use frame::Fault;
@@ -28,8 +33,8 @@ use table::{Table, Turn};
 use task::Task;
 
 use crate::buf::Buf;
-use crate::io::{Event, Semaphore, Stream, spawn};
-use crate::limits::{LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_CHANNELS};
+use crate::io::{DiskFault, DiskSpace, Event, Permit, Semaphore, Stream, spawn};
+use crate::limits::{LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_CALLS, LINK_STREAMS, QUEUE_TIMEOUT};
 
 /// A message of a channel.
 #[derive(Debug)]
@@ -51,6 +56,8 @@ pub enum End {
     Dropped,
     /// The link is broken.
     Broken,
+    /// The link has no free slot. Nothing was sent.
+    Busy,
 }
 
 impl fmt::Display for End {
@@ -59,6 +66,7 @@ impl fmt::Display for End {
             End::Finished => "the other node has finished",
             End::Dropped => "the other node has given up",
             End::Broken => "the connection to the other node is broken",
+            End::Busy => "all channels to the other node are in use",
         })
     }
 }
@@ -84,12 +92,15 @@ impl AddAssign for Traffic {
 /// What the link's task shares with everybody who uses the link.
 struct Shared {
     table: RefCell<Table>,
-    /// Channels that this end may still open.
-    slots: Semaphore,
+    /// Calls and streams that this end may still open.
+    calls: Semaphore,
+    streams: Semaphore,
     round_trip: Cell<Option<Duration>>,
-    /// Whether the disk of either end has no room for new bytes.
-    is_full_here: Cell<bool>,
+    /// The disk whose state this end reports in its pongs.
+    disk: OnceCell<Arc<DiskSpace>>,
+    /// The state of the other end's disk in its last pong.
     is_full_there: Cell<bool>,
+    fault_there: Cell<Option<DiskFault>>,
     traffic: Cell<Traffic>,
     reason: OnceCell<Rc<io::Error>>,
     broke: Event,
@@ -105,9 +116,11 @@ impl Link {
     pub fn start(connection: Stream, serve: impl Fn(Channel) + 'static) -> Link {
         let shared = Rc::new(Shared {
             table: RefCell::new(Table::new()),
-            slots: Semaphore::new(LINK_CHANNELS),
+            calls: Semaphore::new(LINK_CALLS),
+            streams: Semaphore::new(LINK_STREAMS),
             round_trip: Cell::new(None),
-            is_full_here: Cell::default(),
+            disk: OnceCell::new(),
+            fault_there: Cell::default(),
             is_full_there: Cell::default(),
             traffic: Cell::default(),
             reason: OnceCell::new(),
@@ -117,32 +130,36 @@ impl Link {
         Link(shared)
     }
 
-    /// Opens a channel with its first message. It does not wait for the other end, unless [`LINK_CHANNELS`] are open.
+    /// Opens a stream with its first message.
     ///
     /// # Errors
-    /// [`End::Broken`].
+    /// [`End::Busy`] if [`LINK_STREAMS`] are open, [`End::Broken`].
     ///
     /// # Panics
     /// If the message is too long; so do all that send one.
     pub async fn open(&self, first: Message) -> Result<Channel, End> {
-        self.begin(first, false).await
+        if crate::canary!("hold-waits-for-a-second-channel") {
+            return self.begin(self.0.calls.acquire(1).await, first, false).await;
+        }
+        let slot = self.0.streams.try_acquire(1).ok_or(End::Busy)?;
+        self.begin(slot, first, false).await
     }
 
     /// Sends a request and returns its reply, which the other end sends by [`Channel::finish`]: two frames in all, if they
     /// are small.
     ///
     /// # Errors
-    /// [`End::Dropped`] if there is no reply, [`End::Broken`].
+    /// [`End::Dropped`] if there is no reply, [`End::Busy`] after [`QUEUE_TIMEOUT`] without a slot, [`End::Broken`].
     pub async fn call(&self, request: Message) -> Result<Message, End> {
-        self.begin(request, true).await?.receive().await
+        let slot = self.0.calls.acquire_within(1, QUEUE_TIMEOUT).await.ok_or(End::Busy)?;
+        self.begin(slot, request, true).await?.receive().await
     }
 
-    async fn begin(&self, first: Message, last: bool) -> Result<Channel, End> {
-        let slot = self.0.slots.acquire(1).await;
+    async fn begin(&self, slot: Permit, first: Message, last: bool) -> Result<Channel, End> {
         if self.is_broken() {
             return Err(End::Broken);
         }
-        let id = self.0.table.borrow_mut().open(slot);
+        let id = self.0.table.borrow_mut().open(slot, !last);
         let channel = Channel { link: self.clone(), id };
         channel.push(first, true, last).await?;
         Ok(channel)
@@ -153,9 +170,14 @@ impl Link {
         self.0.round_trip.get()
     }
 
-    /// Tells the other end from now on whether this node's disk is full.
-    pub fn tell_full(&self, is_full: bool) {
-        self.0.is_full_here.set(is_full);
+    /// Reports the state of this disk to the other end from now on.
+    pub fn report_disk(&self, disk: &Arc<DiskSpace>) {
+        self.0.disk.get_or_init(|| disk.clone());
+    }
+
+    /// The fault of the other node's disk when it last answered a ping.
+    pub fn disk_fault(&self) -> Option<DiskFault> {
+        self.0.fault_there.get()
     }
 
     /// Whether the other node's disk was full when it last answered a ping.
@@ -205,6 +227,11 @@ pub struct Channel {
 }
 
 impl Channel {
+    /// The link that carries the channel.
+    pub fn link(&self) -> &Link {
+        &self.link
+    }
+
     /// Sends a message. It waits while the other end has taken too little of what was sent before.
     ///
     /// # Errors

@@ -4,16 +4,17 @@
 //! as well, so one side that knows the other's address is enough. Whether a node is reachable is known at any time, also
 //! while nobody asks it for anything.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::BoxedLocal;
 
-use super::link::{Channel, Link, Message, Traffic};
-use crate::io::{Event, Instant, Stream, now, sleep, spawn, timeout};
+use super::link::{Channel, End, Link, Message, Traffic};
+use crate::io::{DiskFault, DiskSpace, Event, Instant, Stream, now, sleep, spawn, timeout};
 
 /// Connects to a node at an address. Both ends have proven who they are.
 pub type Dial = Box<dyn Fn(u16, String) -> BoxedLocal<io::Result<Stream>>>;
@@ -26,7 +27,7 @@ const DIAL_PATIENCE: Duration = Duration::from_secs(2);
 const DIAL_PAUSE: Duration = Duration::from_millis(250);
 /// Bounds of the time after which a read is late. Within the lower one, to ask another node gains little.
 const LATE_AT_LEAST: Duration = Duration::from_millis(20);
-const LATE_AT_MOST: Duration = Duration::from_secs(1);
+pub(super) const LATE_AT_MOST: Duration = Duration::from_secs(1);
 
 /// Another node as the links of this core know it.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +36,8 @@ pub struct Peer {
     pub node: u16,
     /// Whether a link to it works.
     pub is_reachable: bool,
+    /// The fault that it reports of its disk.
+    pub disk_fault: Option<DiskFault>,
     /// How long the last answered ping took.
     pub round_trip: Option<Duration>,
     /// Of all links to it since the start.
@@ -65,6 +68,8 @@ fn late_after(known: Duration, took: Duration) -> Duration {
 struct Inner {
     dial: Dial,
     serve: Rc<Serve>,
+    /// The disk whose state the links report.
+    disk: OnceCell<Arc<DiskSpace>>,
     nodes: RefCell<BTreeMap<u16, Rc<Neighbour>>>,
     changes: Rc<Cell<u64>>,
 }
@@ -104,7 +109,8 @@ impl Neighbour {
         let mut traffic = self.earlier.get();
         self.links.borrow().iter().for_each(|link| traffic += link.traffic());
         let round_trip = link.as_ref().and_then(Link::round_trip);
-        Peer { node, is_reachable: link.is_some(), round_trip, traffic }
+        let disk_fault = link.as_ref().and_then(Link::disk_fault);
+        Peer { node, is_reachable: link.is_some(), disk_fault, round_trip, traffic }
     }
 }
 
@@ -118,6 +124,7 @@ impl Links {
         Links(Rc::new(Inner {
             dial,
             serve: Rc::new(serve),
+            disk: OnceCell::new(),
             nodes: RefCell::default(),
             changes: Rc::default(),
         }))
@@ -161,6 +168,9 @@ impl Links {
     pub fn adopt(&self, node: u16, connection: Stream) {
         let serve = self.0.serve.clone();
         let link = Link::start(connection, move |channel| serve(node, channel));
+        if let Some(disk) = self.0.disk.get() {
+            link.report_disk(disk);
+        }
         let neighbour = self.neighbour(node);
         self.note_change();
         neighbour.links.borrow_mut().push(link);
@@ -194,11 +204,9 @@ impl Links {
         TimedRead { neighbour: self.0.nodes.borrow().get(&node).cloned(), began: now() }
     }
 
-    /// Tells all nodes whether the disk of this one is full.
-    pub fn tell_full(&self, is_full: bool) {
-        for neighbour in self.0.nodes.borrow().values() {
-            neighbour.links.borrow().iter().for_each(|link| link.tell_full(is_full));
-        }
+    /// Reports the state of this disk on all future links.
+    pub(super) fn report_disk(&self, disk: &Arc<DiskSpace>) {
+        self.0.disk.get_or_init(|| disk.clone());
     }
 
     /// The nodes that this core knows.
@@ -213,7 +221,10 @@ impl Links {
     /// the answer came, or there is none.
     pub async fn ask(&self, node: u16, question: Message) -> io::Result<Message> {
         let link = self.link(node).ok_or(io::ErrorKind::NotConnected)?;
-        link.call(question).await.map_err(|end| io::Error::new(io::ErrorKind::ConnectionAborted, end))
+        link.call(question).await.map_err(|end| match end {
+            End::Busy => io::Error::new(io::ErrorKind::NotConnected, end),
+            _ => io::Error::new(io::ErrorKind::ConnectionAborted, end),
+        })
     }
 }
 

@@ -16,6 +16,9 @@ use crate::segment::{Class, Config, Location, PublishItem, Store};
 /// How often dropped leases are settled when there is no other operation.
 const SETTLE_EVERY: Duration = Duration::from_secs(1);
 
+/// A peer may not overwrite a shard.
+pub(super) const ALREADY_STORED: Error = Error::Invalid("a shard with this data id is stored already");
+
 /// This core's segments as its peers see them. Cheap to clone.
 #[derive(Clone)]
 pub struct Home(Rc<Inner>);
@@ -88,7 +91,10 @@ impl Home {
         let home = self.clone();
         io::spawn(async move {
             let reply = match request {
-                Request::Store(blob) => {
+                Request::StoreNew(blob) if home.0.store.locate(blob.header.data_id, 0).is_ok() => {
+                    Err(ALREADY_STORED)
+                }
+                Request::Store(blob) | Request::StoreNew(blob) => {
                     let _writer = home.writer();
                     home.store(&blob).await.map(Reply::Stored)
                 }

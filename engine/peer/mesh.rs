@@ -5,25 +5,15 @@
 //! even if the caller has stopped waiting. Both mailboxes hold as many messages as there are permits for them.
 //!
 //! Promises: nothing in flight ever waits for room, so two cores that flood each other cannot deadlock; every request
-//! gets a reply or [`Disconnected`]; requests from one core to another arrive in order. Left to others: what is
+//! gets a reply or [`Error::Closed`]; requests from one core to another arrive in order. Left to others: what is
 //! requested.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use crate::error::{Error, Result};
 use crate::io::{self, OneshotSender, Permit, Receiver, Semaphore, Sender, mailboxes, oneshot};
-
-/// The other core, or the task that should have replied, is gone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Disconnected;
-
-impl std::fmt::Display for Disconnected {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the other core is gone")
-    }
-}
-
-impl std::error::Error for Disconnected {}
+use crate::limits::QUEUE_TIMEOUT;
 
 /// Requests of one lane do not wait for those of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,7 +190,7 @@ enum To<R> {
     Core { replies: Sender<Reply<R>>, slot: u32 },
 }
 
-/// Takes the reply to one request. If it is dropped without one, the caller gets [`Disconnected`].
+/// Takes the reply to one request. If it is dropped without one, the caller gets [`Error::Closed`].
 pub struct Replier<R>(Option<To<R>>);
 
 impl<R> Replier<R> {
@@ -240,12 +230,15 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
 
     /// Sends a request to `core` and waits for its reply. A request to this core calls its handler at once.
     ///
+    /// # Errors
+    /// [`Error::Busy`] if it could not be sent within [`QUEUE_TIMEOUT`]; [`Error::Closed`] if no reply will come.
+    ///
     /// # Panics
     /// If there is no such core.
-    pub async fn call(&self, core: usize, lane: Lane, request: Q) -> Result<R, Disconnected> {
+    pub async fn call(&self, core: usize, lane: Lane, request: Q) -> Result<R> {
         let (caller, reply) = oneshot();
         self.send(core, lane, request, caller).await?;
-        reply.await.ok().flatten().ok_or(Disconnected)
+        reply.await.ok().flatten().ok_or(Error::Closed)
     }
 
     async fn send(
@@ -254,19 +247,20 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
         lane: Lane,
         request: Q,
         caller: OneshotSender<Option<R>>,
-    ) -> Result<(), Disconnected> {
+    ) -> Result<()> {
         let shared = &self.0;
         if core == shared.core {
             (shared.handler)(request, Replier(Some(To::Caller(caller))));
             return Ok(());
         }
-        let permit = shared.permits[core][lane as usize].acquire(1).await;
+        let permit = shared.permits[core][lane as usize].acquire_within(1, QUEUE_TIMEOUT).await;
+        let permit = permit.ok_or(Error::Busy("another core has too many requests"))?;
         let slot = shared.open.borrow_mut().insert(Open { caller, _permit: permit });
         let call = Call { from: shared.core, slot, request };
         if shared.to_cores[core].try_send(call).is_err() {
             // There is certainly room, so the receiver is gone.
             shared.open.borrow_mut().remove(slot);
-            return Err(Disconnected);
+            return Err(Error::Closed);
         }
         Ok(())
     }

@@ -128,8 +128,8 @@ fn reads_do_not_wait_for_writes() {
 fn a_request_dropped_without_a_reply_disconnects_its_caller() {
     let done = on_cores(2, 2, |seed, count| async move {
         let mesh = seed.start(|_, replier| drop(replier));
-        assert_eq!(mesh.call(0, Lane::Write, 1).await, Err(Disconnected));
-        assert_eq!(mesh.call(1, Lane::Write, 1).await, Err(Disconnected));
+        assert_eq!(mesh.call(0, Lane::Write, 1).await, Err(Error::Closed));
+        assert_eq!(mesh.call(1, Lane::Write, 1).await, Err(Error::Closed));
         count.fetch_add(1, Ordering::SeqCst);
         until(&count, 2).await;
     });

@@ -7,6 +7,8 @@
 //! Promises: an operation whose caller left is still executed, and what the caller would have received is returned to
 //! its home. Left to others: what the blocks hold ([`crate::frame`]) and which blobs are still wanted.
 
+mod damage;
+mod deadline;
 mod durable;
 mod fleet;
 mod hands;
@@ -33,7 +35,7 @@ use std::rc::Rc;
 use smallvec::SmallVec;
 
 pub use durable::Durable;
-pub(crate) use durable::{all_durable, failure_of_shard};
+pub(crate) use durable::{all_durable, failure_of_shard, log_failed_shard};
 pub use fleet::Fleet;
 pub(crate) use hands::Hands;
 pub use hands::InHand;
@@ -65,9 +67,6 @@ use crate::placement::{Partition, Profile, home_core};
 use crate::segment::{Files, Location};
 pub use mesh::Lane;
 use mesh::{Depths, Mesh, MeshSeed, Replier};
-
-/// Damaged blobs that a core remembers until the next look of repair. Reads will find more.
-const DAMAGED_BLOBS: usize = 1000;
 
 /// The name and layout of a blob's bytes; stored with the object's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,6 +222,8 @@ pub struct WrittenExtent {
 pub enum Request {
     /// Stores a small blob, durably.
     Store(SmallBlob),
+    /// The same, but refused if the blob is stored already.
+    StoreNew(SmallBlob),
     /// Reserves space for an extent of this many framed bytes.
     Reserve {
         /// Framed bytes.
@@ -315,6 +316,8 @@ struct Inner {
     small_copies: Semaphore,
     hashes: HashService,
     corrupt_reads: Cell<u64>,
+    /// Whether the disk has left a read unanswered.
+    read_timed_out: Cell<bool>,
     /// Blobs that reads found damaged and could restore.
     damaged: RefCell<BTreeSet<DataId>>,
     hot: HotBlobs,
@@ -354,6 +357,7 @@ impl ByteStore {
             small_copies: Semaphore::new(SMALL_COPIES),
             hashes: HashService::new(),
             corrupt_reads: Cell::new(0),
+            read_timed_out: Cell::new(false),
             damaged: RefCell::default(),
             hot: HotBlobs::new(),
         }))
@@ -386,12 +390,15 @@ impl ByteStore {
         debug_assert!(first, "one layer answers");
     }
 
-    /// Asks another core a question of the layer above; `lane` says what may hold it up. `None` if that core has ended or
-    /// not started, or its answer is no `A`.
-    pub async fn ask<A: Any>(&self, core: usize, lane: Lane, question: impl Any + Send) -> Option<A> {
-        match self.0.mesh.call(core, lane, Question::Other(Box::new(question))).await {
-            Ok(Answer::Other(answer)) => answer.downcast().ok().map(|answer| *answer),
-            _ => None,
+    /// Asks another core a question of the layer above; `lane` says what may hold it up.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if the question was not sent; [`Error::Closed`] if that core has ended or not started, or its answer is
+    /// no `A`.
+    pub async fn ask<A: Any>(&self, core: usize, lane: Lane, question: impl Any + Send) -> Result<A> {
+        match self.0.mesh.call(core, lane, Question::Other(Box::new(question))).await? {
+            Answer::Other(answer) => answer.downcast().map(|answer| *answer).map_err(|_| Error::Closed),
+            _ => Err(Error::Closed),
         }
     }
 
@@ -403,38 +410,6 @@ impl ByteStore {
     /// The hashing service of this core.
     pub fn hashes(&self) -> &HashService {
         &self.0.hashes
-    }
-
-    /// Notes that a read had to restore a part of a blob, whose node had lost it.
-    pub fn note_damaged(&self, blob: DataId) {
-        let mut damaged = self.0.damaged.borrow_mut();
-        if damaged.len() < DAMAGED_BLOBS && !crate::canary!("damage-not-repaired") {
-            damaged.insert(blob);
-        }
-    }
-
-    /// Whether reads have found damaged blobs.
-    pub fn knows_damage(&self) -> bool {
-        !self.0.damaged.borrow().is_empty()
-    }
-
-    /// The blobs that reads found damaged.
-    pub fn damaged(&self) -> BTreeSet<DataId> {
-        self.0.damaged.borrow().clone()
-    }
-
-    /// Notes that a blob was repaired, or never can be.
-    pub fn forget_damaged(&self, blob: DataId) {
-        self.0.damaged.borrow_mut().remove(&blob);
-    }
-
-    /// Number of blocks that reads on this core found to be not what was written.
-    pub fn corrupt_reads(&self) -> u64 {
-        self.0.corrupt_reads.get()
-    }
-
-    pub(crate) fn note_corrupt_read(&self) {
-        self.0.corrupt_reads.set(self.0.corrupt_reads.get() + 1);
     }
 
     /// The payload of a blob, if it is small and read so often that it is in memory.
@@ -579,8 +554,8 @@ impl ByteStore {
     async fn call(&self, partition: Partition, request: Request) -> Result<Reply> {
         let core = self.core_of(partition);
         let lane = if matches!(request, Request::Locate { .. }) { Lane::Read } else { Lane::Write };
-        match self.0.mesh.call(core, lane, Question::Bytes(request)).await {
-            Ok(Answer::Bytes(reply)) => reply,
+        match self.0.mesh.call(core, lane, Question::Bytes(request)).await? {
+            Answer::Bytes(reply) => reply,
             _ => Err(Error::Closed),
         }
     }

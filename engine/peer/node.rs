@@ -1,9 +1,11 @@
 //! Nodes that hold shards: this one and others. To write or to read a shard, the same calls serve for both.
 
 use std::ops::Range;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::links::LATE_AT_MOST;
 use super::reader::LocalReader;
 use super::remote::{RemoteNode, RemoteReader, RemoteWriter};
 use super::writer::LocalWriter;
@@ -37,12 +39,11 @@ impl Node {
         matches!(self, Node::Here(here) if Rc::ptr_eq(&here.0, &bytes.0))
     }
 
-    /// How long to wait for a read before another node is asked: not at all for the others if it is here, and for ever if it
-    /// can't be reached.
-    pub(crate) fn read_patience(&self) -> Duration {
+    /// Orders nodes for reading, the best first: this one, peers by their latency, then those with a faulty disk or no link.
+    pub(crate) fn read_rank(&self) -> (bool, Duration) {
         match self {
-            Node::Here(_) => Duration::ZERO,
-            Node::There(node) => node.read_patience(),
+            Node::Here(bytes) => (bytes.disk().fault().is_some(), Duration::ZERO),
+            Node::There(node) => (node.is_avoided(), node.read_patience()),
         }
     }
 
@@ -57,7 +58,7 @@ impl Node {
     /// Deletes blobs of one partition. The delete is durable on return.
     pub(crate) async fn delete(&self, partition: Partition, data_ids: Vec<DataId>) -> Result<()> {
         match self {
-            Node::Here(bytes) => bytes.delete(partition, data_ids).await,
+            Node::Here(bytes) => bytes.wait_for_write(pin!(bytes.delete(partition, data_ids))).await?,
             Node::There(node) => node.delete(partition, &data_ids).await,
         }
     }
@@ -95,6 +96,13 @@ impl ShardWriter {
         match self {
             ShardWriter::Here(writer) => writer.make_room().await,
             ShardWriter::There(_) => Ok(()),
+        }
+    }
+
+    /// Releases the memory of blocks that were sent, because the client has stalled.
+    pub(crate) fn park(&mut self) {
+        if let ShardWriter::There(writer) = self {
+            writer.sending = None;
         }
     }
 
@@ -160,19 +168,19 @@ impl ShardReader {
         }
     }
 
-    /// The shard's number in its records and blocks.
-    pub(crate) fn shard(&self) -> u8 {
+    /// Whether the shard is read only as a last resort: its node is down or has a faulty disk.
+    pub(crate) fn is_avoided(&self) -> bool {
         match self {
-            ShardReader::Here(reader) => reader.shard(),
-            ShardReader::There(reader) => reader.shard(),
+            ShardReader::Here(reader) => reader.is_avoided(),
+            ShardReader::There(reader) => reader.node.is_avoided(),
         }
     }
 
-    /// After this time a read is late, so that another node should be asked; never if this node has the shard.
-    pub(crate) fn patience(&self) -> Option<Duration> {
+    /// After this time a read is late, so that another node should be asked as well.
+    pub(crate) fn patience(&self) -> Duration {
         match self {
-            ShardReader::Here(_) => None,
-            ShardReader::There(reader) => Some(reader.patience()),
+            ShardReader::Here(_) => LATE_AT_MOST,
+            ShardReader::There(reader) => reader.node.read_patience().min(LATE_AT_MOST),
         }
     }
 
@@ -214,7 +222,8 @@ impl ShardReader {
     pub(crate) async fn read(&self, rows: Range<u64>) -> Result<(Buf, usize)> {
         match self {
             ShardReader::Here(reader) => reader.read(rows).await,
-            ShardReader::There(reader) => Ok((reader.read(rows).await?, 0)),
+            // Boxed, so that its state does not enlarge every local read.
+            ShardReader::There(reader) => Ok((Box::pin(reader.read(rows)).await?, 0)),
         }
     }
 }

@@ -8,6 +8,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
+use std::pin::pin;
 use std::rc::Rc;
 
 use super::{BlobRef, ByteStore, Hold, LocatedShard};
@@ -31,9 +32,15 @@ pub(super) async fn read_located(
         .ok_or(Corrupt::Field("length of an extent"))?;
     let start = location.offset + offset;
     let from = align_down(start);
-    let file = bytes.files().get(located.core, location.class, location.segment).await?;
-    let read = file.read_at(from, (align_up(start + len) - from) as usize).await;
-    let buf = read.map_err(|error| Error::io("read a blob", &error))?;
+    let read = pin!(async {
+        let file = bytes.files().get(located.core, location.class, location.segment).await?;
+        let read = file.read_at(from, (align_up(start + len) - from) as usize).await;
+        read.map_err(|error| Error::io("read a blob", &error))
+    });
+    let buf = bytes.wait_for_read(read).await??;
+    if (buf.len() as u64) < start + len - from {
+        return Err(Corrupt::Short.into());
+    }
     Ok((buf, (start - from) as usize))
 }
 
@@ -70,9 +77,9 @@ impl LocalReader {
         }
     }
 
-    /// The shard's number in its records and blocks.
-    pub(crate) fn shard(&self) -> u8 {
-        self.shard
+    /// Whether the disk is faulty.
+    pub(super) fn is_avoided(&self) -> bool {
+        self.node.disk().fault().is_some()
     }
 
     /// Finds the shard, and keeps its extents in place while this lives.
@@ -105,7 +112,7 @@ impl LocalReader {
     /// # Errors
     /// [`Error::NotFound`] if it is gone already.
     pub(crate) async fn hold(&self) -> Result<()> {
-        let may_move = self.located.borrow().as_ref().is_some_and(|located| !located.is_held());
+        let may_move = self.located.borrow().as_ref().is_none_or(|located| !located.is_held());
         if may_move {
             self.locate_again(Hold::All).await?;
         }

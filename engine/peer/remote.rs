@@ -1,7 +1,10 @@
 //! Shards at other nodes: what [`super::writer`] and [`super::reader`] do here, over a link.
+//!
+//! Every wait for the peer ends after [`PEER_TIMEOUT`]; a write ends as soon as the peer reports a disk fault.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use prost::Message as _;
@@ -9,13 +12,13 @@ use prost::Message as _;
 use super::host::{Failed, Held as HeldShard, Kind, Named, Rows, Write, blob_message, data_ids_of, message};
 use super::link::{Channel, End, Link, Message};
 use super::links::Links;
-use super::{BlobRef, SmallBlob};
+use super::{BlobRef, SmallBlob, deadline};
 use crate::budget::Held;
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
 use crate::ids::DataId;
-use crate::limits::SMALL_BLOB_BYTES;
+use crate::limits::{PEER_TIMEOUT, SMALL_BLOB_BYTES};
 use crate::placement::Partition;
 
 /// Blobs in one question.
@@ -29,8 +32,16 @@ pub struct RemoteNode {
     links: Links,
 }
 
-fn gone(_: End) -> Error {
-    Error::Unreachable
+const NO_CHANNEL: Error = Error::Busy("all channels to another node are in use");
+
+fn gone(end: End) -> Error {
+    if end == End::Busy { NO_CHANNEL } else { Error::Unreachable }
+}
+
+/// Waits for a step that does not write to the peer's disk.
+async fn reading<T>(step: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
+    let result = deadline::wait(step, PEER_TIMEOUT, || false).await;
+    result.unwrap_or(Err(Error::Busy("another node did not answer in time")))
 }
 
 /// Checks that an answer is of the expected kind.
@@ -66,6 +77,17 @@ impl RemoteNode {
         self.links.read_patience(self.number)
     }
 
+    /// Whether the node is down or has a faulty disk.
+    pub(super) fn is_avoided(&self) -> bool {
+        self.links.link(self.number).is_none_or(|link| link.disk_fault().is_some())
+    }
+
+    /// Waits for a step that writes to the peer's disk.
+    async fn writing<T>(&self, step: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
+        let result = deadline::wait(step, PEER_TIMEOUT, || self.is_avoided()).await;
+        result.unwrap_or(Err(Error::Busy("the disk of another node does not respond")))
+    }
+
     async fn call(&self, question: Message, answer: Kind) -> Result<Message> {
         expect(self.link()?.call(question).await.map_err(gone)?, answer)
     }
@@ -73,7 +95,7 @@ impl RemoteNode {
     /// Stores a small blob. It is durable on return.
     pub(super) async fn store(&self, blob: SmallBlob) -> Result<()> {
         let store = message(Kind::Store, &blob_message(&blob.header), blob.framed);
-        self.call(store, Kind::Done).await.map(drop)
+        self.writing(pin!(self.call(store, Kind::Done))).await.map(drop)
     }
 
     /// Those of some blobs, which this node has made, that its writers have in their hands.
@@ -81,7 +103,7 @@ impl RemoteNode {
         let mut held = Vec::new();
         for some in blobs.chunks(IDS_AT_ONCE) {
             let question = message(Kind::InHand, &Named::all(some), Buf::empty());
-            let answer = self.call(question, Kind::InHand).await?;
+            let answer = reading(pin!(self.call(question, Kind::InHand))).await?;
             let Named { ids, .. } = Named::decode(&answer.body[..]).map_err(|_| Corrupt::Body)?;
             held.extend(data_ids_of(&ids)?);
         }
@@ -91,7 +113,8 @@ impl RemoteNode {
     /// Deletes blobs of one partition. The delete is durable on return.
     pub(super) async fn delete(&self, partition: Partition, data_ids: &[DataId]) -> Result<()> {
         let delete = Named { partition: partition.into(), ..Named::all(data_ids) };
-        self.call(message(Kind::Delete, &delete, Buf::empty()), Kind::Done).await.map(drop)
+        let delete = message(Kind::Delete, &delete, Buf::empty());
+        self.writing(pin!(self.call(delete, Kind::Done))).await.map(drop)
     }
 }
 
@@ -101,7 +124,7 @@ pub(crate) struct RemoteWriter {
     write: Write,
     channel: Option<Channel>,
     /// The memory of the last blocks, which may still be on their way.
-    sending: Option<Held>,
+    pub(super) sending: Option<Held>,
 }
 
 impl RemoteWriter {
@@ -119,28 +142,29 @@ impl RemoteWriter {
     pub(super) async fn append(&mut self, mut bulk: Buf, held: Option<Held>, len: usize) -> Result<()> {
         bulk.set_len(len);
         let blocks = message(Kind::Blocks, &(), bulk);
-        send(self.channel().await?, blocks).await?;
-        self.sending = held;
+        // After an error the stream is dropped, so that the peer releases the shard's space.
+        let mut channel = match self.channel.take() {
+            Some(channel) => channel,
+            None => self.node.writing(pin!(self.open())).await?,
+        };
+        self.node.writing(pin!(send(&mut channel, blocks))).await?;
+        (self.channel, self.sending) = (Some(channel), held);
         Ok(())
     }
 
-    async fn channel(&mut self) -> Result<&mut Channel> {
-        if self.channel.is_none() {
-            let open = message(Kind::Write, &self.write, Buf::empty());
-            self.channel = Some(self.node.link()?.open(open).await.map_err(gone)?);
-        }
-        Ok(self.channel.as_mut().unwrap_or_else(|| unreachable!("opened above")))
+    async fn open(&self) -> Result<Channel> {
+        self.node.link()?.open(message(Kind::Write, &self.write, Buf::empty())).await.map_err(gone)
     }
 
-    /// Makes the shard durable and findable.
-    pub(super) async fn finish(mut self, blob: BlobHeader) -> Result<()> {
-        if self.channel.is_none() {
-            // A blob of a few blocks leaves some shards empty.
-            return self.node.link().map(drop);
-        }
-        let channel = self.channel().await?;
-        send(channel, message(Kind::Finish, &blob_message(&blob), Buf::empty())).await?;
-        expect(channel.receive().await.map_err(gone)?, Kind::Done).map(drop)
+    /// Makes the shard durable and findable. No append may have failed.
+    pub(super) async fn finish(self, blob: BlobHeader) -> Result<()> {
+        // A blob of a few blocks leaves some shards empty.
+        let Some(mut channel) = self.channel else { return self.node.link().map(drop) };
+        let finish = pin!(async {
+            send(&mut channel, message(Kind::Finish, &blob_message(&blob), Buf::empty())).await?;
+            expect(channel.receive().await.map_err(gone)?, Kind::Done).map(drop)
+        });
+        self.node.writing(finish).await
     }
 }
 
@@ -149,7 +173,7 @@ const MOVES: u8 = 2;
 
 /// Reads one shard from another node.
 pub(crate) struct RemoteReader {
-    node: RemoteNode,
+    pub(super) node: RemoteNode,
     blob: BlobRef,
     shard: u8,
     /// Keeps the shard in place while it is open, under a number.
@@ -163,14 +187,6 @@ impl RemoteReader {
         RemoteReader { node: node.clone(), blob, shard: blob.shard_at(place), hold, moves }
     }
 
-    pub(super) fn shard(&self) -> u8 {
-        self.shard
-    }
-
-    pub(super) fn patience(&self) -> Duration {
-        self.node.read_patience()
-    }
-
     fn named(&self) -> Named {
         let BlobRef { partition, data_id, .. } = self.blob;
         Named { partition: partition.into(), ids: vec![data_id.0.to_vec()], shard: self.shard.into() }
@@ -181,12 +197,16 @@ impl RemoteReader {
     /// # Errors
     /// [`Error::NotFound`] if it is gone already; [`Error::Unreachable`].
     pub(super) async fn hold(&self) -> Result<()> {
+        self.hold.borrow_mut().take_if(|(channel, _)| channel.link().is_broken());
         if self.hold.borrow().is_some() {
             return Ok(());
         }
         let hold = message(Kind::Hold, &self.named(), Buf::empty());
-        let mut channel = self.node.link()?.open(hold).await.map_err(gone)?;
-        let answer = expect(channel.receive().await.map_err(gone)?, Kind::Done)?;
+        let open = pin!(async {
+            let mut channel = self.node.link()?.open(hold).await.map_err(gone)?;
+            Ok((expect(channel.receive().await.map_err(gone)?, Kind::Done)?, channel))
+        });
+        let (answer, channel) = reading(open).await?;
         let HeldShard { number } = HeldShard::decode(&answer.body[..]).map_err(|_| Corrupt::Body)?;
         // Another read may have been faster.
         self.hold.borrow_mut().get_or_insert((channel, number));
@@ -196,13 +216,15 @@ impl RemoteReader {
     /// Reads blocks that lie in one extent.
     pub(super) async fn read(&self, rows: Range<u64>) -> Result<Buf> {
         if self.blob.size > SMALL_BLOB_BYTES as u64 {
-            self.hold().await?;
+            // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
+            self.hold().await.or_else(|error| if error == NO_CHANNEL { Ok(()) } else { Err(error) })?;
         }
         let len = self.blob.framed(self.shard, &rows);
         let held = self.hold.borrow().as_ref().map_or(0, |(_, number)| *number);
         let read = Rows { shard: Some(self.named()), start: rows.start, bytes: len as u64, held };
         let _timed = self.node.links.time_read(self.node.number);
-        let blocks = self.node.call(message(Kind::Read, &read, Buf::empty()), Kind::Blocks).await?;
+        let read = message(Kind::Read, &read, Buf::empty());
+        let blocks = reading(pin!(self.node.call(read, Kind::Blocks))).await?;
         if blocks.bulk.len() == len { Ok(blocks.bulk) } else { Err(Corrupt::Short.into()) }
     }
 
@@ -210,7 +232,7 @@ impl RemoteReader {
     /// when it was read.
     pub(super) fn looks_again(&self, error: &Error) -> bool {
         let moved = matches!(error, Error::Corrupt(_) | Error::NotFound);
-        self.moves.set(self.moves.get() + 1);
+        self.moves.set(self.moves.get().saturating_add(1));
         moved && self.blob.size <= SMALL_BLOB_BYTES as u64 && self.moves.get() <= MOVES
     }
 }

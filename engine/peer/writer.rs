@@ -7,6 +7,7 @@
 //! Left to others: what the blocks hold, and how many shards must be durable ([`crate::ack`]).
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::rc::Rc;
 
 use super::{ByteStore, ReservedSpace, WrittenExtent};
@@ -17,8 +18,8 @@ use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::framed_len;
 use crate::hash::Ranges;
-use crate::io::{self, ALIGNMENT, File, JoinHandle};
-use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, PIECE_BLOCKS, WRITES_IN_FLIGHT};
+use crate::io::{self, ALIGNMENT, File, JoinHandle, WriteSource};
+use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, MAX_EXTENTS, PIECE_BLOCKS, WRITES_IN_FLIGHT};
 use crate::placement::{Partition, Profile};
 use crate::segment::Class;
 
@@ -74,7 +75,7 @@ impl LocalWriter {
     /// Waits for the oldest write in flight. Returns its blocks if they are still to be hashed.
     async fn wait_for_one(&mut self) -> Result<Option<Blocks>> {
         let Some(write) = self.writes.pop_front() else { return Ok(None) };
-        let result = write.await.ok_or(Error::Closed)?;
+        let result = self.node.wait_for_task(write).await?;
         result.map_err(|error| Error::io("write an extent", &error))
     }
 
@@ -98,6 +99,9 @@ impl LocalWriter {
         if self.extents.last().is_some_and(|extent| extent.space.bytes() > 0) {
             return Ok(());
         }
+        if self.extents.len() == MAX_EXTENTS {
+            return Err(Error::Invalid("the shard has too many extents"));
+        }
         let left = match self.total {
             Some(total) if total <= self.framed => return Err(MORE_THAN_ANNOUNCED),
             Some(total) => total - self.framed,
@@ -105,8 +109,12 @@ impl LocalWriter {
         };
         let length = left.min(extent_bytes);
         let space = holder.reserve_space(length as usize, self.node.disk_share())?;
-        let place = self.node.reserve(self.partition, length).await?;
-        let file = self.node.files().get(place.core, Class::Extent, place.at.segment).await?;
+        let open = async {
+            let place = self.node.reserve(self.partition, length).await?;
+            let file = self.node.files().get(place.core, Class::Extent, place.at.segment).await?;
+            Ok::<_, Error>((place, file))
+        };
+        let (place, file) = self.node.wait_for_write(pin!(open)).await??;
         self.extents.push(Extent { space, place: Rc::new(place), file, framed: 0 });
         Ok(())
     }
@@ -128,13 +136,14 @@ impl LocalWriter {
             drop(place);
             result
         });
-        write.await.ok_or(Error::Closed)?.map(drop).map_err(|error| Error::io("write an extent", &error))
+        self.node.wait_for_task(write).await?.map(drop).map_err(|error| Error::io("write an extent", &error))
     }
 
     /// Reads the first `len` bytes of the next block, which were spilled.
     pub(crate) async fn read_spilled(&self, len: usize) -> Result<Buf> {
         let extent = self.extents.last().ok_or(Error::Invalid("nothing was spilled"))?;
-        let read = extent.file.read_at(extent.place.at.offset + extent.framed, len).await;
+        let read = pin!(extent.file.read_at(extent.place.at.offset + extent.framed, len));
+        let read = self.node.wait_for_read(read).await?;
         read.map_err(|error| Error::io("read an extent", &error))
     }
 
@@ -176,8 +185,9 @@ impl LocalWriter {
         extent.framed += len as u64;
         extent.space.shrink(extent.space.bytes().saturating_sub(len));
         self.framed += len as u64;
+        let node = self.node.clone();
         self.writes.push_back(io::spawn(async move {
-            let result = file.write_at(buf, position).await;
+            let result = node.disk().track(WriteSource::Segments, file.write_at(buf, position)).await;
             crate::reach!("abandoned-extent-written", Rc::strong_count(&place) == 1);
             drop(place);
             let buf = result?;
@@ -191,6 +201,9 @@ impl LocalWriter {
         let count = self.extents.len();
         let profile = Profile { k: blob.k, m: blob.m };
         let mut payload_left = Layout { profile, size: blob.payload_bytes }.shard_payload(self.shard);
+        if framed_len(payload_left) != self.framed {
+            return Err(Error::Invalid("the length of the shard does not match its header"));
+        }
         let mut written = Vec::with_capacity(count);
         for (index, extent) in self.extents.into_iter().enumerate() {
             let blocks = extent.framed.div_ceil(BLOCK_BYTES as u64);

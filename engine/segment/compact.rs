@@ -55,7 +55,12 @@ impl Shared {
             self.config.disk.expire_reading();
         }
         if self.pool.is_starved() {
-            done |= self.prepare_ahead().await.is_ok();
+            match self.prepare_ahead().await {
+                Ok(()) => done = true,
+                // Logged when the pool began to starve.
+                Err(Error::Full) => {}
+                Err(error) => tracing::warn!(%error, "cannot prepare the next log segment"),
+            }
         }
         Ok(done)
     }
@@ -82,11 +87,16 @@ impl Shared {
         let any = !ranges.is_empty();
         for at in ranges {
             // A range that can't be punched is still free.
-            if let Ok(file) = self.files.get(self.config.core, Class::Extent, at.segment).await {
-                let punched = file.punch_hole(at.offset, at.length).await;
-                let _ = punched
-                    .inspect(|()| crate::reach!("hole-punched"))
-                    .inspect_err(|_| crate::reach!("hole-not-punched"));
+            let punch = async {
+                let file = self.files.get(self.config.core, Class::Extent, at.segment).await?;
+                file.punch_hole(at.offset, at.length).await.map_err(|error| Error::io("punch a hole", &error))
+            };
+            match punch.await {
+                Ok(()) => crate::reach!("hole-punched"),
+                Err(error) => {
+                    crate::reach!("hole-not-punched");
+                    tracing::warn!(segment = at.segment, %error, "cannot return free space to the file system");
+                }
             }
             self.state.borrow_mut().extents.add_hollow(at);
         }
@@ -117,7 +127,8 @@ impl Shared {
                 Ok(())
             }
             // Damage stays where it is, for repair; what could be copied has been copied.
-            Err(Error::Corrupt(_)) => {
+            Err(error @ Error::Corrupt(_)) => {
+                tracing::error!(core = self.config.core, segment = id, %error, "cannot compact a log segment");
                 crate::reach!("compaction-found-damage");
                 state.logs.set_stage(id, Stage::Damaged);
                 Ok(())

@@ -171,6 +171,14 @@ impl Shared {
         }));
     }
 
+    /// Runs a write or a sync and reports it to the disk monitor.
+    pub(super) fn track<T>(
+        &self,
+        write: impl Future<Output = std::io::Result<T>>,
+    ) -> impl Future<Output = std::io::Result<T>> {
+        self.config.disk.track(io::WriteSource::Segments, write)
+    }
+
     /// Waits until no background task touches files.
     pub(super) async fn quiesce(&self) {
         drop(self.reclaiming.acquire(1).await);
@@ -245,6 +253,7 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<Active>, mut batch: Batc
         }
         Err(error) => {
             crate::reach!("batch-failed");
+            tracing::error!(core = shared.config.core, %error, "a group commit failed");
             let mut state = shared.state.borrow_mut();
             batch.pending.iter().for_each(|pending| state.failed(pending));
             drop(state);
@@ -292,14 +301,17 @@ async fn write(shared: &Rc<Shared>, active: &mut Option<Active>, batch: &mut Bat
     }
 }
 
-async fn write_synced(_shared: &Shared, file: &File, buf: Buf, offset: u64) -> Result<()> {
+async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Result<()> {
     #[cfg(test)]
-    let fail = _shared.fail.take();
+    let fail = shared.fail.take();
     #[cfg(test)]
     if fail == Some(Fail::Write) {
         return Err(Error::io("write a log segment", &std::io::Error::other("injected")));
     }
-    file.write_at(buf, offset).await.map_err(|error| Error::io("write a log segment", &error))?;
+    shared
+        .track(file.write_at(buf, offset))
+        .await
+        .map_err(|error| Error::io("write a log segment", &error))?;
     #[cfg(test)]
     if fail == Some(Fail::Sync) {
         return Err(Error::io("sync a log segment", &std::io::Error::other("injected")));
@@ -307,7 +319,7 @@ async fn write_synced(_shared: &Shared, file: &File, buf: Buf, offset: u64) -> R
     if crate::canary!("ack-before-sync") {
         return Ok(());
     }
-    file.sync_data().await.map_err(|error| Error::io("sync a log segment", &error))
+    shared.track(file.sync_data()).await.map_err(|error| Error::io("sync a log segment", &error))
 }
 
 /// Seals the active segment and opens the next.
@@ -329,7 +341,8 @@ pub(super) async fn prepare_in_background(shared: &Rc<Shared>) {
     let ahead = shared.clone();
     let task = async move {
         // If this fails, the next rotation retries and reports the error. Space reclaimed in the meantime may help.
-        if ahead.prepare_ahead().await.is_err() {
+        if let Err(error) = ahead.prepare_ahead().await {
+            tracing::warn!(core = ahead.config.core, %error, "cannot prepare the next log segment");
             ahead.reclaim.notify();
         }
     };
@@ -338,7 +351,13 @@ pub(super) async fn prepare_in_background(shared: &Rc<Shared>) {
 
 /// Writes a footer after the batches. Without it the segment is just as valid, only slower to open.
 pub(super) async fn seal(shared: Rc<Shared>, full: Active) {
-    let stage = if write_footer(&full).await.is_ok() { Stage::Sealed } else { Stage::Unsealed };
+    let stage = match write_footer(&full).await {
+        Ok(()) => Stage::Sealed,
+        Err(error) => {
+            tracing::warn!(core = shared.config.core, segment = full.id, %error, "cannot seal a log segment");
+            Stage::Unsealed
+        }
+    };
     crate::reach!("log-sealed", stage == Stage::Sealed);
     crate::reach!("log-sealed-to-the-brim", full.room() <= 2 * PAGE_BYTES as u64);
     crate::reach!("footer-failed", stage == Stage::Unsealed);

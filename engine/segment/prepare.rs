@@ -132,14 +132,18 @@ impl Shared {
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");
                 // The likely reason is lack of space: leave none taken.
-                let _ = io::remove_file(&self.dir.join(file_name(Role::New, name))).await;
+                if let Err(error) = io::remove_file(&self.dir.join(file_name(Role::New, name))).await
+                    && error.kind() != ErrorKind::NotFound
+                {
+                    tracing::warn!(segment = name, %error, "cannot remove an unfinished log segment");
+                }
                 Err(failed(&error))
             }
         }
     }
 
     async fn fill(&self, name: u32) -> std::io::Result<File> {
-        let file = File::create(&self.dir.join(file_name(Role::New, name))).await?;
+        let file = self.track(File::create(&self.dir.join(file_name(Role::New, name)))).await?;
         let length = self.config.sizes.log_segment_bytes;
         let mut at = 0;
         while at < length {
@@ -147,7 +151,7 @@ impl Shared {
             let mut zeros = Buf::with_capacity(piece as usize);
             zeros.set_len(piece as usize);
             zeros.fill(0);
-            file.write_at(zeros, at).await?;
+            self.track(file.write_at(zeros, at)).await?;
             at += piece;
             io::yield_if_needed().await;
         }
@@ -166,7 +170,7 @@ impl Shared {
         let mut page = Buf::with_capacity(PAGE_BYTES);
         page.extend_from_slice(&header.encode());
         page.pad_to(PAGE_BYTES);
-        file.write_at(page, 0).await?;
+        self.track(file.write_at(page, 0)).await?;
         file.sync_data().await?;
         io::rename(&self.dir.join(file_name(role, name)), &self.dir.join(file_name(Role::Log, id))).await?;
         if !crate::canary!("folder-not-synced") {

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use smallvec::SmallVec;
@@ -148,7 +149,7 @@ impl Store {
         if let Some(at) = hollow {
             let backed = async {
                 let file = shared.files.get(config.core, Class::Extent, at.segment).await?;
-                file.allocate(at.offset, at.length).await.map_err(|error| extend(&error))
+                shared.track(file.allocate(at.offset, at.length)).await.map_err(|error| extend(&error))
             };
             let backed = backed.await;
             let extents = &mut shared.state.borrow_mut().extents;
@@ -170,7 +171,8 @@ impl Store {
                 crate::reach!("extent-segment-created");
                 let id = shared.take_id();
                 let path = shared.dir.join(file_name(Role::Extent, id));
-                let file = File::create(&path)
+                let file = shared
+                    .track(File::create(&path))
                     .await
                     .map_err(|error| Error::io("create an extent segment", &error))?;
                 io::sync_dir(&shared.dir).await.map_err(|error| Error::io("sync a data folder", &error))?;
@@ -180,7 +182,7 @@ impl Store {
                 (id, 0, file)
             }
         };
-        file.allocate(grown, step).await.map_err(|error| extend(&error))?;
+        shared.track(file.allocate(grown, step)).await.map_err(|error| extend(&error))?;
         // A publish record may become durable before the bytes of its extent, but must not point beyond its file. The
         // sync is one of the shared rounds: if it fails, the bytes that others wrote to the file may be lost with it.
         let synced = async { shared.start_sync(id).await?.get().await }.await;
@@ -234,7 +236,8 @@ impl Store {
             crate::reach!("published-but-not-synced");
             // Nobody knows of the blob. If this fails, the next start sweeps it.
             let data_ids: BTreeSet<DataId> = items.iter().map(|item| item.blob.data_id).collect();
-            if self.delete(&data_ids.into_iter().collect::<Vec<_>>()).await.is_err() {
+            if let Err(error) = self.delete(&data_ids.into_iter().collect::<Vec<_>>()).await {
+                tracing::warn!(%error, "cannot delete a shard whose sync failed; the next start will");
                 self.note_leftovers();
             }
         }
@@ -483,6 +486,11 @@ impl Store {
         self.shared.config.disk.unclaimed_bytes()
     }
 
+    /// The disk that holds the segments.
+    pub fn disk(&self) -> &Arc<io::DiskSpace> {
+        &self.shared.config.disk
+    }
+
     /// Whether the disk had no room for new bytes a moment ago.
     pub fn is_full(&self) -> bool {
         self.shared.config.disk.is_full()
@@ -517,7 +525,8 @@ async fn reclaim_loop(shared: Rc<Shared>) {
             match shared.reclaim_once().await {
                 Ok(true) => failures.set(0),
                 Ok(false) => break,
-                Err(_) => {
+                Err(error) => {
+                    tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
                     // The disk fails: wait longer each time, up to a minute.
                     failures.set((failures.get() + 1).min(6));
                     io::sleep(RECLAIM_EVERY * (1 << failures.get())).await;

@@ -81,11 +81,12 @@ impl Shared {
         }
         let file = self.files.get(self.config.core, Class::Extent, segment).await?;
         self.counters.borrow_mut().extent_syncs += 1;
-        let synced = file.sync_data().await;
+        let synced = self.track(file.sync_data()).await;
         #[cfg(test)]
         let synced =
             if self.fail_extent_sync.take() { Err(std::io::Error::other("injected")) } else { synced };
         synced.map_err(|error| {
+            tracing::error!(core = self.config.core, segment, %error, "cannot sync an extent segment");
             if !crate::canary!("failed-sync-retried") {
                 self.state.borrow_mut().extents.seal(segment);
             }

@@ -39,7 +39,7 @@ use crate::limits::{
 };
 use crate::peer::{
     BlobRef, Blocks, ByteStore, Durable, InHand, Placement, ShardWriter, SmallBlob, all_durable,
-    failure_of_shard,
+    failure_of_shard, log_failed_shard,
 };
 use crate::placement::{Partition, Profile};
 use crate::seal::{Sealer, Tag};
@@ -445,6 +445,7 @@ impl BlobWriter {
 
     /// Leaves out a shard that can't be written, if enough others are left.
     fn go_on_without(&mut self, shard: usize, error: Error) -> Result<()> {
+        log_failed_shard(&error);
         let lost = self.lost | 1 << shard;
         if self.shards.len() - (lost.count_ones() as usize) < floor(self.profile()) {
             return Err(failure_of_shard(error, self.shards.len()));
@@ -517,7 +518,7 @@ impl BlobWriter {
             let blob = SmallBlob { header, framed };
             return Ok((Finished::Small { blob, placement: self.placement, held }, digests));
         }
-        let (sender, finished) = oneshot();
+        let (bytes, (sender, finished)) = (self.bytes.clone(), oneshot());
         io::spawn(async move {
             // If some shards can't be stored, it deletes the others.
             let hand = self.hand.take();
@@ -527,7 +528,7 @@ impl BlobWriter {
                 (durable, digests)
             }));
         });
-        let (durable, digests) = finished.await.map_err(|_| Error::Closed)??;
+        let (durable, digests) = bytes.wait_for_task(async { finished.await.ok() }).await??;
         Ok((Finished::Stored(durable), digests))
     }
 

@@ -12,6 +12,7 @@ use crate::frame::block_len;
 use crate::hash::{Crc32c, Ranges};
 use crate::ids::DataId;
 use crate::io::{ALIGNMENT, align_down};
+use crate::peer::ShardWriter;
 use crate::seal::{Sealer, Tag};
 
 /// The beginning of a block that is on disk, where the block will lie.
@@ -54,6 +55,7 @@ impl BlobWriter {
     pub async fn park(&mut self) -> Result<()> {
         self.check_intact()?;
         self.window = 1;
+        self.shards.iter_mut().for_each(ShardWriter::park);
         let hashes = !crate::canary!("parked-unhashed");
         if hashes && self.filling.as_ref().is_some_and(|filling| !filling.parked) {
             self.hash().await;

@@ -11,6 +11,7 @@ use super::{Metadata, OUTCOME_PATIENCE, Reply, Request};
 use crate::command::{Kind, Outcome, Selector};
 use crate::record::{BlobRecord, VersionRecord};
 use crate::{Error, Result};
+use std::pin::pin;
 use std::sync::Arc;
 
 /// A version, and where its bytes are.
@@ -54,7 +55,8 @@ impl Metadata {
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         if !placement.is_here(&self.0.bytes) || home_core(blob.header.partition, self.0.cores) != home {
-            let durable = placement.store(blob).await.map_err(Error::Bytes)?;
+            let stored = self.0.bytes.wait_for_write(pin!(placement.store(blob))).await;
+            let durable = stored.flatten().map_err(Error::Bytes)?;
             kind.set_holders(durable.nodes());
             return self.commit_durable(durable, kind).await;
         }
@@ -70,11 +72,15 @@ impl Metadata {
     pub(super) async fn store_and_commit_here(&self, blob: SmallBlob, kind: Kind) -> Result<Outcome> {
         let data_id = blob.header.data_id;
         let _writers = (self.home().writer(), self.0.writers.enter());
-        self.home().store(&blob).await.map_err(Error::Bytes)?;
+        let stored = self.0.bytes.wait_for_write(pin!(self.home().store(&blob))).await;
+        stored.inspect_err(|_| self.home().segments().note_leftovers()).flatten().map_err(Error::Bytes)?;
         let outcome = self.propose(kind, Some(OUTCOME_PATIENCE)).await;
         if is_not_proposed(&outcome) {
-            // If this delete fails, the sweep finds the blob.
-            let _ = self.home().delete(&[data_id]).await;
+            let deleted = self.0.bytes.wait_for_write(pin!(self.home().delete(&[data_id]))).await;
+            if let Err(error) = deleted.flatten() {
+                tracing::warn!(blob = %data_id, %error, "cannot delete an uncommitted blob; the next start will");
+                self.home().segments().note_leftovers();
+            }
         }
         outcome
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::ids::Origin;
-use engine::io::{Receiver, now, oneshot, sleep, spawn, yield_if_needed};
+use engine::io::{Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
+use engine::limits::QUEUE_TIMEOUT;
 
 use super::{Metadata, OUTCOME_PATIENCE, PendingCommand, Submission};
 use crate::apply::Change;
@@ -15,6 +16,8 @@ use crate::key::Name;
 use crate::proposal::Proposal;
 use crate::record::{Bytes16, VersionRecord, Versioning};
 use crate::{Error, Result, read};
+
+const QUEUE_FULL: Error = Error::Unavailable("too many commands are waiting");
 
 thread_local! {
     /// Cache keys are built here, so that a lookup allocates nothing.
@@ -64,7 +67,7 @@ impl Metadata {
             kind,
             Kind::CreateBucket(_) | Kind::DeleteBucket(_) | Kind::ChangeBucket(_) | Kind::ChangeEncryption(_)
         );
-        let _room = self.0.room.acquire(1).await;
+        let _room = self.0.room.acquire_within(1, QUEUE_TIMEOUT).await.ok_or(QUEUE_FULL)?;
         let number = self.0.next_command.get();
         let command = Command::new(self.origin().id(number), kind);
         let command_id = command.command_id;
@@ -74,9 +77,12 @@ impl Metadata {
         let pending = PendingCommand { outcome: sender, deadline: patience.map(|patience| now() + patience) };
         self.0.pending.borrow_mut().insert(command_id, pending);
         let submission = Submission { command: Box::new(command), bytes, core: self.0.core };
-        if self.0.submit.send(submission).await.is_err() {
-            self.0.pending.borrow_mut().remove(&command_id);
-            return Err(Error::Unavailable("the node is stopping"));
+        if let Err(submission) = self.0.submit.try_send(submission) {
+            let sent = Box::pin(timeout(QUEUE_TIMEOUT, self.0.submit.send(submission))).await;
+            if !matches!(sent, Ok(Ok(()))) {
+                self.0.pending.borrow_mut().remove(&command_id);
+                return Err(sent.map_or(QUEUE_FULL, |_| Error::Unavailable("the node is stopping")));
+            }
         }
         let outcome = outcome.await.unwrap_or(Err(Error::OutcomeUnknown))?;
         if is_for_all {

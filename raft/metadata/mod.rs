@@ -212,13 +212,18 @@ impl Metadata {
         home_core(partition_of_key(bucket, key.as_bytes()), self.0.cores)
     }
 
-    /// Asks another core; `None` if it has ended.
+    /// Asks another core; `None` if it has ended, or has no room for a read.
     async fn ask(&self, core: usize, request: Request) -> Option<Reply> {
         let lane = match request {
             Request::Resolve { .. } | Request::ResolveLocated { .. } | Request::ReadIndex => Lane::Read,
             Request::Commit(_) | Request::SeeThrough(_) | Request::StoreAndCommit(_) => Lane::Write,
         };
-        self.0.bytes.ask(core, lane, request).await
+        match self.0.bytes.ask(core, lane, request).await {
+            Err(engine::Error::Busy(why)) if lane == Lane::Write => {
+                Some(Reply::Outcome(Err(Error::Unavailable(why))))
+            }
+            reply => reply.ok(),
+        }
     }
 
     /// Starts what another core requests of this one.

@@ -255,6 +255,7 @@ impl Neighbours {
                 number: number.into(),
                 version: record.version,
                 reachable: self.fleet.is_reachable(number),
+                disk_fault: self.fleet.disk_fault(number).map(|fault| fault.name().to_owned()),
                 status,
             });
         }

@@ -145,6 +145,8 @@ pub fn histogram() -> Histogram<u64> {
 pub struct System {
     /// Bytes left on the file system of the data directory.
     pub disk_available_bytes: Option<u64>,
+    /// Why that file system takes no writes.
+    pub disk_fault: Option<engine::io::DiskFault>,
     /// Resident memory of the process.
     pub memory_bytes: Option<u64>,
 }

@@ -181,6 +181,7 @@ fn peers(out: &mut Families, cores: &Cores) {
         let known = peers.entry((name, carries));
         let of_another_core = |known: &mut Peer| {
             known.is_reachable &= peer.is_reachable;
+            known.disk_fault = known.disk_fault.or(peer.disk_fault);
             known.round_trip = known.round_trip.max(peer.round_trip);
             known.traffic += peer.traffic;
         };
@@ -194,6 +195,9 @@ fn peers(out: &mut Families, cores: &Cores) {
     const LABELS: &[&str] = &["peer", "carries"];
     let family = out.gauge("hamster_peer_reachable", "1 when all cores have a link to the node", LABELS);
     each(family, |peer| Some(peer.is_reachable.into()));
+    let family =
+        out.gauge("hamster_peer_disk_fault", "1 when the node reports a hung or failing disk", LABELS);
+    each(family, |peer| Some(peer.disk_fault.is_some().into()));
     let family = out.gauge("hamster_peer_round_trip_seconds", "The last ping, on the slowest core", LABELS);
     each(family, |peer| peer.round_trip.map(|time| time.as_secs_f64()));
     let family = out.counter("hamster_peer_sent_bytes_total", "Bytes sent to the node", LABELS);
@@ -296,6 +300,8 @@ fn node(out: &mut Families, board: &Board) {
     let uptime = board.uptime().as_secs_f64();
     out.gauge("hamster_uptime_seconds", "Time since the process started", &[]).sample(&[], uptime);
     let system = board.system();
+    let family = out.gauge("hamster_disk_fault", "1 when this node's disk is hung or failing", &[]);
+    family.sample(&[], system.disk_fault.is_some().into());
     let help = "Bytes free on the file system of the data directory";
     let family = out.gauge("hamster_disk_available_bytes", help, &[]);
     if let Some(bytes) = system.disk_available_bytes {

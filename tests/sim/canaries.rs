@@ -26,6 +26,9 @@ const OF_CLUSTERS: &[&str] = &[
     "follower-reads-before-its-cores-know",
     "removed-member-counted",
     "old-shard-kept",
+    "hold-waits-for-a-second-channel",
+    "hung-disk-takes-writes",
+    "hedged-read-abandons-the-first",
     "outcome-of-another-command",
     "parts-not-repaired",
 ];

@@ -7,8 +7,9 @@
 //! | 2      | 2     | kind of the message                                                   |
 //! | 4      | 4     | length of the body                                                    |
 //! | 8      | 8     | channel; its lowest bit is set if the sender of the frame opened it   |
-//! | 16     | 4     | length of the message's bulk; bytes of those that are finished; or 1  |
-//! |        |       | in a pong of a node whose disk is full                                |
+//! |        |       | and its highest bit if it is a stream                                 |
+//! | 16     | 4     | length of the message's bulk; bytes of those that are finished; or in |
+//! |        |       | a pong the sender's disk: 1 if it is full, plus twice its fault       |
 //! | 20     | 4     | length of the part of the bulk that this frame carries                |
 //! | 24     | 4     | CRC-32C of bytes 0..24 and of the body                                |
 //! | 28     | …     | the body, then the part of the bulk                                   |

@@ -3,7 +3,7 @@
 //! Each end ends a channel once: by its last message, or by dropping it. When both have, the channel gives back its slot.
 //! Ids are never used again, so nothing that arrives late can be taken for part of a newer channel.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::task::{Context, Poll, Waker};
 
@@ -15,7 +15,8 @@ use crate::FixedState;
 use crate::buf::Buf;
 use crate::io::{ALIGNMENT, Permit, Semaphore};
 use crate::limits::{
-    LINK_CHANNELS, LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_QUEUE_BYTES, LINK_SHARE_BYTES, LINK_WINDOW_BYTES,
+    LINK_BULK_BYTES, LINK_CALLS, LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_QUEUE_BYTES, LINK_SHARE_BYTES,
+    LINK_STREAM_SHARE_BYTES, LINK_STREAMS, LINK_WINDOW_BYTES,
 };
 
 /// A message of at most so many bytes is copied to the other small ones, to be written together with them: that costs less
@@ -25,6 +26,14 @@ const SMALL_BYTES: usize = 16 << 10;
 const LEAD_BYTES: usize = 4096;
 /// Memory that an empty message takes, rounded up.
 const MESSAGE_BYTES: usize = 128;
+
+/// The bit of a channel's id that marks a stream.
+pub const STREAM: u64 = 1 << 63;
+
+/// The part of its window that a channel has to itself, bytes.
+fn share(channel: u64) -> usize {
+    if channel & STREAM == 0 { LINK_SHARE_BYTES } else { LINK_STREAM_SHARE_BYTES }
+}
 
 /// What a message takes of its channel's window: at least the memory that it needs at the receiver, bytes.
 pub fn cost(body: usize, bulk: usize) -> usize {
@@ -138,10 +147,10 @@ impl Entry {
             return Err(Fault::Order);
         }
         let cost = cost(body.len(), head.bulk);
-        if !pool.has_room(self.held, cost) {
+        if head.bulk > LINK_BULK_BYTES || !pool.has_room(head.channel, self.held, cost) {
             return Err(Fault::Window);
         }
-        pool.change(&mut self.held, |held| held + cost);
+        pool.change(head.channel, &mut self.held, |held| held + cost);
         let mut bulk = Buf::empty();
         if head.bulk > 0 {
             bulk = Buf::with_capacity(head.bulk);
@@ -159,16 +168,16 @@ struct Pool(usize);
 
 impl Pool {
     /// Whether a channel that has `bytes` under way may have `more`.
-    fn has_room(&self, bytes: usize, more: usize) -> bool {
-        let pooled = |bytes: usize| bytes.saturating_sub(LINK_SHARE_BYTES);
+    fn has_room(&self, channel: u64, bytes: usize, more: usize) -> bool {
+        let pooled = |bytes: usize| bytes.saturating_sub(share(channel));
         let extra = pooled(bytes + more) - pooled(bytes);
         bytes + more <= LINK_WINDOW_BYTES && (extra == 0 || self.0 + extra <= LINK_POOL_BYTES)
     }
 
     /// Changes what a channel has under way.
-    fn change(&mut self, bytes: &mut usize, change: impl FnOnce(usize) -> usize) {
+    fn change(&mut self, channel: u64, bytes: &mut usize, change: impl FnOnce(usize) -> usize) {
         let to = change(*bytes);
-        self.0 = self.0 + to.saturating_sub(LINK_SHARE_BYTES) - bytes.saturating_sub(LINK_SHARE_BYTES);
+        self.0 = self.0 + to.saturating_sub(share(channel)) - bytes.saturating_sub(share(channel));
         *bytes = to;
     }
 }
@@ -190,14 +199,15 @@ pub struct Table {
     entries: Entries,
     /// The channel that this end opened last.
     opened: u64,
-    /// Channels that the other end may still open.
-    slots: Semaphore,
+    /// Calls and streams that the other end may still open.
+    calls: Semaphore,
+    streams: Semaphore,
     /// Of what is in flight.
     outgoing: Pool,
     /// Of what is held.
     incoming: Pool,
-    /// Whether a sender waits for room in the pool.
-    is_short: bool,
+    /// The channels whose senders wait for room.
+    blocked: BTreeSet<u64>,
     /// Whole frames, which leave next.
     queue: Vec<u8>,
     /// Long messages that are on their way, the next one first.
@@ -213,10 +223,11 @@ impl Table {
             entries: HashMap::with_hasher(FixedState),
             // Odd, as all channels that this end opens.
             opened: 1,
-            slots: Semaphore::new(LINK_CHANNELS),
+            calls: Semaphore::new(LINK_CALLS),
+            streams: Semaphore::new(LINK_STREAMS),
             outgoing: Pool::default(),
             incoming: Pool::default(),
-            is_short: false,
+            blocked: BTreeSet::new(),
             queue: Vec::new(),
             turns: VecDeque::new(),
             task: None,
@@ -228,10 +239,11 @@ impl Table {
     }
 
     /// Begins a channel.
-    pub fn open(&mut self, slot: Permit) -> u64 {
+    pub fn open(&mut self, slot: Permit, is_stream: bool) -> u64 {
         self.opened += 2;
-        self.entries.insert(self.opened, Entry::new(slot));
-        self.opened
+        let channel = if is_stream { self.opened | STREAM } else { self.opened };
+        self.entries.insert(channel, Entry::new(slot));
+        channel
     }
 
     /// Waits until the last message has left and there is room for one that costs `bytes`.
@@ -241,11 +253,13 @@ impl Table {
             return Poll::Ready(Err(end));
         }
         let (sending, in_flight) = (entry.sending, entry.in_flight);
-        if !sending && self.outgoing.has_room(in_flight, bytes) {
+        if !sending && self.outgoing.has_room(channel, in_flight, bytes) {
             return Poll::Ready(Ok(()));
         }
         self.entry(channel).sender = Some(cx.waker().clone());
-        self.is_short |= !sending;
+        if !sending {
+            self.blocked.insert(channel);
+        }
         Poll::Pending
     }
 
@@ -253,7 +267,7 @@ impl Table {
     pub fn send(&mut self, mut turn: Turn) {
         let (body, bulk) = (turn.message.body.len(), turn.message.bulk.len());
         let entry = known(&mut self.entries, turn.channel);
-        self.outgoing.change(&mut entry.in_flight, |bytes| bytes + cost(body, bulk));
+        self.outgoing.change(turn.channel, &mut entry.in_flight, |bytes| bytes + cost(body, bulk));
         entry.sending = true;
         if body + bulk <= SMALL_BYTES && self.queue.len() < LINK_QUEUE_BYTES {
             turn.put(&mut self.queue);
@@ -325,9 +339,9 @@ impl Table {
                 Poll::Pending
             }
         };
-        if entry.finished >= LINK_SHARE_BYTES / 2 && entry.heard.is_none() {
+        if entry.finished >= share(channel) / 2 && entry.heard.is_none() {
             let finished = std::mem::take(&mut entry.finished);
-            self.incoming.change(&mut entry.held, |held| held - finished);
+            self.incoming.change(channel, &mut entry.held, |held| held - finished);
             self.notify(FrameType::Taken, channel, finished);
         }
         received
@@ -349,8 +363,8 @@ impl Table {
     fn settle(&mut self, channel: u64) {
         if let Some(entry) = self.entries.get_mut(&channel).filter(|entry| entry.is_over()) {
             entry.slot = None;
-            self.incoming.change(&mut entry.held, |_| 0);
-            self.outgoing.change(&mut entry.in_flight, |_| 0);
+            self.incoming.change(channel, &mut entry.held, |_| 0);
+            self.outgoing.change(channel, &mut entry.in_flight, |_| 0);
             if entry.dropped {
                 self.entries.remove(&channel);
             }
@@ -360,8 +374,10 @@ impl Table {
 
     /// Wakes the senders that may have waited for room in the pool.
     fn make_room(&mut self) {
-        if std::mem::take(&mut self.is_short) {
-            self.entries.values_mut().for_each(|entry| wake(&mut entry.sender));
+        for channel in std::mem::take(&mut self.blocked) {
+            if let Some(entry) = self.entries.get_mut(&channel) {
+                wake(&mut entry.sender);
+            }
         }
     }
 
@@ -373,7 +389,8 @@ impl Table {
         match (head.frame, self.entries.get_mut(&head.channel)) {
             // The id must be one of the other end's.
             (FrameType::Message, None) if head.opens && head.channel.is_multiple_of(2) => {
-                let mut entry = Entry::new(self.slots.try_acquire(1).ok_or(Fault::Channels)?);
+                let slots = if head.channel & STREAM == 0 { &self.calls } else { &self.streams };
+                let mut entry = Entry::new(slots.try_acquire(1).ok_or(Fault::Channels)?);
                 entry.begin(head, body, &mut self.incoming)?;
                 self.entries.insert(head.channel, entry);
             }
@@ -386,7 +403,8 @@ impl Table {
                 _ => return Err(Fault::Order),
             },
             (FrameType::Taken, Some(entry)) => {
-                self.outgoing.change(&mut entry.in_flight, |bytes| bytes.saturating_sub(head.bulk));
+                self.outgoing
+                    .change(head.channel, &mut entry.in_flight, |bytes| bytes.saturating_sub(head.bulk));
                 wake(&mut entry.sender);
                 self.make_room();
             }
@@ -395,6 +413,10 @@ impl Table {
                     entry.arrived.clear();
                 }
                 entry.end(End::Dropped);
+                // The opener may be waiting for a slow client, and must not keep its part of the pool until then.
+                if !head.channel.is_multiple_of(2) && !std::mem::replace(&mut entry.said, true) {
+                    self.notify(FrameType::Dropped, head.channel, 0);
+                }
                 self.settle(head.channel);
             }
             // They were sent before the other end knew that the channel is over.

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use super::frame::{self, Fault, FrameType, HEAD_BYTES, Head};
 use super::table::Turn;
 use super::{Channel, Link, Shared, Traffic};
-use crate::io::{Instant, Sleep, Stream, now, sleep, yield_if_needed};
+use crate::io::{DiskFault, Instant, Sleep, Stream, now, sleep, yield_if_needed};
 use crate::limits::{LINK_BODY_BYTES, LINK_PING_INTERVAL, LINK_PING_PATIENCE};
 
 /// Bytes that one read of small frames may take. What they hold of a bulk is copied.
@@ -161,9 +161,10 @@ impl<S: Fn(Channel)> Task<S> {
                 head.channel ^= 1;
                 self.read.start += HEAD_BYTES + body.len();
                 match head.frame {
-                    FrameType::Ping => table.notify(FrameType::Pong, 0, self.link.is_full_here.get().into()),
+                    FrameType::Ping => table.notify(FrameType::Pong, 0, self.disk_state()),
                     FrameType::Pong => {
-                        self.link.is_full_there.set(head.bulk != 0);
+                        self.link.is_full_there.set(head.bulk & 1 != 0);
+                        self.link.fault_there.set(DiskFault::decode(head.bulk as u8 >> 1));
                         if let Some((at, _)) = self.pinged.take() {
                             self.link.round_trip.set(Some(at.elapsed()));
                         }
@@ -207,6 +208,12 @@ impl<S: Fn(Channel)> Task<S> {
         }
         self.is_full = false;
         Poll::Ready(Ok(()))
+    }
+
+    /// The state of this node's disk, as a pong carries it.
+    fn disk_state(&self) -> usize {
+        let Some(disk) = self.link.disk.get() else { return 0 };
+        usize::from(disk.is_full()) | usize::from(DiskFault::encode(disk.fault())) << 1
     }
 
     fn count(&self, more: Traffic) {

@@ -7,7 +7,7 @@ use super::frame::{self, FrameType, Head};
 use super::*;
 use crate::io::{Listener, block_on, now, sleep, yield_now};
 use crate::limits::{
-    LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_SHARE_BYTES, LINK_WINDOW_BYTES, SMALL_BLOB_BYTES,
+    LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_STREAM_SHARE_BYTES, LINK_WINDOW_BYTES, SMALL_BLOB_BYTES,
 };
 
 /// Kinds of messages: one whose bulk is sent back; one that is followed by others, until an empty one is; one whose channel
@@ -185,9 +185,42 @@ fn all_channels_together_hold_a_bounded_amount_and_small_messages_still_pass() {
                 None => break send,
             }
         };
-        assert_eq!(stalled.len(), LINK_POOL_BYTES / (LINK_BULK_BYTES - LINK_SHARE_BYTES));
+        assert_eq!(stalled.len(), LINK_POOL_BYTES / (LINK_BULK_BYTES - LINK_STREAM_SHARE_BYTES));
         drop((stalled.remove(0), kept.borrow_mut().remove(0)));
         waiting.await;
+    });
+}
+
+/// Streams and calls shared their slots: downloads that each held a stream waited for ever to make a call.
+#[test]
+fn calls_pass_while_all_streams_are_open_and_one_more_stream_is_refused() {
+    run(async {
+        let (link, _there, _kept) = link().await;
+        let mut streams = Vec::new();
+        for _ in 0..LINK_STREAMS {
+            let first = Message { kind: KEEP, body: Vec::new(), bulk: Buf::empty() };
+            streams.push(link.open(first).await.expect("open"));
+        }
+        assert_eq!(link.open(message(KEEP, 0)).await.err(), Some(End::Busy));
+        let call = |link: Link| spawn(async move { link.call(message(ECHO, 9)).await });
+        for call in vec![link; LINK_CALLS + 1].into_iter().map(call).collect::<Vec<_>>() {
+            assert_intact(&call.await.expect("ran").expect("reply"));
+        }
+    });
+}
+
+#[test]
+fn an_idle_stream_that_the_other_end_has_dropped_holds_nothing_of_the_pool() {
+    run(async {
+        let (link, _there, kept) = link().await;
+        let mut idle = Vec::new();
+        for _ in 0..=LINK_POOL_BYTES / LINK_BULK_BYTES {
+            let open = crate::io::timeout(QUEUE_TIMEOUT, link.open(message(KEEP, LINK_BULK_BYTES)));
+            idle.push(open.await.expect("the pool has room").expect("open"));
+            while kept.take().is_empty() {
+                yield_now().await;
+            }
+        }
     });
 }
 
@@ -230,7 +263,7 @@ fn each_end_learns_that_the_other_has_dropped_a_channel() {
 fn channels_that_were_dropped_at_any_moment_leave_room_for_others() {
     run(async {
         let (link, _there, _) = link().await;
-        for round in 0..3 * LINK_CHANNELS {
+        for round in 0..3 * LINK_CALLS {
             let mut call = Box::pin(link.call(message(ECHO, round * 1000 % LINK_BULK_BYTES)));
             for _ in 0..round % 7 {
                 if let Some(reply) = poll_once(&mut call).await {
@@ -269,11 +302,15 @@ fn a_node_that_breaks_a_rule_is_disconnected() {
         (Fault::Order, [message(true, 1, [9, 0]), by_hand(FrameType::More, true, 1, [9, 0])].concat()),
         (Fault::Order, [message(true, 1, [9, 0]), by_hand(FrameType::More, false, 1, [9, 10])].concat()),
         (Fault::Window, message(true, 1, [LINK_WINDOW_BYTES, 0])),
-        (Fault::Window, message(true, 1, [u32::MAX as usize, 0])),
+        (Fault::Window, message(true, 1, [LINK_BULK_BYTES + 1, 0])),
         (
             Fault::Channels,
-            (0..=LINK_CHANNELS as u64).flat_map(|id| message(true, 1 + 2 * id, [0, 0])).collect(),
+            (0..=LINK_STREAMS as u64)
+                .flat_map(|id| message(true, table::STREAM + 1 + 2 * id, [0, 0]))
+                .collect(),
         ),
+        (Fault::Window, message(true, 1, [u32::MAX as usize, 0])),
+        (Fault::Channels, (0..=LINK_CALLS as u64).flat_map(|id| message(true, 1 + 2 * id, [0, 0])).collect()),
     ];
     for (fault, bytes) in cases {
         run(async move {
@@ -358,7 +395,7 @@ fn a_link_breaks_when_the_other_end_falls_silent() {
             spawn(async move { link.call(message(ECHO, number * 1000)).await.err() })
         };
         // The last one waits for a slot.
-        let calls: Vec<_> = (0..=LINK_CHANNELS).map(call).collect();
+        let calls: Vec<_> = (0..=LINK_CALLS).map(call).collect();
         let (reason, _) = zip(link.broken(), link.broken()).await;
         assert_eq!(reason.kind(), io::ErrorKind::TimedOut);
         let waited = began.elapsed();
@@ -400,7 +437,7 @@ fn small_messages_go_first_and_long_ones_take_turns() {
     let mut table = Table::new();
     let slots = Semaphore::new(9);
     let send = |table: &mut Table, length| {
-        let channel = table.open(slots.try_acquire(1).expect("a slot"));
+        let channel = table.open(slots.try_acquire(1).expect("a slot"), false);
         table.send(Turn { channel, message: message(KEEP, length), opens: true, last: false, sent: 0 });
         channel
     };

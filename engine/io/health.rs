@@ -1,0 +1,297 @@
+//! Detects a disk that hangs or fails, and its recovery.
+//!
+//! Writers report their operations with [`DiskSpace::track`], and a probe keeps an idle disk under observation. Once a
+//! second the monitor turns the counts into a verdict. It counts its own ticks rather than time, so a paused process does
+//! not blame its disk. A disk that completes writes, however long its queue, is busy and not hung.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use std::{fmt, io};
+
+use super::{ALIGNMENT, DiskSpace, File, sleep, spawn};
+use crate::buf::Buf;
+
+const TICK: Duration = Duration::from_secs(1);
+/// The file in the data directory that the probe overwrites. It is never read.
+const PROBE_FILE: &str = "probe";
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
+const HUNG_TICKS: u32 = 6;
+/// A stalled write that this many probes have overtaken is stuck rather than queued.
+const OVERTAKING_PROBES: u64 = 3;
+/// A disk is failing after this many ticks in which a source saw errors, with no success of that source in between.
+const FAILING_TICKS: u32 = 3;
+/// Errors are forgotten after this many ticks without one: a failing disk gets no shards that could prove its recovery.
+const RETRY_TICKS: u32 = 10;
+
+/// Why a disk takes no writes. The numbers are sent to peers, and frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum DiskFault {
+    /// Writes do not complete.
+    Hung = 1,
+    /// Writes return errors, as on a read-only file system.
+    Failing = 2,
+}
+
+impl DiskFault {
+    /// One word for `status`.
+    pub fn name(self) -> &'static str {
+        match self {
+            DiskFault::Hung => "hung",
+            DiskFault::Failing => "failing",
+        }
+    }
+
+    pub(crate) fn encode(fault: Option<DiskFault>) -> u8 {
+        fault.map_or(0, |fault| fault as u8)
+    }
+
+    pub(crate) fn decode(number: u8) -> Option<DiskFault> {
+        match number {
+            0 => None,
+            1 => Some(DiskFault::Hung),
+            _ => Some(DiskFault::Failing),
+        }
+    }
+}
+
+impl fmt::Display for DiskFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            DiskFault::Hung => "the disk is hung: writes do not complete",
+            DiskFault::Failing => "the disk is failing or read-only: writes return errors",
+        })
+    }
+}
+
+/// The origin of a write. Each is judged separately, so that the progress of one does not hide a fault of another.
+#[derive(Clone, Copy, Debug)]
+pub enum WriteSource {
+    /// The segments of all cores.
+    Segments,
+    /// The Raft log.
+    RaftLog,
+    /// The monitor's probe.
+    Probe,
+}
+
+const SOURCES: usize = 3;
+
+/// The shared state of one disk.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    sources: [Counters; SOURCES],
+    fault: AtomicU8,
+    changes: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    in_flight: AtomicU64,
+    succeeded: AtomicU64,
+    failed: AtomicU64,
+}
+
+struct InFlight<'a>(&'a Counters);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.in_flight.fetch_sub(1, Relaxed);
+    }
+}
+
+impl DiskSpace {
+    /// Why the disk takes no writes; `None` if it works. One atomic load.
+    pub fn fault(&self) -> Option<DiskFault> {
+        DiskFault::decode(self.health.fault.load(Relaxed))
+    }
+
+    /// How often [`DiskSpace::fault`] has changed.
+    pub fn fault_changes(&self) -> u64 {
+        self.health.changes.load(Relaxed)
+    }
+
+    /// Runs a write or a sync and counts its result. A full disk is not a faulty one.
+    ///
+    /// # Errors
+    /// Those of `write`.
+    pub async fn track<T>(
+        &self,
+        source: WriteSource,
+        write: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
+        let counters = &self.health.sources[source as usize];
+        counters.in_flight.fetch_add(1, Relaxed);
+        let _in_flight = InFlight(counters);
+        let result = write.await;
+        let count = if result.as_ref().is_err_and(is_fault) { &counters.failed } else { &counters.succeeded };
+        count.fetch_add(1, Relaxed);
+        result
+    }
+
+    /// Keeps [`DiskSpace::fault`] current for as long as this core runs. Call it on one core.
+    pub fn start_monitor(self: &Arc<DiskSpace>) {
+        spawn(self.clone().probe());
+        spawn(self.clone().monitor());
+    }
+
+    async fn monitor(self: Arc<DiskSpace>) {
+        let mut detector = Detector::default();
+        loop {
+            sleep(TICK).await;
+            let samples = self.health.sources.each_ref().map(|counters| Sample {
+                in_flight: counters.in_flight.load(Relaxed),
+                succeeded: counters.succeeded.swap(0, Relaxed),
+                failed: counters.failed.swap(0, Relaxed),
+            });
+            if crate::canary!("hung-disk-takes-writes") {
+                continue;
+            }
+            self.set_fault(detector.tick(samples));
+        }
+    }
+
+    pub(crate) fn set_fault(&self, fault: Option<DiskFault>) {
+        if fault == self.fault() {
+            return;
+        }
+        self.health.fault.store(DiskFault::encode(fault), Relaxed);
+        self.health.changes.fetch_add(1, Relaxed);
+        let path = self.path().display();
+        match fault {
+            Some(fault) => tracing::error!(%path, "{fault}; this node is down for writes; check dmesg"),
+            None => tracing::info!(%path, "the disk works again; this node takes writes"),
+        }
+    }
+
+    async fn probe(self: Arc<DiskSpace>) {
+        let path = self.path().join(PROBE_FILE);
+        let (mut open, mut was_failing) = (None, false);
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let write = async {
+                let file = match open.take() {
+                    Some(file) => file,
+                    None => File::create(&path).await?,
+                };
+                let mut page = Buf::with_capacity(ALIGNMENT);
+                page.extend_from_slice(&[0; ALIGNMENT]);
+                file.write_at(page, 0).await?;
+                file.sync_data().await?;
+                open = Some(file);
+                Ok(())
+            };
+            let result = self.track(WriteSource::Probe, write).await;
+            if !was_failing && let Err(error) = &result {
+                tracing::warn!(path = %path.display(), %error, "cannot write the disk probe");
+            }
+            was_failing = result.is_err();
+        }
+    }
+}
+
+fn is_fault(error: &io::Error) -> bool {
+    !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// The writes of one source during one tick.
+#[derive(Clone, Copy)]
+struct Sample {
+    in_flight: u64,
+    succeeded: u64,
+    failed: u64,
+}
+
+/// The recent past of one source.
+#[derive(Default)]
+struct History {
+    stalled_ticks: u32,
+    /// Probes that succeeded during the stall.
+    overtaken: u64,
+    failed_ticks: u32,
+    ticks_since_error: u32,
+}
+
+/// Decides on faults. Pure.
+#[derive(Default)]
+struct Detector {
+    sources: [History; SOURCES],
+    /// Ticks since any write completed.
+    silent_ticks: u32,
+}
+
+impl Detector {
+    fn tick(&mut self, samples: [Sample; SOURCES]) -> Option<DiskFault> {
+        let is_silent = |sample: &Sample| sample.succeeded + sample.failed == 0;
+        self.silent_ticks = if samples.iter().all(is_silent) { self.silent_ticks + 1 } else { 0 };
+        for (history, sample) in self.sources.iter_mut().zip(&samples) {
+            if sample.in_flight > 0 && is_silent(sample) {
+                history.stalled_ticks += 1;
+                history.overtaken += samples[WriteSource::Probe as usize].succeeded;
+            } else {
+                (history.stalled_ticks, history.overtaken) = (0, 0);
+            }
+            history.ticks_since_error = if sample.failed > 0 { 0 } else { history.ticks_since_error + 1 };
+            if sample.succeeded > 0 || history.ticks_since_error >= RETRY_TICKS {
+                history.failed_ticks = 0;
+            } else if sample.failed > 0 {
+                history.failed_ticks += 1;
+            }
+        }
+        let is_hung = |history: &History| {
+            history.stalled_ticks >= HUNG_TICKS
+                && (self.silent_ticks >= HUNG_TICKS || history.overtaken >= OVERTAKING_PROBES)
+        };
+        if self.sources.iter().any(is_hung) {
+            return Some(DiskFault::Hung);
+        }
+        self.sources.iter().any(|history| history.failed_ticks >= FAILING_TICKS).then_some(DiskFault::Failing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One letter per tick for the segments, the Raft log and the probe: `w`aits, `o`k, `e`rror, or idle.
+    fn verdicts(sources: [&str; SOURCES]) -> String {
+        let mut detector = Detector::default();
+        let verdict = |tick| {
+            let samples = sources.map(|source| {
+                let is = |letter| u64::from(source.as_bytes()[tick % source.len()] == letter);
+                Sample { in_flight: is(b'w'), succeeded: is(b'o'), failed: is(b'e') }
+            });
+            detector.tick(samples).map_or(".", |fault| &fault.name()[..1])
+        };
+        (0..14).map(verdict).collect()
+    }
+
+    #[test]
+    fn an_idle_disk_is_hung_until_the_probe_completes() {
+        assert_eq!(verdicts([".", ".", "o.wwwwwwwwo.o."]), ".......hhh....");
+    }
+
+    #[test]
+    fn a_disk_with_a_long_queue_is_not_hung() {
+        assert_eq!(verdicts(["wwwwo", "w", "w"]), "..............");
+        assert_eq!(verdicts(["o", "wwwwwwwwwo", "wwo.wwwwwwww"]), "..............");
+    }
+
+    #[test]
+    fn a_stuck_raft_log_counts_although_other_writes_complete() {
+        assert_eq!(verdicts(["o", "wwwwwwwwoooooo", ".o"]), ".....hhh......");
+    }
+
+    #[test]
+    fn only_lasting_errors_are_a_fault() {
+        assert_eq!(verdicts(["eeo", "o", "e.o."]), "..............");
+        assert_eq!(verdicts([".", ".", "e.e.e.e.o.o.o."]), "....ffff......");
+    }
+
+    #[test]
+    fn segments_that_failed_are_tried_again() {
+        assert_eq!(verdicts(["eee...........", "o", ".o"]), "..ffffffffff..");
+    }
+}

@@ -1,0 +1,56 @@
+//! Records the damage that reads find: for repair, the metrics and the log.
+
+use std::collections::BTreeSet;
+
+use super::ByteStore;
+use crate::error::Error;
+use crate::ids::DataId;
+
+/// Damaged blobs that a core remembers until the next look of repair. Reads will find more.
+const DAMAGED_BLOBS: usize = 1000;
+
+impl ByteStore {
+    /// Notes that a read had to restore a part of a blob, whose node had lost it.
+    pub fn note_damaged(&self, blob: DataId) {
+        let mut damaged = self.0.damaged.borrow_mut();
+        if crate::canary!("damage-not-repaired") {
+            return;
+        }
+        if damaged.len() < DAMAGED_BLOBS && damaged.insert(blob) {
+            tracing::warn!(%blob, "a shard is missing or corrupt; the blob is queued for repair");
+        }
+    }
+
+    /// Whether reads have found damaged blobs.
+    pub fn knows_damage(&self) -> bool {
+        !self.0.damaged.borrow().is_empty()
+    }
+
+    /// The blobs that reads found damaged.
+    pub fn damaged(&self) -> BTreeSet<DataId> {
+        self.0.damaged.borrow().clone()
+    }
+
+    /// Notes that a blob was repaired, or never can be.
+    pub fn forget_damaged(&self, blob: DataId) {
+        self.0.damaged.borrow_mut().remove(&blob);
+    }
+
+    /// Number of blocks that reads on this core found to be not what was written.
+    pub fn corrupt_reads(&self) -> u64 {
+        self.0.corrupt_reads.get()
+    }
+
+    /// Logs and counts the failed read of a shard, which another shard may hide from the client.
+    pub(crate) fn note_failed_read(&self, blob: DataId, error: &Error) {
+        match error {
+            Error::Corrupt(_) => {
+                self.0.corrupt_reads.set(self.0.corrupt_reads.get() + 1);
+                tracing::error!(%blob, %error, "read a corrupt shard; check the disks");
+            }
+            // The blob may just have been deleted, and a peer that goes down is logged once.
+            Error::NotFound | Error::Unreachable | Error::Closed => {}
+            _ => tracing::warn!(%blob, %error, "cannot read a shard"),
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Deadlines of waits for this node's disk and for peers.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use super::ByteStore;
+use crate::error::{Error, Result};
+use crate::io::{DiskFault, DiskSpace, sleep};
+use crate::limits::DISK_TIMEOUT;
+
+/// How often a wait checks whether it has become hopeless.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+const DISK_STALLED: Error = Error::Busy("the disk of this node does not respond");
+
+/// Waits for `operation`. Returns `None` after `limit`, or soon after `is_hopeless` becomes true. A pause of this process
+/// counts as one interval.
+pub(super) async fn wait<F: Future>(
+    mut operation: Pin<&mut F>,
+    mut limit: Duration,
+    is_hopeless: impl Fn() -> bool,
+) -> Option<F::Output> {
+    let mut timer = None;
+    poll_fn(|cx| {
+        if let Poll::Ready(output) = operation.as_mut().poll(cx) {
+            return Poll::Ready(Some(output));
+        }
+        loop {
+            ready!(Pin::new(timer.get_or_insert_with(|| sleep(CHECK_INTERVAL))).poll(cx));
+            (timer, limit) = (None, limit.saturating_sub(CHECK_INTERVAL));
+            if limit.is_zero() || is_hopeless() {
+                return Poll::Ready(None);
+            }
+        }
+    })
+    .await
+}
+
+impl ByteStore {
+    /// This node's disk.
+    pub(crate) fn disk(&self) -> &Arc<DiskSpace> {
+        self.home().segments().disk()
+    }
+
+    /// Refuses work that would only queue up behind a hung disk.
+    pub(super) fn check_disk(&self) -> Result<()> {
+        if self.disk().fault() == Some(DiskFault::Hung) { Err(DISK_STALLED) } else { Ok(()) }
+    }
+
+    /// Waits for an operation that writes to this node's disk.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] once the disk is hung, or after [`DISK_TIMEOUT`]. The write may still happen.
+    pub async fn wait_for_write<F: Future>(&self, write: Pin<&mut F>) -> Result<F::Output> {
+        wait(write, DISK_TIMEOUT, || self.check_disk().is_err()).await.ok_or(DISK_STALLED)
+    }
+
+    /// Waits for a task that writes to this node's disk.
+    pub(crate) async fn wait_for_task<T>(&self, task: impl Future<Output = Option<T>>) -> Result<T> {
+        self.wait_for_write(pin!(task)).await?.ok_or(Error::Closed)
+    }
+
+    /// Waits for a read from this node's disk. A frozen file system still serves reads, so a hung disk is tried until one
+    /// read has timed out. The kernel keeps the buffer of such a read, so no more are started.
+    pub(super) async fn wait_for_read<F: Future>(&self, read: Pin<&mut F>) -> Result<F::Output> {
+        if self.0.read_timed_out.get() {
+            self.check_disk()?;
+            self.0.read_timed_out.set(false);
+        }
+        wait(read, DISK_TIMEOUT, || false).await.ok_or_else(|| {
+            self.0.read_timed_out.set(true);
+            DISK_STALLED
+        })
+    }
+}
