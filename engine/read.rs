@@ -153,7 +153,7 @@ impl Copies {
         let (mut reads, mut unasked) = (Reads::default(), (0..self.nodes.len()).rev());
         loop {
             if let Some(at) = unasked.next() {
-                reads.start(at as u8, reader(&self.nodes[at]), blocks.clone());
+                reads.start(at as u8, Rc::new(reader(&self.nodes[at])), blocks.clone());
             }
             match reads.next().await {
                 Some((at, Event::Done(Ok(run)))) => return (reader(&self.nodes.remove(at.into())), run),

@@ -42,6 +42,7 @@ tests:
       - {series: 'up{job="other",instance="x"}', values: '0x20'}
       - {series: 'hamster_ready{instance="b"}', values: '1x5 0x20'}
       - {series: 'hamster_master_key_missing{instance="b"}', values: '0x5 1x20'}
+      - {series: 'hamster_disk_fault{instance="b"}', values: '0x5 1x20'}
       - {series: 'hamster_peer_reachable{instance="b",peer="a",carries="raft"}', values: '1x5 0x20'}
       - {series: 'hamster_uptime_seconds{instance="c"}', values: '0+60x9 0+60x9 0+60x9 0+60x9'}
     alert_rule_test:
@@ -61,6 +62,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: b}
             exp_annotations: {summary: b does not have a master key with which the cluster encrypts, runbook_url: docs/MONITORING.md#hamstermasterkeymissing}
+      - alertname: HamsterDiskFault
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: b}
+            exp_annotations: {summary: The disk of b is hung or failing, runbook_url: docs/MONITORING.md#hamsterdiskfault}
       - alertname: HamsterPeerUnreachable
         eval_time: 15m
         exp_alerts:

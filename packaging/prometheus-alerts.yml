@@ -34,6 +34,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no connection to {{ $labels.peer }}"
           runbook_url: docs/MONITORING.md#hamsterpeerunreachable
+      - alert: HamsterDiskFault
+        expr: hamster_disk_fault == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is hung or failing"
+          runbook_url: docs/MONITORING.md#hamsterdiskfault
       - alert: HamsterRestarts
         expr: resets(hamster_uptime_seconds[1h]) >= 3
         labels: {severity: warning}

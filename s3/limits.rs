@@ -31,6 +31,8 @@ pub const WHITE_SPACE_INTERVAL: Duration = Duration::from_millis(if cfg!(test) {
 } else {
     5000
 });
+/// How long a copy waits for one of those before it to end.
+pub const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time limit of a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest PROXY header, bytes; the specification itself advises to stay below 536.

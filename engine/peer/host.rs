@@ -403,3 +403,7 @@ async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result
         }
     }
 }
+
+#[cfg(test)]
+#[path = "host_tests.rs"]
+mod tests;

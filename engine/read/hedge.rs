@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::ops::Range;
+use std::rc::Rc;
 use std::task::Poll;
 
 use futures_lite::future::BoxedLocal;
@@ -41,7 +42,7 @@ pub(super) enum Event {
 
 impl Reads {
     /// Adds a read of the shard with this index. It makes progress during [`Reads::next`].
-    pub(super) fn start(&mut self, index: u8, shard: ShardReader, stripes: Range<u64>) {
+    pub(super) fn start(&mut self, index: u8, shard: Rc<ShardReader>, stripes: Range<u64>) {
         let (late_at, wanted) = (Some(now() + shard.patience()), stripes.clone());
         let blocks = Box::pin(async move { shard.read(wanted).await });
         self.0.push(Read { index, stripes, late_at, blocks });

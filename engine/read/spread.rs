@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::ops::Range;
+use std::rc::Rc;
 
 use smallvec::SmallVec;
 
@@ -24,7 +25,7 @@ type Runs = SmallVec<[(u8, Run); 4]>;
 /// The shards of one blob.
 pub(super) struct Spread {
     blob: BlobRef,
-    shards: Box<[ShardReader]>,
+    shards: Box<[Rc<ShardReader>]>,
     /// Whether k shards have been read, which pins them until this is dropped.
     is_pinned: Cell<bool>,
     /// The shards that delivered blocks of the last piece.
@@ -35,7 +36,7 @@ pub(super) struct Spread {
 
 impl Spread {
     pub(super) fn new(nodes: &[Node], blob: BlobRef) -> Spread {
-        let reader = |(index, node)| ShardReader::new(node, blob, index, Hold::All, None);
+        let reader = |(index, node)| Rc::new(ShardReader::new(node, blob, index, Hold::All, None));
         let shards = (0..=u8::MAX).zip(nodes).map(reader).collect();
         Spread { blob, shards, is_pinned: Cell::new(false), delivered: Cell::new(0), missing: Cell::new(0) }
     }
@@ -48,7 +49,7 @@ impl Spread {
         0..self.shards.len() as u8
     }
 
-    fn shard(&self, index: u8) -> &ShardReader {
+    fn shard(&self, index: u8) -> &Rc<ShardReader> {
         &self.shards[usize::from(index)]
     }
 

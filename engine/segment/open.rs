@@ -440,7 +440,8 @@ pub(super) async fn read(file: &File, at: u64, length: usize) -> ReadRange {
         }
         match page {
             Ok(page) => found.bytes.extend_from_slice(&page),
-            Err(_) => {
+            Err(error) => {
+                tracing::error!(offset = place, %error, "cannot read a page of a log segment; check the disk");
                 crate::reach!("page-unreadable-at-open");
                 found.unreadable.push(place);
                 found.bytes.extend_from_slice(&[0; PAGE_BYTES]);

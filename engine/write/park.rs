@@ -1,7 +1,8 @@
 //! What a stalled body keeps in memory.
 //!
 //! A small one, or one that may turn out small, keeps what has arrived. A large one spills its current block: the whole
-//! pages that have arrived are written to where the block will lie, and read back when it is complete.
+//! pages that have arrived are written to where the block will lie, and read back when it is complete. If the block
+//! belongs to a stripe or to another node, the whole stripes are sent and the incomplete one stays.
 
 use std::ops::Range;
 
@@ -12,6 +13,7 @@ use crate::frame::block_len;
 use crate::hash::{Crc32c, Ranges};
 use crate::ids::DataId;
 use crate::io::{ALIGNMENT, align_down};
+use crate::limits::BLOCK_BYTES;
 use crate::peer::ShardWriter;
 use crate::seal::{Sealer, Tag};
 
@@ -55,17 +57,17 @@ impl BlobWriter {
     pub async fn park(&mut self) -> Result<()> {
         self.check_intact()?;
         self.window = 1;
-        self.shards.iter_mut().for_each(ShardWriter::park);
         let hashes = !crate::canary!("parked-unhashed");
         if hashes && self.filling.as_ref().is_some_and(|filling| !filling.parked) {
             self.hash().await;
         }
         // A row is written as a whole, and what another node has can't be read back.
-        let together = self.stays_together() || self.blob.k > 1 || self.shards[0].here().is_none();
-        let Some(filling) = self.filling.as_mut().filter(|filling| !filling.parked) else { return Ok(()) };
-        if !together {
-            return self.spill().await;
+        let can_spill = self.blob.k == 1 && self.shards[0].here().is_some();
+        if self.has_buffer() && !self.stays_together() {
+            if can_spill { self.spill().await? } else { self.flush_stripes().await? }
         }
+        self.shards.iter_mut().for_each(ShardWriter::park);
+        let Some(filling) = self.filling.as_mut().filter(|filling| !filling.parked) else { return Ok(()) };
         let kept = filling.start + filling.fill;
         if kept == 0 {
             self.filling = None;
@@ -83,6 +85,32 @@ impl BlobWriter {
         filling.held.shrink(filling.buf.capacity());
         filling.parked = true;
         crate::reach!("upload-parked");
+        Ok(())
+    }
+
+    /// Writes the whole stripes, and parks what follows them.
+    async fn flush_stripes(&mut self) -> Result<()> {
+        let Some(filling) = &mut self.filling else { return Ok(()) };
+        let start = filling.start % (usize::from(self.blob.k) * BLOCK_BYTES);
+        if start == filling.start {
+            return Ok(());
+        }
+        filling.start -= start;
+        let (fill, limit) = (filling.fill, filling.limit);
+        let mut buf = Buf::with_capacity(start + block_len(fill));
+        buf.extend_from_slice(&filling.buf[filling.start..][..start + fill]);
+        buf.set_len(buf.capacity());
+        let held = filling.held.split(buf.capacity());
+        // A flush numbers its blocks backwards from the last closed one.
+        let kept_blocks = (start / BLOCK_BYTES) as u64;
+        self.closed_blocks -= kept_blocks;
+        self.handing_off = true;
+        self.flush().await?;
+        self.handing_off = false;
+        self.closed_blocks += kept_blocks;
+        let rest =
+            Filling { buf, held, parked: true, start, fill, spilled: None, unhashed: Ranges::new(), limit };
+        self.filling = (start + fill > 0).then_some(rest);
         Ok(())
     }
 

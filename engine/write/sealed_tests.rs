@@ -242,3 +242,31 @@ proptest::proptest! {
         });
     }
 }
+
+/// A stalled upload to several nodes kept up to 1 MiB, and was cut off for that.
+#[test]
+fn a_parked_blob_of_several_shards_keeps_at_most_a_stripe() {
+    for nodes in [3, 5] {
+        on_nodes(nodes, async |profile, stores, _| {
+            let cases = [
+                (900_000, 50_000),
+                (1_500_000, 700_000),
+                (11 * BLOCK_PAYLOAD_BYTES, 3 * BLOCK_PAYLOAD_BYTES),
+            ];
+            for (id, (len, step)) in (0..).zip(cases.repeat(2)) {
+                let payload = pattern(len);
+                let (mut writer, key) =
+                    writer(profile, &stores, DataId([id; 16]), (id < 3).then_some(len as u64));
+                for chunk in payload.chunks(step) {
+                    fill(&mut writer, chunk, usize::MAX).await.expect("written");
+                    writer.park().await.expect("parked");
+                    let kept = writer.filling.as_ref().map_or(0, |filling| filling.buf.capacity());
+                    assert!(kept <= usize::from(profile.k) * crate::limits::BLOCK_BYTES, "{kept} bytes");
+                }
+                let blob = keep(writer.finish().await.expect("finished").0).await;
+                assert!(read(reader(&stores, blob).decrypt(key)).await.expect("read") == payload);
+                assert!(!stores[0].knows_damage());
+            }
+        });
+    }
+}

@@ -186,7 +186,13 @@ impl Source {
             let size = range.end - range.start;
             let small = size <= SMALL_BLOB_BYTES as u64;
             let Some((_, permit)) = turn.take().filter(|(of_small, _)| *of_small == small) else {
-                turn = Some((small, ex.with_keepalive(pin!(bytes.copy_turn(size))).await));
+                let permit =
+                    pin!(engine::io::timeout(crate::limits::COPY_QUEUE_TIMEOUT, bytes.copy_turn(size)));
+                let permit = ex.with_keepalive(permit).await;
+                turn = Some((
+                    small,
+                    permit.map_err(|_| Code::SlowDown.with("Too many copies are in progress."))?,
+                ));
                 continue;
             };
             let opened = ObjectStream::open(

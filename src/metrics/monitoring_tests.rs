@@ -7,8 +7,9 @@ use ::prometheus::proto::MetricType;
 use std::collections::BTreeSet;
 
 /// Metrics that neither the dashboard nor a rule shows, and why.
-const NOT_SHOWN: [(&str, &str); 3] = [
+const NOT_SHOWN: [(&str, &str); 4] = [
     ("hamster_old_key_blobs", "for the time of a rotation; `hamster status` shows it"),
+    ("hamster_peer_disk_fault", "the alert comes from the node that has the disk"),
     ("hamster_raft_term", "grows only by elections; for reading by hand"),
     ("hamster_swept_blobs_total", "grows only at starts after a crash; for reading by hand"),
 ];

@@ -2,7 +2,7 @@
 """Hostile and broken clients. Each gets the right S3 answer or is cut off; memory stays flat; a well-behaved client that
 works all the time beside them sees no fault.
 
-    tests/e2e/hostile.py [--only NAME] [--cores 2] [--connections 10000]
+    tests/e2e/hostile.py [--only NAME] [--cores 2] [--nodes 1] [--connections 10000]
 """
 
 import argparse
@@ -18,6 +18,7 @@ import time
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
 from support import sigv4  # noqa: E402
+from support.lab import server_under_test  # noqa: E402
 from support.server import Server  # noqa: E402
 from support.session import FAULTS, Session  # noqa: E402
 from support.values import value  # noqa: E402
@@ -408,6 +409,7 @@ def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--only")
     options.add_argument("--cores", type=int, default=2)
+    options.add_argument("--nodes", type=int, default=1, help="with more than one, the clients use a follower")
     options.add_argument("--connections", type=int, default=10_000)
     args = options.parse_args()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -421,8 +423,7 @@ def main():
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     else:
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, want), hard))
-    server = Server(cores=args.cores)
-    server.start()
+    server = server_under_test(args.nodes, cores=args.cores)
     raw = RawClient(server)
     assert raw.request("PUT", f"/{BUCKET}").status == 200
     for n in range(300):  # Warm pools and caches, so that growth below is growth.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Thousands of slow clients beside 64 good ones: how much longer the good ones take, and how much memory and disk the
 server uses.
-    tests/e2e/slow.py [--slow 300] [--cores 1] [--seconds 12] [--kinds uploads,readers,heads,mixed] [--measure]
+    tests/e2e/slow.py [--slow 300] [--cores 1] [--nodes 1] [--seconds 12] [--kinds uploads,readers,heads,mixed] [--measure]
 
 A slow upload sends 80 KiB, which is more than a block, and then 16 KiB every 15 s, a slow reader takes as much, a slow
 head sends a line now and then: just fast enough not to be cut off for it. One that the server cuts off comes back. The
@@ -25,7 +25,8 @@ import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.server import HOST, Server  # noqa: E402
+from support.lab import server_under_test  # noqa: E402
+from support.server import HOST  # noqa: E402
 from support.session import FAULTS, Session  # noqa: E402
 from support.sigv4 import Signer  # noqa: E402
 from support.values import value  # noqa: E402
@@ -256,13 +257,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--slow", type=int, default=300)
     parser.add_argument("--cores", type=int, default=1)
+    parser.add_argument("--nodes", type=int, default=1, help="with more than one, the clients use a follower")
     parser.add_argument("--seconds", type=float, default=12)
     parser.add_argument("--kinds", default="uploads,readers,heads,mixed")
     parser.add_argument("--measure", action="store_true")
     options = parser.parse_args()
     raise_limit()
-    server = Server(cores=options.cores, open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1])
-    server.start()
+    server = server_under_test(options.nodes, cores=options.cores, open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     session = Session(server)
     assert session.request("PUT", f"/{BUCKET}").status == 200
     assert session.put(BUCKET, "large", value(7, SLOW_BODY)).status == 200

@@ -115,3 +115,15 @@ class Lab:
             print(f"--- log of {node.name}\n{node.log_tail()}")
             if not os.environ.get("HAMSTER_TEST_KEEP"):
                 shutil.rmtree(node.data_dir, True)
+
+
+def server_under_test(nodes, **settings):
+    """A running server: alone, or a follower in a cluster of so many nodes. The nodes end with this process."""
+    if nodes == 1:
+        server = Server(**settings)
+        server.start()
+        return server
+    lab = Lab()
+    members = lab.cluster(nodes, **settings)
+    leader = lab.leader()
+    return next(member for member in members if member is not leader)

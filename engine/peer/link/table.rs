@@ -96,6 +96,8 @@ struct Entry {
     slot: Option<Permit>,
     /// Whether its owner here has dropped the channel.
     dropped: bool,
+    /// Whether this end has opened it, and no frame has told the other end yet.
+    unannounced: bool,
     /// Whether this end has ended it.
     said: bool,
     /// How the other end has ended it.
@@ -242,7 +244,7 @@ impl Table {
     pub fn open(&mut self, slot: Permit, is_stream: bool) -> u64 {
         self.opened += 2;
         let channel = if is_stream { self.opened | STREAM } else { self.opened };
-        self.entries.insert(channel, Entry::new(slot));
+        self.entries.insert(channel, Entry { unannounced: true, ..Entry::new(slot) });
         channel
     }
 
@@ -270,6 +272,7 @@ impl Table {
         self.outgoing.change(turn.channel, &mut entry.in_flight, |bytes| bytes + cost(body, bulk));
         entry.sending = true;
         if body + bulk <= SMALL_BYTES && self.queue.len() < LINK_QUEUE_BYTES {
+            entry.unannounced = false;
             turn.put(&mut self.queue);
             self.left(turn);
         } else {
@@ -297,8 +300,9 @@ impl Table {
         out.shrink_to(LINK_QUEUE_BYTES);
         std::mem::swap(out, &mut self.queue);
         while let Some(mut turn) = self.turns.pop_front() {
-            if self.entries.get(&turn.channel).is_none_or(|entry| entry.deaf || entry.dropped) {
-                continue;
+            match self.entries.get_mut(&turn.channel) {
+                Some(entry) if !entry.deaf && !entry.dropped => entry.unannounced = false,
+                _ => continue,
             }
             let rest = turn.put(out);
             if !rest.is_empty() {
@@ -353,7 +357,10 @@ impl Table {
         entry.dropped = true;
         entry.arriving = None;
         entry.arrived = VecDeque::new();
-        if !entry.is_over() {
+        if entry.unannounced {
+            // The other end will never end a channel that it does not know.
+            (entry.said, entry.heard) = (true, Some(End::Dropped));
+        } else if !entry.is_over() {
             entry.said = true;
             self.notify(FrameType::Dropped, channel, 0);
         }

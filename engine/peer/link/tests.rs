@@ -276,6 +276,18 @@ fn channels_that_were_dropped_at_any_moment_leave_room_for_others() {
     });
 }
 
+/// A call that was cancelled before its first frame had left kept its slot for as long as the link lived.
+#[test]
+fn calls_that_never_left_return_their_slots() {
+    run(async {
+        let (link, _there, _) = link().await;
+        for _ in 0..=LINK_CALLS {
+            assert!(poll_once(link.call(message(ECHO, SMALL_BLOB_BYTES))).await.is_none());
+        }
+        link.call(message(ECHO, 0)).await.expect("reply");
+    });
+}
+
 /// The bytes of a frame, from the end that opens the channel.
 fn by_hand(frame: FrameType, opens: bool, channel: u64, [bulk, part]: [usize; 2]) -> Vec<u8> {
     let mut bytes = Vec::new();

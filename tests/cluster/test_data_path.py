@@ -1,0 +1,185 @@
+"""Reads and writes of shards under crowds of clients, hesitating peers, and disks that hang or fail."""
+
+import contextlib
+import os
+import resource
+import signal
+import socket
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from support import disk
+from support.lab import BUCKET, until
+from support.wire import RawClient
+
+KIB, MIB = 1 << 10, 1 << 20
+# More than `LINK_CALLS` in engine/limits.rs.
+CROWD = 300
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+
+
+@pytest.fixture
+def follower(lab):
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    nodes = lab.cluster(3)
+    leader = lab.leader()
+    return next(node for node in nodes if node is not leader)
+
+
+@contextlib.contextmanager
+def connections(raw, count):
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(raw.connect(timeout=60)) for _ in range(count)]
+
+
+@contextlib.contextmanager
+def paused(node):
+    node.process.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        node.process.send_signal(signal.SIGCONT)
+
+
+@pytest.mark.short
+def test_more_range_reads_than_link_channels_all_end(follower):
+    """Each read held one of 256 channels and waited for a second one, for ever."""
+    body, raw = follower.fill("big", 1, 4 * MIB)["big0"], RawClient(follower)
+    starts = [n * 64 * KIB % len(body) for n in range(2 * CROWD)]
+    requests = [raw.prepare("GET", f"/{BUCKET}/big0", headers={"range": f"bytes={at}-{at + 4095}"}) for at in starts]
+    with connections(raw, len(starts)) as wires:
+        with paused(follower):
+            for wire, request in zip(wires, requests):
+                wire.send(request)
+        replies = [wire.final() for wire in wires]
+    assert all(reply.status == 503 or reply.body == body[at:at + 4096] for reply, at in zip(replies, starts))
+    follower.check(follower.fill("after", 2, 200_000))
+
+
+def test_stalled_downloads_block_nobody_and_survive_a_delete(follower):
+    """A download of an erasure-coded object took 2 MiB however slow it was, and was cut off for that."""
+    body, raw = follower.fill("big", 1, 2 * MIB)["big0"], RawClient(follower)
+    with connections(raw, CROWD) as wires:
+        for wire in wires:
+            wire.send(raw.prepare("GET", f"/{BUCKET}/big0"))
+            assert wire.socket.recv(12, socket.MSG_PEEK) == b"HTTP/1.1 200"
+        follower.s3(6).delete_object(Bucket=BUCKET, Key="big0")
+        follower.check(follower.fill("beside", 2, 2 * MIB))
+        assert all(wire.final().body == body for wire in wires)
+
+
+def test_stalled_uploads_block_nobody_and_complete(follower):
+    """Each upload held a channel to every peer, and the stripes that it had received."""
+    body, raw = os.urandom(1100 * KIB), RawClient(follower)
+    with connections(raw, CROWD) as wires:
+        for n, wire in enumerate(wires):
+            wire.send(raw.prepare("PUT", f"/{BUCKET}/up{n}", body=body)[:-200 * KIB])
+            if n % 20 == 0:
+                follower.fill("beside", 1, 2 * MIB)
+        for wire in wires:
+            wire.send(body[-200 * KIB:])
+            assert wire.final().status == 200
+    follower.check({f"up{n}": body for n in range(0, CROWD, 10)})
+
+
+@pytest.mark.short
+def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
+    """The hedged read went to a node that was down, and the read of the live copy was dropped."""
+    nodes = lab.cluster(3)
+    reader = lab.leader()
+    late, dead = [node for node in nodes if node is not reader]
+    objects, raw = {**reader.fill("small", 24, 40_000), **reader.fill("large", 6, 300_000)}, RawClient(reader)
+    dead.kill()
+    until(lambda: sum(member["reachable"] for member in reader.status()["members"]) == 2, what="the node to be down")
+    for key, body in objects.items():
+        with raw.connect() as wire:
+            # This renews the leader's lease, so that only the shard has to wait.
+            reader.s3(6).head_object(Bucket=BUCKET, Key=key)
+            with paused(late):
+                wire.send(raw.prepare("GET", f"/{BUCKET}/{key}"))
+                time.sleep(0.1)
+            reply = wire.final()
+            assert reply.status == 200 and reply.body == body, key
+
+
+@contextlib.contextmanager
+def hung(node):
+    subprocess.run(["fsfreeze", "-f", node.data_dir.parent], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["fsfreeze", "-u", node.data_dir.parent], check=True)
+
+
+@contextlib.contextmanager
+def failing(node):
+    """Writes of shards and of the probe fail. The Raft log stays writable, since an error there ends the process."""
+    paths = [node.data_dir / "core-00", node.data_dir / "probe"]
+    until(paths[1].exists, what="the first probe")
+    subprocess.run(["chattr", "-R", "+i", *paths], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["chattr", "-R", "-i", *paths], check=True)
+
+
+def add_node_with_own_disk(lab):
+    point = disk.mounted("a faulty disk", 2048)
+    node = lab.node(data_dir=point / "data")
+    node.log_path = point.parent / "node.log"
+    if node.first:
+        capacity = node.first.status()["members"][0]["capacity_bytes"]
+        node.joining += ["--capacity", f"{capacity // MIB}MiB"]
+    node.start()
+    return node
+
+
+def put_statuses(node):
+    """The statuses of some concurrent small and large PUTs, without retries."""
+    def put(size):
+        return RawClient(node).request("PUT", f"/{BUCKET}/{os.urandom(8).hex()}", body=bytes(size)).status
+
+    with ThreadPoolExecutor(12) as pool:
+        return set(pool.map(put, [5000, 300_000, 3 * MIB] * 4))
+
+
+@needs_root
+@pytest.mark.parametrize("fault", [hung, failing])
+def test_writes_avoid_a_faulty_disk_until_it_recovers(lab, fault):
+    """One hung disk made the PUTs at all nodes wait for ever."""
+    _, writer = lab.cluster(2)
+    sick = add_node_with_own_disk(lab)
+    lab.settle()
+    objects = {**writer.fill("small", 8, 40_000), **writer.fill("large", 8, 300_000)}
+
+    def seen():
+        return next(member for member in writer.status()["members"] if member["name"] == sick.name).get("disk_fault")
+
+    def is_noticed():
+        assert put_statuses(writer) <= {200, 503}
+        return seen() == fault.__name__
+
+    with fault(sick):
+        until(is_noticed, what="the fault to be noticed")
+        assert put_statuses(writer) == {200}
+        until(lambda: sick.metric("hamster_disk_fault") and writer.metric("hamster_peer_disk_fault"), what="the metrics")
+        writer.check(objects)
+    until(lambda: not seen(), what="the disk to recover")
+    stored = sick.metric("hamster_index_entries")
+    sick.check(writer.fill("after", 4, 300_000))
+    until(lambda: sick.metric("hamster_index_entries") > stored, what="new shards on the disk")
+
+
+@needs_root
+def test_a_single_node_refuses_writes_and_serves_reads_while_its_disk_is_frozen(lab):
+    node = add_node_with_own_disk(lab)
+    node.s3(6).create_bucket(Bucket=BUCKET)
+    objects = node.fill("before", 2, 300_000)
+    with hung(node):
+        assert put_statuses(node) == {503}
+        node.check(objects)
+    until(lambda: put_statuses(node) == {200}, what="the disk to recover")
