@@ -67,6 +67,10 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
     let metadata = parts.metadata.start(&bytes);
     let neighbours =
         Neighbours::start(&shared.plan.inner, parts.handover, &bytes, &shared.doubts, metadata.nonce());
+    if core == 0 {
+        shared.disk.start_monitor();
+        spawn(neighbours.fleet.clone().log_disk_faults());
+    }
     let learner = neighbours.clone();
     metadata.watch_members(move |members| learner.learn(members));
     let service =

@@ -97,7 +97,7 @@ impl HealthCheck {
     fn waits_for(&self, stats: &Stats) -> Vec<String> {
         let plan = &self.shared.plan;
         let mut needs: Vec<String> = stats.unavailable.iter().map(ToString::to_string).collect();
-        // DISKFAULT
+        needs.extend(self.shared.disk.fault().map(|fault| format!("a working disk ({fault})")));
         if plan.credentials.is_none() {
             return needs;
         }

@@ -164,7 +164,9 @@ impl Monitor {
 
     /// Why this node should not lead.
     fn fault(&self) -> Option<String> {
-        let _ = &self.disk; // DISKFAULT
+        if let Some(fault) = self.disk.fault() {
+            return Some(fault.to_string());
+        }
         let skew_ms = self.line.time().skew_ms.unsigned_abs();
         (skew_ms > LEADER_SKEW_MS)
             .then(|| format!("its clock is {} s off the cluster's time", skew_ms / 1000))
