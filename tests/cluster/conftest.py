@@ -8,6 +8,7 @@ import pytest
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
 from support.lab import Lab  # noqa: E402
+from support.skips import pytest_sessionfinish  # noqa: E402, F401
 
 
 def pytest_configure(config):
