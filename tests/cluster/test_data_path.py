@@ -175,6 +175,23 @@ def test_writes_avoid_a_faulty_disk_until_it_recovers(lab, fault):
 
 
 @needs_root
+@pytest.mark.parametrize("fault", [hung, failing])
+def test_a_leader_with_a_faulty_disk_gives_up_leadership(lab, fault):
+    sick = add_node_with_own_disk(lab)
+    sick.s3(6).create_bucket(Bucket=BUCKET)
+    writer, _ = lab.cluster(2)
+    while (leader := lab.leader()) is not sick:
+        with paused(leader):
+            time.sleep(3)
+        lab.settle()
+    with fault(sick):
+        until(lambda: put_statuses(writer) == {200} and writer.member(sick)["role"] == "voter", what="another leader")
+        sick.wait_unready("disk")
+    sick.wait_ready()
+    sick.check(writer.fill("after", 2, 300_000))
+
+
+@needs_root
 def test_a_single_node_refuses_writes_and_serves_reads_while_its_disk_is_frozen(lab):
     node = add_node_with_own_disk(lab)
     node.s3(6).create_bucket(Bucket=BUCKET)
