@@ -105,7 +105,7 @@ pub const LINK_FRAME_BYTES: usize = 128 << 10;
 pub const LINK_QUEUE_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 1 << 20 };
 /// How often the ends of a link ping each other.
 pub const LINK_PING_INTERVAL: Duration = Duration::from_millis(250);
-/// A link is broken when a ping is unanswered for so many intervals.
+/// A link is broken when a ping is unanswered, and no channel moves, for so many intervals.
 pub const LINK_PING_PATIENCE: u32 = 4;
 
 /// Largest body of a record, bytes.

@@ -9,8 +9,8 @@
 //!
 //! Promises: a channel whose messages are not taken holds up neither other channels nor pings; a small message waits for
 //! at most one frame of long ones; blocks are received into the buffer that the receiver gets; what the other node can
-//! make this one hold is bounded, and it is disconnected when it breaks a rule ([`Fault`]); a node that does not answer
-//! pings for a second counts as gone, even if its kernel still acknowledges what it is sent.
+//! make this one hold is bounded, and it is disconnected when it breaks a rule ([`Fault`]); a node that neither answers
+//! pings nor uses a channel for a second counts as gone, even if its kernel still acknowledges what it is sent.
 //!
 //! Left to others: who the other node is, what the messages mean, and whether the blocks are intact
 //! ([`crate::frame`]).

@@ -74,14 +74,14 @@ def test_stalled_downloads_block_nobody_and_survive_a_delete(follower):
 
 def test_stalled_uploads_block_nobody_and_complete(follower):
     """Each upload held a channel to every peer, and the stripes that it had received."""
-    body, raw = os.urandom(1100 * KIB), RawClient(follower)
-    with connections(raw, CROWD) as wires:
+    body, raw = os.urandom(200 * KIB), RawClient(follower)
+    with connections(raw, CROWD + 100) as wires:
         for n, wire in enumerate(wires):
-            wire.send(raw.prepare("PUT", f"/{BUCKET}/up{n}", body=body)[:-200 * KIB])
-            if n % 20 == 0:
-                follower.fill("beside", 1, 2 * MIB)
+            wire.send(raw.prepare("PUT", f"/{BUCKET}/up{n}", body=body)[:-60 * KIB])
+            if n % 10 == 0:
+                follower.fill("beside", 1, 200 * KIB)
         for wire in wires:
-            wire.send(body[-200 * KIB:])
+            wire.send(body[-60 * KIB:])
             assert wire.final().status == 200
     follower.check({f"up{n}": body for n in range(0, CROWD, 10)})
 

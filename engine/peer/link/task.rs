@@ -37,7 +37,7 @@ pub struct Task<S> {
     bulk: Option<(Turn, Range<usize>)>,
     /// Whether the socket refused the last write.
     is_full: bool,
-    /// Since when a ping is unanswered, and how often the clock has been looked at since.
+    /// Since when a ping is unanswered, and how often the clock has been looked at since the peer last sent a frame.
     pinged: Option<(Instant, u32)>,
     /// When to look at the clock, and what wakes the task then.
     look_at: Instant,
@@ -169,7 +169,13 @@ impl<S: Fn(Channel)> Task<S> {
                             self.link.round_trip.set(Some(at.elapsed()));
                         }
                     }
-                    _ => table.receive(&head, body)?,
+                    _ => {
+                        // The pong may be queued behind blocks. A peer that works on channels is busy, not down.
+                        if let Some((_, looks)) = &mut self.pinged {
+                            *looks = 1;
+                        }
+                        table.receive(&head, body)?;
+                    }
                 }
                 if matches!(head.frame, FrameType::Message | FrameType::More) {
                     self.frame = Some((head, head.part));

@@ -418,6 +418,22 @@ fn a_link_breaks_when_the_other_end_falls_silent() {
     });
 }
 
+/// Under load, pongs waited behind blocks, and links between healthy nodes broke.
+#[test]
+fn a_link_lives_without_pongs_while_messages_arrive() {
+    run(async {
+        let (mut peer, connection) = connection().await;
+        let (link, _kept) = start(connection);
+        peer.write_all(&frame::greeting()).await.expect("written");
+        for number in 0..20 {
+            peer.write_all(&by_hand(FrameType::Message, number == 0, 1, [0, 0])).await.expect("written");
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert!(!link.is_broken());
+        assert_eq!(link.broken().await.kind(), io::ErrorKind::TimedOut);
+    });
+}
+
 #[test]
 fn an_idle_link_lives_and_knows_its_round_trip() {
     run(async {
