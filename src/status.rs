@@ -109,7 +109,7 @@ pub struct Member {
     #[prost(bool, tag = "11")]
     pub reachable: bool,
     /// `hung` or `failing` while its disk takes no writes.
-    #[prost(string, optional, tag = "20")]
+    #[prost(string, optional, tag = "13")]
     pub disk_fault: Option<String>,
     /// What it says of itself; absent where it was not asked, or did not answer in time.
     #[prost(message, optional, boxed, tag = "12")]
