@@ -52,7 +52,9 @@ fn pages(c: &mut Criterion) {
     let snapshot = kv.snapshot();
     let plain = list::Query { marker: MARKER, max: PAGE_KEYS, ..list::Query::default() };
     let grouped = list::Query { delimiter: Some("/"), max: PAGE_KEYS, ..list::Query::default() };
-    let read = |query| list::objects(&snapshot, BUCKET, black_box(query)).expect("a page");
+    let read = |query| {
+        list::all_turns(|cursor| list::objects(&snapshot, BUCKET, black_box(query), cursor)).expect("a page")
+    };
     let mut group = c.benchmark_group("list");
     group.throughput(Throughput::Elements(PAGE_KEYS as u64));
     for (name, query) in [("keys", plain), ("common prefixes", grouped)] {

@@ -116,6 +116,13 @@ pub struct DeleteBucket {
     /// Its name.
     #[prost(string, tag = "1")]
     pub name: String,
+    /// The bucket's delete fence when its proposer found it empty. Only log entries of earlier releases have none; for
+    /// them, apply scans the bucket.
+    #[prost(message, optional, tag = "2")]
+    pub fence: Option<Bytes16>,
+    /// The uploads that the proposer found, which end with the bucket.
+    #[prost(message, repeated, tag = "3")]
+    pub uploads: Vec<AbortUpload>,
 }
 
 /// Changes one setting of a bucket.
@@ -125,7 +132,7 @@ pub struct ChangeBucket {
     #[prost(string, tag = "1")]
     pub name: String,
     /// The setting, as it is from now on.
-    #[prost(oneof = "Setting", tags = "2, 3, 4")]
+    #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6")]
     pub setting: Option<Setting>,
 }
 
@@ -141,6 +148,12 @@ pub enum Setting {
     /// Its tags.
     #[prost(message, tag = "4")]
     Tags(Tags),
+    /// Whether a client has configured its default encryption.
+    #[prost(bool, tag = "5")]
+    EncryptionConfigured(bool),
+    /// Its delete fence, a unique id, unless it has one already.
+    #[prost(message, tag = "6")]
+    DeleteFence(Bytes16),
 }
 
 /// What must be true of a version for a command to be executed. ETags have no quotes.
@@ -162,6 +175,9 @@ pub struct Precondition {
     /// given, the key must still hold the same.
     #[prost(message, optional, tag = "5")]
     pub base_version: Option<Bytes16>,
+    /// The client already knows the id of the new version, so a [`PutVersion`] must not get another one.
+    #[prost(bool, tag = "6")]
+    pub keeps_version_id: bool,
 }
 
 impl Precondition {

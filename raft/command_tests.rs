@@ -40,7 +40,7 @@ fn one_of_each() -> Vec<Command> {
     let upload_id = id(4);
     [
         Kind::CreateBucket(CreateBucket { name: "b".into(), owner: "o".into(), ..CreateBucket::default() }),
-        Kind::DeleteBucket(DeleteBucket { name: "b".into() }),
+        Kind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
         Kind::PutVersion(Box::new(PutVersion {
             bucket: bucket.clone(),
             key: key.clone(),

@@ -5,11 +5,13 @@
 //! - Keys sort by their UTF-8 bytes. Markers are exclusive.
 //! - Keys that share the text between the prefix and the end of the next delimiter form one common prefix, which
 //!   counts as one entry of the page.
-//! - A marker equal to a common prefix has passed all of it. A marker inside one has not, so the common prefix is
-//!   listed if keys after the marker belong to it.
+//! - A marker equal to a common prefix, or inside it, has passed all of it.
 //! - A page says that it is truncated only if at least one more entry exists.
 //!
 //! After the first few, a seek skips the rows behind a common prefix that is already listed.
+//!
+//! Any number of delete markers and tombstones may lie between two entries. A function that takes a [`Cursor`] therefore
+//! works for one [`Turn`], and returns `None` if it must be called again with the same view and arguments.
 //!
 //! Absent here: encoding-type, continuation tokens and their secrecy, limits of max-keys. The protocol handles
 //! them.
@@ -19,7 +21,7 @@ use crate::{
     command::Selector,
     error::corrupt,
     key::{self, Name},
-    kv::Reader,
+    kv::{Reader, Turn},
     read,
     record::{BucketRecord, Bytes16, PartRecord, Record, UploadRecord, VersionRecord},
 };
@@ -84,16 +86,39 @@ pub struct ListedVersion {
 pub enum VersionMarker {
     /// After this version, which may have been deleted since.
     Id(Bytes16),
-    /// After the null version. If that has been deleted, the key's list starts over.
+    /// After the null version. If that has been deleted, the rest of the key's versions is skipped.
     Null,
 }
 
-impl VersionMarker {
-    /// After `version`.
-    pub fn after(version: &VersionRecord) -> Self {
-        if version.null_version { Self::Null } else { Self::Id(version.version_id) }
+/// An unfinished page, between two turns.
+pub struct Cursor<T> {
+    entries: Vec<T>,
+    /// The row at which the next turn starts.
+    resume: Option<Vec<u8>>,
+    /// The length of each turn.
+    turn: Turn,
+}
+
+impl<T> Default for Cursor<T> {
+    fn default() -> Self {
+        Self { entries: Vec::new(), resume: None, turn: Turn::default() }
     }
 }
+
+/// Runs all turns of a listing, for callers that share their thread with no other reads.
+pub fn all_turns<T, P>(mut turn: impl FnMut(&mut Cursor<T>) -> Result<Option<P>>) -> Result<P> {
+    let mut cursor = Cursor::default();
+    loop {
+        if let Some(page) = turn(&mut cursor)? {
+            return Ok(page);
+        }
+    }
+}
+
+/// A page of versions.
+pub type VersionsPage = Page<ListedVersion, (String, Option<VersionMarker>)>;
+/// A page of uploads.
+pub type UploadsPage = Page<UploadRecord, (String, Option<Bytes16>)>;
 
 /// A page of an upload's parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,9 +132,14 @@ pub struct PartsPage {
 }
 
 /// Current objects of a bucket. The next marker is the last entry's key or common prefix.
-pub fn objects(reader: &impl Reader, bucket: &str, query: Query<'_>) -> Result<Page<ListedObject, String>> {
+pub fn objects(
+    reader: &impl Reader,
+    bucket: &str,
+    query: Query<'_>,
+    cursor: &mut Cursor<Listed<ListedObject>>,
+) -> Result<Option<Page<ListedObject, String>>> {
     let walk = Walk { tag: key::TAG_VERSION, bucket, query };
-    let (entries, truncated) = walk.run(reader, walk.after_marker(), |key, older, value| {
+    let page = walk.run(reader, cursor, walk.after_marker(), |key, older, value| {
         if !older.is_empty() {
             return Ok(Step::Skip { same_tail: 0 });
         }
@@ -122,11 +152,12 @@ pub fn objects(reader: &impl Reader, bucket: &str, query: Query<'_>) -> Result<P
         }
         Ok(Step::Take(ListedObject { key: key.to_owned(), version }))
     })?;
+    let Some((entries, truncated)) = page else { return Ok(None) };
     let next = entries.last().filter(|_| truncated).map(|last| match last {
         Listed::Row(object) => object.key.clone(),
         Listed::CommonPrefix(common) => common.clone(),
     });
-    Ok(Page { entries, next })
+    Ok(Some(Page { entries, next }))
 }
 
 /// Versions of a bucket by key, those of one key newest first. With `version` the page starts inside
@@ -136,21 +167,32 @@ pub fn versions(
     bucket: &str,
     query: Query<'_>,
     version: Option<VersionMarker>,
-) -> Result<Page<ListedVersion, (String, Option<VersionMarker>)>> {
+    cursor: &mut Cursor<Listed<ListedVersion>>,
+) -> Result<Option<VersionsPage>> {
     let walk = Walk { tag: key::TAG_VERSION, bucket, query };
     let start = match (version, Name::new(bucket, query.marker)) {
         (Some(marker), Ok(name)) => after_version(reader, name, marker)?,
         _ => walk.after_marker(),
     };
-    let (entries, truncated) = walk.run(reader, start, |key, older, value| {
+    let mut ends_inside_key = false;
+    let page = walk.run(reader, cursor, start, |key, older, value| {
+        ends_inside_key = !older.is_empty();
         let version = VersionRecord::from_row(value)?;
         Ok(Step::Take(ListedVersion { key: key.to_owned(), version, is_latest: older.is_empty() }))
     })?;
+    let Some((entries, truncated)) = page else { return Ok(None) };
     let next = entries.last().filter(|_| truncated).map(|last| match last {
-        Listed::Row(ListedVersion { key, version, .. }) => (key.clone(), Some(VersionMarker::after(version))),
+        Listed::Row(ListedVersion { key, version, is_latest }) => {
+            // Among other versions, `null` would lose its position when it is deleted or replaced. Its id does not.
+            let is_lone_null = version.null_version && *is_latest && !ends_inside_key;
+            (
+                key.clone(),
+                Some(if is_lone_null { VersionMarker::Null } else { VersionMarker::Id(version.version_id) }),
+            )
+        }
         Listed::CommonPrefix(common) => (common.clone(), None),
     });
-    Ok(Page { entries, next })
+    Ok(Some(Page { entries, next }))
 }
 
 /// The first row after that of a version.
@@ -167,7 +209,8 @@ fn after_version(reader: &impl Reader, name: Name<'_>, marker: VersionMarker) ->
         Some(id) if newest.is_some_and(|newest| newest.version_id >= id) => {
             key::prefix_end(&name.version(id))
         }
-        _ => name.newest(),
+        Some(_) => name.newest(),
+        None => key::prefix_end(&name.newest()),
     })
 }
 
@@ -178,24 +221,26 @@ pub fn uploads(
     bucket: &str,
     query: Query<'_>,
     upload: Option<Bytes16>,
-) -> Result<Page<UploadRecord, (String, Option<Bytes16>)>> {
+    cursor: &mut Cursor<Listed<UploadRecord>>,
+) -> Result<Option<UploadsPage>> {
     let walk = Walk { tag: key::TAG_UPLOAD, bucket, query };
     let upload = upload.filter(|_| !engine::canary!("other-uploads-of-a-key-skipped"));
     let start = match (upload, Name::new(bucket, query.marker)) {
         (Some(id), Ok(name)) => key::prefix_end(&name.upload(id)),
         _ => walk.after_marker(),
     };
-    let (entries, truncated) = walk.run(reader, start, |_, tail, value| match tail.len() {
+    let page = walk.run(reader, cursor, start, |_, tail, value| match tail.len() {
         16 => Ok(Step::Take(UploadRecord::from_row(value)?)),
         // Its parts; there may be ten thousand.
         18 => Ok(Step::Skip { same_tail: 16 }),
         _ => Err(corrupt("row key", "not the key of an upload or a part")),
     })?;
+    let Some((entries, truncated)) = page else { return Ok(None) };
     let next = entries.last().filter(|_| truncated).map(|last| match last {
         Listed::Row(upload) => (upload.key.clone(), Some(upload.upload_id)),
         Listed::CommonPrefix(common) => (common.clone(), None),
     });
-    Ok(Page { entries, next })
+    Ok(Some(Page { entries, next }))
 }
 
 /// Parts of an upload after number `after`; `None` if there is no such upload.
@@ -233,8 +278,9 @@ pub fn buckets(
     prefix: &str,
     marker: &str,
     max: usize,
-) -> Result<(Vec<BucketRecord>, bool)> {
-    let mut found = Vec::new();
+    cursor: &mut Cursor<BucketRecord>,
+) -> Result<Option<(Vec<BucketRecord>, bool)>> {
+    let (found, mut turn) = (&mut cursor.entries, cursor.turn);
     let mut truncated = false;
     let mut first = vec![key::TAG_BUCKET];
     first.extend_from_slice(prefix.as_bytes());
@@ -244,7 +290,8 @@ pub fn buckets(
         key::prefix_end(&key::in_bucket(key::TAG_BUCKET, marker))
     };
     if max > 0 && !prefix.contains('\0') {
-        reader.scan(&start.max(first.clone()), &key::prefix_end(&first), &mut |_, value| {
+        let start = cursor.resume.take().unwrap_or_else(|| start.max(first.clone()));
+        cursor.resume = turn.scan(reader, &start, &key::prefix_end(&first), &mut |_, value| {
             if found.len() == max {
                 truncated = true;
                 return Ok(ControlFlow::Break(()));
@@ -253,7 +300,7 @@ pub fn buckets(
             Ok(ControlFlow::Continue(()))
         })?;
     }
-    Ok((found, truncated))
+    Ok(cursor.resume.is_none().then(|| (std::mem::take(found), truncated)))
 }
 
 /// What to do with a row.
@@ -289,24 +336,33 @@ impl Walk<'_> {
     fn run<T>(
         &self,
         reader: &impl Reader,
+        cursor: &mut Cursor<Listed<T>>,
         start: Vec<u8>,
         mut on_row: impl FnMut(&str, &[u8], &[u8]) -> Result<Step<T>>,
-    ) -> Result<(Vec<Listed<T>>, bool)> {
+    ) -> Result<Option<(Vec<Listed<T>>, bool)>> {
         let Query { prefix, delimiter, marker, max } = self.query;
-        let mut entries = Vec::new();
+        let (entries, mut turn) = (&mut cursor.entries, cursor.turn);
         if max == 0 || prefix.contains('\0') || key::check_bucket(self.bucket).is_err() {
-            return Ok((entries, false));
+            return Ok(Some((Vec::new(), false)));
         }
         let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty());
         let mut first = key::in_bucket(self.tag, self.bucket);
         let head = first.len();
         first.extend_from_slice(prefix.as_bytes());
         let end = key::prefix_end(&first);
+        // The length of a key's common prefix.
+        let group_of = |key: &str| {
+            let delimiter = delimiter?;
+            Some(prefix.len() + key.strip_prefix(prefix)?.find(delimiter)? + delimiter.len())
+        };
         // The last common prefix listed, on this page or the one before.
         let passed = if engine::canary!("common-prefix-listed-again") { "" } else { marker };
-        let mut common = passed.to_owned();
+        let mut common = match entries.last() {
+            Some(Listed::CommonPrefix(last)) => last.clone(),
+            _ => passed[..group_of(passed).unwrap_or(0)].to_owned(),
+        };
         let mut truncated = false;
-        let mut from = Some(start.max(first));
+        let mut from = cursor.resume.take().or(Some(start.max(first)));
         while let Some(start) = from.take() {
             let skipped = Cell::new(0);
             let mut skip = |group: &[u8]| {
@@ -317,11 +373,10 @@ impl Walk<'_> {
                 from = Some(key::prefix_end(group));
                 ControlFlow::Break(())
             };
-            reader.scan(&start, &end, &mut |row, value| {
+            cursor.resume = turn.scan(reader, &start, &end, &mut |row, value| {
                 let (key, tail) =
                     key::component(&row[head..]).ok_or(corrupt("row key", "its key is not text"))?;
-                let group =
-                    delimiter.and_then(|d| key[prefix.len()..].find(d).map(|at| prefix.len() + at + d.len()));
+                let group = group_of(key);
                 if let Some(len) = group.filter(|len| common == key[..*len]) {
                     return Ok(skip(&row[..head + len]));
                 }
@@ -344,7 +399,7 @@ impl Walk<'_> {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        Ok((entries, truncated))
+        Ok(cursor.resume.is_none().then(|| (std::mem::take(entries), truncated)))
     }
 }
 

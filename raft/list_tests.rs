@@ -30,7 +30,11 @@ fn keys(list: &[&str]) -> BTreeSet<String> {
 
 /// A page as text, common prefixes in brackets, and the next marker.
 fn page(kv: &MemoryKv, query: Query<'_>) -> (Vec<String>, Option<String>) {
-    let page = objects(&kv.snapshot(), "b", query).unwrap();
+    let page = all_turns(|cursor| {
+        cursor.turn.rows_left = 3;
+        objects(&kv.snapshot(), "b", query, cursor)
+    })
+    .unwrap();
     let text = |entry| match entry {
         Listed::Row(ListedObject { key, .. }) => key,
         Listed::CommonPrefix(common) => format!("[{common}]"),
@@ -52,7 +56,7 @@ fn model(keys: &BTreeSet<String>, query: Query<'_>) -> (Vec<String>, Option<Stri
             Some(len) => (key[..query.prefix.len() + len].to_owned(), true),
             None => (key.clone(), false),
         };
-        let seen = entry.1 && entry.0 == query.marker;
+        let seen = entry.1 && entry.0.as_str() <= query.marker;
         if !seen && entries.last() != Some(&entry) {
             entries.push(entry);
         }
@@ -78,9 +82,9 @@ fn a_delimiter_groups_and_a_page_ends_with_its_marker() {
 }
 
 #[test]
-fn a_marker_inside_a_common_prefix_has_not_seen_it() {
+fn a_marker_inside_a_common_prefix_has_passed_it() {
     let kv = store(&keys(&["d/1", "d/2", "e"]));
-    assert_eq!(page(&kv, query("", "/", "d/1", 9)).0, ["[d/]", "e"]);
+    assert_eq!(page(&kv, query("", "/", "d/1", 9)).0, ["e"]);
     assert_eq!(page(&kv, query("", "/", "d/2", 9)).0, ["e"], "none of its keys follows");
 }
 
@@ -91,7 +95,12 @@ fn pages_that_ask_for_nothing_or_the_impossible_are_empty() {
     assert_eq!(page(&kv, query("a\0", "/", "", 9)), (vec![], None), "no key holds a NUL");
     assert_eq!(page(&kv, query("", "/", "a\0b", 9)).0, ["a\u{1}"], "after a NUL come the longer keys");
     assert_eq!(page(&kv, query("", "/", "zz", 9)), (vec![], None));
-    assert!(objects(&kv.snapshot(), "", query("", "", "", 9)).unwrap().entries.is_empty());
+    assert!(
+        all_turns(|cursor| objects(&kv.snapshot(), "", query("", "", "", 9), cursor))
+            .unwrap()
+            .entries
+            .is_empty()
+    );
 }
 
 /// Counts the rows that a listing looks at.
@@ -102,8 +111,8 @@ impl<R: Reader> Reader for Counting<R> {
         self.0.get(key)
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: &mut crate::kv::Visit<'_>) -> Result<()> {
-        self.0.scan(start, end, &mut |key, value| {
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut crate::kv::Visit<'_>) -> Result<()> {
+        self.0.scan_with_tombstones(start, end, &mut |key, value| {
             self.1.set(self.1.get() + 1);
             visit(key, value)
         })
@@ -114,7 +123,7 @@ impl<R: Reader> Reader for Counting<R> {
 fn a_common_prefix_of_many_keys_is_skipped_not_read() {
     let many: BTreeSet<_> = (0..10).flat_map(|d| (0..1000).map(move |k| format!("{d}/{k:04}"))).collect();
     let reader = Counting(store(&many).snapshot(), Default::default());
-    let page = objects(&reader, "b", query("", "/", "", 1000)).unwrap();
+    let page = all_turns(|cursor| objects(&reader, "b", query("", "/", "", 1000), cursor)).unwrap();
     assert_eq!(page.entries.len(), 10);
     assert!(reader.1.get() <= 10 * (STEPS_BEFORE_SEEK + 2), "{} rows", reader.1.get());
 }
@@ -178,7 +187,11 @@ fn keys_whose_newest_version_is_a_delete_marker_are_not_listed() {
 type Pages = (Vec<String>, Option<(String, Option<VersionMarker>)>);
 
 fn version_page(kv: &MemoryKv, query: Query<'_>, version: Option<VersionMarker>) -> Pages {
-    let page = versions(&kv.snapshot(), "b", query, version).unwrap();
+    let page = all_turns(|cursor| {
+        cursor.turn.rows_left = 1;
+        versions(&kv.snapshot(), "b", query, version, cursor)
+    })
+    .unwrap();
     let text = |entry| match entry {
         Listed::Row(ListedVersion { key, version, is_latest }) => {
             let latest = if is_latest { "*" } else { "" };
@@ -196,7 +209,10 @@ fn versions_are_listed_newest_first_and_pages_may_end_inside_a_key() {
     assert_eq!(version_page(&kv, all, None).0, ["a:f2*", "a:ee", "a:10", "[d/]", "k:9*", "k:8"]);
     let two = query("", "/", "", 2);
     let null = Some(VersionMarker::Null);
-    assert_eq!(version_page(&kv, two, None), (vec!["a:f2*".into(), "a:ee".into()], Some(("a".into(), null))));
+    assert_eq!(
+        version_page(&kv, two, None),
+        (vec!["a:f2*".into(), "a:ee".into()], Some(("a".into(), Some(VersionMarker::Id(id(0xee))))))
+    );
     let next = version_page(&kv, Query { marker: "a", ..two }, null);
     assert_eq!(next, (vec!["a:10".into(), "[d/]".into()], Some(("d/".into(), None))));
     let next = version_page(&kv, Query { marker: "d/", max: 1, ..two }, None);
@@ -216,7 +232,7 @@ fn a_marker_keeps_its_place_after_its_version_is_deleted() {
     let from = |marker| version_page(&kv, query("", "", "a", 9), Some(marker)).0;
     assert_eq!(from(VersionMarker::Id(id(0x30))), ["a:20*", "a:10"]);
     assert_eq!(from(VersionMarker::Id(id(0x18))), ["a:10"]);
-    assert_eq!(from(VersionMarker::Null), ["a:20*", "a:10"], "the list starts again");
+    assert_eq!(from(VersionMarker::Null), [""; 0], "no version is repeated");
 }
 
 /// Uploads (key, id), each with this many parts.
@@ -242,7 +258,7 @@ fn uploads_are_listed_by_key_then_age_without_reading_their_parts() {
     let kv = uploading(&[("a", 2), ("a", 9), ("d/x", 1), ("k", 3)], 500);
     let reader = Counting(kv.snapshot(), Default::default());
     let list = |query: Query<'_>, upload| {
-        let page = uploads(&reader, "b", query, upload).unwrap();
+        let page = all_turns(|cursor| uploads(&reader, "b", query, upload, cursor)).unwrap();
         let text = |entry: Listed<UploadRecord>| match entry {
             Listed::Row(upload) => format!("{}:{}", upload.key, upload.upload_id.to_bytes()[0]),
             Listed::CommonPrefix(common) => format!("[{common}]"),
@@ -290,7 +306,7 @@ fn buckets_are_listed_by_name() {
     }
     kv.write(batch).unwrap();
     let list = |prefix, marker, max| {
-        let (found, more) = buckets(&kv.snapshot(), prefix, marker, max).unwrap();
+        let (found, more) = all_turns(|cursor| buckets(&kv.snapshot(), prefix, marker, max, cursor)).unwrap();
         (found.into_iter().map(|bucket| bucket.name).collect::<Vec<_>>().join(" "), more)
     };
     assert_eq!(list("", "", 9), ("a ab b b-1".into(), false));
@@ -299,4 +315,34 @@ fn buckets_are_listed_by_name() {
     assert_eq!(list("b", "", 9), ("b b-1".into(), false));
     assert_eq!(list("a", "a", 9), ("ab".into(), false));
     assert_eq!(list("", "", 0), (String::new(), false));
+}
+
+/// A single read used to step over all of them, and other reads waited for its thread.
+#[test]
+fn a_turn_is_bounded_over_delete_markers_and_tombstones() {
+    let limit = Turn::default().rows_left;
+    let (kv, mut batch) = (uploading(&[("z", 1)], 0), Batch::default());
+    let marker = VersionRecord { kind: VersionKind::DeleteMarker.into(), ..Default::default() };
+    for number in 0..2 * limit {
+        let (deleted, hidden) = (format!("d{number}"), format!("h{number}"));
+        batch.delete(Name::new("b", &deleted).unwrap().newest());
+        batch.delete(Name::new("b", &deleted).unwrap().upload(id(1)));
+        batch.delete(key::bucket(&deleted).unwrap());
+        batch.delete(key::reclaim((number as u128).to_be_bytes().into()));
+        batch.put(Name::new("b", &hidden).unwrap().newest(), marker.to_row());
+    }
+    batch.put(Name::new("b", "z").unwrap().newest(), VersionRecord::default().to_row());
+    batch.put(key::bucket("z").unwrap(), BucketRecord::default().to_row());
+    kv.write(batch).unwrap();
+    let (reader, one) = (Counting(kv.snapshot(), Default::default()), query("", "/", "", 1));
+    let bounded = || assert!(reader.1.take() <= limit + 1);
+    let found = [
+        all_turns(|at| objects(&reader, "b", one, at).inspect(|_| bounded())).unwrap().entries.len(),
+        all_turns(|at| versions(&reader, "b", one, None, at).inspect(|_| bounded())).unwrap().entries.len(),
+        all_turns(|at| uploads(&reader, "b", one, None, at).inspect(|_| bounded())).unwrap().entries.len(),
+        all_turns(|at| buckets(&reader, "", "", 1, at).inspect(|_| bounded())).unwrap().0.len(),
+    ];
+    assert_eq!(found, [1; 4]);
+    assert!(read::reclaim_queue(&reader, None, limit).unwrap().1.is_some());
+    bounded();
 }

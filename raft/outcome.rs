@@ -47,6 +47,8 @@ pub enum Outcome {
     PreconditionFailed,
     /// Refused: a precondition holds, but another request has written or deleted the object since this one began.
     Conflict,
+    /// Refused: a concurrent write has invalidated the delete fence or the version id of the command. Try again.
+    Overtaken,
     /// Refused: the upload was completed or aborted, or never existed.
     NoSuchUpload,
     /// Refused: this part was not uploaded, or its ETag or checksum differs. 0: the list is empty.

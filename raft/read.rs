@@ -51,7 +51,7 @@ pub(crate) fn version_row(
             older_null_row(reader, name)
         }
         Selector::Null(_) => Ok(newest),
-        // The null version has an id too, which clients never learn.
+        // The null version has an id too, by which clients cannot address it.
         Selector::Id(id) => {
             let found = match newest.filter(|newest| newest.version_id == id) {
                 Some(newest) => Some(newest),
@@ -65,6 +65,27 @@ pub(crate) fn version_row(
 /// The row of a key's newest version.
 pub(crate) fn newest_row(reader: &impl Reader, name: Name<'_>) -> Result<Option<VersionRecord>> {
     record(reader, &name.newest())
+}
+
+/// The row of the next older version of a key. It scans only if `version` has no link to that row.
+pub(crate) fn next_older_row(
+    reader: &impl Reader,
+    name: Name<'_>,
+    version: &VersionRecord,
+) -> Result<Option<VersionRecord>> {
+    if let Some(id) = version.older.filter(|id| *id < version.version_id) {
+        let linked = record(reader, &name.version(id))?;
+        if linked.is_some() || id == Bytes16::default() {
+            return Ok(linked);
+        }
+    }
+    let mut next = None;
+    let start = key::prefix_end(&name.version(version.version_id));
+    reader.scan(&start, &key::prefix_end(&name.newest()), &mut |_, value| {
+        next = Some(VersionRecord::from_row(value)?);
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(next)
 }
 
 /// The row of the null version below newer ones: it was written while its bucket kept none.
@@ -119,16 +140,15 @@ pub fn made_by_upload(
     if engine::canary!("completed-upload-forgotten") {
         return Ok(None);
     }
-    let mut looked_at = 0;
-    let mut found = None;
-    let start = name.newest();
-    reader.scan(&start, &key::prefix_end(&start), &mut |_, value| {
-        found = Some(VersionRecord::from_row(value)?).filter(|version| version.upload_id == Some(upload_id));
-        looked_at += 1;
-        let enough = found.is_some() || looked_at == MAX_VERSIONS_OF_REPEAT;
-        Ok(if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-    })?;
-    found.map(|version| with_blobs(reader, name, version)).transpose()
+    let mut next = newest_row(reader, name)?;
+    for _ in 0..MAX_VERSIONS_OF_REPEAT {
+        let Some(version) = next else { break };
+        if version.upload_id == Some(upload_id) {
+            return with_blobs(reader, name, VersionRecord { newer: None, ..version }).map(Some);
+        }
+        next = next_older_row(reader, name, &version)?;
+    }
+    Ok(None)
 }
 
 /// The latest process of a node that started.
@@ -168,15 +188,24 @@ pub fn encryption(reader: &impl Reader) -> Result<Option<EncryptionRecord>> {
     record(reader, key::ENCRYPTION)
 }
 
-/// Blobs to reclaim, of whole rows after that with the id `after`, until there are `max`.
-pub fn reclaim_queue(reader: &impl Reader, after: Option<Bytes16>, max: usize) -> Result<Vec<Released>> {
-    let mut out = Vec::new();
+/// Blobs to reclaim, of whole rows after that with the id `after`, until `max` blobs and tombstones were read. Also
+/// returns the next `after`, unless the queue has ended.
+pub fn reclaim_queue(
+    reader: &impl Reader,
+    after: Option<Bytes16>,
+    max: usize,
+) -> Result<(Vec<Released>, Option<Bytes16>)> {
+    let (mut out, mut tombstones, mut next) = (Vec::new(), 0, None);
     let start = after.map_or(vec![key::TAG_RECLAIM], |id| key::prefix_end(&key::reclaim(id)));
-    reader.scan(&start, &[key::TAG_RECLAIM + 1], &mut |row, value| {
-        if let RowKey::Reclaim(row) = key::decode(row)? {
+    reader.scan_with_tombstones(&start, &[key::TAG_RECLAIM + 1], &mut |row, value| {
+        let RowKey::Reclaim(row) = key::decode(row)? else { return Ok(ControlFlow::Continue(())) };
+        if value.is_empty() {
+            tombstones += 1;
+        } else {
             out.extend(ReclaimRecord::from_row(value)?.blobs.into_iter().map(|blob| Released { row, blob }));
         }
-        Ok(if out.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        next = (out.len() + tombstones >= max).then_some(row);
+        Ok(if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
-    Ok(out)
+    Ok((out, next))
 }

@@ -173,6 +173,9 @@ impl<'a> Rows<'a> {
         if !(FIRST_KEY..END_OF_KEYS).contains(&&key[..]) || key <= self.last_key {
             return Err(corrupt("its keys do not ascend"));
         }
+        if value.is_empty() {
+            return Err(corrupt("a row has no value"));
+        }
         self.last_key.clone_from(&key);
         Ok(Some((key, value)))
     }
@@ -238,7 +241,7 @@ mod tests {
     #[test]
     fn a_stream_carries_rows_unchanged_and_replaces_the_old_ones() {
         let mark = Mark { last: Some(crate::types::log_id(1, 1, 9)), membership: Default::default() };
-        let from = store(&[(b"cb\0k\0", b"1"), (b"vb\0k\0", b""), (crate::key::APPLIED, &mark.to_row())]);
+        let from = store(&[(b"cb\0k\0", b"1"), (b"vb\0k\0", b"2"), (crate::key::APPLIED, &mark.to_row())]);
         let to = store(&[(b"bold\0", b"x"), (b"cb\0k\0", b"old")]);
         let bytes = exported(&from);
         let accept = |found: &Mark| {

@@ -30,8 +30,8 @@ impl CopySource {
             Some(at) => (&source[..at], &source[at + 1..]),
             None => (source, &source[..0]),
         };
-        // Some clients also encode the first slash.
-        let decoded = uri::decode_str(path, false)?;
+        // Some clients also encode the first slash. As at AWS, `+` is a space.
+        let decoded = uri::decode_str(path, true)?;
         let path = decoded.strip_prefix('/').unwrap_or(&decoded);
         let (bucket, key) =
             path.split_once('/').ok_or_else(|| invalid("The copy source must have the form bucket/key."))?;
@@ -62,7 +62,7 @@ mod tests {
     fn every_form_yields_bucket_key_and_version() {
         let plain = |key: &str| Ok(("bucket".to_string(), key.to_string(), None));
         assert_eq!(of("bucket/k"), plain("k"));
-        assert_eq!(of("/bucket/a%2Fb%20c+d//e"), plain("a/b c+d//e"));
+        assert_eq!(of("/bucket/a%2Fb%20c+d%2B//e"), plain("a/b c d+//e"));
         assert_eq!(of("%2Fbucket%2Fk"), plain("k"));
         assert_eq!(of("bucket//k"), plain("/k"));
         assert_eq!(of("bucket/k?x"), plain("k?x"));

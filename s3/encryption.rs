@@ -88,6 +88,12 @@ impl ClientKey {
         Ok(Some(ClientKey { key: WrappingKey::new(&key), md5: checksum::base64_encode(&md5) }))
     }
 
+    /// The ETag of a body with this MD5. Listings show it without the key, so it must not help to guess the body. It
+    /// differs between objects, but a part that is sent twice gets the same one.
+    pub fn etag(&self, bucket: &str, key: &str, md5: [u8; 16]) -> [u8; 16] {
+        self.key.etag(&[&md5[..], bucket.as_bytes(), &[0], key.as_bytes()].concat())
+    }
+
     /// Tells it from other keys.
     pub fn fingerprint(&self) -> u64 {
         self.key.fingerprint()
@@ -194,7 +200,7 @@ pub fn write_headers_of(version: &VersionRecord, sent: Option<&ClientKey>, respo
     write_headers(key_of(version), sent, response);
 }
 
-/// Writes how the parts of a new upload will be encrypted. `encrypts`: the cluster encrypts.
+/// Writes how a copy or the parts of a new upload will be encrypted. `encrypts`: the cluster encrypts.
 pub fn write_headers_of_upload(encrypts: bool, sent: Option<&ClientKey>, response: &mut ResponseHead<'_>) {
     match sent {
         Some(sent) => write_client_key(sent, response),

@@ -207,6 +207,17 @@ impl S3Error {
         self
     }
 
+    /// Logs the error if it is the server's fault.
+    pub(crate) fn log_if_internal(&self, request_id: &str) {
+        if self.code == Code::InternalError {
+            tracing::error!(
+                request_id,
+                error = self.message(),
+                "an S3 request failed with an internal error"
+            );
+        }
+    }
+
     /// The value of an added field.
     pub fn field_value(&self, name: &str) -> Option<&str> {
         self.detail.as_ref()?.fields.iter().find(|(n, _)| *n == name).map(|(_, v)| v.as_str())

@@ -177,15 +177,16 @@ pub fn parse_http_date(text: &[u8]) -> Option<u64> {
     }
 }
 
-/// Parses ISO 8601 in its extended format, in UTC, with or without a fraction, into milliseconds.
+/// Parses ISO 8601 in its extended format, with a zone and an optional fraction, into milliseconds since 1970.
 pub fn parse_iso8601_ms(text: &[u8]) -> Option<u64> {
-    if text.len() < 20 || text[4] != b'-' || text[7] != b'-' || text[10] != b'T' || text.last() != Some(&b'Z')
-    {
+    if text.len() < 20 || text[4] != b'-' || text[7] != b'-' || text[10] != b'T' {
         return None;
     }
     let unix_s =
         unix(number(&text[..4])?, number(&text[5..7])?, number(&text[8..10])?, clock(&text[11..19])?)?;
-    let ms = match &text[19..text.len() - 1] {
+    let (fraction, zone) = text[19..].split_at(text[19..].iter().position(|byte| b"Z+-".contains(byte))?);
+    let unix_s = unix_s.checked_add_signed(-zone_offset_s(zone)?).filter(|unix_s| *unix_s <= LAST_SECOND)?;
+    let ms = match fraction {
         [] => 0,
         [b'.', digits @ ..]
             if !digits.is_empty() && digits.len() <= 9 && digits.iter().all(u8::is_ascii_digit) =>
@@ -195,6 +196,22 @@ pub fn parse_iso8601_ms(text: &[u8]) -> Option<u64> {
         _ => return None,
     };
     Some(unix_s * 1000 + ms)
+}
+
+/// Parses `Z`, `±hh:mm`, `±hhmm` or `±hh` into seconds ahead of UTC.
+fn zone_offset_s(zone: &[u8]) -> Option<i64> {
+    let (sign, rest) = match zone {
+        b"Z" => return Some(0),
+        [b'+', rest @ ..] => (1, rest),
+        [b'-', rest @ ..] => (-1, rest),
+        _ => return None,
+    };
+    let (hours, minutes) = match *rest {
+        [a, b, b':', c, d] | [a, b, c, d] => (number(&[a, b])?, number(&[c, d])?),
+        [a, b] => (number(&[a, b])?, 0),
+        _ => return None,
+    };
+    (hours < 24 && minutes < 60).then(|| sign * i64::from(hours * 3_600 + minutes * 60))
 }
 
 #[cfg(test)]
@@ -232,7 +249,24 @@ mod tests {
             assert_eq!(parse_http_date(text.as_bytes()), None, "{text}");
         }
         assert_eq!(parse_iso8601_ms(b"2015-10-21T07:28:00.Z"), None);
-        assert_eq!(parse_iso8601_ms(b"2015-10-21T07:28:00+01:00"), None);
+        for zone in ["", ".5", "+", "+1", "+24:00", "+01:60", "+01:00Z", "Z+01:00"] {
+            assert_eq!(parse_iso8601_ms(format!("2015-10-21T07:28:00{zone}").as_bytes()), None, "{zone}");
+        }
+        assert_eq!(parse_iso8601_ms(b"1970-01-01T00:00:00+01:00"), None);
+        assert_eq!(parse_iso8601_ms(b"9999-12-31T23:59:59-01:00"), None);
+    }
+
+    #[test]
+    fn a_retention_in_years_ends_on_the_same_calendar_day() {
+        for day in 0..60_000 {
+            let start = civil(day * 86_400);
+            for years in [1, 4, 7, 100] {
+                let on = |month, day| unix(start.year + years, month, day, (0, 0, 0));
+                let end_s = on(start.month, start.day).or(on(3, 1)).unwrap();
+                let retention = raft::record::DefaultRetention { years, ..Default::default() };
+                assert_eq!(retention.until_ms(day * 86_400_000 + 5), end_s * 1000 + 5, "day {day}");
+            }
+        }
     }
 
     proptest! {

@@ -43,6 +43,12 @@ impl WrappingKey {
         self.fingerprint
     }
 
+    /// A keyed hash of `content`, which only holders of this key can compute.
+    pub fn etag(&self, content: &[u8]) -> [u8; 16] {
+        let hash = self.derive(b"hamster etag", content);
+        std::array::from_fn(|at| hash[at])
+    }
+
     /// What encrypts the key of a blob. Another cluster may have the same master key and a blob with the same id, so the
     /// nonce is random.
     fn cipher_for(&self, blob: DataId) -> Cipher {

@@ -4,11 +4,11 @@ use super::{Change, Session};
 use crate::{
     Error, Result,
     command::{ChangeBucket, CreateBucket, DeleteBucket, Outcome, Setting},
-    key::{self, RowKey},
+    key::{self, Name, RowKey},
     kv::Reader,
     record::{BucketLock, BucketRecord, PartRecord, Record, Versioning},
 };
-use std::{ops::ControlFlow, sync::Arc};
+use std::{collections::BTreeSet, ops::ControlFlow, sync::Arc};
 
 /// Maximum number of upload rows that deleting a bucket removes with it. With more of them, the bucket counts as
 /// not empty: abort uploads first. This bounds the work of one command.
@@ -27,7 +27,9 @@ impl<R: Reader> Session<'_, R> {
         let versioning = if object_lock { Versioning::Enabled } else { Versioning::Unversioned }.into();
         let object_lock = object_lock.then(BucketLock::default);
         let created_ms = self.now_ms;
-        self.put_bucket(BucketRecord { name, created_ms, owner, versioning, object_lock, tags }, changes)
+        let record =
+            BucketRecord { name, created_ms, owner, versioning, object_lock, tags, ..Default::default() };
+        self.put_bucket(record, changes)
     }
 
     pub(super) fn change_bucket(
@@ -52,8 +54,32 @@ impl<R: Reader> Session<'_, R> {
             Setting::ObjectLock(lock) if lock.check().is_err() => return Ok(Outcome::InvalidRecord),
             Setting::ObjectLock(lock) => bucket.object_lock = Some(lock),
             Setting::Tags(tags) => bucket.tags = Some(tags).filter(|tags| !tags.all.is_empty()),
+            Setting::EncryptionConfigured(on) => bucket.encryption_configured = on,
+            Setting::DeleteFence(fence) => bucket.delete_fence = bucket.delete_fence.or(Some(fence)),
         }
         self.put_bucket(bucket, changes)
+    }
+
+    /// Invalidates a running emptiness check, because the bucket gets a version or an upload.
+    pub(super) fn clear_delete_fence(
+        &mut self,
+        bucket: &BucketRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        if bucket.delete_fence.is_some() {
+            self.put_bucket(BucketRecord { delete_fence: None, ..bucket.clone() }, changes)?;
+        }
+        Ok(())
+    }
+
+    fn has_versions(&self, bucket: &str) -> Result<bool> {
+        let versions = key::in_bucket(key::TAG_VERSION, bucket);
+        let mut found = false;
+        self.rows.scan(&versions, &key::prefix_end(&versions), &mut |_, _| {
+            found = true;
+            Ok(ControlFlow::Break(()))
+        })?;
+        Ok(found)
     }
 
     fn put_bucket(&mut self, record: BucketRecord, changes: &mut Vec<Change>) -> Result<Outcome> {
@@ -74,23 +100,22 @@ impl<R: Reader> Session<'_, R> {
     ) -> Result<Outcome> {
         let name = command.name.as_str();
         let Ok(row) = key::bucket(name) else { return Ok(Outcome::InvalidKey) };
-        if self.bucket(name)?.is_none() {
-            return Ok(Outcome::NoSuchBucket);
-        }
-        let versions = key::in_bucket(key::TAG_VERSION, name);
-        let mut empty = true;
-        self.rows.scan(&versions, &key::prefix_end(&versions), &mut |_, _| {
-            empty = false;
-            Ok(ControlFlow::Break(()))
-        })?;
-        if !empty {
-            return Ok(Outcome::BucketNotEmpty);
-        }
-        let uploads = key::in_bucket(key::TAG_UPLOAD, name);
+        let Some(bucket) = self.bucket(name)? else { return Ok(Outcome::NoSuchBucket) };
+        let uploads: BTreeSet<Vec<u8>> = match command.fence {
+            Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::Overtaken),
+            Some(_) => {
+                let named = command.uploads.iter();
+                named
+                    .filter_map(|upload| Some(Name::new(name, &upload.key).ok()?.upload(upload.upload_id)))
+                    .collect()
+            }
+            None if self.has_versions(name)? => return Ok(Outcome::BucketNotEmpty),
+            None => [key::in_bucket(key::TAG_UPLOAD, name)].into(),
+        };
         let mut rows = Vec::new();
         let mut blobs = Vec::new();
         let mut ended = Vec::new();
-        self.rows.scan(&uploads, &key::prefix_end(&uploads), &mut |row, value| {
+        let mut visit = |row: &[u8], value: &[u8]| {
             match key::decode(row)? {
                 RowKey::Part(..) => blobs.push(PartRecord::from_row(value)?.blob),
                 RowKey::Upload(_, upload_id) => ended.push(Change::Upload { upload_id, open: false }),
@@ -99,7 +124,10 @@ impl<R: Reader> Session<'_, R> {
             rows.push(row.to_vec());
             let enough = rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET;
             Ok(if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        })?;
+        };
+        for prefix in &uploads {
+            self.rows.scan(prefix, &key::prefix_end(prefix), &mut visit)?;
+        }
         if rows.len() > MAX_UPLOAD_ROWS_OF_DELETED_BUCKET {
             return Ok(Outcome::BucketNotEmpty);
         }

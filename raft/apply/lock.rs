@@ -8,8 +8,6 @@ use crate::{
     record::{BucketRecord, LockMode, MemberState, ObjectLock, ProcessRecord, Retention, VersionRecord},
 };
 
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-
 impl<R: Reader> Session<'_, R> {
     /// Whether a version must not be deleted.
     pub(super) fn is_protected(&self, version: &VersionRecord, bypasses_governance: bool) -> Result<bool> {
@@ -41,8 +39,7 @@ impl<R: Reader> Session<'_, R> {
         let Some(default) = default.filter(|_| own.is_none_or(|own| own.retention.is_none())) else {
             return own;
         };
-        let days = u64::from(default.days) + 365 * u64::from(default.years);
-        let retention = Some(Retention { mode: default.mode, until_ms: self.now_ms + days * DAY_MS });
+        let retention = Some(Retention { mode: default.mode, until_ms: default.until_ms(self.now_ms) });
         Some(ObjectLock { retention, ..own.unwrap_or_default() })
     }
 

@@ -39,6 +39,7 @@ impl<R: Reader> Session<'_, R> {
         if upload.lock.is_some() && bucket.object_lock.is_none() {
             return Ok(Outcome::NoObjectLock);
         }
+        self.clear_delete_fence(&bucket, changes)?;
         self.rows.put(name.upload(upload.upload_id), upload.to_row());
         changes.push(Change::Upload { upload_id: upload.upload_id, open: true });
         Ok(Outcome::Done)
@@ -257,7 +258,7 @@ fn assemble(
 }
 
 /// The checksum that the chosen parts add up to. An upload that asked for none gets the default one if each part
-/// brought its share; a part that came with a checksum of another algorithm did not.
+/// brought its share; a part that an earlier release stored may lack it.
 fn checksum_of(asked: Option<ChecksumSpec>, chosen: &[&PartRecord]) -> Result<Option<Checksum>, Refused> {
     let spec = asked.unwrap_or(ChecksumSpec::DEFAULT);
     let len = spec.algorithm().map_or(0, ChecksumAlgorithm::value_len);

@@ -29,6 +29,11 @@ impl<R: Reader> Session<'_, R> {
             engine::reach!("condition-failed-at-commit");
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
+        if precondition.is_some_and(|precondition| precondition.keeps_version_id)
+            && !(record.versioning() == Versioning::Enabled && state.precedes(version.version_id))
+        {
+            return Ok(self.refuse(Outcome::Overtaken, &version.blobs, changes));
+        }
         if version.lock.is_some() && record.object_lock.is_none() {
             return Ok(self.refuse(Outcome::NoObjectLock, &version.blobs, changes));
         }

@@ -45,14 +45,14 @@ impl<R: Reader> Reader for Overlay<'_, R> {
         }
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         if start >= end {
             return Ok(());
         }
         let mut over =
             self.changes.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end))).peekable();
         let mut broke = false;
-        self.under.scan(start, end, &mut |key, value| {
+        self.under.scan_with_tombstones(start, end, &mut |key, value| {
             let mut hidden = false;
             while let Some((k, change)) = over.next_if(|(k, _)| k.as_ref() <= key) {
                 hidden = k.as_ref() == key;

@@ -17,7 +17,7 @@ pub(super) type Target<'a> = Option<&'a VersionRecord>;
 
 /// The refusal, if the precondition is not true of the target.
 pub(super) fn refusal(precondition: Option<&Precondition>, target: Target<'_>) -> Option<Outcome> {
-    let Precondition { if_match_any, if_match, if_none_match_any, if_none_match, base_version } =
+    let Precondition { if_match_any, if_match, if_none_match_any, if_none_match, base_version, .. } =
         precondition?;
     if let Some(tag) = target.map(VersionRecord::etag) {
         let matches = *if_match_any || if_match.is_empty() || if_match.contains(&tag);

@@ -9,7 +9,7 @@ use crate::{
     read,
     record::{BlobListRecord, BucketRecord, Bytes16, NullRecord, Record, VersionRecord, Versioning},
 };
-use std::{ops::ControlFlow, sync::Arc};
+use std::sync::Arc;
 
 /// What a command needs to know about a key's version list. Blobs that are apart are not read.
 pub(super) struct KeyState {
@@ -19,6 +19,11 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
+    /// Whether all versions of the key have lower ids.
+    pub(super) fn precedes(&self, id: Bytes16) -> bool {
+        self.newest.as_ref().is_none_or(|newest| newest.version_id < id)
+    }
+
     /// The current object.
     pub(super) fn target(&self) -> Target<'_> {
         self.newest.as_ref().and_then(target_of)
@@ -48,7 +53,7 @@ impl<R: Reader> Session<'_, R> {
         &mut self,
         name: Name<'_>,
         bucket: &BucketRecord,
-        state: KeyState,
+        mut state: KeyState,
         mut version: VersionRecord,
         changes: &mut Vec<Change>,
     ) -> Result<Arc<VersionRecord>> {
@@ -64,7 +69,12 @@ impl<R: Reader> Session<'_, R> {
         version.null_version = versioning != Versioning::Enabled;
         if let Some(null) = &state.older_null {
             self.drop_older(name, null, changes)?;
+            // Its link may have changed.
+            state.newest = read::newest_row(&self.rows, name)?;
         }
+        self.clear_delete_fence(bucket, changes)?;
+        version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
+        version.newer = None;
         if let Some(newest) = &state.newest {
             if engine::canary!("live-blob-reclaimed") {
                 version.blobs.iter().for_each(|blob| self.release(blob, changes));
@@ -76,8 +86,12 @@ impl<R: Reader> Session<'_, R> {
                 version.null_version || engine::canary!("null-replaced-while-versioning-is-on");
             if newest.null_version && replaces_null {
                 self.release_blobs(name, newest, changes)?;
+                version.older = newest.older;
+                self.link_older(name, newest, version.version_id)?;
             } else {
-                self.rows.put(name.version(newest.version_id), newest.to_row());
+                version.older = Some(newest.version_id);
+                let covered = VersionRecord { newer: Some(version.version_id), ..newest.clone() };
+                self.rows.put(name.version(newest.version_id), covered.to_row());
                 if newest.null_version {
                     self.rows.put(name.null(), NullRecord { version_id: newest.version_id }.to_row());
                 }
@@ -145,9 +159,10 @@ impl<R: Reader> Session<'_, R> {
         let mut newest = read::newest_row(&self.rows, name)?;
         if newest.as_ref().is_some_and(|newest| newest.version_id == version.version_id) {
             self.release_blobs(name, version, changes)?;
-            newest = self.uncover(name)?;
+            newest = self.uncover(name, version)?;
         } else {
             self.drop_older(name, version, changes)?;
+            newest = read::newest_row(&self.rows, name)?;
         }
         if newest.is_some() && engine::canary!("uncovered-version-not-announced") {
             return Ok(());
@@ -158,17 +173,10 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Puts the first of a key's older versions, if there is one, in the place of its newest.
-    fn uncover(&mut self, name: Name<'_>) -> Result<Option<VersionRecord>> {
+    fn uncover(&mut self, name: Name<'_>, removed: &VersionRecord) -> Result<Option<VersionRecord>> {
         let newest = name.newest();
-        let mut next: Option<VersionRecord> = None;
-        self.rows.scan(
-            &[&newest[..], &[0]].concat(),
-            &crate::key::prefix_end(&newest),
-            &mut |_, value| {
-                next = Some(VersionRecord::from_row(value)?);
-                Ok(ControlFlow::Break(()))
-            },
-        )?;
+        let next = read::next_older_row(&self.rows, name, removed)?
+            .map(|next| VersionRecord { newer: None, ..next });
         match &next {
             Some(next) => {
                 self.rows.delete(name.version(next.version_id));
@@ -182,7 +190,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(next)
     }
 
-    /// Deletes the row of an older version and releases its blobs.
+    /// Deletes the row of an older version, releases its blobs, and links its neighbours to each other.
     fn drop_older(
         &mut self,
         name: Name<'_>,
@@ -193,6 +201,30 @@ impl<R: Reader> Session<'_, R> {
         self.rows.delete(name.version(version.version_id));
         if version.null_version {
             self.rows.delete(name.null());
+        }
+        let Some(newer_id) = version.newer else { return Ok(()) };
+        // Where linked rows meet unlinked ones, this scans once.
+        let older = read::next_older_row(&self.rows, name, version)?;
+        let older_id = older.as_ref().map(|older| older.version_id).unwrap_or_default();
+        if let Some(older) = older {
+            self.rows.put(name.version(older_id), VersionRecord { newer: Some(newer_id), ..older }.to_row());
+        }
+        for row in [name.version(newer_id), name.newest()] {
+            if let Some(newer) = self.record::<VersionRecord>(&row)?
+                && newer.older == Some(version.version_id)
+            {
+                self.rows.put(row, VersionRecord { older: Some(older_id), ..newer }.to_row());
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Links the version below a replaced one to the replacement.
+    fn link_older(&mut self, name: Name<'_>, replaced: &VersionRecord, replacement: Bytes16) -> Result<()> {
+        let Some(row) = replaced.older.map(|id| name.version(id)) else { return Ok(()) };
+        if let Some(older) = self.record::<VersionRecord>(&row)? {
+            self.rows.put(row, VersionRecord { newer: Some(replacement), ..older }.to_row());
         }
         Ok(())
     }

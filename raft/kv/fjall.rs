@@ -18,6 +18,7 @@ use crate::{
 use ::fjall::{
     Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot,
     compaction::Leveled,
+    compaction::filter::{CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict},
     config::{PinningPolicy, RestartIntervalPolicy},
 };
 use std::{
@@ -68,6 +69,7 @@ impl FjallKv {
             .cache_size(CACHE_BYTES)
             .max_journaling_size(JOURNAL_BYTES)
             .worker_threads(THREADS)
+            .with_compaction_filter_factories(Arc::new(|_| Some(Arc::new(DropTombstones))))
             .open()
             .map_err(store)?;
         let mut generations: Vec<u64> =
@@ -103,10 +105,7 @@ impl FjallKv {
             let mut out = ::fjall::OwnedWriteBatch::with_capacity(self.database.clone(), batch.changes.len());
             for (key, value) in batch.changes {
                 let keyspace = keyspaces.of(&key);
-                match value {
-                    Some(value) => out.insert(keyspace, key, value),
-                    None => out.remove(keyspace, key),
-                }
+                out.insert(keyspace, key, value.unwrap_or_else(Slice::empty));
             }
             // Handed to the system but not synced: it survives kill -9. The write-ahead log covers a crash of the
             // machine.
@@ -135,6 +134,26 @@ impl FjallKv {
     }
 }
 
+/// Drops tombstones when they reach the last level, as fjall does with its own. Those can't be used: its iterators skip
+/// any number of them in a single step.
+struct DropTombstones;
+
+impl Factory for DropTombstones {
+    fn name(&self) -> &str {
+        "drop tombstones"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(DropTombstones)
+    }
+}
+
+impl CompactionFilter for DropTombstones {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, context: &Context) -> CompactionFilterResult {
+        Ok(if context.is_last_level && item.value()?.is_empty() { Verdict::Remove } else { Verdict::Keep })
+    }
+}
+
 /// The name of a keyspace. The first generation has no number.
 fn name_of(keyspace: &str, generation: u64) -> String {
     if generation == 0 { keyspace.to_owned() } else { format!("{keyspace}-{generation}") }
@@ -160,7 +179,7 @@ impl Keyspaces {
     }
 
     fn has_mark(&self) -> Result<bool> {
-        self.others.contains_key(APPLIED).map_err(store)
+        Ok(self.others.get(APPLIED).map_err(store)?.is_some_and(|value| !value.is_empty()))
     }
 
     /// Deletes them. Their files go with the last snapshot that needs them.
@@ -209,8 +228,9 @@ impl Kv for FjallKv {
         let old = self.keyspaces();
         let new = Arc::new(Keyspaces::open(&self.database, old.generation + 1)?);
         if let Err(error) = self.fill(&new, rows) {
-            // If this fails too, the next start does it.
-            let _ = new.delete(&self.database);
+            if let Err(error) = new.delete(&self.database) {
+                tracing::warn!(%error, "cannot delete a partly installed snapshot; the next start deletes it");
+            }
             return Err(error);
         }
         *self.keyspaces.write().unwrap_or_else(PoisonError::into_inner) = new;
@@ -242,10 +262,10 @@ impl FjallSnapshot {
 
 impl Reader for FjallSnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
-        self.snapshot.get(self.keyspaces.of(key), key).map_err(store)
+        Ok(self.snapshot.get(self.keyspaces.of(key), key).map_err(store)?.filter(|value| !value.is_empty()))
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         let Keyspaces { versions, others, .. } = &*self.keyspaces;
         let first: &[u8] = &[TAG_VERSION];
         if !self.scan_in(others, start, end.min(first), visit)? {
@@ -258,6 +278,31 @@ impl Reader for FjallSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_turn_pauses_among_tombstones_until_compaction_drops_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let kv = FjallKv::open(folder.path()).unwrap();
+        for (count, value) in [(101, Some(Slice::from(*b"1"))), (100, None)] {
+            let changes = (0..count).map(|number| ([TAG_VERSION, number].into(), value.clone()));
+            kv.write(Batch { changes: changes.collect() }).unwrap();
+            kv.keyspaces().versions.rotate_memtable_and_wait().unwrap();
+        }
+        let turn = |kv: &FjallKv| {
+            assert_eq!(kv.snapshot().get(&[TAG_VERSION, 0]), Ok(None));
+            let mut rows = 0;
+            let resume = crate::kv::Turn { rows_left: 10 }.scan(&kv.snapshot(), b"v", b"w", &mut |_, _| {
+                rows += 1;
+                Ok(std::ops::ControlFlow::Continue(()))
+            });
+            (rows, resume.unwrap())
+        };
+        assert_eq!(turn(&kv), (0, Some(vec![TAG_VERSION, 10])));
+        kv.keyspaces().versions.major_compact().unwrap();
+        assert_eq!(turn(&kv), (1, None));
+        drop(kv);
+        assert_eq!(FjallKv::open(folder.path()).unwrap().snapshot().get(&[TAG_VERSION, 0]), Ok(None));
+    }
 
     #[test]
     fn after_an_io_error_every_write_is_refused_and_reads_go_on() {

@@ -53,10 +53,7 @@ impl MemoryKv {
 fn change(rows: &mut Arc<Rows>, batch: &Batch) {
     let rows = Arc::make_mut(rows);
     for (key, value) in &batch.changes {
-        match value {
-            Some(value) => drop(rows.insert(key.clone(), value.clone())),
-            None => drop(rows.remove(key)),
-        }
+        rows.insert(key.clone(), value.clone().unwrap_or_else(Slice::empty));
     }
 }
 
@@ -76,6 +73,8 @@ impl Kv for MemoryKv {
 
     fn persist(&self) -> Result<()> {
         let mut state = self.state();
+        // Stands in for compaction.
+        Arc::make_mut(&mut state.rows).retain(|_, value| !value.is_empty());
         state.persisted = state.rows.clone();
         state.pending.clear();
         Ok(())
@@ -98,10 +97,10 @@ pub struct MemorySnapshot {
 
 impl Reader for MemorySnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
-        Ok(self.rows.get(key).cloned())
+        Ok(self.rows.get(key).filter(|value| !value.is_empty()).cloned())
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         if start >= end {
             return Ok(());
         }

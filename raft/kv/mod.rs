@@ -5,6 +5,9 @@
 //! each other only when read through one snapshot. After an I/O error every later write is refused: what reached
 //! the disk is unknown until a restart reads it.
 //!
+//! A deleted row leaves a tombstone until compaction drops it, and scans step over tombstones. A tombstone is stored as
+//! an empty value, which no row has, so that a [`Turn`] can count it and pause there.
+//!
 //! One thread writes; any number read. All calls may block, so they belong on OS threads of their own.
 
 mod fjall;
@@ -30,7 +33,51 @@ pub trait Reader {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>>;
 
     /// Calls `visit` with the rows from `start` (inclusive) to `end` (exclusive), in order, until it breaks.
-    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()>;
+    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+        self.scan_with_tombstones(start, end, &mut |key, value| {
+            if value.is_empty() { Ok(ControlFlow::Continue(())) } else { visit(key, value) }
+        })
+    }
+
+    /// Like [`Reader::scan`], but also visits tombstones, with an empty value. Replicas differ in their tombstones, so
+    /// apply must not use this.
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()>;
+}
+
+/// The work that a long scan may still do before other reads get its thread.
+#[derive(Clone, Copy, Debug)]
+pub struct Turn {
+    /// Rows and tombstones.
+    pub rows_left: usize,
+}
+
+impl Default for Turn {
+    /// Enough for a page of 1,000 keys with a few versions each.
+    fn default() -> Self {
+        Self { rows_left: if cfg!(sim) { 11 } else { 4096 } }
+    }
+}
+
+impl Turn {
+    /// Like [`Reader::scan`]. If the turn ends before the scan does, returns the `start` for the next turn.
+    pub fn scan(
+        &mut self,
+        reader: &impl Reader,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut Visit<'_>,
+    ) -> Result<Option<Vec<u8>>> {
+        let mut resume = None;
+        reader.scan_with_tombstones(start, end, &mut |key, value| {
+            if self.rows_left == 0 {
+                resume = Some(key.to_vec());
+                return Ok(ControlFlow::Break(()));
+            }
+            self.rows_left -= 1;
+            if value.is_empty() { Ok(ControlFlow::Continue(())) } else { visit(key, value) }
+        })?;
+        Ok(resume)
+    }
 }
 
 /// The store.
@@ -60,7 +107,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Sets a row.
+    /// Sets a row. The value must not be empty.
     pub fn put(&mut self, key: impl Into<Slice>, value: impl Into<Slice>) {
         self.changes.push((key.into(), Some(value.into())));
     }

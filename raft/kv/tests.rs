@@ -171,7 +171,7 @@ proptest! {
     #[test]
     fn both_stores_agree_with_a_map(
         batches in prop::collection::vec(
-            prop::collection::vec(("[bcvuz][ab]{0,2}", prop::option::of("[xy]{0,3}")), 0..6), 1..12),
+            prop::collection::vec(("[bcvuz][ab]{0,2}", prop::option::of("[xy]{1,3}")), 0..6), 1..12),
         (start, end) in ("[bcvuz][ab]{0,2}", "[bcvuz][ab]{0,2}"),
     ) {
         let folder = tempfile::tempdir().unwrap();

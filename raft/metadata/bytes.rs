@@ -72,9 +72,10 @@ impl Metadata {
         let _writers = (self.home().writer(), self.0.writers.enter());
         self.home().store(&blob).await.map_err(Error::Bytes)?;
         let outcome = self.propose(kind, Some(OUTCOME_PATIENCE)).await;
-        if is_not_proposed(&outcome) {
-            // If this delete fails, the sweep finds the blob.
-            let _ = self.home().delete(&[data_id]).await;
+        if is_not_proposed(&outcome)
+            && let Err(error) = self.home().delete(&[data_id]).await
+        {
+            tracing::warn!(%error, "cannot delete the blob of a refused write; orphan collection will delete it");
         }
         outcome
     }

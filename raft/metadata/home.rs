@@ -224,7 +224,10 @@ impl Metadata {
             // The outcomes of everything that was executed here have come once this returns.
             match self.read_store(move |view| read::process(view, node)).await {
                 Ok((_, process)) => break process.unwrap_or_default(),
-                Err(_) => sleep(Duration::from_secs(1)).await,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot resolve pending commands after a snapshot; retrying");
+                    sleep(Duration::from_secs(1)).await;
+                }
             }
         };
         let is_lost = |id: &Bytes16, _: &mut PendingCommand| {

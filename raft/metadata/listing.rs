@@ -3,7 +3,7 @@
 use super::Metadata;
 use crate::Result;
 use crate::key::Name;
-use crate::list::{self, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker};
+use crate::list::{self, Cursor, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker};
 use crate::record::{BucketRecord, Bytes16, UploadRecord};
 
 /// What a listing of a bucket's keys asks for; see [`Query`].
@@ -34,8 +34,8 @@ impl Metadata {
     /// # Errors
     /// The store can't be read.
     pub async fn list_objects(&self, query: ListQuery) -> Result<Page<ListedObject, String>> {
-        let read = move |view: &super::reads::View<'_>| list::objects(view, &query.bucket, query.borrowed());
-        Ok(self.read_store(read).await?.1)
+        let mut cursor = Cursor::default();
+        self.scan_store(move |view| list::objects(view, &query.bucket, query.borrowed(), &mut cursor)).await
     }
 
     /// Versions; see [`list::versions`].
@@ -47,10 +47,11 @@ impl Metadata {
         query: ListQuery,
         version: Option<VersionMarker>,
     ) -> Result<Page<ListedVersion, (String, Option<VersionMarker>)>> {
-        let read = move |view: &super::reads::View<'_>| {
-            list::versions(view, &query.bucket, query.borrowed(), version)
-        };
-        Ok(self.read_store(read).await?.1)
+        let mut cursor = Cursor::default();
+        self.scan_store(move |view| {
+            list::versions(view, &query.bucket, query.borrowed(), version, &mut cursor)
+        })
+        .await
     }
 
     /// Uploads in progress; see [`list::uploads`].
@@ -62,9 +63,9 @@ impl Metadata {
         query: ListQuery,
         upload: Option<Bytes16>,
     ) -> Result<Page<UploadRecord, (String, Option<Bytes16>)>> {
-        let read =
-            move |view: &super::reads::View<'_>| list::uploads(view, &query.bucket, query.borrowed(), upload);
-        Ok(self.read_store(read).await?.1)
+        let mut cursor = Cursor::default();
+        self.scan_store(move |view| list::uploads(view, &query.bucket, query.borrowed(), upload, &mut cursor))
+            .await
     }
 
     /// Parts of an upload after number `after`; `None` if there is no such upload; see [`list::parts`].
@@ -80,10 +81,10 @@ impl Metadata {
         max: usize,
     ) -> Result<Option<PartsPage>> {
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
-        let read = move |view: &super::reads::View<'_>| {
-            list::parts(view, Name::new(&bucket, &key)?, upload_id, after, max)
-        };
-        Ok(self.read_store(read).await?.1)
+        self.scan_store(move |view| {
+            list::parts(view, Name::new(&bucket, &key)?, upload_id, after, max).map(Some)
+        })
+        .await
     }
 
     /// Buckets whose names start with `prefix`, after `marker`, and whether there are more; see
@@ -98,7 +99,7 @@ impl Metadata {
         max: usize,
     ) -> Result<(Vec<BucketRecord>, bool)> {
         let (prefix, marker) = (prefix.to_owned(), marker.to_owned());
-        let read = move |view: &super::reads::View<'_>| list::buckets(view, &prefix, &marker, max);
-        Ok(self.read_store(read).await?.1)
+        let mut cursor = Cursor::default();
+        self.scan_store(move |view| list::buckets(view, &prefix, &marker, max, &mut cursor)).await
     }
 }

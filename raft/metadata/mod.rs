@@ -9,6 +9,7 @@
 
 mod bytes;
 pub mod cache;
+mod delete_bucket;
 mod freshness;
 mod home;
 mod listing;
@@ -353,8 +354,8 @@ impl Metadata {
     /// # Errors
     /// This node can't find out.
     pub async fn processes(&self) -> Result<BTreeMap<u16, u32>> {
-        let read = |view: &reads::View<'_>| Ok((read::processes(view)?, read::members(view)?));
-        let (mut processes, members) = self.read_store(read).await?.1;
+        let read = |view: &reads::View<'_>| Ok(Some((read::processes(view)?, read::members(view)?)));
+        let (mut processes, members) = self.scan_store(read).await?;
         let removed = members.iter().filter(|member| member.record.state() == MemberState::Removed);
         removed.for_each(|member| {
             processes.remove(&member.number);
@@ -450,6 +451,16 @@ impl Metadata {
         self.read_seen(read).await
     }
 
+    /// Like [`Metadata::read_store`] for a scan; see [`Readers::scan`].
+    async fn scan_store<T: Send + 'static>(
+        &self,
+        turn: impl FnMut(&reads::View<'_>) -> Result<Option<T>> + Send + 'static,
+    ) -> Result<T> {
+        self.catch_up().await?;
+        let found = self.0.readers.scan(turn).await?;
+        self.publish(found).await
+    }
+
     /// Reads the store as far as this node has seen the log, then waits until every core knows at least as much as was
     /// read. Otherwise a version seen here could be missing in the next answer, from a core that apply's update has not
     /// reached yet.
@@ -458,6 +469,11 @@ impl Metadata {
         read: impl FnOnce(&reads::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
         let found = self.0.readers.read(read).await?;
+        self.publish(found).await
+    }
+
+    /// Returns the result of a read once every core knows at least as much.
+    async fn publish<T>(&self, found: T) -> Result<T> {
         if !engine::canary!("reads-do-not-wait") {
             self.seen_by_all().await?;
         }
@@ -489,9 +505,11 @@ impl Metadata {
     /// # Errors
     /// No key can have this name, or the store can't be read.
     pub async fn upload_state(&self, bucket: &str, key: &str, id: Bytes16) -> Result<Option<UploadState>> {
+        if let Some(upload) = self.upload(bucket, key, id).await? {
+            return Ok(Some(UploadState::Open(Arc::unwrap_or_clone(upload))));
+        }
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
-        let read = move |view: &reads::View<'_>| read::upload_state(view, Name::new(&bucket, &key)?, id);
-        Ok(self.read_store(read).await?.1)
+        self.scan_store(move |view| read::upload_state(view, Name::new(&bucket, &key)?, id).map(Some)).await
     }
 
     /// What this part has done.

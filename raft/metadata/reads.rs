@@ -1,5 +1,9 @@
 //! Reads of the store: requests from the cores, which threads that may block answer.
+//!
+//! Point reads, the scans of clients and the scans of background jobs each have their own queue and threads, so none of
+//! them waits behind another kind. A long scan goes to the back of its queue after each [`crate::kv::Turn`].
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use engine::io::{preemption_point, spawn_worker};
@@ -9,9 +13,7 @@ use crate::applier::Mark;
 use crate::kv::{Kv, Reader, Slice, Visit};
 use crate::{Error, Result};
 
-/// Number of reader threads.
-const THREADS: usize = 2;
-/// Maximum number of queued reads; further ones wait for room.
+/// Maximum number of reads in each queue; further ones wait for room.
 const QUEUE: usize = if cfg!(sim) { 4 } else { 1024 };
 
 /// A consistent view of a store of any kind.
@@ -22,39 +24,38 @@ impl Reader for View<'_> {
         self.0.get(key)
     }
 
-    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
-        self.0.scan(start, end, visit)
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+        self.0.scan_with_tombstones(start, end, visit)
     }
 }
 
-type Job = Box<dyn FnOnce(&View<'_>) + Send>;
+type Snapshot = Box<dyn Reader + Send>;
+
+/// A read, which is given a snapshot taken when it leaves the queue.
+type Job = Box<dyn FnOnce(Snapshot) + Send>;
 
 /// The reader threads, seen from a core.
 #[derive(Clone)]
-pub struct Readers(flume::Sender<Job>);
+pub struct Readers {
+    point: Pool,
+    scans: Pool,
+    background: Pool,
+}
 
 /// Starts the threads over a store.
 ///
 /// # Errors
 /// No thread can be started.
 pub fn start<K: Kv>(kv: Arc<K>) -> Result<Readers> {
-    let (jobs, queue) = flume::bounded::<Job>(QUEUE);
-    for number in 0..THREADS {
-        let (kv, queue) = (kv.clone(), queue.clone());
-        let run = async move || {
-            while let Ok(job) = queue.recv_async().await {
-                preemption_point().await;
-                job(&View(&kv.snapshot()));
-            }
-        };
-        spawn_worker(&format!("read-{number}"), run)
-            .map_err(|error| Error::Store(format!("can't start a reader thread: {error}")))?;
-    }
-    Ok(Readers(jobs))
+    Ok(Readers {
+        point: Pool::start(&kv, "read", 2)?,
+        scans: Pool::start(&kv, "scan", 2)?,
+        background: Pool::start(&kv, "job-scan", 1)?,
+    })
 }
 
 impl Readers {
-    /// Runs `read` on a view taken after this call. Also returns the log index up to which the view goes.
+    /// Runs a read of a few rows on a view taken after this call. Also returns the log index up to which the view goes.
     ///
     /// # Errors
     /// What `read` failed with, or the threads have ended.
@@ -62,21 +63,129 @@ impl Readers {
         &self,
         read: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
-        let (reply, answer) = oneshot::channel();
-        let job: Job = Box::new(move |view| {
-            let indexed = || {
-                let index = Mark::read(view)?.last.map_or(0, |id| id.index);
-                Ok((index, read(view)?))
+        let indexed = move |snapshot: Snapshot| {
+            let view = View(&*snapshot);
+            Ok((Mark::read(&view)?.last.map_or(0, |id| id.index), read(&view)?))
+        };
+        self.point.run(indexed).await
+    }
+
+    /// Runs the turns of a client's scan until one returns a value. All turns see the same view, taken after this call.
+    ///
+    /// # Errors
+    /// What a turn failed with, or the threads have ended.
+    pub async fn scan<T: Send + 'static>(
+        &self,
+        mut turn: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
+    ) -> Result<T> {
+        let mut held: Option<Snapshot> = None;
+        loop {
+            let next = move |fresh| {
+                let snapshot = held.unwrap_or(fresh);
+                Ok(match turn(&View(&*snapshot))? {
+                    Some(found) => ControlFlow::Break(found),
+                    None => ControlFlow::Continue((turn, Some(snapshot))),
+                })
             };
-            let _ = reply.send(indexed());
+            (turn, held) = match self.scans.run(next).await? {
+                ControlFlow::Break(found) => return Ok(found),
+                ControlFlow::Continue(paused) => paused,
+            };
+        }
+    }
+
+    /// Runs one turn of a background job's scan on a view taken after this call.
+    ///
+    /// # Errors
+    /// What `turn` failed with, or the thread has ended.
+    pub async fn background<T: Send + 'static>(
+        &self,
+        turn: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.background.run(move |snapshot| turn(&View(&*snapshot))).await
+    }
+
+    /// Reads that are waiting now.
+    pub fn depth(&self) -> usize {
+        self.point.0.len() + self.scans.0.len() + self.background.0.len()
+    }
+}
+
+/// A queue and the threads that serve it.
+#[derive(Clone)]
+struct Pool(flume::Sender<Job>);
+
+impl Pool {
+    fn start<K: Kv>(kv: &Arc<K>, name: &str, threads: usize) -> Result<Pool> {
+        let (jobs, queue) = flume::bounded::<Job>(QUEUE);
+        for number in 0..threads {
+            let (kv, queue) = (kv.clone(), queue.clone());
+            let run = async move || {
+                while let Ok(job) = queue.recv_async().await {
+                    preemption_point().await;
+                    job(Box::new(kv.snapshot()));
+                }
+            };
+            spawn_worker(&format!("{name}-{number}"), run)
+                .map_err(|error| Error::Store(format!("can't start a reader thread: {error}")))?;
+        }
+        Ok(Pool(jobs))
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(Snapshot) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (reply, answer) = oneshot::channel();
+        let job: Job = Box::new(move |snapshot| {
+            if let Err(Err(error)) = reply.send(read(snapshot)) {
+                tracing::warn!(%error, "a metadata read failed after its request was cancelled");
+            }
         });
         let stopping = Error::Unavailable("the node is stopping");
         self.0.send_async(job).await.map_err(|_| stopping.clone())?;
         answer.await.map_err(|_| stopping)?
     }
+}
 
-    /// Reads that are waiting now.
-    pub fn depth(&self) -> usize {
-        self.0.len()
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use engine::io::{block_on, spawn, timeout};
+
+    use super::*;
+    use crate::kv::{Batch, MemoryKv};
+
+    #[test]
+    fn a_point_read_does_not_wait_for_scans_and_a_scan_keeps_its_view() {
+        let kv = Arc::new(MemoryKv::new());
+        let readers = start(kv.clone()).unwrap();
+        let test = async {
+            let ((began, running), (release, blocked)) = (flume::unbounded(), flume::unbounded::<()>());
+            let scans = [(); 2].map(|()| {
+                let (readers, mut gate) = (readers.clone(), Some((began.clone(), blocked.clone())));
+                let turn = move |view: &View<'_>| {
+                    let Some((began, blocked)) = gate.take() else { return view.get(b"k").map(Some) };
+                    began.send(()).unwrap();
+                    blocked.recv().unwrap_err();
+                    Ok(None)
+                };
+                spawn(async move { readers.scan(turn).await })
+            });
+            for _ in &scans {
+                running.recv_async().await.unwrap();
+            }
+            let mut batch = Batch::default();
+            batch.put(*b"k", *b"1");
+            kv.write(batch).unwrap();
+            assert!(readers.read(|view| view.get(b"k")).await.unwrap().1.is_some());
+            assert!(readers.background(|view| view.get(b"k")).await.unwrap().is_some());
+            drop(release);
+            for scan in scans {
+                assert_eq!(scan.await, Some(Ok(None)));
+            }
+        };
+        block_on(timeout(Duration::from_secs(60), test)).unwrap().unwrap();
     }
 }

@@ -102,7 +102,10 @@ impl Metadata {
     async fn reclaim_loop(self, reclaimer: Reclaimer) {
         self.0.reclaim.more_in_store.set(true);
         loop {
-            if self.0.reclaim.more_in_store.replace(false) && self.reclaim_left(&reclaimer).await.is_err() {
+            if self.0.reclaim.more_in_store.replace(false)
+                && let Err(error) = self.reclaim_left(&reclaimer).await
+            {
+                tracing::warn!(%error, "cannot process the stored reclaim queue; retrying");
                 self.0.reclaim.more_in_store.set(true);
                 sleep(PAUSE).await;
                 continue;
@@ -113,7 +116,10 @@ impl Metadata {
                 let count = blobs.len().min(BATCH);
                 blobs.drain(..count).collect()
             };
-            if !batch.is_empty() && self.reclaim(batch, &reclaimer).await.is_err() {
+            if !batch.is_empty()
+                && let Err(error) = self.reclaim(batch, &reclaimer).await
+            {
+                tracing::warn!(%error, "cannot reclaim the space of deleted blobs; retrying");
                 self.0.reclaim.more_in_store.set(true);
                 sleep(PAUSE).await;
             }
@@ -121,23 +127,22 @@ impl Metadata {
     }
 
     /// The next blobs in the store's queue, after those of a row.
-    async fn queued_in_store(&self, after: Option<Bytes16>) -> Result<Vec<Released>> {
-        let (_, queued) = self.0.readers.read(move |view| read::reclaim_queue(view, after, BATCH)).await?;
-        Ok(queued)
+    async fn queued_in_store(&self, after: Option<Bytes16>) -> Result<(Vec<Released>, Option<Bytes16>)> {
+        self.0.readers.background(move |view| read::reclaim_queue(view, after, BATCH)).await
     }
 
     /// Reclaims what the store's queue holds for this core.
     async fn reclaim_left(&self, reclaimer: &Reclaimer) -> Result<()> {
         let mut after = None;
         loop {
-            let found = self.queued_in_store(after).await?;
-            let Some(last) = found.last() else { return Ok(()) };
-            after = Some(last.row);
+            let (found, next) = self.queued_in_store(after).await?;
             let mine: Vec<_> = found.into_iter().filter(|released| self.is_mine(&released.blob)).collect();
             if !mine.is_empty() {
                 engine::reach!("reclaim-queue-refilled-from-the-store");
                 self.reclaim(mine, reclaimer).await?;
             }
+            let Some(row) = next else { return Ok(()) };
+            after = Some(row);
         }
     }
 
@@ -178,7 +183,7 @@ impl Metadata {
         let mut start = vec![if engine::canary!("live-parts-swept") { TAG_VERSION } else { TAG_UPLOAD }];
         loop {
             let from = start.clone();
-            let (_, (blobs, next)) = self.0.readers.read(move |view| named_blobs(view, &from)).await?;
+            let (blobs, next) = self.0.readers.background(move |view| named_blobs(view, &from)).await?;
             if !blobs.is_empty() {
                 visit(blobs).await;
             }
@@ -202,11 +207,11 @@ impl Metadata {
         self.all_blobs(named).await?;
         let mut after = None;
         loop {
-            let queued = self.queued_in_store(after).await?;
-            let Some(last) = queued.last() else { return Ok(()) };
-            after = Some(last.row);
+            let (queued, next) = self.queued_in_store(after).await?;
             let here = queued.iter().filter(|released| released.blob.is_held_by(node));
             visit(here.map(|Released { blob, .. }| place(blob.data_id, blob.partition, 0)).collect()).await;
+            let Some(row) = next else { return Ok(()) };
+            after = Some(row);
         }
     }
 }
@@ -219,33 +224,30 @@ fn named_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<NamedBlob>, Op
     let mut blobs = Vec::new();
     let mut add = |row: &[u8], found: Vec<BlobRecord>| {
         blobs.extend(found.into_iter().map(|blob| (row.to_vec(), blob)));
+        blobs.len()
     };
     let seen_last = start.split_last().map(|(_, last)| decode(last));
     if let Some(Ok(RowKey::Newest(name) | RowKey::Version(name, _))) = seen_last {
         // This key's newest version may be one that was older, in a row from `start` on, when the last scan ended.
         add(&name.newest(), read::newest_row(reader, name)?.unwrap_or_default().blobs);
     }
-    let mut last = Vec::new();
-    let mut rows = 0;
-    reader.scan(start, &[TAG_BLOB_LIST + 1], &mut |key, value| {
-        match decode(key)? {
-            RowKey::Part(..) => add(key, vec![PartRecord::from_row(value)?.blob]),
-            RowKey::Newest(_) | RowKey::Version(..) => add(key, VersionRecord::from_row(value)?.blobs),
-            RowKey::BlobList(..) => add(key, BlobListRecord::from_row(value)?.blobs),
-            _ => {}
-        }
+    let (mut rows, mut next) = (0, None);
+    reader.scan_with_tombstones(start, &[TAG_BLOB_LIST + 1], &mut |key, value| {
+        let found = match decode(key)? {
+            _ if value.is_empty() => Vec::new(),
+            RowKey::Part(..) => vec![PartRecord::from_row(value)?.blob],
+            RowKey::Newest(_) | RowKey::Version(..) => VersionRecord::from_row(value)?.blobs,
+            RowKey::BlobList(..) => BlobListRecord::from_row(value)?.blobs,
+            _ => Vec::new(),
+        };
         rows += 1;
-        if rows < BATCH {
+        if add(key, found).max(rows) < BATCH {
             return Ok(ControlFlow::Continue(()));
         }
-        last = key.to_vec();
+        // The next possible row: this key and a zero byte.
+        next = Some([key, &[0]].concat());
         Ok(ControlFlow::Break(()))
     })?;
-    // The next possible row: the last key and a zero byte.
-    let next = (rows == BATCH).then(|| {
-        last.push(0);
-        last
-    });
     Ok((blobs, next))
 }
 
@@ -258,6 +260,15 @@ mod tests {
     use super::*;
     use crate::key::Name;
     use crate::kv::{Batch, Kv, MemoryKv};
+
+    #[test]
+    fn a_job_scan_pauses_among_tombstones() {
+        let (kv, mut batch) = (MemoryKv::new(), Batch::default());
+        (0..=BATCH).for_each(|key| batch.delete(Name::new("b", &key.to_string()).expect("a name").newest()));
+        kv.write(batch).expect("writes");
+        let next = named_blobs(&kv.snapshot(), &[TAG_UPLOAD]).expect("reads").1.expect("pauses");
+        assert_eq!(named_blobs(&kv.snapshot(), &next), Ok((Vec::new(), None)));
+    }
 
     /// The sweep deletes what it does not see. Here the newest version was deleted while it paused.
     #[test]

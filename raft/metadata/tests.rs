@@ -331,7 +331,11 @@ fn released_blobs_are_reclaimed_and_forgotten() {
                 }
                 assert_eq!(*deleted.borrow(), [id(10)]);
                 loop {
-                    let left = metadata.0.readers.read(|view| read::reclaim_queue(view, None, 10)).await;
+                    let left = metadata
+                        .0
+                        .readers
+                        .read(|view| Ok(read::reclaim_queue(view, None, usize::MAX)?.0))
+                        .await;
                     if left.expect("reads").1.is_empty() {
                         break;
                     }
@@ -373,7 +377,11 @@ fn blobs_released_while_the_store_s_queue_is_worked_off_are_reclaimed_too() {
                     })
                 }));
                 let left = async || {
-                    let queue = metadata.0.readers.read(|view| read::reclaim_queue(view, None, 100)).await;
+                    let queue = metadata
+                        .0
+                        .readers
+                        .read(|view| Ok(read::reclaim_queue(view, None, usize::MAX)?.0))
+                        .await;
                     queue.expect("reads").1.len()
                 };
                 let all = async {
@@ -522,7 +530,7 @@ fn refusals_of_a_command_are_outcomes_and_a_bad_name_is_an_error() {
                 let again = metadata.commit(create_bucket()).await.expect("commits");
                 assert_eq!(again, Outcome::BucketAlreadyExists { same_owner: true });
                 metadata.commit(put("k", 10)).await.expect("commits");
-                let delete = DeleteBucket { name: "b".to_owned() };
+                let delete = DeleteBucket { name: "b".to_owned(), ..Default::default() };
                 let delete = || Kind::DeleteBucket(delete.clone());
                 assert_eq!(metadata.commit(delete()).await.expect("commits"), Outcome::BucketNotEmpty);
                 let delete_object = DeleteVersion {

@@ -1,6 +1,6 @@
 //! The `b/` row.
 
-use super::{BucketLock, Record, Tags};
+use super::{BucketLock, Bytes16, Record, Tags};
 
 /// Whether a bucket keeps replaced versions. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
@@ -35,6 +35,12 @@ pub struct BucketRecord {
     /// Its tags.
     #[prost(message, optional, tag = "6")]
     pub tags: Option<Tags>,
+    /// PutBucketEncryption was called, and DeleteBucketEncryption not since.
+    #[prost(bool, tag = "7")]
+    pub encryption_configured: bool,
+    /// Set before the emptiness check of a DeleteBucket. Any new version or upload clears it.
+    #[prost(message, optional, tag = "8")]
+    pub delete_fence: Option<Bytes16>,
 }
 
 impl Record for BucketRecord {

@@ -49,9 +49,25 @@ pub struct DefaultRetention {
     /// Its length in days; 0 if it is in years.
     #[prost(uint32, tag = "2")]
     pub days: u32,
-    /// Its length in years of 365 days; 0 if it is in days.
+    /// Its length in calendar years; 0 if it is in days.
     #[prost(uint32, tag = "3")]
     pub years: u32,
+}
+
+impl DefaultRetention {
+    /// When a retention ends that starts at `start_ms`, milliseconds since 1970. Years that start on 29 February end on
+    /// 1 March, unless they end in a leap year.
+    pub fn until_ms(&self, start_ms: u64) -> u64 {
+        const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+        /// Days from 0000-03-01 to 1970-01-01. Years are counted from 1 March, so that the leap day comes last.
+        const EPOCH_DAY: u64 = 719_468;
+        let first_day = |year: u64| 365 * year + year / 4 - year / 100 + year / 400;
+        let day = start_ms / DAY_MS + EPOCH_DAY;
+        let estimate = day * 400 / first_day(400);
+        let year = estimate + u64::from(first_day(estimate + 1) <= day);
+        let days = first_day(year + u64::from(self.years)) - first_day(year) + u64::from(self.days);
+        start_ms.saturating_add(days.saturating_mul(DAY_MS))
+    }
 }
 
 /// The Object Lock of a bucket, which has versioning on from then on.

@@ -15,7 +15,7 @@ pub enum VersionKind {
 /// One version of a key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct VersionRecord {
-    /// Its id (UUIDv7), as in the row's key. The null version has one too, which clients never see.
+    /// Its id (UUIDv7), as in the row's key. The null version has one too, which clients see only as a list marker.
     #[prost(message, required, tag = "1")]
     pub version_id: Bytes16,
     /// Clients know it as `null`: it was written while the bucket did not keep versions. Apply decides this.
@@ -30,7 +30,7 @@ pub struct VersionRecord {
     /// Bytes of the object: the sum of its blobs' sizes.
     #[prost(uint64, tag = "5")]
     pub size: u64,
-    /// The body's MD5; for a multipart object the MD5 of its parts' MD5s.
+    /// The body's MD5; for a multipart object the MD5 of its parts' MD5s. With SSE-C, a keyed hash replaces each MD5.
     #[prost(message, required, tag = "6")]
     pub md5: Bytes16,
     /// How many parts it was uploaded in; 0 for a PUT.
@@ -63,6 +63,13 @@ pub struct VersionRecord {
     /// Its tags.
     #[prost(message, optional, tag = "17")]
     pub tags: Option<Tags>,
+    /// The id of the key's next older version, or all zeros if there is none, so that apply finds it without stepping over
+    /// tombstones. `None` if the row was written in an unversioned bucket, or before this field existed.
+    #[prost(message, optional, tag = "18")]
+    pub older: Option<Bytes16>,
+    /// The id of the next newer version. `None` for the newest, and in rows written before this field existed.
+    #[prost(message, optional, tag = "19")]
+    pub newer: Option<Bytes16>,
 }
 
 impl VersionRecord {

@@ -192,11 +192,17 @@ impl Wal {
         spawn(async move {
             let result = wal.prepare().await;
             wal.0.preparing.set(false);
-            wal.0.starved.set(false);
+            let was_starved = wal.0.starved.replace(false);
             match result {
                 // Room may come back; whoever needs the segment tries again.
-                Err(error) if error.kind() == io::ErrorKind::StorageFull => wal.0.starved.set(true),
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    if !was_starved {
+                        tracing::error!(%error, "cannot create a Raft log segment; free some disk space");
+                    }
+                    wal.0.starved.set(true);
+                }
                 Err(error) => wal.fail(&format!("log segment: {error}")),
+                Ok(()) if was_starved => tracing::info!("the Raft log has disk space again"),
                 Ok(()) => {}
             }
             wal.0.prepared.notify();

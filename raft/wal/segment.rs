@@ -137,7 +137,11 @@ pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<Blank> 
     };
     if let Err(error) = filled.await {
         // A half-made segment must not occupy what little room there is.
-        let _ = remove_file(&draft).await;
+        if let Err(error) = remove_file(&draft).await
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, path = %draft.display(), "cannot remove an unfinished Raft log segment");
+        }
         return Err(error);
     }
     rename(&draft, &path(directory, id)).await?;

@@ -40,7 +40,10 @@ async fn accept(service: Rc<Service>, listener: Listener) {
             }
             Err(error)
                 if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) => {}
-            Err(_) => io::sleep(PAUSE_AFTER_ERROR).await,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept an S3 connection; retrying");
+                io::sleep(PAUSE_AFTER_ERROR).await;
+            }
         }
         io::yield_if_needed().await;
     }

@@ -1,7 +1,7 @@
 //! Replies that begin before their work is done, so that a client that would otherwise wait a minute for the first byte
 //! does not repeat a request that is still running.
 //!
-//! AWS, "CopyObject", "UploadPartCopy" and "CompleteMultipartUpload": the reply begins with 200, white space follows as
+//! AWS, "CopyObject" and "UploadPartCopy": the reply begins with 200, white space follows as
 //! a keepalive while the work goes on, and then comes the document, or an `<Error>` for which the client must check.
 //! Short work keeps its proper status.
 
@@ -17,7 +17,6 @@ use crate::error::{Code, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
 use crate::limits::{DEFERRED_AFTER, WHITE_SPACE_INTERVAL};
-use crate::operation::Operation;
 use crate::service::{RequestId, Service};
 use crate::xml::write::DECLARATION;
 
@@ -40,6 +39,8 @@ pub(crate) struct Deferral {
     request_id: RequestId,
     since: Instant,
     state: State,
+    /// The header lines of the operation, for a reply that begins early.
+    headers: Vec<u8>,
     /// HTTP/1.0 has no chunks: the end of the connection ends the document.
     chunked: bool,
     close: bool,
@@ -52,17 +53,31 @@ impl Deferral {
             request_id: *request_id,
             since: io::now(),
             state: State::Never,
+            headers: Vec::new(),
             chunked: !head.is_http_1_0(),
             close: head.is_http_1_0() || !head.keep_alive(),
         }
     }
 
-    /// Sets the operation, which decides whether the reply may begin early.
-    pub(super) fn allow(&mut self, operation: Operation) {
-        use Operation::{CompleteMultipartUpload, CopyObject, UploadPartCopy};
-        if matches!(operation, CopyObject | UploadPartCopy | CompleteMultipartUpload) {
-            self.state = State::Waiting;
+    /// Lets the reply begin early with these header lines. Returns false if it has already begun with other ones.
+    pub(crate) fn allow(&mut self, headers: Vec<u8>) -> bool {
+        if self.has_begun() {
+            return self.headers == headers;
         }
+        (self.state, self.headers) = (State::Waiting, headers);
+        true
+    }
+
+    /// Keeps a reply that has not begun from beginning early.
+    pub(crate) fn forbid(&mut self) {
+        if !self.has_begun() {
+            self.state = State::Never;
+        }
+    }
+
+    /// Whether the client may have received the header lines.
+    pub(crate) fn has_begun(&self) -> bool {
+        matches!(self.state, State::Begun | State::Lost(_))
     }
 
     /// The time until the next keepalive; `None` if the client gets none.
@@ -100,7 +115,7 @@ impl Deferral {
 
     fn write_head(&self, date: &[u8; 29], out: &mut Vec<u8>) {
         let mut head = ResponseHead::start(out, 200, date, self.request_id.as_str());
-        head.header("Content-Type", "application/xml");
+        head.header("Content-Type", "application/xml").raw(&self.headers);
         if self.chunked {
             head.header("Transfer-Encoding", "chunked");
         }
@@ -128,6 +143,11 @@ impl Deferral {
         wire: &mut Wire,
     ) -> Completion {
         let error = result.as_ref().err().map(|error| error.code());
+        if self.has_begun()
+            && let Err(error) = &result
+        {
+            error.log_if_internal(self.request_id.as_str());
+        }
         match self.state {
             State::Never | State::Waiting => return Completion::NotBegun(result),
             State::Lost(sent) => {

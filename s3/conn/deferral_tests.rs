@@ -1,4 +1,4 @@
-//! Copies and completions that wait, against a whole node. Their replies begin at once here, see [`DEFERRED_AFTER`].
+//! Copies that wait, against a whole node. Their replies begin at once here, see [`DEFERRED_AFTER`].
 
 use std::rc::Rc;
 
@@ -81,7 +81,7 @@ fn an_http_1_0_client_gets_white_space_without_chunks_and_the_end_of_the_connect
 }
 
 #[test]
-fn parts_and_completions_are_deferred_like_copies() {
+fn parts_are_deferred_like_copies_and_completions_keep_their_status() {
     on_a_node(async |service, address| {
         let mut client = Client::connect(address).await;
         client.ask("PUT /bucket/src", &[], "source").await;
@@ -94,16 +94,15 @@ fn parts_and_completions_are_deferred_like_copies() {
         let copied = client.chunks().await;
         assert!(copied.trim_start().starts_with("<CopyPartResult"), "{copied}");
         // MD5 of "source", after one that no part has.
-        for (etag, expected) in [
-            ("00000000000000000000000000000000", "<Error><Code>InvalidPart</Code>"),
-            ("36cd38f49b9afa08222c0dc9ebfe35eb", "<CompleteMultipartUploadResult"),
+        for (etag, status, expected) in [
+            ("00000000000000000000000000000000", 400, "<Error><Code>InvalidPart</Code>"),
+            ("36cd38f49b9afa08222c0dc9ebfe35eb", 200, "<CompleteMultipartUploadResult"),
         ] {
             let part = format!("<Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>");
             let list = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
-            client.send(&format!("POST /bucket/whole?uploadId={upload}"), &[], &list).await;
-            let head = client.head().await;
-            assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
-            let document = client.chunks().await;
+            let (head, document) =
+                client.ask(&format!("POST /bucket/whole?uploadId={upload}"), &[], &list).await;
+            assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
             let document = document.strip_prefix(DECLARED).unwrap().trim_start();
             assert!(document.starts_with(expected), "{document}");
         }
@@ -130,5 +129,33 @@ fn a_missing_source_is_told_at_once_and_a_short_copy_does_not_wait_for_long_ones
             client.ask("PUT /bucket/dst", &[("x-amz-copy-source", "/bucket/none")], "").await;
         assert!(head.starts_with("HTTP/1.1 404 "), "{head}");
         assert!(document.contains("<Code>NoSuchKey</Code>"), "{document}");
+    });
+}
+
+/// A reply that began early used to have none of the operation's headers.
+#[test]
+fn a_long_copy_names_its_versions_although_both_keys_are_written_meanwhile() {
+    fn header<'a>(head: &'a str, name: &str) -> &'a str {
+        head.lines().find_map(|line| line.strip_prefix(name)).expect(head)
+    }
+    on_a_node(async |service, address| {
+        let (mut client, mut other) = (Client::connect(address).await, Client::connect(address).await);
+        let setting = Some(raft::command::Setting::Versioning(raft::record::Versioning::Enabled.into()));
+        let enable = raft::command::ChangeBucket { name: "bucket".into(), setting };
+        service.metadata.commit(raft::command::Kind::ChangeBucket(enable)).await.unwrap();
+        for body in ["first", "second"] {
+            let (source, _) = client.ask("PUT /bucket/src", &[], body).await;
+            let turns = turns(&service).await;
+            client.send("PUT /bucket/dst", FROM_SOURCE, "").await;
+            let early = client.head().await;
+            other.ask("PUT /bucket/src", &[], "later").await;
+            other.ask("PUT /bucket/dst", &[], "other").await;
+            drop(turns);
+            assert!(client.chunks().await.contains("<CopyObjectResult"));
+            let (stored, copied) = client.ask("GET /bucket/dst", &[], "").await;
+            assert_eq!(copied, body);
+            assert_eq!(header(&early, "x-amz-version-id"), header(&stored, "x-amz-version-id"));
+            assert_eq!(header(&early, "x-amz-copy-source-version-id"), header(&source, "x-amz-version-id"));
+        }
     });
 }

@@ -288,7 +288,6 @@ async fn handle(
     let holder = wire.holder().clone();
     holder.set_account(account(principal.access_key(), record.peer));
     let (mut body, payload) = Body::new(wire, head, verified.payload)?;
-    deferral.allow(route.operation);
     let (holder, body) = (&holder, &mut body);
     let mut exchange = Exchange { service, head, principal, route, now_ms, payload, holder, deferral, body };
     let mut result = op::dispatch(&mut exchange).await;
@@ -336,6 +335,7 @@ impl Answer<'_> {
         loop {
             let refused = next.is_err();
             let mut reply = next.unwrap_or_else(|error| {
+                error.log_if_internal(self.request_id.as_str());
                 let error = with_region(error, self.head, self.service);
                 record.error = Some(error.code());
                 Reply::error(&error, &String::from_utf8_lossy(self.head.path()), self.request_id)

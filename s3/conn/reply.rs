@@ -208,6 +208,7 @@ async fn send_object(
                 Ok(slice) => wire.write(slice).await,
                 Err(error) => {
                     engine::reach!("download-broken-off");
+                    tracing::warn!(%error, "a download was cut off because its object cannot be read");
                     return Ok(Sent::BrokenOff(error.code()));
                 }
             },

@@ -2,6 +2,7 @@
 
 use super::get_object::{Found, existing_object};
 use super::{Exchange, headers};
+use crate::checksum::split_composite;
 use crate::conn::Reply;
 use crate::encryption;
 use crate::error::{Code, S3Error, S3Result};
@@ -19,7 +20,11 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let client_key = ex.client_key(&encryption::OF_OBJECT)?;
     let Found { version, version_id, .. } = existing_object(ex).await?;
     encryption::check_client_key(&version, client_key.as_ref())?;
-    let checksum = headers::checksum_of(&version);
+    let mut checksum = headers::checksum_of(&version);
+    if let Some(checksum) = &mut checksum {
+        // Only here, AWS shows a composite checksum without its number of parts.
+        checksum.text.truncate(split_composite(&checksum.text).0.len());
+    }
     let mut reply = Reply::xml(|out| attributes(&version, checksum.as_ref(), &wanted, out));
     let mut lines = reply.lines();
     lines.last_modified(version.modified_ms);

@@ -1,9 +1,9 @@
 //! The operations on buckets themselves, and ListBuckets.
 
-use raft::command::{CreateBucket, DeleteBucket, Kind};
+use raft::command::{CreateBucket, Kind};
 
 use super::listing::{limit, read_token, write_token};
-use super::{Exchange, OWNER, document, no_such_bucket};
+use super::{Exchange, OWNER, document, no_such_bucket, outcome};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml;
@@ -85,7 +85,7 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Answers DeleteBucket (AWS, "DeleteBucket").
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
-    match ex.commit(Kind::DeleteBucket(DeleteBucket { name: name.clone() })).await {
+    match outcome::accepted(ex.service.metadata.delete_bucket(&name).await?) {
         Ok(_) => Ok(Reply::empty(204)),
         Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
         Err(error) => Err(error),

@@ -72,7 +72,9 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::InternalError.into());
     };
     let location = location(ex, &bucket, &key);
-    let checksum = headers::checksum_of(&version);
+    // Without the key of an SSE-C object, its checksum would help to guess its bytes.
+    let may_read = encryption::check_client_key(&version, client_key.as_ref()).is_ok();
+    let checksum = headers::checksum_of(&version).filter(|_| may_read);
     let mut reply = Reply::xml(|out| {
         xml::multipart::completed(&location, &bucket, &key, &version.etag(), checksum.as_ref(), out);
     });

@@ -10,7 +10,7 @@ use engine::io::Permit;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::Partition;
 use raft::command::Selector;
-use raft::record::VersionRecord;
+use raft::record::{Bytes16, VersionRecord, Versioning};
 
 use super::get_object::parse_version_id;
 use super::multipart::{part_number, part_partition, upload, upload_id};
@@ -28,6 +28,9 @@ use crate::meta::{self, MetadataDirective};
 use crate::range::ByteRange;
 use crate::{tags, xml};
 
+/// How far the time in a reserved version id lies ahead, so that writes during the copy get lower ids.
+const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
+
 /// Answers CopyObject.
 pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let directive = meta::metadata_directive(ex.head)?;
@@ -36,12 +39,15 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         ex.head.header_str("x-amz-checksum-algorithm").map(checksum::parse_algorithm).transpose()?;
     let new_tags = tags::for_copy(ex.head)?;
     let client_key = ex.client_key_of_new()?;
-    let precondition = headers::write_precondition(ex).await?;
-    ex.bucket_to_change().await?;
+    let mut precondition = headers::write_precondition(ex).await?;
+    let bucket = ex.bucket_record().await?;
     let lock = ex.lock_of_new().await?;
     let source_name = CopySource::from_head(ex.head)?;
     let onto_itself = source_name.bucket.as_str() == ex.bucket()? && source_name.key.as_str() == ex.key()?;
-    let is_encrypted_anew = client_key.is_some() || encryption::is_wanted(ex.head);
+    let is_encrypted_anew = client_key.is_some()
+        || encryption::is_wanted(ex.head)
+        || bucket.encryption_configured
+        || ex.client_key(&encryption::OF_SOURCE)?.is_some();
     let changes = directive == MetadataDirective::Replace
         || ex.head.header("x-amz-storage-class").is_some()
         || is_encrypted_anew;
@@ -51,7 +57,10 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
              object's metadata, storage class, website redirect location or encryption attributes.",
         ));
     }
-    let source = Source::open(ex, &source_name, |version| {
+    let is_versioned = bucket.versioning() == Versioning::Enabled;
+    let reserved = if is_versioned { Some(reserve_version_id(ex).await?) } else { None };
+    let early = early_headers(ex, reserved, client_key.as_ref());
+    let source = Source::open(ex, &source_name, &early, |version| {
         if version.size > limits::OBJECT_PUT_BYTES_MAX {
             return Err(Code::InvalidRequest
                 .with("The specified copy source is larger than the maximum allowable size for a copy source: 5368709120"));
@@ -59,7 +68,7 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Ok(0..version.size)
     });
     let source = source.await?;
-    let source_id = headers::id_for_readers(ex, source_name.bucket.as_str(), &source.version).await?;
+    let source_id = source.id.clone();
     let headers = match directive {
         MetadataDirective::Copy => source.version.headers.clone(),
         MetadataDirective::Replace => Some(meta::stored_headers(ex.head)?),
@@ -73,8 +82,19 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let requested = requested.filter(|_| !engine::canary!("algorithm-kept-by-copies"));
     let algorithm = requested.or_else(|| stored?.spec().algorithm()).unwrap_or(checksum::DEFAULT);
     let copied = source.copy(ex, ex.partition()?, algorithm, client_key.as_ref()).await?;
-    let version =
-        copied.put_version(ex, NewObject { headers, storage_class, lock, tags, precondition }).await?;
+    let mut version_id = ex.service.new_id(ex.now_ms).into();
+    match reserved {
+        Some(reserved) if ex.deferral.has_begun() => {
+            version_id = reserved;
+            precondition.get_or_insert_default().keeps_version_id = true;
+        }
+        // Apply decides the id, so the reply waits for the commit.
+        Some(_) => ex.deferral.forbid(),
+        None => {}
+    }
+    let version = copied
+        .put_version(ex, NewObject { version_id, headers, storage_class, lock, tags, precondition })
+        .await?;
     let checksum = headers::checksum_of(&version);
     let mut reply =
         Reply::xml(|out| xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out));
@@ -83,6 +103,29 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     encryption::write_headers_of(&version, client_key.as_ref(), &mut lines);
     write_source_id(&mut lines, source_id.as_deref());
     Ok(reply)
+}
+
+/// The version id of a copy whose reply begins before its commit. The ids of a key ascend, so it must still be the highest
+/// at the commit; only another slow copy to the same key can overtake it.
+async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
+    /// The bits of a UUIDv7 below its time in milliseconds.
+    const RANDOM_BITS: u32 = 80;
+    let newest = ex.service.metadata.resolve(ex.bucket()?, ex.key()?, Selector::Current(true)).await?;
+    let newest = newest.map_or(0, |newest| u128::from_be_bytes(newest.version_id.to_bytes()));
+    let fresh = u128::from_be_bytes(ex.service.new_id(ex.now_ms));
+    let behind_ms = (newest >> RANDOM_BITS).saturating_sub(fresh >> RANDOM_BITS);
+    Ok(fresh.saturating_add((behind_ms + u128::from(RESERVED_AHEAD_MS)) << RANDOM_BITS).to_be_bytes().into())
+}
+
+/// The header lines that describe the target, for a reply that begins before the copy ends.
+fn early_headers(ex: &Exchange<'_, '_>, version_id: Option<Bytes16>, key: Option<&ClientKey>) -> Vec<u8> {
+    let mut out = Vec::new();
+    let mut lines = ResponseHead::lines(&mut out);
+    if let Some(id) = version_id {
+        lines.header("x-amz-version-id", id.to_hex());
+    }
+    encryption::write_headers_of_upload(ex.service.master_key().is_some(), key, &mut lines);
+    out
 }
 
 fn write_source_id(lines: &mut ResponseHead<'_>, id: Option<&str>) {
@@ -100,7 +143,8 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let client_key = ex.client_key(&encryption::OF_OBJECT)?;
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.client_key, client_key.as_ref())?;
-    let source = Source::open(ex, &source_name, |version| {
+    let early = early_headers(ex, None, client_key.as_ref());
+    let source = Source::open(ex, &source_name, &early, |version| {
         let range = match &range {
             None => 0..version.size,
             Some(range) => {
@@ -114,11 +158,11 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Ok(range)
     });
     let source = source.await?;
-    let source_id = headers::id_for_readers(ex, source_name.bucket.as_str(), &source.version).await?;
+    let source_id = source.id.clone();
     let algorithm = upload.checksum.and_then(|spec| spec.algorithm()).unwrap_or(checksum::DEFAULT);
     let copied = source.copy(ex, part_partition(ex, number)?, algorithm, client_key.as_ref()).await?;
     let checksum = copied.checksum();
-    let part = copied.put_part(ex, id, number, algorithm).await?;
+    let part = copied.put_part(ex, id, number).await?;
     let mut reply = Reply::xml(|out| {
         xml::multipart::part_copied(&part.md5.to_hex(), part.modified_ms, checksum.as_ref(), out);
     });
@@ -161,6 +205,8 @@ async fn find_source(
 /// The source of a copy.
 struct Source {
     version: Arc<VersionRecord>,
+    /// The version id that the client is told.
+    id: Option<String>,
     stream: ObjectStream,
     size: u64,
     /// Limits the number of copies: each holds buffers for both of its sides, so too many at once could wait for one
@@ -170,23 +216,35 @@ struct Source {
 
 impl Source {
     /// Resolves the version that `name` refers to, checks the conditions on it, and opens the part of it that `range`
-    /// selects.
+    /// selects. From then on the reply may begin, with the header lines `early` and the version id of the source.
     async fn open(
         ex: &mut Exchange<'_, '_>,
         name: &CopySource,
+        early: &[u8],
         range: impl Fn(&VersionRecord) -> S3Result<Range<u64>>,
     ) -> S3Result<Source> {
         let bytes = &ex.service.bytes;
         let key = ex.client_key(&encryption::OF_SOURCE)?;
-        let (mut reclaimed, mut turn) = (Reclaimed::default(), None);
+        let (mut reclaimed, mut turn, mut chosen) = (Reclaimed::default(), None, None);
         loop {
             // A source that is refused or missing does not wait for a permit. After a wait it may be another version.
-            let version = find_source(ex, name, key.as_ref()).await?;
+            let version = match chosen.take() {
+                Some(version) => version,
+                None => find_source(ex, name, key.as_ref()).await?,
+            };
             let range = range(&version)?;
+            let id = headers::id_for_readers(ex, name.bucket.as_str(), &version).await?;
+            let mut lines = early.to_vec();
+            write_source_id(&mut ResponseHead::lines(&mut lines), id.as_deref());
+            if !ex.deferral.allow(lines) {
+                return Err(Code::SlowDown.with("The source changed while the copy waited. Try again."));
+            }
             let size = range.end - range.start;
             let small = size <= SMALL_BLOB_BYTES as u64;
             let Some((_, permit)) = turn.take().filter(|(of_small, _)| *of_small == small) else {
                 turn = Some((small, ex.with_keepalive(pin!(bytes.copy_turn(size))).await));
+                // A reply that has begun has named the version.
+                chosen = (ex.deferral.has_begun() && !version.null_version).then_some(version);
                 continue;
             };
             let opened = ObjectStream::open(
@@ -198,7 +256,7 @@ impl Source {
                 range,
             );
             if let Some(stream) = opened.await? {
-                return Ok(Source { version, stream, size, _permit: permit });
+                return Ok(Source { version, id, stream, size, _permit: permit });
             }
         }
     }
@@ -225,6 +283,8 @@ impl Source {
             }
             Received::finish(writer, key).await
         };
-        ex.with_keepalive(pin!(copy)).await
+        let mut copied = ex.with_keepalive(pin!(copy)).await?;
+        copied.hide_md5(ex, client_key)?;
+        Ok(copied)
     }
 }

@@ -98,6 +98,11 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         tasks.push(io::spawn(async move {
             let delete = DeleteVersion { marker_version_id, bypasses_governance, ..DeleteVersion::default() };
             let result = delete_listed(&service, &principal, bucket, &object, delete).await;
+            if let Err(error) = &result
+                && error.code() == Code::InternalError
+            {
+                tracing::error!(%error, "DeleteObjects cannot delete a key");
+            }
             drop(permit);
             Row { object, result }
         }));

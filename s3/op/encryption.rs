@@ -1,7 +1,10 @@
 //! The default encryption of a bucket (AWS, "GetBucketEncryption", "PutBucketEncryption", "DeleteBucketEncryption").
 //!
 //! As at AWS, every new object is encrypted once the cluster encrypts, and a bucket has no say in it. So these operations tell
-//! what is the case, and agree to nothing else.
+//! what is the case, and agree to nothing else. The bucket only remembers that it was configured, since an object may then
+//! be copied onto itself.
+
+use raft::command::Setting;
 
 use super::{Exchange, document};
 use crate::conn::Reply;
@@ -23,7 +26,7 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     xml::check_default(&document).await?;
     ex.existing_bucket().await?;
     match ex.service.master_key() {
-        Some(_) => Ok(Reply::empty(200)),
+        Some(_) => ex.change_bucket(Setting::EncryptionConfigured(true), 200).await,
         None => Err(Code::NotImplemented
             .with("The cluster does not encrypt. Its operator can run `hamster encrypt`.")),
     }
@@ -31,6 +34,5 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Answers DeleteBucketEncryption, after which the default applies: the same.
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.existing_bucket().await?;
-    Ok(Reply::empty(204))
+    ex.change_bucket(Setting::EncryptionConfigured(false), 204).await
 }

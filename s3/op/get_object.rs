@@ -101,7 +101,12 @@ async fn find(ex: &Exchange<'_, '_>, version: &Option<Selector>, with_bytes: boo
         Resolved { version: metadata.resolve(bucket, key, selector).await?, located: None }
     };
     match found {
-        Some(marker) if marker.is_delete_marker() => Err(deleted(key, &marker, version.is_some())),
+        Some(marker) if marker.is_delete_marker() => {
+            use crate::operation::Operation::{DeleteObjectTagging, GetObjectTagging, PutObjectTagging};
+            let is_tagging =
+                matches!(ex.route.operation, GetObjectTagging | PutObjectTagging | DeleteObjectTagging);
+            Err(deleted(key, &marker, version.is_some() || is_tagging))
+        }
         Some(version) => {
             let version_id = headers::id_for_readers(ex, bucket, &version).await?;
             Ok(Found { version, version_id, located })
@@ -113,8 +118,8 @@ async fn find(ex: &Exchange<'_, '_>, version: &Option<Selector>, with_bytes: boo
 }
 
 /// The error for a read that finds a delete marker (AWS, "Working with delete markers").
-fn deleted(key: &str, marker: &VersionRecord, by_version: bool) -> S3Error {
-    let error = match by_version {
+fn deleted(key: &str, marker: &VersionRecord, addresses_marker: bool) -> S3Error {
+    let error = match addresses_marker {
         true => S3Error::from(Code::MethodNotAllowed)
             .header("Allow", "DELETE")
             .header("Last-Modified", http_date_string(marker.modified_ms / 1000)),

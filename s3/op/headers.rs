@@ -55,7 +55,7 @@ pub(super) fn precondition_for_apply(ex: &Exchange<'_, '_>) -> Option<Preconditi
         if_match: required.unwrap_or_default().to_vec(),
         if_none_match_any: is_any(forbidden),
         if_none_match: forbidden.unwrap_or_default().to_vec(),
-        base_version: None,
+        ..Precondition::default()
     };
     Some(precondition).filter(|precondition| *precondition != Precondition::default())
 }

@@ -173,7 +173,7 @@ impl Exchange<'_, '_> {
         outcome::accepted(self.service.metadata.commit(kind).await?)
     }
 
-    /// Waits for work that may take a long time. Meanwhile the client of a copy or a completion is sent keepalives.
+    /// Waits for work that may take a long time. Meanwhile the client of a copy is sent keepalives.
     /// The caller pins the work, so that its state, several KiB for a PUT, is not moved.
     async fn with_keepalive<T>(&mut self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         while let Some(due) = self.deferral.due() {

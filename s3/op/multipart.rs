@@ -1,14 +1,13 @@
 //! CreateMultipartUpload, UploadPart, AbortMultipartUpload (AWS, "CreateMultipartUpload", "UploadPart",
 //! "AbortMultipartUpload").
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use engine::placement::{self, Partition};
 use raft::command::{AbortUpload, CreateUpload, Kind, Outcome, Precondition};
 use raft::record::{Bytes16, ChecksumSpec, UploadRecord};
 
-use super::{Exchange, headers, outcome, receive};
+use super::{Exchange, headers, receive};
 use crate::checksum;
 use crate::conn::Reply;
 use crate::encryption::{self, ClientKey};
@@ -77,8 +76,7 @@ fn no_such_upload(ex: &Exchange<'_, '_>) -> S3Error {
 
 /// Commits a command on the upload of the request. A refusal names the missing bucket or upload.
 pub(super) async fn commit(ex: &mut Exchange<'_, '_>, kind: Kind) -> S3Result<Outcome> {
-    let committed = ex.with_keepalive(pin!(ex.service.metadata.commit(kind))).await;
-    committed.map_err(S3Error::from).and_then(outcome::accepted).map_err(|error| match error.code() {
+    ex.commit(kind).await.map_err(|error| match error.code() {
         Code::NoSuchUpload => no_such_upload(ex),
         _ => error,
     })
@@ -124,7 +122,7 @@ pub(super) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let algorithm = requested.unwrap_or(checksum::DEFAULT);
     let received = receive::receive(ex, partition, algorithm, client_key.as_ref()).await?;
     let checksum = received.checksum();
-    let part = received.put_part(ex, id, number, algorithm).await?;
+    let part = received.put_part(ex, id, number).await?;
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
     lines.etag(&part.md5.to_hex());

@@ -22,6 +22,9 @@ pub(super) fn accepted(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::NoSuchKey => Code::NoSuchKey.into(),
         Outcome::PreconditionFailed => Code::PreconditionFailed.into(),
         Outcome::Conflict => Code::ConditionalRequestConflict.into(),
+        Outcome::Overtaken => {
+            Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
+        }
         Outcome::NoSuchUpload => Code::NoSuchUpload.into(),
         Outcome::InvalidPart { number } => Code::InvalidPart.field("PartNumber", number.to_string()),
         Outcome::InvalidPartOrder => Code::InvalidPartOrder.into(),
@@ -94,6 +97,7 @@ mod tests {
             (Outcome::NoObjectLock, Code::InvalidRequest, 400),
             (Outcome::ObjectLocked, Code::AccessDenied, 403),
             (Outcome::NotEncrypted, Code::SlowDown, 503),
+            (Outcome::Overtaken, Code::SlowDown, 503),
             (Outcome::NoSuchKey, Code::NoSuchKey, 404),
             (Outcome::PreconditionFailed, Code::PreconditionFailed, 412),
             (Outcome::Conflict, Code::ConditionalRequestConflict, 409),

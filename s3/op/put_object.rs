@@ -19,8 +19,10 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let partition = ex.partition()?;
     let received = receive::receive(ex, partition, checksum::DEFAULT, client_key.as_ref()).await?;
     let checksum = received.checksum();
-    let version =
-        received.put_version(ex, NewObject { headers, storage_class, lock, tags, precondition }).await?;
+    let version_id = ex.service.new_id(ex.now_ms).into();
+    let version = received
+        .put_version(ex, NewObject { version_id, headers, storage_class, lock, tags, precondition })
+        .await?;
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
     lines.etag(&version.etag());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use engine::hash::{self, ChecksumAlgorithm, Digests, Plan};
+use engine::hash::{self, ChecksumAlgorithm, ChecksumState, Digests, Plan};
 use engine::io;
 use engine::placement::Partition;
 use engine::write::{BlobWriter, Finished};
@@ -18,6 +18,7 @@ use crate::conn::Piece;
 use crate::encryption::{ClientKey, new_blob_key, rewrap};
 use crate::error::{Code, S3Error, S3Result};
 use crate::limits;
+use crate::operation::Operation;
 use crate::part_number::PartNumber;
 use crate::sigv4::PayloadMode;
 
@@ -31,6 +32,7 @@ pub(super) struct Received {
 
 /// What a new object has besides its bytes, and its precondition on the current one.
 pub(super) struct NewObject {
+    pub(super) version_id: Bytes16,
     pub(super) headers: Option<ObjectHeaders>,
     /// `None` means STANDARD.
     pub(super) storage_class: Option<String>,
@@ -40,7 +42,7 @@ pub(super) struct NewObject {
 }
 
 /// Reads the request's body into a new blob of `partition`, encrypted with the client's key if it sends one. `default` is the
-/// checksum to compute if the client sent none. An error leaves nothing behind.
+/// checksum to compute if the client sent none; a part is always stored with it. An error leaves nothing behind.
 pub(super) async fn receive(
     ex: &mut Exchange<'_, '_>,
     partition: Partition,
@@ -62,8 +64,14 @@ pub(super) async fn receive(
         checksum: Some(declared.algorithm().unwrap_or(default)),
     };
     let (mut writer, key) = writer(ex, partition, size, plan, client_key)?;
-    fill(ex, &mut writer).await?;
-    let received = Received::finish(writer, key).await?;
+    let needs_both = ex.route.operation == Operation::UploadPart && plan.checksum != Some(default);
+    let mut second = needs_both.then(|| Box::new(ChecksumState::new(default)));
+    fill(ex, &mut writer, second.as_deref_mut()).await?;
+    let mut received = Received::finish(writer, key).await?;
+    received.hide_md5(ex, client_key)?;
+    if let Some(second) = second {
+        received.blob.checksum = second.finish().as_bytes().to_vec();
+    }
     if let Err(error) = check(ex, &declared, &received.digests) {
         if let Finished::Stored(durable) = received.finished {
             durable.discard().await;
@@ -100,7 +108,11 @@ pub(super) fn writer(
     Ok((writer, key))
 }
 
-async fn fill(ex: &mut Exchange<'_, '_>, writer: &mut BlobWriter) -> S3Result<()> {
+async fn fill(
+    ex: &mut Exchange<'_, '_>,
+    writer: &mut BlobWriter,
+    mut checksum: Option<&mut ChecksumState>,
+) -> S3Result<()> {
     let mut overflow = [0; 1];
     loop {
         if !writer.has_buffer() {
@@ -114,6 +126,9 @@ async fn fill(ex: &mut Exchange<'_, '_>, writer: &mut BlobWriter) -> S3Result<()
                 return Err(Code::InvalidRequest.with("The body is longer than announced."));
             }
             Piece::Data(count) => {
+                if let Some(checksum) = &mut checksum {
+                    checksum.update(&target[..count]);
+                }
                 writer.advance(count).await?;
                 if writer.received() > limits::OBJECT_PUT_BYTES_MAX {
                     return Err(too_large());
@@ -199,6 +214,14 @@ impl Received {
         Ok(Received { blob, digests, finished })
     }
 
+    /// With SSE-C, replaces the MD5 that is stored and shown as the ETag by a keyed hash.
+    pub(super) fn hide_md5(&mut self, ex: &Exchange<'_, '_>, client_key: Option<&ClientKey>) -> S3Result<()> {
+        if let Some(client_key) = client_key {
+            self.blob.md5 = Some(client_key.etag(ex.bucket()?, ex.key()?, self.md5().to_bytes()).into());
+        }
+        Ok(())
+    }
+
     /// Keeps up with the cluster, which may have begun to use another master key while the body arrived.
     fn renew_key(&mut self, ex: &Exchange<'_, '_>) {
         if let Some(master) = ex.service.master_key() {
@@ -222,12 +245,12 @@ impl Received {
         ex: &mut Exchange<'_, '_>,
         new: NewObject,
     ) -> S3Result<Arc<VersionRecord>> {
-        let NewObject { headers, storage_class, lock, tags, precondition } = new;
+        let NewObject { version_id, headers, storage_class, lock, tags, precondition } = new;
         self.renew_key(ex);
         // An empty object needs a blob for its key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();
         let version = VersionRecord {
-            version_id: ex.service.new_id(ex.now_ms).into(),
+            version_id,
             kind: VersionKind::Object.into(),
             size: self.blob.size,
             md5: self.md5(),
@@ -247,21 +270,16 @@ impl Received {
         }
     }
 
-    /// Makes the blob a part of an upload whose parts have checksums by `algorithm`; a checksum by another algorithm is
-    /// not kept. Returns the part as written.
+    /// Makes the blob a part of an upload. Returns the part as written.
     pub(super) async fn put_part(
         mut self,
         ex: &mut Exchange<'_, '_>,
         upload_id: Bytes16,
         number: PartNumber,
-        algorithm: ChecksumAlgorithm,
     ) -> S3Result<PartRecord> {
         self.renew_key(ex);
         let md5 = self.md5();
-        let mut blob = BlobRecord { part_number: number.into(), ..self.blob };
-        if self.digests.checksum.is_none_or(|checksum| checksum.algorithm() != algorithm) {
-            blob.checksum.clear();
-        }
+        let blob = BlobRecord { part_number: number.into(), ..self.blob };
         let part = PartRecord {
             number: number.into(),
             size: blob.size,

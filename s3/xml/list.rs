@@ -184,7 +184,7 @@ pub fn versions(
         let element = if version.is_delete_marker() { "DeleteMarker" } else { "Version" };
         xml.open(element);
         xml.key("Key", key, echo.url);
-        xml.text("VersionId", &marker_text(VersionMarker::after(version)));
+        xml.text("VersionId", &version.public_id());
         xml.boolean("IsLatest", *is_latest);
         xml.time("LastModified", version.modified_ms);
         if !version.is_delete_marker() {

@@ -5,7 +5,7 @@ fn create(name: &str, owner: &str) -> Kind {
 }
 
 fn remove(name: &str) -> Kind {
-    Kind::DeleteBucket(DeleteBucket { name: name.into() })
+    Kind::DeleteBucket(DeleteBucket { name: name.into(), ..Default::default() })
 }
 
 #[test]

@@ -66,7 +66,10 @@ fn no_command_deletes_what_compliance_retains() {
     refused(retain(until(LockMode::Compliance, 4999), true), Outcome::ObjectLocked);
     refused(retain(until(LockMode::Governance, 9000), true), Outcome::ObjectLocked);
     refused(change_versioning("b", Versioning::Suspended), Outcome::LockNeedsVersioning);
-    refused(Kind::DeleteBucket(DeleteBucket { name: "b".into() }), Outcome::BucketNotEmpty);
+    refused(
+        Kind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
+        Outcome::BucketNotEmpty,
+    );
     // These hide it, or stand before it.
     world.put("k", 2);
     world.run(delete("k", Selector::Null(true), 3));

@@ -2,6 +2,7 @@
 
 mod buckets;
 mod encryption;
+mod history;
 mod lock;
 mod members;
 mod multipart;
@@ -106,7 +107,8 @@ impl World {
     /// The key's versions as listed: id, `n` for null, `d` for a delete marker.
     fn versions(&self, key: &str) -> String {
         let query = list::Query { prefix: key, max: 1000, ..Default::default() };
-        let page = list::versions(&self.kv.snapshot(), "b", query, None).unwrap();
+        let page =
+            list::all_turns(|cursor| list::versions(&self.kv.snapshot(), "b", query, None, cursor)).unwrap();
         let text = |entry: &list::Listed<list::ListedVersion>| match entry {
             list::Listed::Row(row) => {
                 let number = u128::from_be_bytes(row.version.version_id.to_bytes());
@@ -194,6 +196,7 @@ fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
                         assert_eq!(version.version_id, id, "a record is in its row");
                         let newer = newer.expect("a newest version above it");
                         assert!(newer.version_id > id && newer.modified_ms >= version.modified_ms);
+                        assert_eq!((newer.older, version.newer), (Some(id), Some(newer.version_id)), "links");
                         if version.null_version {
                             let record = NullRecord { version_id: id };
                             assert_eq!(older_nulls.insert(names(name), record), None, "one null version");

@@ -41,10 +41,10 @@ fn a_put_replaces_the_only_version_and_releases_its_blob() {
     let Change::Key { bucket, key, current } = &world.changes[1] else { panic!("{:?}", world.changes) };
     assert_eq!((bucket.as_str(), key.as_str()), ("b", "k"));
     assert_eq!(current.as_deref(), Some(written(&second)));
-    let rows: Vec<_> = crate::read::reclaim_queue(&world.kv.snapshot(), None, 9).unwrap();
+    let rows: Vec<_> = crate::read::reclaim_queue(&world.kv.snapshot(), None, 9).unwrap().0;
     let ReleasedBlob { data_id, partition, since_ms, .. } = rows[0].blob;
     assert_eq!((rows.len(), data_id, partition, since_ms), (1, id(2), 7, 1000));
-    assert!(crate::read::reclaim_queue(&world.kv.snapshot(), Some(id(2)), 9).unwrap().is_empty());
+    assert!(crate::read::reclaim_queue(&world.kv.snapshot(), Some(id(2)), 9).unwrap().0.is_empty());
     world.run(Kind::Reclaimed(Reclaimed { data_ids: vec![id(2), id(77)], rows: vec![id(2)], node: 0 }));
     assert_eq!(world.rows(key::TAG_RECLAIM), 0);
 }
@@ -64,7 +64,7 @@ fn blobs_that_one_entry_releases_share_rows() {
     assert_eq!((world.reclaimed_now().len(), world.rows(key::TAG_RECLAIM)), (4, 2));
     let reclaimed = |data_ids, rows| Kind::Reclaimed(Reclaimed { data_ids, rows, node: 0 });
     world.run(reclaimed(vec![id(3), id(4), id(1)], vec![id(1), id(4)]));
-    let left = crate::read::reclaim_queue(&world.kv.snapshot(), None, 9).unwrap();
+    let left = crate::read::reclaim_queue(&world.kv.snapshot(), None, 9).unwrap().0;
     assert_eq!(left.iter().map(|left| (left.row, left.blob.data_id)).collect::<Vec<_>>(), [(id(1), id(2))]);
     world.run(reclaimed(vec![id(2)], vec![id(1)]));
     assert_eq!(world.rows(key::TAG_RECLAIM), 0);
@@ -95,7 +95,7 @@ fn a_new_key_costs_one_read_and_one_row() {
             self.1.borrow_mut().push(key[0]);
             self.0.get(key)
         }
-        fn scan(&self, _: &[u8], _: &[u8], _: &mut crate::kv::Visit<'_>) -> Result<()> {
+        fn scan_with_tombstones(&self, _: &[u8], _: &[u8], _: &mut crate::kv::Visit<'_>) -> Result<()> {
             panic!("no scan")
         }
     }

@@ -107,12 +107,15 @@ impl Model {
         if seen.null {
             return Some(super::delete(key, Selector::Null(true), 1));
         }
-        let page = list::versions(
-            &world.kv.snapshot(),
-            "b",
-            list::Query { prefix: key, max: 1000, ..Default::default() },
-            None,
-        );
+        let page = list::all_turns(|cursor| {
+            list::versions(
+                &world.kv.snapshot(),
+                "b",
+                list::Query { prefix: key, max: 1000, ..Default::default() },
+                None,
+                cursor,
+            )
+        });
         let Some(list::Listed::Row(row)) = page.unwrap().entries.into_iter().nth(nth.into()) else {
             panic!("the model's version is not stored")
         };
@@ -201,7 +204,8 @@ impl Model {
                 Some(Kind::AbortUpload(AbortUpload { bucket: "b".into(), key, upload_id: id(upload) }))
             }
             Op::Reclaim => {
-                let queue = crate::read::reclaim_queue(&world.kv.snapshot(), None, 3).unwrap();
+                let mut queue = crate::read::reclaim_queue(&world.kv.snapshot(), None, usize::MAX).unwrap().0;
+                queue.truncate(3);
                 let data_ids: Vec<_> = queue.iter().map(|released| released.blob.data_id).collect();
                 let rows = queue.iter().map(|released| released.row).collect();
                 self.introduced.retain(|id| !data_ids.contains(id));
@@ -213,7 +217,9 @@ impl Model {
 
 fn stored(world: &World) -> BTreeMap<String, Vec<ModelVersion>> {
     let rows = world.kv.snapshot();
-    let page = list::versions(&rows, "b", list::Query { max: 100_000, ..Default::default() }, None);
+    let page = list::all_turns(|cursor| {
+        list::versions(&rows, "b", list::Query { max: 100_000, ..Default::default() }, None, cursor)
+    });
     let mut keys: BTreeMap<String, Vec<ModelVersion>> = BTreeMap::new();
     for entry in page.unwrap().entries {
         let list::Listed::Row(list::ListedVersion { key, version, is_latest }) = entry else {

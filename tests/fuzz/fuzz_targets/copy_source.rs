@@ -24,8 +24,8 @@ fn parsed(source: &[u8]) -> Option<Result<Named, u16>> {
     })
 }
 
-fn text(raw: &[u8], plus_is_space: bool) -> Option<String> {
-    String::from_utf8(percent_decode(raw, plus_is_space)?).ok()
+fn text(raw: &[u8]) -> Option<String> {
+    String::from_utf8(percent_decode(raw, true)?).ok()
 }
 
 /// Bucket, key and version, cut out from the back; `None` if the source names no object.
@@ -36,11 +36,11 @@ fn twin(source: &[u8]) -> Option<Named> {
     let version = match query {
         Some(at) => {
             let value = source[at + QUERY.len()..].split(|byte| *byte == b'&').next().unwrap_or_default();
-            Some(text(value, true).filter(|version| !version.is_empty())?)
+            Some(text(value).filter(|version| !version.is_empty())?)
         }
         None => None,
     };
-    let path = text(&source[..query.unwrap_or(source.len())], false)?;
+    let path = text(&source[..query.unwrap_or(source.len())])?;
     let start = usize::from(path.starts_with('/'));
     let slash = start + path[start..].find('/')?;
     let (bucket, key) = (&path[start..slash], &path[slash + 1..]);

@@ -91,6 +91,7 @@ fn made(plan: &mut Source<'_>) {
         planned.push((key, plan.short().to_vec()));
     }
     if sorted {
+        planned.retain(|(_, value)| !value.is_empty());
         planned.sort();
         planned.dedup_by(|a, b| a.0 == b.0);
         planned.retain(|(key, _)| key.first().is_some_and(|tag| (1..0xff).contains(tag)));

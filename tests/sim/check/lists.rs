@@ -192,8 +192,7 @@ impl Page {
         let mut last = self.after.clone();
         for entry in elements(text, "CommonPrefixes") {
             let group = self.query.key_in(entry, "Prefix").unwrap_or_default();
-            // One that was passed in part is shown again.
-            let follows = group > last || self.after.starts_with(&group) && group != self.after;
+            let follows = group > last;
             if self.query.group(&group) != Some(&group) || !follows || self.groups.contains(&group) {
                 return Err(format!("a list after {last:?} shows the common prefix {group:?}"));
             }
@@ -212,7 +211,9 @@ impl Page {
             return Err(format!("a list shows {unknown:?}, which nobody wrote"));
         }
         let group = |key: &str| self.query.group(key).map(str::to_owned);
-        let passed = |key: &str, place: &str| key <= place || group(key).is_some_and(|group| group == place);
+        let passed = |key: &str, place: &str| {
+            key <= place || group(key).is_some_and(|group| place.starts_with(&group))
+        };
         let within: Vec<&'a str> = keys
             .iter()
             .copied()
