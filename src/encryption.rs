@@ -17,7 +17,6 @@ use raft::key::{self, RowKey};
 use raft::record::{BlobRecord, EncryptionRecord};
 
 use crate::cluster::neighbours::Neighbours;
-use crate::error::note;
 use crate::keys::shown;
 use crate::metrics::{Board, KeyStats};
 use crate::repair::name_of;
@@ -105,16 +104,25 @@ impl KeyKeeper {
     /// Replaces keys whenever a rotation wants it and this node leads the group, for as long as the node lives.
     pub async fn run(self: Rc<Self>, group: raft::Node) {
         let held: Vec<u64> = self.keys.fingerprints().collect();
-        let (mut told, mut left) = (None, 0);
+        let (mut told, mut left, mut rotating) = (None, 0, None);
         loop {
             let record = self.metadata.encryption();
             if let Some(record) = record.filter(|record| told != Some(record.master)) {
                 told = Some(record.master);
                 if self.keys.get(record.master).is_none() {
-                    note(format_args!(
+                    tracing::error!(
                         "the cluster encrypts with the master key {}, which this node does not have: start it with that key",
                         shown(record.master)
-                    ));
+                    );
+                }
+            }
+            let retiring = record.and_then(|record| record.retiring);
+            if retiring != rotating {
+                if let Some(old) = std::mem::replace(&mut rotating, retiring) {
+                    tracing::info!(old_key = shown(old), "key rotation finished");
+                }
+                if let Some(old) = retiring {
+                    tracing::info!(old_key = shown(old), "key rotation started");
                 }
             }
             self.board.publish_keys(KeyStats { held: held.clone(), record, left });
@@ -130,14 +138,13 @@ impl KeyKeeper {
             match self.replace(old, master).await {
                 Ok(0) => {
                     let to = EncryptionRecord { master, retiring: None };
-                    // What fails is tried again.
-                    let _ = self
-                        .metadata
-                        .commit(Kind::ChangeEncryption(ChangeEncryption { from: record, to }))
-                        .await;
+                    let retire = Kind::ChangeEncryption(ChangeEncryption { from: record, to });
+                    if let Err(error) = self.metadata.commit(retire).await {
+                        tracing::warn!(%error, "key rotation cannot retire the old master key; retrying");
+                    }
                 }
                 Ok(found) => left = found,
-                Err(_) => {}
+                Err(error) => tracing::warn!(%error, "key rotation cannot scan the metadata; retrying"),
             }
         }
     }
@@ -158,8 +165,9 @@ impl KeyKeeper {
                         let Some(change) = self.change_keys(&row, some, old, master) else { continue };
                         let (turn, metadata) = (turns.acquire(1).await, self.metadata.clone());
                         spawn(async move {
-                            // The next walk finds what fails.
-                            let _ = metadata.commit(change).await;
+                            if let Err(error) = metadata.commit(change).await {
+                                tracing::warn!(%error, "key rotation cannot commit data keys; retrying");
+                            }
                             drop(turn);
                         });
                     }
@@ -182,6 +190,13 @@ impl KeyKeeper {
             Some(NewKey { data_id: blob.data_id, key: *key })
         });
         let keys: Vec<NewKey> = renewed.collect();
+        if keys.len() < blobs.len() {
+            tracing::error!(
+                bucket = name.bucket(),
+                key = name.key(),
+                "key rotation cannot rewrap a data key; check that this node has both master keys"
+            );
+        }
         let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
         let change = ChangeKeys { bucket, key, row: row.to_vec(), retiring, keys };
         (!change.keys.is_empty()).then_some(Kind::ChangeKeys(change))

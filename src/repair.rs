@@ -117,6 +117,40 @@ struct Look {
     took: Duration,
 }
 
+/// The state of repair that the event log has last reported.
+#[derive(Default)]
+struct Logged {
+    /// The total that had been repaired when the current run started; `None` between runs.
+    run: Option<Amount>,
+    /// Blobs with too few shards to be repaired.
+    unrepairable: u64,
+}
+
+impl Logged {
+    /// Logs the changes that a scan has found.
+    fn update(&mut self, core: usize, counts: RepairCounts, has_work: bool) {
+        let RepairCounts { waiting, repaired, .. } = counts;
+        if has_work {
+            if self.run.is_none() {
+                self.run = Some(repaired);
+                tracing::info!(core, blobs = waiting.blobs, bytes = waiting.bytes, "repair started");
+            }
+            return;
+        }
+        if let Some(before) = self.run.take() {
+            let (blobs, bytes) = (repaired.blobs - before.blobs, repaired.bytes - before.bytes);
+            tracing::info!(core, blobs, bytes, "repair finished");
+        }
+        if std::mem::replace(&mut self.unrepairable, waiting.blobs) < waiting.blobs {
+            tracing::error!(
+                core,
+                blobs = waiting.blobs,
+                "blobs have too few shards to be repaired; bring back the nodes that are out"
+            );
+        }
+    }
+}
+
 impl Patient {
     fn id(&self) -> DataId {
         DataId(self.blob.data_id.to_bytes())
@@ -129,6 +163,7 @@ impl Repairer {
         let repairer = Rc::new(self);
         let Repairer { fleet, metadata, bytes, .. } = &*repairer;
         let (mut seen, mut idle, mut pause) = ((0, 0), 0, PAUSE);
+        let mut logged = Logged::default();
         loop {
             sleep(pause).await;
             // While too few nodes can be reached, everything is narrow. The return of one is a change.
@@ -141,13 +176,21 @@ impl Repairer {
             if fleet.is_alone() || (idle >= IDLE_LOOKS && !bytes.knows_damage()) {
                 continue;
             }
-            let Ok((look, spares)) = repairer.look().await else { continue };
+            let (look, spares) = match repairer.look().await {
+                Ok(found) => found,
+                Err(error) => {
+                    tracing::warn!(%error, "repair cannot scan the metadata; retrying");
+                    continue;
+                }
+            };
+            logged.update(bytes.core(), repairer.counts.get(), !spares.is_empty());
             pause = PAUSE.max(PAUSE_PER_LOOK * look.took);
             let RepairCounts { reduced, critical, .. } = repairer.counts.get();
             // What other nodes repair counts here until a look finds it whole.
             idle = if spares.is_empty() && reduced.blobs + critical.blobs == 0 { idle + 1 } else { 0 };
-            // What fails is tried again.
-            let _ = repairer.repair(&look, &spares).await;
+            if let Err(error) = repairer.repair(&look, &spares).await {
+                tracing::warn!(%error, "repair was interrupted; retrying");
+            }
         }
     }
 
@@ -278,6 +321,7 @@ impl Repairer {
             Damage::Missing(place) => self.rebuild(&row, blob, place).await,
             Damage::WriteAnew => self.write_anew(&row, blob).await,
         };
+        let (bucket, key) = name_of(&row).map(|name| (name.bucket(), name.key())).unwrap_or_default();
         match repaired {
             Ok(()) => {
                 let mut counts = self.counts.get();
@@ -287,10 +331,14 @@ impl Repairer {
                 counts.repaired.bytes += size;
                 self.counts.set(counts);
             }
-            // The next look finds it again.
-            Err(Error::Busy(_) | Error::Unreachable | Error::Full) => return,
-            // What is lost can't be repaired.
-            Err(_) => {}
+            Err(error @ (Error::Busy(_) | Error::Unreachable | Error::Full)) => {
+                tracing::warn!(%error, bucket, key, "cannot repair a blob now; retrying");
+                return;
+            }
+            Err(Error::NotFound) => {
+                tracing::warn!(bucket, key, "cannot repair a blob: it was deleted, or its shards are missing")
+            }
+            Err(error) => tracing::error!(%error, bucket, key, "cannot repair a blob"),
         }
         self.bytes.forget_damaged(id);
     }
@@ -309,7 +357,10 @@ impl Repairer {
                 Err(Error::Busy("it is not known whether the shard counts"))
             }
             // The blob was deleted, or repaired meanwhile: perhaps here.
-            _ => {
+            outcome => {
+                if let Err(error) = outcome {
+                    tracing::warn!(%error, "cannot commit a rebuilt shard; the next scan checks its blob again");
+                }
                 self.doubts.fetch_add(1, Ordering::AcqRel);
                 Ok(())
             }
@@ -357,7 +408,10 @@ impl Repairer {
         }
         // If it is refused, apply has released the new blob.
         let outcome = self.metadata.commit_durable(durable, change(row, old, new)?).await;
-        outcome.map(drop).map_err(|_| Error::Busy("the group has no leader"))
+        outcome.map(drop).map_err(|error| {
+            tracing::warn!(%error, "cannot commit a re-encoded blob");
+            Error::Busy("the commit failed")
+        })
     }
 }
 

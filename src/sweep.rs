@@ -51,8 +51,15 @@ impl Sweeper {
                 doubts = self.doubts();
                 // What came since the start may be the rest of a write that has been given up meanwhile.
                 self.store().unmark().await;
-                // What can't be read or asked now is tried again.
-                self.swept.set(self.sweep().await.unwrap_or(false));
+                let mut deleted = 0;
+                match self.sweep(&mut deleted).await {
+                    Ok(complete) => self.swept.set(complete),
+                    Err(error) => tracing::warn!(%error, "orphan collection failed; retrying"),
+                }
+                if deleted > 0 {
+                    let (core, complete) = (self.bytes.core(), self.swept.get());
+                    tracing::info!(core, blobs = deleted, complete, "orphan collection finished");
+                }
             }
             sleep(INTERVAL).await;
             if self.doubts() != doubts {
@@ -70,8 +77,8 @@ impl Sweeper {
         self.bytes.home().segments()
     }
 
-    /// Whether it is known of all blobs that were here when this began whether they are wanted.
-    async fn sweep(&self) -> raft::Result<bool> {
+    /// Whether it is known of all blobs that were here when this began whether they are wanted. Counts the `deleted` ones.
+    async fn sweep(&self, deleted: &mut usize) -> raft::Result<bool> {
         let (store, mut let_go) = (self.store(), BTreeSet::new());
         loop {
             // What is being rebuilt here may be named before the end of this.
@@ -85,9 +92,11 @@ impl Sweeper {
             };
             let (dead, others): (Vec<DataId>, Vec<DataId>) =
                 store.unmarked().await.into_iter().filter(|id| !rebuilt.contains(id)).partition(is_dead);
-            if store.sweep(&dead).await.is_err() {
-                return Ok(false);
+            if *deleted == 0 && !dead.is_empty() {
+                tracing::info!(core = self.bytes.core(), blobs = dead.len(), "orphan collection started");
             }
+            store.sweep(&dead).await.map_err(raft::Error::Bytes)?;
+            *deleted += dead.len();
             let mut by_node: BTreeMap<u16, Vec<DataId>> = BTreeMap::new();
             for id in others {
                 let node = Origin::of(id.0).map_or(0, |(origin, _)| origin.node);
@@ -97,7 +106,10 @@ impl Sweeper {
             for (node, ids) in by_node {
                 match self.fleet.in_hand(node, &ids).await {
                     Ok(held) => found.extend(ids.into_iter().filter(|id| !held.contains(id))),
-                    Err(_) => all_answer = false,
+                    Err(error) => {
+                        tracing::warn!(%error, node, "orphan collection cannot ask a node for its in-flight writes; retrying");
+                        all_answer = false;
+                    }
                 }
             }
             if found.is_empty() {
@@ -130,6 +142,10 @@ impl Sweeper {
                 return Ok(());
             }
             engine::reach!("space-withheld-for-a-hidden-blob");
+            tracing::warn!(
+                core = self.bytes.core(),
+                "a damaged segment hides a blob; free space near it is not reused"
+            );
             sleep(WITHHELD_FOR).await;
         }
     }

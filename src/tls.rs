@@ -2,7 +2,7 @@
 //! [`crate::cluster::tls`].
 
 use crate::config::TlsFiles;
-use crate::error::{Error, Result, note};
+use crate::error::{Error, Result};
 use crate::files::{self, Secrecy};
 use rustls::ServerConfig;
 use rustls::crypto::{CryptoProvider, ring};
@@ -60,7 +60,7 @@ impl S3Tls {
                 if let Some(error) = &failure
                     && reported != failure
                 {
-                    note(format_args!("the S3 port keeps its old certificate: {error}"));
+                    tracing::warn!("the S3 port keeps its old certificate: {error}");
                 }
                 reported = failure;
             }
@@ -80,6 +80,7 @@ impl S3Tls {
         // tries again.
         let config = read_s3(&self.files)?;
         *self.lock() = Loaded { config, stamp };
+        tracing::info!(path = %self.files.certificate.display(), "the S3 port loaded a new certificate");
         Ok(true)
     }
 
