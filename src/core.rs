@@ -197,6 +197,7 @@ async fn take_part(
             let neighbours = surveying.clone();
             Box::pin(async move { neighbours.survey(ask).await })
         })),
+        dependents: Some(crate::redundancy::scanner(metadata.clone(), neighbours.fleet.clone())),
         encrypt: Some(Rc::new(move |rotate| {
             let (keeper, ready) = (encrypting.clone(), ready.clone());
             Box::pin(async move {
@@ -223,6 +224,7 @@ async fn admit(metadata: Metadata, fleet: Fleet, candidate: Candidate) -> Result
     if let Some(member) = members.iter().find(answers) {
         return Err(format!("the node {} still answers: stop it before it is replaced", member.record.name));
     }
+    crate::redundancy::check_replacement(&metadata, &fleet, replaces, candidate.force).await?;
     let member = MemberRecord {
         node_id: candidate.node.0.into(),
         name: candidate.name.clone(),
@@ -323,8 +325,10 @@ async fn reclaim(home: Home, blobs: Vec<ReleasedBlob>) -> Vec<raft::record::Byte
     let ids: Vec<_> = blobs.iter().map(|blob| DataId(blob.data_id.to_bytes())).collect();
     match home.delete(&ids).await {
         Ok(()) => blobs.iter().map(|blob| blob.data_id).collect(),
-        // They stay in the queue and are tried again.
-        Err(_) => Vec::new(),
+        Err(error) => {
+            tracing::warn!(%error, "cannot delete released blobs; they stay in the reclaim queue");
+            Vec::new()
+        }
     }
 }
 

@@ -25,6 +25,7 @@ pub mod latch;
 pub mod metrics;
 pub mod node;
 mod record;
+mod redundancy;
 mod repair;
 mod report;
 mod signals;

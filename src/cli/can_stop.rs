@@ -4,7 +4,8 @@ use super::{Out, say};
 use crate::cluster::{Kind, client};
 use crate::config;
 use crate::error::{Error, Result};
-use crate::status::{Core, Member, Status};
+use crate::redundancy::{Dependents, DependentsCall};
+use crate::status::{Member, Status};
 use std::path::PathBuf;
 
 /// The flags of `can-stop`.
@@ -29,7 +30,9 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let node = status.members.iter().find(is_meant);
     let node =
         node.ok_or_else(|| Error::usage("no member has this name or id: `hamster status` shows them"))?;
-    match objection(&status, node) {
+    let call = DependentsCall { node: node.number };
+    let scan = || client::call(&flags.data_dir, Kind::Dependents, &call, Kind::DependentsReply);
+    match objection(&status, node).or_else(|| data_objection(scan(), node)) {
         None => say(out, format_args!("YES: the others can do without {}", node.name)),
         Some(why) => {
             say(out, format_args!("NO: {why}"))?;
@@ -59,15 +62,17 @@ fn objection(status: &Status, node: &Member) -> Option<String> {
     if 2 * left <= all {
         return Some(format!("{left} of {all} voters would be left, which is no majority"));
     }
-    let critical = |status: &Status| status.cores.iter().map(|core: &Core| core.critical_blobs).sum::<u64>();
-    let critical = status
-        .members
-        .iter()
-        .filter_map(|member| answer(status, member))
-        .map(critical)
-        .max()
-        .unwrap_or_default();
-    (critical > 0).then(|| format!("{critical} blobs can't do without another node until they are repaired"))
+    None
+}
+
+/// Why the data needs a node. A scan that failed is an objection too.
+fn data_objection(scan: Result<Dependents>, node: &Member) -> Option<String> {
+    let name = &node.name;
+    match scan {
+        Ok(found) if found.blobs == 0 => None,
+        Ok(found) => Some(format!("{found} can't be read without {name}; wait for repair to finish")),
+        Err(error) => Some(format!("cannot check which blobs need {name}: {error}; try again")),
+    }
 }
 
 /// What a member says of itself; `None` if it did not answer.
@@ -112,9 +117,10 @@ mod tests {
         assert_eq!(objection_to(&status, 1), "1 of 2 voters would be left, which is no majority");
 
         let mut status = cluster(3);
-        let seen_by_one = Core { critical_blobs: 4, ..Core::default() };
-        status.members[1].status.as_mut().unwrap().cores.push(seen_by_one);
-        assert!(objection_to(&status, 3).starts_with("4 blobs"), "{}", objection_to(&status, 3));
+        let after = |scan| data_objection(scan, &status.members[2]).unwrap_or_default();
+        assert_eq!(after(Ok(Dependents::default())), "");
+        assert!(after(Ok(Dependents { blobs: 4, ..Dependents::default() })).starts_with("4 blobs"));
+        assert!(after(Err(Error::failed("no leader"))).starts_with("cannot check"));
         status.members[1].status.as_mut().unwrap().waits_for.push("metadata".to_owned());
         assert_eq!(objection_to(&status, 3), "n2 still starts");
     }

@@ -31,6 +31,9 @@ pub struct Flags {
     /// The id of a member that is gone for good and whose place the node takes
     #[arg(long, value_name = "ID")]
     replaces: Option<NodeId>,
+    /// With --replaces: replace the member even if objects are lost with it
+    #[arg(long, requires = "replaces")]
+    force: bool,
 }
 
 /// Joins and prints what to do next.
@@ -39,7 +42,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     // Before taking the lock, which would create the directory.
     Token::read(&flags.token)?;
     let data = DataDir::lock(&flags.data_dir)?;
-    let record = joining::join(&data, &flags.token, &record, flags.replaces)?;
+    let record = joining::join(&data, &flags.token, &record, flags.replaces, flags.force)?;
     say(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
     say(
         out,

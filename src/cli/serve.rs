@@ -32,6 +32,9 @@ pub struct ServeFlags {
     /// With --token: the id of a member that is gone for good and whose place the node takes
     #[arg(long, value_name = "ID", requires = "token")]
     replaces: Option<NodeId>,
+    /// With --replaces: replace the member even if objects are lost with it
+    #[arg(long, requires = "replaces")]
+    force: bool,
 }
 
 /// The flags of a node that runs.
@@ -100,7 +103,7 @@ pub struct Flags {
 
 /// Runs the node.
 pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
-    let ServeFlags { serve, token, labels, replaces } = flags;
+    let ServeFlags { serve, token, labels, replaces, force } = flags;
     if token.is_none() && labels != Labels::default() {
         return Err(Error::usage("--node, --host, --zone and --capacity describe a new node: add --token"));
     }
@@ -113,7 +116,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let joining = joining(token, &labels, &config)?;
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = joining {
-        join(&data, &token, &record, replaces)?;
+        join(&data, &token, &record, replaces, force)?;
     }
     let ready = Box::new(|addresses: &Addresses| {
         let _ = writeln!(std::io::stdout(), "{}", announcement(addresses));

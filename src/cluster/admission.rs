@@ -39,6 +39,9 @@ pub struct Join {
     /// The time at the new node, milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub unix_ms: u64,
+    /// Replace the member even if data is lost.
+    #[prost(bool, tag = "6")]
+    pub force: bool,
 }
 
 /// What a new member gets. Field numbers are frozen.
@@ -74,6 +77,8 @@ pub struct Candidate {
     pub token_expires_ms: u64,
     /// The member that it replaces.
     pub replaces: Option<NodeId>,
+    /// Replace that member even if data is lost.
+    pub force: bool,
     /// What others dial.
     pub address: SocketAddr,
     /// Its name.
@@ -116,7 +121,8 @@ pub async fn admit(call: &[u8], keys: &ClusterKeys, answers: &Answers) -> Result
     let node = candidate.node;
     let admit =
         answers.admit.as_ref().ok_or("this node takes in no others yet: run a newer hamster there")?;
-    let admission = timeout(ADMISSION_TIMEOUT, admit(candidate)).await;
+    let scan = candidate.replaces.map_or(Duration::ZERO, |_| crate::redundancy::SCAN_TIMEOUT);
+    let admission = timeout(ADMISSION_TIMEOUT + scan, admit(candidate)).await;
     let admission = admission.map_err(|_| "the cluster did not decide in time: ask again")??;
     Ok(Joined {
         certificate: authority.certify(node, &key).map_err(|error| error.to_string())?,
@@ -154,6 +160,7 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
         token_expires_ms: token.expires_unix_ms,
         token: token.id,
         replaces: call.replaces.try_into().ok().map(NodeId),
+        force: call.force,
         address: node.advertised(node.listen_address()),
         name: node.node_name,
         host: node.host,

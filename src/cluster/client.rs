@@ -61,6 +61,9 @@ pub fn call_at<M: Message + Default>(
     let mut connection =
         Connection::new(socket, tls::client(identity)?, identity.record.node_id()).map_err(broken)?;
     connection.ask::<Hello>(&encode(Kind::Hello, &hello), Kind::Hello).map_err(broken)?;
+    if call == Kind::Dependents {
+        connection.wait_for_scan();
+    }
     connection.ask(&encode(call, message), expected).map_err(broken)
 }
 
@@ -125,6 +128,11 @@ impl Connection {
             session.complete_io(&mut socket)?;
         }
         Ok(Connection(StreamOwned::new(session, socket)))
+    }
+
+    /// Extends the deadline for a call that scans all metadata.
+    pub fn wait_for_scan(&mut self) {
+        self.0.sock.until = now() + ANSWERS_TIMEOUT + crate::redundancy::SCAN_TIMEOUT;
     }
 
     /// Sends a call and returns the answer.

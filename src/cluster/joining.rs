@@ -24,7 +24,13 @@ const PAUSE: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// One line that says what to do. Whatever became of this attempt, the next one is made by the same node.
-pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Option<NodeId>) -> Result<NodeRecord> {
+pub fn join(
+    data: &DataDir,
+    text: &str,
+    record: &NodeRecord,
+    replaces: Option<NodeId>,
+    force: bool,
+) -> Result<NodeRecord> {
     let token = Token::read(text)?;
     let at = &token.address;
     let mut applicant =
@@ -54,7 +60,11 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Option<No
         request: applicant.request()?,
         replaces: replaces.map_or_else(Vec::new, |node| node.0.to_vec()),
         unix_ms: unix_ms(),
+        force,
     };
+    if replaces.is_some() {
+        connection.wait_for_scan();
+    }
     let joined: Joined = connection
         .ask(&encode(Kind::Join, &call), Kind::Joined)
         .map_err(|error| Error::failed(format!("the node on {at} did not admit this one: {error}")))?;

@@ -56,6 +56,10 @@ pub enum Kind {
     ChangeEncryption = 11,
     /// [`crate::status::Encryption`].
     EncryptionReply = 12,
+    /// Asks which blobs depend on a node: [`crate::redundancy::DependentsCall`].
+    Dependents = 13,
+    /// [`crate::redundancy::Dependents`].
+    DependentsReply = 14,
 }
 
 /// The first message of a connection. Field numbers are frozen.

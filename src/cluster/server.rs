@@ -9,6 +9,7 @@ use super::{
 use crate::accept::accept;
 use crate::identity::NodeRecord;
 use crate::metrics::{self, Board};
+use crate::redundancy::{DependentsCall, Scanner};
 use crate::status;
 use engine::ids::NodeId;
 use engine::io::{Listener, Stream, timeout};
@@ -44,6 +45,8 @@ pub struct Answers {
     pub survey: Option<Survey>,
     /// Changes how the cluster encrypts; `None` where nobody can.
     pub encrypt: Option<Encrypt>,
+    /// Finds the blobs that depend on a node; `None` disables it.
+    pub dependents: Option<Scanner>,
 }
 
 /// Begins to encrypt or, if it is told so, to change the master key.
@@ -169,6 +172,11 @@ async fn answer(kind: Kind, body: &[u8], answers: &Answers) -> Result<Vec<u8>, S
             let call = EncryptionCall::decode(body).map_err(|_| Fault::Body.to_string())?;
             let encrypt = answers.encrypt.as_ref().ok_or("this node has not started yet")?;
             Ok(encode(Kind::EncryptionReply, &encrypt(call.rotate).await?))
+        }
+        Kind::Dependents => {
+            let call = DependentsCall::decode(body).map_err(|_| Fault::Body.to_string())?;
+            let scan = answers.dependents.as_ref().ok_or("this node has not started yet")?;
+            Ok(encode(Kind::DependentsReply, &scan(call.node).await?))
         }
         _ => Err(format!("a message of kind {} is not a call", kind as u16)),
     }

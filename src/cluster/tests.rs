@@ -55,6 +55,7 @@ fn with_server<T: Send + 'static>(served: &Path, client: impl FnOnce(SocketAddr)
             repair_rate: Arc::new(100.into()),
             survey: None,
             encrypt: None,
+            dependents: None,
         };
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
@@ -116,7 +117,7 @@ fn token(member: &Identity, address: SocketAddr, ttl: Duration) -> String {
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn join_in(dir: &Path, token: &str, name: &str) -> Result<NodeRecord> {
-    join(&DataDir::lock(dir).unwrap(), token, &new_node(name), None)
+    join(&DataDir::lock(dir).unwrap(), token, &new_node(name), None, false)
 }
 
 #[track_caller]
