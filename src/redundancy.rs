@@ -97,6 +97,7 @@ async fn dependents(metadata: &Metadata, fleet: &Fleet, node: u32) -> Result<Dep
         let is_up = |member: &&Member| {
             !matches!(member.record.state(), MemberState::Out | MemberState::Removed)
                 && fleet.is_reachable(member.number)
+                && fleet.disk_fault(member.number).is_none()
         };
         let members = metadata.members();
         members.iter().filter(is_up).map(|member| member.number.into()).filter(|up| *up != node).collect()

@@ -27,8 +27,6 @@ pub struct Sources {
     pub bytes: ByteStore,
     pub metadata: Metadata,
     pub store: Store,
-    /// The Raft group, on the core that hosts it.
-    pub group: Option<raft::Node>,
     /// What repair has found and done.
     pub repaired: Rc<Cell<RepairCounts>>,
     pub neighbours: Rc<Neighbours>,
@@ -37,15 +35,12 @@ pub struct Sources {
 /// Maximum length of `/proc/self/status`.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
-/// Publishes a core's numbers at every interval, forever, and tells other nodes whether the disk is full. The core that
-/// hosts the Raft group also publishes those of the group and of the process.
+/// Publishes a core's numbers at every interval, forever. Core 0 also publishes the numbers of the process.
 pub async fn every(interval: Duration, core: usize, shared: Arc<Shared>, sources: Sources) {
     loop {
         shared.plan.board.publish(u16::try_from(core).unwrap_or(u16::MAX), core_stats(&sources));
-        sources.neighbours.fleet.tell_full();
-        if let Some(group) = &sources.group {
-            shared.plan.board.publish_raft(group.stats());
-            shared.plan.board.publish_system(system(&shared.plan.config.data_dir));
+        if core == 0 {
+            shared.plan.board.publish_system(system(&shared.disk));
         }
         sleep(interval).await;
     }
@@ -117,8 +112,12 @@ fn core_stats(sources: &Sources) -> CoreStats {
     stats
 }
 
-fn system(data_dir: &Path) -> System {
-    System { disk_available_bytes: io::free_bytes(data_dir).ok(), memory_bytes: resident_bytes() }
+fn system(disk: &io::DiskSpace) -> System {
+    System {
+        disk_available_bytes: io::free_bytes(disk.path()).ok(),
+        disk_fault: disk.fault(),
+        memory_bytes: resident_bytes(),
+    }
 }
 
 /// Resident memory, from the line `VmRSS: N kB` of `/proc/self/status` (proc(5)).
@@ -141,7 +140,7 @@ fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
 /// Prints what recovery found damaged in a core's segments. It stays in place for repair and is never dropped silently.
 pub fn damage(core: usize, store: &Store) {
     for damage in store.report().damage {
-        io::log_line(&format!("hamster: core {core}: damaged: {damage:?}"));
+        tracing::error!("core {core}: damaged: {damage:?}");
     }
 }
 

@@ -99,6 +99,8 @@ pub struct MetadataSeed {
 pub(crate) struct Process {
     /// The node's number.
     pub(crate) node: u16,
+    /// Drawn at the start, never 0.
+    pub(crate) nonce: u64,
     /// Known once the group has committed it.
     pub(crate) incarnation: OnceLock<u32>,
 }
@@ -213,13 +215,18 @@ impl Metadata {
         home_core(partition_of_key(bucket, key.as_bytes()), self.0.cores)
     }
 
-    /// Asks another core; `None` if it has ended.
+    /// Asks another core; `None` if it has ended, or has no room for a read.
     async fn ask(&self, core: usize, request: Request) -> Option<Reply> {
         let lane = match request {
             Request::Resolve { .. } | Request::ResolveLocated { .. } | Request::ReadIndex => Lane::Read,
             Request::Commit(_) | Request::SeeThrough(_) | Request::StoreAndCommit(_) => Lane::Write,
         };
-        self.0.bytes.ask(core, lane, request).await
+        match self.0.bytes.ask(core, lane, request).await {
+            Err(engine::Error::Busy(why)) if lane == Lane::Write => {
+                Some(Reply::Outcome(Err(Error::Unavailable(why))))
+            }
+            reply => reply.ok(),
+        }
     }
 
     /// Starts what another core requests of this one.
@@ -268,7 +275,7 @@ impl Metadata {
     /// # Panics
     /// If the node has not started: an id of a process without a number would be given out again by the next one.
     fn origin(&self) -> Origin {
-        let Process { node, incarnation } = &*self.0.process;
+        let Process { node, incarnation, .. } = &*self.0.process;
         let incarnation = *incarnation.get().expect("ids are made once the node has started");
         Origin { node: *node, incarnation, core: u16::try_from(self.0.core).unwrap_or_default() }
     }
@@ -279,6 +286,11 @@ impl Metadata {
     /// If the node has not started.
     pub fn incarnation(&self) -> u32 {
         self.origin().incarnation
+    }
+
+    /// A random number that identifies this process to its peers.
+    pub fn nonce(&self) -> u64 {
+        self.0.process.nonce
     }
 
     /// An id for a new blob that this node writes.

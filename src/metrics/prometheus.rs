@@ -181,6 +181,7 @@ fn peers(out: &mut Families, cores: &Cores) {
         let known = peers.entry((name, carries));
         let of_another_core = |known: &mut Peer| {
             known.is_reachable &= peer.is_reachable;
+            known.disk_fault = known.disk_fault.or(peer.disk_fault);
             known.round_trip = known.round_trip.max(peer.round_trip);
             known.traffic += peer.traffic;
         };
@@ -194,6 +195,9 @@ fn peers(out: &mut Families, cores: &Cores) {
     const LABELS: &[&str] = &["peer", "carries"];
     let family = out.gauge("hamster_peer_reachable", "1 when all cores have a link to the node", LABELS);
     each(family, |peer| Some(peer.is_reachable.into()));
+    let family =
+        out.gauge("hamster_peer_disk_fault", "1 when the node reports a hung or failing disk", LABELS);
+    each(family, |peer| Some(peer.disk_fault.is_some().into()));
     let family = out.gauge("hamster_peer_round_trip_seconds", "The last ping, on the slowest core", LABELS);
     each(family, |peer| peer.round_trip.map(|time| time.as_secs_f64()));
     let family = out.counter("hamster_peer_sent_bytes_total", "Bytes sent to the node", LABELS);
@@ -230,11 +234,14 @@ fn cores_themselves(out: &mut Families, cores: &Cores) {
 fn raft(out: &mut Families, board: &Board) {
     let raft = board.raft();
     let family = out.gauge("hamster_raft_state", "1 for the current state of this node", &["state"]);
-    for state in ["leader", "follower", "candidate", "learner"] {
+    for state in ["leader", "follower", "candidate", "learner", "isolated"] {
         family.sample(&[state], f64::from(u8::from(raft.state == state)));
     }
     let known = f64::from(u8::from(raft.leader.is_some()));
-    out.gauge("hamster_raft_leader_known", "1 when this node knows a leader", &[]).sample(&[], known);
+    out.gauge("hamster_raft_leader_known", "1 when a leader with a quorum answers this node", &[])
+        .sample(&[], known);
+    let help = "How far this node's clock is ahead of the median of the voters' clocks";
+    out.gauge("hamster_clock_skew_seconds", help, &[]).sample(&[], raft.clock_skew_ms as f64 / 1e3);
     for (name, help, value) in [
         ("hamster_raft_term", "The term", raft.term),
         ("hamster_raft_last_log_index", "The last entry in the log", raft.last_log),
@@ -296,6 +303,8 @@ fn node(out: &mut Families, board: &Board) {
     let uptime = board.uptime().as_secs_f64();
     out.gauge("hamster_uptime_seconds", "Time since the process started", &[]).sample(&[], uptime);
     let system = board.system();
+    let family = out.gauge("hamster_disk_fault", "1 when this node's disk is hung or failing", &[]);
+    family.sample(&[], system.disk_fault.is_some().into());
     let help = "Bytes free on the file system of the data directory";
     let family = out.gauge("hamster_disk_available_bytes", help, &[]);
     if let Some(bytes) = system.disk_available_bytes {
@@ -310,6 +319,14 @@ fn node(out: &mut Families, board: &Board) {
     let dropped = board.access_log_dropped() as f64;
     let help = "Access log lines dropped because the file could not keep up";
     out.counter("hamster_access_log_dropped_total", help, &[]).sample(&[], dropped);
+    let counts = crate::event_log::counts();
+    let help = "Events of the event log, including those that its rate limits suppressed";
+    let family = out.counter("hamster_log_events_total", help, &["level", "target"]);
+    for ((level, target), count) in &counts.events {
+        family.sample(&[&level.as_str().to_lowercase(), target], *count as f64);
+    }
+    let help = "Event log lines dropped because standard error could not keep up";
+    out.counter("hamster_log_dropped_total", help, &[]).sample(&[], counts.dropped as f64);
     let family = out.gauge("hamster_build_info", "The running version", &["version"]);
     family.sample(&[env!("CARGO_PKG_VERSION")], 1.0);
 }
