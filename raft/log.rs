@@ -11,7 +11,7 @@ use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::wal::Wal;
 
 /// Maximum number of entries that one read for replication returns; the next read gets the rest.
-const MAX_READ_ENTRIES: u64 = 4096;
+const MAX_READ_ENTRIES: u64 = if cfg!(sim) { 16 } else { 4096 };
 
 /// The log as openraft reads and writes it.
 #[derive(Clone)]

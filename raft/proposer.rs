@@ -20,7 +20,7 @@ const ENTRY_COMMANDS: usize = if cfg!(sim) { 4 } else { 1024 };
 /// Maximum number of commands handed to openraft and not answered yet.
 const MAX_IN_FLIGHT: usize = 16_384;
 /// Maximum number of entries that may be committed in another order than proposed: apply remembers only so many gaps.
-const MAX_ENTRIES_IN_FLIGHT: usize = 48;
+const MAX_ENTRIES_IN_FLIGHT: usize = if cfg!(sim) { 6 } else { 48 };
 /// Commands are refused once the group has had no leader for this long.
 const PATIENCE: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);

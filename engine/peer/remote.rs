@@ -19,7 +19,7 @@ use crate::limits::SMALL_BLOB_BYTES;
 use crate::placement::Partition;
 
 /// Blobs in one question.
-const IDS_AT_ONCE: usize = 500;
+const IDS_AT_ONCE: usize = if cfg!(sim) { 2 } else { 500 };
 
 /// Another node.
 #[derive(Clone)]

@@ -161,6 +161,8 @@ impl RaftNetworkV2<TypeConfig> for Member {
             bytes <= LINK_BULK_BYTES
         };
         let fitting = request.entries.iter().take_while(fits).count();
+        // Simulated entries are too small to fill a message.
+        let fitting = if cfg!(sim) { fitting.min(8) } else { fitting };
         let is_whole = fitting == request.entries.len();
         request.entries.truncate(fitting);
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);

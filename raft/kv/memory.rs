@@ -45,6 +45,12 @@ impl MemoryKv {
         Self { state: Mutex::new(State { persisted: rows.clone(), rows, pending: Vec::new() }) }
     }
 
+    /// An independent store with the current rows, all of them persisted.
+    pub fn fork(&self) -> Self {
+        let rows = self.state().rows.clone();
+        Self { state: Mutex::new(State { persisted: rows.clone(), rows, pending: Vec::new() }) }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,62 +1,102 @@
-//! Another kind of run: several nodes, which join one after the other, and clients that use any of them. Whatever happens to
-//! less than half of the nodes at a time, all of them answer as one.
+//! A run with several nodes: they join one after the other, clients use any of them, and rounds of faults and operator
+//! mistakes follow. Whatever happens, the nodes answer as one; whenever enough of them are healthy, they serve.
+
+mod faults;
+mod mistakes;
+mod monitor;
+mod settle;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
-use std::pin::pin;
+use std::ops::Deref;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::buf::Buf;
 use engine::io::sim::{Fault, FaultRates, Random, control};
-use engine::io::{now, sleep, spawn, timeout, unix_ms};
+use engine::io::{Instant, now, sleep, spawn, timeout, unix_ms};
 use engine::limits::{EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES};
 use engine::peer::link::{Link, Message};
 use engine::segment::Sizes;
 use raft::command::{Command, Join, Kind};
-use raft::kv::Kv;
+use raft::kv::{Kv, MemoryKv};
 use raft::proposal::Proposal;
-use raft::record::{Bytes16, MemberRecord, MemberState};
+use raft::record::{Bytes16, MemberRecord};
 
 use crate::check;
-use crate::machine::{CLUSTER, Machine, Setup, address};
+use crate::check::availability::{Availability, RECOVERY};
+use crate::check::replicas::Replicas;
+use crate::machine::{CLUSTER, Machine, Setup, WAL_DIR, address};
 use crate::operator::{self, Hello};
 use crate::report::Report;
-use crate::scenario::{can_get, wait_to_strike};
-use crate::workload::{KEYS, Shared, Worker, race};
+use crate::workload::{self, KEYS, Probes, Shared, Worker};
 
 /// One seed in this many is such a run.
 const ONE_IN: u64 = 4;
 /// The most nodes that a cluster begins with.
 pub const NODES_MAX: usize = 6;
-/// The virtual time within which a node must serve.
-const SERVES_WITHIN: Duration = Duration::from_secs(300);
-/// The longest that clients work.
-const WORKS_AT_MOST: Duration = Duration::from_secs(300);
-/// The time within which nodes that have returned, or are new, have the votes that they should have.
-const SEATED_WITHIN: Duration = Duration::from_secs(20);
-/// The time within which a lost node is given up and its shards are rebuilt.
-const REBUILT_WITHIN: Duration = Duration::from_secs(120);
-/// The time within which a cluster at rest has deleted what nobody wants.
-const SETTLES_WITHIN: Duration = Duration::from_secs(60);
-/// How much of a node's disk rots.
-const FLIPPED_BITS: usize = 30;
-/// After so many reads of everything, nothing that they can find is damaged any more.
-const READS_OF_ROT: usize = 5;
-/// The time within which all nodes know the same.
-const AGREES_WITHIN: Duration = Duration::from_secs(60);
+/// The virtual time within which a cluster without faults does anything that it has to do.
+const CONVERGES_WITHIN: Duration = Duration::from_secs(180);
+/// The time within which the slowest client ends its operation.
+const CLIENTS_END_WITHIN: Duration = Duration::from_secs(1800);
+/// A fault is about to begin or end. Clients wait for this state, so that they are at work then.
+const TURNING_POINT: &str = "turning-point";
+/// A repair rate that holds nothing up, bytes a second.
+const FAST_REPAIR: u64 = 20 << 20;
 
 /// Whether a seed is such a run. The rest is free of seeds that are kept.
 pub fn is_chosen(seed: u64) -> bool {
     seed % ONE_IN == 2
 }
 
+/// A machine, and what the run has done to it.
+struct Node {
+    machine: Rc<Machine>,
+    /// The timing of its disk and tasks without faults.
+    usual_rates: FaultRates,
+    /// The number of faults that control its process. While there is none, the monitor keeps it running.
+    held: Cell<u32>,
+    /// The number of faults that keep it from serving though it runs.
+    impaired: Cell<u32>,
+    /// Until then, a disk fault explains that its process ends.
+    may_end_until: Cell<Instant>,
+    /// It may have lost shards.
+    damaged: Cell<bool>,
+    /// Its current directory may lack what it has acknowledged.
+    stale: Cell<bool>,
+}
+
+impl Deref for Node {
+    type Target = Machine;
+
+    fn deref(&self) -> &Machine {
+        &self.machine
+    }
+}
+
+impl Node {
+    fn is_healthy(&self) -> bool {
+        control::is_running(self.id) && self.held.get() + self.impaired.get() == 0
+    }
+}
+
 struct Cluster {
     setup: Setup,
-    /// Those that are not lost.
-    machines: RefCell<Vec<Rc<Machine>>>,
+    /// The number of zones, and of hosts in each, that nodes are drawn from.
+    domains: (u64, u64),
+    repair_rate: u64,
+    /// The members that were started and are not lost.
+    nodes: RefCell<Vec<Rc<Node>>>,
     /// The number of the node that joined last.
     last: Cell<u16>,
+    /// A member that is lost and was not replaced.
+    lost: Cell<Option<u16>>,
+    /// A node is about to join.
+    is_growing: Cell<bool>,
+    shared: Rc<Shared>,
+    probes: Rc<Probes>,
+    availability: Rc<Availability>,
+    replicas: RefCell<Replicas>,
 }
 
 /// Has a node propose that another one joins, as a member would.
@@ -70,23 +110,112 @@ async fn propose(at: &Machine, join: Join) -> std::io::Result<()> {
 }
 
 impl Cluster {
-    fn machines(&self) -> Vec<Rc<Machine>> {
-        self.machines.borrow().clone()
+    fn new(random: &mut Random) -> Cluster {
+        let keys = KEYS.into_iter().take(1 + random.index(KEYS.len())).collect();
+        // Shards of the largest have several extents. They take long to simulate.
+        let largest =
+            if random.one_in(16) { 6 << 20 } else { [4 << 10, 200 << 10, 700 << 10][random.index(3)] };
+        let availability = Rc::new(Availability::default());
+        let mut shared = Shared::new(Vec::new(), keys, largest);
+        shared.availability = Some(availability.clone());
+        let shared = Rc::new(shared);
+        Cluster {
+            setup: choose(random),
+            domains: (random.between(1, 4), [2, 3, 1000][random.index(3)]),
+            repair_rate: [64 << 10, 512 << 10, FAST_REPAIR][random.index(3)],
+            nodes: RefCell::default(),
+            last: Cell::default(),
+            lost: Cell::default(),
+            is_growing: Cell::default(),
+            probes: Probes::new(&shared, &availability),
+            shared,
+            availability,
+            replicas: RefCell::default(),
+        }
     }
 
-    /// Adds a node, perhaps in the place of a lost one: the others take it in, and it starts.
-    async fn grow(&self, replaces: Option<u16>) -> Result<(), String> {
-        let number = self.last.get() + 1;
+    fn nodes(&self) -> Vec<Rc<Node>> {
+        self.nodes.borrow().clone()
+    }
+
+    fn machines(&self) -> Vec<Rc<Machine>> {
+        self.nodes.borrow().iter().map(|node| node.machine.clone()).collect()
+    }
+
+    fn set_nodes(&self, nodes: Vec<Rc<Node>>) {
+        self.shared.addresses.replace(nodes.iter().map(|node| node.address()).collect());
+        self.nodes.replace(nodes);
+        self.availability.excuse(RECOVERY);
+    }
+
+    /// All nodes but one, in random order.
+    fn others(&self, node: &Node, random: &mut Random) -> Vec<Rc<Node>> {
+        let mut others = self.nodes();
+        others.retain(|other| other.id != node.id);
+        others.sort_by_cached_key(|_| random.number());
+        others
+    }
+
+    /// Draws a node, often the leader.
+    fn victim(&self, random: &mut Random) -> Rc<Node> {
+        let leader = check::replicas::mark(&self.rows()).last.map(|entry| entry.leader_id.node_id);
+        let nodes = self.nodes();
+        let leader =
+            nodes.iter().find(|node| Some(node.number.into()) == leader).filter(|_| random.one_in(3));
+        leader.unwrap_or(&nodes[random.index(nodes.len())]).clone()
+    }
+
+    /// The newest rows that any node has had. Call it before a node loses rows.
+    fn rows(&self) -> Arc<MemoryKv> {
+        let mut replicas = self.replicas.borrow_mut();
+        for node in self.nodes.borrow().iter() {
+            self.shared.holds(replicas.observe(node));
+        }
+        replicas.newest()
+    }
+
+    fn has_failed(&self) -> bool {
+        !self.shared.history.borrow().violations.is_empty()
+    }
+
+    /// Waits until a check passes.
+    async fn eventually(&self, check: impl Fn() -> Result<(), String>) -> Result<(), String> {
+        let began = now();
+        while let Err(what) = check() {
+            if began.elapsed() > CONVERGES_WITHIN || self.has_failed() {
+                return Err(format!("liveness: {what}"));
+            }
+            sleep((began.elapsed() / 8).clamp(Duration::from_millis(1), Duration::from_secs(1))).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until every node serves.
+    async fn serves(&self) -> Result<(), String> {
+        self.eventually(|| match self.nodes().iter().find(|node| !node.is_ready()) {
+            Some(node) => Err(format!("node {} does not serve: {:?}", node.number, control::ended(node.id))),
+            None => Ok(()),
+        })
+        .await
+    }
+
+    /// Makes a new machine a member, perhaps in the place of a lost one, and does not start it.
+    async fn admit(&self, replaces: Option<u16>) -> Result<Machine, String> {
+        let (number, mut random) = (self.last.get() + 1, control::random());
         self.last.set(number);
-        let machine = Rc::new(Machine::new(self.setup, number));
-        control::set_rates(machine.id, delays(&mut control::random()));
+        let mut machine = Machine::new(self.setup, number);
+        machine.zone = format!("zone-{}", random.below(self.domains.0));
+        machine.host = format!("{}-host-{}", machine.zone, random.below(self.domains.1));
+        machine.capacity_bytes = random.between(1, 4) << 40;
+        machine.set_repair_rate(self.repair_rate);
+        control::trace(|| format!("member {number} joins on machine {}, {}", machine.id, machine.host));
         let member = MemberRecord {
             node_id: Bytes16::from(u128::from(number).to_be_bytes()),
             name: format!("node-{number}"),
             address: address(machine.id, CLUSTER).to_string(),
-            capacity_bytes: 1 << 40,
-            host: format!("host-{number}"),
-            zone: "zone".to_owned(),
+            capacity_bytes: machine.capacity_bytes,
+            host: machine.host.clone(),
+            zone: machine.zone.clone(),
             ..MemberRecord::default()
         };
         let join = Join {
@@ -95,41 +224,33 @@ impl Cluster {
             member: Some(member),
             replaces: replaces.map(|lost| Bytes16::from(u128::from(lost).to_be_bytes())),
         };
-        let end = now() + SERVES_WITHIN;
-        while number > 1 && !self.knows(number) {
+        let end = now() + CONVERGES_WITHIN;
+        let members = || raft::read::members(&self.rows().snapshot()).unwrap_or_default();
+        while number > 1 && !members().iter().any(|member| member.number == number) {
             if now() > end {
                 return Err(format!("liveness: node {number} is not taken in"));
             }
-            for other in self.machines() {
-                let _ = timeout(Duration::from_secs(5), propose(&other, join.clone())).await;
-            }
+            let _ = timeout(Duration::from_secs(5), propose(&self.victim(&mut random), join.clone())).await;
             sleep(Duration::from_millis(100)).await;
         }
-        machine.start();
-        self.machines.borrow_mut().push(machine.clone());
-        self.serves(&machine).await
+        Ok(machine)
     }
 
-    /// Whether some node has this member in its rows.
-    fn knows(&self, number: u16) -> bool {
-        let members =
-            |machine: &Rc<Machine>| raft::read::members(&machine.kv().snapshot()).unwrap_or_default();
-        self.machines().iter().any(|machine| members(machine).iter().any(|member| member.number == number))
-    }
-
-    async fn serves(&self, machine: &Machine) -> Result<(), String> {
-        let end = now() + SERVES_WITHIN;
-        while !machine.is_ready() {
-            if !control::is_running(machine.id) {
-                let why = control::ended(machine.id).or_else(|| machine.refused.borrow().clone());
-                return Err(format!("liveness: node {} ended: {why:?}", machine.number));
-            }
-            if now() > end {
-                return Err(format!("liveness: node {} does not serve", machine.number));
-            }
-            sleep(Duration::from_millis(1)).await;
-        }
-        Ok(())
+    /// Adds a node, perhaps in the place of a lost one, and waits until all nodes serve.
+    async fn grow(&self, replaces: Option<u16>) -> Result<(), String> {
+        let node = Rc::new(Node {
+            machine: Rc::new(self.admit(replaces).await?),
+            usual_rates: delays(&mut control::random()),
+            held: Cell::default(),
+            impaired: Cell::default(),
+            may_end_until: Cell::default(),
+            damaged: Cell::default(),
+            stale: Cell::default(),
+        });
+        control::set_rates(node.id, node.usual_rates);
+        node.start();
+        self.set_nodes([self.nodes(), vec![node]].concat());
+        self.serves().await
     }
 }
 
@@ -142,6 +263,7 @@ fn delays(random: &mut Random) -> FaultRates {
         lag_us: [0, 0, 2000, 20_000][random.index(4)],
         torn: true,
         lost: true,
+        undamaged: Some(WAL_DIR),
         ..FaultRates::default()
     }
 }
@@ -161,292 +283,101 @@ fn choose(random: &mut Random) -> Setup {
     }
 }
 
-/// Runs a scenario in the current world.
-pub async fn run() -> Report {
+/// Runs a scenario in the current world. With `only`, it has that one fault.
+pub async fn run(only: Option<Fault>) -> Report {
     let mut random = control::random();
-    let count = [2, 3, 3, 4, 5, NODES_MAX][random.index(6)];
-    let (machines, last) = (RefCell::default(), Cell::default());
-    let cluster = Rc::new(Cluster { setup: choose(&mut random), machines, last });
-    let mut report = Report { nodes: count, ..Report::default() };
-    control::trace(|| format!("{count} nodes, {:?}", cluster.setup));
-    for _ in 0..count {
-        if let Err(violation) = cluster.grow(None).await {
-            report.violations.push(violation);
-            return report;
-        }
-    }
-    let keys: Vec<&'static str> = KEYS.into_iter().take(1 + random.index(6)).collect();
-    let addresses = cluster.machines().iter().map(|machine| machine.address()).collect();
-    // Shards of the largest have several extents. They take long to simulate.
-    let largest = if random.one_in(12) { 6 << 20 } else { [4 << 10, 200 << 10, 700 << 10][random.index(3)] };
-    let shared = Rc::new(Shared::new(addresses, keys, largest));
-    safety(&cluster, &shared, &mut random).await;
-    // Some clusters lose a node for good, once enough of them have a vote.
-    let loses = count >= 3 && random.one_in(3);
-    if loses {
-        sleep(SEATED_WITHIN).await;
-    }
-    let lost = loses.then(|| {
-        let lost = cluster.machines.borrow_mut().remove(random.index(count));
-        lost.power_off(true, &mut random);
-        control::count(Fault::Crash, "a machine is lost for good");
-        lost.number
-    });
-    if lost.is_some() {
-        if random.one_in(2)
-            && let Err(violation) = cluster.grow(lost).await
-        {
-            report.violations.push(violation);
-            return report;
-        }
-        sleep(REBUILT_WITHIN).await;
-    }
-    report.joins = u64::from(cluster.last.get()) - 1;
-    // Each has a term of its own.
-    let boards = cluster.machines().into_iter().filter_map(|machine| machine.board());
-    report.elections = boards.map(|board| board.raft().term).max().unwrap_or(0);
-    if let Err(violation) = settles(&cluster, &shared, lost).await {
-        report.violations.push(violation);
-    }
-    let history = shared.history.borrow();
+    let count = [2, 3, 3, 3, 4, 4, 5, NODES_MAX][random.index(8)];
+    let cluster = Rc::new(Cluster::new(&mut random));
+    let faults = only.map_or_else(|| faults::choose(&mut random), |fault| vec![fault]);
+    control::trace(|| format!("{count} nodes, {:?}, faults {faults:?}", cluster.setup));
+    spawn(monitor::run(cluster.clone()));
+    let phases = async {
+        form(&cluster, count, &faults, &mut random).await?;
+        safety(&cluster, &faults, &mut random).await?;
+        if cluster.has_failed() { Ok(()) } else { settle::run(&cluster, &mut random).await }
+    };
+    cluster.shared.holds(phases.await);
+    let mut report = Report {
+        nodes: count,
+        joins: u64::from(cluster.last.get()) - 1,
+        elections: check::replicas::mark(&cluster.rows()).last.map_or(0, |entry| entry.leader_id.term),
+        owed: cluster.availability.owed().requests,
+        ..Report::default()
+    };
+    let history = cluster.shared.history.borrow();
     report.add(&history);
-    match check::linearizability::check(&history, &shared.values.borrow()) {
-        Ok(undecided) => report.undecided = undecided,
-        Err(violation) => report.violations.push(violation),
+    // A run that ended early has operations under way, which the histories lack.
+    if report.violations.is_empty() {
+        report.violations.extend(check::answers::check_owed(cluster.availability.owed()).err());
+        report.violations.extend(check::modified::check(&history).err());
+        match check::linearizability::check(&history, &cluster.shared.values.borrow()) {
+            Ok(undecided) => report.undecided = undecided,
+            Err(violation) => report.violations.push(violation),
+        }
     }
     report
 }
 
-/// Lets clients work while nodes come and go.
-async fn safety(cluster: &Rc<Cluster>, shared: &Rc<Shared>, random: &mut Random) {
-    let operations = [10, 30, 90][random.index(3)];
-    let mut workers = Vec::new();
-    for number in 1..=1 + random.index(5) {
-        workers.push(spawn(Worker::new(shared.clone(), number, control::random()).work(operations)));
-    }
-    // Two at a time may take away as many nodes as the group, or a blob, can't do without. Then nothing is written for a while.
-    let nemeses = 1 + random.index(2);
-    let torments: Vec<_> = (0..nemeses)
-        .map(|nemesis| spawn(torment(cluster.clone(), shared.clone(), (nemesis, nemeses), control::random())))
-        .collect();
-    let encrypts = random.one_in(3).then(|| {
-        let machines = cluster.clone();
-        spawn(operator::disturb(move || machines.machines(), shared.clone(), control::random()))
-    });
-    let mut all = pin!(async {
-        for worker in workers {
-            worker.await;
+/// Founds the cluster and lets the others join. Objects that are written meanwhile have to be re-encoded later.
+async fn form(cluster: &Cluster, count: usize, faults: &[Fault], random: &mut Random) -> Result<(), String> {
+    cluster.grow(None).await?;
+    cluster.probes.create_bucket().await?;
+    for _ in 1..count {
+        if faults.contains(&Fault::Membership) && random.one_in(6) {
+            mistakes::admit_absent_node(cluster).await?;
         }
-    });
-    let all_ended = timeout(WORKS_AT_MOST, &mut all).await.is_ok();
-    shared.stop.set(true);
-    if !all_ended {
-        // They end the operation that they have begun, or give it up.
-        let _ = timeout(WORKS_AT_MOST, all).await;
-    }
-    for torment in torments {
-        torment.await;
-    }
-    if let Some(operator) = encrypts {
-        operator.await;
-    }
-}
-
-/// Takes one node after the other away, each in some way and for a while. Of several such, each has nodes of its own.
-async fn torment(
-    cluster: Rc<Cluster>,
-    shared: Rc<Shared>,
-    (nemesis, nemeses): (usize, usize),
-    mut random: Random,
-) {
-    while !shared.stop.get() {
-        wait_to_strike(&mut random).await;
-        let machines = cluster.machines();
-        let victims: Vec<_> = machines.iter().skip(nemesis).step_by(nemeses).collect();
-        let leader = victims.iter().find(|machine| machine.leads()).filter(|_| random.one_in(3));
-        let machine = leader.unwrap_or(&victims[random.index(victims.len())]);
-        if let Err(violation) = check::blobs::floors(&machine.kv()) {
-            shared.history.borrow_mut().violation(violation);
+        if random.one_in(3) {
+            cluster.probes.write_some(3).await;
         }
-        if shared.stop.get() || !machine.is_ready() {
-            continue;
-        }
-        let longest = [20, 300, 3000, 15_000][random.index(4)];
-        let away = Duration::from_millis(random.between(1, longest));
-        match random.index(7) {
-            0 | 1 => {
-                if random.one_in(2) {
-                    control::count(Fault::Crash, "a process is killed");
-                    machine.kill();
-                } else {
-                    control::count(Fault::Crash, "a machine loses its power");
-                    machine.power_off(true, &mut random);
-                }
-                sleep(away).await;
-                machine.start();
-            }
-            2 => {
-                control::count(Fault::Partition, "a node is shut down");
-                machine.shut_down(Duration::from_secs(60)).await;
-                sleep(away).await;
-                machine.start();
-            }
-            3 => {
-                control::count(Fault::Pause, "a machine stands still");
-                control::pause(machine.id, away);
-                sleep(away).await;
-            }
-            4 => {
-                control::fill_disk(machine.id, Some(random.below(12 << 20)));
-                sleep(away).await;
-                control::fill_disk(machine.id, None);
-            }
-            way => {
-                control::count(Fault::Partition, "a node is cut off from others");
-                for other in machines.iter().filter(|other| other.id != machine.id) {
-                    // From all others, or from some, perhaps in one direction.
-                    if way == 5 || random.one_in(2) {
-                        control::cut_off(machine.id, other.id, away);
-                    }
-                    if way == 5 || random.one_in(2) {
-                        control::cut_off(other.id, machine.id, away);
-                    }
-                }
-                sleep(away).await;
-            }
-        }
-        if let Err(violation) = cluster.serves(machine).await {
-            shared.history.borrow_mut().violation(violation);
-            shared.stop.set(true);
-        }
+        cluster.grow(None).await?;
     }
-}
-
-/// Every key can be read at every node.
-async fn can_read(cluster: &Cluster, shared: &Rc<Shared>) -> Result<(), String> {
-    for machine in cluster.machines() {
-        shared.addresses.replace(vec![machine.address()]);
-        let mut worker = Worker::new(shared.clone(), 0, control::random());
-        for key in shared.keys.clone() {
-            if !can_get(&mut worker, key).await {
-                return Err(format!("liveness: {key:?} can't be read at node {}", machine.number));
-            }
-        }
-        worker.check_versions().await;
-    }
+    cluster.probes.write_some(8).await;
     Ok(())
 }
 
-/// Every key can be read at every node, even if large blobs rot at one of them, and all nodes have the same rows.
-async fn settles(cluster: &Cluster, shared: &Rc<Shared>, lost: Option<u16>) -> Result<(), String> {
-    for machine in cluster.machines() {
-        cluster.serves(&machine).await?;
+/// Lets clients work during some rounds of faults.
+async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) -> Result<(), String> {
+    let shared = &cluster.shared;
+    shared.favourite.set(random.one_in(2).then(|| workload::Kind::any(random)));
+    shared.half_closes.set(faults.contains(&Fault::HalfClose));
+    let (clients, bursts) = if random.one_in(12) { (20, 3) } else { (1 + random.index(5), 16) };
+    let mut tasks: Vec<_> = (1..=clients).map(|number| spawn(work(shared.clone(), number, bursts))).collect();
+    tasks.push(spawn(cluster.probes.clone().run()));
+    tasks.push(spawn(monitor::audit(cluster.clone())));
+    if faults.contains(&Fault::Clock) || random.one_in(4) {
+        tasks.push(spawn(workload::retain(shared.clone(), cluster.availability.clone())));
     }
-    shared.at_rest.set(true);
-    can_read(cluster, shared).await?;
-    shared.addresses.replace(cluster.machines().iter().map(|machine| machine.address()).collect());
-    if control::random().one_in(3) {
-        shared.at_rest.set(false);
-        race(shared).await?;
-        shared.at_rest.set(true);
+    if faults.contains(&Fault::Garbage) {
+        tasks.push(spawn(workload::abuse(shared.clone(), control::random())));
     }
-    if lost.is_none() && operator::end_rotation(&cluster.machines()).await? {
-        without_old_key(cluster).await?;
-        can_read(cluster, shared).await?;
+    if random.one_in(3) {
+        let cluster = cluster.clone();
+        tasks.push(spawn(operator::disturb(move || cluster.machines(), shared.clone(), control::random())));
     }
-    let end = now() + AGREES_WITHIN;
-    loop {
-        let rows: BTreeSet<Vec<u8>> = cluster.machines().iter().map(|machine| rows(machine)).collect();
-        if rows.len() == 1 {
-            break;
-        }
-        if now() > end {
-            return Err("the nodes have different rows".to_owned());
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
-    // What is left over is found, and what was replaced is deleted everywhere.
-    sleep(SETTLES_WITHIN).await;
-    let (machines, mut random) = (cluster.machines(), control::random());
-    check::blobs::widths(&machines[0].kv(), machines.len(), lost)?;
-    members_agree(&machines)?;
-    // Without the lost node, blobs may lack the shard that they need then.
-    let rots = lost.is_none() && random.one_in(2);
-    let rotten = rots.then(|| machines[random.index(machines.len())].clone());
-    if let Some(machine) = &rotten {
-        heals(cluster, shared, machine).await?;
-        check::blobs::widths(&machines[0].kv(), machines.len(), lost)?;
-    }
-    for machine in &machines {
-        if !machine.shut_down(Duration::from_secs(120)).await {
-            return Err(format!("liveness: node {} does not shut down", machine.number));
-        }
-    }
-    for machine in &machines {
-        let left = check::blobs::Left { settled: true, tidy: true };
-        let damaged = rotten.as_ref().is_some_and(|rotten| rotten.id == machine.id);
-        check::rest(machine, damaged, &[], left)
-            .await
-            .map_err(|what| format!("node {}: {what}", machine.number))?;
-    }
-    Ok(())
-}
-
-/// Starts all nodes again, with the new master key alone.
-async fn without_old_key(cluster: &Cluster) -> Result<(), String> {
-    for machine in cluster.machines() {
-        machine.shut_down(Duration::from_secs(120)).await;
-        machine.lacks_old_key.set(true);
-        machine.start();
-        cluster.serves(&machine).await?;
-    }
-    Ok(())
-}
-
-/// With all members there, none says that blobs lack shards.
-fn members_agree(machines: &[Rc<Machine>]) -> Result<(), String> {
-    let members = raft::read::members(&machines[0].kv().snapshot()).unwrap_or_default();
-    let left = members.iter().filter(|member| member.record.state() != MemberState::Removed).count();
-    for machine in machines.iter().filter(|_| left == machines.len()) {
-        let Some(board) = machine.board() else { continue };
-        let counts = (0..board.cores()).filter_map(|core| board.span(core)).map(|span| span.latest.repair);
-        let lacking: u64 = counts.map(|counts| counts.reduced.blobs + counts.critical.blobs).sum();
-        if lacking > 0 {
-            return Err(format!("node {} says that {lacking} blobs lack shards", machine.number));
-        }
-    }
-    Ok(())
-}
-
-/// Large blobs rot at one node. Every key can be read all the same, and what the reads have found is repaired.
-async fn heals(cluster: &Cluster, shared: &Rc<Shared>, rotten: &Machine) -> Result<(), String> {
-    for _ in 0..FLIPPED_BITS {
-        control::rot(rotten.id, |path| path.to_string_lossy().contains("extent-"));
-    }
-    let found = || cluster.machines().iter().map(|machine| check::rot::found(machine)).sum::<u64>();
-    let mut before = found();
-    // Each time, reads may ask other nodes, and find more.
-    for _ in 0..READS_OF_ROT {
-        can_read(cluster, shared).await?;
-        sleep(SETTLES_WITHIN).await;
-        let now = found();
-        if now == before {
+    for _ in 0..2 + random.index(8) {
+        faults::round(cluster, faults, random).await?;
+        if cluster.has_failed() {
             return Ok(());
         }
-        before = now;
     }
-    Err("damage that reads have found is not repaired".to_owned())
+    shared.stop.set(true);
+    shared.half_closes.set(false);
+    // Clients hurry from here on: an idle cluster takes long to simulate.
+    shared.slow_one_in.set(0);
+    for task in tasks {
+        timeout(CLIENTS_END_WITHIN, task).await.map_err(|_| "liveness: a client's operation does not end")?;
+    }
+    Ok(())
 }
 
-/// All rows of a node but the mark of its own place in the log.
-fn rows(machine: &Machine) -> Vec<u8> {
-    let mut all = Vec::new();
-    let _ = check::each_row(&machine.kv(), |key, value| {
-        if key != raft::key::APPLIED {
-            all.extend_from_slice(key);
-            all.extend_from_slice(value);
+/// A client that works in bursts, most of them just before a fault begins or ends.
+async fn work(shared: Rc<Shared>, number: usize, bursts: usize) {
+    let mut random = control::random();
+    for _ in 0..bursts {
+        Worker::new(shared.clone(), number, control::random()).work(1 + random.index(8)).await;
+        if shared.stop.get() {
+            return;
         }
-        Ok(())
-    });
-    all
+        let _ = timeout(Duration::from_millis(random.below(12_000)), control::reached(TURNING_POINT)).await;
+    }
 }

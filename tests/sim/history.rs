@@ -140,6 +140,7 @@ impl History {
 
     /// Records a violation.
     pub fn violation(&mut self, what: String) {
+        engine::io::sim::control::trace(|| format!("VIOLATION: {what}"));
         self.violations.push(what);
     }
 }

@@ -4,11 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use engine::io::sim::control;
+use engine::io::sim::control::{self, DiskImage};
 use engine::io::sim::{NodeId, Random};
 use engine::io::{DiskSpace, Executors, run_executors, sleep};
 use engine::segment::Sizes;
@@ -29,6 +29,8 @@ use crate::workload::BUCKET;
 
 /// Where the node keeps its data.
 pub const DATA_DIR: &str = "/data";
+/// Where it keeps the Raft log.
+pub const WAL_DIR: &str = "/data/raft";
 
 /// The configuration of a node.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +49,27 @@ pub struct Setup {
     pub row_cache_bytes: usize,
 }
 
+/// The contents of a data directory, without the node's identity.
+pub struct Directory {
+    disk: DiskImage,
+    kv: MemoryKv,
+    clean: bool,
+}
+
+impl Directory {
+    /// A directory of which only the identity is left.
+    pub fn empty(setup: Setup) -> Directory {
+        Directory { disk: DiskImage::empty(setup.disk_bytes), kv: MemoryKv::new(), clean: false }
+    }
+
+    /// A file-level copy.
+    pub fn copied(self) -> Directory {
+        Directory { disk: self.disk.copied(), ..self }
+    }
+}
+
 struct Running {
+    repair_rate: Arc<AtomicU64>,
     cores: Executors,
     ready: Arc<AtomicBool>,
     shutdown: Option<Opener>,
@@ -62,6 +84,12 @@ pub struct Machine {
     pub setup: Setup,
     /// Its number in the cluster.
     pub number: u16,
+    /// Its failure domains.
+    pub zone: String,
+    pub host: String,
+    /// Its weight in placement.
+    pub capacity_bytes: u64,
+    repair_rate: Cell<Option<u64>>,
     kv: RefCell<Arc<MemoryKv>>,
     running: RefCell<Option<Running>>,
     /// The last process shut down cleanly, and left nothing to sweep.
@@ -75,6 +103,11 @@ pub struct Machine {
 /// The address of a port of a machine.
 pub fn address(machine: NodeId, port: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1 + machine as u8], port))
+}
+
+/// The machine that has an address.
+pub fn machine_at(at: SocketAddr) -> NodeId {
+    (0..control::nodes()).find(|machine| address(*machine, at.port()) == at).expect("a machine's address")
 }
 
 /// The S3 port.
@@ -103,6 +136,10 @@ impl Machine {
             id: control::add_node(setup.disk_bytes),
             setup,
             number,
+            zone: "zone".to_owned(),
+            host: format!("host-{number}"),
+            capacity_bytes: 1 << 40,
+            repair_rate: Cell::default(),
             kv: RefCell::default(),
             running: RefCell::default(),
             clean: Cell::new(false),
@@ -127,7 +164,32 @@ impl Machine {
 
     /// The folder of the Raft log.
     pub fn wal_dir() -> PathBuf {
-        PathBuf::from(DATA_DIR).join("raft")
+        PathBuf::from(WAL_DIR)
+    }
+
+    /// Whether faults have damaged the Raft log of a single node, which then can't know what it has lost.
+    pub fn is_only_log_damaged() -> bool {
+        control::nodes() == 1 && control::is_damaged(&Machine::wal_dir())
+    }
+
+    /// A block-level snapshot of its data directory.
+    pub fn directory(&self) -> Directory {
+        Directory { disk: DiskImage::of(self.id), kv: self.kv().fork(), clean: self.clean.get() }
+    }
+
+    /// Replaces the data directory of a stopped node.
+    pub fn install(&self, directory: Directory) {
+        directory.disk.install(self.id);
+        self.kv.replace(Arc::new(directory.kv));
+        self.clean.set(directory.clean);
+    }
+
+    /// Sets the repair rate of the running process and of later ones, bytes a second.
+    pub fn set_repair_rate(&self, rate: u64) {
+        self.repair_rate.set(Some(rate));
+        if let Some(running) = &*self.running.borrow() {
+            running.repair_rate.store(rate, Ordering::Relaxed);
+        }
     }
 
     /// The configuration of its Raft group.
@@ -152,7 +214,9 @@ impl Machine {
         let shown = board.clone();
         let (opener, shutdown) = latch::latch();
         let (setup, id, number) = (self.setup, self.id, self.number);
-        let inner = InnerPorts::simulated(self.number);
+        let mut inner = InnerPorts::simulated(self.number);
+        (inner.record.zone, inner.record.host) = (self.zone.clone(), self.host.clone());
+        inner.record.capacity_bytes = self.capacity_bytes;
         let keys = operator::keys(self.lacks_old_key.get());
         let addresses =
             Addresses { s3: vec![self.address()], listen: address(id, CLUSTER), admin: address(id, ADMIN) };
@@ -160,7 +224,12 @@ impl Machine {
         let plan = move |clean: bool| Plan {
             config: Config {
                 data_dir: PathBuf::from(DATA_DIR),
-                settings: Arc::new(Settings { region: sign::REGION.to_owned(), ..Settings::default() }),
+                settings: Arc::new(Settings {
+                    region: sign::REGION.to_owned(),
+                    sse_c_without_tls: true,
+                    ..Settings::default()
+                }),
+                repair_rate: self.repair_rate.get(),
                 ..Config::default()
             },
             connections_per_core: 1000,
@@ -182,16 +251,16 @@ impl Machine {
             let group = GroupConfig { member, ..self.group() };
             let shared = Shared::assemble(plan(clean), group, self.kv());
             shared.map_err(|error| error.to_string()).and_then(|shared| {
-                let tidy = shared.tidy.clone();
+                let (tidy, repair_rate) = (shared.tidy.clone(), shared.repair_rate.clone());
                 run_executors(self.setup.cores, move |core| core::run(core, shared.clone()))
-                    .map(|cores| (cores, tidy))
+                    .map(|cores| (cores, tidy, repair_rate))
                     .map_err(|error| error.to_string())
             })
         });
         match cores {
-            Ok((cores, tidy)) => {
+            Ok((cores, tidy, repair_rate)) => {
                 *self.running.borrow_mut() =
-                    Some(Running { cores, ready, shutdown: Some(opener), board, tidy })
+                    Some(Running { cores, ready, shutdown: Some(opener), board, tidy, repair_rate })
             }
             Err(why) => {
                 *self.refused.borrow_mut() = Some(why);
@@ -209,11 +278,6 @@ impl Machine {
     /// The metrics of the running process.
     pub fn board(&self) -> Option<Arc<Board>> {
         self.running.borrow().as_ref().map(|running| running.board.clone())
-    }
-
-    /// Whether its process led the group when it last said so.
-    pub fn leads(&self) -> bool {
-        self.board().is_some_and(|board| board.raft().leader == Some(self.number.into()))
     }
 
     /// Kills the process; the machine stays up.

@@ -11,6 +11,8 @@ mod client;
 #[cfg(sim)]
 mod cluster;
 #[cfg(sim)]
+mod events;
+#[cfg(sim)]
 mod headers;
 #[cfg(sim)]
 mod history;

@@ -13,6 +13,8 @@ pub struct Report {
     pub joins: u64,
     /// Elections that a cluster held.
     pub elections: u64,
+    /// Requests that a cluster had to serve.
+    pub owed: u64,
     /// Answers by status; 0 stands for no answer.
     pub answers: Vec<(u16, u64)>,
     /// Answers that nobody expected, by code and message.

@@ -43,6 +43,9 @@ pub struct Flags {
     /// Print only the hash of that seed's trace
     #[arg(long, requires = "seed")]
     hash: bool,
+    /// Add openraft's informational events to that trace
+    #[arg(long, requires = "seed")]
+    verbose: bool,
     /// Let each seed do several thousand operations
     #[arg(long)]
     long: bool,
@@ -111,8 +114,8 @@ fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) ->
         if shards::is_chosen(seed) && only.is_none() && !long {
             return control::run(seed, STEPS_MAX, trace, planted, shards::run());
         }
-        if cluster::is_chosen(seed) && only.is_none() && !long {
-            return control::run(seed, STEPS_MAX, trace, planted, cluster::run());
+        if cluster::is_chosen(seed) && (flags.clusters || only.is_none()) && !long {
+            return control::run(seed, STEPS_MAX, trace, planted, cluster::run(only));
         }
         control::run(seed, STEPS_MAX, trace, planted, scenario::run(only, long))
     }));
@@ -135,6 +138,7 @@ struct Total {
     nodes: [u64; cluster::NODES_MAX],
     joins: u64,
     elections: u64,
+    owed: u64,
     steps: u64,
     time: Duration,
     operations: usize,
@@ -158,7 +162,11 @@ pub fn say(line: &str) {
 fn replay(seed: u64, flags: &Flags) -> String {
     let fault = flags.fault.map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
     let planted = flags.canary.map_or(String::new(), |canary| format!(" --canary {canary}"));
-    format!("tests/sim/run --seed {seed}{fault}{planted}{}", if flags.long { " --long" } else { "" })
+    let clusters = if flags.clusters && flags.fault.is_some() { " --clusters" } else { "" };
+    format!(
+        "tests/sim/run --seed {seed}{clusters}{fault}{planted}{}",
+        if flags.long { " --long" } else { "" }
+    )
 }
 
 impl Total {
@@ -168,6 +176,7 @@ impl Total {
         self.nodes[report.nodes.saturating_sub(1)] += 1;
         self.joins += report.joins;
         self.elections += report.elections;
+        self.owed += report.owed;
         self.steps += summary.steps;
         self.time += summary.time;
         self.operations += report.operations;
@@ -201,6 +210,7 @@ impl Total {
         }
         say(&format!("nodes that joined a cluster: {}", self.joins));
         say(&format!("elections in clusters: {}", self.elections));
+        say(&format!("requests that a cluster had to serve: {}", self.owed));
         say(&format!("steps: {}", self.steps));
         say(&format!("virtual hours: {:.4}", self.time.as_secs_f64() / 3600.0));
         say(&format!("operations: {}", self.operations));
@@ -388,6 +398,9 @@ impl Sums {
 /// Runs one seed with its trace.
 fn one(seed: u64, flags: &Flags) -> ExitCode {
     let trace = if flags.hash { Trace::Hash } else { Trace::Readable };
+    if trace == Trace::Readable {
+        crate::events::trace(flags.verbose);
+    }
     let outcome = run(seed, flags, flags.canary, trace);
     if flags.hash {
         say(&format!("{:016x}", outcome.summary.hash));

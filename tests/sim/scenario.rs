@@ -103,7 +103,7 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Chosen {
         snapshot_every: [20, 100, 1000][random.index(3)],
         row_cache_bytes: [2 << 10, 64 << 10, 1 << 20][random.index(3)],
     };
-    let all = Fault::ALL;
+    let all = Fault::OF_ONE_NODE;
     let (any, telling) = (all[random.index(all.len())], TELLING[random.index(TELLING.len())]);
     let faults = match (only, random.below(8)) {
         (Some(fault), _) => BTreeSet::from([fault]),
@@ -112,7 +112,7 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Chosen {
         (None, 2..=3) => BTreeSet::from([telling]),
         // Most other faults matter only together with crashes.
         (None, 4..=5) => BTreeSet::from([Fault::Crash, any, telling]),
-        (None, _) => all.into_iter().filter(|_| random.one_in(3)).collect(),
+        (None, _) => all.iter().copied().filter(|_| random.one_in(3)).collect(),
     };
     let (clients, operations) = match (long, crowd) {
         (true, _) => (5, 2000),
@@ -183,7 +183,7 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
     report.add(&history);
     report.violations.extend(check::answers::check(&history).err());
     // A node that loses the only copy of the log's end can't know that there was more.
-    if !control::is_damaged(&Machine::wal_dir()) {
+    if !Machine::is_only_log_damaged() {
         report.violations.extend(check::modified::check(&history).err());
         match check::linearizability::check(&history, &shared.values.borrow()) {
             Ok(undecided) => report.undecided = undecided,
@@ -248,6 +248,7 @@ fn rates(chosen: &Chosen, random: &mut Random) -> FaultRates {
         sync_errors_in,
         misdirected_write: rate(Fault::MisdirectedWrite, 300),
         bit_rot: rate(Fault::BitRot, 300),
+        undamaged: None,
         slow: rate(Fault::SlowDisk, 2000),
         late: [10_000, 10_000, 250_000][random.index(3)],
         sync_us: if *sync_errors_in == EXTENTS { 20_000 } else { [0, 2000, 20_000][random.index(3)] },

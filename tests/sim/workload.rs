@@ -8,8 +8,11 @@ mod deletes;
 mod lists;
 mod mix;
 mod multipart;
+mod outcome;
 mod pipeline;
+mod probes;
 mod race;
+mod retention;
 mod uploads;
 mod versions;
 
@@ -21,18 +24,19 @@ use std::time::Duration;
 
 use engine::hash::ChecksumAlgorithm;
 use engine::io::sim::{Random, control};
-use engine::io::{Instant, now, sleep, timeout};
+use engine::io::{sleep, timeout};
 
 pub use abuse::abuse;
 pub use mix::Kind;
+pub use probes::Probes;
 pub use race::race;
+pub use retention::retain;
 
+use crate::check::availability::Availability;
+use crate::check::durability;
 use crate::check::durability::Span;
 use crate::check::linearizability::ENTRIES_MAX;
-use crate::check::{durability, refusals};
-use crate::client::{
-    Answer, Client, Failed, Payload, Request, SLOW_ONE_IN, SPOILT_ONE_IN, element, http_date,
-};
+use crate::client::{Answer, Client, Payload, Request, SLOW_ONE_IN, SPOILT_ONE_IN, http_date};
 use crate::history::{Action, Entry, History};
 use crate::reach;
 use crate::value::{ValueId, Values};
@@ -85,6 +89,8 @@ pub struct Shared {
     pub slow_one_in: Cell<u64>,
     /// One request in this many is spoilt in each way.
     pub spoils_one_in: Cell<u64>,
+    /// When a cluster has to serve; `None` with a single node.
+    pub availability: Option<Rc<Availability>>,
     /// Values seen last, for conditions.
     seen: RefCell<BTreeMap<&'static str, ValueId>>,
     pub largest: usize,
@@ -135,6 +141,7 @@ impl Shared {
             favourite: Cell::new(None),
             slow_one_in: Cell::new(SLOW_ONE_IN),
             spoils_one_in: Cell::new(SPOILT_ONE_IN),
+            availability: None,
             seen: RefCell::default(),
             largest,
             uploads: RefCell::default(),
@@ -153,12 +160,13 @@ impl Shared {
         self.history.borrow_mut().tick()
     }
 
-    fn violation(&self, what: String) {
+    /// Records a violation.
+    pub fn violation(&self, what: String) {
         self.history.borrow_mut().violation(what);
     }
 
     /// The result of a check if it passed; a failure is recorded.
-    fn holds<T>(&self, checked: Result<T, String>) -> Option<T> {
+    pub fn holds<T>(&self, checked: Result<T, String>) -> Option<T> {
         checked.map_err(|what| self.violation(what)).ok()
     }
 
@@ -173,6 +181,8 @@ pub struct Worker {
     pub number: usize,
     pub random: Random,
     client: Client,
+    /// It is never slow and spoils no request.
+    is_plain: bool,
 }
 
 fn object(key: &str) -> String {
@@ -187,7 +197,14 @@ impl Worker {
     /// A client of a run.
     pub fn new(shared: Rc<Shared>, number: usize, random: Random) -> Worker {
         let client = Client::new(shared.addresses.borrow().clone(), control::random());
-        Worker { shared, number, random, client }
+        Worker { shared, number, random, client, is_plain: false }
+    }
+
+    /// A client of one node that is never slow and spoils no request.
+    fn plain(shared: &Rc<Shared>, server: SocketAddr) -> Worker {
+        let mut client = Client::new(vec![server], control::random());
+        client.slow_one_in = 0;
+        Worker { shared: shared.clone(), number: 0, random: control::random(), client, is_plain: true }
     }
 
     /// Does a number of operations, or fewer if the run stops.
@@ -273,93 +290,6 @@ impl Worker {
         let chunk_bytes = unsaid.then(|| 1 + body.len() / 100 + self.random.index(100 << 10));
         let request = Request { body, payload, expect, chunk_bytes, ..Request::new(method, path) };
         if payload == Payload::Unsigned && self.random.one_in(2) { request.with_md5() } else { request }
-    }
-
-    /// Sends a request and reports its outcome: done if its answer is one of those expected. Any other needs a reason.
-    async fn ask(&mut self, request: &Request, expected: &[Expected]) -> (Fate, Option<Answer>) {
-        let invoked = now();
-        self.send(std::slice::from_ref(request)).await;
-        self.hear(request, expected, invoked).await
-    }
-
-    async fn send(&mut self, requests: &[Request]) {
-        self.client.half_closes = self.shared.half_closes.get();
-        self.client.spoils_one_in = Some(self.shared.spoils_one_in.get()).filter(|_| !self.shared.stop.get());
-        self.client.slow_one_in = self.shared.slow_one_in.get();
-        self.client.send(requests).await;
-    }
-
-    /// Reports the outcome of the first request that was sent and has none yet.
-    async fn hear(
-        &mut self,
-        request: &Request,
-        expected: &[Expected],
-        invoked: Instant,
-    ) -> (Fate, Option<Answer>) {
-        let answer = self.client.answer().await;
-        if let Some(begun) = self.client.begun.take() {
-            self.shared.holds(durability::begins(&self.shared.values.borrow(), &begun));
-        }
-        let (status, code) =
-            answer.as_ref().map_or((0, String::new()), |answer| (answer.status, answer.code()));
-        *self.shared.history.borrow_mut().answers.entry(status).or_default() += 1;
-        control::trace(|| {
-            let outcome = match &answer {
-                Ok(_) => format!("{status} {code}"),
-                Err(failed) => format!("{failed:?}"),
-            };
-            format!(
-                "client {}: {} {} {:?} -> {outcome}",
-                self.number, request.method, request.path, request.query
-            )
-        });
-        let settles =
-            |answer: &Answer| answer.status < 500 && element(&answer.text(), "Code") != Some("InternalError");
-        if ["PUT", "POST"].contains(&request.method) && !answer.as_ref().is_ok_and(settles) {
-            self.shared.history.borrow_mut().unsettled += 1;
-        }
-        let is_head = request.method == "HEAD";
-        let is_expected = |(other, name): &Expected| *other == status && (is_head || *name == code);
-        match answer {
-            Ok(answer) if expected.iter().any(is_expected) => {
-                if ["PUT", "POST"].contains(&request.method) {
-                    control::reach(reach::ACKNOWLEDGED);
-                }
-                (Fate::Done, Some(answer))
-            }
-            Ok(answer) => {
-                let refusal = format!("{} {}", if is_head { "HEAD" } else { &code }, answer.message());
-                *self.shared.history.borrow_mut().refusals.entry(refusal).or_default() += 1;
-                if self.shared.at_rest.get() && status == 503 {
-                    self.shared.violation(format!("an idle node answered {status}: {}", answer.message()));
-                }
-                if let Err(what) = refusals::check(&answer, now() - invoked) {
-                    self.shared.violation(format!("{} {}: {what}", request.method, request.path));
-                }
-                (if (400..500).contains(&status) { Fate::NotDone } else { Fate::Unknown }, Some(answer))
-            }
-            Err(Failed::NotSent) => {
-                // The server is down. Come back later rather than use up the operations of this run.
-                sleep(Duration::from_millis(self.random.between(1, 200))).await;
-                (Fate::NotDone, None)
-            }
-            Err(Failed::NotExecuted) => (Fate::NotDone, None),
-            Err(Failed::Lost) => (Fate::Unknown, None),
-            Err(Failed::Garbled(what)) => {
-                self.shared.violation(format!("{} {}: {what}", request.method, request.path));
-                (Fate::Unknown, None)
-            }
-            Err(Failed::Silent) => {
-                if let Err(what) = refusals::silence() {
-                    self.shared.violation(format!("{} {}: {what}", request.method, request.path));
-                }
-                (Fate::Unknown, None)
-            }
-            Err(Failed::BrokenOff) => {
-                self.shared.history.borrow_mut().broken_off += 1;
-                (Fate::Unknown, None)
-            }
-        }
     }
 
     /// Records an operation that changes a key.

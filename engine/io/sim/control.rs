@@ -107,6 +107,48 @@ pub fn replace_disk(disk: NodeId, disk_bytes: u64) {
     });
 }
 
+/// A block-level snapshot of a disk. Writes that were not synced are still not durable in it.
+#[derive(Clone)]
+pub struct DiskImage(Disk);
+
+impl DiskImage {
+    /// The disk of a machine as it would be if its process were killed now.
+    pub fn of(node: NodeId) -> DiskImage {
+        with(|world| {
+            let mut disk = world.nodes[node].disk.clone();
+            disk.kill(&mut world.random);
+            disk.pages_taken = 0;
+            DiskImage(disk)
+        })
+    }
+
+    /// An empty disk of `disk_bytes` bytes.
+    pub fn empty(disk_bytes: u64) -> DiskImage {
+        DiskImage(Disk::new(disk_bytes))
+    }
+
+    /// A synced file-level copy: the same contents in files with other identities.
+    pub fn copied(mut self) -> DiskImage {
+        with(|world| {
+            self.0.power_off(false, false, &mut world.random);
+            self.0.set_birth_times(world.now);
+        });
+        self
+    }
+
+    /// The disk after a loss of power.
+    pub fn crashed(mut self) -> DiskImage {
+        with(|world| self.0.power_off(true, true, &mut world.random));
+        self
+    }
+
+    /// Makes this the disk of a machine on which no process runs.
+    pub fn install(self, node: NodeId) {
+        assert!(!is_running(node), "the disk is in use");
+        with(|world| world.nodes[node].disk = self.0);
+    }
+}
+
 /// Starts a process on a machine. `body` runs as its first core.
 pub fn start<T>(node: NodeId, body: impl FnOnce() -> T) -> T {
     let process = with(|world| {
@@ -209,12 +251,37 @@ pub fn slow_disk(node: NodeId, duration: Option<Duration>) {
     });
 }
 
+/// Makes the disk of a machine complete no new operation for `duration`.
+pub fn hang_disk(node: NodeId, duration: Duration) {
+    with(|world| {
+        let until = world.now + duration.as_nanos() as u64;
+        world.nodes[node].hung_until = until.max(world.nodes[node].hung_until);
+        world.fault(Fault::HungDisk, || format!("node {node} for {duration:?}"));
+    });
+}
+
+/// Makes the disk of a machine refuse every change for `duration`, except in the folder `writable`.
+pub fn make_read_only(node: NodeId, duration: Duration, writable: Option<&'static str>) {
+    with(|world| {
+        let until = world.now + duration.as_nanos() as u64;
+        world.nodes[node].read_only = (until.max(world.nodes[node].read_only.0), writable);
+        world.fault(Fault::ReadOnlyDisk, || format!("node {node} for {duration:?}, except {writable:?}"));
+    });
+}
+
 /// Moves the wall clock of a machine, milliseconds.
 pub fn move_clock(node: NodeId, by_ms: i64) {
     with(|world| {
         world.nodes[node].clock_ms += by_ms;
+        let ((lowest, highest), offset) = (world.clock_offsets_ms, world.nodes[node].clock_ms);
+        world.clock_offsets_ms = (lowest.min(offset), highest.max(offset));
         world.fault(Fault::Clock, || format!("node {node} by {by_ms} ms"));
     });
+}
+
+/// The largest difference between two offsets that wall clocks have had so far.
+pub fn clock_spread() -> Duration {
+    with(|world| Duration::from_millis(world.clock_offsets_ms.1.abs_diff(world.clock_offsets_ms.0)))
 }
 
 /// Resets the wall clock of a machine to the right time.
@@ -295,6 +362,22 @@ pub fn cut_off(from: NodeId, to: NodeId, duration: Duration) {
         world.cut_off(Some(from), Some(to), duration);
         world.fault(Fault::Partition, || format!("from node {from} to node {to} for {duration:?}"));
     });
+}
+
+/// Adds `latency` to everything that one machine sends to another during `duration`.
+pub fn delay(from: NodeId, to: NodeId, latency: Duration, duration: Duration) {
+    with(|world| {
+        let until = world.now + duration.as_nanos() as u64;
+        world.network.delays.insert((Some(from), Some(to)), (latency, until));
+        world.fault(Fault::Delay, || format!("{latency:?} from node {from} to node {to} for {duration:?}"));
+    });
+}
+
+/// Waits until a machine has sent something to another machine.
+pub async fn sent(node: NodeId) {
+    let (sender, receiver) = oneshot();
+    with(|world| world.nodes[node].awaits_send.push(sender));
+    let _ = receiver.await;
 }
 
 /// Whether a partition is in effect.

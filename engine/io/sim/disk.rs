@@ -26,10 +26,13 @@ pub type FileId = u64;
 type Bytes = Option<Rc<[u8]>>;
 
 /// A page: the durable version first, then the unsynced ones, each with the number of its write.
+#[derive(Clone)]
 struct Page(Vec<(u64, Bytes)>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Inode {
+    /// When the file was created or copied, nanoseconds.
+    born: u64,
     pages: BTreeMap<u64, Page>,
     /// Pages with unsynced versions.
     dirty: BTreeSet<u64>,
@@ -44,7 +47,7 @@ struct Inode {
     bad_pages: BTreeSet<u64>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Directory {
     now: BTreeMap<OsString, FileId>,
     durable: BTreeMap<OsString, FileId>,
@@ -52,12 +55,14 @@ struct Directory {
     pending: Vec<Change>,
 }
 
+#[derive(Clone)]
 enum Change {
     Add(OsString, FileId),
     Remove(OsString),
 }
 
 /// A disk with its file system.
+#[derive(Clone)]
 pub struct Disk {
     inodes: BTreeMap<FileId, Inode>,
     directories: BTreeMap<PathBuf, Directory>,
@@ -73,6 +78,7 @@ pub struct Disk {
     in_flight: BTreeMap<u64, Write>,
 }
 
+#[derive(Clone)]
 struct Write {
     file: FileId,
     at: u64,
@@ -252,11 +258,22 @@ impl Disk {
         self.directories.get(&parent)?.now.get(&name).copied()
     }
 
+    /// The birth time and the inode number of a file.
+    pub fn identity(&self, path: &Path) -> io::Result<u128> {
+        let file = self.find(path).ok_or_else(|| not_found(path))?;
+        Ok(u128::from(self.inodes[&file].born) << 64 | u128::from(file))
+    }
+
+    /// Gives every file a new birth time, as a file-level copy does.
+    pub fn set_birth_times(&mut self, now: u64) {
+        self.inodes.values_mut().for_each(|inode| inode.born = now);
+    }
+
     /// Opens a file. With `create`, the file is created if it does not exist and truncated if it does.
-    pub fn open(&mut self, path: &Path, create: bool) -> io::Result<FileId> {
+    pub fn open(&mut self, path: &Path, create: bool, now: u64) -> io::Result<FileId> {
         let file = match self.find(path) {
             Some(file) => file,
-            None if create => self.create(path)?,
+            None if create => self.create(path, now)?,
             None => return Err(not_found(path)),
         };
         if create {
@@ -266,14 +283,14 @@ impl Disk {
         Ok(file)
     }
 
-    fn create(&mut self, path: &Path) -> io::Result<FileId> {
+    fn create(&mut self, path: &Path, born: u64) -> io::Result<FileId> {
         let (parent, name) = split(path);
         let directory = self.directories.get_mut(&parent).ok_or_else(|| not_found(&parent))?;
         self.made += 1;
         let file = self.made;
         directory.now.insert(name.clone(), file);
         directory.pending.push(Change::Add(name, file));
-        self.inodes.insert(file, Inode { lengths: vec![(0, 0)], ..Inode::default() });
+        self.inodes.insert(file, Inode { born, lengths: vec![(0, 0)], ..Inode::default() });
         Ok(file)
     }
 

@@ -1,5 +1,7 @@
 //! The faults that a world may have, and how often each occurs.
 
+use std::path::Path;
+
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
@@ -39,11 +41,24 @@ pub enum Fault {
     HalfClose,
     /// A client sends something that is not a request, or breaks off a request.
     Garbage,
+    /// A disk completes no operation for a time.
+    HungDisk,
+    /// A disk refuses every change for a time.
+    ReadOnlyDisk,
+    /// Messages from one node to another arrive late.
+    Delay,
+    /// A node starts on an emptied, restored or duplicated data directory.
+    WrongDirectory,
+    /// A node joins, is lost for good, or is replaced.
+    Membership,
 }
 
 impl Fault {
+    /// The faults that runs with one node draw from.
+    pub const OF_ONE_NODE: &[Fault] = Fault::ALL.split_at(18).0;
+
     /// All faults.
-    pub const ALL: [Fault; 18] = [
+    pub const ALL: [Fault; 23] = [
         Fault::Crash,
         Fault::CrashInRecovery,
         Fault::Pause,
@@ -62,6 +77,11 @@ impl Fault {
         Fault::Partition,
         Fault::HalfClose,
         Fault::Garbage,
+        Fault::HungDisk,
+        Fault::ReadOnlyDisk,
+        Fault::Delay,
+        Fault::WrongDirectory,
+        Fault::Membership,
     ];
 
     /// Its name in summaries.
@@ -85,6 +105,11 @@ impl Fault {
             Fault::Partition => "partition",
             Fault::HalfClose => "half-close",
             Fault::Garbage => "garbage",
+            Fault::HungDisk => "hung-disk",
+            Fault::ReadOnlyDisk => "read-only-disk",
+            Fault::Delay => "delay",
+            Fault::WrongDirectory => "wrong-directory",
+            Fault::Membership => "membership",
         }
     }
 
@@ -109,6 +134,8 @@ pub struct FaultRates {
     pub misdirected_write: u32,
     /// Reads before which a bit of the range flips.
     pub bit_rot: u32,
+    /// A folder that gets no lasting damage: no rot, misdirected write or unreadable page.
+    pub undamaged: Option<&'static str>,
     /// Slow operations.
     pub slow: u32,
     /// Operations that take some milliseconds longer than others, as on every disk: no fault.
@@ -121,4 +148,11 @@ pub struct FaultRates {
     pub torn: bool,
     /// Whether a loss of power may lose what was not synced.
     pub lost: bool,
+}
+
+impl FaultRates {
+    /// Whether faults may do lasting damage to a file.
+    pub(super) fn may_damage(&self, path: &Path) -> bool {
+        self.undamaged.is_none_or(|folder| !path.starts_with(folder))
+    }
 }

@@ -20,6 +20,7 @@ const BYTES_PER_LATENCY: usize = 256 << 10;
 /// One in this many failed reads leaves its page unreadable.
 const LASTING: u64 = 4;
 const EIO: i32 = 5;
+const EROFS: i32 = 30;
 
 /// A file open for direct I/O. Any core may open the same path.
 pub struct File {
@@ -75,6 +76,7 @@ async fn operate_for<T: 'static>(
             world.fault(Fault::SlowDisk, || format!("an operation takes {latency:?}"));
         }
         latency = world.slow_delay(node).unwrap_or(latency);
+        latency += Duration::from_nanos(world.nodes[node].hung_until.saturating_sub(world.now));
         let run = move |world: &mut World| {
             if world.lives(process) {
                 let result = change(world, node);
@@ -97,7 +99,7 @@ impl File {
                 may_fail_to_write(world, node, &opened)?;
             }
             world.trace(|| format!("open {} create={create}", opened.display()));
-            Ok((node, world.nodes[node].disk.open(&opened, create)?))
+            Ok((node, world.nodes[node].disk.open(&opened, create, world.now)?))
         })
         .await?;
         Ok(File { node, process, file, path })
@@ -148,7 +150,8 @@ impl File {
                 nodes[node].disk.end_write(number, true, random);
                 return Err(error);
             }
-            let misdirected = world.random.chance(world.nodes[node].rates.misdirected_write);
+            let rates = world.nodes[node].rates;
+            let misdirected = world.random.chance(rates.misdirected_write) && rates.may_damage(&path);
             let World { nodes, random, .. } = world;
             if misdirected {
                 let at = nodes[node].disk.misdirect_write(number, random);
@@ -247,7 +250,7 @@ impl Drop for File {
 }
 
 fn may_rot(world: &mut World, node: NodeId, file: FileId, path: &Path, pos: u64, len: usize) {
-    if world.random.chance(world.nodes[node].rates.bit_rot) {
+    if world.random.chance(world.nodes[node].rates.bit_rot) && world.nodes[node].rates.may_damage(path) {
         let World { nodes, random, .. } = world;
         if let Some(at) = nodes[node].disk.flip_bit(file, pos, len as u64, random) {
             world.damaged.insert(path.to_owned());
@@ -266,7 +269,7 @@ fn may_fail_to_read(
 ) -> io::Result<()> {
     if world.random.chance(world.nodes[node].rates.read_error) {
         world.fault(Fault::ReadError, || format!("{} at {pos}", path.display()));
-        if world.random.one_in(LASTING) {
+        if world.random.one_in(LASTING) && world.nodes[node].rates.may_damage(path) {
             world.nodes[node].disk.spoil(file, pos);
         }
         return Err(failed());
@@ -275,6 +278,11 @@ fn may_fail_to_read(
 }
 
 fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result<()> {
+    let (until, writable) = world.nodes[node].read_only;
+    if until > world.now && writable.is_none_or(|folder| !path.starts_with(folder)) {
+        world.fault(Fault::ReadOnlyDisk, || format!("node {node}: {}", path.display()));
+        return Err(io::Error::from_raw_os_error(EROFS));
+    }
     if world.random.chance(world.nodes[node].rates.write_error) {
         world.fault(Fault::WriteError, || format!("{}", path.display()));
         return Err(failed());
@@ -344,6 +352,11 @@ pub fn read_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
 /// Whether a file exists.
 pub fn file_exists(path: &Path) -> bool {
     with(|world| disk(world, path).is_ok_and(|disk| disk.find(path).is_some()))
+}
+
+/// Identifies a file across restarts and renames. A file-level copy has another identity.
+pub fn file_identity(path: &Path) -> io::Result<u128> {
+    with(|world| disk(world, path)?.identity(path))
 }
 
 /// Reads a whole small file of at most `limit` bytes.

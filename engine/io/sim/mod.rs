@@ -24,7 +24,8 @@ pub use executor::{
 };
 pub use faults::{Fault, FaultRates};
 pub use file::{
-    File, create_dir_all, file_exists, free_bytes, read_dir, read_small_file, remove_file, rename, sync_dir,
+    File, create_dir_all, file_exists, file_identity, free_bytes, read_dir, read_small_file, remove_file,
+    rename, sync_dir,
 };
 pub use net::{Accepted, Listener, NetworkRates, Parked, Stream};
 pub use random::Random;

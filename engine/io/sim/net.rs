@@ -86,6 +86,8 @@ pub struct Network {
     pub rates: NetworkRates,
     /// Nothing sent from the first place to the second arrives before its time.
     cut_off_until: BTreeMap<(Place, Place), u64>,
+    /// The extra latency from the first place to the second, and the time until which it applies.
+    pub delays: BTreeMap<(Place, Place), (Duration, u64)>,
 }
 
 fn reset() -> io::Error {
@@ -247,6 +249,11 @@ impl World {
         }
         // What is sent into a partition is retransmitted until it arrives.
         let places = self.network.connections.get(&id).map(|connection| connection.places);
+        if let Some(route @ (Some(sender), Some(_))) = places.map(|places| (places[1 - to], places[to])) {
+            self.nodes[sender].awaits_send.drain(..).for_each(|waiter| waiter.send(()));
+            let delay = self.network.delays.get(&route).filter(|(_, until)| *until > self.now);
+            latency += delay.map_or(Duration::ZERO, |(delay, _)| *delay);
+        }
         let reachable =
             places.map_or(0, |places| self.reachable_from(places[1 - to], places[to])).max(self.now);
         let earliest = reachable + u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);

@@ -66,6 +66,12 @@ pub struct Node {
     pub rates: FaultRates,
     /// Its disk takes its time until then.
     pub slow_until: u64,
+    /// Its disk completes no operation before this time.
+    pub hung_until: u64,
+    /// Its disk refuses changes until this time, except in this folder.
+    pub read_only: (u64, Option<&'static str>),
+    /// The tasks that wait for its next message to another machine.
+    pub awaits_send: Vec<OneshotSender<()>>,
     /// It has no power.
     pub is_off: bool,
 }
@@ -83,6 +89,9 @@ impl Node {
             ended: None,
             rates: FaultRates::default(),
             slow_until: 0,
+            hung_until: 0,
+            read_only: (0, None),
+            awaits_send: Vec::new(),
             is_off: false,
         }
     }
@@ -120,6 +129,8 @@ pub struct World {
     pub traced: Trace,
     /// The bug that is planted.
     pub planted: Option<&'static str>,
+    /// The lowest and the highest offset that any wall clock has had, milliseconds.
+    pub clock_offsets_ms: (i64, i64),
     /// Files that faults have damaged.
     pub damaged: BTreeSet<PathBuf>,
 }
@@ -186,6 +197,7 @@ impl World {
             awaited: Vec::new(),
             traced: Trace::None,
             planted: None,
+            clock_offsets_ms: (0, 0),
             damaged: BTreeSet::new(),
         }
     }

@@ -3,6 +3,7 @@
 
 use engine::io::sim::{Fault, control};
 
+use super::availability::Owed;
 use crate::history::History;
 
 /// So many requests may be refused for now in any run, and a fifth of all others.
@@ -33,6 +34,17 @@ pub fn check(history: &History) -> Result<(), String> {
         return Err(format!(
             "{broken_off} answers were broken off; no fault did it, and memory was short for only {ended}"
         ));
+    }
+    Ok(())
+}
+
+/// Checks the answers to the requests that a cluster had to serve. No fault excuses them.
+///
+/// # Errors
+/// Too many were refused for overload.
+pub fn check_owed(Owed { requests, overloaded, .. }: Owed) -> Result<(), String> {
+    if overloaded > BUSY_AT_LEAST + requests / 5 {
+        return Err(format!("{overloaded} of {requests} requests were refused for overload"));
     }
     Ok(())
 }

@@ -71,46 +71,6 @@ pub fn each_blob(kv: &MemoryKv, mut with: impl FnMut(&BlobRecord)) -> Result<(),
     })
 }
 
-/// Checks that no node alone had a part of a blob when it was acknowledged.
-///
-/// # Errors
-/// A blob that the loss of one node would have destroyed.
-pub fn floors(kv: &MemoryKv) -> Result<(), String> {
-    let mut thin = None;
-    each_blob(kv, |blob| {
-        let holders: BTreeSet<&u32> = blob.holders().iter().filter(|node| **node > 0).collect();
-        if blob.size > 0 && blob.m > 0 && holders.len() <= blob.k as usize {
-            thin = Some(blob.clone());
-        }
-    })?;
-    thin.map_or(Ok(()), |blob| Err(format!("a blob was acknowledged with too few shards: {blob:?}")))
-}
-
-/// Checks that each blob is as wide as the number of nodes allows, with each shard at a node of its own: at least, the loss of
-/// any one more destroys none.
-///
-/// # Errors
-/// A blob that is too narrow.
-pub fn widths(kv: &MemoryKv, nodes: usize, lost: Option<u16>) -> Result<(), String> {
-    let full = Profile::for_nodes(nodes);
-    let mut narrow = None;
-    each_blob(kv, |blob| {
-        let wanted = if blob.size <= SMALL_BLOB_BYTES as u64 { full.for_small() } else { full };
-        let is_there = |node: &u32| *node > 0 && lost.map(u32::from) != Some(*node);
-        let holders: BTreeSet<u32> = blob.holders().iter().copied().filter(is_there).collect();
-        let fits = match lost {
-            None => {
-                (blob.k, blob.m) == (wanted.k.into(), wanted.m.into()) && holders.len() == wanted.shards()
-            }
-            Some(_) => holders.len() >= (blob.k + blob.m).min(nodes as u32) as usize,
-        };
-        if blob.size > 0 && !fits {
-            narrow = Some(blob.clone());
-        }
-    })?;
-    narrow.map_or(Ok(()), |blob| Err(format!("a blob is too narrow: {blob:?}")))
-}
-
 /// How a node was left.
 #[derive(Clone, Copy, Debug)]
 pub struct Left {

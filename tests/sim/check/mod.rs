@@ -1,6 +1,8 @@
 //! The invariants of a run, one file each.
 
 pub mod answers;
+pub mod audit;
+pub mod availability;
 pub mod blobs;
 pub mod durability;
 pub mod encryption;
@@ -11,10 +13,13 @@ pub mod lists;
 pub mod log;
 pub mod modified;
 pub mod parts;
+pub mod placement;
 pub mod refusals;
+pub mod replicas;
 pub mod rot;
 pub mod uploads;
 pub mod versions;
+pub mod voters;
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;

@@ -24,13 +24,15 @@ pub fn check(answer: &Answer, ago: Duration) -> Result<(), String> {
     let (code, message) = (answer.code(), answer.message());
     let explained = match answer.status {
         // A node that loses the only copy of the log's end can't know what was there.
-        404 | 400 | 412 if control::is_damaged(&Machine::wal_dir()) => true,
+        404 | 400 | 412 if Machine::is_only_log_damaged() => true,
         // A URL may have expired.
         403 if matches!(&code[..], "RequestTimeTooSkewed" | "AccessDenied" | "") => any(&[Fault::Clock]),
         400 if matches!(&code[..], "RequestTimeout" | "") => {
             any(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash])
         }
         500 => is_disk_to_blame(ago),
+        // `availability.rs` says when a cluster has to serve.
+        503 if control::nodes() > 1 => true,
         503 => is_later_to_blame(&message),
         // Each upload of a crowd takes an extent, which is much of a small disk.
         507 => any(&[Fault::NoSpace]) || control::least_free_bytes(NODE, ago) < FULL_BELOW_BYTES,
@@ -63,26 +65,32 @@ fn lately(fault: Fault, ago: Duration) -> bool {
 fn is_disk_to_blame(ago: Duration) -> bool {
     // What is damaged stays so, and what could not be read at a start is taken for damaged until the next one.
     any(&[Fault::MisdirectedWrite, Fault::BitRot, Fault::ReadError])
-        || [Fault::WriteError, Fault::SyncError, Fault::NoSpace].into_iter().any(|fault| lately(fault, ago))
+        || [Fault::WriteError, Fault::SyncError, Fault::NoSpace, Fault::ReadOnlyDisk]
+            .into_iter()
+            .any(|fault| lately(fault, ago))
 }
 
-fn is_later_to_blame(message: &str) -> bool {
+/// Whether a 503 with this message needs no fault. `answers.rs` bounds how often that happens.
+pub fn needs_no_fault(message: &str) -> bool {
     match message {
-        // A client was slow, so that memory or space was short (`answers.rs` bounds how often), or HEAD does not say.
+        // A client was slow, so that memory or space was short, or HEAD does not say.
         "" | "Please reduce your request rate." | "The memory for responses is in use." => true,
         "the disk space for bodies in progress is reserved" => true,
         // An operator has just begun to encrypt, or with another key.
         "The cluster has just begun to encrypt with another key. Try again." => true,
+        _ => false,
+    }
+}
+
+fn is_later_to_blame(message: &str) -> bool {
+    match message {
+        _ if needs_no_fault(message) => true,
         // An operator may stop the node at any time.
         "the node is stopping" | "the key's core has ended" | "the blob's core has ended" => true,
         "the disk of a node is full" => any(&[Fault::NoSpace]),
         "an earlier sync of the extent's segment failed" => any(&[Fault::SyncError]),
         "what had arrived of the body was lost on disk" => {
             any(&[Fault::SyncError, Fault::LostWrite, Fault::MisdirectedWrite, Fault::BitRot])
-        }
-        // A leader whose disk is full can't write its log, and is replaced.
-        _ if control::nodes() > 1 => {
-            any(&[Fault::Pause, Fault::SlowDisk, Fault::Crash, Fault::Partition, Fault::NoSpace])
         }
         _ => any(&[Fault::Pause, Fault::SlowDisk, Fault::Crash]),
     }

@@ -15,10 +15,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use engine::io::sim::control::{self, count, counted};
-use engine::io::sim::{Fault, NodeId, Random};
+use engine::io::sim::{Fault, Random};
 use engine::io::{Stream, timeout, unix_ms};
 
-use crate::machine::serving;
+use crate::machine::{machine_at, serving};
 pub use answer::{Answer, element, elements, http_date, text_of};
 use exchange::{Exchange, Manner};
 use message::{Code, Message};
@@ -42,8 +42,6 @@ const SINGLE_BYTES: usize = 1500;
 const URL_LEFT_S: u64 = 1000;
 /// The longest lifetime of a URL.
 const URL_VALID_S: u64 = 7 * 24 * 3600;
-/// The machine that serves.
-const SERVER: NodeId = 0;
 /// The code of the refusal of an expired URL.
 const EXPIRED: Code = "AccessDenied";
 
@@ -108,11 +106,11 @@ impl Client {
     pub fn new(servers: Vec<SocketAddr>, random: Random) -> Client {
         Client {
             server: (servers[0], None),
+            clock: Clock::at(servers[0]),
             servers,
             stream: None,
             random,
             skew_seconds: 0,
-            clock: Clock::now(),
             last_id: String::new(),
             exchange: None,
             awaited: VecDeque::new(),
@@ -136,6 +134,11 @@ impl Client {
             self.stream = connected.ok().and_then(Result::ok);
         }
         self.stream.is_some()
+    }
+
+    /// The server of the last connection.
+    pub fn server(&self) -> SocketAddr {
+        self.server.0
     }
 
     /// Whether the process that accepted the connection goes on.
@@ -166,7 +169,7 @@ impl Client {
             out.append(&message, 0..message.bytes.len());
         }
         let manner = self.manner(&out, cut);
-        self.clock = Clock::now();
+        self.clock = Clock::at(self.server());
         // Some clients give up almost at once.
         let hasty = self.spoils() || cut && !manner.ends;
         self.patience = if hasty { Duration::from_millis(self.random.between(1, 200)) } else { PATIENCE };
@@ -225,7 +228,7 @@ impl Client {
 
     /// Checks what every answer says about itself: when it was made, and its id.
     fn judge_head(&mut self, answer: &Answer) -> Result<(), String> {
-        let (before, after) = (self.clock, Clock::now());
+        let (before, after) = (self.clock, Clock::at(self.server()));
         let date = answer.header("date").and_then(http_date);
         if before.moves == after.moves
             && !date.is_some_and(|date| (before.unix_s..=after.unix_s).contains(&date))
@@ -243,7 +246,12 @@ impl Client {
 
     /// Signs a request, some in their URL. One that has expired must be refused.
     fn sign(&mut self, request: &Request) -> (Message, Option<Code>) {
-        let now_s = unix_seconds() + self.skew_seconds;
+        // The clients of a cluster know the clock of each node, so that their requests reach a node whose clock is wrong.
+        let now_s = if control::nodes() > 1 {
+            Clock::at(self.server()).unix_s
+        } else {
+            unix_seconds() + self.skew_seconds
+        };
         if request.payload != Payload::Unsigned || !self.random.one_in(6) {
             return (request.encode(now_s, Proof::Header), None);
         }
@@ -326,8 +334,8 @@ struct Clock {
 }
 
 impl Clock {
-    fn now() -> Clock {
-        let (unix_ms, ahead_ms) = control::wall_clock(SERVER);
+    fn at(server: SocketAddr) -> Clock {
+        let (unix_ms, ahead_ms) = control::wall_clock(machine_at(server));
         Clock { unix_s: (unix_ms / 1000).cast_signed(), moves: (counted(Fault::Clock), ahead_ms) }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use engine::io::sim::{Random, control};
+use engine::io::sim::Random;
 use raft::record::Versioning;
 
 use super::{CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, Worker};
@@ -16,8 +16,8 @@ use crate::value::ValueId;
 const KEYS: [&str; 2] = ["k", "k/1"];
 const IS_MARKER: Expected = (405, "MethodNotAllowed");
 const NO_VERSION: Expected = (404, "NoSuchVersion");
-const LOCKED: Expected = (403, "AccessDenied");
-/// Every object is retained for longer than any clock jumps.
+pub(super) const LOCKED: Expected = (403, "AccessDenied");
+/// Every object is retained for longer than the clock of a single node jumps.
 const RETAIN_ALL: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
     <Mode>COMPLIANCE</Mode><Years>1</Years></DefaultRetention></Rule></ObjectLockConfiguration>";
 /// The most versions that a key gets, the longest of them, and the most buckets: disks are small, and versions stay.
@@ -160,7 +160,7 @@ impl Worker {
     /// Reports that a node shows something else than it acknowledged. One that loses the only copy of the log's end can't
     /// know that there was more.
     fn differs(&self, what: String) {
-        if !control::is_damaged(&Machine::wal_dir()) {
+        if !Machine::is_only_log_damaged() {
             self.shared.violation(what);
         }
     }

@@ -1,0 +1,67 @@
+//! Replicas never diverge: all nodes that have applied the log up to one index have applied the same entry there, and
+//! have the same rows.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crc_fast::CrcAlgorithm;
+use raft::Mark;
+use raft::kv::{Kv, MemoryKv};
+
+use super::each_row;
+use crate::machine::Machine;
+
+/// The last entry and the last membership that a store has applied.
+pub fn mark(kv: &MemoryKv) -> Mark {
+    Mark::read(&kv.snapshot()).expect("the applied row is valid")
+}
+
+/// The states that nodes were seen in.
+#[derive(Default)]
+pub struct Replicas {
+    /// By applied index: the hash of the rows, and the first node that had them.
+    hashes: BTreeMap<u64, (u64, u16)>,
+    /// The index at which each node was last seen.
+    seen: BTreeMap<u16, u64>,
+    newest: Arc<MemoryKv>,
+}
+
+impl Replicas {
+    /// The rows with the highest applied index.
+    pub fn newest(&self) -> Arc<MemoryKv> {
+        self.newest.clone()
+    }
+
+    /// Compares the rows of a node with the states seen before.
+    ///
+    /// # Errors
+    /// The node has diverged.
+    pub fn observe(&mut self, machine: &Machine) -> Result<(), String> {
+        let (kv, number) = (machine.kv(), machine.number);
+        let Some(last) = mark(&kv).last else { return Ok(()) };
+        if self.seen.insert(number, last.index) == Some(last.index) {
+            return Ok(());
+        }
+        let newest = mark(&self.newest).last;
+        if let Some(newest) = newest.filter(|newest| last.cmp(newest) != last.index.cmp(&newest.index)) {
+            return Err(format!("replicas diverge: node {number} has applied {last}, another one {newest}"));
+        }
+        if Some(last) > newest {
+            self.newest = Arc::new(kv.fork());
+        }
+        let mut rows = Vec::new();
+        each_row(&kv, |key, value| {
+            rows.extend_from_slice(key);
+            rows.extend_from_slice(value);
+            Ok(())
+        })?;
+        let hash = crc_fast::checksum(CrcAlgorithm::Crc64Nvme, &rows);
+        let (expected, first) = *self.hashes.entry(last.index).or_insert((hash, number));
+        if hash != expected {
+            return Err(format!(
+                "replicas diverge: nodes {first} and {number} have different rows at {last}"
+            ));
+        }
+        Ok(())
+    }
+}

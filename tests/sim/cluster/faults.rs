@@ -1,0 +1,318 @@
+//! The faults of a cluster. They come in rounds of up to three that overlap, on any nodes, so quorum may be lost.
+//!
+//! Only two limits apply, beyond which no cluster can be right: one node loses data, and one clock at a time is far off.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::sim::control::PartitionKind;
+use engine::io::sim::{Fault, NetworkRates, Random, control};
+use engine::io::{now, sleep, spawn, timeout};
+
+use super::{Cluster, Node, TURNING_POINT, mistakes};
+use crate::check::availability::{DISK_RECOVERY, RECOVERY};
+use crate::check::placement;
+use crate::machine::WAL_DIR;
+use crate::scenario::wait_to_strike;
+
+/// The faults that find most, which runs draw more often than the others.
+const FREQUENT: [Fault; 10] = [
+    Fault::Crash,
+    Fault::Crash,
+    Fault::Partition,
+    Fault::Partition,
+    Fault::Pause,
+    Fault::Delay,
+    Fault::Clock,
+    Fault::HungDisk,
+    Fault::WrongDirectory,
+    Fault::Membership,
+];
+/// The time within which a node exits when it is told to, with or without a quorum. No fault lasts that long.
+pub const STOPS_WITHIN: Duration = Duration::from_secs(120);
+/// The time within which all nodes know that a disk has room again.
+const ROOM_KNOWN_WITHIN: Duration = Duration::from_secs(25);
+const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
+
+/// Draws the faults of a run.
+pub fn choose(random: &mut Random) -> Vec<Fault> {
+    let count = [1, 2, 3, 5, 10][random.index(5)];
+    let mut draw = |from: &[Fault]| from[random.index(from.len())];
+    (0..count).map(|index| draw(if index % 2 == 0 { &FREQUENT } else { &Fault::ALL })).collect()
+}
+
+/// Injects some of these faults, and returns when they have ended.
+pub async fn round(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) -> Result<(), String> {
+    match faults[random.index(faults.len())] {
+        Fault::WrongDirectory => mistakes::wrong_directory(cluster, random).await?,
+        Fault::Membership => mistakes::change_members(cluster, faults, random).await?,
+        Fault::BitRot if random.one_in(4) => mistakes::damage_log(cluster, random).await?,
+        first => {
+            let mut strikes = vec![spawn(strike(cluster.clone(), first))];
+            for _ in 0..[0, 0, 1, 2][random.index(4)] {
+                sleep(up_to(&[1, 2000, 2000, 30_000], random)).await;
+                strikes.push(spawn(strike(cluster.clone(), faults[random.index(faults.len())])));
+            }
+            for strike in strikes {
+                strike.await;
+            }
+        }
+    }
+    sleep(up_to(&[10, 1000, 3000, 15_000], random)).await;
+    Ok(())
+}
+
+/// A random time below one of these limits.
+pub fn up_to(limits_ms: &[u64], random: &mut Random) -> Duration {
+    let limit_ms = limits_ms[random.index(limits_ms.len())];
+    Duration::from_micros(random.between(1, 1000 * limit_ms))
+}
+
+/// Waits for the end of a fault, and has clients at work by then.
+async fn last(duration: Duration) {
+    let lead = duration.min(Duration::from_millis(50));
+    sleep(duration - lead).await;
+    control::reach(TURNING_POINT);
+    sleep(lead).await;
+}
+
+/// Injects one fault at a telling moment, and returns when it has ended.
+pub async fn strike(cluster: Rc<Cluster>, fault: Fault) {
+    let random = &mut control::random();
+    control::reach(TURNING_POINT);
+    wait_to_strike(random).await;
+    let node = cluster.victim(random);
+    for _ in 0..random.index(2) * random.index(12) {
+        let _ = timeout(Duration::from_millis(300), control::sent(node.id)).await;
+    }
+    let short = up_to(&[20, 300, 3000, 3000, 15_000], random);
+    // Long enough for the others to have to serve, and often for the node to go out and its shards to be rebuilt.
+    let any = if random.one_in(4) { Duration::from_millis(random.between(15_000, 40_000)) } else { short };
+    match fault {
+        Fault::Crash if random.one_in(5) => shut_down(&cluster, &node, any).await,
+        Fault::Crash | Fault::TornWrite | Fault::LostWrite => crash(&cluster, node, any, random).await,
+        Fault::CrashInRecovery => {
+            for _ in 0..2 + random.index(3) {
+                control::count(
+                    if node.is_ready() { Fault::Crash } else { fault },
+                    "a node crashes repeatedly",
+                );
+                cluster.stop(&node, random);
+                sleep(short / 4).await;
+                cluster.release(&node);
+                sleep(up_to(&[30, 300, 2000], random)).await;
+            }
+        }
+        Fault::Pause if random.one_in(3) => {
+            control::stall_core(node.id, random.index(cluster.setup.cores), short);
+            cluster.intermittent(short, DISK_RECOVERY).await;
+        }
+        Fault::Pause => {
+            control::pause(node.id, any);
+            cluster.impair(&[node], any, RECOVERY).await;
+        }
+        Fault::Clock => move_clock(&cluster, &node, any, random).await,
+        Fault::Partition => partition(&cluster, node, any, random).await,
+        Fault::Delay => delay(&cluster, &node, short, random).await,
+        Fault::Cut | Fault::Stall => {
+            let rate = [300, 3000, 20_000][random.index(3)];
+            let (cut, stall) = if fault == Fault::Cut { (rate, 0) } else { (0, rate) };
+            control::set_network_rates(NetworkRates { cut, stall });
+            cluster.intermittent(short, RECOVERY).await;
+            control::set_network_rates(NetworkRates::default());
+        }
+        Fault::HungDisk => {
+            control::hang_disk(node.id, any);
+            cluster.impair(&[node], any, DISK_RECOVERY).await;
+        }
+        Fault::ReadOnlyDisk => {
+            // A node that can't write its Raft log ends. One that can stays, and must get no shards.
+            control::make_read_only(node.id, any, random.one_in(2).then_some(WAL_DIR));
+            node.may_end_until.set(node.may_end_until.get().max(now() + any + DISK_RECOVERY));
+            cluster.impair(&[node], any, DISK_RECOVERY).await;
+        }
+        Fault::NoSpace => {
+            control::fill_disk(node.id, Some(random.below(12 << 20)));
+            node.may_end_until.set(node.may_end_until.get().max(now() + short + DISK_RECOVERY));
+            cluster.intermittent(short, ROOM_KNOWN_WITHIN).await;
+            control::fill_disk(node.id, None);
+        }
+        Fault::SlowDisk => {
+            control::slow_disk(node.id, Some(short));
+            cluster.intermittent(short, DISK_RECOVERY).await;
+        }
+        Fault::WriteError | Fault::SyncError => disk_errors(&cluster, &node, fault, short, random).await,
+        Fault::ReadError | Fault::MisdirectedWrite | Fault::BitRot => {
+            if let Some(node) = cluster.expendable(node) {
+                node.damaged.set(true);
+                disk_errors(&cluster, &node, fault, short, random).await;
+            }
+        }
+        // Clients cause the first two throughout a run. The others take a round of their own.
+        Fault::HalfClose | Fault::Garbage | Fault::WrongDirectory | Fault::Membership => {}
+    }
+}
+
+impl Cluster {
+    /// Kills a node or cuts its power. It stays down until [`Cluster::release`].
+    pub(super) fn stop(&self, node: &Node, random: &mut Random) {
+        self.hold(node);
+        self.rows();
+        if random.one_in(3) { node.kill() } else { node.power_off(true, random) }
+    }
+
+    /// Takes control of a node's process until [`Cluster::release`].
+    pub(super) fn hold(&self, node: &Node) {
+        node.held.update(|count| count + 1);
+        self.availability.excuse(RECOVERY);
+    }
+
+    /// Starts a node again, unless another fault keeps it down.
+    pub(super) fn release(&self, node: &Node) {
+        node.held.update(|count| count - 1);
+        self.availability.excuse(if node.impaired.get() > 0 { DISK_RECOVERY } else { RECOVERY });
+        if node.held.get() == 0 && !control::is_running(node.id) {
+            node.start();
+        }
+    }
+
+    /// Waits out a fault that keeps these nodes from serving. The others have to serve after `recovery`.
+    async fn impair(&self, nodes: &[Rc<Node>], duration: Duration, recovery: Duration) {
+        nodes.iter().for_each(|node| node.impaired.update(|count| count + 1));
+        self.availability.excuse(recovery);
+        last(duration).await;
+        nodes.iter().for_each(|node| node.impaired.update(|count| count - 1));
+        self.availability.excuse(recovery);
+    }
+
+    /// Waits out a fault under which any request may fail.
+    async fn intermittent(&self, duration: Duration, recovery: Duration) {
+        self.availability.excuse(duration + recovery);
+        last(duration).await;
+    }
+
+    /// The node that may lose data now: the one that has done so before, or else this one if no blob depends on it.
+    pub(super) fn expendable(&self, wanted: Rc<Node>) -> Option<Rc<Node>> {
+        let nodes = self.nodes();
+        let node = nodes.iter().find(|node| node.damaged.get()).cloned().unwrap_or(wanted);
+        let others: Vec<u16> =
+            nodes.iter().map(|other| other.number).filter(|other| *other != node.number).collect();
+        let blobs = placement::blobs(&self.rows());
+        let is_spare = blobs.values().all(|blob| placement::shards_on(blob, &others) >= blob.k);
+        (is_spare && self.lost.get().is_none()).then_some(node)
+    }
+}
+
+/// Crashes a node, and sometimes several or all at the same moment. They return one by one.
+async fn crash(cluster: &Cluster, node: Rc<Node>, duration: Duration, random: &mut Random) {
+    let mut victims = cluster.others(&node, random);
+    victims.truncate([0, 0, 0, 1, victims.len() / 2, victims.len()][random.index(6)]);
+    victims.insert(random.index(victims.len() + 1), node);
+    for victim in &victims {
+        control::count(Fault::Crash, "a node crashes");
+        cluster.stop(victim, random);
+    }
+    let Some((slowest, others)) = victims.split_last() else { return };
+    for victim in others {
+        sleep(up_to(&[10, 1000, 5000], random)).await;
+        cluster.release(victim);
+    }
+    last(duration).await;
+    cluster.release(slowest);
+}
+
+async fn shut_down(cluster: &Cluster, node: &Node, duration: Duration) {
+    control::count(Fault::Crash, "a node is shut down");
+    cluster.hold(node);
+    let began = now();
+    node.shut_down(STOPS_WITHIN).await;
+    if began.elapsed() > STOPS_WITHIN {
+        cluster.shared.violation(format!("liveness: node {} does not shut down", node.number));
+    }
+    cluster.availability.excuse(RECOVERY);
+    last(duration).await;
+    cluster.release(node);
+}
+
+/// Cuts a node or a group off from the others in one or both directions, or cuts some routes, or those of the clients.
+async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random: &mut Random) {
+    let mut others = cluster.others(&node, random);
+    let mut group =
+        others.split_off(if random.one_in(3) { 1 + random.index(others.len()) } else { others.len() });
+    group.push(node);
+    let way = random.index(8);
+    if way == 0 {
+        control::partition([PartitionKind::ToNodes, PartitionKind::ToClients][random.index(2)], duration / 4);
+        return cluster.intermittent(duration / 4, RECOVERY).await;
+    }
+    let is_partial = way < 3;
+    for (inside, outside) in group.iter().flat_map(|one| others.iter().map(|other| (one.id, other.id))) {
+        for (from, to, open_in) in [(inside, outside, 3), (outside, inside, 4)] {
+            if way != open_in && !(is_partial && random.one_in(2)) {
+                control::cut_off(from, to, duration);
+            }
+        }
+    }
+    // A node that joins meanwhile reaches both sides.
+    if is_partial || cluster.is_growing.get() {
+        return cluster.intermittent(duration, RECOVERY).await;
+    }
+    cluster.impair(if group.len() > others.len() { &others } else { &group }, duration, RECOVERY).await;
+}
+
+/// Delays the messages from a node, or those to it.
+async fn delay(cluster: &Cluster, node: &Node, duration: Duration, random: &mut Random) {
+    let (latency, outwards) = (up_to(&[100, 500, 1000, 4000], random), random.one_in(2));
+    let others = cluster.others(node, random);
+    for other in &others[random.index(2) * random.index(others.len())..] {
+        let (from, to) = if outwards { (node.id, other.id) } else { (other.id, node.id) };
+        control::delay(from, to, latency, duration + latency);
+    }
+    cluster.intermittent(duration + latency, RECOVERY + latency).await;
+}
+
+/// Gives every clock a skew of up to a second, or sets one far off for a time.
+async fn move_clock(cluster: &Cluster, node: &Node, duration: Duration, random: &mut Random) {
+    let wrong_until = &cluster.availability.wrong_clock_until;
+    if now() <= wrong_until.get() {
+        return;
+    }
+    if random.one_in(4) {
+        for node in cluster.nodes() {
+            control::reset_clock(node.id);
+            control::move_clock(node.id, random.below(2000).cast_signed() - 1000);
+        }
+        return;
+    }
+    let farthest_ms = [25_000, 25_000, 600_000, TEN_YEARS_MS, TEN_YEARS_MS][random.index(5)];
+    let by_ms = random.between(farthest_ms / 4, farthest_ms).cast_signed();
+    let duration = duration + Duration::from_secs(2);
+    wrong_until.set(now() + duration + RECOVERY);
+    control::move_clock(node.id, if random.one_in(3) { -by_ms } else { by_ms });
+    // The node may hand over its leadership, but it goes on serving.
+    cluster.impair(&[], duration, RECOVERY).await;
+    control::reset_clock(node.id);
+}
+
+/// Lets some operations of a disk fail or do damage.
+async fn disk_errors(cluster: &Cluster, node: &Node, fault: Fault, duration: Duration, random: &mut Random) {
+    let mut rates = node.usual_rates;
+    *match fault {
+        Fault::WriteError => &mut rates.write_error,
+        Fault::SyncError => &mut rates.sync_error,
+        Fault::ReadError => &mut rates.read_error,
+        Fault::MisdirectedWrite => &mut rates.misdirected_write,
+        _ => &mut rates.bit_rot,
+    } = [10_000, 50_000, 300_000][random.index(3)];
+    rates.sync_errors_in = ["", "extent-", "log-"][random.index(3)];
+    let duration = duration + Duration::from_secs(1);
+    control::set_rates(node.id, rates);
+    if fault.damages() {
+        // The other shards make up for it at once.
+        last(duration).await;
+    } else {
+        node.may_end_until.set(node.may_end_until.get().max(now() + duration + DISK_RECOVERY));
+        cluster.intermittent(duration, DISK_RECOVERY).await;
+    }
+    control::set_rates(node.id, node.usual_rates);
+}

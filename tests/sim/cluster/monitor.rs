@@ -1,0 +1,112 @@
+//! Watches a cluster throughout its run: restarts nodes, works out which of them have to serve, and checks every invariant
+//! that holds at all times.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::sim::{Random, control};
+use engine::io::{now, sleep, timeout};
+use raft::kv::MemoryKv;
+use raft::record::MemberState;
+
+use super::{Cluster, Node};
+use crate::check::audit::Remains;
+use crate::check::availability::RECOVERY;
+use crate::check::placement::{self, Blobs};
+use crate::check::{self, voters};
+use crate::machine::Machine;
+use crate::reach;
+
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs until the world ends.
+pub async fn run(cluster: Rc<Cluster>) {
+    let (mut rows, mut blobs, mut random) = (cluster.rows(), Blobs::new(), control::random());
+    // The number of intervals since two nodes first served.
+    let mut several_for = 0;
+    while !cluster.has_failed() {
+        sleep(INTERVAL).await;
+        let (newest, nodes) = (cluster.rows(), cluster.nodes());
+        if !Arc::ptr_eq(&rows, &newest) {
+            cluster.shared.holds(voters::check_change(&rows, &newest));
+            let before = std::mem::replace(&mut blobs, placement::blobs(&newest));
+            let is_placed = |id, holders| before.get(id).is_none_or(|old| old.holders() != holders);
+            for (id, blob) in &blobs {
+                if is_placed(id, blob.holders()) && (blob.m > 0 || several_for > 10) {
+                    cluster.shared.holds(placement::survives_one_loss(blob));
+                }
+            }
+            rows = newest;
+        }
+        several_for += u32::from(several_for > 0 || nodes.iter().filter(|node| node.is_ready()).count() > 1);
+        for node in &nodes {
+            cluster.shared.holds(supervise(&cluster, node, &mut random));
+        }
+        cluster.shared.holds(update_availability(&cluster, &rows, &blobs));
+    }
+}
+
+/// Checks a node that runs, and restarts one that has ended itself.
+fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
+    if control::is_running(node.id) || node.held.get() > 0 {
+        return check::limits::working(node).and_then(|()| check::rot::check(node));
+    }
+    if let Some(why) = control::ended(node.id).filter(|_| now() > node.may_end_until.get()) {
+        return Err(format!("node {} ended itself: {why}", node.number));
+    }
+    if node.impaired.get() == 0 {
+        cluster.availability.excuse(RECOVERY);
+    }
+    if random.one_in(8) {
+        node.start();
+    }
+    Ok(())
+}
+
+/// Tells the availability check which nodes have to serve, and checks that those are ready and active.
+fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Result<(), String> {
+    let mut healthy = cluster.nodes();
+    let members = healthy.len() + usize::from(cluster.lost.get().is_some());
+    healthy.retain(|node| node.is_healthy());
+    let intact: Vec<u16> =
+        healthy.iter().filter(|node| !node.damaged.get()).map(|node| node.number).collect();
+    if blobs.values().any(|blob| placement::shards_on(blob, &intact) < blob.k) {
+        cluster.availability.lacked_shards_at.set(now());
+    }
+    // A change of the voters may be in force before any node has applied it, so any node that is down may be a voter.
+    let down = members - healthy.len();
+    let has_quorum = voters::sets(rows).iter().all(|voters| {
+        let present = healthy.iter().filter(|node| voters.contains(&node.number.into())).count();
+        2 * present > voters.len() && 2 * down < voters.len()
+    });
+    healthy.retain(|_| has_quorum);
+    cluster.availability.set_servers(healthy.iter().map(|node| node.address()).collect());
+    for node in healthy.iter().filter(|_| cluster.availability.is_steady_since(now())) {
+        let (number, state) = (node.number, voters::state(rows, node.number.into()));
+        if !node.is_ready() || state != Some(MemberState::Active) {
+            let ready = node.is_ready();
+            return Err(format!("availability: the healthy node {number} is {state:?}; ready: {ready}"));
+        }
+    }
+    Ok(())
+}
+
+/// Audits the disks now and then until the clients stop, mostly just after a write or a repair.
+pub async fn audit(cluster: Rc<Cluster>) {
+    let (spare, mut random) = (Machine::new(cluster.setup, 0), control::random());
+    while !cluster.shared.stop.get() {
+        sleep(Duration::from_millis(random.below(8000))).await;
+        let repaired = control::reached(["shard-rebuilt", "blob-written-anew"][random.index(2)]);
+        if timeout(Duration::from_secs(3), repaired).await.is_ok() {
+            sleep(Duration::from_millis(random.below(50))).await;
+        } else {
+            let _ = timeout(Duration::from_secs(1), control::reached(reach::ACKNOWLEDGED)).await;
+        }
+        let (rows, nodes) = (cluster.rows(), cluster.nodes());
+        let current = nodes.iter().filter(|node| !node.stale.get());
+        let remains =
+            current.map(|node| Remains::of(node, !node.damaged.get() && random.one_in(2))).collect();
+        cluster.shared.holds(check::audit::check(&spare, &rows, remains).await);
+    }
+}

@@ -1,0 +1,260 @@
+//! Probes: well-behaved clients that write and read at every node of a cluster all the time, whatever earlier requests wait
+//! for. They find stale reads in short windows, and keep objects alive through many faults. Some use SSE-C.
+//!
+//! Their histories are too long to search for a linearization. Every value is unique, so each read is judged at once: a value
+//! is stale if it was visible before another write began, which was itself visible before the read began.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use engine::io::sim::{Random, control};
+use engine::io::{Instant, now, sleep, spawn, unix_ms};
+use engine::limits::SMALL_BLOB_BYTES;
+use md5::{Digest, Md5};
+
+use super::versions::LOCKED;
+use super::{Fate, INVALID, NO_KEY, OK, PARTIAL, Shared, Worker};
+use crate::check::availability::Availability;
+use crate::check::modified::ORDINARY_SKEW;
+use crate::client::{Answer, Request, element, http_date};
+
+const BUCKET: &str = "/probes";
+/// The number of keys. The first one changes most; every third one has a key of its client.
+const KEYS: usize = 18;
+/// The number of clients that read one object at once: several times as many as any pool has permits.
+const STAMPEDE: usize = 24;
+
+/// A write. Its length identifies it among those of its key; the length 0 stands for the absent key.
+struct Write {
+    length: usize,
+    /// When it began, in logical time, in virtual time, and by the true wall clock.
+    invoked: u64,
+    began: Instant,
+    unix_ms: u64,
+    /// When it was first acknowledged or read, in logical time.
+    visible: Option<u64>,
+}
+
+/// The probes of a run.
+pub struct Probes {
+    shared: Rc<Shared>,
+    availability: Rc<Availability>,
+    writes: [RefCell<Vec<Write>>; KEYS],
+    in_flight: Cell<usize>,
+}
+
+fn body(key: usize, length: usize) -> Vec<u8> {
+    let mut body = vec![0; length];
+    Random::new((length * KEYS + key) as u64).fill(&mut body);
+    body
+}
+
+fn path(key: usize) -> String {
+    format!("{BUCKET}/{key:02}")
+}
+
+fn has_client_key(key: usize) -> bool {
+    key % 3 == 2
+}
+
+fn with_client_key(request: Request, secret: [u8; 32]) -> Request {
+    request
+        .header("x-amz-server-side-encryption-customer-algorithm", "AES256")
+        .header("x-amz-server-side-encryption-customer-key", STANDARD.encode(secret))
+        .header("x-amz-server-side-encryption-customer-key-md5", STANDARD.encode(Md5::digest(secret)))
+}
+
+fn request(method: &'static str, key: usize) -> Request {
+    let request = Request::new(method, path(key));
+    if has_client_key(key) { with_client_key(request, [100 + key as u8; 32]) } else { request }
+}
+
+impl Probes {
+    /// Probes whose keys are all absent.
+    pub fn new(shared: &Rc<Shared>, availability: &Rc<Availability>) -> Rc<Probes> {
+        let absent = || Write { length: 0, invoked: 0, began: now(), unix_ms: 0, visible: Some(0) };
+        let writes = std::array::from_fn(|_| RefCell::new(vec![absent()]));
+        Rc::new(Probes {
+            shared: shared.clone(),
+            availability: availability.clone(),
+            writes,
+            in_flight: Cell::new(0),
+        })
+    }
+
+    fn any_worker(&self) -> Worker {
+        Worker::plain(&self.shared, self.shared.any_address(&mut control::random()))
+    }
+
+    /// Creates their bucket.
+    pub async fn create_bucket(&self) -> Result<(), String> {
+        let (fate, _) = self.any_worker().ask(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
+        (fate == Fate::Done).then_some(()).ok_or_else(|| "a new cluster creates no bucket".to_owned())
+    }
+
+    /// Probes until the clients stop: writes a key at some node, then reads it at all nodes at once.
+    pub async fn run(self: Rc<Self>) {
+        let mut random = control::random();
+        let pause_ms = [500, 1000, 2000][random.index(3)];
+        while !self.shared.stop.get() {
+            sleep(Duration::from_millis(random.below(pause_ms))).await;
+            // The last keys hardly ever change.
+            let among = [1, 1, 4, KEYS][random.index(4)];
+            let (key, other) = (random.index(among), random.index(KEYS));
+            let is_large = key > 0 && random.one_in(3);
+            self.start(async move |probes| {
+                probes.write(key, is_large).await;
+                let servers = probes.shared.addresses.borrow().clone();
+                for server in servers {
+                    probes.start(async move |probes| probes.inspect(key, server).await);
+                }
+            });
+            let server = self.shared.any_address(&mut random);
+            self.start(async move |probes| probes.inspect(other, server).await);
+        }
+        while self.in_flight.get() > 0 {
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    fn start(self: &Rc<Self>, probe: impl AsyncFnOnce(&Rc<Probes>) + 'static) {
+        let probes = self.clone();
+        probes.in_flight.update(|count| count + 1);
+        spawn(async move {
+            probe(&probes).await;
+            probes.in_flight.update(|count| count - 1);
+        });
+    }
+
+    /// Writes some keys, one after the other.
+    pub async fn write_some(&self, count: usize) {
+        let mut random = control::random();
+        for _ in 0..count {
+            self.write(random.index(KEYS), random.one_in(3)).await;
+        }
+    }
+
+    /// Writes a new value at some node. Returns its length if the write was acknowledged.
+    async fn write(&self, key: usize, is_large: bool) -> Option<usize> {
+        let mut worker = self.any_worker();
+        // Values of more than 32 KiB are not cached, so every read of them needs a disk.
+        let (least, spread) = match (is_large, key % 2) {
+            (true, _) => (SMALL_BLOB_BYTES, 200 << 10),
+            (false, odd) => (odd * (32 << 10), 1000),
+        };
+        let mut length = least + 1 + worker.random.index(spread);
+        while self.writes[key].borrow().iter().any(|write| write.length == length) {
+            length += 1;
+        }
+        let write =
+            Write { length, invoked: self.shared.tick(), began: now(), unix_ms: unix_ms(), visible: None };
+        let index = self.writes[key].borrow().len();
+        self.writes[key].borrow_mut().push(write);
+        let request = Request { body: body(key, length).into(), ..request("PUT", key) };
+        (worker.ask(&request, &[OK]).await.0 == Fate::Done).then(|| {
+            self.writes[key].borrow_mut()[index].visible.get_or_insert(self.shared.tick());
+            length
+        })
+    }
+
+    /// Reads a key at a node in some way.
+    async fn inspect(&self, key: usize, server: SocketAddr) {
+        let mut worker = Worker::plain(&self.shared, server);
+        let keyless = Request::new("GET", path(key));
+        let request = match worker.random.index(10) {
+            0 if has_client_key(key) => return drop(worker.ask(&keyless, &[INVALID, NO_KEY]).await),
+            1 if has_client_key(key) => {
+                return drop(worker.ask(&with_client_key(keyless, [0; 32]), &[LOCKED, NO_KEY]).await);
+            }
+            2..4 => Request::new("GET", BUCKET.to_owned()).query("prefix", format!("{key:02}")),
+            4..7 => request("HEAD", key),
+            _ => request("GET", key),
+        };
+        self.read(&mut worker, key, &request).await;
+    }
+
+    /// Reads every key at a node.
+    pub async fn read_all(&self, server: SocketAddr) -> Result<(), String> {
+        let mut worker = Worker::plain(&self.shared, server);
+        for key in 0..KEYS {
+            if !self.read(&mut worker, key, &request("GET", key)).await {
+                return Err(format!("liveness: {} can't be read at {server}", path(key)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a GET, a HEAD or a list of one key, and judges the answer. Returns whether there was one.
+    async fn read(&self, worker: &mut Worker, key: usize, request: &Request) -> bool {
+        let invoked = self.shared.tick();
+        let (Fate::Done, Some(answer)) = worker.ask(request, &[OK, NO_KEY]).await else { return false };
+        if let Err(what) = self.judge(key, request, &answer, invoked) {
+            let server = worker.client.server();
+            self.shared.violation(format!("{} {} at {server}: {what}", request.method, request.path));
+        }
+        true
+    }
+
+    fn judge(&self, key: usize, request: &Request, answer: &Answer, invoked: u64) -> Result<(), String> {
+        let number = |text: Option<&str>| text.and_then(|text| text.parse().ok()).unwrap_or(0);
+        let is_list = request.path == BUCKET;
+        let length = match answer.status {
+            200 if is_list => number(element(&answer.text(), "Size")),
+            200 => number(answer.header("content-length")),
+            _ => 0,
+        };
+        if length > 0 && request.method == "GET" && !is_list && answer.body != body(key, length) {
+            return Err(format!("wrong bytes in the value of {length} bytes"));
+        }
+        let mut writes = self.writes[key].borrow_mut();
+        let found = writes.iter_mut().find(|write| write.length == length);
+        let found = found.ok_or_else(|| format!("no client wrote a value of {length} bytes"))?;
+        let visible = *found.visible.get_or_insert(self.shared.tick());
+        // A wrong clock leaves no trace in what is written after it was corrected.
+        if let Some(modified_s) = answer.header("last-modified").and_then(http_date)
+            && found.began > self.availability.wrong_clock_until.get()
+        {
+            let possible = found.unix_ms / 1000 - 2..=unix_ms() / 1000 + ORDINARY_SKEW.as_secs() + 2;
+            if !possible.contains(&modified_s.cast_unsigned()) {
+                return Err(format!("Last-Modified is {modified_s}, outside {possible:?}"));
+            }
+        }
+        let replaced =
+            |write: &&Write| write.invoked > visible && write.visible.is_some_and(|at| at < invoked);
+        match writes.iter().rfind(replaced) {
+            Some(newer) => {
+                Err(format!("stale read: {length} bytes, which {} bytes had replaced", newer.length))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Many fast clients read ranges of one large object at one node of an idle cluster. All must succeed.
+    pub async fn stampede(&self) -> Result<(), String> {
+        let mut random = control::random();
+        let (key, server) = (random.index(KEYS), self.shared.any_address(&mut random));
+        let length = self.write(key, true).await.ok_or("liveness: an idle cluster takes no write")?;
+        let whole: Rc<[u8]> = body(key, length).into();
+        let mut readers = Vec::new();
+        for _ in 0..STAMPEDE {
+            let (mut worker, whole) = (Worker::plain(&self.shared, server), whole.clone());
+            let first = random.index(length);
+            let last = (first + random.index(20_000)).min(length - 1);
+            let request = request("GET", key).header("range", format!("bytes={first}-{last}"));
+            readers.push(spawn(async move {
+                let (_, answer) = worker.ask(&request, &[PARTIAL]).await;
+                answer.is_some_and(|answer| answer.body == whole[first..=last])
+            }));
+        }
+        for reader in readers {
+            if reader.await != Some(true) {
+                return Err(format!("liveness: one of {STAMPEDE} concurrent range reads fails at {server}"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,122 @@
+//! Retentions that end while a cluster runs. A client locks versions for seconds or for an hour, and keeps trying to delete
+//! them and to change their retention, at any node, with and without the bypass of GOVERNANCE.
+//!
+//! It judges by the true time: no clock of a node ends a retention early, and one that has ended protects nothing.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::sim::{Random, control};
+use engine::io::{now, sleep, unix_ms};
+
+use super::versions::LOCKED;
+use super::{Expected, Fate, GONE, OK, Shared, Worker};
+use crate::check::availability::Availability;
+use crate::client::Request;
+
+const BUCKET: &str = "/retained";
+const OWNED: Expected = (409, "BucketAlreadyOwnedByYou");
+/// A date has passed by the clock of the node, or while the request waited.
+const PAST_DATE: Expected = (400, "InvalidArgument");
+/// The number of versions that are locked at a time.
+const VERSIONS: usize = 3;
+/// All clocks may be ahead by this much.
+const EARLY_S: u64 = 2;
+/// A cluster without faults knows within this time that a retention has ended.
+const LATE_S: u64 = 5;
+
+#[derive(Clone, Copy, Debug)]
+struct Retention {
+    mode: &'static str,
+    until_s: u64,
+}
+
+impl Retention {
+    fn draw(random: &mut Random) -> Retention {
+        let seconds = if random.one_in(5) { 3600 } else { random.between(3, 20) };
+        Retention { mode: ["COMPLIANCE", "GOVERNANCE"][random.index(2)], until_s: unix_ms() / 1000 + seconds }
+    }
+
+    fn date(self) -> String {
+        jiff::Timestamp::from_second(self.until_s.cast_signed()).unwrap_or_default().to_string()
+    }
+}
+
+struct Locked {
+    path: String,
+    id: String,
+    retention: Retention,
+}
+
+/// Runs until the clients stop.
+pub async fn retain(shared: Rc<Shared>, availability: Rc<Availability>) {
+    let (mut random, mut has_bucket, mut versions) = (control::random(), false, Vec::new());
+    while !shared.stop.get() {
+        let mut worker = Worker::plain(&shared, shared.any_address(&mut random));
+        if !has_bucket {
+            let create =
+                Request::new("PUT", BUCKET.to_owned()).header("x-amz-bucket-object-lock-enabled", "true");
+            has_bucket = worker.ask(&create, &[OK, OWNED]).await.0 == Fate::Done;
+        } else if versions.len() < VERSIONS {
+            versions.extend(worker.put_locked().await);
+        } else {
+            let version = versions.swap_remove(random.index(VERSIONS));
+            // Versions that are locked for long make room for others.
+            versions.extend(worker.challenge(version, &availability).await.filter(|_| !random.one_in(30)));
+        }
+        sleep(Duration::from_millis(random.below(if versions.len() < VERSIONS { 200 } else { 1200 }))).await;
+    }
+}
+
+impl Worker {
+    async fn put_locked(&mut self) -> Option<Locked> {
+        let (path, retention) =
+            (format!("{BUCKET}/{}", self.random.below(4)), Retention::draw(&mut self.random));
+        let request = Request { body: Rc::from(*b"locked"), ..Request::new("PUT", path.clone()) }
+            .header("x-amz-object-lock-mode", retention.mode)
+            .header("x-amz-object-lock-retain-until-date", retention.date());
+        let (_, answer) = self.ask(&request.with_md5(), &[OK, PAST_DATE]).await;
+        Some(Locked { path, id: answer?.header("x-amz-version-id")?.to_owned(), retention })
+    }
+
+    /// Tries to delete a version or to change its retention. Returns the version if it is still there in a known state.
+    async fn challenge(&mut self, version: Locked, availability: &Availability) -> Option<Locked> {
+        let (old, new) =
+            (version.retention, self.random.one_in(3).then(|| Retention::draw(&mut self.random)));
+        let mut request = Request::new("DELETE", version.path.clone()).query("versionId", &version.id);
+        if let Some(new) = new {
+            let (mode, date) = (new.mode, new.date());
+            let body = format!(
+                "<Retention><Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate></Retention>"
+            );
+            request = Request { method: "PUT", body: body.into_bytes().into(), ..request };
+            request = request.query("retention", "").with_md5();
+        }
+        let bypasses = self.random.one_in(4);
+        if bypasses {
+            request = request.header("x-amz-bypass-governance-retention", "true");
+        }
+        let extends = new.is_some_and(|new| new.mode == old.mode && new.until_s >= old.until_s);
+        let is_allowed = extends || bypasses && old.mode == "GOVERNANCE";
+        let (began, has_ended) = (now(), unix_ms() / 1000 > old.until_s + LATE_S);
+        let (fate, answer) = self.ask(&request, &[OK, GONE, LOCKED, PAST_DATE]).await;
+        let status = answer.filter(|_| fate == Fate::Done).map(|answer| answer.status);
+        let is_calm = availability.is_steady_since(began) && began > availability.wrong_clock_until.get();
+        let now_s = unix_ms() / 1000;
+        let is_wrong = match status {
+            Some(200 | 204) => !is_allowed && now_s + EARLY_S < old.until_s,
+            Some(403) => (is_allowed || has_ended) && is_calm,
+            _ => false,
+        };
+        if is_wrong {
+            let what = new.map_or("a delete".to_owned(), |new| format!("a change to {new:?}"));
+            self.shared.violation(format!(
+                "retention: {what} under {old:?} got {status:?} at {now_s}; bypass: {bypasses}"
+            ));
+        }
+        match status {
+            Some(200 | 204) => new.map(|retention| Locked { retention, ..version }),
+            _ => (fate != Fate::Unknown).then_some(version),
+        }
+    }
+}
