@@ -156,9 +156,14 @@ impl Cluster {
         others
     }
 
+    /// The node that proposed the newest applied entry.
+    fn leader(&self) -> Option<u64> {
+        check::replicas::mark(&self.rows()).last.map(|entry| entry.leader_id.node_id)
+    }
+
     /// Draws a node, often the leader.
     fn victim(&self, random: &mut Random) -> Rc<Node> {
-        let leader = check::replicas::mark(&self.rows()).last.map(|entry| entry.leader_id.node_id);
+        let leader = self.leader();
         let nodes = self.nodes();
         let leader =
             nodes.iter().find(|node| Some(node.number.into()) == leader).filter(|_| random.one_in(3));

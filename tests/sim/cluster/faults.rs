@@ -290,7 +290,17 @@ async fn move_clock(cluster: &Cluster, node: &Node, duration: Duration, random: 
     wrong_until.set(now() + duration + RECOVERY);
     control::move_clock(node.id, if random.one_in(3) { -by_ms } else { by_ms });
     // The node may hand over its leadership, but it goes on serving.
-    cluster.impair(&[], duration, RECOVERY).await;
+    cluster.availability.excuse(RECOVERY);
+    last(duration).await;
+    let nodes = cluster.nodes();
+    let is_outvoted = nodes.len() >= 3 && nodes.iter().all(|node| node.is_healthy()) && by_ms > 60_000;
+    if is_outvoted
+        && cluster.availability.is_steady_since(now())
+        && cluster.leader() == Some(node.number.into())
+    {
+        cluster.shared.violation(format!("node {} leads though its clock is {by_ms} ms off", node.number));
+    }
+    cluster.availability.excuse(RECOVERY);
     control::reset_clock(node.id);
 }
 

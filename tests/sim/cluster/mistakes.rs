@@ -24,11 +24,13 @@ pub async fn wrong_directory(cluster: &Cluster, random: &mut Random) -> Result<(
     }
     seated(cluster).await?;
     let node = founder_or_any(cluster, random);
-    match random.index(7) {
+    let is_expendable = cluster.expendable(node.clone()).is_some_and(|other| other.id == node.id);
+    match random.index(8) {
         0 => move_directory(cluster, &node).await,
         1 => duplicate(cluster, &node).await,
         2 => restore(cluster, &node, Backup::Blocks, random).await,
         3 | 4 => restore(cluster, &node, Backup::Identity, random).await,
+        5 if is_expendable => restore(cluster, &node, Backup::LiveFiles, random).await,
         _ => restore(cluster, &node, Backup::Files, random).await,
     }
 }
@@ -44,6 +46,9 @@ pub async fn change_members(
     let expendable = cluster.expendable(founder_or_any(cluster, random));
     let mut removed = None;
     if let Some(node) = expendable.filter(|_| count >= 3 && !random.one_in(3)) {
+        if random.one_in(4) {
+            return replace_running(cluster, &node).await;
+        }
         lose(cluster, &node, random);
         sleep(up_to(&[100, 10_000, 40_000], random)).await;
         if random.one_in(3) {
@@ -111,6 +116,10 @@ async fn seated(cluster: &Cluster) -> Result<(), String> {
 fn lose(cluster: &Cluster, node: &Node, random: &mut Random) {
     control::count(Fault::Membership, "a machine is lost for good");
     cluster.stop(node, random);
+    give_up(cluster, node);
+}
+
+fn give_up(cluster: &Cluster, node: &Node) {
     cluster.set_nodes(cluster.nodes().into_iter().filter(|other| other.id != node.id).collect());
     cluster.lost.set(Some(node.number));
 }
@@ -120,6 +129,18 @@ async fn replace_or_grow(cluster: &Cluster) -> Result<(), String> {
     cluster.grow(cluster.lost.get()).await?;
     cluster.lost.set(None);
     Ok(())
+}
+
+/// Replaces a node that still runs, with all its connections open. From then on it commits nothing.
+async fn replace_running(cluster: &Cluster, node: &Node) -> Result<(), String> {
+    control::count(Fault::Membership, &format!("the running member {} is replaced", node.number));
+    give_up(cluster, node);
+    replace_or_grow(cluster).await?;
+    let accepted = cluster.probes.write_at(node.address(), 0, false).await;
+    cluster.availability.steady().await;
+    cluster.probes.inspect(0, node.address()).await;
+    node.kill();
+    accepted.map_or(Ok(()), |_| Err(format!("the removed node {} acknowledges a write", node.number)))
 }
 
 /// Copies the directory of a stopped node and starts it on the copy, which is current and must serve.
@@ -147,6 +168,8 @@ async fn duplicate(cluster: &Cluster, node: &Node) -> Result<(), String> {
 enum Backup {
     Identity,
     Files,
+    /// A copy from the running process. If no peer can prove it stale, it catches up and serves without its newer shards.
+    LiveFiles,
     /// A snapshot of the disk. Only other nodes can tell that it is old, so they keep running.
     Blocks,
 }
@@ -164,10 +187,14 @@ async fn restore(cluster: &Cluster, node: &Node, kind: Backup, random: &mut Rand
     }
     let witnesses = behind.split_off(behind.len().min((voters.len() - 1) / 2));
     behind.iter().for_each(|other| cluster.stop(other, random));
-    cluster.stop(node, random);
+    if kind == Backup::LiveFiles {
+        cluster.hold(node)
+    } else {
+        cluster.stop(node, random)
+    }
     let backup = match kind {
         Backup::Identity => Directory::empty(cluster.setup),
-        Backup::Files => node.directory().copied(),
+        Backup::Files | Backup::LiveFiles => node.directory().copied(),
         Backup::Blocks => node.directory(),
     };
     cluster.release(node);
@@ -185,8 +212,14 @@ async fn restore(cluster: &Cluster, node: &Node, kind: Backup, random: &mut Rand
     node.install(backup);
     node.start();
     behind.iter().for_each(|other| cluster.release(other));
-    never_serves(node, RECOVERY).await?;
+    let served = never_serves(node, RECOVERY).await.is_err();
     witnesses.iter().for_each(|other| cluster.release(other));
+    if kind == Backup::LiveFiles && (served || never_serves(node, REFUSED_WITHIN).await.is_err()) {
+        node.damaged.set(true);
+        node.stale.set(false);
+        cluster.release(node);
+        return Ok(());
+    }
     is_refused(node).await?;
     if random.one_in(2) {
         // A service manager tries again.

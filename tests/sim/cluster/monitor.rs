@@ -64,7 +64,7 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
     Ok(())
 }
 
-/// Tells the availability check which nodes have to serve, and checks that those are ready and active.
+/// Tells the availability check which nodes have to serve, and checks what nodes say of their readiness.
 fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Result<(), String> {
     let mut healthy = cluster.nodes();
     let members = healthy.len() + usize::from(cluster.lost.get().is_some());
@@ -80,13 +80,30 @@ fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Res
         let present = healthy.iter().filter(|node| voters.contains(&node.number.into())).count();
         2 * present > voters.len() && 2 * down < voters.len()
     });
+    let runs = |voter: &&u64| {
+        cluster.nodes().iter().any(|node| **voter == node.number.into() && control::is_running(node.id))
+    };
+    let lacks_quorum =
+        voters::sets(rows).iter().all(|voters| 2 * voters.iter().filter(runs).count() <= voters.len());
+    let is_ready =
+        |node: &Node| node.is_ready() && node.board().is_some_and(|board| board.waits_for().is_empty());
+    if lacks_quorum
+        && cluster.availability.is_steady_since(now())
+        && let Some(node) = healthy
+            .iter()
+            .find(|node| is_ready(node) && cluster.nodes().iter().all(|other| other.impaired.get() == 0))
+    {
+        return Err(format!("node {} says that it is ready without a quorum", node.number));
+    }
     healthy.retain(|_| has_quorum);
     cluster.availability.set_servers(healthy.iter().map(|node| node.address()).collect());
     for node in healthy.iter().filter(|_| cluster.availability.is_steady_since(now())) {
         let (number, state) = (node.number, voters::state(rows, node.number.into()));
-        if !node.is_ready() || state != Some(MemberState::Active) {
-            let ready = node.is_ready();
-            return Err(format!("availability: the healthy node {number} is {state:?}; ready: {ready}"));
+        if !is_ready(node) || state != Some(MemberState::Active) {
+            let waits_for = node.board().map(|board| board.waits_for());
+            return Err(format!(
+                "availability: the healthy node {number} is {state:?} and waits for {waits_for:?}"
+            ));
         }
     }
     Ok(())

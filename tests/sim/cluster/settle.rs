@@ -174,6 +174,8 @@ async fn shut_down(cluster: &Cluster) -> Result<(), String> {
         let failed = |what| format!("node {}: {what}", node.number);
         // A batch whose write or sync failed may be found by the next start, which then sweeps.
         let tidy = node.clean.get() || node.may_end_until.get() == Default::default();
+        // Only its writer or that node's removal tells that a shard is an orphan.
+        let tidy = tidy && cluster.lost.get().is_none();
         check::rest(&node, node.damaged.get(), &[], Left { settled: true, tidy }).await.map_err(failed)?;
         check::log::check(&node).await.map_err(failed)?;
     }

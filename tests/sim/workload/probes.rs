@@ -86,13 +86,10 @@ impl Probes {
         })
     }
 
-    fn any_worker(&self) -> Worker {
-        Worker::plain(&self.shared, self.shared.any_address(&mut control::random()))
-    }
-
     /// Creates their bucket.
     pub async fn create_bucket(&self) -> Result<(), String> {
-        let (fate, _) = self.any_worker().ask(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
+        let mut worker = Worker::plain(&self.shared, self.shared.any_address(&mut control::random()));
+        let (fate, _) = worker.ask(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
         (fate == Fate::Done).then_some(()).ok_or_else(|| "a new cluster creates no bucket".to_owned())
     }
 
@@ -138,9 +135,13 @@ impl Probes {
         }
     }
 
-    /// Writes a new value at some node. Returns its length if the write was acknowledged.
     async fn write(&self, key: usize, is_large: bool) -> Option<usize> {
-        let mut worker = self.any_worker();
+        self.write_at(self.shared.any_address(&mut control::random()), key, is_large).await
+    }
+
+    /// Writes a new value at a node. Returns its length if the write was acknowledged.
+    pub async fn write_at(&self, server: SocketAddr, key: usize, is_large: bool) -> Option<usize> {
+        let mut worker = Worker::plain(&self.shared, server);
         // Values of more than 32 KiB are not cached, so every read of them needs a disk.
         let (least, spread) = match (is_large, key % 2) {
             (true, _) => (SMALL_BLOB_BYTES, 200 << 10),
@@ -162,7 +163,7 @@ impl Probes {
     }
 
     /// Reads a key at a node in some way.
-    async fn inspect(&self, key: usize, server: SocketAddr) {
+    pub async fn inspect(&self, key: usize, server: SocketAddr) {
         let mut worker = Worker::plain(&self.shared, server);
         let keyless = Request::new("GET", path(key));
         let request = match worker.random.index(10) {
