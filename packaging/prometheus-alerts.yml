@@ -34,6 +34,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no connection to {{ $labels.peer }}"
           runbook_url: docs/MONITORING.md#hamsterpeerunreachable
+      - alert: HamsterDiskFault
+        expr: hamster_disk_fault == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is hung or failing"
+          runbook_url: docs/MONITORING.md#hamsterdiskfault
       - alert: HamsterRestarts
         expr: resets(hamster_uptime_seconds[1h]) >= 3
         labels: {severity: warning}
@@ -130,6 +137,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows no Raft leader: nothing can be written"
           runbook_url: docs/MONITORING.md#hamsternoleader
+      - alert: HamsterClockSkew
+        expr: hamster_clock_skew_seconds > 2 or hamster_clock_skew_seconds < -2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is {{ $value }} s off the cluster's time"
+          runbook_url: docs/MONITORING.md#hamsterclockskew
+      - alert: HamsterErrorsLogged
+        expr: sum by (instance) (increase(hamster_log_events_total{level="error"}[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps logging errors"
+          runbook_url: docs/MONITORING.md#hamstererrorslogged
       - alert: HamsterApplyLag
         expr: hamster_raft_last_log_index - hamster_raft_applied_index > 10000
         for: 5m
