@@ -29,6 +29,9 @@ const OF_CLUSTERS: &[&str] = &[
     "hold-waits-for-a-second-channel",
     "hung-disk-takes-writes",
     "hedged-read-abandons-the-first",
+    "emptied-founder-founds-again",
+    "stale-directory-votes",
+    "leader-clock-is-trusted",
     "outcome-of-another-command",
     "parts-not-repaired",
 ];

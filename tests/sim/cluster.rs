@@ -226,6 +226,7 @@ impl Cluster {
         let join = Join {
             token_id: Bytes16::from(u128::from(number).to_be_bytes()),
             expires_ms: u64::MAX,
+            issuer: Vec::new(),
             member: Some(member),
             replaces: replaces.map(|lost| Bytes16::from(u128::from(lost).to_be_bytes())),
         };
@@ -238,13 +239,20 @@ impl Cluster {
             let _ = timeout(Duration::from_secs(5), propose(&self.victim(&mut random), join.clone())).await;
             sleep(Duration::from_millis(100)).await;
         }
+        machine.first_members =
+            members().into_iter().map(|member| (member.number.into(), member.record)).collect();
         Ok(machine)
     }
 
     /// Adds a node, perhaps in the place of a lost one, and waits until all nodes serve.
     async fn grow(&self, replaces: Option<u16>) -> Result<(), String> {
+        self.start_member(self.admit(replaces).await?).await
+    }
+
+    /// Starts a machine that was admitted, and waits until all nodes serve.
+    async fn start_member(&self, machine: Machine) -> Result<(), String> {
         let node = Rc::new(Node {
-            machine: Rc::new(self.admit(replaces).await?),
+            machine: Rc::new(machine),
             usual_rates: delays(&mut control::random()),
             held: Cell::default(),
             impaired: Cell::default(),

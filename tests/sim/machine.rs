@@ -20,6 +20,7 @@ use hamster::metrics::Board;
 use hamster::node::{self, InnerPorts, Plan, Shared, on_fatal};
 use raft::GroupConfig;
 use raft::kv::MemoryKv;
+use raft::record::MemberRecord;
 use s3::service::Settings;
 use s3::sigv4::keys::{Credentials, Secret};
 
@@ -89,6 +90,10 @@ pub struct Machine {
     pub host: String,
     /// Its weight in placement.
     pub capacity_bytes: u64,
+    /// The members at the time of its admission.
+    pub first_members: BTreeMap<u32, MemberRecord>,
+    /// Its next process founds the cluster. No fault strikes before that one serves.
+    founds: Cell<bool>,
     repair_rate: Cell<Option<u64>>,
     kv: RefCell<Arc<MemoryKv>>,
     running: RefCell<Option<Running>>,
@@ -139,6 +144,8 @@ impl Machine {
             zone: "zone".to_owned(),
             host: format!("host-{number}"),
             capacity_bytes: 1 << 40,
+            first_members: BTreeMap::new(),
+            founds: Cell::new(number == 1),
             repair_rate: Cell::default(),
             kv: RefCell::default(),
             running: RefCell::default(),
@@ -182,6 +189,7 @@ impl Machine {
         directory.disk.install(self.id);
         self.kv.replace(Arc::new(directory.kv));
         self.clean.set(directory.clean);
+        self.founds.set(false);
     }
 
     /// Sets the repair rate of the running process and of later ones, bytes a second.
@@ -217,6 +225,7 @@ impl Machine {
         let mut inner = InnerPorts::simulated(self.number);
         (inner.record.zone, inner.record.host) = (self.zone.clone(), self.host.clone());
         inner.record.capacity_bytes = self.capacity_bytes;
+        inner.record.members.clone_from(&self.first_members);
         let keys = operator::keys(self.lacks_old_key.get());
         let addresses =
             Addresses { s3: vec![self.address()], listen: address(id, CLUSTER), admin: address(id, ADMIN) };
@@ -248,7 +257,7 @@ impl Machine {
         };
         let clean = self.clean.replace(false);
         let cores = control::start(self.id, || {
-            let group = GroupConfig { member, ..self.group() };
+            let group = GroupConfig { member, founds: self.founds.take(), ..self.group() };
             let shared = Shared::assemble(plan(clean), group, self.kv());
             shared.map_err(|error| error.to_string()).and_then(|shared| {
                 let (tidy, repair_rate) = (shared.tidy.clone(), shared.repair_rate.clone());

@@ -134,10 +134,12 @@ async fn replace_or_grow(cluster: &Cluster) -> Result<(), String> {
 /// Replaces a node that still runs, with all its connections open. From then on it commits nothing.
 async fn replace_running(cluster: &Cluster, node: &Node) -> Result<(), String> {
     control::count(Fault::Membership, &format!("the running member {} is replaced", node.number));
+    cluster.hold(node);
+    let replacement = cluster.admit(Some(node.number)).await?;
     give_up(cluster, node);
-    replace_or_grow(cluster).await?;
     let accepted = cluster.probes.write_at(node.address(), 0, false).await;
-    cluster.availability.steady().await;
+    cluster.start_member(replacement).await?;
+    cluster.lost.set(None);
     cluster.probes.inspect(0, node.address()).await;
     node.kill();
     accepted.map_or(Ok(()), |_| Err(format!("the removed node {} acknowledges a write", node.number)))

@@ -99,7 +99,9 @@ fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Res
     cluster.availability.set_servers(healthy.iter().map(|node| node.address()).collect());
     for node in healthy.iter().filter(|_| cluster.availability.is_steady_since(now())) {
         let (number, state) = (node.number, voters::state(rows, node.number.into()));
-        if !is_ready(node) || state != Some(MemberState::Active) {
+        // A node whose clock is far off serves, but asks load balancers to avoid it.
+        let has_excuse = node.is_ready() && now() < cluster.availability.wrong_clock_until.get();
+        if !(is_ready(node) || has_excuse) || state != Some(MemberState::Active) {
             let waits_for = node.board().map(|board| board.waits_for());
             return Err(format!(
                 "availability: the healthy node {number} is {state:?} and waits for {waits_for:?}"
