@@ -8,6 +8,7 @@ use crate::cpus;
 use crate::credentials::Credentials;
 use crate::data_dir::{Addresses, DataDir};
 use crate::error::Result;
+use crate::event_log;
 use crate::identity;
 use crate::keys;
 use crate::metrics::Board;
@@ -30,6 +31,15 @@ pub struct Startup {
     pub plan: Plan,
 }
 
+/// Confines the process to its CPUs, and starts the event log. Call it before any thread exists: threads inherit the CPUs.
+///
+/// # Errors
+/// The process may not use one of the CPUs, or no thread can be started.
+pub fn begin(config: &Config) -> Result<()> {
+    config.cpus.as_ref().map(cpus::confine).transpose()?;
+    event_log::start(&config.event_log)
+}
+
 /// Checks the machine, and takes from it what the node needs. `credentials` begins with the root credential.
 pub fn prepare(
     mut config: Config,
@@ -38,7 +48,6 @@ pub fn prepare(
     first_bucket: Option<String>,
     ready: Ready,
 ) -> Result<Startup> {
-    config.cpus.as_ref().map(cpus::confine).transpose()?;
     let identity = identity::load(data.path())?;
     let mut record = identity.record.clone();
     checks::io_uring()?;

@@ -23,7 +23,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     if config.s3.is_empty() {
         return Err(Error::usage("quickstart shows the S3 port: leave --no-s3 out, or run `hamster serve`"));
     }
-    crate::event_log::start(&config.event_log)?;
+    startup::begin(&config)?;
     let data = DataDir::lock(&config.data_dir)?;
     if !identity::exists(data.path()) {
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);

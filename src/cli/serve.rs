@@ -121,7 +121,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         token => token?,
     };
     let config = config(serve)?;
-    event_log::start(&config.event_log)?;
+    startup::begin(&config)?;
     let credentials = credentials::from_environment(environment)?;
     if !config.s3.is_empty() && credentials.is_none() {
         return Err(credentials::missing());
