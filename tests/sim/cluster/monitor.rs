@@ -81,7 +81,7 @@ fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Res
         2 * present > voters.len() && 2 * down < voters.len()
     });
     let runs = |voter: &&u64| {
-        cluster.nodes().iter().any(|node| **voter == node.number.into() && control::is_running(node.id))
+        cluster.nodes().iter().any(|node| **voter == u64::from(node.number) && control::is_running(node.id))
     };
     let lacks_quorum =
         voters::sets(rows).iter().all(|voters| 2 * voters.iter().filter(runs).count() <= voters.len());
