@@ -61,12 +61,15 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+/// The next step when a part of a node's data is lost. A restored part would be older than the rest.
+pub const RESTORE_ADVICE: &str = "replace this node (--token and --replaces), or if it is the only one, restore its whole data directory from one backup";
+
 impl Error {
     /// The data directory lacks state that this node once had, or contradicts the cluster.
     pub(crate) fn stale(cause: &str) -> Error {
         Error::Refused(format!(
             "this data directory is stale: {cause}. Put this node's current directory back, or start a new node on an empty \
-             directory with --token and --replaces"
+             directory with --token and --replaces. Keep this directory until you have checked the cluster's objects"
         ))
     }
 

@@ -33,7 +33,7 @@ pub mod wal;
 #[cfg(sim)]
 pub use applier::replay;
 pub use applier::{Mark, OnFatal};
-pub use error::Error;
+pub use error::{Error, RESTORE_ADVICE};
 pub use group::{Answers, Peers, Unavailable, Witness};
 pub use metadata::{Metadata, MetadataSeed};
 pub use node::{GroupConfig, Node, NodeSeed, assemble};

@@ -129,8 +129,8 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeSeed, Vec
     let node =
         u16::try_from(config.node_id).map_err(|_| Error::Refused("a node has no such id".to_owned()))?;
     let process = Arc::new(Process { node, nonce: random_u64().max(1), incarnation: OnceLock::new() });
-    let (applier, store) =
-        applier::start(node, kv.clone(), feeds.clone(), progress.clone(), config.on_fatal.clone())?;
+    let (disk, on_fatal) = (config.wal.disk.clone(), config.on_fatal.clone());
+    let (applier, store) = applier::start(node, kv.clone(), disk, feeds.clone(), progress.clone(), on_fatal)?;
     let readers = reads::start(kv)?;
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));
@@ -180,6 +180,8 @@ pub struct Stats {
     pub unavailable: Option<Unavailable>,
     /// How far this node's clock is ahead of the cluster's time, milliseconds; negative if it is behind.
     pub clock_skew_ms: i64,
+    /// The same, but not 0 where two clocks disagree and no third decides.
+    pub possible_clock_skew_ms: i64,
     /// How far the clock of each reachable member is ahead of this node's, milliseconds.
     pub clock_offsets_ms: BTreeMap<u64, i64>,
     /// The members that vote.
@@ -269,7 +271,8 @@ impl NodeSeed {
         }
         if start == Start::New && self.config.node_id == FOUNDER && !self.config.founds {
             return Err(Error::stale(
-                "it has the founder's identity but no Raft log, and a cluster is founded only once",
+                "it has the founder's identity but no Raft log, and a cluster is founded only once, in the directory where \
+                 `hamster init` ran (if that one never served, run `hamster init` on an empty directory)",
             ));
         }
         let machine = StateMachine::new(self.applier.clone(), self.store.mark.clone());
@@ -460,9 +463,11 @@ impl Node {
         let proposals = self.0.proposals.get();
         let unavailable = self.0.monitor.unavailable();
         let has_quorum = matches!(unavailable, None | Some(Unavailable::Behind));
+        let time = self.0.line.time();
         Stats {
             unavailable,
-            clock_skew_ms: self.0.line.time().skew_ms,
+            clock_skew_ms: time.skew_ms,
+            possible_clock_skew_ms: time.possible_skew_ms,
             clock_offsets_ms: self.0.monitor.clock_offsets(),
             term: metrics.current_term,
             state: match metrics.state {

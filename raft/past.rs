@@ -3,6 +3,9 @@
 //! Each process draws a nonce, records it here, and then commits it. A directory that lacks the nonce which the cluster knows
 //! was emptied or is an older copy: its log may lack entries that this node acknowledged, and votes that it cast.
 //!
+//! The file records its own identity, which a copy does not share. Every write makes a new file, so a copy that is written back
+//! over the directory is noticed too, if the file was written since the copy was made.
+//!
 //! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), a [`History`] as protobuf, zeros. Version 1 had a
 //! count and that many nonces in the place of length and message. Numbers are little-endian.
 

@@ -92,9 +92,7 @@ pub enum Start {
 }
 
 fn refused(why: String) -> Error {
-    Error::Refused(format!(
-        "{why}: restore the whole data directory from one copy that was made while the node was stopped"
-    ))
+    Error::Refused(format!("{why}: {}", crate::RESTORE_ADVICE))
 }
 
 /// Decides by the table at the head of this file. `id` is this node's id in the group.

@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::ids::IdGenerator;
@@ -69,6 +70,8 @@ pub struct ServiceConfig {
     pub log: LogSink,
     /// See [`Readiness`].
     pub ready: Readiness,
+    /// Set while `credentials` lacks the cluster's root credential. Requests are then refused: theirs may have been revoked.
+    pub has_wrong_credential: Arc<AtomicBool>,
 }
 
 /// The S3 front end of one core.
@@ -95,6 +98,7 @@ pub struct Service {
     tls: TlsSource,
     log: LogSink,
     ready: Readiness,
+    has_wrong_credential: Arc<AtomicBool>,
 }
 
 impl Service {
@@ -123,6 +127,7 @@ impl Service {
             tls: config.tls,
             log: config.log,
             ready: config.ready,
+            has_wrong_credential: config.has_wrong_credential,
         })
     }
 
@@ -146,8 +151,13 @@ impl Service {
         self.starting.set(starting);
     }
 
-    pub(crate) fn is_starting(&self) -> bool {
-        self.starting.get()
+    /// Why the node takes no S3 request now.
+    pub(crate) fn refusal(&self) -> Option<&'static str> {
+        if self.starting.get() {
+            return Some("The node is starting. Try again.");
+        }
+        let is_wrong = self.has_wrong_credential.load(Ordering::Relaxed);
+        is_wrong.then_some("This node was not started with the cluster's root credential. Try another node.")
     }
 
     pub(crate) fn draining(&self) -> bool {

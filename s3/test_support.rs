@@ -56,6 +56,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             tls: Box::new(|| None),
             log: Box::new(|_| {}),
             ready: Box::new(|| true),
+            has_wrong_credential: Default::default(),
         };
         let fleet = Fleet::new(1, bytes.clone(), Links::none());
         let service = Service::new(config, metadata, bytes, fleet);

@@ -23,14 +23,15 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves the admin port on this core, forever.
 pub async fn serve_admin(listener: Listener, board: Arc<Board>) {
-    let serve = |stream| {
+    let serve = |stream, slot| {
         let board = Arc::clone(&board);
         async move {
             // A client that leaves or is slow ends its own connection and nothing else.
             let _ = timeout(EXCHANGE_TIMEOUT, converse(stream, &board)).await;
+            drop(slot);
         }
     };
-    accept(listener, serve).await;
+    accept("admin", listener, serve).await;
 }
 
 async fn converse(mut stream: Stream, board: &Board) -> io::Result<()> {

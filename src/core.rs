@@ -3,6 +3,7 @@
 use std::cell::{Cell, LazyCell};
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,13 +11,13 @@ use std::time::Duration;
 
 use engine::heal::Pace;
 use engine::ids::DataId;
-use engine::io::{self, Listener, sleep, spawn, timeout};
+use engine::io::{self, DiskFault, Listener, sleep, spawn, timeout};
 use engine::peer::{ByteStore, Fleet, Home};
 use engine::segment::{Config, Files};
 use futures_lite::future;
 use raft::command::{CreateBucket, Join, JoinRefusal, Kind, Outcome};
 use raft::record::{Bytes16, MemberRecord, ReleasedBlob};
-use raft::{Metadata, NodeSeed};
+use raft::{Metadata, NodeSeed, RESTORE_ADVICE};
 use s3::service::{Service, ServiceConfig};
 use s3::{Inbox, Spread};
 
@@ -43,6 +44,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// How long closing the segments and the log may take. Only a disk that hangs takes longer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between checks of whether the disk is known to hang, which ends the closing at once.
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a call to a node that is starting waits for the start.
 const START_WAIT: Duration = Duration::from_secs(8);
 /// Interval between reports of the core's counters.
@@ -144,10 +147,13 @@ async fn close(shared: &Shared, bytes: &ByteStore, group: Option<raft::Node>) {
             end(&Error::failed(format!("the metadata did not close: {error}")));
         }
     };
-    if timeout(CLOSE_TIMEOUT, closed).await.is_err() {
-        end(&Error::failed(format!(
-            "the data directory did not close within {CLOSE_TIMEOUT:?}: check the disk"
-        )));
+    let (mut closed, deadline) = (pin!(closed), io::now() + CLOSE_TIMEOUT);
+    while timeout(CLOSE_CHECK_INTERVAL, &mut closed).await.is_err() {
+        if io::now() > deadline || shared.disk.fault() == Some(DiskFault::Hung) {
+            end(&Error::failed(
+                "cannot close the data directory, because the disk does not respond: check dmesg",
+            ));
+        }
     }
 }
 
@@ -276,14 +282,6 @@ async fn remove_founding_mark(data_dir: &Path) -> std::io::Result<()> {
 /// Makes a node a member.
 async fn admit(metadata: Metadata, fleet: Fleet, candidate: Candidate) -> Result<Admission, String> {
     let replaces = candidate.replaces.map(|node| node.0.into());
-    let members = metadata.members();
-    let answers = |member: &&raft::record::Member| {
-        Some(member.record.node_id) == replaces && fleet.is_reachable(member.number)
-    };
-    if let Some(member) = members.iter().find(answers) {
-        return Err(format!("the node {} still answers: stop it before it is replaced", member.record.name));
-    }
-    crate::redundancy::check_replacement(&metadata, &fleet, replaces, candidate.force).await?;
     let member = MemberRecord {
         node_id: candidate.node.0.into(),
         name: candidate.name.clone(),
@@ -302,6 +300,14 @@ async fn admit(metadata: Metadata, fleet: Fleet, candidate: Candidate) -> Result
         replaces,
         issuer: candidate.token_issuer,
     };
+    if replaces.is_some() {
+        // The check scans all metadata and names objects, so a used or revoked token must not get that far.
+        let preview = metadata.preview_join(join.clone()).await.map_err(|error| error.to_string())?;
+        if let Some(Outcome::JoinRefused(refusal)) = preview {
+            return Err(refused(refusal, &candidate.name));
+        }
+        crate::redundancy::check_replacement(&metadata, &fleet, replaces, candidate.force).await?;
+    }
     let outcome = metadata.commit(Kind::Join(join)).await;
     let number = match outcome.map_err(|error| error.to_string())? {
         Outcome::Joined { number } => number,
@@ -343,8 +349,8 @@ async fn no_blobs(shared: &Shared) -> raft::Result<()> {
             Some(0) => return Ok(()),
             Some(entries) => {
                 return Err(raft::Error::Refused(format!(
-                    "the cores hold {entries} blobs, but the log and the metadata store are gone: restore the folders \
-                     {LOG_FOLDER} and {METADATA_FOLDER} from a copy"
+                    "the cores hold {entries} blobs, but the log and the metadata store are gone (the folders {LOG_FOLDER} and \
+                     {METADATA_FOLDER}): {RESTORE_ADVICE}"
                 )));
             }
             None => sleep(CHECK_INTERVAL).await,
@@ -382,6 +388,7 @@ fn open_s3(
         tls: Box::new(move || tls.as_ref().map(|tls| tls.current())),
         log: Box::new(move |finished| report::log(logger.as_ref(), finished)),
         ready: Box::new(move || board.waits_for().is_empty()),
+        has_wrong_credential: shared.has_wrong_credential.clone(),
     };
     let service = Service::new(config, metadata.clone(), bytes.clone(), fleet.clone());
     service.set_starting(true);

@@ -23,7 +23,7 @@
 //! | D4  | `cores`, empty, cut or changed                         | damage                                 | refuse: restore it                                      |
 //! | D5  | `cores.new`                                            | a crash while it was written           | leave it; only `cores` counts                           |
 //! | D6  | `cores`, and no or not all folders, the log empty      | a crash at the first start             | make them                                               |
-//! | D7  | `cores`, and a folder missing, the log in use          | the folder was lost                    | refuse: restore it                                      |
+//! | D7  | `cores`, and a folder missing, the log in use          | the folder was lost                    | refuse: replace the node                                |
 //! | D8  | `cores`, and a folder beyond its number                | `cores` of another node                | refuse: restore it                                      |
 //! | D9  | `addresses`, empty, cut or changed                     | damage                                 | `serve` writes it again; `status` says so               |
 //! | D10 | `addresses.new`                                        | a crash while it was written           | replace it                                              |
@@ -37,6 +37,7 @@
 use crate::error::{Error, Result};
 use crate::files::{self, Secrecy};
 use crate::record::{self, Kind};
+use engine::io::file_identity;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
@@ -53,7 +54,7 @@ const CORES_FILE: &str = "cores";
 const CLEAN_MARK: &str = "clean";
 
 /// The file with which `init` lets the first start found the Raft group. It is removed before the node serves. It is outside of
-/// `identity/`, so that a restored identity founds no second group.
+/// `identity/`, so that a restored identity founds no second group, and it holds its own file identity, so that no copy does.
 pub const FOUNDING_MARK: &str = "founding";
 
 /// The folders of the log and of the metadata.
@@ -188,7 +189,7 @@ impl DataDir {
         match missing.map(folder) {
             // If the log is not begun, a first start may have been killed.
             Some(path) if self.log_is_begun()? => {
-                Err(Error::refused(format!("{} is missing: restore it from a backup", path.display())))
+                Err(Error::refused(format!("{} is missing: {}", path.display(), raft::RESTORE_ADVICE)))
             }
             _ => Ok(()),
         }
@@ -227,6 +228,28 @@ impl DataDir {
     /// Leaves the mark of a clean shutdown.
     pub fn leave_clean_mark(&self) -> Result<()> {
         files::replace_secret(&self.path.join(CLEAN_MARK), b"")
+    }
+
+    /// Lets the first start on this directory, and on no copy of it, found the Raft group.
+    pub fn leave_founding_mark(&self) -> Result<()> {
+        let mark = self.path.join(FOUNDING_MARK);
+        files::replace_secret(&mark, b"")?;
+        let write = || {
+            let mut file = OpenOptions::new().write(true).open(&mark)?;
+            file.write_all(&file_identity(&mark)?.to_be_bytes())?;
+            file.sync_all()
+        };
+        write().map_err(|error| files::cannot("write", &mark, &error))
+    }
+
+    /// Whether `init` ran on this very directory, and no start has founded the group since.
+    pub fn has_founding_mark(&self) -> Result<bool> {
+        let mark = self.path.join(FOUNDING_MARK);
+        match file_identity(&mark) {
+            Ok(identity) => Ok(files::read(&mark, Secrecy::Public)? == identity.to_be_bytes()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(files::cannot("read", &mark, &error)),
+        }
     }
 
     /// Records where this node listens.

@@ -124,7 +124,7 @@ fn the_number_of_cores_is_never_guessed_if_there_is_data() {
             "D7: a folder is missing",
             &[("cores", &two), ("core-00/", b""), ("raft/", b""), ("raft/0000000000000001.wal", b"x")],
             None,
-            Err(&["core-01", "missing", "restore it"]),
+            Err(&["core-01", "missing", "replace this node"]),
         ),
         (
             "D8: a folder beyond the number",

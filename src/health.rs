@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use engine::io::{Instant, now, sleep, timeout, unix_ms};
@@ -80,6 +81,7 @@ impl HealthCheck {
                 }
             }
         }
+        self.shared.has_wrong_credential.store(self.has_wrong_credential(), Ordering::Relaxed);
         self.neighbours.review_guests();
         let stats = self.node.stats();
         let health = Health { waits_for: self.waits_for(&stats), warnings: self.warnings(&stats) };
@@ -94,6 +96,11 @@ impl HealthCheck {
         self.shared.plan.board.publish_health(health);
     }
 
+    fn has_wrong_credential(&self) -> bool {
+        let accepted = &self.shared.plan.inner.credentials;
+        self.signing.as_ref().is_some_and(|signing| !accepted.contains(&signing.credential))
+    }
+
     fn waits_for(&self, stats: &Stats) -> Vec<String> {
         let plan = &self.shared.plan;
         let mut needs: Vec<String> = stats.unavailable.iter().map(ToString::to_string).collect();
@@ -101,13 +108,17 @@ impl HealthCheck {
         if plan.credentials.is_none() {
             return needs;
         }
-        if let Some(SigningRecord { credential, region }) = &self.signing {
-            if !plan.inner.credentials.contains(credential) {
-                needs.push("the cluster's root credential (restart this node with the access key id and secret of the others)".to_owned());
-            }
-            if *region != plan.config.settings.region {
-                needs.push(format!("the cluster's region (restart this node with --region {region})"));
-            }
+        if self.has_wrong_credential() {
+            needs.push(
+                "the cluster's root credential (restart this node with the pair that all members last shared, as its root \
+                 credential or in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY)"
+                    .to_owned(),
+            );
+        }
+        if let Some(SigningRecord { region, .. }) = &self.signing
+            && *region != plan.config.settings.region
+        {
+            needs.push(format!("the cluster's region (restart this node with --region {region})"));
         }
         let keys = self.metadata.encryption().into_iter().flat_map(|keys| [Some(keys.master), keys.retiring]);
         for key in keys.flatten().filter(|key| plan.keys.get(*key).is_none()) {
@@ -126,9 +137,31 @@ impl HealthCheck {
             stats.clock_offsets_ms.iter().filter(|(_, offset)| offset.unsigned_abs() > SKEW_WARNING_MS);
         let warning = |(member, offset): (&u64, &i64)| {
             let side = if *offset > 0 { "behind" } else { "ahead of" };
-            format!("the clock is over 2 s {side} that of {} (set all clocks by NTP)", self.name(*member))
+            let by = if offset.unsigned_abs() > SKEW_LIMIT_MS { "15 minutes" } else { "2 s" };
+            format!("the clock is over {by} {side} that of {} (set all clocks by NTP)", self.name(*member))
         };
-        skewed.map(warning).collect()
+        let is_full = self.shared.disk.is_full();
+        let full = is_full
+            .then(|| "the disk is full, and takes no new shards (delete objects or enlarge it)".to_owned());
+        skewed.map(warning).chain(self.credential_warning()).chain(full).collect()
+    }
+
+    /// Names the members that have started with another root credential than this node, as during a change of it.
+    fn credential_warning(&self) -> Option<String> {
+        let own = self.shared.plan.inner.credentials.first()?;
+        let differs = |member: &&Member| {
+            member.number != self.neighbours.number()
+                && member.record.state() == MemberState::Active
+                && member.record.signing.as_ref().is_some_and(|signing| signing.credential != *own)
+        };
+        let names: Vec<&str> =
+            self.members.iter().filter(differs).map(|member| &member.record.name[..]).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "the root credential differs from that of {} (restart all nodes with the same pair before clients use it)",
+                names.join(", ")
+            )
+        })
     }
 
     fn name(&self, number: u64) -> String {
@@ -147,8 +180,8 @@ impl HealthCheck {
         for warning in health.warnings.iter().filter(|warning| !before.warnings.contains(warning)) {
             tracing::warn!("{warning}");
         }
-        if health.warnings.is_empty() && !before.warnings.is_empty() {
-            tracing::info!("the clocks of the reachable members agree again");
+        for warning in before.warnings.iter().filter(|warning| !health.warnings.contains(warning)) {
+            tracing::info!("this warning has ended: {}", subjects(std::slice::from_ref(warning)));
         }
     }
 

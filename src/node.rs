@@ -18,7 +18,7 @@ use crate::cluster::neighbours::Handover;
 use crate::cluster::tls::ClusterKeys;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_OF_CORE};
 use crate::core;
-use crate::data_dir::{Addresses, FOUNDING_MARK, LOG_FOLDER, METADATA_FOLDER};
+use crate::data_dir::{Addresses, LOG_FOLDER, METADATA_FOLDER};
 use crate::error::{Error, Result};
 use crate::identity::NodeRecord;
 use crate::latch::{Latch, Opener};
@@ -133,6 +133,8 @@ pub struct Shared {
     pub group_started: Latch,
     /// Set before `group_started` opens if the node was told to stop first.
     pub start_cancelled: AtomicBool,
+    /// Set while this node accepts only other credentials than the cluster's.
+    pub has_wrong_credential: Arc<AtomicBool>,
     /// Cores that have opened their segments, and the entries of blobs that they found.
     opened: AtomicUsize,
     found: AtomicUsize,
@@ -193,6 +195,7 @@ impl Shared {
             started_ms: engine::io::unix_ms(),
             group_started,
             start_cancelled: AtomicBool::new(false),
+            has_wrong_credential: Arc::default(),
             opened: AtomicUsize::new(0),
             found: AtomicUsize::new(0),
             serving: AtomicUsize::new(0),
@@ -255,9 +258,7 @@ pub fn run(startup: Startup) -> Result<()> {
     let rows = data.path().join(METADATA_FOLDER);
     let kv = FjallKv::open(&rows).map_err(|error| {
         let rows = rows.display();
-        Error::refused(format!(
-            "{rows} can't be opened: {error}; if it is damaged, restore the data directory"
-        ))
+        Error::refused(format!("{rows} can't be opened: {error}; if it is damaged, {}", raft::RESTORE_ADVICE))
     })?;
     let disk = DiskSpace::new(data.path());
     let number = plan.inner.record.number().into();
@@ -268,7 +269,7 @@ pub fn run(startup: Startup) -> Result<()> {
         ..describe(&plan.inner.record, &plan.addresses, cores)
     };
     // An interrupted `init` leaves its mark to a later `join`.
-    let founds = number == 1 && data.path().join(FOUNDING_MARK).exists();
+    let founds = number == 1 && data.has_founding_mark()?;
     let group = GroupConfig::new(number, data.path().join(LOG_FOLDER), disk, cores, on_fatal());
     let group = GroupConfig { member, founds, ..group };
     let shared = Shared::assemble(plan, group, Arc::new(kv))?;

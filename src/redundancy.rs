@@ -60,7 +60,8 @@ pub fn scanner(metadata: Metadata, fleet: Fleet) -> Scanner {
     })
 }
 
-/// Refuses to replace a member that holds shards which the others can't rebuild, unless the operator gave `--force`.
+/// Refuses to replace a member that still answers; or one that holds shards which the others can't rebuild, unless the operator
+/// gave `--force`.
 ///
 /// # Errors
 /// One line that states what would be lost, or why that is unknown.
@@ -78,6 +79,9 @@ pub async fn check_replacement(
     // Apply refuses an unknown id, and recognizes a repeated join.
     let Some(member) = members.iter().find(is_replaced) else { return Ok(()) };
     let name = &member.record.name;
+    if fleet.is_reachable(member.number) {
+        return Err(format!("the node {name} still answers: stop it before it is replaced"));
+    }
     let risk = match dependents(metadata, fleet, member.number.into()).await {
         Ok(lost) if lost.blobs == 0 => return Ok(()),
         Ok(lost) => format!("replacing {name} loses {lost}"),

@@ -18,6 +18,8 @@ const PROBE_FILE: &str = "probe";
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
 const HUNG_TICKS: u32 = 6;
+/// A stall of this many ticks is logged.
+const SLOW_TICKS: u32 = 3;
 /// A stalled write that this many probes have overtaken is stuck rather than queued.
 const OVERTAKING_PROBES: u64 = 3;
 /// A disk is failing after this many ticks in which a source saw errors, with no success of that source in between.
@@ -75,9 +77,11 @@ pub enum WriteSource {
     RaftLog,
     /// The monitor's probe.
     Probe,
+    /// Apply, which reads and writes the metadata store.
+    Metadata,
 }
 
-const SOURCES: usize = 3;
+const SOURCES: usize = 4;
 
 /// The shared state of one disk.
 #[derive(Debug, Default)]
@@ -94,11 +98,17 @@ struct Counters {
     failed: AtomicU64,
 }
 
-struct InFlight<'a>(&'a Counters);
+/// An operation that the monitor watches. It ends when this is dropped.
+struct InFlight<'a> {
+    counters: &'a Counters,
+    /// The counter of its result; `None` if it was cancelled.
+    result: Option<&'a AtomicU64>,
+}
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Relaxed);
+        self.result.map(|count| count.fetch_add(1, Relaxed));
+        self.counters.in_flight.fetch_sub(1, Relaxed);
     }
 }
 
@@ -122,13 +132,24 @@ impl DiskSpace {
         source: WriteSource,
         write: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
+        let mut in_flight = self.begin(source);
+        let result = write.await;
+        let Counters { succeeded, failed, .. } = in_flight.counters;
+        in_flight.result = Some(if result.as_ref().is_err_and(is_fault) { failed } else { succeeded });
+        result
+    }
+
+    /// Watches work for a hang until the result is dropped. For work whose errors end the process.
+    pub fn watch(&self, source: WriteSource) -> impl Drop {
+        let mut in_flight = self.begin(source);
+        in_flight.result = Some(&in_flight.counters.succeeded);
+        in_flight
+    }
+
+    fn begin(&self, source: WriteSource) -> InFlight<'_> {
         let counters = &self.health.sources[source as usize];
         counters.in_flight.fetch_add(1, Relaxed);
-        let _in_flight = InFlight(counters);
-        let result = write.await;
-        let count = if result.as_ref().is_err_and(is_fault) { &counters.failed } else { &counters.succeeded };
-        count.fetch_add(1, Relaxed);
-        result
+        InFlight { counters, result: None }
     }
 
     /// Keeps [`DiskSpace::fault`] current for as long as this core runs. Call it on one core.
@@ -150,6 +171,9 @@ impl DiskSpace {
                 continue;
             }
             self.set_fault(detector.tick(samples));
+            if detector.sources.iter().any(|history| history.stalled_ticks == SLOW_TICKS) {
+                tracing::warn!(path = %self.path().display(), "the disk is slow: a write has waited for {SLOW_TICKS} s");
+            }
         }
     }
 
@@ -225,7 +249,9 @@ struct Detector {
 impl Detector {
     fn tick(&mut self, samples: [Sample; SOURCES]) -> Option<DiskFault> {
         let is_silent = |sample: &Sample| sample.succeeded + sample.failed == 0;
-        self.silent_ticks = if samples.iter().all(is_silent) { self.silent_ticks + 1 } else { 0 };
+        // Apply's writes end in the page cache, and prove nothing about the disk.
+        let synced = &samples[..WriteSource::Metadata as usize];
+        self.silent_ticks = if synced.iter().all(is_silent) { self.silent_ticks + 1 } else { 0 };
         for (history, sample) in self.sources.iter_mut().zip(&samples) {
             if sample.in_flight > 0 && is_silent(sample) {
                 history.stalled_ticks += 1;
@@ -255,8 +281,9 @@ impl Detector {
 mod tests {
     use super::*;
 
-    /// One letter per tick for the segments, the Raft log and the probe: `w`aits, `o`k, `e`rror, or idle.
-    fn verdicts(sources: [&str; SOURCES]) -> String {
+    /// One letter per tick for the segments, the Raft log, the probe and perhaps apply: `w`aits, `o`k, `e`rror, or idle.
+    fn verdicts<const N: usize>(sources: [&str; N]) -> String {
+        let sources: [&str; SOURCES] = std::array::from_fn(|at| *sources.get(at).unwrap_or(&"."));
         let mut detector = Detector::default();
         let verdict = |tick| {
             let samples = sources.map(|source| {
@@ -282,6 +309,12 @@ mod tests {
     #[test]
     fn a_stuck_raft_log_counts_although_other_writes_complete() {
         assert_eq!(verdicts(["o", "wwwwwwwwoooooo", ".o"]), ".....hhh......");
+    }
+
+    #[test]
+    fn a_stuck_metadata_store_counts_and_a_working_one_hides_no_hang() {
+        assert_eq!(verdicts(["o", "o", ".o", "wwwwwwwwoooooo"]), ".....hhh......");
+        assert_eq!(verdicts([".", "w", "w", "o"]), ".....hhhhhhhhh");
     }
 
     #[test]

@@ -14,15 +14,13 @@ use std::time::Duration;
 use futures_lite::future::BoxedLocal;
 
 use super::link::{Channel, End, Link, Message, Traffic};
-use crate::io::{DiskFault, DiskSpace, Event, Instant, Stream, now, sleep, spawn, timeout};
+use crate::io::{DiskFault, DiskSpace, Event, Instant, Stream, now, sleep, spawn};
 
-/// Connects to a node at an address. Both ends have proven who they are.
+/// Connects to a node at an address. Both ends have proven who they are. It sets its own deadline, and reports its errors.
 pub type Dial = Box<dyn Fn(u16, String) -> BoxedLocal<io::Result<Stream>>>;
 /// Gets the channels that other nodes open, each with the number of its node.
 pub type Serve = Box<dyn Fn(u16, Channel)>;
 
-/// The longest that connecting may take.
-const DIAL_PATIENCE: Duration = Duration::from_secs(2);
 /// The least time between two attempts to dial a node.
 const DIAL_PAUSE: Duration = Duration::from_millis(250);
 /// Bounds of the time after which a read is late. Within the lower one, to ask another node gains little.
@@ -260,7 +258,7 @@ async fn keep_linked(links: Weak<Inner>, node: u16, neighbour: Weak<Neighbour>) 
         dialled = Some(now());
         let Some(dialling) = links.upgrade().map(|links| (links.dial)(node, address)) else { return };
         drop(known);
-        if let (Ok(Ok(connection)), Some(links)) = (timeout(DIAL_PATIENCE, dialling).await, links.upgrade())
+        if let (Ok(connection), Some(links)) = (dialling.await, links.upgrade())
             && neighbour.strong_count() > 0
         {
             Links(links).adopt(node, connection);

@@ -27,6 +27,8 @@ pub struct ClusterTime {
     pub passed_ms: u64,
     /// How far this node's clock is ahead of the median, negative if behind. 0 for both of two middle clocks.
     pub skew_ms: i64,
+    /// The same, except that each of two middle clocks is compared with the other: either may be the wrong one.
+    pub possible_skew_ms: i64,
 }
 
 impl Clocks {
@@ -47,7 +49,7 @@ impl Clocks {
     /// The time at member `own`, whose clock shows `own_ms`. `voters` has two sets during a change of membership.
     pub fn time(&mut self, own: u64, own_ms: u64, voters: &[BTreeSet<u64>], now: Instant) -> ClusterTime {
         if engine::canary!("leader-clock-is-trusted") {
-            return ClusterTime { at_ms: own_ms, passed_ms: own_ms, skew_ms: 0 };
+            return ClusterTime { at_ms: own_ms, passed_ms: own_ms, skew_ms: 0, possible_skew_ms: 0 };
         }
         self.record(own, own_ms, now);
         let passed = |voters: &BTreeSet<u64>| {
@@ -63,6 +65,7 @@ impl Clocks {
             at_ms: if own_ms.saturating_sub(late) < TRANSIT_MS { late.max(own_ms) } else { late },
             passed_ms: voters.iter().map(passed).min().unwrap_or(0),
             skew_ms: own_ms.wrapping_sub(own_ms.clamp(early, late)).cast_signed(),
+            possible_skew_ms: own_ms.wrapping_sub(if own_ms <= early { late } else { early }).cast_signed(),
         }
     }
 }
@@ -91,6 +94,15 @@ mod tests {
         assert_eq!(time(3, RIGHT, &[(AHEAD, 0), (RIGHT, 0), (AHEAD, 0)]), (RIGHT, RIGHT, 0), "and a learner");
         assert_eq!(time(3, AHEAD, &[(RIGHT, 0), (RIGHT, 50)]), (RIGHT, RIGHT, 8_000_000), "a voter is down");
         assert_eq!(time(5, AHEAD, &[(AHEAD, 0), (RIGHT, 0)]).1, RIGHT, "a majority of the live voters only");
+    }
+
+    #[test]
+    fn both_of_two_clocks_that_disagree_may_be_skewed() {
+        for (own, other, skew) in [(AHEAD, RIGHT, 8_000_000), (RIGHT, AHEAD, -8_000_000)] {
+            let (mut clocks, now) = (Clocks::default(), Instant(0));
+            clocks.record(2, other, now);
+            assert_eq!(clocks.time(1, own, &[(1..=3).collect()], now).possible_skew_ms, skew);
+        }
     }
 
     #[test]

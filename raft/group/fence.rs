@@ -39,6 +39,8 @@ pub struct Fence {
     writing: Semaphore,
     /// `None` while the node takes no part.
     floor: Cell<Option<Floor>>,
+    /// The nonce of this process, once its start is applied.
+    started: Cell<Option<u64>>,
     on_fatal: OnFatal,
 }
 
@@ -63,7 +65,13 @@ impl Fence {
             history.unconfirmed = false;
         }
         let floor = Cell::new((!history.unconfirmed).then(Floor::default));
-        Ok(Fence { folder, history: RefCell::new(history), writing: Semaphore::new(1), floor, on_fatal })
+        let (history, writing) = (RefCell::new(history), Semaphore::new(1));
+        Ok(Fence { folder, history, writing, floor, started: Cell::default(), on_fatal })
+    }
+
+    /// The nonce of this process; `None` until its start is applied.
+    pub fn started(&self) -> Option<u64> {
+        self.started.get()
     }
 
     /// Whether the directory is known to be current.
@@ -107,7 +115,8 @@ impl Fence {
         if self.history.borrow().lacks(nonce, incarnation) {
             return Some(past::ran_elsewhere(incarnation));
         }
-        (log_index < acknowledged).then(|| {
+        // A process that has applied its own start has every entry that was committed before, and forgets none.
+        (log_index < acknowledged && self.started().is_none()).then(|| {
             format!("its log ends at entry {log_index}, but this node has acknowledged entry {acknowledged}")
         })
     }
@@ -123,6 +132,13 @@ impl Fence {
     pub async fn confirm(&self, nonce: u64, incarnation: u32) -> Result<()> {
         self.history.borrow_mut().record(nonce, incarnation);
         self.history.borrow_mut().unconfirmed = false;
+        self.started.set(Some(nonce));
+        self.save().await
+    }
+
+    /// Gives the history a new file identity, so that earlier copies of the directory stay recognizable when they are written
+    /// over it in place, as by `cp -a backup/. data/`.
+    pub async fn invalidate_copies(&self) -> Result<()> {
         self.save().await
     }
 

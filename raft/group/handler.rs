@@ -19,6 +19,7 @@ use super::message::{
 };
 use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
 use super::transfer::Incoming;
+use super::validate::Claims;
 use super::{Line, Monitor, validate};
 use crate::applier::Mark;
 use crate::metadata::reads::Readers;
@@ -41,6 +42,8 @@ struct Inner {
     started: Instant,
     /// The latest entry that a successful append has committed here.
     committed: Cell<Option<LogId>>,
+    /// The leader of the latest append, and its claims so far.
+    claims: Cell<Option<(Vote, Claims)>>,
     /// Where a snapshot is collected.
     folder: PathBuf,
     incoming: RefCell<Option<Incoming>>,
@@ -55,6 +58,7 @@ impl Answers {
             readers,
             started: now(),
             committed: Cell::default(),
+            claims: Cell::default(),
             folder,
             incoming: RefCell::default(),
         }))
@@ -77,10 +81,11 @@ impl Answers {
     }
 
     /// Compares a peer's knowledge of this node with the data directory. Call it before any other message of the peer.
+    /// `is_member` says whether this node knows the peer.
     ///
     /// # Errors
-    /// The directory is stale. The process ends then.
-    pub async fn check_witness(&self, witness: &Witness) -> io::Result<()> {
+    /// The directory is stale; the process ends then. Or the peer calls it stale, and is not believed.
+    pub async fn check_witness(&self, witness: &Witness, is_member: bool) -> io::Result<()> {
         let Inner { line, monitor, .. } = &*self.0;
         let fence = &line.shared.fence;
         let log_index = monitor.last_log().map_or(0, |id| id.index).max(line.shared.progress.applied());
@@ -88,10 +93,24 @@ impl Answers {
         // No membership is committed without the only voter.
         let has_grown = line.is_only_voter() && membership < Some(witness.membership);
         let outgrown = || has_grown.then(|| "it is a copy from before the cluster grew".to_owned());
-        match fence.staleness(witness, log_index).or_else(outgrown) {
-            Some(cause) => Err(fence.stop_as_stale(&cause).await),
-            None => Ok(()),
+        let Some(cause) = fence.staleness(witness, log_index).or_else(outgrown) else { return Ok(()) };
+        // The peer may have joined after a backup from which all members were restored. If the peer is right, the members tell.
+        if !is_member && !line.is_only_voter() {
+            return Err(io::Error::other(
+                "the caller is no member here, and knows a later state of this node: if the cluster was restored from a backup, \
+                 empty the caller's data directory",
+            ));
         }
+        // One faulty peer must not stop the cluster.
+        if !line.is_only_voter()
+            && self.is_current()
+            && fence.started() == Some(self.witness(line.id as u16).await?.nonce)
+        {
+            return Err(io::Error::other(
+                "the peer calls this node stale, but the quorum knows it as current",
+            ));
+        }
+        Err(fence.stop_as_stale(&cause).await)
     }
 
     /// Whether this node has recently caught up with a leader, and so knows the members.
@@ -162,17 +181,25 @@ impl Answers {
 
     async fn append(&self, from: u64, request: AppendEntriesRequest<TypeConfig>) -> io::Result<Appended> {
         validate::append(from, &request)?;
-        let ids = request.entries.iter().map(|entry| entry.log_id);
-        self.check_leader(&request.vote, ids.chain(request.prev_log_id).chain(request.leader_commit)).await?;
-        let committed = request
-            .entries
-            .last()
-            .map(|entry| entry.log_id)
-            .or(request.prev_log_id)
-            .min(request.leader_commit);
+        let (vote, commit) = (request.vote, request.leader_commit);
+        self.check_leader(&vote, validate::ids(&request)).await?;
+        let claims = || {
+            self.0
+                .claims
+                .get()
+                .filter(|(leader, _)| *leader == vote)
+                .map(|(_, claims)| claims)
+                .unwrap_or_default()
+        };
+        validate::consistent(&request, claims(), |index| self.0.monitor.id_at(index))?;
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let response = self.0.line.group.append_entries(request).await.map_err(|error| ended(&error))?;
-        if response.is_success() {
-            self.0.committed.set(self.0.committed.get().max(committed));
+        let matched = last.filter(|_| response.is_success());
+        self.0.committed.set(self.0.committed.get().max(matched.min(commit)));
+        if self.0.claims.get().is_none_or(|(leader, _)| leader <= vote) {
+            let before = claims();
+            let claims = Claims { matched: before.matched.max(matched), commit: before.commit.max(commit) };
+            self.0.claims.set(Some((vote, claims)));
         }
         Ok(response.into())
     }

@@ -21,6 +21,8 @@ use crate::wal::Wal;
 const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 500 });
 /// Interval between probes while the directory waits for confirmation.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
+/// The least time between two calls of [`super::Fence::invalidate_copies`], each of which costs two syncs.
+const COPY_INTERVAL: Duration = Duration::from_secs(1);
 /// The deadline of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The quorum counts as lost after this long without a read index. An election takes less.
@@ -76,6 +78,7 @@ impl Monitor {
         let monitor = Rc::new(Monitor { line, wal, disk, quorum_at, awaited, acknowledged, offsets });
         spawn(monitor.clone().watch_peers());
         spawn(monitor.clone().watch_quorum());
+        spawn(monitor.clone().invalidate_copies());
         monitor
     }
 
@@ -111,6 +114,24 @@ impl Monitor {
         }
     }
 
+    /// Marks earlier copies of the directory as copies once they lack a vote or an entry. The only voter skips this: its copy
+    /// starts in any case.
+    async fn invalidate_copies(self: Rc<Self>) {
+        let (fence, mut recorded) = (&self.line.shared.fence, None);
+        while self.line.is_running() {
+            let state = Some((self.wal.vote(), self.wal.last()));
+            if state == recorded || fence.started().is_none() || self.line.is_only_voter() {
+                sleep(INTERVAL / 2).await;
+                continue;
+            }
+            match fence.invalidate_copies().await {
+                Ok(()) => recorded = state,
+                Err(error) => tracing::warn!("cannot renew the data directory's copy detection: {error}"),
+            }
+            sleep(COPY_INTERVAL).await;
+        }
+    }
+
     /// How far each reachable member's clock is ahead of this node's, milliseconds.
     pub fn clock_offsets(&self) -> BTreeMap<u64, i64> {
         self.offsets.borrow().clone()
@@ -121,11 +142,20 @@ impl Monitor {
         self.wal.last().max(self.line.group.metrics().borrow_watched().last_applied)
     }
 
+    /// The id of the entry at an index of this node's log.
+    pub fn id_at(&self, index: u64) -> Option<LogId> {
+        self.wal.id_at(index)
+    }
+
     /// A committed entry that the leader with `vote` must have; `None` if that leader was deposed.
     /// `accepted` is the commit index of the last append, which openraft reports only later.
     pub fn committed_before(&self, vote: &Vote, accepted: Option<LogId>) -> Option<LogId> {
-        let committed = self.wal.committed().max(self.line.group.metrics().borrow_watched().last_applied);
-        committed.max(accepted).filter(|_| Some(*vote) >= self.wal.vote())
+        let metrics = self.line.group.metrics();
+        let metrics = metrics.borrow_watched();
+        // A change of membership proves the one before it committed.
+        let membership = metrics.committed_membership_config.log_id().filter(|id| id.index > 0);
+        let committed = self.wal.committed().max(metrics.last_applied).max(membership).max(accepted);
+        committed.filter(|_| Some(*vote) >= self.wal.vote())
     }
 
     /// The last committed index that a member is known to have acknowledged.
@@ -135,8 +165,10 @@ impl Monitor {
     }
 
     fn note_acknowledged(&self, state: &PeerState) {
-        let mut known = self.acknowledged.borrow_mut();
-        for (member, index) in state.acknowledged.range(..=u64::from(u16::MAX)) {
+        let (mut known, last) = (self.acknowledged.borrow_mut(), self.last_log().map_or(0, |id| id.index));
+        // An index beyond this node's log can't be checked, and is not passed on.
+        let plausible = state.acknowledged.range(..=u64::from(u16::MAX)).filter(|(_, index)| **index <= last);
+        for (member, index) in plausible {
             let known = known.entry(*member).or_default();
             *known = (*known).max(*index);
         }

@@ -54,6 +54,37 @@ pub fn append(from: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Resu
     sender(from, true, &request.vote, last.max(request.leader_commit))
 }
 
+/// The log ids that a request names.
+pub fn ids(request: &AppendEntriesRequest<TypeConfig>) -> impl Iterator<Item = LogId> {
+    request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).chain(request.leader_commit)
+}
+
+/// The earlier statements of one leader about its log.
+#[derive(Clone, Copy, Default)]
+pub struct Claims {
+    /// The last entry up to which this node's log is known to equal the leader's.
+    pub matched: Option<LogId>,
+    /// The leader's latest committed entry.
+    pub commit: Option<LogId>,
+}
+
+/// Checks that a leader contradicts neither its earlier requests nor the entries that it shares with this node, whose ids
+/// `own` returns. openraft applies up to the commit id without checking that its log holds that entry.
+pub fn consistent(
+    request: &AppendEntriesRequest<TypeConfig>,
+    claims: Claims,
+    own: impl Fn(u64) -> Option<LogId>,
+) -> io::Result<()> {
+    let shared = claims.matched.max(request.prev_log_id.filter(|prev| own(prev.index) == Some(*prev)));
+    let commit = claims.commit.max(request.leader_commit);
+    let fits = |id: LogId| {
+        let is_shared = shared.is_some_and(|shared| id.index <= shared.index);
+        [claims.matched, claims.commit, commit].iter().all(|claimed| are_of_one_log(Some(id), *claimed))
+            && (!is_shared || own(id.index).is_none_or(|own| own == id))
+    };
+    require(ids(request).chain(claims.commit).all(fits), "the leader contradicts its own log")
+}
+
 /// Whether two ids can be in the same log: ids ascend with their indexes.
 pub fn are_of_one_log(one: Option<LogId>, other: Option<LogId>) -> bool {
     one.zip(other).is_none_or(|(one, other)| one.cmp(&other) == one.index.cmp(&other.index))

@@ -30,7 +30,8 @@ use engine::peer::{Asker, ByteStore, Lane, SmallBlob};
 use engine::placement::{home_core, partition_of_key};
 use hashbrown::HashMap;
 
-use crate::command::{Command, Kind, Outcome, Selector};
+use crate::apply::Applier;
+use crate::command::{Command, Join, Kind, Outcome, Selector};
 use crate::feed::{Feed, Progress, partition_of};
 use crate::key::Name;
 use crate::read::UploadState;
@@ -373,6 +374,17 @@ impl Metadata {
             processes.remove(&member.number);
         });
         Ok(processes)
+    }
+
+    /// The outcome that a join would have now. Changes nothing.
+    ///
+    /// # Errors
+    /// No leader answers, or the store can't be read.
+    pub async fn preview_join(&self, join: Join) -> Result<Option<Outcome>> {
+        let command = Command::new([0; 16], Kind::Join(join));
+        let preview =
+            move |view: &reads::View<'_>| Applier::new().begin(view).apply(command, &mut Vec::new());
+        Ok(self.read_store(preview).await?.1)
     }
 
     /// How many blobs of less than full width this node has heard of since its start, whatever became of them.

@@ -2,11 +2,13 @@
 //!
 //! Point reads, the scans of clients and the scans of background jobs each have their own queue and threads, so none of
 //! them waits behind another kind. A long scan goes to the back of its queue after each [`crate::kv::Turn`].
+//! A read, or a turn, fails with [`Error::Unavailable`] after [`DISK_TIMEOUT`].
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use engine::io::{preemption_point, spawn_worker};
+use engine::io::{preemption_point, spawn_worker, timeout};
+use engine::limits::DISK_TIMEOUT;
 use tokio::sync::oneshot;
 
 use crate::applier::Mark;
@@ -143,8 +145,14 @@ impl Pool {
             }
         });
         let stopping = Error::Unavailable("the node is stopping");
-        self.0.send_async(job).await.map_err(|_| stopping.clone())?;
-        answer.await.map_err(|_| stopping)?
+        let answered = async {
+            self.0.send_async(job).await.map_err(|_| stopping.clone())?;
+            answer.await.map_err(|_| stopping)?
+        };
+        timeout(DISK_TIMEOUT, answered).await.unwrap_or_else(|_| {
+            tracing::error!("a read of the metadata store took over {DISK_TIMEOUT:?}: check the disk");
+            Err(Error::Unavailable("the metadata store does not respond"))
+        })
     }
 }
 
@@ -152,7 +160,7 @@ impl Pool {
 mod tests {
     use std::time::Duration;
 
-    use engine::io::{block_on, spawn, timeout};
+    use engine::io::{block_on, spawn};
 
     use super::*;
     use crate::kv::{Batch, MemoryKv};

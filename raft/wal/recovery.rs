@@ -41,6 +41,7 @@ use super::index::WalIndex;
 use super::record::{Fault, LogRecord, frame, starts_as_record};
 use super::segment::{self, Blank, HEADER_PAGE, Segment};
 use super::{MAX_BATCH_BYTES, RecordPlace};
+use crate::RESTORE_ADVICE;
 
 const READ_BYTES: usize = 1 << 20;
 
@@ -62,13 +63,7 @@ pub struct Recovered {
 
 fn refused(path: &Path, why: impl std::fmt::Display) -> io::Error {
     engine::reach!("wal-refused");
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!(
-            "{}: {why}: restore this file from a copy, or recover the node from its peers",
-            path.display()
-        ),
-    )
+    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}: {RESTORE_ADVICE}", path.display()))
 }
 
 /// Reads all segments of `directory`; `segment_bytes` is their length.

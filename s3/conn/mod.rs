@@ -280,8 +280,8 @@ async fn handle(
 ) -> S3Result<Reply> {
     let route = service.route(head);
     record.operation = route.as_ref().ok().map(|route| route.operation);
-    if service.is_starting() {
-        return Err(Code::ServiceUnavailable.with("The node is starting. Try again."));
+    if let Some(reason) = service.refusal() {
+        return Err(Code::ServiceUnavailable.with(reason));
     }
     let now_ms = io::unix_ms();
     let verified = service.verify(head, now_ms / 1000)?;

@@ -44,21 +44,28 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
 /// Why the others can't do without a node now.
 fn objection(status: &Status, node: &Member) -> Option<String> {
     let others = || status.members.iter().filter(|member| member.number != node.number);
-    if others().next().is_none() {
+    if others().all(|member| member.state == "joining") {
         return Some("it is the only node".to_owned());
     }
-    // Of one that is out, the others have taken over the shards.
-    for member in others().filter(|member| member.state != "out") {
+    // The scan counts on neither a member that is out nor one that has never served.
+    for member in others().filter(|member| !["out", "joining"].contains(&&member.state[..])) {
         match answer(status, member) {
             None => return Some(format!("{} is down", member.name)),
             Some(status) if !status.waits_for.is_empty() => {
-                return Some(format!("{} still starts", member.name));
+                return Some(format!(
+                    "{} is not ready: it waits for {}",
+                    member.name,
+                    status.waits_for.join(", ")
+                ));
             }
             Some(_) => {}
         }
     }
     let votes = |member: &&Member| ["leader", "voter"].contains(&&member.role[..]);
-    let (all, left) = (status.members.iter().filter(votes).count(), others().filter(votes).count());
+    // A voter that is out keeps its seat.
+    let serves = |member: &&Member| answer(status, member).is_some_and(|status| status.waits_for.is_empty());
+    let all = status.members.iter().filter(votes).count();
+    let left = others().filter(votes).filter(serves).count();
     if 2 * left <= all {
         return Some(format!("{left} of {all} voters would be left, which is no majority"));
     }
@@ -113,8 +120,13 @@ mod tests {
         assert_eq!(objection_to(&status, 3), "", "it is down already");
 
         status.members[2].state = "out".to_owned();
+        assert_eq!(objection_to(&status, 1), "1 of 3 voters would be left, which is no majority");
         status.members[2].role = "learner".to_owned();
         assert_eq!(objection_to(&status, 1), "1 of 2 voters would be left, which is no majority");
+
+        let mut status = cluster(4);
+        status.members[3] = Member { number: 4, state: "joining".to_owned(), ..Member::default() };
+        assert_eq!(objection_to(&status, 1), "", "a node that has never served");
 
         let mut status = cluster(3);
         let after = |scan| data_objection(scan, &status.members[2]).unwrap_or_default();
@@ -122,6 +134,6 @@ mod tests {
         assert!(after(Ok(Dependents { blobs: 4, ..Dependents::default() })).starts_with("4 blobs"));
         assert!(after(Err(Error::failed("no leader"))).starts_with("cannot check"));
         status.members[1].status.as_mut().unwrap().waits_for.push("metadata".to_owned());
-        assert_eq!(objection_to(&status, 3), "n2 still starts");
+        assert_eq!(objection_to(&status, 3), "n2 is not ready: it waits for metadata");
     }
 }

@@ -6,7 +6,7 @@ use super::{
     CALL_BYTES_MAX, EncryptionCall, Hello, Kind, MetricsReply, PURPOSE_BYTES, PURPOSE_CONTROL, PURPOSE_RAFT,
     Refusal, StatusCall, Tuning, encode,
 };
-use crate::accept::accept;
+use crate::accept::{Slot, accept};
 use crate::identity::NodeRecord;
 use crate::metrics::{self, Board};
 use crate::redundancy::{DependentsCall, Scanner};
@@ -64,19 +64,19 @@ pub type Attend = Rc<dyn Fn(Hello, Stream)>;
 
 /// Serves the cluster port on this core; never returns.
 pub async fn serve_cluster(listener: Listener, keys: Arc<ClusterKeys>, answers: Rc<Answers>) {
-    let serve = |stream| {
+    let serve = |stream, slot| {
         let (keys, answers) = (Arc::clone(&keys), Rc::clone(&answers));
         async move {
             // A peer that leaves or misbehaves ends only its own connection.
-            if let Err(error) = converse(stream, &keys, &answers).await {
+            if let Err(error) = converse(stream, slot, &keys, &answers).await {
                 tracing::debug!("a connection to the cluster port ended: {error}");
             }
         }
     };
-    accept(listener, serve).await;
+    accept("cluster", listener, serve).await;
 }
 
-async fn converse(stream: Stream, keys: &ClusterKeys, answers: &Answers) -> io::Result<()> {
+async fn converse(stream: Stream, slot: Slot, keys: &ClusterKeys, answers: &Answers) -> io::Result<()> {
     let mut stream = in_time(EXCHANGE_TIMEOUT, stream.accept_tls(Arc::clone(&keys.server))).await?;
     let is_member = tls::is_member(&stream);
     if !is_member && !tls::is_applicant(&stream) {
@@ -95,6 +95,8 @@ async fn converse(stream: Stream, keys: &ClusterKeys, answers: &Answers) -> io::
         Ok(hello) => hello,
         Err(message) => return end(&mut stream, Err(message)).await,
     };
+    // A link for shards waits for the member's Raft link, and must not hold a slot that the Raft link needs.
+    drop(slot);
     let key = tls::peer_key(&stream);
     let authorize = async || {
         let verdict = timeout(EXCHANGE_TIMEOUT, (answers.authorize)(hello.clone(), key.clone())).await;

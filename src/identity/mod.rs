@@ -205,7 +205,7 @@ pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
         (NODE_KEY, identity.node_key.as_bytes()),
         (NODE, &record::encode(NODE_RECORD, &identity.record)),
     ];
-    files::replace_secret(&data.path().join(data_dir::FOUNDING_MARK), b"")?;
+    data.leave_founding_mark()?;
     write_folder(data, &folder(data.path()), &files)?;
     Ok(identity.record)
 }

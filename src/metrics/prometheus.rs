@@ -241,7 +241,7 @@ fn raft(out: &mut Families, board: &Board) {
     out.gauge("hamster_raft_leader_known", "1 when a leader with a quorum answers this node", &[])
         .sample(&[], known);
     let help = "How far this node's clock is ahead of the median of the voters' clocks";
-    out.gauge("hamster_clock_skew_seconds", help, &[]).sample(&[], raft.clock_skew_ms as f64 / 1e3);
+    out.gauge("hamster_clock_skew_seconds", help, &[]).sample(&[], raft.possible_clock_skew_ms as f64 / 1e3);
     for (name, help, value) in [
         ("hamster_raft_term", "The term", raft.term),
         ("hamster_raft_last_log_index", "The last entry in the log", raft.last_log),

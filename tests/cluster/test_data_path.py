@@ -107,12 +107,16 @@ def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
 
 
 @contextlib.contextmanager
-def hung(node):
-    subprocess.run(["fsfreeze", "-f", node.data_dir.parent], check=True)
+def frozen(point):
+    subprocess.run(["fsfreeze", "-f", point], check=True)
     try:
         yield
     finally:
-        subprocess.run(["fsfreeze", "-u", node.data_dir.parent], check=True)
+        subprocess.run(["fsfreeze", "-u", point], check=True)
+
+
+def hung(node):
+    return frozen(node.data_dir.parent)
 
 
 @contextlib.contextmanager
@@ -136,6 +140,13 @@ def add_node_with_own_disk(lab):
         node.joining += ["--capacity", f"{capacity // MIB}MiB"]
     node.start()
     return node
+
+
+def make_leader(lab, node):
+    while (leader := lab.leader()) is not node:
+        with paused(leader):
+            time.sleep(3)
+        lab.settle()
 
 
 def put_statuses(node):
@@ -180,15 +191,56 @@ def test_a_leader_with_a_faulty_disk_gives_up_leadership(lab, fault):
     sick = add_node_with_own_disk(lab)
     sick.s3(6).create_bucket(Bucket=BUCKET)
     writer, _ = lab.cluster(2)
-    while (leader := lab.leader()) is not sick:
-        with paused(leader):
-            time.sleep(3)
-        lab.settle()
+    make_leader(lab, sick)
     with fault(sick):
         until(lambda: put_statuses(writer) == {200} and writer.member(sick)["role"] == "voter", what="another leader")
         sick.wait_unready("disk")
     sick.wait_ready()
     sick.check(writer.fill("after", 2, 300_000))
+
+
+@needs_root
+def test_a_leader_whose_metadata_store_hangs_gives_up_leadership(lab):
+    """Only segments and log were watched. The leader led on, and the others ran out of places for their proposals."""
+    sick, point = lab.node(), disk.mounted("a hung metadata store", 1024)
+    sick.init()
+    (point / "meta").mkdir()
+    (sick.data_dir / "meta").symlink_to(point / "meta")
+    sick.start()
+    sick.s3(6).create_bucket(Bucket=BUCKET)
+    writer, _ = lab.cluster(2)
+    make_leader(lab, sick)
+    with frozen(point):
+        until(lambda: writer.fill("k", 1, 1) and writer.member(sick)["role"] == "voter", what="another leader")
+        writer.fill("k", 100, 1)
+        sick.wait_unready("disk")
+    sick.wait_ready()
+
+
+@needs_root
+def test_a_busy_disk_keeps_its_leadership_and_its_writes(lab):
+    busy = add_node_with_own_disk(lab)
+    busy.s3(6).create_bucket(Bucket=BUCKET)
+    writer, _ = lab.cluster(2)
+    make_leader(lab, busy)
+    with ThreadPoolExecutor(1) as pool:
+        writes = pool.submit(writer.fill, "k", 60, 300_000)
+        for _ in range(8):
+            with hung(busy):
+                time.sleep(2)
+        writer.check(writes.result())
+    assert "down for writes" not in busy.log() + writer.log() and "hands leadership" not in busy.log()
+
+
+@needs_root
+def test_a_node_with_a_hung_disk_gives_up_its_shutdown(lab):
+    node = add_node_with_own_disk(lab)
+    node.s3(6).create_bucket(Bucket=BUCKET)
+    with hung(node):
+        assert put_statuses(node) == {503}
+        node.process.terminate()
+        node.wait_logged("cannot close the data directory")
+    assert node.process.wait(30) == 1
 
 
 @needs_root

@@ -59,7 +59,7 @@ def test_a_node_with_another_secret_region_or_master_key_is_not_ready(lab, tmp_p
 
 def test_the_root_credential_changes_without_downtime(lab):
     nodes = lab.cluster(3)
-    old_clients = [node.s3(6) for node in nodes]
+    old_clients, old_pair = [node.s3(6) for node in nodes], (nodes[0].access_key, nodes[0].secret_key)
     for node in nodes:
         node.stop()
         node.extra_env = {"HAMSTER_OLD_ACCESS_KEY_ID": node.access_key, "HAMSTER_OLD_SECRET_ACCESS_KEY": node.secret_key}
@@ -68,6 +68,8 @@ def test_the_root_credential_changes_without_downtime(lab):
         lab.settle()
         for client in old_clients:
             client.list_buckets()
+        is_last = node is nodes[-1]
+        until(lambda: ("root credential differs" in nodes[0].verb("status")[1]) != is_last, what="the warning")
     for node, old_client in zip(nodes, old_clients):
         node.stop()
         node.extra_env = {}
@@ -77,6 +79,14 @@ def test_the_root_credential_changes_without_downtime(lab):
             other.s3(6).list_buckets()
         with pytest.raises(ClientError, match="InvalidAccessKeyId"):
             old_client.list_buckets()
+    # A node that starts with the revoked pair serves nobody.
+    node.stop()
+    node.access_key, node.secret_key = old_pair
+    node.spawn()
+    node.wait_unready("root credential")
+    until(lambda: node.log().count("ready: s3") == 4)
+    with pytest.raises(ClientError, match="root credential"):
+        node.s3().list_buckets()
 
 
 def test_the_log_tells_of_elections_outages_and_repair(lab):

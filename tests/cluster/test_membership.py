@@ -1,6 +1,8 @@
 """Joining, trust between members, and their addresses."""
 
+import contextlib
 import os
+import socket
 import time
 import uuid
 
@@ -38,12 +40,12 @@ def test_a_token_can_come_from_a_file_that_is_deleted_later(lab, tmp_path):
     b.start()
 
 
-def ask_to_join(node, text, node_id):
+def ask_to_join(node, text, node_id, replaces=b""):
     """Asks for the certificate of `node_id` for a new key."""
     key = node.data_dir.with_name("stranger.key")
     request = peer.openssl("req", "-new", "-newkey", "ed25519", "-nodes", "-keyout", key, "-subj", "/CN=x", "-outform", "DER")
     record = {1: bytes(16), 2: uuid.UUID(node_id).bytes, 4: "x", 5: "127.0.0.1:1", 6: "x", 7: "x"}
-    Peer(node).call(peer.JOIN, {1: text, 2: record, 3: request, 5: int(time.time() * 1000)}, peer.JOINED)
+    Peer(node).call(peer.JOIN, {1: text, 2: record, 3: request, 4: replaces, 5: int(time.time() * 1000)}, peer.JOINED)
 
 
 def test_no_token_gives_a_stranger_the_certificate_of_a_member(lab):
@@ -51,6 +53,44 @@ def test_no_token_gives_a_stranger_the_certificate_of_a_member(lab):
     for text, reason in [(b.joining[1], "joined with this token"), (token(a), "another key")]:
         with pytest.raises(Refused, match=reason):
             ask_to_join(a, text, a.member(b)["node_id"])
+
+
+def test_a_used_token_learns_no_names_of_objects(lab):
+    """The check of --replaces ran before that of the token."""
+    first = lab.add(serve_args=["--repair-rate", "1MiB"])
+    first.fill("secret", 1, 64 << 20)
+    b, c = lab.cluster(2, serve_args=["--repair-rate", "1MiB"])
+    lost = uuid.UUID(b.member(first)["node_id"]).bytes
+    first.kill()
+    until(lambda: b.is_ready() and not b.member(first)["reachable"])
+    b.fill("quorum", 1, 1)
+    for text, reason in [(token(b), "secret0"), (c.joining[1], "joined with this token")]:
+        with pytest.raises(Refused, match=reason):
+            ask_to_join(b, text, str(uuid.uuid4()), lost)
+
+
+@pytest.mark.parametrize("claim", [{3: 1 << 60}, {1: 99}], ids=["acknowledged", "incarnation"])
+def test_a_peer_that_calls_all_nodes_stale_stops_none(lab, claim):
+    nodes = lab.cluster(4)
+    liar = nodes.pop()
+    node_id = nodes[0].member(liar)["node_id"]
+    liar.kill()
+    nodes[0].fill("k", 1, 1)
+    for node in nodes:
+        with contextlib.suppress(Refused):
+            Peer(node, peer.credentials(liar)).hello(node_id, 4, peer.RAFT, witness=claim)
+    for node in nodes:
+        node.fill("k", 1, 1)
+
+
+@pytest.mark.short
+def test_idle_strangers_lock_nobody_out_of_the_cluster_and_admin_ports(lab):
+    node = lab.add()
+    with contextlib.ExitStack() as stack:
+        for port in [node.cluster_port, node.admin_port] * 100:
+            stack.enter_context(socket.create_connection((node.host, port)))
+        assert node.verb("status")[0] == 0 and node.is_ready()
+    node.wait_logged("unauthenticated connections")
 
 
 def test_a_removed_node_loses_its_connections_its_tokens_and_the_use_of_the_ca_key(lab):

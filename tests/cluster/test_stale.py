@@ -19,8 +19,12 @@ def copy(node, target=None):
     return target
 
 
-def restore(node, backup):
+def restore(node, backup, in_place=False):
+    """Puts a backup back: as a new directory, or over the old files, which then keep their inodes."""
     node.kill()
+    if in_place:
+        subprocess.run(["cp", "-a", "--sparse=always", f"{backup}/.", node.data_dir], check=True)
+        return
     shutil.rmtree(node.data_dir)
     backup.rename(node.data_dir)
 
@@ -37,8 +41,8 @@ def test_a_node_with_only_its_identity_is_refused_and_can_be_replaced(lab, index
 
 
 @pytest.mark.short
-@pytest.mark.parametrize("stopped", [True, False], ids=["cold", "live"])
-def test_a_restored_backup_does_not_outvote_acknowledged_writes(lab, stopped):
+@pytest.mark.parametrize("stopped, in_place", [(True, False), (False, False), (False, True)], ids=["cold", "live", "in-place"])
+def test_a_restored_backup_does_not_outvote_acknowledged_writes(lab, stopped, in_place):
     a, b, c = lab.cluster(3)
     if stopped:
         b.stop()
@@ -47,8 +51,11 @@ def test_a_restored_backup_does_not_outvote_acknowledged_writes(lab, stopped):
         b.start()
     c.kill()
     objects = a.fill("k", 10, 1000)
+    # A node notices copies that are written back in place once they are a second out of date.
+    history = "raft/processes"
+    until(lambda: (b.data_dir / history).read_bytes() != (backup / history).read_bytes(), 10)
     a.kill()
-    restore(b, backup)
+    restore(b, backup, in_place)
     b.spawn()
     c.spawn()
     # Time for several elections.
@@ -88,6 +95,15 @@ def test_a_copy_from_before_the_cluster_grew_serves_no_cluster_of_its_own(lab):
     restore(a, backup)
     assert "stale" in a.refusal()
     assert a.log().count("ready: s3") == 1
+
+
+def test_a_copy_from_before_the_first_start_founds_no_second_cluster(lab):
+    a, twin = lab.node(), lab.node()
+    a.init()
+    subprocess.run(["cp", "-a", a.data_dir, twin.data_dir], check=True)
+    twin.founded = True
+    assert "founded only once" in twin.refusal()
+    a.start()
 
 
 def test_a_copy_of_a_running_node_is_refused_and_the_node_goes_on(lab):
@@ -131,3 +147,20 @@ def test_a_backup_of_the_whole_cluster_can_be_restored(lab, count):
     start_together(nodes)
     until(lambda: all(member["reachable"] for member in nodes[0].status()["members"]))
     nodes[0].check(objects)
+
+
+def test_a_node_that_joined_after_the_backup_stops_no_restored_node(lab):
+    nodes = lab.cluster(3)
+    for node in nodes:
+        node.stop()
+    backups = [copy(node) for node in nodes]
+    start_together(nodes)
+    later = lab.add()
+    for node in lab.nodes:
+        node.kill()
+    for node, backup in zip(nodes, backups):
+        restore(node, backup)
+    later.spawn()
+    start_together(nodes)
+    later.wait_logged("empty the caller's data directory")
+    nodes[1].check(nodes[0].fill("k", 3, 200_000))

@@ -12,6 +12,7 @@ from awscrt.checksums import crc32c
 
 HELLO, STATUS, STATUS_REPLY, JOIN, JOINED, PROPOSE, LINK_GREETING = 1, 3, 4, 7, 8, 39, 64
 CONTROL, RAFT = 1, 2
+WITNESS = 8
 MESSAGE, PING, PONG = 1, 5, 6
 FRAME = struct.Struct("<BBHIQII")
 
@@ -91,8 +92,9 @@ class Peer:
             raise Refused(body.decode(errors="replace"))
         return body
 
-    def hello(self, node_id, number, purpose):
-        self.call(HELLO, {1: self.cluster, 2: uuid.UUID(node_id).bytes, 3: purpose, 5: number}, HELLO)
+    def hello(self, node_id, number, purpose, witness=None):
+        fields = {1: self.cluster, 2: uuid.UUID(node_id).bytes, 3: purpose, 5: number}
+        self.call(HELLO, {**fields, WITNESS: witness} if witness else fields, HELLO)
         return self
 
     def link(self, command=None):

@@ -233,7 +233,7 @@ fn no_forwarded_command_stops_the_leader() {
 
 #[test]
 fn no_raft_message_makes_a_node_panic() {
-    for seed in 0..60 {
+    for seed in 0..200 {
         on_node(1 + seed % 2, move |answers| async move {
             open_fence(&answers, 0, None);
             let (mut generator, mut answered) = (Generator(seed), 0);

@@ -19,10 +19,13 @@ use raft::{Answers, Witness};
 
 use super::{Neighbours, ask_status};
 use crate::cluster::roster::{PeerId, REMOVED, Verdict};
+use crate::cluster::server::in_time;
 use crate::cluster::{Hello, PURPOSE_CONTROL, PURPOSE_RAFT};
 use crate::error::Error;
 use crate::node::end;
 
+/// The deadline of a dial, with its handshake.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a link for shards waits for the Raft link to the same process, and how often it checks.
 const RAFT_LINK_WAIT: (Duration, Duration) = (Duration::from_millis(1500), Duration::from_millis(5));
 /// A starting process gives up when a peer reports another process of its node for this long. A dead process's links end sooner.
@@ -84,11 +87,12 @@ impl Neighbours {
 
     async fn accept_raft(&self, peer: &PeerId, hello: &Hello) -> io::Result<Hello> {
         let raft = self.raft()?;
-        if self.verdict(peer) == Verdict::Unknown {
+        let is_guest = self.verdict(peer) == Verdict::Unknown;
+        if is_guest {
             let is_ca_trusted = !self.roster.borrow().has_removed();
             if is_ca_trusted {
                 // A copy from before the cluster grew has a quorum of its own, and knows none of the members.
-                raft.check_witness(&hello.witness.unwrap_or_default()).await?;
+                raft.check_witness(&hello.witness.unwrap_or_default(), false).await?;
             }
             let is_accepted = is_ca_trusted && !raft.is_current() || self.is_vouched_for(peer).await;
             if !is_accepted {
@@ -101,7 +105,7 @@ impl Neighbours {
         let witness = raft.witness(peer.number).await?;
         let duplicate = self.is_duplicate(peer.number, hello.process, &witness);
         if !duplicate {
-            raft.check_witness(&hello.witness.unwrap_or_default()).await?;
+            raft.check_witness(&hello.witness.unwrap_or_default(), !is_guest).await?;
         }
         Ok(Hello { process: self.process, witness: Some(witness), duplicate, ..Hello::default() })
     }
@@ -175,16 +179,25 @@ impl Neighbours {
     /// Connects to a member.
     pub(super) async fn dial(&self, member: u16, address: &str, purpose: u32) -> io::Result<Stream> {
         if purpose != PURPOSE_RAFT {
-            return Ok(self.connect_to(member, address, purpose, None).await?.0);
+            let dialled = in_time(DIAL_TIMEOUT, self.connect_to(member, address, purpose, None)).await;
+            // Without a Raft link the failure is expected, and logged already.
+            if self.group.link(member).is_some_and(|link| link.round_trip().is_some())
+                && self.bytes.link(member).is_none()
+                && let Err(error) = &dialled
+            {
+                tracing::warn!("cannot open a link for shards to member {member} at {address}: {error}");
+            }
+            return Ok(dialled?.0);
         }
         let raft = self.raft()?;
         let dialled = async {
             let witness = raft.witness(member).await?;
-            let (stream, hello) = self.connect_to(member, address, purpose, Some(witness)).await?;
+            let connect = self.connect_to(member, address, purpose, Some(witness));
+            let (stream, hello) = in_time(DIAL_TIMEOUT, connect).await?;
             if self.is_duplicate(member, hello.process, &witness) {
                 return Err(io::Error::other("a second process of that member listens there"));
             }
-            raft.check_witness(&hello.witness.unwrap_or_default()).await?;
+            raft.check_witness(&hello.witness.unwrap_or_default(), true).await?;
             if hello.duplicate {
                 return Err(io::Error::other(DUPLICATE));
             }
