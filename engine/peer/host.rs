@@ -4,7 +4,7 @@
 //! |---|---|
 //! | store a small blob | it is durable |
 //! | write a shard: runs of blocks, then finish | it is durable |
-//! | hold a shard | it stays in place until the channel is dropped |
+//! | pin shards | they stay in place until the channel is dropped |
 //! | read some blocks of a shard | the blocks |
 //! | delete blobs | they are gone |
 //! | which of some blobs are in its writers' hands | those |
@@ -12,15 +12,12 @@
 //! Promises: field numbers and the numbers of kinds are frozen; every field and length is checked before it is used; a stored
 //! shard is not overwritten. Left to others: whether the blocks are intact.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::rc::Rc;
-
 use super::link::{Channel, Message};
 use super::local::ALREADY_STORED;
+use super::pin::ShardName;
 use super::reader::read_located;
 use super::writer::LocalWriter;
-use super::{Blocks, ByteStore, Hold, LocatedShard, Request, SmallBlob};
+use super::{Blocks, ByteStore, Hold, Request, SmallBlob};
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::erasure::REED_SOLOMON;
@@ -30,7 +27,7 @@ use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
 use crate::ids::DataId;
 use crate::limits::{
-    BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, MAX_EXTENTS, PIECE_BLOCKS, SMALL_BLOB_BYTES,
+    BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_EXTENTS, PIECE_BLOCKS, SMALL_BLOB_BYTES,
 };
 use crate::placement::{PARTITIONS, Partition, Profile};
 
@@ -49,8 +46,7 @@ pub(super) enum Kind {
     Blocks = 130,
     /// [`Blob`]: the shard is complete.
     Finish = 131,
-    /// [`Named`] with one blob.
-    Hold = 132,
+    // 132 is reserved: it pinned one shard.
     /// [`Rows`].
     Read = 133,
     /// [`Named`].
@@ -61,6 +57,8 @@ pub(super) enum Kind {
     Failed = 136,
     /// [`Named`], in a question and in its answer.
     InHand = 137,
+    /// [`Shards`].
+    Pin = 138,
 }
 
 /// The header of a blob.
@@ -112,21 +110,27 @@ impl Named {
     pub(super) fn all(blobs: &[DataId]) -> Named {
         Named { ids: blobs.iter().map(|id| id.0.to_vec()).collect(), ..Named::default() }
     }
+
+    /// One shard.
+    pub(super) fn one(ShardName { partition, data_id, shard }: ShardName) -> Named {
+        Named { partition: partition.into(), ids: vec![data_id.0.to_vec()], shard: shard.into() }
+    }
+
+    fn shard_name(&self) -> Result<ShardName> {
+        let [id] = &self.ids[..] else { return Err(MISFORMED) };
+        Ok(ShardName {
+            partition: partition_of(self.partition)?,
+            data_id: data_id_of(id)?,
+            shard: shard_of(self.shard)?,
+        })
+    }
 }
 
-/// A shard that stays in place: the answer to a question of [`Kind::Hold`].
+/// At most [`LOCATED_PARTS`] shards.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(super) struct Held {
-    /// Names it in reads.
-    #[prost(uint64, tag = "1")]
-    pub(super) number: u64,
-}
-
-/// The shards that other nodes hold here, by number. They can still be read when the blob is deleted.
-#[derive(Default)]
-pub(super) struct HeldShards {
-    last: Cell<u64>,
-    shards: RefCell<BTreeMap<u64, (Named, Rc<LocatedShard>)>>,
+pub(super) struct Shards {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) shards: Vec<Named>,
 }
 
 /// Some blocks of a shard, which lie in one extent.
@@ -140,9 +144,7 @@ pub(super) struct Rows {
     /// The length of all.
     #[prost(uint64, tag = "3")]
     pub(super) bytes: u64,
-    /// The number of the shard, if it is held.
-    #[prost(uint64, tag = "4")]
-    pub(super) held: u64,
+    // Tag 4 is reserved: it held the number of a pin.
 }
 
 /// Why something was not done.
@@ -295,40 +297,26 @@ async fn answer(bytes: &ByteStore, channel: &mut Channel, question: Message) -> 
             let held = bytes.in_hand(data_ids_of(&ids)?).await?;
             Ok(message(Kind::InHand, &Named::all(&held), Buf::empty()))
         }
-        Ok(Kind::Hold) => {
-            let shard = decode(&body)?;
-            let located = Rc::new(locate(bytes, &shard, Hold::All).await?);
-            let HeldShards { last, shards } = &bytes.0.held_shards;
-            let number = last.get() + 1;
-            last.set(number);
-            shards.borrow_mut().insert(number, (shard, located));
-            if channel.send(message(Kind::Done, &Held { number }, Buf::empty())).await.is_ok() {
+        Ok(Kind::Pin) => {
+            let Shards { shards } = decode(&body)?;
+            if shards.len() > LOCATED_PARTS {
+                return Err(MISFORMED);
+            }
+            let _pins = bytes.pin(shards.iter().map(Named::shard_name).collect::<Result<_>>()?).await?;
+            drop((shards, body));
+            if channel.send(done()).await.is_ok() {
                 // Until the other node drops the channel.
                 let _ = channel.receive().await;
             }
-            shards.borrow_mut().remove(&number);
             Ok(done())
         }
         Ok(Kind::Read) => {
-            let Rows { shard, start, bytes: len, held } = decode(&body)?;
+            let Rows { shard, start, bytes: len } = decode(&body)?;
             let len = usize::try_from(len)
                 .ok()
                 .filter(|len| (1..=LINK_BULK_BYTES).contains(len))
                 .ok_or(MISFORMED)?;
-            let shard = shard.ok_or(MISFORMED)?;
-            // A number from before a restart, or from another core, may name a different shard here.
-            let held = bytes
-                .0
-                .held_shards
-                .shards
-                .borrow()
-                .get(&held)
-                .filter(|(name, _)| *name == shard)
-                .map(|(_, located)| located.clone());
-            let located = match held {
-                Some(located) => located,
-                None => Rc::new(locate(bytes, &shard, Hold::Extents).await?),
-            };
+            let located = bytes.locate_pinned(shard.ok_or(MISFORMED)?.shard_name()?, Hold::Extents).await?;
             let offset = start.checked_mul(BLOCK_BYTES as u64).ok_or(MISFORMED)?;
             let (mut blocks, from) = read_located(bytes, &located, offset, len).await?;
             // The record of a small blob may begin anywhere in a page.
@@ -338,11 +326,6 @@ async fn answer(bytes: &ByteStore, channel: &mut Channel, question: Message) -> 
         }
         _ => Err(Error::Unsupported("a request of a later version")),
     }
-}
-
-async fn locate(bytes: &ByteStore, shard: &Named, hold: Hold) -> Result<LocatedShard> {
-    let [id] = &shard.ids[..] else { return Err(MISFORMED) };
-    bytes.locate(partition_of(shard.partition)?, data_id_of(id)?, shard_of(shard.shard)?, hold).await
 }
 
 /// Stores the copy of a small blob.

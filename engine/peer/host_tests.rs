@@ -1,6 +1,7 @@
 //! The shard handlers and their clients against a peer that sends anything, or hesitates.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -62,7 +63,7 @@ impl Fuzzer {
         let mut message = message(kind, body, Buf::with_capacity(len));
         message.bulk.set_len(len);
         match self.below(40) {
-            0 => message.kind = 126 + self.below(14) as u16,
+            0 => message.kind = 126 + self.below(15) as u16,
             1 => message.body.truncate(self.below(30) as usize),
             _ => {}
         }
@@ -87,12 +88,12 @@ impl Fuzzer {
         let size = self.below(SMALL_BLOB_BYTES as u64) * self.below(8).min(1);
         let only = match self.below(8) {
             0 => self.message(Kind::Store, &header(1, size), framed_len(size)),
-            1 => self.message(Kind::Hold, &named, 0),
+            1 => self.message(Kind::Pin, &Shards { shards: vec![named; self.below(3) as usize] }, 0),
             2 => self.message(Kind::Delete, &named, 0),
             3 => self.message(Kind::InHand, &named, 0),
             4 => {
-                let (start, held) = (self.near(self.below(2)), self.near(self.below(200)));
-                self.message(Kind::Read, &Rows { shard: Some(named), start, bytes: self.near(size), held }, 0)
+                let start = self.near(self.below(2));
+                self.message(Kind::Read, &Rows { shard: Some(named), start, bytes: self.near(size) }, 0)
             }
             _ => {
                 let (k, size) = (1 + self.below(4), 2 * size + SMALL_BLOB_BYTES as u64);
@@ -154,7 +155,7 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
         for handler in handlers.take() {
             handler.await.expect("the handler did not panic");
         }
-        assert!(bytes.0.held_shards.shards.borrow().is_empty());
+        assert!(bytes.0.pins.0.borrow().is_empty());
         until(|| bytes.budget().held(Class::Space) == 0 && bytes.budget().free() == BODY_BUDGET_BYTES).await;
         bytes.home().settle();
         bytes.home().close().await;
@@ -191,7 +192,7 @@ fn no_answers_make_a_reader_panic_or_return_bytes() {
                     fuzzer.message(Kind::Failed, &failed, 0)
                 }
                 Ok(rows) => fuzzer.message(Kind::Blocks, &(), rows.bytes),
-                Err(_) => fuzzer.message(Kind::Done, &Held { number: fuzzer.near(1) }, 0),
+                Err(_) => fuzzer.message(Kind::Done, &(), 0),
             };
             channel.finish(answer).await
         };

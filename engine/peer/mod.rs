@@ -21,6 +21,7 @@ pub mod links;
 mod local;
 pub mod mesh;
 mod node;
+mod pin;
 mod reader;
 mod remote;
 pub mod wire;
@@ -39,12 +40,13 @@ pub(crate) use durable::{all_durable, failure_of_shard, log_failed_shard};
 pub use fleet::Fleet;
 pub(crate) use hands::Hands;
 pub use hands::InHand;
-use host::HeldShards;
 pub use host::serve;
 pub use lease::{Hold, LocatedShard, ReservedSpace};
 pub use local::Home;
 pub use node::Node;
 pub(crate) use node::{ShardReader, ShardWriter};
+use pin::PinTable;
+pub use pin::Pins;
 pub use remote::RemoteNode;
 pub(crate) use writer::{Blocks, LocalWriter};
 
@@ -309,7 +311,7 @@ struct Inner {
     budget: Budget,
     hands: Hands,
     /// What other nodes hold here.
-    held_shards: HeldShards,
+    pins: PinTable,
     /// The number of this process among those of the node, once it is known.
     incarnation: Cell<Option<u32>>,
     copies: Semaphore,
@@ -351,7 +353,7 @@ impl ByteStore {
             files,
             budget: Budget::new(),
             hands,
-            held_shards: HeldShards::default(),
+            pins: PinTable::default(),
             incarnation: Cell::default(),
             copies: Semaphore::new(COPIES),
             small_copies: Semaphore::new(SMALL_COPIES),

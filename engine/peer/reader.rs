@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
+use super::pin::ShardName;
 use super::{BlobRef, ByteStore, Hold, LocatedShard};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
@@ -96,7 +97,8 @@ impl LocalReader {
 
     async fn locate_again(&self, hold: Hold) -> Result<Rc<LocatedShard>> {
         let BlobRef { partition, data_id, .. } = self.blob;
-        let located = Rc::new(self.node.locate(partition, data_id, self.shard, hold).await?);
+        let located =
+            self.node.locate_pinned(ShardName { partition, data_id, shard: self.shard }, hold).await?;
         self.located.replace(Some(located.clone()));
         Ok(located)
     }

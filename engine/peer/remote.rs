@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use prost::Message as _;
 
-use super::host::{Failed, Held as HeldShard, Kind, Named, Rows, Write, blob_message, data_ids_of, message};
+use super::host::{Failed, Kind, Named, Rows, Shards, Write, blob_message, data_ids_of, message};
 use super::link::{Channel, End, Link, Message};
 use super::links::Links;
+use super::pin::ShardName;
 use super::{BlobRef, SmallBlob, deadline};
 use crate::budget::Held;
 use crate::buf::Buf;
@@ -110,6 +111,21 @@ impl RemoteNode {
         Ok(held)
     }
 
+    /// Pins those of some shards that the node has, until the channel is dropped.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if it has none; [`Error::Busy`] if no stream is free; [`Error::Unreachable`].
+    pub(super) async fn pin(&self, names: &[ShardName]) -> Result<Channel> {
+        let shards = Shards { shards: names.iter().copied().map(Named::one).collect() };
+        let open = pin!(async {
+            let mut channel =
+                self.link()?.open(message(Kind::Pin, &shards, Buf::empty())).await.map_err(gone)?;
+            expect(channel.receive().await.map_err(gone)?, Kind::Done)?;
+            Ok(channel)
+        });
+        reading(open).await
+    }
+
     /// Deletes blobs of one partition. The delete is durable on return.
     pub(super) async fn delete(&self, partition: Partition, data_ids: &[DataId]) -> Result<()> {
         let delete = Named { partition: partition.into(), ..Named::all(data_ids) };
@@ -175,21 +191,16 @@ const MOVES: u8 = 2;
 pub(crate) struct RemoteReader {
     pub(super) node: RemoteNode,
     blob: BlobRef,
-    shard: u8,
-    /// Keeps the shard in place while it is open, under a number.
-    hold: RefCell<Option<(Channel, u64)>>,
+    name: ShardName,
+    /// Keeps the shard in place while it is open.
+    hold: RefCell<Option<Channel>>,
     moves: Cell<u8>,
 }
 
 impl RemoteReader {
     pub(super) fn new(node: &RemoteNode, blob: BlobRef, place: u8) -> RemoteReader {
         let (hold, moves) = (RefCell::default(), Cell::default());
-        RemoteReader { node: node.clone(), blob, shard: blob.shard_at(place), hold, moves }
-    }
-
-    fn named(&self) -> Named {
-        let BlobRef { partition, data_id, .. } = self.blob;
-        Named { partition: partition.into(), ids: vec![data_id.0.to_vec()], shard: self.shard.into() }
+        RemoteReader { node: node.clone(), blob, name: ShardName::of(&blob, place), hold, moves }
     }
 
     /// Keeps the shard in place while this lives.
@@ -197,19 +208,13 @@ impl RemoteReader {
     /// # Errors
     /// [`Error::NotFound`] if it is gone already; [`Error::Unreachable`].
     pub(super) async fn hold(&self) -> Result<()> {
-        self.hold.borrow_mut().take_if(|(channel, _)| channel.link().is_broken());
+        self.hold.borrow_mut().take_if(|channel| channel.link().is_broken());
         if self.hold.borrow().is_some() {
             return Ok(());
         }
-        let hold = message(Kind::Hold, &self.named(), Buf::empty());
-        let open = pin!(async {
-            let mut channel = self.node.link()?.open(hold).await.map_err(gone)?;
-            Ok((expect(channel.receive().await.map_err(gone)?, Kind::Done)?, channel))
-        });
-        let (answer, channel) = reading(open).await?;
-        let HeldShard { number } = HeldShard::decode(&answer.body[..]).map_err(|_| Corrupt::Body)?;
+        let channel = self.node.pin(&[self.name]).await?;
         // Another read may have been faster.
-        self.hold.borrow_mut().get_or_insert((channel, number));
+        self.hold.borrow_mut().get_or_insert(channel);
         Ok(())
     }
 
@@ -219,9 +224,8 @@ impl RemoteReader {
             // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
             self.hold().await.or_else(|error| if error == NO_CHANNEL { Ok(()) } else { Err(error) })?;
         }
-        let len = self.blob.framed(self.shard, &rows);
-        let held = self.hold.borrow().as_ref().map_or(0, |(_, number)| *number);
-        let read = Rows { shard: Some(self.named()), start: rows.start, bytes: len as u64, held };
+        let len = self.blob.framed(self.name.shard, &rows);
+        let read = Rows { shard: Some(Named::one(self.name)), start: rows.start, bytes: len as u64 };
         let _timed = self.node.links.time_read(self.node.number);
         let read = message(Kind::Read, &read, Buf::empty());
         let blocks = reading(pin!(self.node.call(read, Kind::Blocks))).await?;

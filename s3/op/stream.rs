@@ -15,7 +15,7 @@ use std::sync::Arc;
 use engine::budget::{Class, Held, Holder};
 use engine::io::spawn;
 use engine::limits::LOCATED_PARTS;
-use engine::peer::{self, ByteStore, Fleet, Hold, LocatedShard};
+use engine::peer::{self, ByteStore, Fleet, Hold, LocatedShard, Pins};
 use engine::read::{BlobReader, locate};
 use raft::record::{BlobRecord, Bytes16, VersionRecord};
 
@@ -43,6 +43,8 @@ pub(crate) struct ObjectStream {
     left: u64,
     /// The locations of the next blobs, if this node has all of them.
     located: VecDeque<Option<LocatedShard>>,
+    /// Holds the shards of the other blobs of the window. Each entry has the index behind its last blob.
+    pins: VecDeque<(usize, Pins)>,
     /// The blobs of the range that are still to be located. An only blob is located by its reader.
     unlocated: Range<usize>,
     /// The memory for the locations of many blobs.
@@ -92,6 +94,7 @@ impl ObjectStream {
             offset,
             left,
             located,
+            pins: VecDeque::new(),
             unlocated: 0..0,
             held: None,
             reader: None,
@@ -143,6 +146,18 @@ impl ObjectStream {
 
     /// Locates and holds the next blobs, a few at a time, until the window is full.
     async fn fill_window(&mut self) -> Result<(), Unreadable> {
+        let added =
+            self.unlocated.start..self.unlocated.end.min(self.unlocated.start + WINDOW - self.located.len());
+        // The reader of a range's only blob holds it by itself.
+        if self.unlocated.len() + self.located.len() > 1 {
+            let spread =
+                self.version.blobs[added.clone()].iter().filter(|blob| !self.fleet.is_here(blob.holders()));
+            let spread =
+                spread.map(|blob| Ok((to_engine(blob)?, blob.holders()))).collect::<S3Result<Vec<_>>>()?;
+            if !spread.is_empty() {
+                self.pins.push_back((added.end, Box::pin(self.fleet.pin(&spread)).await));
+            }
+        }
         while self.located.len() < WINDOW && !self.unlocated.is_empty() {
             let room = WINDOW - self.located.len();
             let next = self.unlocated.clone().take(LOCATED_AT_ONCE.min(room));
@@ -210,6 +225,7 @@ impl ObjectStream {
         }
         // The previous blob is let go first: with the current one, no more than a window is held.
         self.reader = None;
+        self.pins.retain(|(end, _)| *end > self.next_blob);
         if self.located.len() <= WINDOW / 2 {
             self.fill_window().await?;
         }

@@ -72,6 +72,19 @@ def test_stalled_downloads_block_nobody_and_survive_a_delete(follower):
         assert all(wire.final().body == body for wire in wires)
 
 
+def test_a_download_of_many_parts_survives_a_delete(lab, follower):
+    """Only the part that was being read was pinned, unless all parts were on the node itself."""
+    s3, at, parts = follower.s3(6), {"Bucket": BUCKET, "Key": "parts"}, [os.urandom(5 * MIB) for _ in range(6)] + [b"end"]
+    upload = {**at, "UploadId": s3.create_multipart_upload(**at)["UploadId"]}
+    etags = [s3.upload_part(**upload, PartNumber=n, Body=part)["ETag"] for n, part in enumerate(parts, 1)]
+    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": n, "ETag": tag} for n, tag in enumerate(etags, 1)]})
+    until(lambda: all(node.metric("hamster_index_entries") for node in lab.nodes), what="the metrics")
+    body = s3.get_object(**at)["Body"]
+    s3.delete_object(**at)
+    until(lambda: not any(node.metric("hamster_index_entries") for node in lab.nodes), what="the shards to be deleted")
+    assert body.read() == b"".join(parts)
+
+
 def test_stalled_uploads_block_nobody_and_complete(follower):
     """Each upload held a channel to every peer, and the stripes that it had received."""
     body, raw = os.urandom(200 * KIB), RawClient(follower)
