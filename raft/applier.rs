@@ -15,6 +15,7 @@ use engine::placement::home_core;
 use tokio::sync::oneshot;
 
 use crate::apply::{self, Change};
+use crate::command::{ChangeBlob, Kind};
 use crate::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::key::{APPLIED, DIGEST};
 use crate::kv::{Batch, Kv, Reader};
@@ -354,6 +355,14 @@ impl<K: Kv> Thread<K> {
                 let partition = command.kind.as_ref().and_then(partition_of).unwrap_or_default();
                 self.narrow +=
                     u64::from(command.kind.as_ref().is_some_and(|kind| kind.is_narrow(self.nodes)));
+                if let Some(Kind::ChangeBlob(ChangeBlob { old, new, .. })) = &command.kind
+                    && old.data_id == new.data_id
+                    && old.is_held_by(self.node)
+                    && !new.is_held_by(self.node)
+                {
+                    // The sweep that this starts waits until the command is applied.
+                    self.progress.note_moved_away();
+                }
                 let Some(outcome) = session.apply(command, &mut changes)? else { continue };
                 changes.retain(|change| {
                     if let Change::Members(members) = change {
@@ -412,6 +421,7 @@ impl<K: Kv> Thread<K> {
         }
         self.tell_cluster().await?;
         self.progress.add_narrow(1);
+        self.progress.note_moved_away();
         self.progress.apply(index(&self.mark));
         Ok(self.mark.clone())
     }

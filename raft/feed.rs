@@ -59,6 +59,8 @@ pub struct Progress {
     applied: AtomicU64,
     /// How many commands have brought blobs of less than full width.
     narrow: AtomicU64,
+    /// How often repair may have given one of this node's shards to another node.
+    moved_away: AtomicU64,
     /// The hashes of the applied entries.
     pub digests: Digests,
 }
@@ -75,7 +77,18 @@ impl Progress {
     /// For `cores` cores that have seen nothing yet.
     pub fn new(cores: usize) -> Progress {
         let cores = (0..cores).map(|_| CoreProgress::default()).collect();
-        Progress { cores, applied: AtomicU64::new(0), narrow: AtomicU64::new(0), digests: Digests::default() }
+        let (applied, narrow, moved_away, digests) = Default::default();
+        Progress { cores, applied, narrow, moved_away, digests }
+    }
+
+    /// Records that the store may name another node for a shard that this node holds.
+    pub fn note_moved_away(&self) {
+        self.moved_away.fetch_add(1, Ordering::Release);
+    }
+
+    /// How often that happened since the start.
+    pub fn moved_away(&self) -> u64 {
+        self.moved_away.load(Ordering::Acquire)
     }
 
     /// Records that the store holds so many more blobs that may have less than full width.

@@ -68,9 +68,10 @@ impl Sweeper {
         }
     }
 
-    /// Changes when something may have been left here: a link to another node broke, and with it what was under way.
+    /// Changes when something may have been left here: a link to another node broke, and with it the writes under way; or
+    /// repair, which began while this node was out, has rebuilt one of its shards elsewhere.
     fn doubts(&self) -> u64 {
-        self.doubts.load(Ordering::Acquire) + self.fleet.changes()
+        self.doubts.load(Ordering::Acquire) + self.fleet.changes() + self.metadata.shards_moved_away()
     }
 
     fn store(&self) -> &Store {

@@ -392,6 +392,11 @@ impl Metadata {
         self.0.progress.narrow()
     }
 
+    /// Changes when repair may have rebuilt a shard of this node elsewhere, which leaves an orphan here.
+    pub fn shards_moved_away(&self) -> u64 {
+        self.0.progress.moved_away()
+    }
+
     /// The core on which a command must be committed: this one, if any may do it.
     pub fn home_of_command(&self, kind: &Kind) -> usize {
         partition_of(kind).map_or(self.0.core, |partition| home_core(partition, self.0.cores))
