@@ -31,6 +31,10 @@ use crate::{digest, read, snapshot};
 /// A member that has just started withholds its vote for this long: a leader's read lease may rest on its previous process.
 const VOTES_AFTER: Duration = Duration::from_secs(1);
 
+/// A new or copied directory that no known member has confirmed for this long believes a stranger who calls it stale: the
+/// members that it knows may all have been replaced.
+const MEMBERS_WAIT: Duration = Duration::from_secs(20);
+
 /// Answers the requests of other members.
 #[derive(Clone)]
 pub struct Answers(Rc<Inner>);
@@ -95,10 +99,11 @@ impl Answers {
         let outgrown = || has_grown.then(|| "it is a copy from before the cluster grew".to_owned());
         let Some(cause) = fence.staleness(witness, log_index).or_else(outgrown) else { return Ok(()) };
         // The peer may have joined after a backup from which all members were restored. If the peer is right, the members tell.
-        if !is_member && !line.is_only_voter() {
+        let may_hear_members = fence.is_open() || self.0.started.elapsed() < MEMBERS_WAIT;
+        if !is_member && !line.is_only_voter() && may_hear_members {
             return Err(io::Error::other(
-                "the caller is no member here, and knows a later state of this node: if the cluster was restored from a backup, \
-                 empty the caller's data directory",
+                "the caller is no member here, and knows a later state of this node: either this node's directory is stale, or the \
+                 cluster was restored from a backup; then empty the caller's data directory",
             ));
         }
         // One faulty peer must not stop the cluster.

@@ -64,6 +64,8 @@ struct Node {
     damaged: Cell<bool>,
     /// Its current directory may lack what it has acknowledged.
     stale: Cell<bool>,
+    /// Its applied index when the monitor last looked.
+    applied: Cell<u64>,
 }
 
 impl Deref for Node {
@@ -259,6 +261,7 @@ impl Cluster {
             may_end_until: Cell::default(),
             damaged: Cell::default(),
             stale: Cell::default(),
+            applied: Cell::default(),
         });
         control::set_rates(node.id, node.usual_rates);
         node.start();

@@ -19,6 +19,8 @@ use crate::machine::Machine;
 use crate::reach;
 
 const INTERVAL: Duration = Duration::from_millis(100);
+/// A node that lacks more log entries is still catching up.
+const FAR_BEHIND: u64 = 50;
 
 /// Runs until the world ends.
 pub async fn run(cluster: Rc<Cluster>) {
@@ -49,6 +51,15 @@ pub async fn run(cluster: Rc<Cluster>) {
 
 /// Checks a node that runs, and restarts one that has ended itself.
 fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
+    // The time that a starting node needs grows with the log that it has to apply.
+    let index = |kv: &MemoryKv| check::replicas::mark(kv).last.map_or(0, |last| last.index);
+    let applied = index(&node.kv());
+    if node.applied.replace(applied) < applied
+        && !node.is_ready()
+        && applied + FAR_BEHIND < index(&cluster.rows())
+    {
+        cluster.availability.excuse(RECOVERY);
+    }
     if control::is_running(node.id) || node.held.get() > 0 {
         return check::limits::working(node).and_then(|()| check::rot::check(node));
     }
