@@ -37,6 +37,8 @@ pub struct Availability {
     pub lacked_shards_at: Cell<Instant>,
     /// Until this time, a clock is off by more than ordinary skew, or other nodes may still think so.
     pub wrong_clock_until: Cell<Instant>,
+    /// So many clients write at once that a command may outwait a simulated node's timeout of a second.
+    pub is_flooded: Cell<bool>,
     owed: Cell<Owed>,
 }
 
@@ -93,7 +95,10 @@ impl Availability {
         owed.requests += 1;
         let failure = match outcome {
             Ok(answer) => server_error(answer).filter(|message| {
-                let is_overload = matches!(answer.status, 200 | 503) && needs_no_fault(message);
+                let has_timed_out =
+                    self.is_flooded.get() && message.contains("outcome of the write is unknown");
+                let is_overload =
+                    matches!(answer.status, 200 | 503) && (needs_no_fault(message) || has_timed_out);
                 owed.overloaded += u64::from(is_overload);
                 !is_overload
             }),

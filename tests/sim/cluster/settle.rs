@@ -33,7 +33,11 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     can_read(cluster).await?;
     places_new_blobs(cluster).await?;
     match random.index(6) {
-        0 => race(&cluster.shared).await?,
+        0 => {
+            cluster.availability.is_flooded.set(true);
+            race(&cluster.shared).await?;
+            cluster.availability.is_flooded.set(false);
+        }
         1 | 2 => cluster.probes.stampede().await?,
         _ => {}
     }
