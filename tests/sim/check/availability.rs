@@ -8,7 +8,7 @@ use std::time::Duration;
 use engine::io::sim::control;
 use engine::io::{Instant, now};
 
-use super::refusals::needs_no_fault;
+use super::refusals::{has_lost_its_spill, needs_no_fault};
 use crate::client::{Answer, Failed, Request, element};
 
 /// The time that a cluster gets to notice that a node went down or came back, and to elect a leader.
@@ -100,7 +100,7 @@ impl Availability {
                 let is_overload =
                     matches!(answer.status, 200 | 503) && (needs_no_fault(message) || has_timed_out);
                 owed.overloaded += u64::from(is_overload);
-                !is_overload
+                !is_overload && !has_lost_its_spill(message)
             }),
             Err(Failed::Silent) => Some("no answer".to_owned()),
             Err(failed) => {

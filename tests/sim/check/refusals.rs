@@ -82,6 +82,13 @@ pub fn needs_no_fault(message: &str) -> bool {
     }
 }
 
+/// Whether a fault has destroyed the bytes that a stalled upload had put on its node's disk. No other node has them.
+pub fn has_lost_its_spill(message: &str) -> bool {
+    message == SPILL_LOST && is_later_to_blame(message)
+}
+
+const SPILL_LOST: &str = "what had arrived of the body was lost on disk";
+
 fn is_later_to_blame(message: &str) -> bool {
     match message {
         _ if needs_no_fault(message) => true,
@@ -89,9 +96,7 @@ fn is_later_to_blame(message: &str) -> bool {
         "the node is stopping" | "the key's core has ended" | "the blob's core has ended" => true,
         "the disk of a node is full" => any(&[Fault::NoSpace]),
         "an earlier sync of the extent's segment failed" => any(&[Fault::SyncError]),
-        "what had arrived of the body was lost on disk" => {
-            any(&[Fault::SyncError, Fault::LostWrite, Fault::MisdirectedWrite, Fault::BitRot])
-        }
+        SPILL_LOST => any(&[Fault::SyncError, Fault::LostWrite, Fault::MisdirectedWrite, Fault::BitRot]),
         _ => any(&[Fault::Pause, Fault::SlowDisk, Fault::Crash]),
     }
 }
