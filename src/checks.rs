@@ -1,7 +1,8 @@
 //! What a machine must allow before a node starts. Each refusal is one line that says what to do.
 
+use crate::config::IoMode;
 use crate::error::{Error, Result};
-use engine::io::LOCKED_BYTES_PER_CORE;
+use engine::io::{Fallback, HAS_EPOLL, LOCKED_BYTES_PER_CORE};
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
@@ -15,10 +16,30 @@ const CONNECTIONS_MIN: usize = 16;
 const PORT_ATTEMPTS: u32 = 20;
 const PORT_PAUSE: Duration = Duration::from_millis(100);
 
+/// Chooses between io_uring and epoll for this process.
+///
+/// # Errors
+/// The machine does not allow the one that `mode` demands, or this build lacks it.
+pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
+    let advice = match mode {
+        IoMode::Epoll if HAS_EPOLL => "--io epoll was given".to_owned(),
+        IoMode::Epoll => {
+            return Err(Error::usage("this build runs on glommio, which needs io_uring: leave --io out"));
+        }
+        _ => match io_uring().and_then(|()| locked_memory(cores)) {
+            Err(refusal) if mode == IoMode::Auto && HAS_EPOLL => refusal.to_string(),
+            allowed => return allowed,
+        },
+    };
+    Fallback::Epoll.enable(&advice);
+    Ok(())
+}
+
 /// Asks the kernel for a ring, since sandboxes and hardened kernels refuse io_uring.
-pub fn io_uring() -> Result<()> {
+fn io_uring() -> Result<()> {
     match io_uring::IoUring::new(2) {
-        Ok(_) => Ok(()),
+        Ok(ring) if ring.params().is_feature_ext_arg() => Ok(()),
+        Ok(_) => Err(ring_refusal(&ErrorKind::Unsupported.into())),
         Err(error) => Err(ring_refusal(&error)),
     }
 }
@@ -37,7 +58,7 @@ fn ring_refusal(error: &std::io::Error) -> Error {
 }
 
 /// Checks that the cores' rings fit in the locked memory that this user may have.
-pub fn locked_memory(cores: u16) -> Result<()> {
+fn locked_memory(cores: u16) -> Result<()> {
     // Root's rings are not counted.
     if geteuid().is_root() {
         return Ok(());

@@ -45,6 +45,8 @@ pub struct Config {
     pub cores: Option<u16>,
     /// The CPUs to run on; `None` takes all that the process may use.
     pub cpus: Option<CpuList>,
+    /// How the cores do their I/O.
+    pub io: IoMode,
     /// Certificate and key of the S3 port.
     pub tls: Option<TlsFiles>,
     /// The event log.
@@ -68,6 +70,7 @@ impl Default for Config {
             settings: Arc::new(Settings { region: REGION.to_owned(), ..Settings::default() }),
             cores: None,
             cpus: None,
+            io: IoMode::Auto,
             tls: None,
             event_log: event_log::Settings::default(),
             access_log: AccessLog { form: LogForm::Off, file: None },
@@ -75,6 +78,17 @@ impl Default for Config {
             keys: Vec::new(),
         }
     }
+}
+
+/// How the cores do their I/O.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum IoMode {
+    /// io_uring if the machine allows it, otherwise epoll.
+    Auto,
+    /// io_uring, or a refusal to start.
+    Uring,
+    /// epoll, and threads for files.
+    Epoll,
 }
 
 /// The PEM files of the S3 port.

@@ -97,10 +97,8 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
     bytes.set_incarnation(metadata.incarnation());
     metadata.start_reclaim(Box::new(move |records| Box::pin(reclaim(home.clone(), records))));
     let Upkeep { swept, repaired } = look_after_blobs(&shared, &metadata, &bytes, &neighbours.fleet);
-    if group.is_some()
-        && let Some(name) = shared.plan.first_bucket.clone()
-    {
-        make_bucket(&metadata, name, &shared.plan.shutdown).await;
+    for name in shared.plan.buckets.iter().filter(|_| group.is_some()) {
+        make_bucket(&metadata, name.clone(), &shared.plan.shutdown).await;
     }
     service.iter().for_each(|service| service.set_starting(false));
     spawn(report::every(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::io::{Instant, now, sleep, timeout, unix_ms};
+use engine::io::{Fallback, Instant, now, sleep, timeout, unix_ms};
 use raft::Metadata;
 use raft::node::Stats;
 use raft::record::{Member, MemberState, SigningRecord};
@@ -143,7 +143,12 @@ impl HealthCheck {
         let is_full = self.shared.disk.is_full();
         let full = is_full
             .then(|| "the disk is full, and takes no new shards (delete objects or enlarge it)".to_owned());
-        skewed.map(warning).chain(self.credential_warning()).chain(full).collect()
+        skewed
+            .map(warning)
+            .chain(self.credential_warning())
+            .chain(full)
+            .chain(Fallback::describe_all())
+            .collect()
     }
 
     /// Names the members that have started with another root credential than this node, as during a change of it.

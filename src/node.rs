@@ -54,8 +54,8 @@ pub struct Plan {
     pub addresses: Addresses,
     /// Opens when the node is to drain.
     pub shutdown: Latch,
-    /// A bucket to create unless it exists.
-    pub first_bucket: Option<String>,
+    /// Buckets to create unless they exist.
+    pub buckets: Vec<String>,
     /// The last run did not shut down cleanly.
     pub unclean: bool,
     /// Called once, when the node answers on all of its ports.

@@ -45,15 +45,14 @@ pub fn prepare(
     mut config: Config,
     data: DataDir,
     mut credentials: Vec<Credentials>,
-    first_bucket: Option<String>,
+    buckets: Vec<String>,
     ready: Ready,
 ) -> Result<Startup> {
     let identity = identity::load(data.path())?;
     let mut record = identity.record.clone();
-    checks::io_uring()?;
     let open_files = checks::open_files()?;
     let cores = data.cores(config.cores)?;
-    checks::locked_memory(cores)?;
+    checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
     let s3 = config.s3.iter().map(|address| checks::port("--s3", *address));
     let addresses = Addresses {
@@ -91,7 +90,7 @@ pub fn prepare(
         logger,
         addresses,
         shutdown,
-        first_bucket,
+        buckets,
         unclean,
         ready: Mutex::new(Some(ready)),
     };

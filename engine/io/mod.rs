@@ -6,6 +6,7 @@
 //!
 //! Left to others: what the bytes mean ([`crate::segment`]), and which core does what.
 
+mod fallback;
 #[cfg(all(not(sim), feature = "glommio"))]
 mod glommio;
 mod health;
@@ -28,6 +29,7 @@ use sim as machine;
 #[cfg(all(not(sim), not(feature = "glommio")))]
 use uring as machine;
 
+pub use fallback::{Fallback, HAS_EPOLL};
 pub use health::{DiskFault, WriteSource};
 pub use machine::{
     Accepted, Executors, File, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool, Stream,

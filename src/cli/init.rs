@@ -45,6 +45,13 @@ pub struct Labels {
 }
 
 impl Labels {
+    /// Whether the record has every label that was given.
+    pub fn agree_with(&self, record: &NodeRecord) -> bool {
+        let names = [(&self.node, &record.node_name), (&self.host, &record.host), (&self.zone, &record.zone)];
+        names.iter().all(|(given, own)| given.as_ref().is_none_or(|given| given == *own))
+            && self.capacity.is_none_or(|capacity| capacity == record.capacity_bytes)
+    }
+
     /// The record of the node that they describe.
     pub fn record(&self, listen: SocketAddr, advertise: Option<&str>) -> Result<NodeRecord> {
         let or_host = |name: &Option<String>| name.clone().unwrap_or_else(identity::host_name);

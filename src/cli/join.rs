@@ -29,7 +29,7 @@ impl TokenFlags {
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => return Ok(Some(token.clone())),
             (None, Some(path)) => Some(files::read_secret_text(path, Secrecy::Public)?),
-            (None, None) => crate::credentials::one_of(&super::serve::environment, "HAMSTER_TOKEN")?,
+            (None, None) => crate::credentials::one_of(&super::environment::environment, "HAMSTER_TOKEN")?,
         };
         Ok(token.map(|token| token.trim().to_owned()))
     }

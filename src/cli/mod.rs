@@ -5,6 +5,7 @@
 
 mod can_stop;
 mod encrypt;
+mod environment;
 mod init;
 mod join;
 mod keys;
@@ -32,6 +33,12 @@ struct Verb {
     about: &'static str,
     flags: fn(Command) -> Command,
     run: fn(&ArgMatches, Out<'_>) -> Result<()>,
+}
+
+impl Verb {
+    fn command(&self) -> Command {
+        environment::with_variables((self.flags)(Command::new(self.name).about(self.about)))
+    }
 }
 
 const GROUPS: [&str; 4] = ["run", "operate", "security", "other"];
@@ -165,7 +172,7 @@ fn command() -> Command {
             .disable_help_subcommand(true)
             .disable_version_flag(true)
             .arg(version),
-        |command, verb| command.subcommand((verb.flags)(Command::new(verb.name).about(verb.about))),
+        |command, verb| command.subcommand(verb.command()),
     )
 }
 
@@ -203,8 +210,7 @@ fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
         None => say(out, format_args!("{}", overview().trim_end())),
         Some(name) => {
             let verb = verb(name)?;
-            let mut command = (verb.flags)(Command::new(verb.name).about(verb.about))
-                .bin_name(format!("hamster {}", verb.name));
+            let mut command = verb.command().bin_name(format!("hamster {}", verb.name));
             say(out, format_args!("{}", command.render_long_help().to_string().trim_end()))
         }
     }

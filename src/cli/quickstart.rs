@@ -2,8 +2,9 @@
 //!
 //! A second run keeps the credential and the data.
 
+use super::environment::environment;
 use super::{Out, init, serve};
-use crate::config::{self, Config};
+use crate::config;
 use crate::credentials::{self, Credentials};
 use crate::data_dir::{Addresses, DataDir};
 use crate::error::{Error, Result};
@@ -12,14 +13,25 @@ use crate::{node, startup};
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// The bucket that is created.
-const BUCKET: &str = "first-bucket";
+/// The flags of `quickstart`.
+#[derive(clap::Args)]
+#[group(id = "quickstart")]
+pub struct Flags {
+    /// Create this bucket unless it exists; may be repeated
+    #[arg(long, value_name = "NAME", default_value = "first-bucket", value_parser = parse_bucket)]
+    bucket: Vec<String>,
+    #[command(flatten)]
+    serve: serve::Flags,
+}
 
-pub use serve::Flags;
+fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
+    let valid = s3::name::BucketName::parse(name).map(|_| name.to_owned());
+    valid.map_err(|_| "a bucket name has 3 to 63 lowercase letters, digits, dots and hyphens")
+}
 
 /// Founds the cluster if there is none, and serves.
 pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
-    let config = serve::config(flags)?;
+    let (config, buckets) = (serve::config(flags.serve)?, flags.bucket);
     if config.s3.is_empty() {
         return Err(Error::usage("quickstart shows the S3 port: leave --no-s3 out, or run `hamster serve`"));
     }
@@ -30,38 +42,31 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         let record = init::Labels::default().record(listen, config.advertise.as_deref())?;
         identity::init(&data, &NodeRecord { cluster_name: "hamster".to_owned(), ..record })?;
     }
-    let credentials = match credentials::from_environment(serve::environment)? {
+    let credentials = match credentials::from_environment(environment)? {
         Some(credentials) => credentials,
         None => credentials::quickstart(data.path())?,
     };
     let (shown, region) = (credentials.clone(), config.settings.region.clone());
-    let encrypted = config.tls.is_some();
+    let (encrypted, bucket) = (config.tls.is_some(), buckets.first().cloned().unwrap_or_default());
     let ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
             // The one place that shows the secret, to the person who asked for it.
-            let _ = write!(std::io::stdout(), "{}", instructions(*address, encrypted, &region, &shown));
+            let _ =
+                write!(std::io::stdout(), "{}", instructions(*address, encrypted, &region, &bucket, &shown));
         }
     });
-    serve_with_bucket(config, data, credentials, ready)
-}
-
-fn serve_with_bucket(
-    config: Config,
-    data: DataDir,
-    credentials: Credentials,
-    ready: Box<dyn FnOnce(&Addresses) + Send>,
-) -> Result<()> {
-    node::run(startup::prepare(
-        config,
-        data,
-        credentials::accepted(credentials, serve::environment)?,
-        Some(BUCKET.to_owned()),
-        ready,
-    )?)
+    let credentials = credentials::accepted(credentials, environment)?;
+    node::run(startup::prepare(config, data, credentials, buckets, ready)?)
 }
 
 /// Export lines for a shell, then commands to try. All of it can be pasted as it is.
-fn instructions(address: SocketAddr, encrypted: bool, region: &str, credentials: &Credentials) -> String {
+fn instructions(
+    address: SocketAddr,
+    encrypted: bool,
+    region: &str,
+    bucket: &str,
+    credentials: &Credentials,
+) -> String {
     let scheme = if encrypted { "https" } else { "http" };
     let endpoint = dialled(address);
     format!(
@@ -76,9 +81,9 @@ export AWS_DEFAULT_REGION={region}
 
 # and try:
 
-aws s3 cp /etc/os-release s3://{BUCKET}/hello.txt
-aws s3 ls s3://{BUCKET}/
-aws s3 cp s3://{BUCKET}/hello.txt -
+aws s3 cp /etc/os-release s3://{bucket}/hello.txt
+aws s3 ls s3://{bucket}/
+aws s3 cp s3://{bucket}/hello.txt -
 
 # Ctrl-C stops it; the same command starts it again with the same data and credential.
 ",
@@ -103,7 +108,7 @@ mod tests {
     #[test]
     fn what_is_printed_can_be_pasted_into_a_shell() {
         let credentials = Credentials::new("AKEY", Zeroizing::new("secret-secret".into())).unwrap();
-        let text = instructions("0.0.0.0:9000".parse().unwrap(), false, "us-east-1", &credentials);
+        let text = instructions("0.0.0.0:9000".parse().unwrap(), false, "us-east-1", "things", &credentials);
         for line in [
             "export AWS_ACCESS_KEY_ID=AKEY",
             "export AWS_SECRET_ACCESS_KEY=secret-secret",

@@ -1,11 +1,12 @@
 //! `hamster serve`: runs a node until SIGTERM.
 
+use super::environment::environment;
 use super::init::Labels;
 use super::join::TokenFlags;
 use super::keys::KeyFlags;
 use super::{Out, say};
 use crate::cluster::joining::join;
-use crate::config::{self, AccessLog, Config, LogForm, TlsFiles, parse_address, parse_cores};
+use crate::config::{self, AccessLog, Config, IoMode, LogForm, TlsFiles, parse_address, parse_cores};
 use crate::cpus::{self, CpuList};
 use crate::credentials;
 use crate::data_dir::{Addresses, DataDir};
@@ -17,7 +18,7 @@ use s3::proxies::{Cidr, Proxies};
 use s3::service::Settings;
 use std::io::Write;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The flags of `serve`.
@@ -79,6 +80,9 @@ pub struct Flags {
     /// The CPUs to run on, such as 0-3,8; core I is pinned to the I-th of them [default: all that are allowed]
     #[arg(long, value_name = "LIST", value_parser = cpus::parse)]
     cpus: Option<CpuList>,
+    /// How the cores do their I/O
+    #[arg(long, value_name = "MODE", default_value = "auto")]
+    io: IoMode,
     /// How much this node may repair a second; `hamster tune` changes it [default: 10MiB for each core, at most 100MiB]
     #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes)]
     repair_rate: Option<u64>,
@@ -113,7 +117,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let token = match token.read() {
         // The file of a used token may be gone.
         Err(_) if identity::exists(&serve.data_dir) => None,
-        Ok(None) if labels != Labels::default() || replaces.is_some() => {
+        Ok(None) if !describes_node(&labels, &serve.data_dir) || replaces.is_some() => {
             return Err(Error::usage(
                 "--node, --host, --zone, --capacity and --replaces describe a new node: add --token",
             ));
@@ -137,7 +141,13 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         let _ = writeln!(std::io::stdout(), "{}", announcement(addresses));
     });
     say(out, format_args!("hamster {} starts on {}", env!("CARGO_PKG_VERSION"), data.path().display()))?;
-    node::run(startup::prepare(config, data, credentials, None, ready)?)
+    node::run(startup::prepare(config, data, credentials, Vec::new(), ready)?)
+}
+
+/// Whether the labels are absent, or repeat those of the existing node, as when `init` and `serve` share an environment.
+fn describes_node(labels: &Labels, data_dir: &Path) -> bool {
+    *labels == Labels::default()
+        || identity::load(data_dir).is_ok_and(|identity| labels.agree_with(&identity.record))
 }
 
 /// The token and the record with which a new node joins. `None` if there is a node already.
@@ -190,17 +200,13 @@ pub fn config(flags: Flags) -> Result<Config> {
         }),
         cores: flags.cores,
         cpus: flags.cpus,
+        io: flags.io,
         tls: flags.tls_cert.zip(flags.tls_key).map(|(certificate, key)| TlsFiles { certificate, key }),
         access_log: AccessLog { form: flags.access_log, file: flags.access_log_file },
         event_log: event_log::Settings { format: flags.log_format, filter: flags.log_filter },
         repair_rate: flags.repair_rate,
         keys: flags.keys.sources(),
     })
-}
-
-/// Looks up a variable; an empty one counts as unset, since unit files can't unset variables.
-pub fn environment(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 fn announcement(addresses: &Addresses) -> String {

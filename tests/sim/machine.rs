@@ -251,7 +251,7 @@ impl Machine {
             logger: None,
             addresses,
             shutdown,
-            first_bucket: (number == 1).then(|| BUCKET.to_owned()),
+            buckets: (number == 1).then(|| BUCKET.to_owned()).into_iter().collect(),
             unclean: !clean,
             ready: Mutex::new(Some(Box::new(move |_: &Addresses| is_ready.store(true, Ordering::Relaxed)))),
         };

@@ -1,56 +1,79 @@
-//! Blocking calls on dedicated threads: the few file operations that are rare.
+//! Blocking calls on dedicated threads: the few file operations that are rare, and all of them where io_uring is unavailable.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::OnceLock;
 
-/// Threads that the process has for blocking calls.
-const THREADS: usize = 2;
-
 type Call = Box<dyn FnOnce() + Send>;
 
-/// Starts the threads. They inherit the CPUs of their starter, so this has to come before a core pins itself to one:
-/// else the calls of all cores would run on that CPU.
+/// The threads for rare calls.
+static RARE: ThreadPool = ThreadPool { name: "blocking", threads: 2, calls: OnceLock::new() };
+/// The threads for reads, writes and syncs without io_uring. The cores' memory budgets bound its queue.
+#[cfg(not(feature = "glommio"))]
+pub static FILE_IO: ThreadPool = ThreadPool { name: "file-io", threads: 16, calls: OnceLock::new() };
+
+/// Threads that run calls in the order of their arrival.
+pub struct ThreadPool {
+    name: &'static str,
+    threads: usize,
+    calls: OnceLock<flume::Sender<Call>>,
+}
+
+impl ThreadPool {
+    /// Starts the threads. They inherit the CPUs of their starter, so this has to come before a core pins itself to one:
+    /// else the calls of all cores would run on that CPU.
+    ///
+    /// # Errors
+    /// No thread can be had.
+    pub fn start(&self) -> io::Result<&flume::Sender<Call>> {
+        if let Some(calls) = self.calls.get() {
+            return Ok(calls);
+        }
+        let (sender, receiver) = flume::unbounded::<Call>();
+        for number in 0..self.threads {
+            let receiver = receiver.clone();
+            let body = move || receiver.iter().for_each(|call| call());
+            std::thread::Builder::new().name(format!("{}-{number}", self.name)).spawn(body)?;
+        }
+        // If two threads get here at the same time, one set of worker threads ends together with its sender.
+        Ok(self.calls.get_or_init(|| sender))
+    }
+
+    /// Runs `call` on one of the threads and waits for its result. Once polled, it runs even if the future is dropped.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        call: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (sender, result) = flume::bounded(1);
+        let call = move || {
+            let result = catch_unwind(AssertUnwindSafe(call));
+            let _ = sender.send(result.unwrap_or_else(|_| Err(io::Error::other("a blocking call panicked"))));
+        };
+        let gone = || io::Error::other("the threads for blocking calls are gone");
+        self.start()?.send(Box::new(call)).map_err(|_| gone())?;
+        result.recv_async().await.map_err(|_| gone())?
+    }
+}
+
+/// Starts the threads for rare calls; see [`ThreadPool::start`].
 ///
 /// # Errors
 /// No thread can be had.
 pub fn start() -> io::Result<()> {
-    calls().map(drop)
+    RARE.start().map(drop)
 }
 
-fn calls() -> io::Result<&'static flume::Sender<Call>> {
-    static CALLS: OnceLock<flume::Sender<Call>> = OnceLock::new();
-    if let Some(calls) = CALLS.get() {
-        return Ok(calls);
-    }
-    let (sender, receiver) = flume::unbounded::<Call>();
-    for number in 0..THREADS {
-        let receiver = receiver.clone();
-        let body = move || receiver.iter().for_each(|call| call());
-        std::thread::Builder::new().name(format!("blocking-{number}")).spawn(body)?;
-    }
-    // If two threads get here at the same time, one set of worker threads ends together with its sender.
-    Ok(CALLS.get_or_init(|| sender))
-}
-
-/// Runs `call` on another thread and waits for its result.
+/// Runs a rare call on another thread and waits for its result.
 pub async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let (sender, result) = flume::bounded(1);
-    let call = move || {
-        let result = catch_unwind(AssertUnwindSafe(call));
-        let _ = sender.send(result.unwrap_or_else(|_| Err(io::Error::other("a blocking call panicked"))));
-    };
-    let gone = || io::Error::other("the threads for blocking calls are gone");
-    calls()?.send(Box::new(call)).map_err(|_| gone())?;
-    result.recv_async().await.map_err(|_| gone())?
+    RARE.run(call).await
 }
 
 /// Drops `value` on another thread.
 #[cfg(not(feature = "glommio"))]
 pub fn drop_elsewhere<T: Send + 'static>(value: T) {
-    if let Ok(calls) = calls() {
+    if let Ok(calls) = RARE.start() {
         let _ = calls.send(Box::new(move || drop(value)));
     }
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, mpsc};
 
 use super::watchdog::{Pulse, Watchdog};
+use crate::io::Fallback;
 
 /// The part of a core that other threads may touch, and how to run its executor.
 pub trait Executor: Pulse + Sized {
@@ -56,7 +57,10 @@ impl Executors {
             let main = main.clone();
             let (sender, started) = mpsc::channel();
             let body = move || {
-                pin_to_cpu(core);
+                if let Err(error) = pin_to_cpu(core) {
+                    Fallback::NoPinning
+                        .enable(&format!("sched_setaffinity failed: {error}; allow it in the sandbox"));
+                }
                 let report = move |result| drop(sender.send(result));
                 executor.run(async move { main(core).await }, report);
             };
@@ -76,14 +80,16 @@ pub fn block_on<E: Executor, T>(future: impl Future<Output = T>) -> io::Result<T
     result.map(|()| value.unwrap_or_else(|| unreachable!("it has started")))
 }
 
-/// Pins this thread to one of the CPUs that the process may use. Best effort: a machine may forbid it.
-fn pin_to_cpu(core: usize) {
+/// Pins this thread to one of the CPUs that the process may use, unless a cgroup's quota gives it only a share of them: all
+/// containers of a machine would then crowd its first CPUs.
+fn pin_to_cpu(core: usize) -> io::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-    let Ok(allowed) = sched_getaffinity(None) else { return };
+    let allowed = sched_getaffinity(None)?;
     let cpus: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect();
-    if let Some(cpu) = cpus.get(core % cpus.len().max(1)) {
-        let mut own = CpuSet::new();
-        own.set(*cpu);
-        let _ = sched_setaffinity(None, &own);
+    if std::thread::available_parallelism()?.get() < cpus.len() {
+        return Ok(());
     }
+    let mut own = CpuSet::new();
+    own.set(cpus[core % cpus.len()]);
+    Ok(sched_setaffinity(None, &own)?)
 }

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,13 +21,13 @@ use crossbeam::queue::SegQueue;
 use rustix::event::{EventfdFlags, eventfd};
 use slab::Slab;
 
+use super::driver::{Driver, uses_epoll};
 use super::load::Patience;
-use super::ring::Ring;
 use super::timer::Timers;
 use crate::io::Instant;
 use crate::io::host::cores::{self, Executor, Executors};
-use crate::io::host::now;
 use crate::io::host::watchdog::Pulse;
+use crate::io::host::{FILE_IO, now};
 
 /// How long tasks run before the core looks at its ring again, and before [`yield_if_needed`] yields.
 const SLICE: Duration = Duration::from_micros(500);
@@ -35,8 +35,6 @@ const SLICE: Duration = Duration::from_micros(500);
 const POLLS_PER_LOOK: u32 = 16;
 /// Larger futures are spawned in a box, which is cheaper than to move them into the task.
 const MOVED_BYTES: usize = 256;
-/// Ring set-up may fail with ENOMEM just after another process ended: the kernel frees locked memory late.
-const SETUP_ATTEMPTS: u32 = 6;
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
@@ -125,7 +123,7 @@ pub struct Core {
     /// A waker of each unfinished task, so that the tasks can be ended with the executor.
     tasks: RefCell<Slab<Waker>>,
     pub timers: RefCell<Timers>,
-    pub ring: RefCell<Ring>,
+    pub driver: RefCell<Driver>,
     patience: Patience,
     round_began: Cell<Instant>,
     wakers: Cell<Vec<Waker>>,
@@ -163,13 +161,13 @@ impl Wake for MainWaker {
 
 impl Core {
     fn new(remote: Arc<Remote>) -> io::Result<Core> {
-        let ring = set_up(&remote)?;
+        let driver = Driver::new(&remote.doorbell)?;
         Ok(Core {
             remote,
             ready: RefCell::default(),
             tasks: RefCell::default(),
             timers: RefCell::default(),
-            ring: RefCell::new(ring),
+            driver: RefCell::new(driver),
             patience: Patience::default(),
             round_began: Cell::new(now()),
             wakers: Cell::default(),
@@ -217,7 +215,7 @@ impl Core {
     fn turn(&self, more_to_do: impl Fn() -> bool) {
         let mut wakers = self.wakers.take();
         let result = if !self.ready.borrow().is_empty() || more_to_do() {
-            self.ring.borrow_mut().look(&mut wakers)
+            self.driver.borrow_mut().look(&mut wakers)
         } else {
             self.remote.asleep.store(true, Ordering::SeqCst);
             // Pairs with the fence in `ring_doorbell`.
@@ -225,20 +223,20 @@ impl Core {
             let result = if self.remote.woken.is_empty() && !more_to_do() {
                 let timeout = self.timers.borrow().next().map(|at| at - now());
                 let patience = self.patience.next();
-                let result = self.ring.borrow_mut().wait(timeout, patience, &mut wakers);
+                let result = self.driver.borrow_mut().wait(timeout, patience, &mut wakers);
                 if patience.is_some() {
                     self.patience.came(wakers.len());
                 }
                 result
             } else {
-                self.ring.borrow_mut().look(&mut wakers)
+                self.driver.borrow_mut().look(&mut wakers)
             };
             self.remote.asleep.store(false, Ordering::Relaxed);
             result
         };
         if let Err(error) = result {
-            // Without its ring a core can do nothing, not even shut down in order.
-            panic!("io_uring_enter failed: {error}");
+            // Without events a core can do nothing, not even shut down in order.
+            panic!("waiting for I/O events failed: {error}");
         }
         self.timers.borrow_mut().expire(now(), &mut wakers);
         wakers.drain(..).for_each(Waker::wake);
@@ -291,19 +289,6 @@ impl Drop for Listed {
     }
 }
 
-fn set_up(remote: &Remote) -> io::Result<Ring> {
-    let mut attempt = 0;
-    loop {
-        match Ring::new(remote.doorbell.as_raw_fd()) {
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory && attempt < SETUP_ATTEMPTS => {
-                attempt += 1;
-                std::thread::sleep(Duration::from_millis(20 << attempt));
-            }
-            made => return made,
-        }
-    }
-}
-
 /// Ends the tasks and takes the executor off its thread, however the executor ends.
 struct Leave(Rc<Core>);
 
@@ -326,6 +311,9 @@ where
     G: Fn(usize) -> F + Clone + Send + 'static,
     F: Future<Output = ()> + 'static,
 {
+    if uses_epoll() {
+        FILE_IO.start()?;
+    }
     Executors::start::<Remote, G, F>(cores, main)
 }
 

@@ -1,26 +1,68 @@
-//! Files with direct I/O.
+//! Files with direct I/O, through the ring or a thread pool. Where the file system lacks a feature, they do without.
 
 use std::future::Future;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use io_uring::{opcode, squeue, types};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{FallocateFlags, Mode, OFlags};
+use rustix::io::{Errno, retry_on_intr};
 
 use super::descriptor::Descriptor;
 use super::executor;
-use super::ring::Held;
+use super::ring::{Held, Ring};
 use crate::buf::Buf;
-use crate::io::ALIGNMENT;
-use crate::io::host::blocking;
+use crate::io::host::{FILE_IO, blocking};
+use crate::io::{ALIGNMENT, Fallback};
 
 /// A file open for direct I/O on this core. Any core may open the same path.
 pub struct File {
-    descriptor: Rc<Descriptor>,
+    descriptor: Arc<Descriptor>,
+}
+
+/// The next step for an operator whose file system lacks a feature.
+const USE_A_LOCAL_DISK: &str = "put the data directory on ext4 or XFS";
+
+/// An operation on a file. Reads fill the whole buffer, and writes take all of it.
+#[derive(Clone, Copy)]
+enum Request {
+    Read { pos: u64 },
+    Write { pos: u64 },
+    SyncData,
+    Fallocate { mode: FallocateFlags, pos: u64, len: u64 },
+}
+
+impl Request {
+    /// The entry for a ring. `len` is the length of `buf`.
+    fn entry(self, fd: types::Fd, buf: &Buf, len: u32) -> squeue::Entry {
+        match self {
+            Request::Read { pos } => opcode::Read::new(fd, buf.memory(), len).offset(pos).build(),
+            Request::Write { pos } => opcode::Write::new(fd, buf.memory(), len).offset(pos).build(),
+            Request::SyncData => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
+            Request::Fallocate { mode, pos, len } => {
+                opcode::Fallocate::new(fd, len).offset(pos).mode(mode.bits().cast_signed()).build()
+            }
+        }
+    }
+
+    /// The same as a blocking call.
+    fn call(self, fd: &OwnedFd, buf: &mut [u8]) -> rustix::io::Result<usize> {
+        match self {
+            Request::Read { pos } => rustix::io::pread(fd, buf, pos),
+            Request::Write { pos } => rustix::io::pwrite(fd, buf, pos),
+            Request::SyncData => rustix::fs::fdatasync(fd).map(|()| 0),
+            Request::Fallocate { mode, pos, len } => rustix::fs::fallocate(fd, mode, pos, len).map(|()| 0),
+        }
+    }
+}
+
+/// Calls `body` with this core's ring, if it has one.
+fn with_ring<R>(body: impl FnOnce(&mut Ring) -> R) -> Option<R> {
+    executor::with(|core| core.driver.borrow_mut().ring().map(body))
 }
 
 /// An operation in flight. Dropping this lets the operation run to completion.
@@ -30,7 +72,7 @@ impl Future for Operation {
     type Output = (i32, Held);
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<(i32, Held)> {
         let Some(key) = self.0 else { unreachable!("polled after completion") };
-        let polled = executor::with(|core| core.ring.borrow_mut().poll_operation(key, cx));
+        let polled = with_ring(|ring| ring.poll_operation(key, cx)).unwrap_or(Poll::Pending);
         if polled.is_ready() {
             self.0 = None;
         }
@@ -41,7 +83,7 @@ impl Future for Operation {
 impl Drop for Operation {
     fn drop(&mut self) {
         if let Some(key) = self.0 {
-            executor::try_with(|core| core.ring.borrow_mut().abandon(key));
+            executor::try_with(|core| core.driver.borrow_mut().ring().map(|ring| ring.abandon(key)));
         }
     }
 }
@@ -49,9 +91,19 @@ impl Drop for Operation {
 impl File {
     async fn open_with(path: &Path, flags: OFlags) -> io::Result<File> {
         let path = path.to_owned();
-        let flags = flags | OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
-        let opened = blocking(move || Ok(rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)?)).await?;
-        Ok(File { descriptor: Rc::new(Descriptor::of(opened)) })
+        let open = move |direct| {
+            rustix::fs::open(&path, flags | direct | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)
+        };
+        let opened = blocking(move || match open(OFlags::DIRECT) {
+            Err(Errno::INVAL) => {
+                let buffered = open(OFlags::empty())?;
+                Fallback::BufferedIo
+                    .enable(&format!("the file system has no direct I/O: {USE_A_LOCAL_DISK}"));
+                Ok(buffered)
+            }
+            opened => Ok(opened?),
+        });
+        Ok(File { descriptor: Arc::new(Descriptor::of(opened.await?)) })
     }
 
     /// Opens an existing file for reading and writing.
@@ -64,22 +116,22 @@ impl File {
         File::open_with(path, OFlags::CREATE | OFlags::TRUNC).await
     }
 
-    /// Performs one operation, retrying if it was interrupted. Returns its result and the buffer.
-    async fn operate(
-        &self,
-        buf: Buf,
-        entry: impl Fn(types::Fd, &Buf) -> squeue::Entry,
-    ) -> (io::Result<usize>, Buf) {
-        let mut held = Held { file: self.descriptor.clone(), buf };
+    /// Performs one operation, retrying if it was interrupted. Returns the number of bytes moved, and the buffer.
+    async fn operate(&self, request: Request, mut buf: Buf) -> io::Result<(usize, Buf)> {
+        let (len, file) = (length_of(buf.len())?, self.descriptor.clone());
+        if with_ring(|_| ()).is_none() {
+            let call = move || Ok((retry_on_intr(|| request.call(file.get(), &mut buf))?, buf));
+            return Box::pin(FILE_IO.run(call)).await;
+        }
+        let mut held = Held { file, buf };
         loop {
-            let entry = entry(self.descriptor.raw(), &held.buf);
-            let key = executor::with(|core| core.ring.borrow_mut().begin(entry, held));
-            let (result, back) = Operation(Some(key)).await;
+            let entry = request.entry(self.descriptor.raw(), &held.buf, len);
+            let (result, back) = Operation(with_ring(|ring| ring.begin(entry, held))).await;
             if let Ok(count) = usize::try_from(result) {
-                return (Ok(count), back.buf);
+                return Ok((count, back.buf));
             }
             if !matches!(-result, libc::EINTR | libc::EAGAIN) {
-                return (Err(io::Error::from_raw_os_error(-result)), back.buf);
+                return Err(io::Error::from_raw_os_error(-result));
             }
             held = back;
         }
@@ -88,20 +140,19 @@ impl File {
     /// Reads up to `len` bytes at `pos`, both multiples of the alignment. Returns fewer at the file's end.
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
-        let length = length_of(len)?;
-        let read = |fd, buf: &Buf| opcode::Read::new(fd, buf.memory(), length).offset(pos).build();
-        let (result, mut buf) = self.operate(Buf::with_capacity(len), read).await;
-        buf.set_len(result?);
+        length_of(len)?;
+        let mut buf = Buf::with_capacity(len);
+        buf.set_len(len);
+        let (count, mut buf) = self.operate(Request::Read { pos }, buf).await?;
+        buf.set_len(count);
         Ok(buf)
     }
 
     /// Writes the whole of `buf`, whose length is a multiple of the alignment, at `pos`, and returns it.
     pub async fn write_at(&self, buf: Buf, pos: u64) -> io::Result<Buf> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
-        let len = length_of(buf.len())?;
-        let write = |fd, buf: &Buf| opcode::Write::new(fd, buf.memory(), len).offset(pos).build();
-        let (result, buf) = self.operate(buf, write).await;
-        if result? != buf.len() {
+        let (count, buf) = self.operate(Request::Write { pos }, buf).await?;
+        if count != buf.len() {
             return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
         }
         Ok(buf)
@@ -109,23 +160,41 @@ impl File {
 
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
-        let sync = |fd, _: &Buf| opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build();
-        self.operate(Buf::empty(), sync).await.0.map(|_| ())
+        self.operate(Request::SyncData, Buf::empty()).await.map(drop)
     }
 
-    async fn reserve(&self, mode: i32, pos: u64, len: u64) -> io::Result<()> {
-        let change = |fd, _: &Buf| opcode::Fallocate::new(fd, len).offset(pos).mode(mode).build();
-        self.operate(Buf::empty(), change).await.0.map(|_| ())
+    /// Calls `fallocate`. Returns false, and enables `fallback`, if the file system lacks this mode.
+    async fn fallocate(
+        &self,
+        mode: FallocateFlags,
+        pos: u64,
+        len: u64,
+        fallback: Fallback,
+    ) -> io::Result<bool> {
+        match self.operate(Request::Fallocate { mode, pos, len }, Buf::empty()).await {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
+                fallback.enable(&format!("the file system does not support it: {USE_A_LOCAL_DISK}"));
+                Ok(false)
+            }
+            result => result.map(|_| true),
+        }
     }
 
-    /// Reserves space for `len` bytes from `pos` on, and extends the file if necessary.
+    /// Reserves space for `len` bytes from `pos` on where the file system can, and extends the file if necessary. Nothing else
+    /// may extend the file meanwhile.
     pub async fn allocate(&self, pos: u64, len: u64) -> io::Result<()> {
-        self.reserve(0, pos, len).await
+        let is_reserved =
+            self.fallocate(FallocateFlags::empty(), pos, len, Fallback::NoPreallocation).await?;
+        if !is_reserved && self.len().await? < pos + len {
+            self.truncate(pos + len).await?;
+        }
+        Ok(())
     }
 
-    /// Returns the space of a range to the file system. The range reads as zeros afterwards.
+    /// Returns the space of a range to the file system where that is possible. The range then reads as zeros.
     pub async fn punch_hole(&self, pos: u64, len: u64) -> io::Result<()> {
-        self.reserve(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, pos, len).await
+        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        self.fallocate(mode, pos, len, Fallback::NoHolePunching).await.map(drop)
     }
 
     /// Truncates or extends the file to `len` bytes.

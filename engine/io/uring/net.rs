@@ -1,6 +1,6 @@
 //! TCP.
 //!
-//! A read or write is tried at once; the ring watches the socket only when it would block. After a read that returned
+//! A read or write is tried at once; the driver watches the socket only when it would block. After a read that returned
 //! less than it had room for, the next read waits for an event instead of trying in vain.
 
 use std::cell::Cell;
@@ -22,7 +22,7 @@ use rustix::net::{
 };
 
 use super::executor;
-use super::ring::Readiness;
+use super::readiness::Readiness;
 use crate::io::host::stream;
 
 /// Maximum number of connections that wait to be accepted.
@@ -85,8 +85,7 @@ impl Socket {
     ) -> Poll<io::Result<T>> {
         loop {
             if !self.readiness.readable.get() {
-                let fd = self.fd.as_raw_fd();
-                executor::with(|core| core.ring.borrow_mut().watch_reads(fd, &self.readiness, cx));
+                executor::with(|core| core.driver.borrow_mut().watch_reads(&self.fd, &self.readiness, cx));
                 return Poll::Pending;
             }
             match attempt(&self.fd) {
@@ -112,8 +111,7 @@ impl Socket {
     }
 
     fn poll_room(&self, cx: &Context<'_>) {
-        let fd = self.fd.as_raw_fd();
-        executor::with(|core| core.ring.borrow_mut().watch_writes(fd, &self.readiness, cx));
+        executor::with(|core| core.driver.borrow_mut().watch_writes(&self.fd, &self.readiness, cx));
     }
 
     /// Runs `attempt` to send something, and again when there is room for it.
@@ -156,7 +154,7 @@ impl stream::Socket for Socket {
     }
 
     fn park(self) -> io::Result<OwnedFd> {
-        // The ring still has to forget the descriptor itself.
+        // The driver still has to forget the descriptor itself.
         self.fd.try_clone()
     }
 
@@ -168,8 +166,7 @@ impl stream::Socket for Socket {
         if self.readiness.readable.get() {
             return Poll::Ready(());
         }
-        let fd = self.fd.as_raw_fd();
-        executor::with(|core| core.ring.borrow_mut().watch_reads(fd, &self.readiness, cx));
+        executor::with(|core| core.driver.borrow_mut().watch_reads(&self.fd, &self.readiness, cx));
         Poll::Pending
     }
 
@@ -188,7 +185,7 @@ impl stream::Socket for Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        executor::try_with(|core| core.ring.borrow_mut().forget(&self.readiness));
+        executor::try_with(|core| core.driver.borrow_mut().forget(&self.fd, &self.readiness));
     }
 }
 

@@ -7,10 +7,10 @@
 //! writes files asynchronously. Task work of the kernel runs only inside `enter` (DEFER_TASKRUN), so an event
 //! interrupts nobody and many events cost one wake-up.
 
-use std::cell::{Cell, RefCell};
 use std::io;
 use std::os::fd::RawFd;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
 
 use super::descriptor::Descriptor;
+use super::readiness::{Readiness, keep_waker};
 use crate::buf::Buf;
 
 /// Entries of the submission queue. The completion queue has four times as many, and the kernel keeps what overflows.
@@ -35,7 +36,7 @@ const HUNG_UP: u32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as u32;
 /// What a file operation holds until the kernel is done.
 pub struct Held {
     #[expect(dead_code, reason = "it keeps the file open")]
-    pub file: Rc<Descriptor>,
+    pub file: Arc<Descriptor>,
     pub buf: Buf,
 }
 
@@ -54,40 +55,6 @@ enum State {
     Abandoned,
     /// Completed with the kernel's result, which has not been fetched yet.
     Done(i32),
-}
-
-/// What the polls on a socket have shown.
-#[derive(Default)]
-pub struct Readiness {
-    /// There may be something to read. A read that finds nothing clears it.
-    pub readable: Cell<bool>,
-    /// The other end is gone or has ended its direction: reads will not block.
-    hung_up: Cell<bool>,
-    reader: RefCell<Option<Waker>>,
-    writer: RefCell<Option<Waker>>,
-    /// Keys of the polls in flight.
-    reads: Cell<Option<usize>>,
-    writes: Cell<Option<usize>>,
-}
-
-impl Readiness {
-    /// Notes that a read returned less than it asked for. Once the other end has ended its direction, no further event
-    /// reports the end of the stream, so reading goes on.
-    pub fn drained(&self) {
-        self.readable.set(self.hung_up.get());
-    }
-
-    /// Whether a wait for room to write is still in progress.
-    pub fn waits_for_room(&self) -> bool {
-        self.writes.get().is_some()
-    }
-}
-
-fn keep_waker(slot: &RefCell<Option<Waker>>, cx: &Context<'_>) {
-    let mut slot = slot.borrow_mut();
-    if !slot.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-        *slot = Some(cx.waker().clone());
-    }
 }
 
 /// A ring that belongs to the thread that made it.
@@ -353,7 +320,6 @@ impl Drop for Ring {
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsRawFd;
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::task::Wake;
 
@@ -381,7 +347,7 @@ mod tests {
         let waker = Waker::from(woken.clone());
         let cx = &mut Context::from_waker(&waker);
         let held = || Held {
-            file: Rc::new(Descriptor::of(doorbell.try_clone().expect("clone"))),
+            file: Arc::new(Descriptor::of(doorbell.try_clone().expect("clone"))),
             buf: Buf::empty(),
         };
         let key = ring.begin(nop(), held());
@@ -397,16 +363,5 @@ mod tests {
         wakers.drain(..).for_each(Waker::wake);
         assert!(woken.0.load(Ordering::Relaxed));
         assert!(matches!(ring.poll_operation(key, cx), Poll::Ready((0, _))));
-    }
-
-    #[test]
-    fn a_socket_that_hung_up_stays_readable() {
-        let readiness = Readiness::default();
-        readiness.readable.set(true);
-        readiness.drained();
-        assert!(!readiness.readable.get());
-        readiness.hung_up.set(true);
-        readiness.drained();
-        assert!(readiness.readable.get());
     }
 }

@@ -1,0 +1,57 @@
+//! The slower mechanisms that this process uses because the machine refuses the fast ones. None of them weakens durability.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Whether this build can run without io_uring.
+pub const HAS_EPOLL: bool = cfg!(all(not(sim), not(feature = "glommio")));
+
+/// A substitute for a feature of the kernel or the file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fallback {
+    /// epoll and a thread pool instead of io_uring. Enable it before the first executor starts.
+    Epoll,
+    /// Files go through the page cache.
+    BufferedIo,
+    /// Files grow without `fallocate`.
+    NoPreallocation,
+    /// Free space inside files is reused, but not returned to the file system.
+    NoHolePunching,
+    /// Cores are not pinned to CPUs.
+    NoPinning,
+}
+
+/// The fallbacks in use, each with its cause and the way to the fast path.
+fn in_use() -> MutexGuard<'static, BTreeMap<Fallback, String>> {
+    static IN_USE: Mutex<BTreeMap<Fallback, String>> = Mutex::new(BTreeMap::new());
+    IN_USE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Fallback {
+    /// Records that the process uses this fallback. `advice` gives the cause and the next step; the first one is kept.
+    pub fn enable(self, advice: &str) {
+        in_use().entry(self).or_insert_with(|| advice.to_owned());
+    }
+
+    /// Whether the process uses this fallback.
+    pub fn is_enabled(self) -> bool {
+        in_use().contains_key(&self)
+    }
+
+    /// One sentence for each fallback in use, with the advice in parentheses.
+    pub fn describe_all() -> Vec<String> {
+        in_use().iter().map(|(fallback, advice)| format!("{} ({advice})", fallback.effect())).collect()
+    }
+
+    fn effect(self) -> &'static str {
+        match self {
+            Fallback::Epoll => "I/O uses epoll and threads, which takes more CPU than io_uring",
+            Fallback::BufferedIo => "files go through the page cache",
+            Fallback::NoPreallocation => "disk space is not reserved ahead of writes",
+            Fallback::NoHolePunching => {
+                "the space of deleted objects is reused, but not all of it returns to the file system"
+            }
+            Fallback::NoPinning => "the cores are not pinned to CPUs",
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The source of a core's events: its ring, or epoll where io_uring is unavailable.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::rc::Rc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use super::epoll::Epoll;
+use super::readiness::Readiness;
+use super::ring::Ring;
+use crate::io::Fallback;
+
+/// Ring set-up may fail with ENOMEM just after another process ended: the kernel frees locked memory late.
+const SETUP_ATTEMPTS: u32 = 6;
+
+/// See the module.
+pub enum Driver {
+    Ring(Box<Ring>),
+    Epoll(Epoll),
+}
+
+/// Whether the process runs without io_uring. Unit tests do if `HAMSTER_IO` says so.
+pub fn uses_epoll() -> bool {
+    Fallback::Epoll.is_enabled() || cfg!(test) && std::env::var("HAMSTER_IO").is_ok_and(|io| io == "epoll")
+}
+
+impl Driver {
+    /// Sets up the driver that the process has chosen. `doorbell` is an eventfd that outlives it.
+    ///
+    /// # Errors
+    /// Those of [`Ring::new`] and [`Epoll::new`].
+    pub fn new(doorbell: &OwnedFd) -> io::Result<Driver> {
+        if uses_epoll() {
+            return Epoll::new(doorbell).map(Driver::Epoll);
+        }
+        let mut attempt = 0;
+        loop {
+            match Ring::new(doorbell.as_raw_fd()) {
+                Err(error) if error.kind() == io::ErrorKind::OutOfMemory && attempt < SETUP_ATTEMPTS => {
+                    attempt += 1;
+                    std::thread::sleep(Duration::from_millis(20 << attempt));
+                }
+                made => return made.map(|ring| Driver::Ring(Box::new(ring))),
+            }
+        }
+    }
+
+    /// The ring; `None` with epoll, where threads do the file I/O.
+    pub fn ring(&mut self) -> Option<&mut Ring> {
+        match self {
+            Driver::Ring(ring) => Some(ring),
+            Driver::Epoll(_) => None,
+        }
+    }
+
+    /// Waits for bytes to read.
+    pub fn watch_reads(&mut self, socket: &OwnedFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
+        match self {
+            Driver::Ring(ring) => ring.watch_reads(socket.as_raw_fd(), readiness, cx),
+            Driver::Epoll(epoll) => epoll.watch_reads(socket, readiness, cx),
+        }
+    }
+
+    /// Waits for room to write, or for the end of a connect.
+    pub fn watch_writes(&mut self, socket: &OwnedFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
+        match self {
+            Driver::Ring(ring) => ring.watch_writes(socket.as_raw_fd(), readiness, cx),
+            Driver::Epoll(epoll) => epoll.watch_writes(socket, readiness, cx),
+        }
+    }
+
+    /// Stops watching a socket that is about to be closed.
+    pub fn forget(&mut self, socket: &OwnedFd, readiness: &Readiness) {
+        match self {
+            Driver::Ring(ring) => ring.forget(readiness),
+            Driver::Epoll(epoll) => epoll.forget(socket, readiness),
+        }
+    }
+
+    /// Fetches events without waiting.
+    pub fn look(&mut self, wakers: &mut Vec<Waker>) -> io::Result<()> {
+        match self {
+            Driver::Ring(ring) => ring.look(wakers),
+            Driver::Epoll(epoll) => epoll.wait(Some(Duration::ZERO), wakers),
+        }
+    }
+
+    /// See [`Ring::wait`]. epoll ignores `patience`.
+    pub fn wait(
+        &mut self,
+        timeout: Option<Duration>,
+        patience: Option<(usize, Duration)>,
+        wakers: &mut Vec<Waker>,
+    ) -> io::Result<()> {
+        match self {
+            Driver::Ring(ring) => ring.wait(timeout, patience, wakers),
+            Driver::Epoll(epoll) => epoll.wait(timeout, wakers),
+        }
+    }
+}
