@@ -60,6 +60,12 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
     {
         cluster.availability.excuse(RECOVERY);
     }
+    // Recovery reads a segment with read errors page by page.
+    let opens_segments =
+        || node.board().is_some_and(|board| board.waits_for().contains(&"segments".to_owned()));
+    if node.damaged.get() && control::is_running(node.id) && opens_segments() {
+        cluster.availability.excuse(RECOVERY);
+    }
     if control::is_running(node.id) || node.held.get() > 0 {
         return check::limits::working(node).and_then(|()| check::rot::check(node));
     }
