@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from support.lab import until
 from support.server import binary, temp_dir
 
 MIB = 1 << 20
@@ -326,8 +327,13 @@ def test_a_rotation_leaves_nothing_that_needs_the_old_key(own_server, refused, c
     s3.put_object(Bucket="bkt", Key="after", Body=b"x")
     check(s3, bodies)
 
-    # With the old key alone, the node serves what is not encrypted, and says what it lacks.
-    s3 = restart(*old, which=[node])
+    # With the old key alone, the node is not ready. It serves what is not encrypted, and says what it lacks.
+    assert node.stop() == 0
+    node.serve_args, starts = [*old, "--sse-c-without-tls"], node.log_path.read_text().count("ready: s3")
+    node.spawn()
+    until(lambda: node.log_path.read_text().count("ready: s3") > starts, what="the start")
+    assert node.admin("/health/ready")[0] == 503
+    s3 = node.boto3()
     status = node.cli("status", "--data-dir", node.data_dir)
     assert "LACKS the master key" in status and node.metric("hamster_master_key_missing") == 1
     with refused(503, "ServiceUnavailable", message="master key"):
