@@ -1,4 +1,4 @@
-//! Row keys (DESIGN §8): one tag byte, then components.
+//! Row keys: one tag byte, then components.
 //!
 //! | row | key |
 //! |---|---|

@@ -290,7 +290,9 @@ fn operations_that_nobody_waits_for_run_to_completion() {
             let mut write = Box::pin(file.write_at(page(at as u8), at * ALIGNMENT as u64));
             let mut read = Box::pin(file.read_at(0, 16 * ALIGNMENT));
             std::future::poll_fn(|cx| {
-                assert!(write.as_mut().poll(cx).is_pending() && read.as_mut().poll(cx).is_pending());
+                // Without io_uring, a thread may have finished it already.
+                assert!(!matches!(write.as_mut().poll(cx), Poll::Ready(Err(_))));
+                assert!(!matches!(read.as_mut().poll(cx), Poll::Ready(Err(_))));
                 Poll::Ready(())
             })
             .await;

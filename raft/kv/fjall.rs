@@ -8,7 +8,7 @@
 //!
 //! Memory: the block cache, plus at most five write buffers per keyspace (fjall halts writers at four sealed ones),
 //! stays below [`MEMORY_BOUND`], also while all rows are replaced. Small write buffers also shorten fjall's stalls: it frees a full one under a lock
-//! that readers need (FACTS, fjall).
+//! that readers need.
 
 use super::{Batch, Kv, Reader, Slice, Visit};
 use crate::{

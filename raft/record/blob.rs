@@ -43,7 +43,7 @@ pub struct BlobRecord {
     pub key: Option<Box<WrappedKey>>,
 }
 
-/// The number of partitions (DESIGN §2: 4096 partitions, fixed forever).
+/// The number of partitions, which is fixed for ever.
 const PARTITIONS: u32 = 4096;
 
 /// The nodes that hold a blob's shards. None are named if the founder holds it all, as long as it was alone.

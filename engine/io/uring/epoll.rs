@@ -6,6 +6,7 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -37,6 +38,17 @@ pub struct Epoll {
     /// By the key in [`Readiness::reads`].
     sockets: Slab<Rc<Readiness>>,
     events: Vec<Event>,
+    /// Each file operation of this core holds a clone until its thread has finished it.
+    pub file_operations: Arc<()>,
+}
+
+impl Drop for Epoll {
+    /// Waits for the file operations that were abandoned, as a ring does: no write outlives its core.
+    fn drop(&mut self) {
+        while Arc::get_mut(&mut self.file_operations).is_none() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
 }
 
 impl Epoll {
@@ -47,7 +59,12 @@ impl Epoll {
     pub fn new(doorbell: &OwnedFd) -> io::Result<Epoll> {
         let fd = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&fd, doorbell, EventData::new_u64(DOORBELL), EventFlags::IN | EventFlags::ET)?;
-        Ok(Epoll { fd, sockets: Slab::new(), events: Vec::with_capacity(EVENTS) })
+        Ok(Epoll {
+            fd,
+            sockets: Slab::new(),
+            events: Vec::with_capacity(EVENTS),
+            file_operations: Arc::default(),
+        })
     }
 
     /// Waits for bytes to read.

@@ -13,6 +13,7 @@ use rustix::fs::{FallocateFlags, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::descriptor::Descriptor;
+use super::driver::Driver;
 use super::executor;
 use super::ring::{Held, Ring};
 use crate::buf::Buf;
@@ -119,8 +120,15 @@ impl File {
     /// Performs one operation, retrying if it was interrupted. Returns the number of bytes moved, and the buffer.
     async fn operate(&self, request: Request, mut buf: Buf) -> io::Result<(usize, Buf)> {
         let (len, file) = (length_of(buf.len())?, self.descriptor.clone());
-        if with_ring(|_| ()).is_none() {
-            let call = move || Ok((retry_on_intr(|| request.call(file.get(), &mut buf))?, buf));
+        let without_ring = executor::with(|core| match &*core.driver.borrow() {
+            Driver::Ring(_) => None,
+            Driver::Epoll(epoll) => Some(epoll.file_operations.clone()),
+        });
+        if let Some(in_flight) = without_ring {
+            let call = move || {
+                let _in_flight = in_flight;
+                Ok((retry_on_intr(|| request.call(file.get(), &mut buf))?, buf))
+            };
             return Box::pin(FILE_IO.run(call)).await;
         }
         let mut held = Held { file, buf };
