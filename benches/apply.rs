@@ -4,11 +4,11 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use raft::apply::Applier;
-use raft::command::{Command, CreateBucket, Kind, Outcome, PutVersion};
-use raft::kv::{Kv, MemoryKv};
-use raft::proposal::Proposal;
-use raft::record::{BlobRecord, Bytes16, ObjectHeaders, VersionRecord};
+use raft::consensus::proposal::Proposal;
+use raft::state::apply::Applier;
+use raft::state::command::{Command, CreateBucket, Kind, Outcome, PutVersion};
+use raft::state::kv::{Kv, MemoryKv};
+use raft::state::record::{BlobRecord, Bytes16, ObjectHeaders, VersionRecord};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -46,12 +46,12 @@ fn put(key: u64, number: u64) -> Command {
     )
 }
 
-fn apply(applier: &mut Applier, kv: &MemoryKv, entry: &[u8]) -> raft::kv::Batch {
+fn apply(applier: &mut Applier, kv: &MemoryKv, entry: &[u8]) -> raft::state::kv::Batch {
     let snapshot = kv.snapshot();
     let mut session = applier.begin(&snapshot);
     let mut changes = Vec::new();
     let entry = Proposal::from_bytes(entry.to_vec()).take_commands().expect("commands");
-    session.begin_entry(raft::proposal::Stamp::at(entry.at_ms)).expect("a time");
+    session.begin_entry(raft::consensus::proposal::Stamp::at(entry.at_ms)).expect("a time");
     for command in entry.commands {
         let outcome = session.apply(command, &mut changes).expect("an outcome");
         assert!(matches!(outcome, Some(Outcome::Written { .. } | Outcome::Done)), "{outcome:?}");

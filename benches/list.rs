@@ -3,10 +3,10 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use raft::key::Name;
-use raft::kv::{Batch, Kv, MemoryKv};
-use raft::list::{self, ListedObject};
-use raft::record::{BlobRecord, Bytes16, Record, VersionRecord};
+use raft::state::key::Name;
+use raft::state::kv::{Batch, Kv, MemoryKv};
+use raft::state::list::{self, ListedObject};
+use raft::state::record::{BlobRecord, Bytes16, Record, VersionRecord};
 use s3::xml::list as xml;
 
 #[global_allocator]

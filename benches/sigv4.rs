@@ -3,9 +3,9 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, criterion_group, criterion_main};
+use s3::auth::sigv4::Verifier;
+use s3::auth::sigv4::keys::{Credentials, Secret};
 use s3::http::head::RequestHead;
-use s3::sigv4::Verifier;
-use s3::sigv4::keys::{Credentials, Secret};
 
 /// 2013-05-24T00:00:00Z, when the examples were signed.
 const THEN: u64 = 1_369_353_600;

@@ -10,18 +10,18 @@
 //!
 //! Integers are little-endian. The CRC-32C covers the whole block except itself, then the data id, shard and block
 //! index. So no block can pass for another, and a block can move to another file unchanged. A flag tells that the payload is
-//! encrypted and the tag authenticates it ([`crate::seal`]); without it, the tag is zero.
+//! encrypted and the tag authenticates it ([`crate::crypto`]); without it, the tag is zero.
 //!
 //! Promises: [`verify_block`] accepts only what [`close_block`] made for the same place. It is up to the caller where a
 //! shard's first block lies.
 
 use std::ops::Range;
 
+use crate::crypto::Tag;
 use crate::error::{Corrupt, Error, Result};
 use crate::hash::Crc32c;
 use crate::ids::DataId;
 use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BLOCK_TRAILER_BYTES};
-use crate::seal::Tag;
 
 /// Version of the block's layout.
 const BLOCK_VERSION: u8 = 1;
@@ -199,8 +199,9 @@ pub fn frame(payload: &[u8], data_id: DataId, shard: u8) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const ID: DataId = DataId([7; 16]);
     const PLACE: BlockPlace = BlockPlace { data_id: ID, shard: 2, block: 5 };

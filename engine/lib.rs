@@ -27,27 +27,23 @@ macro_rules! reach {
     }};
 }
 
-pub mod ack;
+pub mod blob;
 pub mod budget;
 pub mod buf;
+pub mod crypto;
 pub mod erasure;
 pub mod error;
 pub mod format;
 pub mod frame;
 pub mod hash;
-pub mod heal;
-mod hot;
 pub mod ids;
 pub mod io;
-pub mod layout;
 pub mod limits;
-pub mod peer;
 pub mod placement;
-pub mod read;
 pub mod recent;
-pub mod seal;
 pub mod segment;
-pub mod write;
+pub mod shard;
+pub mod transport;
 
 pub use error::{Corrupt, Error, Result};
 pub use ids::FixedState;

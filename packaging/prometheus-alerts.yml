@@ -1,7 +1,7 @@
 # Alert rules for Prometheus. What to do about each is in docs/MONITORING.md under its name.
 #
 # They expect that the admin ports are scraped under `job_name: hamster`. A rule is one line per field, so that
-# src/metrics/monitoring_tests.rs can compare it with the metrics that a node has.
+# src/telemetry/metrics/monitoring_tests.rs can compare it with the metrics that a node has.
 
 groups:
   - name: hamster-availability

@@ -1,7 +1,7 @@
 //! The crate's only error type. Its variants say who is at fault.
 //!
 //! What S3 calls an error of a request (no such bucket, a failed precondition) is not one here: apply returns it as
-//! an [`Outcome`](crate::command::Outcome), since it is a regular result of a committed command.
+//! an [`Outcome`](crate::state::command::Outcome), since it is a regular result of a committed command.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use std::fmt;
 pub enum Error {
     /// The caller's: a bucket name or a key that can't be part of a row key (empty, too long, with a NUL).
     InvalidName(&'static str),
-    /// The caller's: a command longer than [`MAX_COMMAND_BYTES`](crate::command::MAX_COMMAND_BYTES).
+    /// The caller's: a command longer than [`MAX_COMMAND_BYTES`](crate::state::command::MAX_COMMAND_BYTES).
     TooLarge {
         /// Its encoded length.
         bytes: usize,
@@ -24,7 +24,7 @@ pub enum Error {
     /// The command was executed, but its outcome went by while this node was away.
     OutcomeLost,
     /// The byte store's: the blob that came with a command was not stored.
-    Bytes(engine::peer::Error),
+    Bytes(engine::shard::Error),
     /// The disk's: the store failed. It takes no more writes; restart the process.
     Store(String),
     /// The operator's: the node can't go on from what is in the data directory. The line says what to do.

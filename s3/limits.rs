@@ -57,9 +57,9 @@ pub const LINGER: Duration = Duration::from_secs(5);
 /// Largest body of one PUT or one part, bytes.
 pub const OBJECT_PUT_BYTES_MAX: u64 = 5 << 30;
 /// Smallest part except the last, bytes.
-pub const PART_BYTES_MIN: u64 = raft::apply::MIN_PART_BYTES;
+pub const PART_BYTES_MIN: u64 = raft::state::apply::MIN_PART_BYTES;
 /// Highest part number.
-pub const PART_NUMBER_MAX: u32 = raft::key::MAX_PART_NUMBER;
+pub const PART_NUMBER_MAX: u32 = raft::state::key::MAX_PART_NUMBER;
 /// The most entries of one page of a list.
 pub const LIST_KEYS_MAX: u32 = 1000;
 /// Largest XML body, bytes: 10,000 parts with checksums fit.

@@ -5,9 +5,9 @@
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{Method, RequestHead};
-use crate::name::{BucketName, ObjectKey};
+use crate::http::uri::{self, Query};
 use crate::operation::{self, Operation, ROWS, Row, Target, rows_for};
-use crate::uri::{self, Query};
+use crate::request::name::{BucketName, ObjectKey};
 
 /// The operation and the resource of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,5 +156,4 @@ pub fn selecting_parameters() -> impl Iterator<Item = &'static str> {
 }
 
 #[cfg(test)]
-#[path = "route_tests.rs"]
 mod tests;

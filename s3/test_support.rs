@@ -5,19 +5,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::io::{DiskSpace, Listener, Stream, block_on, unix_ms};
-use engine::peer::links::Links;
-use engine::peer::{self, ByteStore, Fleet, Home};
 use engine::segment::{Config, Files};
+use engine::shard::{self, ByteStore, Fleet, Home};
+use engine::transport::links::Links;
 use hmac::Mac;
 use raft::GroupConfig;
-use raft::kv::MemoryKv;
+use raft::state::kv::MemoryKv;
 use sha2::{Digest, Sha256};
 
-use crate::conn::{Spread, serve};
+use crate::auth::sigv4::keys::{Credentials, Secret, SigningKey, update};
 use crate::http::head::RequestHead;
-use crate::service::{Service, ServiceConfig, Settings};
-use crate::sigv4::keys::{Credentials, Secret, SigningKey, update};
-use crate::time::amz_date;
+use crate::http::time::amz_date;
+use crate::server::serve;
+use crate::service::{Service, ServiceConfig, Settings, Spread};
 
 const ACCESS_KEY: &str = "tester";
 const SECRET: &str = "tester's secret";
@@ -42,7 +42,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
     block_on(async {
         let home = Home::open(Config::new(&disk, 0)).await.unwrap();
         let files = Rc::new(Files::new(folder.path()));
-        let bytes = ByteStore::start(peer::seeds(1).pop().unwrap(), home.clone(), files);
+        let bytes = ByteStore::start(shard::seeds(1).pop().unwrap(), home.clone(), files);
         let metadata = metadata.pop().unwrap().start(&bytes);
         let node = node.start(async { Ok(()) }).await.unwrap();
         let (spread, inbox) = Spread::over(1, 100).pop().unwrap();

@@ -5,33 +5,14 @@
 
 #![forbid(unsafe_code)]
 
-mod accept;
-mod access_log;
-mod admin;
-mod checks;
+pub mod admin;
 pub mod cli;
-mod cluster;
+pub mod cluster;
 pub mod config;
-pub mod core;
-pub mod cpus;
-pub mod credentials;
 pub mod data_dir;
-mod encryption;
 mod error;
-pub mod event_log;
-mod files;
-mod health;
 mod identity;
-mod keys;
-pub mod latch;
-pub mod metrics;
+pub mod jobs;
+pub mod net;
 pub mod node;
-mod record;
-mod redundancy;
-mod repair;
-mod report;
-mod signals;
-mod startup;
-mod status;
-mod sweep;
-mod tls;
+pub mod telemetry;

@@ -13,7 +13,7 @@ fn main() -> ExitCode {
     end_on_panic();
     let arguments = std::env::args_os().skip(1).collect();
     let result = hamster::cli::run(arguments, &mut std::io::stdout());
-    let is_logged = hamster::event_log::finish(result.as_ref().err());
+    let is_logged = hamster::telemetry::event_log::finish(result.as_ref().err());
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -21,6 +21,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use ledger::Ledger;
 pub use ledger::{Account, Class};
 
 use crate::error::{Error, Result};
@@ -30,7 +31,6 @@ use crate::limits::{
     INPUT_BUDGET_BYTES, PIECE_BLOCKS, SHRINK_AFTER_STALL, SMALL_SPACE_BYTES, SMALL_SPACE_RESERVE_BYTES,
     SPACE_BUDGET_BYTES,
 };
-use ledger::Ledger;
 
 /// How often memory is collected while it is short.
 const COLLECT_EVERY: Duration = Duration::from_millis(50);

@@ -1,9 +1,9 @@
 use std::future::poll_fn;
 
 use super::*;
+use crate::blob::write::piece_blocks;
 use crate::io::{block_on, now, sleep, spawn};
 use crate::limits::{EXTENT_BYTES, PIECE_BLOCKS, SMALL_RESERVE_BYTES};
-use crate::write::piece_blocks;
 
 const MIB: usize = 1 << 20;
 

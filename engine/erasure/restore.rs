@@ -3,11 +3,11 @@
 use smallvec::SmallVec;
 
 use super::{Layout, Position, rebuild};
+use crate::crypto::Tag;
 use crate::error::{Error, Result};
 use crate::frame::{BlockPlace, Content, close_block};
 use crate::ids::DataId;
 use crate::placement::Profile;
-use crate::seal::Tag;
 
 /// Maximum number of data blocks in a row of any profile.
 const ROW: usize = 4;

@@ -1,8 +1,9 @@
+use proptest::prelude::*;
+
 use super::*;
 use crate::error::{Corrupt, Error};
 use crate::hash::crc32c;
 use crate::ids::DataId;
-use proptest::prelude::*;
 
 const SALT: Salt = Salt { segment: 7, generation: 3 };
 

@@ -212,8 +212,9 @@ impl Lanes for u32 {
 
 #[cfg(target_arch = "x86_64")]
 pub(super) mod x86 {
-    use super::{BLOCK, Lanes};
     use std::arch::x86_64::*;
+
+    use super::{BLOCK, Lanes};
 
     /// Sixteen bytes of one lane's block.
     #[inline(always)]

@@ -16,15 +16,15 @@ mod service;
 mod sha256;
 mod stream;
 
+use crc_fast::CrcAlgorithm;
 pub use crc32c::{Crc32c, crc32c};
 pub use md5::Md5;
 pub use service::{BodyHash, HashService, Hurry, Ranges};
+use sha1::Digest as _;
 pub use sha256::Sha256;
 pub use stream::update_many;
-
-use crc_fast::CrcAlgorithm;
-use sha1::Digest as _;
-use xxhash_rust::{xxh3::Xxh3Default, xxh64::Xxh64};
+use xxhash_rust::xxh3::Xxh3Default;
+use xxhash_rust::xxh64::Xxh64;
 
 /// Length of the longest checksum, bytes.
 const VALUE_BYTES_MAX: usize = ChecksumAlgorithm::Sha512.value_len();

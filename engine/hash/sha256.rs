@@ -233,8 +233,9 @@ unsafe fn avx512(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
 
 #[cfg(target_arch = "x86_64")]
 mod ni {
-    use super::{BLOCK, K};
     use std::arch::x86_64::*;
+
+    use super::{BLOCK, K};
 
     /// Adds the blocks of each of `I` inputs, which have equally many, to their states.
     ///

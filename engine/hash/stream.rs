@@ -144,10 +144,11 @@ pub(super) fn simulate<const WORDS: usize>(states: &mut [[u32; WORDS]], inputs: 
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Md5, Sha256};
-    use super::*;
     use proptest::prelude::*;
     use sha2::Digest;
+
+    use super::super::{Md5, Sha256};
+    use super::*;
 
     /// Adds pieces to some of 40 streams in each round, and compares their digests with those of the whole streams.
     fn check<F: HashFunction<Digest: PartialEq + Debug>>(

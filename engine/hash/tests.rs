@@ -1,8 +1,8 @@
 use std::time::Duration;
 
-use super::*;
 use proptest::prelude::*;
 
+use super::*;
 use crate::buf::Buf;
 use crate::io;
 

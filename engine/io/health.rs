@@ -5,7 +5,8 @@
 //! not blame its disk. A disk that completes writes, however long its queue, is busy and not hung.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::time::Duration;
 use std::{fmt, io};
 

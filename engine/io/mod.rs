@@ -22,14 +22,9 @@ mod time;
 #[cfg(all(not(sim), not(feature = "glommio")))]
 mod uring;
 
+pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
 use glommio as machine;
-#[cfg(sim)]
-use sim as machine;
-#[cfg(all(not(sim), not(feature = "glommio")))]
-use uring as machine;
-
-pub use fallback::{Fallback, HAS_EPOLL};
 pub use health::{DiskFault, WriteSource};
 pub use machine::{
     Accepted, Executors, File, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool, Stream,
@@ -40,9 +35,13 @@ pub use machine::{
 };
 pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
 pub use pace::{Pacer, Writer, Writers};
+#[cfg(sim)]
+use sim as machine;
 pub use space::{Claim, DiskSpace};
 pub use sync::{Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now};
 pub use time::{Elapsed, Instant, timeout};
+#[cfg(all(not(sim), not(feature = "glommio")))]
+use uring as machine;
 
 /// Alignment of direct I/O, bytes: applies to the position, length and memory of every file access.
 pub const ALIGNMENT: usize = 4096;

@@ -1,7 +1,8 @@
-use super::*;
-use crate::buf::Buf;
 use std::task::Poll;
 use std::time::Duration;
+
+use super::*;
+use crate::buf::Buf;
 
 fn run<T>(future: impl Future<Output = T>) -> T {
     block_on(future).expect("executor")

@@ -427,5 +427,4 @@ fn free(segment: &mut Segment, offset: u64) {
 }
 
 #[cfg(test)]
-#[path = "extent_tests.rs"]
 mod tests;

@@ -34,12 +34,11 @@ pub use extent::Reservation;
 pub use files::Files;
 pub use index::{Index, Key, Slot};
 pub use names::{core_dir, segment_path};
+#[cfg(fuzzing)]
+pub use recovery::{BatchAt, Verdict, judge, later_batch, read_batch};
 pub use recovery::{Damage, Report};
 pub use stats::Stats;
 pub use store::{PublishItem, Store};
-
-#[cfg(fuzzing)]
-pub use recovery::{BatchAt, Verdict, judge, later_batch, read_batch};
 
 use crate::io::DiskSpace;
 use crate::limits;

@@ -217,5 +217,4 @@ pub fn later_batch(bytes: &[u8], offset: u64, salt: Salt, last: u32) -> Option<u
 }
 
 #[cfg(test)]
-#[path = "recovery_tests.rs"]
 mod tests;

@@ -1,3 +1,7 @@
+use std::cell::Cell;
+use std::path::Path;
+use std::rc::Rc;
+
 use super::log::Fail;
 use super::logs::Stage;
 use super::*;
@@ -6,9 +10,6 @@ use crate::error::{Corrupt, Error};
 use crate::format::{BlobHeader, HEADER_BYTES};
 use crate::ids::{DataId, IdGenerator};
 use crate::io::{self, File, block_on};
-use std::cell::Cell;
-use std::path::Path;
-use std::rc::Rc;
 
 /// Runs a test on its own data folder.
 pub(super) fn run(test: impl AsyncFnOnce(&Path)) {

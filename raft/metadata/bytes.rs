@@ -1,18 +1,19 @@
 //! Operations that need metadata and bytes on a home core: storing and committing a small blob, and resolving and
 //! locating an object. Each takes one message.
 
+use std::pin::pin;
+use std::sync::Arc;
+
 use engine::ids::DataId;
 use engine::io::{oneshot, spawn, timeout};
 use engine::limits::SMALL_BLOB_BYTES;
-use engine::peer::{Durable, Hold, Home, LocatedShard, Placement, SmallBlob};
 use engine::placement::home_core;
+use engine::shard::{Durable, Hold, Home, LocatedShard, Placement, SmallBlob};
 
 use super::{Metadata, OUTCOME_PATIENCE, Reply, Request};
-use crate::command::{Kind, Outcome, Selector};
-use crate::record::{BlobRecord, VersionRecord};
+use crate::state::command::{Kind, Outcome, Selector};
+use crate::state::record::{BlobRecord, VersionRecord};
 use crate::{Error, Result};
-use std::pin::pin;
-use std::sync::Arc;
 
 /// A version, and where its bytes are.
 #[derive(Debug, Default)]

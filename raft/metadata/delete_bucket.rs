@@ -6,8 +6,8 @@
 
 use super::{ListQuery, Metadata};
 use crate::Result;
-use crate::command::{AbortUpload, ChangeBucket, DeleteBucket, Kind, Outcome, Setting};
-use crate::list::Listed;
+use crate::state::command::{AbortUpload, ChangeBucket, DeleteBucket, Kind, Outcome, Setting};
+use crate::state::list::Listed;
 
 /// How often the check is repeated when concurrent writes clear the fence.
 const ATTEMPTS: usize = 4;

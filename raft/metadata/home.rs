@@ -8,14 +8,15 @@ use engine::ids::Origin;
 use engine::io::{Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
 use engine::limits::QUEUE_TIMEOUT;
 
+use super::feed::{Applied, Feed};
 use super::{Metadata, OUTCOME_PATIENCE, PendingCommand, Submission};
-use crate::apply::Change;
-use crate::command::{Command, Kind, Outcome, Selector};
-use crate::feed::{Applied, Feed};
-use crate::key::Name;
-use crate::proposal::Proposal;
-use crate::record::{Bytes16, VersionRecord, Versioning};
-use crate::{Error, Result, read};
+use crate::consensus::proposal::Proposal;
+use crate::state::apply::Change;
+use crate::state::command::{Command, Kind, Outcome, Selector};
+use crate::state::key::Name;
+use crate::state::read;
+use crate::state::record::{Bytes16, VersionRecord, Versioning};
+use crate::{Error, Result};
 
 const QUEUE_FULL: Error = Error::Unavailable("too many commands are waiting");
 

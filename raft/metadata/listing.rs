@@ -2,9 +2,9 @@
 
 use super::Metadata;
 use crate::Result;
-use crate::key::Name;
-use crate::list::{self, Cursor, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker};
-use crate::record::{BucketRecord, Bytes16, UploadRecord};
+use crate::state::key::Name;
+use crate::state::list::{self, Cursor, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker};
+use crate::state::record::{BucketRecord, Bytes16, UploadRecord};
 
 /// What a listing of a bucket's keys asks for; see [`Query`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

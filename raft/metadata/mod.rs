@@ -10,9 +10,10 @@
 mod bytes;
 pub mod cache;
 mod delete_bucket;
-mod freshness;
+pub(crate) mod feed;
 mod home;
 mod listing;
+mod read_index;
 pub mod reads;
 mod reclaim;
 
@@ -23,27 +24,28 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+pub use bytes::Resolved;
+use cache::{Cache, CacheStats};
 use engine::FixedState;
 use engine::ids::{DataId, Origin};
 use engine::io::{Instant, OneshotSender, Receiver, Semaphore, Sender, Writers, spawn, timeout};
-use engine::peer::{Asker, ByteStore, Lane, SmallBlob};
 use engine::placement::{home_core, partition_of_key};
+use engine::shard::{Asker, ByteStore, Lane, SmallBlob};
+use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
-
-use crate::apply::Applier;
-use crate::command::{Command, Join, Kind, Outcome, Selector};
-use crate::feed::{Feed, Progress, partition_of};
-use crate::key::Name;
-use crate::read::UploadState;
-use crate::record::{
-    BucketRecord, Bytes16, EncryptionRecord, Member, MemberState, UploadRecord, VersionRecord,
-};
-use crate::{Error, Result, read};
-pub use bytes::Resolved;
-use cache::{Cache, CacheStats};
 pub use listing::ListQuery;
 use reads::Readers;
 pub use reclaim::{BlobPlace, Reclaimer};
+
+use crate::state::apply::Applier;
+use crate::state::command::{Command, Join, Kind, Outcome, Selector};
+use crate::state::key::Name;
+use crate::state::read;
+use crate::state::read::UploadState;
+use crate::state::record::{
+    BucketRecord, Bytes16, EncryptionRecord, Member, MemberState, UploadRecord, VersionRecord,
+};
+use crate::{Error, Result};
 
 /// Maximum number of commands of one core that wait for their outcome.
 const MAX_PENDING: usize = 8192;
@@ -138,7 +140,7 @@ struct Inner {
     encryption: Cell<Option<EncryptionRecord>>,
     /// No other node commits anything, so this one knows it all.
     alone: Arc<AtomicBool>,
-    waiting: freshness::Waiting,
+    waiting: read_index::Waiting,
 }
 
 type MembersWatcher = Box<dyn Fn(&[Member])>;
@@ -190,7 +192,7 @@ impl MetadataSeed {
             members_watcher: OnceCell::new(),
             encryption: Cell::default(),
             alone: self.alone,
-            waiting: freshness::Waiting::default(),
+            waiting: read_index::Waiting::default(),
         };
         let metadata = Metadata(Rc::new(inner));
         let part = Rc::downgrade(&metadata.0);
@@ -206,7 +208,7 @@ impl MetadataSeed {
 }
 
 fn weigh_version(version: &VersionRecord) -> usize {
-    let blobs = version.blobs.len() * size_of::<crate::record::BlobRecord>();
+    let blobs = version.blobs.len() * size_of::<crate::state::record::BlobRecord>();
     size_of::<VersionRecord>() + blobs + prost::Message::encoded_len(version)
 }
 
@@ -455,7 +457,7 @@ impl Metadata {
         if let Some(known) = self.cached_bucket(name) {
             return Ok(Some(known));
         }
-        if crate::key::check_bucket(name).is_err() {
+        if crate::state::key::check_bucket(name).is_err() {
             return Ok(None);
         }
         self.0.buckets.borrow_mut().begin_read(name.as_bytes());

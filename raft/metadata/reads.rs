@@ -1,7 +1,7 @@
 //! Reads of the store: requests from the cores, which threads that may block answer.
 //!
 //! Point reads, the scans of clients and the scans of background jobs each have their own queue and threads, so none of
-//! them waits behind another kind. A long scan goes to the back of its queue after each [`crate::kv::Turn`].
+//! them waits behind another kind. A long scan goes to the back of its queue after each [`crate::state::kv::Turn`].
 //! A read, or a turn, fails with [`Error::Unavailable`] after [`DISK_TIMEOUT`].
 
 use std::ops::ControlFlow;
@@ -11,8 +11,8 @@ use engine::io::{preemption_point, spawn_worker, timeout};
 use engine::limits::DISK_TIMEOUT;
 use tokio::sync::oneshot;
 
-use crate::applier::Mark;
-use crate::kv::{Kv, Reader, Slice, Visit};
+use crate::consensus::applier::Mark;
+use crate::state::kv::{Kv, Reader, Slice, Visit};
 use crate::{Error, Result};
 
 /// Maximum number of reads in each queue; further ones wait for room.
@@ -163,7 +163,7 @@ mod tests {
     use engine::io::{block_on, spawn};
 
     use super::*;
-    use crate::kv::{Batch, MemoryKv};
+    use crate::state::kv::{Batch, MemoryKv};
 
     #[test]
     fn a_point_read_does_not_wait_for_scans_and_a_scan_keeps_its_view() {

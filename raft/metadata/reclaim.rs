@@ -14,13 +14,14 @@ use engine::io::{Event, sleep, spawn, timeout};
 use engine::placement::home_core;
 
 use super::Metadata;
-use crate::command::{Kind, Reclaimed};
-use crate::key::{RowKey, TAG_BLOB_LIST, TAG_UPLOAD, TAG_VERSION, decode};
-use crate::kv::Reader;
-use crate::record::{
+use crate::Result;
+use crate::state::command::{Kind, Reclaimed};
+use crate::state::key::{RowKey, TAG_BLOB_LIST, TAG_UPLOAD, TAG_VERSION, decode};
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{
     BlobListRecord, BlobRecord, Bytes16, PartRecord, Record, Released, ReleasedBlob, VersionRecord,
 };
-use crate::{Result, read};
 
 /// Maximum number of blobs that one command forgets.
 const BATCH: usize = if cfg!(sim) { 7 } else { 1000 };
@@ -258,8 +259,8 @@ fn place(data_id: Bytes16, partition: u32, needed_bytes: u64) -> BlobPlace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::Name;
-    use crate::kv::{Batch, Kv, MemoryKv};
+    use crate::state::key::Name;
+    use crate::state::kv::{Batch, Kv, MemoryKv};
 
     #[test]
     fn a_job_scan_pauses_among_tombstones() {

@@ -4,17 +4,17 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use engine::io::{DiskSpace, now, run_executors};
-use engine::peer::Home;
 use engine::segment::{Config, Files};
+use engine::shard::Home;
 
 mod install;
 
 use super::*;
-use crate::apply::Change;
-use crate::command::{CreateBucket, DeleteBucket, DeleteVersion, Kind, PutVersion};
-use crate::kv::MemoryKv;
-use crate::node::{GroupConfig, Node, NodeSeed, assemble};
-use crate::record::{BlobRecord, VersionKind};
+use crate::consensus::node::{GroupConfig, Node, NodeSeed, assemble};
+use crate::state::apply::Change;
+use crate::state::command::{CreateBucket, DeleteBucket, DeleteVersion, Kind, PutVersion};
+use crate::state::kv::MemoryKv;
+use crate::state::record::{BlobRecord, VersionKind};
 
 const CORES: usize = 2;
 
@@ -94,8 +94,8 @@ fn on_a_node_with_late_cores<F>(
     F: Future<Output = ()> + 'static,
 {
     let (node, cores) = assemble(config(directory), kv).expect("assembles");
-    let seeds = cores.into_iter().zip(engine::peer::seeds(CORES)).map(Some).collect();
-    type Seeds = (Option<NodeSeed>, Vec<Option<(MetadataSeed, engine::peer::Seed)>>);
+    let seeds = cores.into_iter().zip(engine::shard::seeds(CORES)).map(Some).collect();
+    type Seeds = (Option<NodeSeed>, Vec<Option<(MetadataSeed, engine::shard::Seed)>>);
     let shared: Arc<Mutex<Seeds>> = Arc::new(Mutex::new((Some(node), seeds)));
     let home = directory.to_owned();
     run_executors(CORES, move |core| {
@@ -553,14 +553,14 @@ fn refusals_of_a_command_are_outcomes_and_a_bad_name_is_an_error() {
 
 #[test]
 fn updates_go_to_the_home_core_and_buckets_to_all() {
-    let mut updates: Vec<crate::feed::Applied> = (0..4).map(|_| Default::default()).collect();
+    let mut updates: Vec<super::feed::Applied> = (0..4).map(|_| Default::default()).collect();
     let mut changes = vec![
         Change::Bucket { name: "b".to_owned(), record: None },
         Change::Key { bucket: "b".to_owned(), key: "k".to_owned(), current: None },
     ];
     let home = home_core(partition_of(&put("k", 1)).expect("has a key"), 4);
     assert_eq!(home, home_core(partition_of_key("b", b"k"), 4), "a command's home is its key's");
-    crate::feed::distribute(&mut updates, home, &mut changes);
+    super::feed::distribute(&mut updates, home, &mut changes);
     for (core, updates) in updates.iter().enumerate() {
         assert_eq!(updates.changes.len(), if core == home { 2 } else { 1 });
     }

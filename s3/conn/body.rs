@@ -5,16 +5,15 @@
 //! straight into the buffer of the caller, within the chunks of aws-chunked too. A client that asked for `100 Continue`
 //! gets it before the first byte is awaited.
 
+use super::wire::{Moved, Wire};
+use crate::auth::sigv4::PayloadMode;
+use crate::auth::sigv4::chunks::{AwsChunked, Coding};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::Step;
 use crate::http::chunked::ChunkedDecoder;
 use crate::http::head::RequestHead;
 use crate::http::response::CONTINUE;
 use crate::limits::DISCARD_BYTES;
-use crate::sigv4::PayloadMode;
-use crate::sigv4::chunks::{AwsChunked, Coding};
-
-use super::wire::{Moved, Wire};
 
 /// The result of reading a body.
 #[derive(Debug, PartialEq, Eq)]
@@ -120,7 +119,7 @@ impl<'a> Body<'a> {
     }
 
     /// The connection it arrives on, for a keepalive in the other direction.
-    pub(super) fn wire(&mut self) -> &mut Wire {
+    pub(crate) fn wire(&mut self) -> &mut Wire {
         self.wire
     }
 
@@ -340,7 +339,7 @@ impl<'a> Body<'a> {
 }
 
 /// The error code for a wait that this server ended; `None` if the client disconnected.
-pub(super) fn wait_failed(error: &std::io::Error) -> Option<Code> {
+pub(crate) fn wait_failed(error: &std::io::Error) -> Option<Code> {
     engine::reach!("client-too-slow", error.kind() == std::io::ErrorKind::TimedOut);
     engine::reach!("client-ended-for-memory", error.kind() == std::io::ErrorKind::ResourceBusy);
     match error.kind() {

@@ -47,7 +47,7 @@ pub(crate) struct Deferral {
 }
 
 impl Deferral {
-    pub(super) fn new(service: &Rc<Service>, head: &RequestHead, request_id: &RequestId) -> Deferral {
+    pub(crate) fn new(service: &Rc<Service>, head: &RequestHead, request_id: &RequestId) -> Deferral {
         Deferral {
             service: service.clone(),
             request_id: *request_id,
@@ -136,7 +136,7 @@ impl Deferral {
     }
 
     /// Ends a reply that has begun.
-    pub(super) async fn finish(
+    pub(crate) async fn finish(
         self,
         result: S3Result<Reply>,
         resource: &[u8],
@@ -186,7 +186,7 @@ impl Deferral {
 }
 
 /// What became of a reply when its work was done.
-pub(super) enum Completion {
+pub(crate) enum Completion {
     /// It did not begin early: the result is still to be sent.
     NotBegun(S3Result<Reply>),
     /// It began early and has ended, with this error in its document; `close`: the connection must be closed.
@@ -194,5 +194,4 @@ pub(super) enum Completion {
 }
 
 #[cfg(test)]
-#[path = "deferral_tests.rs"]
 mod tests;

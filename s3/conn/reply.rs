@@ -6,13 +6,12 @@ use std::rc::Rc;
 use engine::budget::{Class, Held, Holder};
 use engine::limits::{FREE_INPUT_BYTES, SMALL_BLOB_BYTES};
 
+use super::body::wait_failed;
+use super::wire::{Moved, Wire};
 use crate::error::{Code, S3Error};
 use crate::http::response::ResponseHead;
 use crate::op::ObjectStream;
 use crate::service::{RequestId, Service};
-
-use super::body::wait_failed;
-use super::wire::{Moved, Wire};
 
 /// Bodies up to this size are sent in one write with their head.
 const ONE_WRITE_BYTES: usize = 64 << 10;
@@ -162,7 +161,7 @@ impl Reply {
 }
 
 impl Sent {
-    pub(super) fn of(written: std::io::Result<()>) -> Sent {
+    pub(crate) fn of(written: std::io::Result<()>) -> Sent {
         written.map_or_else(|error| wait_failed(&error).map_or(Sent::Lost, Sent::BrokenOff), |()| Sent::Whole)
     }
 }

@@ -11,9 +11,9 @@ use engine::budget::{Class, Demand, Held, Holder};
 use engine::io::{Stream, now, yield_now};
 use engine::limits::FREE_INPUT_BYTES;
 
-use super::deadline::Slot;
 use crate::http::head::HEAD_BYTES_MAX;
 use crate::limits::BODY_BYTES_PER_SECOND;
+use crate::service::deadline::Slot;
 
 /// The most bytes read at once while a head or framed content is awaited. They are copied, unlike content that is read
 /// straight into its place.
@@ -459,5 +459,4 @@ fn recycle(buffer: Vec<u8>) {
 }
 
 #[cfg(test)]
-#[path = "wire_tests.rs"]
 mod tests;

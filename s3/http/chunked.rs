@@ -111,8 +111,9 @@ pub(crate) fn hex_size(digits: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     /// Decodes a body given in pieces; returns the content and the number of bytes left after its end.
     fn decode(pieces: &[&[u8]]) -> Result<(Vec<u8>, usize, bool), S3Error> {

@@ -14,8 +14,8 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
+use super::uri::{self, Query};
 use crate::error::{Code, S3Error};
-use crate::uri::{self, Query};
 
 /// The longest head, request line and headers, in bytes.
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
@@ -466,5 +466,4 @@ fn decimal(text: &[u8]) -> Option<u64> {
 }
 
 #[cfg(test)]
-#[path = "head_tests.rs"]
 mod tests;

@@ -2,8 +2,12 @@
 
 pub mod chunked;
 pub mod head;
-pub mod preamble;
+pub mod proxies;
+pub mod proxy_header;
 pub mod response;
+pub mod rfc2047;
+pub mod time;
+pub mod uri;
 
 use std::ops::Range;
 

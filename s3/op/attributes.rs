@@ -2,12 +2,12 @@
 
 use super::get_object::{Found, existing_object};
 use super::{Exchange, headers};
-use crate::checksum::split_composite;
 use crate::conn::Reply;
-use crate::encryption;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::limits::LIST_KEYS_MAX;
+use crate::request::checksum::split_composite;
+use crate::request::encryption;
 use crate::xml::object::{Attributes, attributes};
 
 /// Answers GetObjectAttributes.

@@ -1,6 +1,6 @@
 //! The operations on buckets themselves, and ListBuckets.
 
-use raft::command::{CreateBucket, Kind};
+use raft::state::command::{CreateBucket, Kind};
 
 use super::listing::{limit, read_token, write_token};
 use super::{Exchange, OWNER, document, no_such_bucket, outcome};

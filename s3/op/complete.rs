@@ -4,18 +4,18 @@
 //! then, so whatever depends on it is checked here only while it is open. Apply compares the rest.
 
 use engine::hash::{self, ChecksumAlgorithm};
-use raft::command::{CompleteUpload, CompletedPart, Kind, Outcome};
-use raft::read::UploadState;
-use raft::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
+use raft::state::command::{CompleteUpload, CompletedPart, Kind, Outcome};
+use raft::state::read::UploadState;
+use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
 
 use super::document::Document;
 use super::multipart::{commit, missing_upload, upload_id};
 use super::{Exchange, document, headers};
-use crate::checksum::{self, DeclaredDigests};
 use crate::conn::Reply;
-use crate::encryption;
 use crate::error::{Code, S3Error, S3Result};
-use crate::uri;
+use crate::http::uri;
+use crate::request::checksum::{self, DeclaredDigests};
+use crate::request::encryption;
 use crate::xml;
 use crate::xml::request::{self, CompletePart};
 

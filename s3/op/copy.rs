@@ -9,24 +9,23 @@ use engine::hash::{ChecksumAlgorithm, Plan};
 use engine::io::Permit;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::Partition;
-use raft::command::Selector;
-use raft::record::{Bytes16, VersionRecord, Versioning};
+use raft::state::command::Selector;
+use raft::state::record::{Bytes16, VersionRecord, Versioning};
 
 use super::get_object::parse_version_id;
 use super::multipart::{part_number, part_partition, upload, upload_id};
 use super::receive::{NewObject, Received};
 use super::{Exchange, ObjectStream, Reclaimed, headers, no_such_bucket, receive};
-use crate::checksum;
-use crate::condition::Conditions;
 use crate::conn::Reply;
-use crate::copy_source::CopySource;
-use crate::encryption::{self, ClientKey, Opener};
 use crate::error::{Code, S3Result};
 use crate::http::response::ResponseHead;
-use crate::limits;
-use crate::meta::{self, MetadataDirective};
-use crate::range::ByteRange;
-use crate::{tags, xml};
+use crate::request::condition::Conditions;
+use crate::request::copy_source::CopySource;
+use crate::request::encryption::{self, ClientKey, Opener};
+use crate::request::meta::{self, MetadataDirective};
+use crate::request::range::ByteRange;
+use crate::request::{checksum, tags};
+use crate::{limits, xml};
 
 /// How far the time in a reserved version id lies ahead, so that writes during the copy get lower ids.
 const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;

@@ -3,17 +3,17 @@
 use std::rc::Rc;
 
 use engine::io::{self, Semaphore};
-use raft::command::{DeleteVersion, Kind, Outcome, Precondition, Selector};
-use raft::record::public_id;
+use raft::state::command::{DeleteVersion, Kind, Outcome, Precondition, Selector};
+use raft::state::record::public_id;
 
 use super::get_object::{parse_version_id, version_selector};
 use super::locking::{self, BYPASS};
 use super::{Exchange, document, headers, no_such_bucket, outcome};
-use crate::access::{self, Principal, Resource};
-use crate::checksum::DeclaredDigests;
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
-use crate::name::BucketName;
+use crate::iam::access::{self, Principal, Resource};
+use crate::request::checksum::DeclaredDigests;
+use crate::request::name::BucketName;
 use crate::service::Service;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};

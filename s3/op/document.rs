@@ -9,11 +9,11 @@ use engine::limits::SMALL_BLOB_BYTES;
 
 use super::Exchange;
 use super::receive::check;
-use crate::checksum::DeclaredDigests;
+use crate::auth::sigv4::PayloadMode;
 use crate::conn::Piece;
 use crate::error::{Code, S3Result};
 use crate::limits;
-use crate::sigv4::PayloadMode;
+use crate::request::checksum::DeclaredDigests;
 
 /// The initial buffer of a document, bytes; it doubles as the document arrives.
 const FIRST_BYTES: usize = 16 << 10;

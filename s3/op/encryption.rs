@@ -4,7 +4,7 @@
 //! what is the case, and agree to nothing else. The bucket only remembers that it was configured, since an object may then
 //! be copied onto itself.
 
-use raft::command::Setting;
+use raft::state::command::Setting;
 
 use super::{Exchange, document};
 use crate::conn::Reply;

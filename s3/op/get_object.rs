@@ -5,25 +5,24 @@ use std::sync::Arc;
 
 use engine::ids::DataId;
 use engine::limits::HOT_BLOB_BYTES;
-use engine::peer::{ByteStore, LocatedShard};
-use raft::command::Selector;
+use engine::shard::{ByteStore, LocatedShard};
 use raft::metadata::Resolved;
-use raft::record::{Bytes16, ObjectHeaders, VersionRecord};
+use raft::state::command::Selector;
+use raft::state::record::{Bytes16, ObjectHeaders, VersionRecord};
 
 use super::{Exchange, ObjectStream, Reclaimed, headers, no_such_bucket};
-use crate::checksum;
-use crate::condition::{Conditions, if_range_holds};
 use crate::conn::{Reply, ReplyBody};
-use crate::encryption::{self, ClientKey, Opener};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
-use crate::meta::{self, Overrides};
-use crate::object_lock;
-use crate::part_number::PartNumber;
-use crate::range::{ByteRange, Extent};
-use crate::time::http_date_string;
-use crate::uri::Query;
+use crate::http::time::http_date_string;
+use crate::http::uri::Query;
+use crate::request::condition::{Conditions, if_range_holds};
+use crate::request::encryption::{self, ClientKey, Opener};
+use crate::request::meta::{self, Overrides};
+use crate::request::part_number::PartNumber;
+use crate::request::range::{ByteRange, Extent};
+use crate::request::{checksum, object_lock};
 
 /// Answers GetObject.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {

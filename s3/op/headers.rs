@@ -1,14 +1,14 @@
 //! Translates between the headers of requests and responses and stored records.
 
 use engine::hash::Checksum;
-use raft::command::Precondition;
-use raft::record::{VersionRecord, Versioning};
+use raft::state::command::Precondition;
+use raft::state::record::{VersionRecord, Versioning};
 
 use super::Exchange;
-use crate::checksum;
-use crate::condition::Conditions;
 use crate::error::S3Result;
 use crate::http::response::ResponseHead;
+use crate::request::checksum;
+use crate::request::condition::Conditions;
 use crate::xml;
 
 /// The version id that a reader is told: `null` for what was written while its bucket kept no versions, and none if

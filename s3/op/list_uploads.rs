@@ -1,14 +1,14 @@
 //! ListMultipartUploads and ListParts (AWS, "ListMultipartUploads", "ListParts").
 
-use raft::record::Bytes16;
+use raft::state::record::Bytes16;
 
 use super::listing::{ListRequest, limit, url_encoding};
 use super::multipart::{missing_upload, upload_id};
 use super::{Exchange, OWNER};
 use crate::conn::Reply;
-use crate::encryption;
 use crate::error::{Code, S3Result};
 use crate::limits::LIST_KEYS_MAX;
+use crate::request::encryption;
 use crate::xml::multipart;
 
 /// Answers ListMultipartUploads.

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use raft::metadata::ListQuery;
 
 use crate::error::{Code, S3Result};
+use crate::http::uri::Query;
 use crate::limits::LIST_KEYS_MAX;
-use crate::uri::Query;
 use crate::xml::list;
 use crate::xml::write::is_xml_char;
 
@@ -86,12 +86,12 @@ pub(super) fn url_encoding(query: &Query<'_>) -> S3Result<bool> {
 
 /// Encodes a continuation token: the start of the next page, opaque to clients.
 pub(super) fn write_token(marker: &str) -> String {
-    crate::checksum::base64_encode(marker.as_bytes())
+    crate::request::checksum::base64_encode(marker.as_bytes())
 }
 
 /// Decodes a continuation token.
 pub(super) fn read_token(token: &str) -> S3Result<String> {
-    crate::checksum::base64_decode(token.as_bytes())
+    crate::request::checksum::base64_decode(token.as_bytes())
         .and_then(|bytes| String::from_utf8(bytes).ok())
         .filter(|marker| !marker.is_empty())
         .ok_or_else(|| {

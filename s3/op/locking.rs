@@ -1,15 +1,15 @@
 //! The operations of Object Lock (AWS, "PutObjectLockConfiguration", "PutObjectRetention", "PutObjectLegalHold" and those that
 //! read what these set). Apply enforces what they set.
 
-use raft::command::{ChangeRetention, Setting, VersionChange};
-use raft::record::ObjectLock;
+use raft::state::command::{ChangeRetention, Setting, VersionChange};
+use raft::state::record::ObjectLock;
 
 use super::get_object::existing_object;
 use super::{Exchange, document};
-use crate::access::{self, Resource};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
-use crate::object_lock::{check_until, missing};
+use crate::iam::access::{self, Resource};
+use crate::request::object_lock::{check_until, missing};
 use crate::xml::object_lock as xml;
 
 /// Answers GetObjectLockConfiguration.

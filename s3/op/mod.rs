@@ -1,7 +1,7 @@
 //! The S3 operations, one file per group. A handler runs straight down: parse, check, act, respond.
 //!
 //! A handler is given an [`Exchange`]: a request whose signature has been verified and whose bucket and key are
-//! well-formed. [`crate::conn`] sends the reply that it returns.
+//! well-formed. [`crate::server`] sends the reply that it returns.
 
 mod acl;
 mod attributes;
@@ -24,7 +24,6 @@ mod outcome;
 mod put_object;
 mod receive;
 mod refused;
-mod stream;
 mod tagging;
 mod unconfigured;
 mod versioning;
@@ -38,26 +37,23 @@ use std::task::Poll;
 use engine::budget::Holder;
 use engine::io;
 use engine::placement::{self, Partition};
-use raft::command::{ChangeBucket, ChangeVersion, Kind, Outcome, Selector, Setting, VersionChange};
-use raft::record::{BucketRecord, ObjectLock, VersionRecord};
+use raft::state::command::{ChangeBucket, ChangeVersion, Kind, Outcome, Selector, Setting, VersionChange};
+use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
 
-use crate::access::{self, Principal, Resource};
+use crate::auth::sigv4::PayloadMode;
+pub(crate) use crate::conn::ObjectStream;
+use crate::conn::object_stream::Reclaimed;
 use crate::conn::{Body, Deferral, Reply};
-use crate::encryption as sse;
-use crate::encryption::{ClientKey, KeyHeaders};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
-use crate::meta;
-use crate::name::{BucketName, ObjectKey};
-use crate::object_lock;
+use crate::iam::access::{self, Principal, Resource};
 use crate::operation::{Operation, operations};
+use crate::request::encryption::{ClientKey, KeyHeaders};
+use crate::request::name::{BucketName, ObjectKey};
+use crate::request::{encryption as sse, meta, object_lock};
 use crate::route::Route;
 use crate::service::Service;
-use crate::sigv4::PayloadMode;
 use crate::xml::Owner;
-
-pub(crate) use stream::ObjectStream;
-use stream::Reclaimed;
 
 /// A request while its handler runs.
 pub(crate) struct Exchange<'r, 'w> {

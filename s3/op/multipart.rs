@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use engine::placement::{self, Partition};
-use raft::command::{AbortUpload, CreateUpload, Kind, Outcome, Precondition};
-use raft::record::{Bytes16, ChecksumSpec, UploadRecord};
+use raft::state::command::{AbortUpload, CreateUpload, Kind, Outcome, Precondition};
+use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
 
 use super::{Exchange, headers, receive};
-use crate::checksum;
 use crate::conn::Reply;
-use crate::encryption::{self, ClientKey};
 use crate::error::{Code, S3Error, S3Result};
-use crate::part_number::PartNumber;
-use crate::{meta, tags, xml};
+use crate::request::encryption::{self, ClientKey};
+use crate::request::part_number::PartNumber;
+use crate::request::{checksum, meta, tags};
+use crate::xml;
 
 /// Answers CreateMultipartUpload.
 pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {

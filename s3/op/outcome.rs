@@ -1,9 +1,9 @@
 //! Translates outcomes and failures of the lower layers to S3 errors: one table for outcomes, one for failures.
 
-use raft::command::Outcome;
+use raft::state::command::Outcome;
 
 use crate::error::{Code, S3Error, S3Result};
-use crate::object_lock;
+use crate::request::object_lock;
 
 /// Turns the outcome of a refused command into an error.
 pub(super) fn accepted(outcome: Outcome) -> S3Result<Outcome> {

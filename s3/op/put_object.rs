@@ -2,10 +2,9 @@
 
 use super::receive::NewObject;
 use super::{Exchange, headers, receive};
-use crate::checksum;
 use crate::conn::Reply;
 use crate::error::S3Result;
-use crate::{encryption, meta, tags};
+use crate::request::{checksum, encryption, meta, tags};
 
 /// Answers PutObject.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {

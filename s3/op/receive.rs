@@ -2,25 +2,25 @@
 
 use std::sync::Arc;
 
+use engine::blob::write::{BlobWriter, Finished};
 use engine::hash::{self, ChecksumAlgorithm, ChecksumState, Digests, Plan};
 use engine::io;
 use engine::placement::Partition;
-use engine::write::{BlobWriter, Finished};
-use raft::command::{Kind, Outcome, Precondition, PutPart, PutVersion};
-use raft::record::{
+use raft::state::command::{Kind, Outcome, Precondition, PutPart, PutVersion};
+use raft::state::record::{
     BlobRecord, Bytes16, Checksum, ChecksumType, ObjectHeaders, ObjectLock, PartRecord, Tags, VersionKind,
     VersionRecord, WrappedKey,
 };
 
 use super::Exchange;
-use crate::checksum::{self, DeclaredDigests};
+use crate::auth::sigv4::PayloadMode;
 use crate::conn::Piece;
-use crate::encryption::{ClientKey, new_blob_key, rewrap};
 use crate::error::{Code, S3Error, S3Result};
 use crate::limits;
 use crate::operation::Operation;
-use crate::part_number::PartNumber;
-use crate::sigv4::PayloadMode;
+use crate::request::checksum::{self, DeclaredDigests};
+use crate::request::encryption::{ClientKey, new_blob_key, rewrap};
+use crate::request::part_number::PartNumber;
 
 /// A blob whose bytes have all arrived.
 pub(super) struct Received {
@@ -318,5 +318,4 @@ async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: Kind) -> S3
 }
 
 #[cfg(test)]
-#[path = "receive_tests.rs"]
 mod tests;

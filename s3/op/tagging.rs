@@ -1,13 +1,13 @@
 //! The tags of objects and buckets (AWS, "PutObjectTagging", "PutBucketTagging" and those beside them).
 
-use raft::command::{Setting, VersionChange};
-use raft::record::{Tag, Tags};
+use raft::state::command::{Setting, VersionChange};
+use raft::state::record::{Tag, Tags};
 
 use super::get_object::{Found, existing_object};
 use super::{Exchange, document};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
-use crate::tags::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX};
+use crate::request::tags::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX};
 use crate::xml;
 
 fn all(tags: Option<&Tags>) -> &[Tag] {

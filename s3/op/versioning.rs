@@ -1,7 +1,7 @@
 //! GetBucketVersioning and PutBucketVersioning (AWS, "GetBucketVersioning", "PutBucketVersioning").
 
-use raft::command::Setting;
-use raft::record::Versioning;
+use raft::state::command::Setting;
+use raft::state::record::Versioning;
 
 use super::{Exchange, document};
 use crate::conn::Reply;

@@ -104,8 +104,9 @@ async fn grant(elements: &mut Elements<'_>) -> Result<(String, String), S3Error>
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures_lite::future::block_on;
+
+    use super::*;
 
     const ME: Owner<'static> = Owner { id: "me", account_id: "1" };
 

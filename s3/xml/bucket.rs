@@ -1,6 +1,6 @@
 //! The settings of a bucket, as responses show them.
 
-use raft::record::Versioning;
+use raft::state::record::Versioning;
 
 use super::write::Xml;
 

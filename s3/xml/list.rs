@@ -2,8 +2,8 @@
 //!
 //! Each function takes the request parameters that the response echoes, and the page.
 
-use raft::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
-use raft::record::{BucketRecord, VersionRecord};
+use raft::state::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
+use raft::state::record::{BucketRecord, VersionRecord};
 
 use super::write::Xml;
 use super::{Owner, write_spec, write_storage_class};
@@ -100,7 +100,7 @@ fn objects(xml: &mut Xml<'_>, url: bool, owner: Option<Owner<'_>>, found: &[List
         xml.key("Key", key, url);
         xml.time("LastModified", version.modified_ms);
         xml.etag(&version.etag());
-        write_spec(version.checksum.as_ref().map(raft::record::Checksum::spec), xml);
+        write_spec(version.checksum.as_ref().map(raft::state::record::Checksum::spec), xml);
         xml.number("Size", version.size);
         if let Some(owner) = owner {
             owner.write("Owner", xml);
@@ -199,7 +199,7 @@ pub fn versions(
 /// Writes the fields that describe a version's bytes.
 fn write_bytes(version: &VersionRecord, xml: &mut Xml<'_>) {
     xml.etag(&version.etag());
-    write_spec(version.checksum.as_ref().map(raft::record::Checksum::spec), xml);
+    write_spec(version.checksum.as_ref().map(raft::state::record::Checksum::spec), xml);
     xml.number("Size", version.size);
     write_storage_class(version.storage_class.as_deref(), xml);
 }

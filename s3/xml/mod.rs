@@ -3,9 +3,9 @@
 //! [`object_lock`] and [`tags`] have both.
 
 use engine::hash::ChecksumAlgorithm;
-use raft::record::{ChecksumSpec, ChecksumType};
+use raft::state::record::{ChecksumSpec, ChecksumType};
 
-use crate::checksum;
+use crate::request::checksum;
 
 pub mod acl;
 pub mod bucket;
@@ -74,5 +74,4 @@ fn write_storage_class(class: Option<&str>, xml: &mut write::Xml<'_>) {
 }
 
 #[cfg(test)]
-#[path = "answers_tests.rs"]
 mod tests;

@@ -1,13 +1,13 @@
 //! The responses of the multipart operations.
 
 use engine::hash::{self, ChecksumAlgorithm};
-use raft::list::{Page, PartsPage};
-use raft::record::{Bytes16, UploadRecord};
+use raft::state::list::{Page, PartsPage};
+use raft::state::record::{Bytes16, UploadRecord};
 
 use super::list::{ListEcho, entries};
 use super::write::Xml;
 use super::{Checksum, Owner, write_spec, write_storage_class};
-use crate::checksum;
+use crate::request::checksum;
 
 /// Appends `InitiateMultipartUploadResult`.
 pub fn initiated(bucket: &str, key: &str, upload_id: &str, out: &mut Vec<u8>) {

@@ -1,11 +1,11 @@
 //! The responses of CopyObject, GetObjectAttributes and DeleteObjects.
 
-use raft::record::VersionRecord;
+use raft::state::record::VersionRecord;
 
 use super::write::Xml;
 use super::{Checksum, write_storage_class};
-use crate::checksum;
 use crate::error::S3Error;
+use crate::request::checksum;
 
 /// Appends `CopyObjectResult`.
 pub fn copied(etag: &str, modified_ms: u64, checksum: Option<&Checksum>, out: &mut Vec<u8>) {

@@ -1,14 +1,14 @@
 //! The documents of Object Lock: `ObjectLockConfiguration`, `Retention` and `LegalHold`.
 
-use raft::record::{BucketLock, DefaultRetention, Retention};
+use raft::state::record::{BucketLock, DefaultRetention, Retention};
 
 use super::parse::{Elements, malformed};
 use super::request::{once, sized};
 use super::write::Xml;
 use crate::error::{Code, S3Error};
+use crate::http::time::parse_iso8601_ms;
 use crate::limits::SETTING_XML_BYTES_MAX;
-use crate::object_lock::{hold_name, mode_name, mode_named};
-use crate::time::parse_iso8601_ms;
+use crate::request::object_lock::{hold_name, mode_name, mode_named};
 
 /// The longest default retention, days and years (AWS, "Configuring S3 Object Lock").
 const DAYS_MAX: i64 = 36_500;
@@ -151,9 +151,10 @@ pub fn write_legal_hold(on: bool, out: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures_lite::future::block_on;
-    use raft::record::LockMode;
+    use raft::state::record::LockMode;
+
+    use super::*;
 
     fn written(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
         let mut out = Vec::new();

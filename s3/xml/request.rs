@@ -5,17 +5,16 @@
 //! does not support is NotImplemented; content that S3 does not allow is MalformedXML. Nothing is skipped.
 
 use engine::hash::Checksum;
-use raft::record::Tags;
+use raft::state::record::Tags;
 
 use super::parse::{Elements, malformed};
-use crate::checksum;
 use crate::error::{Code, S3Error};
 use crate::limits::{
     DELETE_OBJECTS_MAX, DELETE_XML_BYTES_MAX, PART_NUMBER_MAX, SETTING_XML_BYTES_MAX, XML_BODY_BYTES_MAX,
 };
-use crate::name::ObjectKey;
-use crate::part_number::PartNumber;
-use crate::tags;
+use crate::request::name::ObjectKey;
+use crate::request::part_number::PartNumber;
+use crate::request::{checksum, tags};
 
 pub(super) fn sized(document: &[u8], max: usize) -> Result<Elements<'_>, S3Error> {
     if document.len() > max {
@@ -226,11 +225,10 @@ fn unquoted(etag: &str) -> String {
 }
 
 fn date(text: &str) -> Option<u64> {
-    crate::time::parse_iso8601_ms(text.as_bytes())
+    crate::http::time::parse_iso8601_ms(text.as_bytes())
         .map(|ms| ms / 1000)
-        .or_else(|| crate::time::parse_http_date(text.as_bytes()))
+        .or_else(|| crate::http::time::parse_http_date(text.as_bytes()))
 }
 
 #[cfg(test)]
-#[path = "request_tests.rs"]
 mod tests;

@@ -1,13 +1,13 @@
 //! `Tagging`: the tags of an object or a bucket.
 
-use raft::record::{Tag, Tags};
+use raft::state::record::{Tag, Tags};
 
 use super::parse::{Elements, malformed};
 use super::request::{once, sized};
 use super::write::Xml;
 use crate::error::S3Error;
 use crate::limits::SETTING_XML_BYTES_MAX;
-use crate::tags;
+use crate::request::tags;
 
 /// Parses `Tagging`, of which there may be `max` tags.
 pub async fn parse(document: &[u8], max: usize) -> Result<Tags, S3Error> {

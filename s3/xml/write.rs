@@ -71,7 +71,7 @@ impl<'a> Xml<'a> {
     /// Writes an element that contains a time in milliseconds.
     pub fn time(&mut self, name: &str, unix_ms: u64) {
         self.open(name);
-        self.out.extend_from_slice(&crate::time::iso8601_ms(unix_ms));
+        self.out.extend_from_slice(&crate::http::time::iso8601_ms(unix_ms));
         self.close(name);
     }
 
@@ -86,7 +86,7 @@ impl<'a> Xml<'a> {
     pub fn key(&mut self, name: &str, key: &str, url: bool) {
         self.open(name);
         if url {
-            crate::uri::encode_into(key.as_bytes(), crate::uri::Set::ListEncoding, self.out);
+            crate::http::uri::encode_into(key.as_bytes(), crate::http::uri::Set::ListEncoding, self.out);
         } else {
             escape(key, self.out);
         }

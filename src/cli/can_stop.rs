@@ -1,12 +1,13 @@
 //! `hamster can-stop`: whether a node can be stopped, for an upgrade say, without anybody noticing.
 
+use std::path::PathBuf;
+
 use super::{Out, say};
+use crate::admin::status::{Member, Status};
 use crate::cluster::{Kind, client};
 use crate::config;
 use crate::error::{Error, Result};
-use crate::redundancy::{Dependents, DependentsCall};
-use crate::status::{Member, Status};
-use std::path::PathBuf;
+use crate::jobs::redundancy::{Dependents, DependentsCall};
 
 /// The flags of `can-stop`.
 #[derive(clap::Args)]

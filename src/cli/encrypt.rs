@@ -1,11 +1,12 @@
 //! `hamster encrypt`: from then on, the cluster encrypts every new object.
 
+use std::path::PathBuf;
+
 use super::{Out, say};
+use crate::admin::status::Encryption;
 use crate::cluster::{EncryptionCall, Kind, client};
 use crate::config;
 use crate::error::Result;
-use crate::status::Encryption;
-use std::path::PathBuf;
 
 /// The flags of `encrypt`.
 #[derive(clap::Args)]

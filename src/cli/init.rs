@@ -1,12 +1,13 @@
 //! `hamster init`: founds a one-node cluster.
 
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
 use super::{Out, say};
 use crate::config::{self, parse_address, parse_bytes};
 use crate::data_dir::DataDir;
 use crate::error::Result;
 use crate::identity::{self, NodeRecord};
-use std::net::SocketAddr;
-use std::path::PathBuf;
 
 /// The flags of `init`.
 #[derive(clap::Args)]

@@ -1,16 +1,18 @@
 //! `hamster join`: makes a new node a member of a cluster.
 
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use engine::ids::NodeId;
+
 use super::init::Labels;
 use super::{Out, say};
 use crate::cluster::joining;
 use crate::config::{self, parse_address};
 use crate::data_dir::DataDir;
+use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
-use crate::files::{self, Secrecy};
 use crate::identity::Token;
-use engine::ids::NodeId;
-use std::net::SocketAddr;
-use std::path::PathBuf;
 
 /// The sources of a join token.
 #[derive(clap::Args)]
@@ -29,7 +31,9 @@ impl TokenFlags {
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => return Ok(Some(token.clone())),
             (None, Some(path)) => Some(files::read_secret_text(path, Secrecy::Public)?),
-            (None, None) => crate::credentials::one_of(&super::environment::environment, "HAMSTER_TOKEN")?,
+            (None, None) => {
+                crate::config::credentials::one_of(&super::environment::environment, "HAMSTER_TOKEN")?
+            }
         };
         Ok(token.map(|token| token.trim().to_owned()))
     }

@@ -1,7 +1,8 @@
 //! The flags that name the master keys of a node.
 
-use crate::keys::KeySource;
 use std::path::PathBuf;
+
+use crate::config::master_keys::KeySource;
 
 /// See the fields.
 #[derive(clap::Args)]

@@ -1,10 +1,11 @@
 //! `hamster metrics`: prints a running node's metrics, fetched over the cluster port.
 
+use std::path::PathBuf;
+
 use super::{Out, say};
 use crate::cluster::{Kind, MetricsReply, client};
 use crate::config;
 use crate::error::Result;
-use std::path::PathBuf;
 
 /// The flags of `metrics`.
 #[derive(clap::Args)]

@@ -17,11 +17,13 @@ mod status;
 mod token;
 mod tune;
 
-use crate::error::{Error, Result};
-use clap::{ArgMatches, Args, Command, FromArgMatches};
 use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
+
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+
+use crate::error::{Error, Result};
 
 /// Where a verb writes its output.
 pub type Out<'a> = &'a mut dyn Write;

@@ -2,16 +2,17 @@
 //!
 //! A second run keeps the credential and the data.
 
+use std::io::Write;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
 use super::environment::environment;
 use super::{Out, init, serve};
 use crate::config;
-use crate::credentials::{self, Credentials};
+use crate::config::credentials::{self, Credentials};
 use crate::data_dir::{Addresses, DataDir};
 use crate::error::{Error, Result};
 use crate::identity::{self, NodeRecord};
-use crate::{node, startup};
-use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use crate::node::{self, startup};
 
 /// The flags of `quickstart`.
 #[derive(clap::Args)]
@@ -25,7 +26,7 @@ pub struct Flags {
 }
 
 fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
-    let valid = s3::name::BucketName::parse(name).map(|_| name.to_owned());
+    let valid = s3::request::name::BucketName::parse(name).map(|_| name.to_owned());
     valid.map_err(|_| "a bucket name has 3 to 63 lowercase letters, digits, dots and hyphens")
 }
 
@@ -102,8 +103,9 @@ fn dialled(address: SocketAddr) -> SocketAddr {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use zeroize::Zeroizing;
+
+    use super::*;
 
     #[test]
     fn what_is_printed_can_be_pasted_into_a_shell() {

@@ -1,13 +1,14 @@
 //! `hamster rotate-key`: replaces the master key of the cluster.
 
-use super::{Out, say};
-use crate::cluster::{EncryptionCall, Kind, client};
-use crate::config;
-use crate::error::Result;
-use crate::status::{Encryption, Status};
 use std::path::PathBuf;
 use std::thread::park_timeout;
 use std::time::Duration;
+
+use super::{Out, say};
+use crate::admin::status::{Encryption, Status};
+use crate::cluster::{EncryptionCall, Kind, client};
+use crate::config;
+use crate::error::Result;
 
 /// Pause between two looks at how far the rotation is.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -1,25 +1,30 @@
 //! `hamster serve`: runs a node until SIGTERM.
 
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use engine::ids::NodeId;
+use s3::http::proxies::{Cidr, Proxies};
+use s3::service::Settings;
+
 use super::environment::environment;
 use super::init::Labels;
 use super::join::TokenFlags;
 use super::keys::KeyFlags;
 use super::{Out, say};
 use crate::cluster::joining::join;
-use crate::config::{self, AccessLog, Config, IoMode, LogForm, TlsFiles, parse_address, parse_cores};
-use crate::cpus::{self, CpuList};
-use crate::credentials;
+use crate::config::cpus::{self, CpuList};
+use crate::config::{
+    self, AccessLog, Config, IoMode, LogForm, TlsFiles, credentials, parse_address, parse_cores,
+};
 use crate::data_dir::{Addresses, DataDir};
 use crate::error::{Error, Result};
+use crate::identity;
 use crate::identity::{NodeRecord, Token};
-use crate::{event_log, identity, node, startup};
-use engine::ids::NodeId;
-use s3::proxies::{Cidr, Proxies};
-use s3::service::Settings;
-use std::io::Write;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use crate::node::{self, startup};
+use crate::telemetry::event_log;
 
 /// The flags of `serve`.
 #[derive(clap::Args)]

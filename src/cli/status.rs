@@ -1,11 +1,12 @@
 //! `hamster status`: prints a running node's status, fetched over the cluster port.
 
+use std::path::PathBuf;
+
 use super::{Out, say};
+use crate::admin::status::{self, Status};
 use crate::cluster::{Kind, client};
 use crate::config;
 use crate::error::{Error, Result};
-use crate::status::{self, Status};
-use std::path::PathBuf;
 
 /// The flags of `status`.
 #[derive(clap::Args)]

@@ -1,12 +1,13 @@
 //! `hamster token`: makes a token with which one node can join. The node need not run.
 
+use std::path::PathBuf;
+use std::time::Duration;
+
 use super::{Out, say};
 use crate::cluster::client::dialled;
 use crate::error::{Result, note};
 use crate::identity::{self, Token};
 use crate::{config, data_dir};
-use std::path::PathBuf;
-use std::time::Duration;
 
 /// The flags of `token`.
 #[derive(clap::Args)]

@@ -1,11 +1,12 @@
 //! `hamster tune`: changes settings of a running node, fetched and sent over the cluster port.
 
+use std::path::PathBuf;
+
 use super::{Out, say};
+use crate::admin::status::bytes;
 use crate::cluster::{Kind, Tuning, client};
 use crate::config;
 use crate::error::Result;
-use crate::status::bytes;
-use std::path::PathBuf;
 
 /// The flags of `tune`.
 #[derive(clap::Args)]

@@ -3,19 +3,21 @@
 //! Whether it becomes a member is left to [`Admit`]. Before that, all that can be checked is checked, and nothing is
 //! spent; after it, the node gets its certificate.
 
-use super::server::Answers;
-use super::tls::ClusterKeys;
-use crate::identity::{self, NodeRecord, Token};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
 use engine::ids::NodeId;
 use engine::io::{timeout, unix_ms};
 use futures_lite::future::BoxedLocal;
 use jiff::SignedDuration;
 use prost::Message;
-use raft::record::{Member, MemberRecord};
+use raft::state::record::{Member, MemberRecord};
 use rcgen::{PublicKey, PublicKeyData};
-use std::collections::BTreeMap;
-use std::rc::Rc;
-use std::time::Duration;
+
+use super::server::Answers;
+use super::tls::ClusterKeys;
+use crate::identity::{self, NodeRecord, Token};
 
 /// How long the cluster may take to admit a node.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -129,7 +131,7 @@ pub async fn admit(call: &[u8], keys: &ClusterKeys, answers: &Answers) -> Result
     let node = candidate.node;
     let admit =
         answers.admit.as_ref().ok_or("this node takes in no others yet: run a newer hamster there")?;
-    let scan = candidate.replaces.map_or(Duration::ZERO, |_| crate::redundancy::SCAN_TIMEOUT);
+    let scan = candidate.replaces.map_or(Duration::ZERO, |_| crate::jobs::redundancy::SCAN_TIMEOUT);
     let admission = timeout(ADMISSION_TIMEOUT + scan, admit(candidate)).await;
     let admission = admission.map_err(|_| "the cluster did not decide in time: ask again")??;
     Ok(Joined {

@@ -1,19 +1,21 @@
 //! Calls from the commands of this binary: a blocking connection to one node.
 
-use super::{Hello, Kind, PURPOSE_CONTROL, REPLY_BYTES_MAX, decode_reply, encode, tls};
-use crate::error::{Error, Result};
-use crate::identity::Identity;
-use crate::{data_dir, identity};
-use engine::ids::NodeId;
-use engine::io::{Instant, now};
-use engine::peer::wire::{HEAD_BYTES, Head};
-use prost::Message;
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+
+use engine::ids::NodeId;
+use engine::io::{Instant, now};
+use engine::transport::wire::{HEAD_BYTES, Head};
+use prost::Message;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+
+use super::{Hello, Kind, PURPOSE_CONTROL, REPLY_BYTES_MAX, decode_reply, encode, tls};
+use crate::error::{Error, Result};
+use crate::identity::Identity;
+use crate::{data_dir, identity};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the handshake and all answers may take together.
@@ -132,7 +134,7 @@ impl Connection {
 
     /// Extends the deadline for a call that scans all metadata.
     pub fn wait_for_scan(&mut self) {
-        self.0.sock.until = now() + ANSWERS_TIMEOUT + crate::redundancy::SCAN_TIMEOUT;
+        self.0.sock.until = now() + ANSWERS_TIMEOUT + crate::jobs::redundancy::SCAN_TIMEOUT;
     }
 
     /// Sends a call and returns the answer.

@@ -1,18 +1,20 @@
 //! A node that joins: it asks the member that its token names, and becomes a member itself.
 
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use engine::ids::NodeId;
+use engine::io::{now, unix_ms};
+
 use super::admission::{Join, Joined};
 use super::client::{Connection, Socket, dial};
 use super::{Kind, encode, tls};
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
 use crate::identity::{Applicant, NodeRecord, Token, fingerprint};
-use crate::tls::certificates;
-use engine::ids::NodeId;
-use engine::io::{now, unix_ms};
-use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::thread::park_timeout;
-use std::time::Duration;
+use crate::net::tls::certificates;
 
 /// How long the node that a token names may take to start: operators often start several at once.
 const STARTS_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });

@@ -1,16 +1,18 @@
 //! Connections to other members, for those who have something to say to them.
 
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::ids::NodeId;
+use engine::io::{Stream, resolve};
+use engine::transport::wire;
+use raft::state::record::MemberRecord;
+
 use super::server::in_time;
 use super::tls::{self, ClusterKeys};
 use super::{CALL_BYTES_MAX, Hello, Kind, decode_reply, encode};
 use crate::identity::NodeRecord;
-use engine::ids::NodeId;
-use engine::io::{Stream, resolve};
-use engine::peer::wire;
-use raft::record::MemberRecord;
-use std::io;
-use std::sync::Arc;
-use std::time::Duration;
 
 /// How long a member may take to answer the hello.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,29 +1,22 @@
-//! The cluster port: [messages](engine::peer::wire) over mutual TLS 1.3, whose bodies are protobuf messages.
+//! The cluster port: [messages](engine::transport::wire) over mutual TLS 1.3, whose bodies are protobuf messages.
 //!
 //! A member's connection begins with a hello that names the cluster, the node and the connection's purpose. Control calls
 //! are answered one after the other; what follows on connections for other purposes is left to those who use them.
 //!
 //! A node that is no member yet has no certificate. All it can do is to ask for one, once per connection ([`admission`]).
 
-#[cfg(not(fuzzing))]
 pub mod admission;
-#[cfg(not(fuzzing))]
 pub mod client;
-#[cfg(not(fuzzing))]
 pub mod joining;
-#[cfg(not(fuzzing))]
 pub mod members;
-#[cfg(not(fuzzing))]
-pub mod neighbours;
-#[cfg(not(fuzzing))]
+pub mod peer_pool;
 mod roster;
-#[cfg(not(fuzzing))]
 pub mod server;
-#[cfg(not(fuzzing))]
 pub mod tls;
 
-use engine::peer::wire::{self, Fault};
 use std::io;
+
+use engine::transport::wire::{self, Fault};
 
 /// The longest body of a call.
 pub const CALL_BYTES_MAX: usize = 64 * 1024;
@@ -40,7 +33,7 @@ pub enum Kind {
     Refusal = 2,
     /// Asks for the node's status: [`StatusCall`].
     Status = 3,
-    /// [`crate::status::Status`].
+    /// [`crate::admin::status::Status`].
     StatusReply = 4,
     /// Asks for the node's metrics: an empty body.
     Metrics = 5,
@@ -56,11 +49,11 @@ pub enum Kind {
     Tuned = 10,
     /// Begins to encrypt, or to change the master key: [`EncryptionCall`].
     ChangeEncryption = 11,
-    /// [`crate::status::Encryption`].
+    /// [`crate::admin::status::Encryption`].
     EncryptionReply = 12,
-    /// Asks which blobs depend on a node: [`crate::redundancy::DependentsCall`].
+    /// Asks which blobs depend on a node: [`crate::jobs::redundancy::DependentsCall`].
     Dependents = 13,
-    /// [`crate::redundancy::Dependents`].
+    /// [`crate::jobs::redundancy::Dependents`].
     DependentsReply = 14,
 }
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use engine::ids::NodeId;
-use raft::record::{MemberRecord, MemberState};
+use raft::state::record::{MemberRecord, MemberState};
 
 /// The refusal that a removed node gets.
 pub const REMOVED: &str = "this node was removed from the cluster: join with a new data directory";

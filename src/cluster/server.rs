@@ -1,26 +1,28 @@
 //! The server of control calls: one task per connection, on the core that accepted it.
 
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use engine::ids::NodeId;
+use engine::io::{Listener, Stream, timeout};
+use engine::transport::wire::{self, Fault};
+use futures_lite::future::BoxedLocal;
+use prost::Message;
+
 use super::admission::{self, Admit};
 use super::tls::{self, ClusterKeys};
 use super::{
     CALL_BYTES_MAX, EncryptionCall, Hello, Kind, MetricsReply, PURPOSE_BYTES, PURPOSE_CONTROL, PURPOSE_RAFT,
     Refusal, StatusCall, Tuning, encode,
 };
-use crate::accept::{Slot, accept};
+use crate::admin::status;
 use crate::identity::NodeRecord;
-use crate::metrics::{self, Board};
-use crate::redundancy::{DependentsCall, Scanner};
-use crate::status;
-use engine::ids::NodeId;
-use engine::io::{Listener, Stream, timeout};
-use engine::peer::wire::{self, Fault};
-use futures_lite::future::BoxedLocal;
-use prost::Message;
-use std::io;
-use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use crate::jobs::redundancy::{DependentsCall, Scanner};
+use crate::net::accept::{Slot, accept};
+use crate::telemetry::metrics::{self, Board};
 
 /// The time limit of a handshake, a hello, and each reply.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);

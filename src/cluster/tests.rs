@@ -1,18 +1,3 @@
-use super::admission::{Admission, Admit, Candidate, Join};
-use super::client::call_at;
-use super::joining::join;
-use super::members::Members;
-use super::server::{Answers, Attend, serve_cluster};
-use super::tls::{ClusterKeys, joining_client};
-use super::*;
-use crate::data_dir::DataDir;
-use crate::error::Result;
-use crate::identity::{self, Identity, NodeRecord, Token};
-use crate::metrics::{Board, CoreStats};
-use crate::status::Status;
-use engine::ids::NodeId;
-use engine::io::{Listener, Stream, block_on, spawn, spawn_thread};
-use raft::record::{Member, MemberRecord};
 use std::cell::RefCell;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -20,6 +5,23 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+
+use engine::ids::NodeId;
+use engine::io::{Listener, Stream, block_on, spawn, spawn_thread};
+use raft::state::record::{Member, MemberRecord};
+
+use super::admission::{Admission, Admit, Candidate, Join};
+use super::client::call_at;
+use super::joining::join;
+use super::members::Members;
+use super::server::{Answers, Attend, serve_cluster};
+use super::tls::{ClusterKeys, joining_client};
+use super::*;
+use crate::admin::status::Status;
+use crate::data_dir::DataDir;
+use crate::error::Result;
+use crate::identity::{self, Identity, NodeRecord, Token};
+use crate::telemetry::metrics::{Board, CoreStats};
 
 fn new_node(name: &str) -> NodeRecord {
     NodeRecord {

@@ -2,9 +2,9 @@
 //!
 //! A certificate names its node. A node that asks to join has none yet, and knows the authority by its fingerprint.
 
-use crate::error::Result;
-use crate::identity::{Authority, Identity, WITHIN_VALIDITY, fingerprint, public_key, unfit};
-use crate::tls::{certificates, provider};
+use std::io;
+use std::sync::Arc;
+
 use engine::ids::NodeId;
 use engine::io::Stream;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -17,8 +17,10 @@ use rustls::{
     CertificateError, CipherSuite, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
     SignatureScheme,
 };
-use std::io;
-use std::sync::Arc;
+
+use crate::error::Result;
+use crate::identity::{Authority, Identity, WITHIN_VALIDITY, fingerprint, public_key, unfit};
+use crate::net::tls::{certificates, provider};
 
 /// The protocol (ALPN) of nodes that ask to join.
 const JOINING: &[u8] = b"hamster-join";

@@ -3,16 +3,17 @@
 //! Its id and key stay the same from its first request until it is a member. So if an answer is lost, the cluster
 //! recognises the node that it has admitted.
 
+use std::path::Path;
+
+use zeroize::Zeroizing;
+
 use super::{
     Authority, CA_CERTIFICATE, CA_KEY, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NODE_RECORD, NodeRecord,
     certificates, complete, discard, folder, joining_folder, refuse_used, rename, write_folder,
 };
-use crate::data_dir::DataDir;
+use crate::data_dir::files::{self, Secrecy};
+use crate::data_dir::{DataDir, record};
 use crate::error::{Error, Result};
-use crate::files::{self, Secrecy};
-use crate::record;
-use std::path::Path;
-use zeroize::Zeroizing;
 
 /// A node that is not a member yet.
 pub struct Applicant<'a> {

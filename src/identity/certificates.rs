@@ -4,9 +4,9 @@
 //! address it was dialled. Certificates outlive any machine: nothing renews them, and a cluster that stops on a date,
 //! or because a clock is wrong, helps nobody. Trust is revoked by removing a node and by rotating the authority.
 
-use super::{CA_CERTIFICATE, CA_KEY, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NodeRecord, unfit};
-use crate::error::{Error, Result};
-use crate::tls::provider;
+use std::sync::Arc;
+use std::time::Duration;
+
 use engine::hash::{Checksum, ChecksumAlgorithm};
 use engine::ids::NodeId;
 use rcgen::{
@@ -21,9 +21,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureScheme};
-use std::sync::Arc;
-use std::time::Duration;
 use zeroize::Zeroizing;
+
+use super::{CA_CERTIFICATE, CA_KEY, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NodeRecord, unfit};
+use crate::error::{Error, Result};
+use crate::net::tls::provider;
 
 /// A time at which all certificates are valid, whatever the machine's clock says.
 pub const WITHIN_VALIDITY: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));

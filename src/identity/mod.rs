@@ -35,25 +35,26 @@ mod applicant;
 mod certificates;
 mod token;
 
-pub use applicant::Applicant;
-#[cfg(sim)]
-pub use certificates::mint;
-pub use certificates::{Authority, WITHIN_VALIDITY, fingerprint, public_key, requested_key};
-pub use token::Token;
-
-use crate::data_dir::{self, DataDir};
-use crate::error::{Error, Result};
-use crate::files::{self, Secrecy};
-use crate::record::{self, Kind};
-use engine::ids::{ClusterId, IdGenerator, NodeId};
-use engine::io::{random_u128, unix_ms};
-use raft::record::MemberRecord;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+
+pub use applicant::Applicant;
+#[cfg(sim)]
+pub use certificates::mint;
+pub use certificates::{Authority, WITHIN_VALIDITY, fingerprint, public_key, requested_key};
+use engine::ids::{ClusterId, IdGenerator, NodeId};
+use engine::io::{random_u128, unix_ms};
+use raft::state::record::MemberRecord;
+pub use token::Token;
 use zeroize::Zeroizing;
+
+use crate::data_dir::files::{self, Secrecy};
+use crate::data_dir::record::{self, Kind};
+use crate::data_dir::{self, DataDir};
+use crate::error::{Error, Result};
 
 const NODE_RECORD: Kind = Kind { tag: *b"node", version: 1 };
 const CA_CERTIFICATE: &str = "ca.pem";

@@ -1,8 +1,10 @@
-use super::*;
-use prost::Message;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
+
+use prost::Message;
+
+use super::*;
 
 const FILES: [&str; 5] = [CA_CERTIFICATE, CA_KEY, NODE_CERTIFICATE, NODE_KEY, NODE];
 

@@ -4,15 +4,17 @@
 //! member that made it, with whose removal it ends. No list of tokens is kept. The text is a prefix and a [record] in base64url.
 //! Left to apply: that each token admits one node, and that its issuer is still a member.
 
-use super::certificates::{Authority, verify};
-use super::{Identity, new_id};
-use crate::error::{Error, Result};
-use crate::record::{self, Kind};
+use std::path::Path;
+use std::time::Duration;
+
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use engine::io::unix_ms;
 use prost::Message;
-use std::path::Path;
-use std::time::Duration;
+
+use super::certificates::{Authority, verify};
+use super::{Identity, new_id};
+use crate::data_dir::record::{self, Kind};
+use crate::error::{Error, Result};
 
 const PREFIX: &str = "hamster-join-";
 const TOKEN_RECORD: Kind = Kind { tag: *b"join", version: 1 };

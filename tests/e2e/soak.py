@@ -31,7 +31,7 @@ from support.session import Session  # noqa: E402
 
 BUCKET = "soak"
 MIB = 1 << 20
-# What is kept for reuse, according to engine/limits.rs, raft/wal and raft/kv/fjall.rs: per core four free log segments, the next
+# What is kept for reuse, according to engine/limits.rs, raft/consensus/wal and raft/state/kv/fjall.rs: per core four free log segments, the next
 # and the active one, of 64 MiB each, 512 MiB of free extents and one step of growth; per node eight segments of the Raft
 # log, of 64 MiB each, and 256 MiB of the metadata store's journal and tables.
 KEPT_MIB = {"core": 6 * 64 + 512 + 64, "node": 8 * 64 + 256}

@@ -16,12 +16,12 @@ use engine::buf::Buf;
 use engine::io::sim::{Fault, FaultRates, Random, control};
 use engine::io::{Instant, now, sleep, spawn, timeout, unix_ms};
 use engine::limits::{EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES};
-use engine::peer::link::{Link, Message};
 use engine::segment::Sizes;
-use raft::command::{Command, Join, Kind};
-use raft::kv::{Kv, MemoryKv};
-use raft::proposal::Proposal;
-use raft::record::{Bytes16, MemberRecord};
+use engine::transport::link::{Link, Message};
+use raft::consensus::proposal::Proposal;
+use raft::state::command::{Command, Join, Kind};
+use raft::state::kv::{Kv, MemoryKv};
+use raft::state::record::{Bytes16, MemberRecord};
 
 use crate::check;
 use crate::check::availability::{Availability, RECOVERY};
@@ -233,7 +233,7 @@ impl Cluster {
             replaces: replaces.map(|lost| Bytes16::from(u128::from(lost).to_be_bytes())),
         };
         let end = now() + CONVERGES_WITHIN;
-        let members = || raft::read::members(&self.rows().snapshot()).unwrap_or_default();
+        let members = || raft::state::read::members(&self.rows().snapshot()).unwrap_or_default();
         while number > 1 && !members().iter().any(|member| member.number == number) {
             if now() > end {
                 return Err(format!("liveness: node {number} is not taken in"));

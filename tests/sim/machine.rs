@@ -13,20 +13,18 @@ use engine::io::sim::{NodeId, Random};
 use engine::io::{DiskSpace, Executors, run_executors, sleep};
 use engine::segment::Sizes;
 use hamster::config::Config;
-use hamster::core;
 use hamster::data_dir::Addresses;
-use hamster::latch::{self, Opener};
-use hamster::metrics::Board;
-use hamster::node::{self, InnerPorts, Plan, Shared, on_fatal};
+use hamster::node::latch::{self, Opener};
+use hamster::node::{self, InnerPorts, Plan, Shared, core, on_fatal};
+use hamster::telemetry::metrics::Board;
 use raft::GroupConfig;
-use raft::kv::MemoryKv;
-use raft::record::MemberRecord;
+use raft::state::kv::MemoryKv;
+use raft::state::record::MemberRecord;
+use s3::auth::sigv4::keys::{Credentials, Secret};
 use s3::service::Settings;
-use s3::sigv4::keys::{Credentials, Secret};
 
-use crate::operator;
-use crate::sign;
 use crate::workload::BUCKET;
+use crate::{operator, sign};
 
 /// Where the node keeps its data.
 pub const DATA_DIR: &str = "/data";

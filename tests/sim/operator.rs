@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::crypto::{KEY_BYTES, KeyRing, WrappingKey};
 use engine::io::sim::Random;
 use engine::io::{Stream, now, sleep, timeout};
-use engine::peer::wire;
-use engine::seal::{KEY_BYTES, KeyRing, WrappingKey};
+use engine::transport::wire;
 use prost::Message;
 
 use crate::check::encryption::{self, Rotation};

@@ -14,12 +14,10 @@ use clap::Parser;
 use engine::io::sim::Fault;
 use engine::io::sim::control::{self, Summary, Trace};
 
-use crate::canaries;
 use crate::check::linearizability;
-use crate::reach;
 use crate::report::Report;
 use crate::scenario::{self, STEPS_MAX};
-use crate::{cluster, shards};
+use crate::{canaries, cluster, reach, shards};
 
 /// The command line.
 #[derive(Parser)]

@@ -10,16 +10,14 @@ use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
 use engine::io::{now, sleep, spawn};
 use engine::limits::{EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES};
 use engine::segment::Sizes;
-use hamster::core::DRAIN_LIMIT;
+use hamster::node::core::DRAIN_LIMIT;
 
-use crate::check;
 use crate::check::blobs::Left;
 use crate::client::{SLOW_ONE_IN, SPOILT_ONE_IN};
 use crate::machine::{Machine, Setup};
-use crate::operator;
-use crate::reach;
 use crate::report::Report;
 use crate::workload::{KEYS, Kind, Shared, Worker, abuse};
+use crate::{check, operator, reach};
 
 /// The virtual time within which a node must serve again.
 const CONVERGES_WITHIN: Duration = Duration::from_secs(300);

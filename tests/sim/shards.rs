@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine::blob::read::BlobReader;
+use engine::blob::write::BlobWriter;
+use engine::crypto::{BlobKey, KEY_BYTES, WrappingKey};
 use engine::hash::Plan;
 use engine::ids::DataId;
 use engine::io::sim::{FaultRates, NodeId, Random, control};
 use engine::io::{DiskSpace, sleep, spawn, timeout};
 use engine::limits::{BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, EXTENT_SEGMENT_BYTES, SMALL_BLOB_BYTES};
-use engine::peer::{BlobRef, ByteStore, Home, Node, Placement, seeds};
 use engine::placement::{PARTITIONS, Profile};
-use engine::read::BlobReader;
-use engine::seal::{BlobKey, KEY_BYTES, WrappingKey};
 use engine::segment::{Config, Files, Sizes};
-use engine::write::BlobWriter;
+use engine::shard::{BlobRef, ByteStore, Home, Node, Placement, seeds};
 use engine::{Error, Result};
 
 use crate::report::Report;

@@ -22,11 +22,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+pub use abuse::abuse;
 use engine::hash::ChecksumAlgorithm;
 use engine::io::sim::{Random, control};
 use engine::io::{sleep, timeout};
-
-pub use abuse::abuse;
 pub use mix::Kind;
 pub use probes::Probes;
 pub use race::race;
@@ -319,7 +318,7 @@ impl Worker {
             }
             if request.payload != Payload::Trailer {
                 let sum = durability::checksum(&value.contents, algorithm);
-                request = request.header(s3::checksum::header(algorithm), sum);
+                request = request.header(s3::request::checksum::header(algorithm), sum);
             }
         }
         (id, request)

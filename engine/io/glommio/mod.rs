@@ -17,8 +17,9 @@ mod executor;
 mod file;
 mod net;
 
-pub use super::host::stream::Parked;
-pub use super::host::*;
 pub use executor::{JoinHandle, Sleep, block_on, run_executors, sleep, spawn, yield_if_needed};
 pub use file::File;
 pub use net::{Accepted, Listener, Stream};
+
+pub use super::host::stream::Parked;
+pub use super::host::*;

@@ -20,9 +20,10 @@ mod ring;
 mod sleep;
 mod timer;
 
-pub use super::host::stream::Parked;
-pub use super::host::*;
 pub use executor::{JoinHandle, block_on, run_executors, spawn, yield_if_needed};
 pub use file::File;
 pub use net::{Accepted, Listener, Stream};
 pub use sleep::{Sleep, sleep};
+
+pub use super::host::stream::Parked;
+pub use super::host::*;

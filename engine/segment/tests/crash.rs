@@ -1,6 +1,5 @@
 //! Tests for the rows of the tables in `open.rs` and `recovery.rs`, on real files.
 
-#[path = "extents.rs"]
 mod extents;
 
 use super::*;

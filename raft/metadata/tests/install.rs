@@ -8,12 +8,12 @@ use std::sync::mpsc;
 use engine::io::oneshot;
 
 use super::*;
-use crate::applier::{Mark, replay};
-use crate::command::Command;
-use crate::kv::Kv;
-use crate::proposal::Proposal;
-use crate::snapshot::{Source, export};
-use crate::types::{Entry, log_id};
+use crate::consensus::applier::{Mark, replay};
+use crate::consensus::proposal::Proposal;
+use crate::consensus::types::{Entry, log_id};
+use crate::state::command::Command;
+use crate::state::kv::Kv;
+use crate::state::snapshot::{Source, export};
 
 /// The stream of a store in which these commands were executed, the first one as entry 1000.
 async fn snapshot_of(commands: Vec<Kind>) -> (Source, Mark) {

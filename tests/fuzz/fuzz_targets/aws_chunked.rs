@@ -5,12 +5,12 @@
 use hamster_fuzz::signing::{REGION, SECRET, TIMESTAMP, hmac, scope, sha256, signing_key};
 use hamster_fuzz::{Source, bounded, pieces};
 use libfuzzer_sys::fuzz_target;
+use s3::auth::sigv4::PayloadMode;
+use s3::auth::sigv4::chunks::{AwsChunked, ChunkVerifier, Coding};
+use s3::auth::sigv4::keys::{Secret, SigningKey};
 use s3::error::S3Error;
 use s3::http::Step;
 use s3::http::head::RequestHead;
-use s3::sigv4::PayloadMode;
-use s3::sigv4::chunks::{AwsChunked, ChunkVerifier, Coding};
-use s3::sigv4::keys::{Secret, SigningKey};
 use sha2::{Digest, Sha256};
 
 const SEED: [u8; 32] = [7; 32];

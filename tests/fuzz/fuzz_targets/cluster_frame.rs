@@ -1,23 +1,15 @@
 //! Frames of the cluster port, and the records in a node's files, which are framed in the same way: a head never
 //! asks for more memory than its limit, what was encoded decodes, and a changed bit is always detected.
 #![no_main]
-#![allow(dead_code)]
 
 use std::path::Path;
 
-use engine::peer::wire::{self, Fault, HEAD_BYTES, Head};
+use engine::transport::wire::{self, Fault, HEAD_BYTES, Head};
+use hamster::cluster::{CALL_BYTES_MAX, Hello, Kind, MetricsReply, Refusal, encode};
+use hamster::data_dir::record;
 use hamster_fuzz::{Source, bounded, crc32c, put_u32};
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
-
-#[path = "../../../src/cluster/mod.rs"]
-mod cluster;
-#[path = "../../../src/error.rs"]
-mod error;
-#[path = "../../../src/record.rs"]
-mod record;
-
-use cluster::{CALL_BYTES_MAX, Hello, Kind, MetricsReply, Refusal, encode};
 
 const KIND: record::Kind = record::Kind { tag: *b"fuzz", version: 3 };
 

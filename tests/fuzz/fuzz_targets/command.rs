@@ -6,12 +6,12 @@ use std::ops::ControlFlow;
 
 use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
-use raft::apply::Applier;
-use raft::command::{Command, Kind, Outcome, Selector};
-use raft::key::{self, RowKey};
-use raft::kv::{Batch, Kv, MemoryKv, Reader};
-use raft::proposal::{MAX_ENTRY_BYTES, Proposal};
-use raft::record::{
+use raft::consensus::proposal::{MAX_ENTRY_BYTES, Proposal};
+use raft::state::apply::Applier;
+use raft::state::command::{Command, Kind, Outcome, Selector};
+use raft::state::key::{self, RowKey};
+use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
+use raft::state::record::{
     BlobListRecord, BucketRecord, Bytes16, NullRecord, PartRecord, ReclaimRecord, Record, UploadRecord,
     VersionRecord, Versioning,
 };
@@ -120,7 +120,7 @@ fn apply(commands: &[Command], batch: usize) -> (Vec<Option<Outcome>>, Rows) {
         let mut session = applier.begin(&snapshot);
         let mut changes = Vec::new();
         for command in some {
-            session.begin_entry(raft::proposal::Stamp::at(1)).expect("memory is read");
+            session.begin_entry(raft::consensus::proposal::Stamp::at(1)).expect("memory is read");
             outcomes.push(session.apply(command.clone(), &mut changes).expect("apply returns an outcome"));
         }
         kv.write(session.finish()).expect("memory is written");

@@ -4,9 +4,9 @@
 
 use hamster_fuzz::Source;
 use libfuzzer_sys::fuzz_target;
-use s3::condition::{Conditions, if_range_holds};
 use s3::error::S3Error;
 use s3::http::head::RequestHead;
+use s3::request::condition::{Conditions, if_range_holds};
 
 /// The object's tag, and tags that are not.
 const TAG: &str = "d41d8cd98f00b204e9800998ecf8427e-2";

@@ -4,7 +4,7 @@
 
 use hamster_fuzz::{Source, bounded, crc32c, put_u32};
 use libfuzzer_sys::fuzz_target;
-use raft::wal::record::{Fault, HEADER_BYTES, LogRecord, frame};
+use raft::consensus::wal::record::{Fault, HEADER_BYTES, LogRecord, frame};
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);

@@ -5,8 +5,8 @@
 use hamster_fuzz::bounded;
 use libfuzzer_sys::fuzz_target;
 use raft::fuzz::Mark;
-use raft::key::{self, RowKey};
-use raft::record::{
+use raft::state::key::{self, RowKey};
+use raft::state::record::{
     BlobListRecord, BucketRecord, PartRecord, ReclaimRecord, Record, UploadRecord, VersionKind, VersionRecord,
 };
 

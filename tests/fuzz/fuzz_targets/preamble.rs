@@ -6,9 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use hamster_fuzz::bounded;
 use libfuzzer_sys::fuzz_target;
-use s3::http::preamble::{Malformed, Preamble, parse};
+use s3::http::proxies::Proxies;
+use s3::http::proxy_header::{Malformed, Preamble, parse};
 use s3::limits::PREAMBLE_BYTES_MAX;
-use s3::proxies::Proxies;
 
 /// The client that an accepted header names, read word by word or field by field.
 fn twin(header: &[u8]) -> Option<SocketAddr> {

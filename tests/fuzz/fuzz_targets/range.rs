@@ -3,7 +3,7 @@
 
 use hamster_fuzz::Source;
 use libfuzzer_sys::fuzz_target;
-use s3::range::{ByteRange, Extent};
+use s3::request::range::{ByteRange, Extent};
 
 /// What a single range asks for: first and last position, or how many of the last bytes.
 fn twin(header: &[u8]) -> Option<(Option<u64>, Option<u64>)> {

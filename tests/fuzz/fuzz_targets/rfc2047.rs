@@ -4,7 +4,7 @@
 
 use hamster_fuzz::{Source, base64, bounded};
 use libfuzzer_sys::fuzz_target;
-use s3::rfc2047::{decode, encode};
+use s3::http::rfc2047::{decode, encode};
 
 /// The longest encoded word (RFC 2047, 2).
 const WORD_BYTES_MAX: usize = 75;

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use hamster_fuzz::{Source, bounded, crc32c};
 use libfuzzer_sys::fuzz_target;
 use raft::fuzz::{Mark, export, install};
-use raft::key::APPLIED;
-use raft::kv::{Batch, Kv, MemoryKv, Reader};
+use raft::state::key::APPLIED;
+use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 
 /// What a row's key and value may take in memory, with the buffers around them.
 const MEMORY: usize = (2 * 8 << 20) + (1 << 20);

@@ -3,7 +3,7 @@
 
 use hamster_fuzz::{Source, bounded, percent_decode, percent_encode};
 use libfuzzer_sys::fuzz_target;
-use s3::uri::{Query, Set, decode, decode_str, encode_into, name_is, recode_into};
+use s3::http::uri::{Query, Set, decode, decode_str, encode_into, name_is, recode_into};
 
 fn encoded(bytes: &[u8], set: Set) -> Vec<u8> {
     let mut out = Vec::new();

@@ -6,7 +6,7 @@ use futures_lite::future::block_on;
 use hamster_fuzz::xml::{Writer, escaped, text};
 use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
-use raft::record::ChecksumType;
+use raft::state::record::ChecksumType;
 use s3::error::{Code, S3Result};
 use s3::xml::request::{self, CompletePart};
 
@@ -20,8 +20,11 @@ fn plainly(parts: &[CompletePart]) -> String {
         let etag = escaped(&format!("\"{}\"", part.etag));
         out += &format!("<Part><PartNumber>{}</PartNumber><ETag>{etag}</ETag>", u32::from(part.number));
         if let Some(checksum) = &part.checksum {
-            let name = s3::checksum::element(checksum.algorithm());
-            out += &format!("<{name}>{}</{name}>", s3::checksum::text(checksum, ChecksumType::FullObject, 0));
+            let name = s3::request::checksum::element(checksum.algorithm());
+            out += &format!(
+                "<{name}>{}</{name}>",
+                s3::request::checksum::text(checksum, ChecksumType::FullObject, 0)
+            );
         }
         out += "</Part>";
     }

@@ -7,7 +7,7 @@ use hamster_fuzz::xml::{Writer, escaped, text};
 use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
 use s3::error::S3Result;
-use s3::time::{LAST_SECOND, iso8601_string};
+use s3::http::time::{LAST_SECOND, iso8601_string};
 use s3::xml::request::{self, Delete, DeleteObject};
 
 fn delete(document: &[u8]) -> S3Result<Delete> {

@@ -3,8 +3,8 @@
 //! have the last applied entry and a vote for its leader. The cluster runs on undisturbed.
 
 use engine::io::sim::control::DiskImage;
-use raft::kv::MemoryKv;
-use raft::wal::Wal;
+use raft::consensus::wal::Wal;
+use raft::state::kv::MemoryKv;
 
 use super::blobs::{self, Left};
 use super::replicas::mark;

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use engine::erasure::Layout;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::{Profile, home_core};
-use raft::key::{RowKey, decode};
-use raft::kv::MemoryKv;
-use raft::record::{BlobListRecord, BlobRecord, PartRecord, ReclaimRecord, Record, VersionRecord};
+use raft::state::key::{RowKey, decode};
+use raft::state::kv::MemoryKv;
+use raft::state::record::{BlobListRecord, BlobRecord, PartRecord, ReclaimRecord, Record, VersionRecord};
 
 use super::each_row;
 use super::index::Recovered;

@@ -6,7 +6,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use engine::hash::{Checksum, ChecksumAlgorithm};
-use s3::checksum;
+use s3::request::checksum;
 
 use crate::client::{Answer, Request, element};
 use crate::headers::{REPLACEABLE, REPLACEMENT};

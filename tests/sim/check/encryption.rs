@@ -1,7 +1,7 @@
 //! Once a rotation has ended, no record names the old master key.
 
-use raft::kv::MemoryKv;
-use raft::record::EncryptionRecord;
+use raft::state::kv::MemoryKv;
+use raft::state::record::EncryptionRecord;
 
 use super::blobs::each_blob;
 use crate::operator;
@@ -19,7 +19,8 @@ pub enum Rotation {
 /// # Errors
 /// They can't be read.
 pub fn rotation(kv: &MemoryKv) -> Result<Rotation, String> {
-    let record = raft::read::encryption(&raft::kv::Kv::snapshot(kv)).map_err(|error| error.to_string())?;
+    let record = raft::state::read::encryption(&raft::state::kv::Kv::snapshot(kv))
+        .map_err(|error| error.to_string())?;
     let new = operator::keys(true).fingerprints().next();
     Ok(match record {
         Some(EncryptionRecord { retiring: Some(_), .. }) => Rotation::Runs,

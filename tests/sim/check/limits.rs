@@ -2,7 +2,7 @@
 //! even one that was broken off, returns what it took.
 
 use engine::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES, SPACE_BUDGET_BYTES};
-use hamster::metrics::CoreStats;
+use hamster::telemetry::metrics::CoreStats;
 
 use super::index::Stored;
 use crate::machine::Machine;

@@ -239,7 +239,7 @@ impl Page {
 
 /// Whether an entry agrees with a value.
 fn describes(entry: &str, value: &Value) -> bool {
-    let algorithm = value.headers.algorithm().map(s3::checksum::name);
+    let algorithm = value.headers.algorithm().map(s3::request::checksum::name);
     element(entry, "Size") == Some(&value.contents.len().to_string())
         && element(entry, "StorageClass") == Some(value.headers.class.unwrap_or("STANDARD"))
         && (algorithm.is_none() || element(entry, "ChecksumAlgorithm") == algorithm)

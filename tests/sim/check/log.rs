@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use raft::kv::{Kv, MemoryKv};
-use raft::wal::{Wal, WalConfig};
+use raft::consensus::wal::{Wal, WalConfig};
+use raft::state::kv::{Kv, MemoryKv};
 use raft::{Mark, replay};
 
 use super::{each_row, in_a_process};

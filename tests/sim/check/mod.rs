@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use engine::io::sim::control;
 use engine::io::{sleep, spawn};
-use raft::kv::{Kv, MemoryKv, Reader};
+use raft::state::kv::{Kv, MemoryKv, Reader};
 
 use crate::machine::Machine;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use raft::key::{RowKey, decode};
-use raft::kv::MemoryKv;
+use raft::state::key::{RowKey, decode};
+use raft::state::kv::MemoryKv;
 
 use super::each_row;
 

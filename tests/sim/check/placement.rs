@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use engine::limits::SMALL_BLOB_BYTES;
-use raft::kv::MemoryKv;
-use raft::record::BlobRecord;
+use raft::state::kv::MemoryKv;
+use raft::state::record::BlobRecord;
 
 use super::blobs::each_blob;
 use crate::machine::Machine;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crc_fast::CrcAlgorithm;
 use raft::Mark;
-use raft::kv::{Kv, MemoryKv};
+use raft::state::kv::{Kv, MemoryKv};
 
 use super::each_row;
 use crate::machine::Machine;

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use raft::key::{RowKey, decode};
-use raft::kv::MemoryKv;
-use raft::record::{BlobListRecord, BucketRecord, Record, VersionRecord, Versioning};
+use raft::state::key::{RowKey, decode};
+use raft::state::kv::MemoryKv;
+use raft::state::record::{BlobListRecord, BucketRecord, Record, VersionRecord, Versioning};
 
 use super::each_row;
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use raft::kv::{Kv, MemoryKv};
-use raft::record::MemberState;
+use raft::state::kv::{Kv, MemoryKv};
+use raft::state::record::MemberState;
 
 use super::placement::is_spread;
 use super::replicas::mark;
@@ -23,7 +23,7 @@ pub fn sets(kv: &MemoryKv) -> Vec<BTreeSet<u64>> {
 
 /// The state of a member.
 pub fn state(kv: &MemoryKv, number: u64) -> Option<MemberState> {
-    let members = raft::read::members(&kv.snapshot()).expect("the rows are valid");
+    let members = raft::state::read::members(&kv.snapshot()).expect("the rows are valid");
     members.iter().find(|member| u64::from(member.number) == number).map(|member| member.record.state())
 }
 
@@ -41,7 +41,7 @@ pub fn check_change(before: &MemoryKv, after: &MemoryKv) -> Result<(), String> {
         return Err(format!("voters: {old:?} became {new:?} though none was removed"));
     }
     let has_started =
-        |voter: u64| matches!(raft::read::process(&after.snapshot(), voter as u16), Ok(Some(_)));
+        |voter: u64| matches!(raft::state::read::process(&after.snapshot(), voter as u16), Ok(Some(_)));
     match new.difference(&old).find(|voter| !has_started(**voter)) {
         Some(voter) => Err(format!("voters: node {voter} got a seat before it had served")),
         None => Ok(()),

@@ -14,16 +14,16 @@ use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+pub use answer::{Answer, element, elements, http_date, text_of};
 use engine::io::sim::control::{self, count, counted};
 use engine::io::sim::{Fault, Random};
 use engine::io::{Stream, timeout, unix_ms};
-
-use crate::machine::{machine_at, serving};
-pub use answer::{Answer, element, elements, http_date, text_of};
 use exchange::{Exchange, Manner};
 use message::{Code, Message};
 use request::Proof;
 pub use request::{Payload, Request};
+
+use crate::machine::{machine_at, serving};
 
 /// How long a client waits while the server neither takes nor sends anything.
 const PATIENCE: Duration = Duration::from_secs(90);

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use engine::io::sim::{Random, control};
 use engine::io::{now, sleep, timeout};
-use raft::kv::MemoryKv;
-use raft::record::MemberState;
+use raft::state::kv::MemoryKv;
+use raft::state::record::MemberState;
 
 use super::{Cluster, Node};
 use crate::check::audit::Remains;

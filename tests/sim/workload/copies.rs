@@ -85,7 +85,7 @@ impl Worker {
             condition.add_to(request, PREFIX, &values).header("x-amz-metadata-directive", "REPLACE");
         request.headers.extend(headers.sent());
         if let Some(algorithm) = headers.algorithm() {
-            request = request.header("x-amz-checksum-algorithm", s3::checksum::name(algorithm));
+            request = request.header("x-amz-checksum-algorithm", s3::request::checksum::name(algorithm));
         }
         Copy { source, request, target: Target::Anything, condition: Some(condition), value: Some(value) }
     }

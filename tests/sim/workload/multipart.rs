@@ -7,8 +7,10 @@ use std::rc::Rc;
 use engine::limits::LOCATED_PARTS;
 
 use super::uploads::{NUMBER_MAX, Upload};
-use super::{CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, NO_PART, NO_UPLOAD, OK};
-use super::{Worker, object, quoted, steered};
+use super::{
+    CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, NO_PART, NO_UPLOAD, OK, Worker, object, quoted,
+    steered,
+};
 use crate::check::durability;
 use crate::client::{Answer, Request, element};
 use crate::headers::Headers;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use engine::io::sim::Random;
-use raft::record::Versioning;
+use raft::state::record::Versioning;
 
 use super::{CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, Worker};
 use crate::check::durability::{self, Span};

@@ -1,0 +1,240 @@
+//! Reading a blob that is spread over several shards: from its data shards, and from any k others where one is missing,
+//! corrupt, late, or on a faulty disk.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::rc::Rc;
+
+use smallvec::SmallVec;
+
+use super::end_of_piece;
+use super::hedge::{Event, Reads, Run};
+use crate::buf::Buf;
+use crate::erasure::{Layout, Position, restore_block};
+use crate::error::{Error, Result};
+use crate::frame::{BlockPlace, Content, block_count, block_len, verify_block};
+use crate::io;
+use crate::limits::BLOCK_BYTES;
+use crate::shard::{BlobRef, ByteStore, Hold, Node, ShardReader};
+
+/// A set of shards: bit i is shard i.
+type ShardSet = u64;
+/// Blocks that were read, each run with its shard index.
+type Runs = SmallVec<[(u8, Run); 4]>;
+
+/// The shards of one blob.
+pub(super) struct Spread {
+    blob: BlobRef,
+    shards: Box<[Rc<ShardReader>]>,
+    /// Whether k shards have been read, which pins them until this is dropped.
+    is_pinned: Cell<bool>,
+    /// The shards that delivered blocks of the last piece.
+    delivered: Cell<ShardSet>,
+    /// The shards whose nodes said for the last piece that they have lost all or some of them.
+    missing: Cell<ShardSet>,
+}
+
+impl Spread {
+    pub(super) fn new(nodes: &[Node], blob: BlobRef) -> Spread {
+        let reader = |(index, node)| Rc::new(ShardReader::new(node, blob, index, Hold::All, None));
+        let shards = (0..=u8::MAX).zip(nodes).map(reader).collect();
+        Spread { blob, shards, is_pinned: Cell::new(false), delivered: Cell::new(0), missing: Cell::new(0) }
+    }
+
+    fn layout(&self) -> Layout {
+        Layout { profile: self.blob.profile, size: self.blob.size }
+    }
+
+    fn indexes(&self) -> Range<u8> {
+        0..self.shards.len() as u8
+    }
+
+    fn shard(&self, index: u8) -> &Rc<ShardReader> {
+        &self.shards[usize::from(index)]
+    }
+
+    /// The first blocks of a range that are read at a time: about `window`, from one extent of each shard, and whole stripes
+    /// where possible.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the blob's record contradicts itself.
+    pub(super) fn piece(&self, blocks: Range<u64>, window: usize) -> Result<Range<u64>> {
+        if !self.blob.profile.is_valid() || self.blob.profile.shards() != self.shards.len() {
+            return Err(Error::Invalid("the blob's profile does not match its list of nodes"));
+        }
+        let k = u64::from(self.blob.profile.k);
+        let end = blocks.start + (window as u64).max(if self.is_pinned.get() { 1 } else { k });
+        let aligned = end - end % k;
+        let end = if end < blocks.end && aligned >= blocks.start + k { aligned } else { end };
+        Ok(blocks.start..blocks.end.min(end).min(end_of_piece(blocks.start / k) * k))
+    }
+
+    /// The framed blocks, in the order of the payload. A block that could be neither read nor computed is left invalid, for
+    /// [`Spread::restore`].
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
+    pub(super) async fn read(&self, bytes: &ByteStore, blocks: Range<u64>) -> Result<Buf> {
+        let runs = self.fetch(bytes, &blocks).await?;
+        self.delivered.set(runs.iter().fold(0, |set, (index, _)| set | 1 << index));
+        if blocks.end - blocks.start >= self.blob.profile.k.into() {
+            self.is_pinned.set(true);
+        }
+        let mut out = Buf::with_capacity((blocks.end - blocks.start) as usize * BLOCK_BYTES);
+        out.set_len(out.capacity());
+        for (block, area) in blocks.zip(out.chunks_mut(BLOCK_BYTES)) {
+            let position = Position::of_block(self.blob.profile, block);
+            if let Some(framed) = self.find(&runs, position) {
+                area[..framed.len()].copy_from_slice(framed);
+                continue;
+            }
+            if self.compute(&runs, position, area).is_ok() {
+                crate::reach!("row-restored");
+                if self.missing.get() != 0 {
+                    bytes.note_damaged(self.blob.data_id);
+                }
+            } else {
+                // Memory that was used before may hold the same block.
+                area.fill(0);
+            }
+            io::yield_if_needed().await;
+        }
+        Ok(out)
+    }
+
+    /// Reads until the data shards have delivered `blocks`, or any k shards all the stripes that `blocks` touch.
+    async fn fetch(&self, bytes: &ByteStore, blocks: &Range<u64>) -> Result<Runs> {
+        let k = u64::from(self.blob.profile.k);
+        let stripes = |index: u8| {
+            blocks.start / k..blocks.end.div_ceil(k).min(block_count(self.layout().shard_payload(index)))
+        };
+        let (mut reads, mut runs) = (Reads::default(), Runs::new());
+        // `asked` and `complete` count only reads of all the stripes.
+        let [mut wanted, mut asked, mut complete, mut slow, mut failed]: [ShardSet; 5] = [0; 5];
+        self.missing.set(0);
+        for index in self.indexes() {
+            let stripe_from = |block: u64| block.saturating_sub(index.into()).div_ceil(k);
+            let own = stripe_from(blocks.start)..stripe_from(blocks.end);
+            let (is_wanted, bit) = (u64::from(index) < k && !own.is_empty(), 1 << index);
+            wanted |= ShardSet::from(is_wanted) << index;
+            if stripes(index).is_empty() {
+                complete |= bit;
+            } else if self.shard(index).is_avoided() {
+                slow |= bit;
+            } else if is_wanted {
+                asked |= ShardSet::from(own == stripes(index)) << index;
+                reads.start(index, self.shard(index).clone(), own);
+            }
+        }
+        let (is_enough, mut unavailable) = (|set: ShardSet| u64::from(set.count_ones()) >= k, ShardSet::MIN);
+        while wanted != 0 && !is_enough(complete) {
+            while wanted & (slow | failed) != 0 && !is_enough(complete | (asked & !slow & !failed)) {
+                let unused = self.indexes().filter(|index| (asked | complete | failed) >> index & 1 == 0);
+                let Some(index) = unused.min_by_key(|index| slow >> index & 1) else { break };
+                asked |= 1 << index;
+                reads.start(index, self.shard(index).clone(), stripes(index));
+            }
+            match reads.next().await {
+                None => break,
+                Some((index, Event::Late)) => slow |= 1 << index,
+                Some((index, Event::Done(Ok(run)))) => {
+                    wanted &= !(1 << index);
+                    complete |= ShardSet::from(run.stripes == stripes(index)) << index;
+                    runs.push((index, run));
+                }
+                Some((index, Event::Done(Err(error)))) => {
+                    failed |= 1 << index;
+                    self.note_failure(bytes, index, &error);
+                    if matches!(error, Error::Unreachable | Error::Busy(_)) {
+                        unavailable |= 1 << index;
+                        if wanted & unavailable != 0 && unavailable.count_ones() > self.blob.profile.m.into()
+                        {
+                            return Err(error);
+                        }
+                    }
+                }
+            }
+        }
+        Ok(runs)
+    }
+
+    fn note_failure(&self, bytes: &ByteStore, index: u8, error: &Error) {
+        if matches!(error, Error::NotFound | Error::Corrupt(_)) {
+            self.missing.set(self.missing.get() | 1 << index);
+        }
+        bytes.note_failed_read(self.blob.data_id, error);
+    }
+
+    /// The framed block at a position, if it was read.
+    fn find<'a>(&self, runs: &'a Runs, at: Position) -> Option<&'a [u8]> {
+        let (_, run) =
+            runs.iter().find(|(index, run)| *index == at.shard && run.stripes.contains(&at.row))?;
+        let from = run.start + (at.row - run.stripes.start) as usize * BLOCK_BYTES;
+        run.buf.get(from..from + block_len(self.layout().payload(at)))
+    }
+
+    /// The content of the block at a position, if it was read and is intact. A position past the blob's end is empty.
+    fn verified<'a>(&self, runs: &'a Runs, at: Position) -> Option<Content<'a>> {
+        let len = self.layout().payload(at);
+        if len == 0 {
+            return Some(Content { payload: &[], tag: None });
+        }
+        let place = BlockPlace { data_id: self.blob.data_id, shard: at.shard, block: at.row as u32 };
+        verify_block(self.find(runs, at)?, place).ok().filter(|content| content.payload.len() == len)
+    }
+
+    /// Computes a framed block into `area` from k others of its stripe. Returns its length.
+    fn compute(&self, runs: &Runs, lost: Position, area: &mut [u8]) -> Result<usize> {
+        let others = self.indexes().filter(|shard| *shard != lost.shard);
+        let intact =
+            others.filter_map(|shard| Some((shard, self.verified(runs, Position { shard, ..lost })?)));
+        let known: SmallVec<[_; 4]> = intact.take(self.blob.profile.k.into()).collect();
+        let len = restore_block(self.layout(), self.blob.data_id, lost, &known, area)?;
+        crate::reach!("block-restored");
+        Ok(len)
+    }
+
+    /// Whether an invalid block of the last piece is lost for good: its node has answered.
+    pub(super) fn is_lost(&self, block: u64) -> bool {
+        let shard = Position::of_block(self.blob.profile, block).shard;
+        (self.delivered.get() | self.missing.get()) >> shard & 1 == 1
+    }
+
+    /// Whether a block that is lost was there, but is not what was written.
+    pub(super) fn is_rotten(&self, block: u64) -> bool {
+        self.delivered.get() >> Position::of_block(self.blob.profile, block).shard & 1 == 1
+    }
+
+    /// Restores a block of the payload, framed, from the first k intact others of its stripe that arrive.
+    pub(super) async fn restore(&self, block: u64) -> Result<Vec<u8>> {
+        let lost = Position::of_block(self.blob.profile, block);
+        let (mut reads, mut runs, mut failed) = (Reads::default(), Runs::new(), Error::NotFound);
+        // The block's own shard may only have been late.
+        for shard in self.indexes().filter(|shard| *shard != lost.shard || !self.is_lost(block)) {
+            if self.layout().payload(Position { shard, ..lost }) > 0 {
+                reads.start(shard, self.shard(shard).clone(), lost.row..lost.row + 1);
+            }
+        }
+        let mut restored = vec![0; BLOCK_BYTES];
+        while let Some((index, event)) = reads.next().await {
+            match event {
+                Event::Late | Event::Done(Err(Error::NotFound)) => {}
+                Event::Done(Err(error)) => failed = error,
+                Event::Done(Ok(run)) => {
+                    runs.push((index, run));
+                    if let Some(framed) = self.verified(&runs, lost).and(self.find(&runs, lost)) {
+                        return Ok(framed.to_vec());
+                    }
+                    match self.compute(&runs, lost, &mut restored) {
+                        Err(Error::NotFound) => {}
+                        computed => {
+                            restored.truncate(computed?);
+                            return Ok(restored);
+                        }
+                    }
+                }
+            }
+        }
+        Err(failed)
+    }
+}

@@ -1,0 +1,588 @@
+//! Writing a blob: the body of a PUT or of one part.
+//!
+//! Bytes are received directly into their place in a block ([`BlobWriter::space`]). A full block gets its trailer. Some
+//! blocks at a time are hashed. A full buffer goes to the writers of the shards, which have several writes in flight. The
+//! last blocks are hashed while the disk syncs them. A blob that stays small is returned framed, to be stored together
+//! with the command that commits it. The blocks of an encrypted blob are encrypted, and get their trailers, just before they
+//! leave the buffer, since they are hashed as they came.
+//!
+//! Promises: memory per request is bounded at any size ([`crate::limits`]), and a stalled body can be made to hold no
+//! more than a page, or what has arrived if it is small ([`BlobWriter::park`]). A stored blob is durable and published when
+//! [`BlobWriter::finish`] returns. A writer that is dropped at any point leaves nothing behind: its writes in flight
+//! end before their space is free again. A stored blob is deleted again unless it is kept. Left to others: what is
+//! committed, and whether the digests are those that the client declared.
+
+mod encrypt;
+#[cfg(test)]
+mod encrypted_tests;
+mod park;
+#[cfg(test)]
+mod sharded_tests;
+mod stripes;
+
+use std::mem::take;
+use std::ops::Range;
+use std::rc::Rc;
+
+use futures_lite::future::zip;
+use park::Spilled;
+use smallvec::SmallVec;
+use stripes::deal;
+
+use crate::budget::{Class as MemoryClass, Held, Holder};
+use crate::buf::Buf;
+use crate::crypto::{Sealer, Tag};
+use crate::erasure::{Layout, Position, REED_SOLOMON};
+use crate::error::{Error, Result};
+use crate::format::BlobHeader;
+use crate::frame::{BlockPlace, block_len, close_block, framed_len};
+use crate::hash::{BodyHash, Digests, Plan, Ranges};
+use crate::ids::DataId;
+use crate::io::{self, ALIGNMENT, oneshot};
+use crate::limits::{
+    AMPLE_BODY_BYTES, BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES, EXTENT_BYTES, MAX_EXTENTS,
+    PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
+};
+use crate::placement::ack::floor;
+use crate::placement::{Partition, Profile};
+use crate::shard::{
+    BlobRef, Blocks, ByteStore, Durable, InHand, Placement, ShardWriter, SmallBlob, all_durable,
+    failure_of_shard, log_failed_shard,
+};
+
+/// The most signed chunks that end in bytes not yet hashed.
+const MAX_CHUNK_ENDS: usize = if cfg!(sim) { 3 } else { 64 };
+
+/// Receives one blob.
+pub struct BlobWriter {
+    bytes: ByteStore,
+    holder: Rc<Holder>,
+    blob: BlobHeader,
+    /// The exact payload size, if it was announced.
+    size: Option<u64>,
+    received: u64,
+    closed_blocks: u64,
+    filling: Option<Filling>,
+    /// Maximum number of blocks in the next buffer: few after the body stalled, until it arrives steadily again.
+    window: usize,
+    placement: Placement,
+    shards: SmallVec<[ShardWriter; 1]>,
+    hash: Option<BodyHash>,
+    sealer: Option<Sealer>,
+    /// The tag of the current block, if it arrives encrypted.
+    tag: Option<Tag>,
+    /// How many signed chunks have ended in what is not yet hashed.
+    chunk_ends: usize,
+    /// The shards whose nodes went away while the body arrived: bit i is shard i.
+    lost: u64,
+    /// Other nodes leave their shards alone while this is held.
+    hand: Option<InHand>,
+    /// A buffer is on its way to the hashing service or to the shards. This is still true afterwards if that failed or the
+    /// caller stopped waiting: then bytes are missing, and the writer refuses to continue.
+    handing_off: bool,
+}
+
+/// The buffer being filled.
+struct Filling {
+    buf: Buf,
+    held: Held,
+    /// The buffer holds what has arrived and has no room for more.
+    parked: bool,
+    /// The start of the current block.
+    start: usize,
+    /// Payload bytes in the current block.
+    fill: usize,
+    /// The beginning of the current block that is on disk. Its place in the buffer holds something else.
+    spilled: Option<Spilled>,
+    /// Where the payload lies that is not yet hashed.
+    unhashed: Ranges,
+    /// Framed bytes after which the buffer goes to the shards: whole blocks. A small blob never reaches it.
+    limit: usize,
+}
+
+/// A blob whose bytes have all arrived.
+pub enum Finished {
+    /// Framed but not yet stored: it travels with the command that commits it.
+    Small {
+        /// Its bytes.
+        blob: SmallBlob,
+        /// The nodes that get them.
+        placement: Placement,
+        /// Their memory, to be held until they are stored.
+        held: Option<Held>,
+    },
+    /// Durable and published.
+    Stored(Durable),
+}
+
+impl Finished {
+    /// The blob's name and layout.
+    pub fn blob_ref(&self) -> BlobRef {
+        match self {
+            Finished::Small { blob, .. } => blob.blob_ref(),
+            Finished::Stored(durable) => durable.blob(),
+        }
+    }
+
+    /// The numbers of the nodes that get its shards, in order, with 0 for a shard that is missing. None if this node is the
+    /// only one.
+    pub fn nodes(&self) -> &[u16] {
+        let numbers = match self {
+            Finished::Small { placement, .. } => placement.numbers(),
+            Finished::Stored(durable) => durable.nodes(),
+        };
+        &numbers[..numbers.len().min(self.blob_ref().profile.shards())]
+    }
+
+    /// Stores the blob if that is still to be done.
+    ///
+    /// # Errors
+    /// Those of [`Placement::store`].
+    pub async fn store(self) -> Result<Durable> {
+        match self {
+            Finished::Small { blob, placement, held: _held } => placement.store(blob).await,
+            Finished::Stored(durable) => Ok(durable),
+        }
+    }
+}
+
+/// Blocks in the next buffer: many while memory is plentiful, few otherwise, so that many slow clients share what is
+/// left.
+pub(crate) fn piece_blocks(budget_free: usize) -> usize {
+    match budget_free {
+        free if free >= BODY_BUDGET_BYTES / 2 => PIECE_BLOCKS,
+        free if free >= BODY_BUDGET_BYTES / 4 => SLICE_BLOCKS,
+        _ => 1,
+    }
+}
+
+/// Blocks in the first buffer: few for a long blob, whose client may be slow, and one if many such clients seem to have
+/// come.
+pub(crate) fn first_window(size: u64, budget_free: usize) -> usize {
+    if size <= (PIECE_BLOCKS * BLOCK_PAYLOAD_BYTES) as u64 {
+        PIECE_BLOCKS
+    } else if budget_free >= AMPLE_BODY_BYTES {
+        SLICE_BLOCKS
+    } else {
+        1
+    }
+}
+
+impl BlobWriter {
+    /// A writer of the blob `data_id`, whose buffers belong to the holder. `size` is the blob's exact payload size, if
+    /// it is known in advance; `plan` lists the digests to compute over it.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if no space is left to reserve, so that nothing is received and hashed in vain.
+    pub fn new(
+        bytes: &ByteStore,
+        placement: Placement,
+        holder: &Rc<Holder>,
+        partition: Partition,
+        data_id: DataId,
+        size: Option<u64>,
+        plan: Plan,
+    ) -> Result<Box<BlobWriter>> {
+        if size.is_some_and(|size| framed_len(size) > MAX_EXTENTS as u64 * EXTENT_BYTES) {
+            return Err(Error::Invalid("a blob of that size"));
+        }
+        if let Some(size) = size.filter(|size| *size > SMALL_BLOB_BYTES as u64) {
+            holder.check_space(framed_len(size).min(holder.extent_bytes(0)) as usize)?;
+        }
+        let profile = placement.profile();
+        let blob = BlobHeader {
+            data_id,
+            k: profile.k,
+            m: profile.m,
+            codec: if profile.k > 1 { REED_SOLOMON } else { 0 },
+            partition,
+            created_ms: io::unix_ms(),
+            ..BlobHeader::default()
+        };
+        let total = |shard| size.map(|size| framed_len(Layout { profile, size }.shard_payload(shard)));
+        let shards = (0..)
+            .zip(placement.nodes())
+            .map(|(shard, node)| ShardWriter::new(node, partition, shard, total(shard)));
+        let hash = (plan != Plan::default()).then(|| bytes.hashes().open(plan));
+        Ok(Box::new(BlobWriter {
+            bytes: bytes.clone(),
+            holder: holder.clone(),
+            blob,
+            size,
+            received: 0,
+            closed_blocks: 0,
+            filling: None,
+            window: first_window(size.unwrap_or(u64::MAX), bytes.budget().free()),
+            shards: shards.collect(),
+            hand: placement.take_in_hand(data_id),
+            placement,
+            hash,
+            sealer: None,
+            tag: None,
+            chunk_ends: 0,
+            lost: 0,
+            handing_off: false,
+        }))
+    }
+
+    /// Payload bytes received.
+    pub fn received(&self) -> u64 {
+        self.received
+    }
+
+    /// The place for the next payload bytes: 1 to 65,504 of them, or none once the announced size is reached. Waits for
+    /// a buffer if one is needed. The initial contents of the area are arbitrary.
+    ///
+    /// # Errors
+    /// Errors of earlier writes; [`Error::Busy`] if no memory is available.
+    pub async fn space(&mut self) -> Result<&mut [u8]> {
+        self.check_intact()?;
+        let left = self.size.map_or(u64::MAX, |size| size - self.received);
+        if left == 0 {
+            return Ok(&mut []);
+        }
+        if !self.has_buffer() {
+            self.open_buffer(left).await?;
+        }
+        let filling = self.filling.as_mut().unwrap_or_else(|| unreachable!("opened above"));
+        let room = (BLOCK_PAYLOAD_BYTES - filling.fill).min(usize::try_from(left).unwrap_or(usize::MAX));
+        let from = filling.start + filling.fill;
+        Ok(&mut filling.buf[from..from + room])
+    }
+
+    fn check_intact(&self) -> Result<()> {
+        if self.handing_off {
+            return Err(Error::Invalid("a blob that failed takes no more bytes"));
+        }
+        Ok(())
+    }
+
+    /// Whether [`BlobWriter::space`] needs no new memory.
+    pub fn has_buffer(&self) -> bool {
+        self.filling.as_ref().is_some_and(|filling| !filling.parked)
+    }
+
+    /// Whether everything that has arrived stays in one buffer, because the blob is small or may turn out to be.
+    fn stays_together(&self) -> bool {
+        self.size.unwrap_or(self.received) <= SMALL_BLOB_BYTES as u64
+    }
+
+    /// Opens a buffer for at most `left` bytes plus what was parked.
+    async fn open_buffer(&mut self, left: u64) -> Result<()> {
+        for index in 0..self.shards.len() {
+            if self.lost & 1 << index == 0
+                && let Err(error) = self.shards[index].make_room().await
+            {
+                self.go_on_without(index, error)?;
+            }
+        }
+        let (start, fill) = self.filling.as_ref().map_or((0, 0), |parked| (parked.start, parked.fill));
+        let blocks = match self.size {
+            // The blob may turn out small: then it must fit the first buffer.
+            None if self.closed_blocks as usize * BLOCK_BYTES == start => SLICE_BLOCKS,
+            _ => piece_blocks(self.bytes.budget().free()).min(self.window),
+        };
+        // Buffers hold whole rows.
+        let (k, kept) = (usize::from(self.blob.k), start / BLOCK_BYTES);
+        let limit = (blocks / k).max(kept / k + 1).min(self.shards[0].room()) * k * BLOCK_BYTES;
+        let (class, limit, wanted) = match self.size {
+            // A small blob stays in one buffer.
+            Some(size) if size <= SMALL_BLOB_BYTES as u64 => {
+                (MemoryClass::Small, usize::MAX, framed_len(size) as usize)
+            }
+            Some(_) => {
+                let framed_left = usize::try_from(framed_len(fill as u64 + left)).unwrap_or(usize::MAX);
+                (MemoryClass::Large, limit, limit.min(framed_left.saturating_add(start)))
+            }
+            None => (MemoryClass::Large, limit, limit),
+        };
+        let wanted = wanted.max(ALIGNMENT).next_power_of_two();
+        // The shards' blocks take as much again as there is parity.
+        let held = self.holder.acquire(class, wanted * self.shards.len() / k).await?;
+        let mut buf = Buf::with_capacity(wanted);
+        buf.set_len(buf.capacity());
+        let spilled = self.filling.take().and_then(|parked| {
+            let from = parked.spilled.as_ref().map_or(0, |spilled| spilled.bytes);
+            buf[from..start + fill].copy_from_slice(&parked.buf[..start + fill - from]);
+            parked.spilled
+        });
+        let unhashed = Ranges::new();
+        self.filling = Some(Filling { buf, held, parked: false, start, fill, spilled, unhashed, limit });
+        Ok(())
+    }
+
+    /// Length of an extent that begins now. All shards use the same, so that the blocks of a row lie in extents with the
+    /// same index.
+    fn extent_bytes(&self) -> u64 {
+        self.holder.extent_bytes(self.received / u64::from(self.blob.k))
+    }
+
+    /// Reports that the first `count` bytes of [`BlobWriter::space`] now hold payload.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for more bytes than there was space for; errors of earlier writes, including [`Error::Full`].
+    /// The writer is unusable after an error.
+    pub async fn advance(&mut self, count: usize) -> Result<()> {
+        self.check_intact()?;
+        if count == 0 {
+            return Ok(());
+        }
+        let left = self.size.map_or(u64::MAX, |size| size - self.received);
+        let Some(filling) = &mut self.filling else { return Err(Error::Invalid("bytes without space")) };
+        if count > BLOCK_PAYLOAD_BYTES - filling.fill || count as u64 > left {
+            return Err(Error::Invalid("more bytes than announced"));
+        }
+        let at = filling.start + filling.fill;
+        match filling.unhashed.last_mut().filter(|range| range.end == at) {
+            Some(range) => range.end += count,
+            None => filling.unhashed.push(at..at + count),
+        }
+        filling.fill += count;
+        self.received += count as u64;
+        if filling.fill == BLOCK_PAYLOAD_BYTES {
+            self.close_block().await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the current block, hashes the blocks that are due, and hands on a full buffer.
+    async fn close_block(&mut self) -> Result<()> {
+        self.unspill().await?;
+        let Position { shard, row } = Position::of_block(self.profile(), self.closed_blocks);
+        let Some(filling) = &mut self.filling else { return Ok(()) };
+        let place = BlockPlace { data_id: self.blob.data_id, shard, block: row as u32 };
+        filling.start += match self.sealer {
+            Some(_) => block_len(filling.fill),
+            None => close_block(&mut filling.buf[filling.start..], filling.fill, self.tag.take(), place),
+        };
+        filling.fill = 0;
+        self.closed_blocks += 1;
+        let full = filling.start >= filling.limit;
+        // The last blocks of a large blob are hashed later.
+        let left = self.size.map(|size| size - self.received);
+        let due = match left {
+            _ if io::requests_in_flight() < 2 => true,
+            Some(0) => false,
+            Some(left) if left <= BLOCK_PAYLOAD_BYTES as u64 && !full => false,
+            _ => full || filling.unhashed.len() >= SLICE_BLOCKS,
+        };
+        if due {
+            self.hash().await;
+        }
+        if full && left != Some(0) {
+            self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
+            self.handing_off = true;
+            // Only large blobs come here, and its state would be part of that of every request.
+            Box::pin(self.flush()).await?;
+            self.handing_off = false;
+        }
+        Ok(())
+    }
+
+    /// Notes that a signed chunk ends after the bytes received.
+    pub async fn end_chunk(&mut self) {
+        let Some(hash) = &mut self.hash else { return };
+        let unhashed =
+            self.filling.as_ref().map_or(0, |filling| filling.unhashed.iter().map(Range::len).sum());
+        hash.end_chunk(unhashed);
+        self.chunk_ends += 1;
+        if self.chunk_ends >= MAX_CHUNK_ENDS {
+            self.hash().await;
+        }
+    }
+
+    /// The SHA-256 of the first signed chunk that has ended and was not returned before, if it is known.
+    pub fn next_chunk(&mut self) -> Option<[u8; 32]> {
+        self.hash.as_mut()?.next_chunk()
+    }
+
+    /// Hashes what has arrived.
+    async fn hash(&mut self) {
+        let Some(hash) = &mut self.hash else { return };
+        let Some(mut filling) = self.filling.take() else { return };
+        self.handing_off = true;
+        filling.buf = hash.update(filling.buf, take(&mut filling.unhashed), false).await;
+        self.handing_off = false;
+        self.chunk_ends = 0;
+        self.filling = Some(filling);
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let Some(filling) = self.filling.take() else { return Ok(()) };
+        if filling.start == 0 {
+            return Ok(());
+        }
+        let Filling { mut buf, mut held, start, mut unhashed, .. } = filling;
+        if self.sealer.is_some() {
+            debug_assert!(
+                unhashed.is_empty() || self.hash.is_none(),
+                "blocks are hashed before they are encrypted"
+            );
+            self.close_again(&mut buf[..start], self.profile()).await;
+        }
+        if self.hash.is_none() {
+            unhashed.clear();
+        }
+        let extent_bytes = self.extent_bytes();
+        if let [shard] = &mut self.shards[..] {
+            return shard
+                .append(&self.holder, extent_bytes, Blocks { buf, held: Some(held), unhashed }, start)
+                .await;
+        }
+        let layout = Layout { profile: self.profile(), size: self.received };
+        let first = (self.closed_blocks - start.div_ceil(BLOCK_BYTES) as u64) / u64::from(self.blob.k);
+        let pieces = deal(layout, self.blob.data_id, first, &buf[..start])?;
+        drop(buf);
+        let share = held.bytes() / pieces.len();
+        for (index, (buf, len)) in pieces.into_iter().enumerate().filter(|(_, (_, len))| *len > 0) {
+            if self.lost & 1 << index != 0 {
+                continue;
+            }
+            let blocks = Blocks { buf, held: Some(held.split(share)), unhashed: Ranges::new() };
+            let appended = self.shards[index].append(&self.holder, extent_bytes, blocks, len).await;
+            if let Err(error) = appended {
+                self.go_on_without(index, error)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves out a shard that can't be written, if enough others are left.
+    fn go_on_without(&mut self, shard: usize, error: Error) -> Result<()> {
+        log_failed_shard(&error);
+        let lost = self.lost | 1 << shard;
+        if self.shards.len() - (lost.count_ones() as usize) < floor(self.profile()) {
+            return Err(failure_of_shard(error, self.shards.len()));
+        }
+        crate::reach!("shard-left-out");
+        self.lost = lost;
+        Ok(())
+    }
+
+    fn profile(&self) -> Profile {
+        self.placement.profile()
+    }
+
+    /// Ends the payload.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for fewer bytes than announced.
+    async fn end(&mut self) -> Result<()> {
+        self.check_intact()?;
+        if self.size.is_some_and(|size| size != self.received) {
+            return Err(Error::Invalid("fewer bytes than announced"));
+        }
+        if self.filling.as_ref().is_none_or(|filling| filling.fill == 0) {
+            return Ok(());
+        }
+        if !self.has_buffer() && !self.stays_together() {
+            // What a spilled block keeps has no room for its trailer.
+            self.open_buffer(0).await?;
+        }
+        self.close_block().await
+    }
+
+    /// Completes the blob and returns its digests: a small one is returned, any other is synced and published. If the
+    /// caller stops waiting in the meantime, the blob is deleted again.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for fewer bytes than announced; [`Error::Full`], [`Error::Io`], [`Error::Busy`] if too few
+    /// shards became durable.
+    pub async fn finish(mut self: Box<Self>) -> Result<(Finished, Digests)> {
+        self.end().await?;
+        self.blob.payload_bytes = self.received;
+        if self.received <= SMALL_BLOB_BYTES as u64 {
+            self.hash().await;
+            let digests = self.hash.take().map(BodyHash::finish).unwrap_or_default();
+            let (framed, held) = match self.filling.take() {
+                Some(Filling { mut buf, mut held, start, .. }) => {
+                    if self.blob.k > 1 || self.sealer.is_some() {
+                        // They were closed for different shards, or not at all, and each copy holds them all.
+                        self.close_again(&mut buf[..start], self.profile().for_small()).await;
+                    }
+                    buf.set_len(start);
+                    // Opened for a blob of unknown length.
+                    if 2 * start.next_multiple_of(ALIGNMENT) < buf.capacity() {
+                        buf = buf.clone();
+                    }
+                    held.shrink(buf.capacity());
+                    (buf, Some(held))
+                }
+                None => (Buf::empty(), None),
+            };
+            let profile = self.profile().for_small();
+            let header = BlobHeader {
+                k: profile.k,
+                m: profile.m,
+                codec: 0,
+                last: true,
+                blocks: self.closed_blocks as u32,
+                ..self.blob
+            };
+            let blob = SmallBlob { header, framed };
+            return Ok((Finished::Small { blob, placement: self.placement, held }, digests));
+        }
+        let (bytes, (sender, finished)) = (self.bytes.clone(), oneshot());
+        io::spawn(async move {
+            // If some shards can't be stored, it deletes the others.
+            let hand = self.hand.take();
+            let mut durable = Durable::new(self.placement.clone(), self.blob_ref(), hand);
+            sender.send(self.store().await.map(|(missing, digests)| {
+                durable.lacks(missing);
+                (durable, digests)
+            }));
+        });
+        let (durable, digests) = bytes.wait_for_task(async { finished.await.ok() }).await??;
+        Ok((Finished::Stored(durable), digests))
+    }
+
+    fn blob_ref(&self) -> BlobRef {
+        let BlobHeader { data_id, partition, codec, .. } = self.blob;
+        BlobRef { data_id, partition, profile: self.profile(), codec, size: self.received }
+    }
+
+    /// Also returns the shards that are missing: bit i is shard i.
+    async fn store(mut self: Box<Self>) -> Result<(u64, Digests)> {
+        if self.shards.len() > 1 || self.sealer.is_some() {
+            self.hash().await;
+        }
+        self.flush().await?;
+        let profile = self.profile();
+        let (mut written, mut unhashed) = (SmallVec::<[Result<ShardWriter>; 1]>::new(), None);
+        for (index, mut shard) in take(&mut self.shards).into_iter().enumerate() {
+            let is_lost = self.lost & 1 << index != 0;
+            let result = if is_lost { Err(Error::Unreachable) } else { shard.flush().await };
+            written.push(result.map(|last| {
+                unhashed = last;
+                shard
+            }));
+        }
+        let hash = self.hash.take();
+        let hurry = hash.as_ref().map(BodyHash::hurry);
+        let hashed = async {
+            let Some(mut hash) = hash else { return Digests::default() };
+            if let Some(Blocks { buf, unhashed, held }) = unhashed {
+                drop(hash.update(buf, unhashed, true).await);
+                drop(held);
+            }
+            hash.finish()
+        };
+        let published = async {
+            // All at once: each takes a sync.
+            let finish = |shard: Result<ShardWriter>| {
+                let blob = self.blob;
+                io::spawn(async move { shard?.finish(blob).await })
+            };
+            let durable = all_durable(profile, written.into_iter().map(finish).collect()).await;
+            if let Some(hurry) = hurry {
+                hurry.now();
+            }
+            durable
+        };
+        let (published, digests) = zip(published, hashed).await;
+        published.map(|missing| (missing, digests))
+    }
+}
+
+#[cfg(test)]
+mod tests;

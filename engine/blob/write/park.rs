@@ -1,0 +1,181 @@
+//! What a stalled body keeps in memory.
+//!
+//! A small one, or one that may turn out small, keeps what has arrived. A large one spills its current block: the whole
+//! pages that have arrived are written to where the block will lie, and read back when it is complete. If the block
+//! belongs to a stripe or to another node, the whole stripes are sent and the incomplete one stays.
+
+use std::ops::Range;
+
+use super::{BlobWriter, Filling};
+use crate::buf::Buf;
+use crate::crypto::{Sealer, Tag};
+use crate::error::{Error, Result};
+use crate::frame::block_len;
+use crate::hash::{Crc32c, Ranges};
+use crate::ids::DataId;
+use crate::io::{ALIGNMENT, align_down};
+use crate::limits::BLOCK_BYTES;
+use crate::shard::ShardWriter;
+
+/// The beginning of a block that is on disk, where the block will lie.
+pub(super) struct Spilled {
+    /// A multiple of [`ALIGNMENT`].
+    pub(super) bytes: usize,
+    crc: Crc32c,
+    /// Encrypts the pages of a blob that will be encrypted, with a key that nobody else has.
+    sealer: Option<Sealer>,
+    /// The lengths and tags of what was encrypted.
+    sealed: Vec<(usize, Tag)>,
+}
+
+impl Spilled {
+    fn nothing() -> Spilled {
+        Spilled { bytes: 0, crc: Crc32c::new(), sealer: None, sealed: Vec::new() }
+    }
+
+    fn seal(&mut self, blob: DataId, pages: &mut [u8]) {
+        let sealer = self.sealer.get_or_insert_with(|| Sealer::for_now(blob));
+        self.sealed.push((pages.len(), sealer.seal(pages)));
+    }
+
+    fn open(&self, mut pages: &mut [u8]) -> Result<()> {
+        let Some(sealer) = &self.sealer else { return Ok(()) };
+        for (number, (len, tag)) in (0..).zip(&self.sealed) {
+            let (these, rest) = pages.split_at_mut(*len);
+            sealer.key().open(number, these, tag)?;
+            pages = rest;
+        }
+        Ok(())
+    }
+}
+
+impl BlobWriter {
+    /// Releases the memory that a stalled body does not need. A large one keeps less than a page.
+    ///
+    /// # Errors
+    /// Errors of earlier writes.
+    pub async fn park(&mut self) -> Result<()> {
+        self.check_intact()?;
+        self.window = 1;
+        let hashes = !crate::canary!("parked-unhashed");
+        if hashes && self.filling.as_ref().is_some_and(|filling| !filling.parked) {
+            self.hash().await;
+        }
+        // A row is written as a whole, and what another node has can't be read back.
+        let can_spill = self.blob.k == 1 && self.shards[0].here().is_some();
+        if self.has_buffer() && !self.stays_together() {
+            if can_spill { self.spill().await? } else { self.flush_stripes().await? }
+        }
+        self.shards.iter_mut().for_each(ShardWriter::park);
+        let Some(filling) = self.filling.as_mut().filter(|filling| !filling.parked) else { return Ok(()) };
+        let kept = filling.start + filling.fill;
+        if kept == 0 {
+            self.filling = None;
+            return Ok(());
+        }
+        // The block may turn out to be complete.
+        let needed = filling.start + block_len(filling.fill);
+        if needed.next_multiple_of(ALIGNMENT) >= filling.buf.capacity() {
+            return Ok(());
+        }
+        let mut rest = Buf::with_capacity(needed);
+        rest.extend_from_slice(&filling.buf[..kept]);
+        rest.set_len(rest.capacity());
+        filling.buf = rest;
+        filling.held.shrink(filling.buf.capacity());
+        filling.parked = true;
+        crate::reach!("upload-parked");
+        Ok(())
+    }
+
+    /// Writes the whole stripes, and parks what follows them.
+    async fn flush_stripes(&mut self) -> Result<()> {
+        let Some(filling) = &mut self.filling else { return Ok(()) };
+        let start = filling.start % (usize::from(self.blob.k) * BLOCK_BYTES);
+        if start == filling.start {
+            return Ok(());
+        }
+        filling.start -= start;
+        let (fill, limit) = (filling.fill, filling.limit);
+        let mut buf = Buf::with_capacity(start + block_len(fill));
+        buf.extend_from_slice(&filling.buf[filling.start..][..start + fill]);
+        buf.set_len(buf.capacity());
+        let held = filling.held.split(buf.capacity());
+        // A flush numbers its blocks backwards from the last closed one.
+        let kept_blocks = (start / BLOCK_BYTES) as u64;
+        self.closed_blocks -= kept_blocks;
+        self.handing_off = true;
+        self.flush().await?;
+        self.handing_off = false;
+        self.closed_blocks += kept_blocks;
+        let rest =
+            Filling { buf, held, parked: true, start, fill, spilled: None, unhashed: Ranges::new(), limit };
+        self.filling = (start + fill > 0).then_some(rest);
+        Ok(())
+    }
+
+    /// Writes the whole blocks, and the whole pages of the current one.
+    async fn spill(&mut self) -> Result<()> {
+        let Some(filling) = &mut self.filling else { return Ok(()) };
+        let (start, fill, limit) = (filling.start, filling.fill, filling.limit);
+        let mut spilled = filling.spilled.take().unwrap_or_else(Spilled::nothing);
+        let (from, to) = (spilled.bytes, align_down(fill as u64) as usize);
+        let copy = |range: Range<usize>| {
+            let mut copy = Buf::with_capacity(range.len());
+            copy.extend_from_slice(&filling.buf[start + range.start..start + range.end]);
+            copy
+        };
+        let (pages, rest) = ((to > from).then(|| copy(from..to)), copy(to..fill));
+        let mut held = filling.held.split(to - from + rest.capacity());
+        self.handing_off = true;
+        self.flush().await?;
+        if let Some(mut pages) = pages {
+            crate::reach!("upload-spilled");
+            if self.sealer.is_some() {
+                spilled.seal(self.blob.data_id, &mut pages);
+            }
+            spilled.crc.update(&pages);
+            spilled.bytes = to;
+            let extent_bytes = self.extent_bytes();
+            if let Some(shard) = self.shards[0].here() {
+                shard.spill(&self.holder, extent_bytes, from, pages).await?;
+            }
+        }
+        self.handing_off = false;
+        held.shrink(rest.capacity());
+        let (unhashed, spilled) = (Ranges::new(), Some(spilled));
+        self.filling = (fill > 0).then_some(Filling {
+            buf: rest,
+            held,
+            parked: true,
+            start: 0,
+            fill,
+            spilled,
+            unhashed,
+            limit,
+        });
+        self.holder.may_shrink_again();
+        Ok(())
+    }
+
+    /// Reads back what was spilled of the current block.
+    pub(super) async fn unspill(&mut self) -> Result<()> {
+        let Some(filling) = &mut self.filling else { return Ok(()) };
+        let Some(spilled) = filling.spilled.take().filter(|spilled| spilled.bytes > 0) else { return Ok(()) };
+        self.handing_off = true;
+        let Some(shard) = self.shards[0].here() else { return Ok(()) };
+        let mut pages = shard.read_spilled(spilled.bytes).await?;
+        let mut crc = Spilled::nothing().crc;
+        crc.update(&pages);
+        if crc.finish() != spilled.crc.finish() {
+            // A failed sync loses what was written before it. The client still has it all.
+            return Err(Error::Busy("what had arrived of the body was lost on disk"));
+        }
+        spilled.open(&mut pages)?;
+        if !crate::canary!("spilled-not-read-back") {
+            filling.buf[..spilled.bytes].copy_from_slice(&pages);
+        }
+        self.handing_off = false;
+        Ok(())
+    }
+}

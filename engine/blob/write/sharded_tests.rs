@@ -1,0 +1,219 @@
+//! Blobs over several nodes, each a directory of its own.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::BlobWriter;
+use crate::blob::read::read_to_vec;
+use crate::blob::rebuild::{Pace, rebuild_shard};
+use crate::budget::Class;
+use crate::hash::Plan;
+use crate::ids::DataId;
+use crate::io;
+use crate::limits::{EXTENT_BYTES, SMALL_BLOB_BYTES, SPACE_BUDGET_BYTES};
+use crate::placement::Profile;
+use crate::shard::harness::{directory, fill, flip, keep, pattern, start};
+use crate::shard::{BlobRef, ByteStore, Hold, Node, Placement, seeds};
+
+const PARTITION: u16 = 7;
+
+/// Runs a test over the nodes that a profile needs, and one more.
+pub(super) fn on_nodes<F: Future<Output = ()>>(
+    nodes: usize,
+    test: impl FnOnce(Profile, Vec<ByteStore>, ByteStore) -> F,
+) {
+    let directories: Vec<_> = (0..=nodes).map(|_| directory()).collect();
+    io::block_on(async {
+        let mut stores = Vec::new();
+        for directory in &directories {
+            stores.push(start(0, directory.path(), seeds(1).pop().expect("one")).await);
+        }
+        let profile = Profile::for_nodes(nodes);
+        test(profile, stores[..profile.shards()].to_vec(), stores[nodes].clone()).await;
+        for store in stores {
+            store.home().segments().shutdown().await;
+        }
+    })
+    .expect("executor");
+}
+
+async fn write(profile: Profile, stores: &[ByteStore], id: u8, payload: &[u8], known: bool) -> BlobRef {
+    let bytes = &stores[0];
+    let size = known.then_some(payload.len() as u64);
+    let plan = Plan { md5: true, ..Plan::default() };
+    let holder = bytes.budget().holder();
+    let placement = Placement::over(profile, stores).expect("one node per shard");
+    let mut writer =
+        BlobWriter::new(bytes, placement, &holder, PARTITION, DataId([id; 16]), size, plan).expect("writer");
+    fill(&mut writer, payload, 50_000).await.expect("written");
+    let (finished, digests) = writer.finish().await.expect("finished");
+    assert_eq!(digests.md5, Some(<[u8; 16]>::from(<md5::Md5 as md5::Digest>::digest(payload))));
+    keep(finished).await
+}
+
+async fn read(stores: &[ByteStore], blob: BlobRef, range: Range<u64>) -> crate::Result<Vec<u8>> {
+    let nodes: Vec<Node> = stores.iter().cloned().map(Node::from).collect();
+    read_to_vec(&stores[0], &nodes, blob, None, range, 100 << 20).await
+}
+
+#[test]
+fn a_blob_is_read_back_whichever_shards_are_lost() {
+    let around_small = [SMALL_BLOB_BYTES - 1, SMALL_BLOB_BYTES, SMALL_BLOB_BYTES + 1];
+    read_back_whichever_shards_are_lost(&[&[0, 1, 4096][..], &around_small, &[1_500_000]].concat());
+}
+
+/// Takes minutes in a debug build.
+#[test]
+#[ignore = "slow: tests/run long runs it optimised"]
+fn a_large_blob_is_read_back_whichever_shards_are_lost() {
+    read_back_whichever_shards_are_lost(&[1 << 20, (5 << 20) - 1, 8 << 20, (64 << 20) - 1, (64 << 20) + 1]);
+}
+
+fn read_back_whichever_shards_are_lost(lengths: &[usize]) {
+    for nodes in [2, 3, 5, 6] {
+        on_nodes(nodes, async |profile, stores, empty| {
+            for (id, length) in (1..).zip(lengths.iter().copied()) {
+                let payload = pattern(length);
+                let blob = write(profile, &stores, id, &payload, id % 2 == 0).await;
+                let stores = &stores[..blob.profile.shards()];
+                let tolerable = |lost: &u32| lost.count_ones() <= blob.profile.m.into();
+                for lost in (0..1 << stores.len()).filter(tolerable) {
+                    let mut left = stores.to_vec();
+                    for shard in (0..left.len()).filter(|shard| lost >> shard & 1 == 1) {
+                        left[shard] = empty.clone();
+                    }
+                    // All of it if none is missing, or as many as can be; otherwise something else each time.
+                    let whole = lost == 0 || lost.count_ones() == blob.profile.m.into();
+                    let begin = length * lost as usize * 7 / 700 % length.max(1);
+                    let range = if whole { 0..length } else { begin..length.min(begin + 200_000) };
+                    let found = read(&left, blob, range.start as u64..range.end as u64).await;
+                    let found =
+                        found.unwrap_or_else(|error| panic!("{length} bytes without {lost:b}: {error}"));
+                    assert!(found == payload[range.clone()], "{range:?} of {length} bytes without {lost:b}");
+                }
+            }
+        });
+    }
+}
+
+#[test]
+fn more_lost_shards_than_parity_are_an_error() {
+    on_nodes(3, async |profile, stores, empty| {
+        let blob = write(profile, &stores, 1, &pattern(300_000), true).await;
+        let left = [empty.clone(), empty, stores[2].clone()];
+        assert!(read(&left, blob, 0..300_000).await.is_err());
+    });
+}
+
+/// What the others had stored stayed there, and not even a clean start looked for it.
+#[test]
+fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
+    on_nodes(3, async |profile, stores, _| {
+        let payload = pattern(3_000_000);
+        let writer = async |id, size: usize| {
+            let placement = Placement::over(profile, &stores).expect("one node per shard");
+            let (bytes, id, size) = (&stores[0], DataId([id; 16]), Some(size as u64));
+            let holder = bytes.budget().holder();
+            let writer = BlobWriter::new(bytes, placement, &holder, PARTITION, id, size, Plan::default());
+            let mut writer = writer.expect("writer");
+            fill(&mut writer, &payload[..size.unwrap_or(0) as usize], usize::MAX).await.expect("written");
+            writer
+        };
+        let large = writer(1, payload.len()).await;
+        let (small, _) = writer(2, 4096).await.finish().await.expect("framed");
+        stores[1].home().segments().shutdown().await;
+        assert!(large.finish().await.is_err() && small.store().await.is_err());
+        let deadline = io::now() + Duration::from_secs(10);
+        for (id, node) in [(1, 0), (1, 2), (2, 0)] {
+            while stores[node].locate(PARTITION, DataId([id; 16]), node as u8, Hold::All).await.is_ok() {
+                assert!(io::now() < deadline, "node {node} still has blob {id}");
+                io::sleep(Duration::from_millis(5)).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_rotten_block_is_restored_and_its_blob_noted_for_repair() {
+    on_nodes(6, async |profile, stores, _| {
+        for (id, length, rotten) in [(1, 2_000_000, [1, 4]), (2, 100_000, [1, 2])] {
+            let payload = pattern(length);
+            let blob = write(profile, &stores, id, &payload, true).await;
+            let nodes = &stores[..blob.profile.shards()];
+            assert!(read(nodes, blob, 0..u64::MAX).await.expect("read") == payload);
+            assert!(!stores[0].knows_damage(), "{length} bytes");
+            for place in rotten {
+                let shard = if length > SMALL_BLOB_BYTES { place as u8 } else { 0 };
+                let located = nodes[place].locate(PARTITION, blob.data_id, shard, Hold::All).await;
+                flip(&nodes[place], 0, &located.expect("there").locations[0], 70_000).await;
+            }
+            assert!(read(nodes, blob, 0..u64::MAX).await.expect("read") == payload);
+            assert_eq!(stores[0].damaged().into_iter().collect::<Vec<_>>(), [blob.data_id]);
+            stores[0].forget_damaged(blob.data_id);
+        }
+    });
+}
+
+#[test]
+fn lost_blocks_are_not_computed_from_rotten_ones() {
+    on_nodes(6, async |profile, stores, empty| {
+        let payload = pattern(2_000_000);
+        let blob = write(profile, &stores, 1, &payload, true).await;
+        for rotten in [1, 4] {
+            let located =
+                stores[rotten].locate(PARTITION, blob.data_id, rotten as u8, Hold::All).await.expect("there");
+            flip(&stores[rotten], 0, &located.locations[0], 70_000).await;
+            let left = [std::slice::from_ref(&empty), &stores[1..]].concat();
+            assert!(
+                read(&left, blob, 0..u64::MAX).await.expect("read") == payload,
+                "shard {rotten} is rotten"
+            );
+            flip(&stores[rotten], 0, &located.locations[0], 70_000).await;
+        }
+    });
+}
+
+#[test]
+fn a_shard_is_rebuilt_from_sound_blocks_only() {
+    on_nodes(6, async |profile, stores, empty| {
+        let pace = Pace::new(Arc::new(u64::MAX.into()), 1);
+        for (id, length, lost, rotten) in [(1, 2_000_000, 1, 2), (2, 100_000, 2, 0)] {
+            let payload = pattern(length);
+            let blob = write(profile, &stores, id, &payload, true).await;
+            let mut nodes = stores[..blob.profile.shards()].to_vec();
+            let shard = if length > SMALL_BLOB_BYTES { rotten as u8 } else { 0 };
+            let located = nodes[rotten].locate(PARTITION, blob.data_id, shard, Hold::All).await;
+            flip(&nodes[rotten], 0, &located.expect("there").locations[0], 70_000).await;
+            nodes[lost] = empty.clone();
+            let from: Vec<Node> = nodes.iter().cloned().map(Node::from).collect();
+            drop(rebuild_shard(&empty, &from, blob, lost as u8, &pace).await.expect("rebuilt"));
+            // The new shard is needed: as many others as possible are missing.
+            let needed = usize::from(blob.profile.k);
+            let sound = (0..nodes.len()).filter(|place| ![lost, rotten].contains(place));
+            for place in sound.collect::<Vec<_>>().into_iter().skip(needed - 1) {
+                nodes[place] = empty.clone();
+            }
+            assert!(read(&nodes, blob, 0..u64::MAX).await.expect("read") == payload, "{length} bytes");
+        }
+    });
+}
+
+/// Each shard of a longer blob has several, and more while much space is reserved.
+#[test]
+fn a_piece_ends_with_its_extent() {
+    on_nodes(3, async |profile, stores, _| {
+        let payload = pattern(2 * EXTENT_BYTES as usize + 3_000_000);
+        let others = stores[0].budget().holder();
+        for (id, reserved) in [(1, 0), (2, SPACE_BUDGET_BYTES / 4)] {
+            let held = others.try_acquire(Class::Space, reserved).expect("space");
+            let blob = write(profile, &stores, id, &payload, true).await;
+            drop(held);
+            for middle in [2 << 20, 6 << 20, 2 * EXTENT_BYTES] {
+                let range = middle - 1_900_000..middle + 2_500_000;
+                let found = read(&stores, blob, range.clone()).await.expect("read");
+                assert!(found == payload[range.start as usize..range.end as usize], "{range:?}");
+            }
+        }
+    });
+}

@@ -1,0 +1,130 @@
+//! Pinned shards stay readable when their blob is deleted, so that a download outlives its object.
+//!
+//! A pin belongs to the core that reads: this one, or the one at the other end of its link. Reads find it by the shard's name.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::{BlobRef, ByteStore, Fleet, Hold, LocatedShard, Node};
+use crate::error::{Error, Result};
+use crate::ids::DataId;
+use crate::io::{now, spawn, timeout};
+use crate::placement::Partition;
+use crate::transport::link::Channel;
+
+/// How long a download waits for the pins of a slow node. They take effect when they arrive.
+const PIN_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Names a shard at a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ShardName {
+    pub(super) partition: Partition,
+    pub(super) data_id: DataId,
+    pub(super) shard: u8,
+}
+
+impl ShardName {
+    /// The shard that the node at `place` of the blob's nodes holds.
+    pub(super) fn of(blob: &BlobRef, place: u8) -> ShardName {
+        ShardName { partition: blob.partition, data_id: blob.data_id, shard: blob.shard_at(place) }
+    }
+}
+
+/// The shards that are pinned through one core, each with the number of its pins.
+#[derive(Default)]
+pub(super) struct PinTable(pub(super) RefCell<BTreeMap<ShardName, (Rc<LocatedShard>, usize)>>);
+
+/// Pins shards of this node until it is dropped.
+pub(super) struct LocalPins {
+    bytes: ByteStore,
+    names: Vec<ShardName>,
+}
+
+impl Drop for LocalPins {
+    fn drop(&mut self) {
+        let mut table = self.bytes.0.pins.0.borrow_mut();
+        for name in &self.names {
+            let Some((_, count)) = table.get_mut(name) else { continue };
+            *count -= 1;
+            if *count == 0 {
+                table.remove(name);
+            }
+        }
+    }
+}
+
+impl ByteStore {
+    /// The location of a shard, also if it is deleted but still pinned.
+    ///
+    /// # Errors
+    /// Those of [`ByteStore::locate`].
+    pub(super) async fn locate_pinned(&self, name: ShardName, hold: Hold) -> Result<Rc<LocatedShard>> {
+        let pinned = self.0.pins.0.borrow().get(&name).map(|(located, _)| located.clone());
+        match pinned {
+            Some(located) => Ok(located),
+            None => self.locate(name.partition, name.data_id, name.shard, hold).await.map(Rc::new),
+        }
+    }
+
+    /// Pins those of some shards that this node has.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if it has none of them; those of [`ByteStore::locate`].
+    pub(super) async fn pin(&self, names: Vec<ShardName>) -> Result<LocalPins> {
+        let mut pins = LocalPins { bytes: self.clone(), names: Vec::with_capacity(names.len()) };
+        for name in names {
+            let located = match self.locate_pinned(name, Hold::All).await {
+                Err(Error::NotFound) => continue,
+                located => located?,
+            };
+            self.0.pins.0.borrow_mut().entry(name).or_insert((located, 0)).1 += 1;
+            pins.names.push(name);
+        }
+        if pins.names.is_empty() { Err(Error::NotFound) } else { Ok(pins) }
+    }
+}
+
+/// Pins the shards of some blobs at their nodes until it is dropped.
+#[derive(Default)]
+pub struct Pins(Rc<RefCell<Vec<NodePins>>>);
+
+type NodePins = (Option<LocalPins>, Option<Channel>);
+
+impl Fleet {
+    /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with the numbers of its nodes. It takes one
+    /// stream per node. A shard that cannot be pinned can still be read for as long as its blob exists.
+    pub async fn pin(&self, blobs: &[(BlobRef, &[u32])]) -> Pins {
+        let mut by_node: BTreeMap<u32, Vec<ShardName>> = BTreeMap::new();
+        for (blob, holders) in blobs {
+            for (place, holder) in (0..=u8::MAX).zip(*holders) {
+                by_node.entry(*holder).or_default().push(ShardName::of(blob, place));
+            }
+        }
+        let pins = Pins::default();
+        let start = |(number, names): (u32, Vec<ShardName>)| {
+            let (node, pins) = (self.holders(&[number]).remove(0), Rc::downgrade(&pins.0));
+            spawn(async move {
+                let pinned = match node {
+                    Node::Here(bytes) => bytes.pin(names).await.map(|pins| (Some(pins), None)),
+                    Node::There(node) => node.pin(&names).await.map(|channel| (None, Some(channel))),
+                };
+                match (pinned, pins.upgrade()) {
+                    (Ok(pinned), Some(pins)) => pins.borrow_mut().push(pinned),
+                    (Err(error), _) => {
+                        tracing::debug!(%error, node = number, "cannot pin the parts of a download")
+                    }
+                    (Ok(_), None) => {}
+                }
+            })
+        };
+        let (tasks, deadline) = (by_node.into_iter().map(start).collect::<Vec<_>>(), now() + PIN_TIMEOUT);
+        for task in tasks {
+            if timeout(deadline - now(), task).await.is_err() {
+                break;
+            }
+        }
+        pins
+    }
+}

@@ -1,0 +1,391 @@
+//! What other nodes ask of this one's shards, over a link.
+//!
+//! | question | answer |
+//! |---|---|
+//! | store a small blob | it is durable |
+//! | write a shard: runs of blocks, then finish | it is durable |
+//! | pin shards | they stay in place until the channel is dropped |
+//! | read some blocks of a shard | the blocks |
+//! | delete blobs | they are gone |
+//! | which of some blobs are in its writers' hands | those |
+//!
+//! Promises: field numbers and the numbers of kinds are frozen; every field and length is checked before it is used; a stored
+//! shard is not overwritten. Left to others: whether the blocks are intact.
+
+use super::local::ALREADY_STORED;
+use super::pin::ShardName;
+use super::reader::read_located;
+use super::writer::LocalWriter;
+use super::{Blocks, ByteStore, Hold, Request, SmallBlob};
+use crate::budget::Class;
+use crate::buf::Buf;
+use crate::erasure::REED_SOLOMON;
+use crate::error::{Corrupt, Error, Result};
+use crate::format::BlobHeader;
+use crate::frame::{block_count, framed_len};
+use crate::hash::Ranges;
+use crate::ids::DataId;
+use crate::limits::{
+    BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_EXTENTS, PIECE_BLOCKS, SMALL_BLOB_BYTES,
+};
+use crate::placement::{PARTITIONS, Partition, Profile};
+use crate::transport::link::{Channel, Message};
+
+/// The longest error message of a peer that is passed on, characters.
+const MESSAGE_CHARS: usize = 300;
+
+/// What a message is. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub(super) enum Kind {
+    /// [`Blob`] and its blocks.
+    Store = 128,
+    /// [`Write`]. [`Kind::Blocks`] and [`Kind::Finish`] follow.
+    Write = 129,
+    /// Blocks, in a question or an answer.
+    Blocks = 130,
+    /// [`Blob`]: the shard is complete.
+    Finish = 131,
+    // 132 is reserved: it pinned one shard.
+    /// [`Rows`].
+    Read = 133,
+    /// [`Named`].
+    Delete = 134,
+    /// It is done.
+    Done = 135,
+    /// [`Failed`].
+    Failed = 136,
+    /// [`Named`], in a question and in its answer.
+    InHand = 137,
+    /// [`Shards`].
+    Pin = 138,
+}
+
+/// The header of a blob.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Blob {
+    #[prost(bytes = "vec", tag = "1")]
+    data_id: Vec<u8>,
+    #[prost(uint32, tag = "2")]
+    partition: u32,
+    #[prost(uint32, tag = "3")]
+    k: u32,
+    #[prost(uint32, tag = "4")]
+    m: u32,
+    #[prost(uint32, tag = "5")]
+    codec: u32,
+    #[prost(uint32, tag = "6")]
+    blocks: u32,
+    #[prost(uint64, tag = "7")]
+    payload_bytes: u64,
+    #[prost(uint64, tag = "8")]
+    created_ms: u64,
+}
+
+/// A shard to be written.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Write {
+    #[prost(uint32, tag = "1")]
+    pub(super) partition: u32,
+    #[prost(uint32, tag = "2")]
+    pub(super) shard: u32,
+    /// The length of its blocks, if it is known.
+    #[prost(uint64, optional, tag = "3")]
+    pub(super) total: Option<u64>,
+}
+
+/// Blobs of one partition, or a shard of one.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Named {
+    #[prost(uint32, tag = "1")]
+    pub(super) partition: u32,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub(super) ids: Vec<Vec<u8>>,
+    #[prost(uint32, tag = "3")]
+    pub(super) shard: u32,
+}
+
+impl Named {
+    /// Some blobs, wherever they are.
+    pub(super) fn all(blobs: &[DataId]) -> Named {
+        Named { ids: blobs.iter().map(|id| id.0.to_vec()).collect(), ..Named::default() }
+    }
+
+    /// One shard.
+    pub(super) fn one(ShardName { partition, data_id, shard }: ShardName) -> Named {
+        Named { partition: partition.into(), ids: vec![data_id.0.to_vec()], shard: shard.into() }
+    }
+
+    fn shard_name(&self) -> Result<ShardName> {
+        let [id] = &self.ids[..] else { return Err(MISFORMED) };
+        Ok(ShardName {
+            partition: partition_of(self.partition)?,
+            data_id: data_id_of(id)?,
+            shard: shard_of(self.shard)?,
+        })
+    }
+}
+
+/// At most [`LOCATED_PARTS`] shards.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Shards {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) shards: Vec<Named>,
+}
+
+/// Some blocks of a shard, which lie in one extent.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Rows {
+    #[prost(message, optional, tag = "1")]
+    pub(super) shard: Option<Named>,
+    /// The first block.
+    #[prost(uint64, tag = "2")]
+    pub(super) start: u64,
+    /// The length of all.
+    #[prost(uint64, tag = "3")]
+    pub(super) bytes: u64,
+    // Tag 4 is reserved: it held the number of a pin.
+}
+
+/// Why something was not done.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Failed {
+    #[prost(enumeration = "Reason", tag = "1")]
+    reason: i32,
+    #[prost(string, tag = "2")]
+    message: String,
+}
+
+/// Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+enum Reason {
+    Other = 0,
+    NotFound = 1,
+    Full = 2,
+    Busy = 3,
+    Corrupt = 4,
+    Closed = 5,
+}
+
+impl From<Error> for Failed {
+    fn from(error: Error) -> Failed {
+        let reason = match &error {
+            Error::NotFound => Reason::NotFound,
+            Error::Full => Reason::Full,
+            Error::Busy(_) => Reason::Busy,
+            Error::Corrupt(_) => Reason::Corrupt,
+            Error::Closed | Error::Unreachable => Reason::Closed,
+            Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. } => Reason::Other,
+        };
+        Failed { reason: reason.into(), message: error.to_string() }
+    }
+}
+
+impl From<Failed> for Error {
+    fn from(failed: Failed) -> Error {
+        match failed.reason() {
+            Reason::NotFound => Error::NotFound,
+            Reason::Full => Error::Full,
+            Reason::Busy => Error::Busy("another node that the bytes go to is busy"),
+            Reason::Corrupt => Corrupt::Body.into(),
+            Reason::Closed => Error::Unreachable,
+            Reason::Other => {
+                let kind = std::io::ErrorKind::Other;
+                let printable = failed.message.chars().filter(|letter| !letter.is_control());
+                let message = printable.take(MESSAGE_CHARS).collect::<String>().into();
+                Error::Io { during: "at another node", kind, message }
+            }
+        }
+    }
+}
+
+/// The message of a blob's header. Which shard and which extent it is in follows from where it goes.
+pub(super) fn blob_message(header: &BlobHeader) -> Blob {
+    Blob {
+        data_id: header.data_id.0.to_vec(),
+        partition: header.partition.into(),
+        k: header.k.into(),
+        m: header.m.into(),
+        codec: header.codec.into(),
+        blocks: header.blocks,
+        payload_bytes: header.payload_bytes,
+        created_ms: header.created_ms,
+    }
+}
+
+/// A message of this kind.
+pub(super) fn message(kind: Kind, body: &impl prost::Message, bulk: Buf) -> Message {
+    Message { kind: kind as u16, body: body.encode_to_vec(), bulk }
+}
+
+const MISFORMED: Error = Error::Invalid("a message that can't be read");
+
+fn partition_of(number: u32) -> Result<Partition> {
+    Partition::try_from(number).ok().filter(|partition| *partition < PARTITIONS).ok_or(MISFORMED)
+}
+
+fn data_id_of(id: &[u8]) -> Result<DataId> {
+    id.try_into().map(DataId).map_err(|_| MISFORMED)
+}
+
+pub(super) fn data_ids_of(ids: &[Vec<u8>]) -> Result<Vec<DataId>> {
+    ids.iter().map(|id| data_id_of(id)).collect()
+}
+
+fn shard_of(number: u32) -> Result<u8> {
+    u8::try_from(number).map_err(|_| MISFORMED)
+}
+
+impl Blob {
+    fn header(self) -> Result<BlobHeader> {
+        let profile = Profile { k: shard_of(self.k)?, m: shard_of(self.m)? };
+        let codec = if profile.k > 1 { REED_SOLOMON } else { 0 };
+        if !profile.is_valid() || self.codec != u32::from(codec) {
+            return Err(Error::Invalid("the shard header has an impossible profile or codec"));
+        }
+        if self.payload_bytes > MAX_EXTENTS as u64 * EXTENT_BYTES {
+            return Err(Error::Invalid("the shard header has a size above the limit"));
+        }
+        Ok(BlobHeader {
+            data_id: data_id_of(&self.data_id)?,
+            k: profile.k,
+            m: profile.m,
+            codec,
+            partition: partition_of(self.partition)?,
+            last: true,
+            blocks: self.blocks,
+            payload_bytes: self.payload_bytes,
+            created_ms: self.created_ms,
+            ..BlobHeader::default()
+        })
+    }
+}
+
+fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M> {
+    M::decode(body).map_err(|_| MISFORMED)
+}
+
+/// Answers what another node asks in a channel. Returns whether the answer has left: if not, the other node may not know
+/// what is stored here.
+pub async fn serve(bytes: ByteStore, mut channel: Channel) -> bool {
+    let Ok(question) = channel.receive().await else { return true };
+    let kind = question.kind;
+    let answer = answer(&bytes, &mut channel, question).await;
+    if let Err(error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. })) = &answer {
+        tracing::warn!(kind, %error, "a peer's shard request failed");
+    }
+    let answer = answer.unwrap_or_else(|error| message(Kind::Failed, &Failed::from(error), Buf::empty()));
+    channel.finish(answer).await.is_ok()
+}
+
+fn done() -> Message {
+    message(Kind::Done, &(), Buf::empty())
+}
+
+async fn answer(bytes: &ByteStore, channel: &mut Channel, question: Message) -> Result<Message> {
+    let Message { kind, body, bulk } = question;
+    match Kind::try_from(i32::from(kind)) {
+        Ok(Kind::Store) => store(bytes, decode::<Blob>(&body)?.header()?, bulk).await.map(|()| done()),
+        Ok(Kind::Write) => write(bytes, channel, decode(&body)?).await.map(|()| done()),
+        Ok(Kind::Delete) => {
+            let Named { partition, ids, .. } = decode(&body)?;
+            bytes.delete(partition_of(partition)?, data_ids_of(&ids)?).await.map(|()| done())
+        }
+        Ok(Kind::InHand) => {
+            let Named { ids, .. } = decode(&body)?;
+            let held = bytes.in_hand(data_ids_of(&ids)?).await?;
+            Ok(message(Kind::InHand, &Named::all(&held), Buf::empty()))
+        }
+        Ok(Kind::Pin) => {
+            let Shards { shards } = decode(&body)?;
+            if shards.len() > LOCATED_PARTS {
+                return Err(MISFORMED);
+            }
+            let _pins = bytes.pin(shards.iter().map(Named::shard_name).collect::<Result<_>>()?).await?;
+            drop((shards, body));
+            if channel.send(done()).await.is_ok() {
+                // Until the other node drops the channel.
+                let _ = channel.receive().await;
+            }
+            Ok(done())
+        }
+        Ok(Kind::Read) => {
+            let Rows { shard, start, bytes: len } = decode(&body)?;
+            let len = usize::try_from(len)
+                .ok()
+                .filter(|len| (1..=LINK_BULK_BYTES).contains(len))
+                .ok_or(MISFORMED)?;
+            let located = bytes.locate_pinned(shard.ok_or(MISFORMED)?.shard_name()?, Hold::Extents).await?;
+            let offset = start.checked_mul(BLOCK_BYTES as u64).ok_or(MISFORMED)?;
+            let (mut blocks, from) = read_located(bytes, &located, offset, len).await?;
+            // The record of a small blob may begin anywhere in a page.
+            blocks.copy_within(from..from + len, 0);
+            blocks.set_len(len);
+            Ok(message(Kind::Blocks, &(), blocks))
+        }
+        _ => Err(Error::Unsupported("a request of a later version")),
+    }
+}
+
+/// Stores the copy of a small blob.
+async fn store(bytes: &ByteStore, header: BlobHeader, framed: Buf) -> Result<()> {
+    let size = header.payload_bytes;
+    if header.k != 1
+        || size > SMALL_BLOB_BYTES as u64
+        || framed.len() as u64 != framed_len(size)
+        || u64::from(header.blocks) != block_count(size)
+    {
+        return Err(Error::Invalid("the small blob does not match its header"));
+    }
+    bytes.check_disk()?;
+    bytes.call(header.partition, Request::StoreNew(SmallBlob { header, framed })).await.map(drop)
+}
+
+/// Writes a shard. If the other node drops the channel before it is complete, nothing is left of it.
+async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result<()> {
+    let (partition, shard) = (partition_of(write.partition)?, shard_of(write.shard)?);
+    bytes.check_disk()?;
+    let mut writer = LocalWriter::new(bytes, partition, shard, write.total);
+    let holder = bytes.budget().holder();
+    let mut received: u64 = 0;
+    loop {
+        let Message { kind, body, bulk } = channel.receive().await.map_err(|_| Error::Unreachable)?;
+        if kind == Kind::Blocks as u16 {
+            let len = bulk.len();
+            if !(1..=PIECE_BLOCKS * BLOCK_BYTES).contains(&len)
+                || !received.is_multiple_of(BLOCK_BYTES as u64)
+            {
+                return Err(Error::Invalid("a run of blocks is empty, too long, or follows a short block"));
+            }
+            let held = holder.try_acquire(Class::Large, len);
+            let is_budgeted = held.is_some();
+            let extent_bytes = holder.extent_bytes(received);
+            let blocks = Blocks { buf: bulk, held, unhashed: Ranges::new() };
+            writer.append(&holder, extent_bytes, blocks, len).await?;
+            if !is_budgeted {
+                // Waiting for memory could deadlock with the peer. The link's window covers the blocks until the next receive.
+                writer.flush().await?;
+            }
+            received += len as u64;
+        } else if kind == Kind::Finish as u16 {
+            let header = decode::<Blob>(&body)?.header()?;
+            if header.partition != partition
+                || shard >= header.k + header.m
+                || header.payload_bytes <= SMALL_BLOB_BYTES as u64
+            {
+                return Err(Error::Invalid("the shard does not match its header"));
+            }
+            if bytes.locate(partition, header.data_id, shard, Hold::Extents).await.is_ok() {
+                return Err(ALREADY_STORED);
+            }
+            writer.flush().await?;
+            return writer.finish(header).await;
+        } else {
+            return Err(MISFORMED);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,271 @@
+//! The shard handlers and their clients against a peer that sends anything, or hesitates.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::*;
+use crate::blob::read::read_to_vec;
+use crate::blob::write::BlobWriter;
+use crate::erasure::Layout;
+use crate::frame::frame;
+use crate::hash::Plan;
+use crate::io::{DiskFault, JoinHandle, Listener, Stream, sleep, spawn, timeout};
+use crate::limits::{BODY_BUDGET_BYTES, PEER_TIMEOUT};
+use crate::shard::harness::{directory, fill, keep, on_one_core, pattern, start};
+use crate::shard::{BlobRef, Node, Placement, RemoteNode, seeds};
+use crate::transport::link::Link;
+use crate::transport::links::Links;
+
+/// A peer whose channels go to `serve`: as a node, and the two ends of its link.
+async fn peer(serve: impl Fn(Channel) + 'static) -> (Node, Link, Link) {
+    let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("listen");
+    let links = Links::none();
+    links.adopt(2, Stream::connect(listener.local_addr().expect("address")).await.expect("connected"));
+    let there = Link::start(listener.accept().await.expect("accepted"), serve);
+    let here = links.link(2).expect("linked");
+    (Node::There(RemoteNode::new(2, links)), here, there)
+}
+
+async fn write_blob(
+    bytes: &ByteStore,
+    nodes: &[Node],
+    id: u8,
+    payload: &[u8],
+) -> Result<crate::blob::write::Finished> {
+    let placement = Placement::over(Profile::for_nodes(nodes.len()), nodes)?;
+    let (holder, size) = (bytes.budget().holder(), Some(payload.len() as u64));
+    let mut writer = BlobWriter::new(bytes, placement, &holder, 7, DataId([id; 16]), size, Plan::default())?;
+    fill(&mut writer, payload, usize::MAX).await?;
+    Ok(writer.finish().await?.0)
+}
+
+/// Draws messages that are mostly valid, so that they get past the first checks.
+struct Fuzzer(Cell<u64>);
+
+impl Fuzzer {
+    fn below(&self, bound: u64) -> u64 {
+        // Knuth's MMIX generator.
+        self.0.set(
+            self.0.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407),
+        );
+        (self.0.get() >> 33) % bound
+    }
+
+    fn near(&self, valid: u64) -> u64 {
+        let edges = [0, 1, 255, 256, 65_536, 1 << 47, u64::MAX, valid + 1, valid.wrapping_sub(1), valid * 2];
+        if self.below(12) == 0 { edges[self.below(10) as usize] } else { valid }
+    }
+
+    fn message(&self, kind: Kind, body: &impl prost::Message, bulk_bytes: u64) -> Message {
+        let len = self.near(bulk_bytes).min(LINK_BULK_BYTES as u64) as usize;
+        let mut message = message(kind, body, Buf::with_capacity(len));
+        message.bulk.set_len(len);
+        match self.below(40) {
+            0 => message.kind = 126 + self.below(15) as u16,
+            1 => message.body.truncate(self.below(30) as usize),
+            _ => {}
+        }
+        message
+    }
+
+    /// The messages of one channel.
+    fn request(&self) -> Vec<Message> {
+        let id = vec![self.below(6) as u8; self.near(16).min(99) as usize];
+        let (small, shard) = (|valid| self.near(valid) as u32, self.below(2));
+        let named = Named { partition: small(7), ids: vec![id.clone()], shard: small(shard) };
+        let header = |k, size| Blob {
+            data_id: id.clone(),
+            partition: small(7),
+            k: small(k),
+            m: small(1),
+            codec: small(if k > 1 { REED_SOLOMON.into() } else { 0 }),
+            blocks: small(block_count(size)),
+            payload_bytes: self.near(size),
+            created_ms: self.near(1),
+        };
+        let size = self.below(SMALL_BLOB_BYTES as u64) * self.below(8).min(1);
+        let only = match self.below(8) {
+            0 => self.message(Kind::Store, &header(1, size), framed_len(size)),
+            1 => self.message(Kind::Pin, &Shards { shards: vec![named; self.below(3) as usize] }, 0),
+            2 => self.message(Kind::Delete, &named, 0),
+            3 => self.message(Kind::InHand, &named, 0),
+            4 => {
+                let start = self.near(self.below(2));
+                self.message(Kind::Read, &Rows { shard: Some(named), start, bytes: self.near(size) }, 0)
+            }
+            _ => {
+                let (k, size) = (1 + self.below(4), 2 * size + SMALL_BLOB_BYTES as u64);
+                let layout = Layout { profile: Profile { k: k as u8, m: 1 }, size };
+                let len = framed_len(layout.shard_payload(shard as u8));
+                let total = (self.below(8) > 0).then(|| self.near(len));
+                let write = Write { partition: named.partition, shard: named.shard, total };
+                let blocks = |at| self.message(Kind::Blocks, &(), u64::min(len - at, 2 * BLOCK_BYTES as u64));
+                let mut messages = vec![self.message(Kind::Write, &write, 0)];
+                messages.extend((0..len).step_by(2 * BLOCK_BYTES).map(blocks));
+                messages.push(self.message(Kind::Finish, &header(k, size), 0));
+                return messages;
+            }
+        };
+        vec![only]
+    }
+}
+
+/// Sends the messages. Returns the kind of the answer and the open channel.
+async fn exchange(link: Link, mut messages: Vec<Message>) -> Option<(u16, Channel)> {
+    // An unfinished shard gets no answer.
+    let is_open =
+        messages.last().is_some_and(|last| [Kind::Write as u16, Kind::Blocks as u16].contains(&last.kind));
+    let mut channel = link.open(messages.remove(0)).await.expect("the link works");
+    for message in messages {
+        if channel.send(message).await.is_err() {
+            break;
+        }
+    }
+    if is_open { None } else { Some((channel.receive().await.expect("an answer").kind, channel)) }
+}
+
+/// A shard header with k = 0 ended the node with a division by zero.
+#[test]
+fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
+    let directory = directory();
+    let open = || start(0, directory.path(), seeds(1).pop().expect("one"));
+    crate::io::block_on(async {
+        let (bytes, payload) = (open().await, pattern(300_000));
+        let blob =
+            keep(write_blob(&bytes, &[bytes.clone().into()], 9, &payload).await.expect("written")).await;
+        let handlers: Rc<RefCell<Vec<JoinHandle<bool>>>> = Rc::default();
+        let (store, started) = (bytes.clone(), handlers.clone());
+        let (_node, link, _there) =
+            peer(move |channel| started.borrow_mut().push(spawn(serve(store.clone(), channel)))).await;
+        let (fuzzer, mut answers, mut kept) = (Fuzzer(Cell::new(1)), BTreeMap::new(), Vec::new());
+        for round in 0..600 {
+            for task in [(); 6].map(|()| spawn(exchange(link.clone(), fuzzer.request()))) {
+                if let Some((kind, channel)) = task.await.expect("ran") {
+                    *answers.entry(kind).or_insert(0) += 1;
+                    kept.push(channel);
+                }
+            }
+            if round % 10 == 9 {
+                kept.clear();
+            }
+        }
+        assert!([Kind::Done, Kind::Blocks, Kind::Failed].iter().all(|kind| answers[&(*kind as u16)] > 30));
+        for handler in handlers.take() {
+            handler.await.expect("the handler did not panic");
+        }
+        assert!(bytes.0.pins.0.borrow().is_empty());
+        until(|| bytes.budget().held(Class::Space) == 0 && bytes.budget().free() == BODY_BUDGET_BYTES).await;
+        bytes.home().settle();
+        bytes.home().close().await;
+        let bytes = open().await;
+        assert_eq!(bytes.home().segments().report().damaged, 0);
+        assert!(read(&bytes, &[bytes.clone().into()], blob).await == Ok(payload));
+        bytes.home().close().await;
+    })
+    .expect("executor");
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    let met = async {
+        while !condition() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(PEER_TIMEOUT, met).await.expect("the condition is met");
+}
+
+async fn read(bytes: &ByteStore, nodes: &[Node], blob: BlobRef) -> Result<Vec<u8>> {
+    read_to_vec(bytes, &nodes[..blob.profile.shards()], blob, None, 0..blob.size, usize::MAX).await
+}
+
+#[test]
+fn no_answers_make_a_reader_panic_or_return_bytes() {
+    on_one_core(async |bytes| {
+        let fuzzer = Rc::new(Fuzzer(Cell::new(2)));
+        let lie = async |fuzzer: Rc<Fuzzer>, mut channel: Channel| {
+            let question = channel.receive().await?;
+            let answer = match decode::<Rows>(&question.body) {
+                _ if fuzzer.below(8) == 0 => {
+                    let failed = Failed { reason: fuzzer.below(8) as i32, message: "\n".repeat(999) };
+                    fuzzer.message(Kind::Failed, &failed, 0)
+                }
+                Ok(rows) => fuzzer.message(Kind::Blocks, &(), rows.bytes),
+                Err(_) => fuzzer.message(Kind::Done, &(), 0),
+            };
+            channel.finish(answer).await
+        };
+        let (node, _here, _there) = peer(move |channel| drop(spawn(lie(fuzzer.clone(), channel)))).await;
+        for round in 1..200 {
+            let size = round * 2000;
+            let profile = Profile::for_nodes(round as usize % 7).for_size(size);
+            let blob = BlobRef { data_id: DataId([1; 16]), partition: 7, profile, codec: 0, size };
+            let error =
+                read(&bytes, &vec![node.clone(); 6], blob).await.expect_err("no valid block was sent");
+            assert!(!error.to_string().contains('\n'));
+        }
+    });
+}
+
+#[test]
+fn a_peer_cannot_overwrite_a_shard() {
+    on_one_core(async |bytes| {
+        let store = bytes.clone();
+        let (node, link, _there) = peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
+        let nodes = [node];
+        let blob = keep(write_blob(&bytes, &nodes, 1, b"first").await.expect("written")).await;
+        let mut framed = Buf::with_capacity(1);
+        framed.extend_from_slice(&frame(b"other", blob.data_id, 0));
+        let header =
+            Blob { data_id: vec![1; 16], partition: 7, k: 1, blocks: 1, payload_bytes: 5, ..Blob::default() };
+        let answer = link.call(message(Kind::Store, &header, framed)).await.expect("an answer");
+        assert_eq!(answer.kind, Kind::Failed as u16);
+        assert_eq!(read(&bytes, &nodes, blob).await.expect("read"), b"first");
+    });
+}
+
+/// A late read was dropped for a hedged one, even if the other node was down.
+#[test]
+fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
+    on_one_core(async |bytes| {
+        let (store, asked, kept) = (bytes.clone(), Rc::new(Cell::new(0)), RefCell::new(Vec::new()));
+        let hesitate = async |store, channel| {
+            sleep(Duration::from_millis(150)).await;
+            serve(store, channel).await
+        };
+        let (late, _here, _there) = peer(move |channel| drop(spawn(hesitate(store.clone(), channel)))).await;
+        let count = asked.clone();
+        let (silent, link, there) = peer(move |channel| {
+            count.set(count.get() + 1);
+            kept.borrow_mut().push(channel);
+        })
+        .await;
+        let down = Node::There(RemoteNode::new(3, Links::none()));
+        let mut blobs = Vec::new();
+        for (id, payload) in [(1, pattern(50_000)), (2, pattern(300_000))] {
+            let written = write_blob(&bytes, &vec![bytes.clone().into(); 3], id, &payload).await;
+            blobs.push((keep(written.expect("written")).await, payload));
+        }
+        let read_without = async |absent: &Node| {
+            for ((blob, payload), index) in blobs.iter().flat_map(|blob| [(blob, 0), (blob, 1)]) {
+                let mut nodes = vec![late.clone(); 3];
+                nodes[index] = absent.clone();
+                let found = timeout(PEER_TIMEOUT / 2, read(&bytes, &nodes, *blob)).await;
+                assert!(found.expect("it did not wait for the absent node").expect("read") == *payload);
+            }
+        };
+        read_without(&down).await;
+        read_without(&silent).await;
+
+        let disk = crate::io::DiskSpace::new("hung");
+        disk.set_fault(Some(DiskFault::Hung));
+        there.report_disk(&disk);
+        until(|| link.disk_fault() == Some(DiskFault::Hung)).await;
+        let (nodes, before) = ([silent, bytes.clone().into(), bytes.clone().into()], asked.get());
+        read(&bytes, &nodes, blobs[1].0).await.expect("read");
+        assert_eq!(asked.get(), before, "a hung disk is avoided");
+        let written = timeout(PEER_TIMEOUT / 2, write_blob(&bytes, &nodes, 3, &blobs[1].1)).await;
+        assert!(matches!(written, Ok(Err(Error::Busy(_)))), "a write gives up on a hung disk");
+    });
+}

@@ -1,0 +1,107 @@
+use super::harness::{on_one_core, pattern};
+use super::*;
+use crate::blob::read::read_to_vec;
+use crate::error::Error;
+use crate::frame::{BlockPlace, close_block, framed_len};
+use crate::hash::Ranges;
+use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, PIECE_BLOCKS};
+
+#[test]
+fn what_a_caller_no_longer_waits_for_is_released() {
+    on_one_core(|bytes| async move {
+        for wait_ms in [0, 1, 2, 5, 20] {
+            let reserve = bytes.reserve(5, EXTENT_BYTES);
+            let wait = std::time::Duration::from_millis(wait_ms);
+            let _ = crate::io::timeout(wait, reserve).await;
+        }
+        // Operations are executed in order of arrival, so the last one has seen all before it.
+        let place = bytes.reserve(5, 4096).await.expect("reserved");
+        drop(place);
+        crate::io::sleep(std::time::Duration::from_millis(50)).await;
+        bytes.home().settle();
+        assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
+    });
+}
+
+/// A PUT of 400 MB ended two of three nodes: the pieces were cut where the extents of another node end.
+#[test]
+fn a_piece_may_cross_the_end_of_an_extent() {
+    on_one_core(|bytes| async move {
+        let payload = pattern(5 * PIECE_BLOCKS * BLOCK_PAYLOAD_BYTES + 1000);
+        let data_id = DataId([1; 16]);
+        let mut framed = vec![0; framed_len(payload.len() as u64) as usize];
+        for (block, payload) in payload.chunks(BLOCK_PAYLOAD_BYTES).enumerate() {
+            let area = &mut framed[block * BLOCK_BYTES..];
+            area[..payload.len()].copy_from_slice(payload);
+            close_block(area, payload.len(), None, BlockPlace { data_id, shard: 0, block: block as u32 });
+        }
+        let mut writer = LocalWriter::new(&bytes, 5, 0, None);
+        let (holder, piece) = (bytes.budget().holder(), PIECE_BLOCKS * BLOCK_BYTES);
+        let (first, rest) = framed.split_at(piece / 4);
+        for part in std::iter::once(first).chain(rest.chunks(piece)) {
+            let mut buf = Buf::with_capacity(part.len());
+            buf.extend_from_slice(part);
+            let blocks = Blocks { buf, held: None, unhashed: Ranges::new() };
+            writer.append(&holder, 2 * piece as u64, blocks, part.len()).await.expect("appended");
+        }
+        writer.flush().await.expect("written");
+        let one_block = || {
+            let mut buf = Buf::with_capacity(BLOCK_BYTES);
+            buf.set_len(BLOCK_BYTES);
+            Blocks { buf, held: None, unhashed: Ranges::new() }
+        };
+        let mut short = LocalWriter::new(&bytes, 5, 1, Some(BLOCK_BYTES as u64));
+        short.append(&holder, piece as u64, one_block(), BLOCK_BYTES).await.expect("announced");
+        assert!(
+            short.append(&holder, piece as u64, one_block(), BLOCK_BYTES).await.is_err(),
+            "not announced"
+        );
+        let profile = Profile { k: 1, m: 0 };
+        let size = payload.len() as u64;
+        writer
+            .finish(BlobHeader { data_id, partition: 5, k: 1, payload_bytes: size, ..BlobHeader::default() })
+            .await
+            .expect("stored");
+        let blob = BlobRef { data_id, partition: 5, profile, codec: 0, size };
+        let found = read_to_vec(&bytes, &[Node::Here(bytes.clone())], blob, None, 0..size, usize::MAX).await;
+        assert!(found.expect("read") == payload);
+    });
+}
+
+#[test]
+fn places_of_another_core_and_unknown_ones_are_not_published() {
+    on_one_core(|bytes| async move {
+        let mut place = bytes.reserve(5, 4096).await.expect("reserved");
+        place.core = 3;
+        let extent = WrittenExtent { place, header: BlobHeader::default(), length: 40 };
+        assert!(matches!(bytes.publish(5, vec![extent]).await, Err(Error::Invalid(_))));
+        let place = bytes.reserve(5, 4096).await.expect("reserved");
+        let extent = WrittenExtent { place, header: BlobHeader::default(), length: 5000 };
+        assert!(matches!(bytes.publish(5, vec![extent]).await, Err(Error::Invalid(_))));
+        bytes.home().settle();
+        assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
+    });
+}
+
+#[test]
+fn deleting_a_blob_that_is_not_stored_is_not_an_error() {
+    on_one_core(|bytes| async move {
+        bytes.delete(5, vec![DataId([1; 16])]).await.expect("nothing to do");
+        assert_eq!(bytes.locate(5, DataId([1; 16]), 0, Hold::Extents).await.unwrap_err(), Error::NotFound);
+    });
+}
+
+/// The others took its answer for that of a writer that still had the blob, and never looked at it again.
+#[test]
+fn a_process_does_not_speak_for_another_one_of_its_node() {
+    on_one_core(|bytes| async move {
+        bytes.set_incarnation(2);
+        let id = |incarnation, count| DataId(Origin { node: 1, incarnation, core: 0 }.id(count));
+        let (held, let_go) = (id(2, 0), id(2, 1));
+        let _hand = bytes.take_in_hand(held);
+        assert_eq!(bytes.in_hand(vec![held, let_go]).await, Ok(vec![held]));
+        for other in [1, 3] {
+            assert!(matches!(bytes.in_hand(vec![held, id(other, 0)]).await, Err(Error::Busy(_))));
+        }
+    });
+}

@@ -1,0 +1,278 @@
+//! Requests and replies between the cores of a node.
+//!
+//! Each core has two mailboxes, one for the requests sent to it and one for the replies to its own. A request takes one
+//! of the `capacity` permits that its core has for the target and its [`Lane`], and keeps it until the reply has arrived,
+//! even if the caller has stopped waiting. Both mailboxes hold as many messages as there are permits for them.
+//!
+//! Promises: nothing in flight ever waits for room, so two cores that flood each other cannot deadlock; every request
+//! gets a reply or [`Error::Closed`]; requests from one core to another arrive in order. Left to others: what is
+//! requested.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use crate::error::{Error, Result};
+use crate::io::{self, OneshotSender, Permit, Receiver, Semaphore, Sender, mailboxes, oneshot};
+use crate::limits::QUEUE_TIMEOUT;
+
+/// Requests of one lane do not wait for those of the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Answered soon.
+    Read,
+    /// Waits for the disk, or for what is committed.
+    Write,
+}
+
+const LANES: usize = 2;
+
+struct Call<Q> {
+    from: usize,
+    /// Slot in the caller's table of open requests.
+    slot: u32,
+    request: Q,
+}
+
+struct Reply<R> {
+    slot: u32,
+    reply: Option<R>,
+}
+
+/// One core's end of a mesh. It is made before the executors start and then moved to its core.
+pub struct MeshSeed<Q, R> {
+    core: usize,
+    capacity: usize,
+    to_cores: Vec<Sender<Call<Q>>>,
+    replies_to: Vec<Sender<Reply<R>>>,
+    calls: Receiver<Call<Q>>,
+    replies: Receiver<Reply<R>>,
+}
+
+/// The ends of a mesh of `cores` cores. A core has at most `capacity` requests of each lane open at each
+/// other core.
+///
+/// # Panics
+/// If either is 0.
+pub fn mesh<Q: Send + 'static, R: Send + 'static>(cores: usize, capacity: usize) -> Vec<MeshSeed<Q, R>> {
+    assert!(cores > 0 && capacity > 0);
+    let room = LANES * capacity * cores.saturating_sub(1).max(1);
+    let (to_cores, calls) = mailboxes(cores, room);
+    let (replies_to, replies) = mailboxes(cores, room);
+    calls
+        .into_iter()
+        .zip(replies)
+        .enumerate()
+        .map(|(core, (calls, replies))| MeshSeed {
+            core,
+            capacity,
+            to_cores: to_cores.clone(),
+            replies_to: replies_to.clone(),
+            calls,
+            replies,
+        })
+        .collect()
+}
+
+/// A request that waits for its reply.
+struct Open<R> {
+    caller: OneshotSender<Option<R>>,
+    _permit: Permit,
+}
+
+/// The open requests of a core by slot.
+struct OpenTable<R> {
+    slots: Vec<Option<Open<R>>>,
+    free: Vec<u32>,
+}
+
+impl<R> OpenTable<R> {
+    fn insert(&mut self, open: Open<R>) -> u32 {
+        if let Some(slot) = self.free.pop() {
+            self.slots[slot as usize] = Some(open);
+            return slot;
+        }
+        self.slots.push(Some(open));
+        self.slots.len() as u32 - 1
+    }
+
+    fn remove(&mut self, slot: u32) -> Open<R> {
+        self.free.push(slot);
+        self.slots[slot as usize].take().unwrap_or_else(|| unreachable!("one reply for each request"))
+    }
+}
+
+/// Not `FnMut`: a task that it spawns runs at once, and may send a request to this same core.
+type Handler<Q, R> = Rc<dyn Fn(Q, Replier<R>)>;
+
+struct Shared<Q, R> {
+    core: usize,
+    capacity: usize,
+    to_cores: Vec<Sender<Call<Q>>>,
+    permits: Vec<[Semaphore; LANES]>,
+    open: Rc<RefCell<OpenTable<R>>>,
+    calls_waiting: Rc<Cell<usize>>,
+    handler: Handler<Q, R>,
+}
+
+/// A running core's end of a mesh.
+pub struct Mesh<Q, R>(Rc<Shared<Q, R>>);
+
+impl<Q, R> Clone for Mesh<Q, R> {
+    fn clone(&self) -> Self {
+        Mesh(self.0.clone())
+    }
+}
+
+/// What waits at one core.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Depths {
+    /// Requests of other cores that waited when this core last took one.
+    pub requests: usize,
+    /// This core's requests without a reply yet, by target core.
+    pub open: Vec<usize>,
+}
+
+impl<Q: Send + 'static, R: Send + 'static> MeshSeed<Q, R> {
+    /// The core that this end is for.
+    pub fn core(&self) -> usize {
+        self.core
+    }
+
+    /// Starts this core's end, on its core. `handler` replies through the [`Replier`], at once or from a task. It must
+    /// not block.
+    pub fn start(self, handler: impl Fn(Q, Replier<R>) + 'static) -> Mesh<Q, R> {
+        let handler: Handler<Q, R> = Rc::new(handler);
+        let open = Rc::new(RefCell::new(OpenTable { slots: Vec::new(), free: Vec::new() }));
+        let calls_waiting = Rc::new(Cell::new(0));
+        let waiting = calls_waiting.clone();
+        io::spawn(serve_calls(self.calls, self.replies_to, handler.clone(), waiting));
+        io::spawn(take_replies(self.replies, open.clone()));
+        Mesh(Rc::new(Shared {
+            core: self.core,
+            capacity: self.capacity,
+            permits: self
+                .to_cores
+                .iter()
+                .map(|_| [0; LANES].map(|_| Semaphore::new(self.capacity)))
+                .collect(),
+            to_cores: self.to_cores,
+            open,
+            calls_waiting,
+            handler,
+        }))
+    }
+}
+
+async fn serve_calls<Q: Send, R: Send>(
+    mut calls: Receiver<Call<Q>>,
+    replies_to: Vec<Sender<Reply<R>>>,
+    handler: Handler<Q, R>,
+    waiting: Rc<Cell<usize>>,
+) {
+    while let Some(Call { from, slot, request }) = calls.recv().await {
+        waiting.set(calls.depth());
+        let to = To::Core { replies: replies_to[from].clone(), slot };
+        handler(request, Replier(Some(to)));
+        io::yield_if_needed().await;
+    }
+}
+
+async fn take_replies<R: Send>(mut replies: Receiver<Reply<R>>, open: Rc<RefCell<OpenTable<R>>>) {
+    while let Some(Reply { slot, reply }) = replies.recv().await {
+        let request = open.borrow_mut().remove(slot);
+        request.caller.send(reply);
+        io::yield_if_needed().await;
+    }
+}
+
+enum To<R> {
+    Caller(OneshotSender<Option<R>>),
+    Core { replies: Sender<Reply<R>>, slot: u32 },
+}
+
+/// Takes the reply to one request. If it is dropped without one, the caller gets [`Error::Closed`].
+pub struct Replier<R>(Option<To<R>>);
+
+impl<R> Replier<R> {
+    /// Replies. A caller that has stopped waiting is not an error.
+    pub fn send(mut self, reply: R) {
+        self.deliver(Some(reply));
+    }
+
+    fn deliver(&mut self, reply: Option<R>) {
+        match self.0.take() {
+            Some(To::Caller(caller)) => caller.send(reply),
+            Some(To::Core { replies, slot }) => {
+                // There is room for the reply to every open request; the calling core may be gone, though.
+                let _ = replies.try_send(Reply { slot, reply });
+            }
+            None => {}
+        }
+    }
+}
+
+impl<R> Drop for Replier<R> {
+    fn drop(&mut self) {
+        self.deliver(None);
+    }
+}
+
+impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
+    /// The number of this core.
+    pub fn core(&self) -> usize {
+        self.0.core
+    }
+
+    /// Number of cores.
+    pub fn cores(&self) -> usize {
+        self.0.to_cores.len()
+    }
+
+    /// Sends a request to `core` and waits for its reply. A request to this core calls its handler at once.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if it could not be sent within [`QUEUE_TIMEOUT`]; [`Error::Closed`] if no reply will come.
+    ///
+    /// # Panics
+    /// If there is no such core.
+    pub async fn call(&self, core: usize, lane: Lane, request: Q) -> Result<R> {
+        let (caller, reply) = oneshot();
+        self.send(core, lane, request, caller).await?;
+        reply.await.ok().flatten().ok_or(Error::Closed)
+    }
+
+    async fn send(
+        &self,
+        core: usize,
+        lane: Lane,
+        request: Q,
+        caller: OneshotSender<Option<R>>,
+    ) -> Result<()> {
+        let shared = &self.0;
+        if core == shared.core {
+            (shared.handler)(request, Replier(Some(To::Caller(caller))));
+            return Ok(());
+        }
+        let permit = shared.permits[core][lane as usize].acquire_within(1, QUEUE_TIMEOUT).await;
+        let permit = permit.ok_or(Error::Busy("another core has too many requests"))?;
+        let slot = shared.open.borrow_mut().insert(Open { caller, _permit: permit });
+        let call = Call { from: shared.core, slot, request };
+        if shared.to_cores[core].try_send(call).is_err() {
+            // There is certainly room, so the receiver is gone.
+            shared.open.borrow_mut().remove(slot);
+            return Err(Error::Closed);
+        }
+        Ok(())
+    }
+
+    /// What waits here now.
+    pub fn depths(&self) -> Depths {
+        let open = |lanes: &[Semaphore; LANES]| {
+            lanes.iter().map(|permits| self.0.capacity - permits.available()).sum()
+        };
+        Depths { requests: self.0.calls_waiting.get(), open: self.0.permits.iter().map(open).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests;

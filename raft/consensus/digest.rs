@@ -1,0 +1,84 @@
+//! Detects a replica that has applied other entries than the leader.
+//!
+//! Every replica keeps a running hash of the stamped entries that it applies. The leader puts its latest hash into each stamp,
+//! and apply compares it before it executes the entry. Every start commits an entry, so a diverged replica stops at every start.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use engine::hash::crc32c;
+use engine::ids::mix64;
+
+use crate::state::kv::Reader;
+use crate::state::record::DigestRecord;
+use crate::state::{key, read};
+use crate::{Error, Result};
+
+/// Number of hashes kept. A stamp with an older hash is not compared.
+const KEPT: usize = 1024;
+
+/// The latest hashes of this replica, oldest first. The apply thread writes them, and the Raft core reads them.
+#[derive(Debug, Default)]
+pub struct Digests(Mutex<VecDeque<DigestRecord>>);
+
+impl Digests {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<DigestRecord>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Continues from the hash in a store.
+    pub fn load(&self, rows: &impl Reader) -> Result<()> {
+        let stored = read::record::<DigestRecord>(rows, key::DIGEST)?;
+        *self.lock() = stored.into_iter().collect();
+        Ok(())
+    }
+
+    /// The hash of all entries so far.
+    pub fn latest(&self) -> Option<DigestRecord> {
+        self.lock().back().copied()
+    }
+
+    /// Adds the entry at `index`, whose stamp has the hash `leader`.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if this replica has diverged from the leader.
+    pub fn add(&self, index: u64, entry: &[u8], leader: Option<DigestRecord>) -> Result<()> {
+        let checksum = u64::from(crc32c(entry));
+        let mut digests = self.lock();
+        if let Some(leader) = leader
+            && digests.iter().rfind(|own| own.index <= leader.index).is_some_and(|own| *own != leader)
+        {
+            return Err(Error::stale(&diverged(leader.index)));
+        }
+        let before = digests.back().map_or(0, |last| last.hash);
+        if digests.len() == KEPT {
+            digests.pop_front();
+        }
+        digests.push_back(DigestRecord { index, hash: mix64(mix64(before ^ index) ^ checksum) });
+        Ok(())
+    }
+}
+
+/// Describes a divergence for [`Error::stale`].
+pub fn diverged(index: u64) -> String {
+    format!("its metadata has diverged from the leader's at or before log entry {index}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_applied_another_entry_long_ago_is_refused() {
+        let replica = |first: &[u8]| {
+            let digests = Digests::default();
+            digests.add(1, first, None).unwrap();
+            (2..2000).for_each(|index| digests.add(index, b"same", digests.latest()).unwrap());
+            digests
+        };
+        let leader = replica(b"a").latest();
+        assert_eq!(replica(b"a").add(2000, b"next", leader), Ok(()));
+        let error = replica(b"b").add(2000, b"next", leader).unwrap_err();
+        assert!(error.to_string().contains("diverged"), "{error}");
+    }
+}

@@ -1,0 +1,212 @@
+//! Keeps a node that may have forgotten a vote or a log entry from harming the group.
+//!
+//! A directory that a peer's [`Witness`] proves stale ends its process, and is refused at every later start.
+//!
+//! A new or copied directory is *unconfirmed*: it may be stale without proof. It takes no part in Raft until it has heard from
+//! enough voters to intersect every quorum that it may have been part of. Their highest vote and log are its [`Floor`], and it
+//! acts as if it had cast that vote and held that log. This follows the recovery protocol of Liskov and Cowling, "Viewstamped
+//! Replication Revisited", section 4.3. The directory is confirmed once it has applied its own start.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use engine::io::{Semaphore, timeout};
+
+use super::message::{PeerState, Voters, Witness};
+use crate::consensus::applier::OnFatal;
+use crate::consensus::incarnation::{self, History};
+use crate::consensus::types::{LeaderId, LogId, Vote};
+use crate::{Error, Result};
+
+/// How long a stale node tries to record that it is stale.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The highest vote and the latest log entry that a node may have forgotten.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Floor {
+    vote: Option<LeaderId>,
+    log: Option<LogId>,
+}
+
+/// This node's permission to take part in Raft.
+pub struct Fence {
+    folder: PathBuf,
+    history: RefCell<History>,
+    /// Serialises writes of the history.
+    writing: Semaphore,
+    /// `None` while the node takes no part.
+    floor: Cell<Option<Floor>>,
+    /// The nonce of this process, once its start is applied.
+    started: Cell<Option<u64>>,
+    on_fatal: OnFatal,
+}
+
+fn disk_failed(error: &io::Error) -> Error {
+    Error::Store(format!("the log's folder: {error}"))
+}
+
+impl Fence {
+    /// Reads the history in the log's folder.
+    ///
+    /// # Errors
+    /// The history can't be read, or says that the directory is stale.
+    pub fn open(folder: PathBuf, on_fatal: OnFatal) -> Result<Fence> {
+        let found = History::read(&folder).map_err(|error| disk_failed(&error))?;
+        let is_new = found.is_none();
+        let mut history = found.unwrap_or_default();
+        history.unconfirmed |= is_new;
+        if !history.stale.is_empty() {
+            return Err(Error::stale(&history.stale));
+        }
+        if engine::canary!("stale-directory-votes") {
+            history.unconfirmed = false;
+        }
+        let floor = Cell::new((!history.unconfirmed).then(Floor::default));
+        let (history, writing) = (RefCell::new(history), Semaphore::new(1));
+        Ok(Fence { folder, history, writing, floor, started: Cell::default(), on_fatal })
+    }
+
+    /// The nonce of this process; `None` until its start is applied.
+    pub fn started(&self) -> Option<u64> {
+        self.started.get()
+    }
+
+    /// Whether the directory is known to be current.
+    pub fn is_confirmed(&self) -> bool {
+        !self.history.borrow().unconfirmed
+    }
+
+    /// Whether the node takes part in Raft.
+    pub fn is_open(&self) -> bool {
+        self.floor.get().is_some()
+    }
+
+    /// Lets the node take part if `states`, which include its own, are enough for a floor.
+    pub fn try_open(&self, states: &BTreeMap<u64, PeerState>) {
+        if !self.is_open() && self.history.borrow().stale.is_empty() {
+            self.floor.set(floor(states));
+        }
+    }
+
+    /// Whether the node may follow, or vote for, the holder of `vote`.
+    pub fn allows_vote(&self, vote: &Vote) -> bool {
+        self.floor.get().is_some_and(|floor| Some(vote.leader_id) >= floor.vote)
+    }
+
+    /// Whether the node may ask for `vote`. It may have led under the floor's vote before.
+    pub fn allows_campaign(&self, vote: &Vote) -> bool {
+        self.floor.get().is_some_and(|floor| Some(vote.leader_id) > floor.vote)
+    }
+
+    /// Whether the node may help to elect a candidate, itself included, whose log ends with `last`.
+    pub fn allows_log(&self, last: Option<LogId>) -> bool {
+        self.floor.get().is_some_and(|floor| last >= floor.log)
+    }
+
+    /// Why a witness proves the directory stale, if it does. `log_index` is the end of this node's log.
+    pub fn staleness(&self, witness: &Witness, log_index: u64) -> Option<String> {
+        let Witness { incarnation, nonce, acknowledged, .. } = *witness;
+        if engine::canary!("stale-directory-votes") {
+            return None;
+        }
+        if self.history.borrow().lacks(nonce, incarnation) {
+            return Some(incarnation::ran_elsewhere(incarnation));
+        }
+        // A process that has applied its own start has every entry that was committed before, and forgets none.
+        (log_index < acknowledged && self.started().is_none()).then(|| {
+            format!("its log ends at entry {log_index}, but this node has acknowledged entry {acknowledged}")
+        })
+    }
+
+    /// Durably records a start that is about to be proposed. Returns the nonces of all recorded starts.
+    pub async fn record_start(&self, nonce: u64) -> Result<Vec<u64>> {
+        self.history.borrow_mut().record(nonce, 0);
+        self.save().await?;
+        Ok(self.history.borrow().nonces())
+    }
+
+    /// Durably records that the start was applied, which confirms the directory.
+    pub async fn confirm(&self, nonce: u64, incarnation: u32) -> Result<()> {
+        self.history.borrow_mut().record(nonce, incarnation);
+        self.history.borrow_mut().unconfirmed = false;
+        self.started.set(Some(nonce));
+        self.save().await
+    }
+
+    /// Gives the history a new file identity, so that earlier copies of the directory stay recognizable when they are written
+    /// over it in place, as by `cp -a backup/. data/`.
+    pub async fn invalidate_copies(&self) -> Result<()> {
+        self.save().await
+    }
+
+    /// Takes the node out of Raft, and records that its directory is stale. Returns the error for the operator.
+    pub async fn mark_stale(&self, cause: &str) -> Error {
+        self.floor.set(None);
+        cause.clone_into(&mut self.history.borrow_mut().stale);
+        let saved = timeout(RECORD_TIMEOUT, self.save()).await;
+        if let Err(error) = saved.unwrap_or_else(|_| Err(disk_failed(&io::ErrorKind::TimedOut.into()))) {
+            tracing::error!("cannot record that the data directory is stale: {error}");
+        }
+        Error::stale(cause)
+    }
+
+    /// Marks the directory as stale, and ends the process.
+    pub async fn stop_as_stale(&self, cause: &str) -> io::Error {
+        let error = self.mark_stale(cause).await;
+        (self.on_fatal)(&error.to_string());
+        io::Error::other(error)
+    }
+
+    async fn save(&self) -> Result<()> {
+        let _permit = self.writing.acquire(1).await;
+        let history = self.history.borrow().clone();
+        history.write(&self.folder).await.map_err(|error| disk_failed(&error))
+    }
+}
+
+/// The floor of an unconfirmed node; `None` unless confirmed voters that intersect every quorum have answered, or all voters.
+fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
+    let latest = states.values().max_by_key(|state| state.last.map(LogId::from))?;
+    let has_answered = |Voters { members }: &Voters| {
+        let answers = || members.iter().filter_map(|voter| states.get(voter));
+        let confirmed = answers().filter(|state| state.confirmed).count();
+        confirmed >= members.len().div_ceil(2) || answers().count() == members.len()
+    };
+    // An entry that only learners hold was never committed, and no candidate may have it.
+    let voters = || latest.voters.iter().flat_map(|set| &set.members).filter_map(|voter| states.get(voter));
+    (!latest.voters.is_empty() && latest.voters.iter().all(has_answered)).then(|| Floor {
+        vote: voters().map(|state| Vote::from(state.vote).leader_id).max(),
+        log: voters().filter_map(|state| state.last.map(LogId::from)).max(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::types::log_id;
+
+    /// The floor's log index, from members 1, 2, … with their last index, number of voters, and whether they are confirmed.
+    fn floor_of(members: &[(u64, u64, bool)]) -> Option<u64> {
+        let state = |&(index, voters, confirmed): &(u64, u64, bool)| PeerState {
+            last: Some(log_id(1, 1, index).into()),
+            voters: vec![Voters { members: (1..=voters).collect() }],
+            confirmed,
+            ..PeerState::default()
+        };
+        floor(&(1..).zip(members.iter().map(state)).collect()).map(|floor| floor.log.unwrap().index)
+    }
+
+    #[test]
+    fn a_copy_waits_for_voters_that_intersect_every_quorum() {
+        assert_eq!(floor_of(&[(5, 1, false)]), Some(5), "a single node");
+        assert_eq!(floor_of(&[(5, 3, false), (5, 3, true)]), None, "the third may have more");
+        assert_eq!(floor_of(&[(5, 3, false), (5, 3, true), (9, 3, true)]), Some(9));
+        assert_eq!(floor_of(&[(5, 3, false), (6, 3, false), (5, 3, false)]), Some(6), "all were copied");
+        assert_eq!(floor_of(&[(5, 3, false), (5, 3, true), (9, 5, true)]), None, "the cluster has grown");
+        assert_eq!(floor_of(&[(5, 5, false), (5, 5, true), (9, 5, true), (7, 5, true)]), Some(9));
+        assert_eq!(floor_of(&[(5, 5, false), (5, 5, false), (9, 5, true), (7, 5, true)]), None);
+    }
+}

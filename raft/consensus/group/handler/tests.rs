@@ -1,0 +1,248 @@
+//! A real node, with its log and its apply thread, answers generated messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use engine::ids::{Origin, mix64};
+use engine::io::{DiskSpace, run_executors, sleep};
+
+use super::*;
+use crate::consensus::group::Fate;
+use crate::consensus::group::message::{PeerState, Voters};
+use crate::consensus::node::{GroupConfig, Nobody, assemble};
+use crate::consensus::types::{Entry, Membership, Payload, log_id};
+use crate::state::command::{self, Command};
+use crate::state::kv::MemoryKv;
+
+/// Runs `test` on a new node: 1 founds a group and leads it, and 2 waits for a leader.
+fn on_node<F: Future<Output = ()> + 'static>(id: u64, test: impl Fn(Answers) -> F + Clone + Send + 'static) {
+    let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
+    let fatal = Arc::new(Mutex::new(Vec::new()));
+    let reported = fatal.clone();
+    let on_fatal = Arc::new(move |why: &str| reported.lock().expect("lock").push(why.to_owned()));
+    let mut config =
+        GroupConfig::new(id, directory.path().join("raft"), DiskSpace::new(directory.path()), 1, on_fatal);
+    (config.founds, config.wal.segment_bytes) = (id == 1, 256 << 10);
+    let seed = Arc::new(Mutex::new(Some(assemble(config, Arc::new(MemoryKv::new())).expect("assembles").0)));
+    let executors = run_executors(1, move |_| {
+        let (seed, test) = (seed.lock().expect("lock").take().expect("one core"), test.clone());
+        async move {
+            let starting = seed.open(async { Ok(()) }, Rc::new(Nobody)).await.expect("opens");
+            test(starting.answers()).await;
+            starting.answers().0.line.group.is_initialized().await.expect("Raft still runs");
+            starting.node().stop().await.expect("stops");
+        }
+    });
+    executors.expect("starts").join().expect("no core fails");
+    // A leader that contradicts committed entries rightly stops a follower.
+    let fatal = fatal.lock().expect("lock");
+    assert!(fatal.iter().all(|why| why.contains("diverged")), "{fatal:?}");
+}
+
+/// Tells the node of the only voter, member 3, with this term and log.
+fn open_fence(answers: &Answers, term: u64, last: Option<LogId>) {
+    let (vote, voters) = (Vote::new(term, 3).into(), vec![Voters { members: vec![3] }]);
+    let state =
+        PeerState { vote, voters, last: last.map(Into::into), confirmed: true, ..PeerState::default() };
+    answers.0.line.shared.fence.try_open(&BTreeMap::from([(3, state)]));
+}
+
+async fn is_granted(answers: &Answers, term: u64, last: Option<LogId>) -> bool {
+    let request = message(Kind::Vote, &Ballot::from(VoteRequest::new(Vote::new(term, 3), last)), &[]);
+    let response = answers.answer(3, request).await.expect("answers");
+    VoteResponse::from(decode::<Voted>(&response.body).expect("reads")).vote_granted
+}
+
+fn append(
+    vote: Vote,
+    prev_log_id: Option<LogId>,
+    entries: Vec<Entry>,
+    leader_commit: Option<LogId>,
+) -> Message {
+    let (head, entries) = Append::encode(&AppendEntriesRequest { vote, prev_log_id, entries, leader_commit });
+    message(Kind::Append, &head, &entries)
+}
+
+/// The leader may count on what it answered before, and still read without asking anybody.
+#[test]
+fn a_member_that_has_just_started_votes_for_nobody() {
+    on_node(2, async |answers| {
+        open_fence(&answers, 0, None);
+        assert!(!is_granted(&answers, 5, None).await);
+        sleep(VOTES_AFTER).await;
+        assert!(is_granted(&answers, 6, None).await);
+    });
+}
+
+#[test]
+fn an_unconfirmed_member_acts_as_if_it_had_the_vote_and_the_log_of_its_peers() {
+    on_node(2, async |answers| {
+        let (short, long) = (Some(log_id(1, 3, 8)), Some(log_id(1, 3, 9)));
+        let follows = async |term| {
+            answers.answer(3, append(Vote::new_committed(term, 3), None, vec![], None)).await.is_ok()
+        };
+        sleep(VOTES_AFTER).await;
+        assert!(!is_granted(&answers, 6, long).await && !follows(6).await);
+        open_fence(&answers, 5, long);
+        assert!(
+            !is_granted(&answers, 4, long).await
+                && !is_granted(&answers, 6, short).await
+                && !follows(4).await
+        );
+        assert!(is_granted(&answers, 6, long).await && follows(6).await);
+    });
+}
+
+#[test]
+fn a_follower_stops_when_the_leader_replaces_a_committed_entry() {
+    on_node(2, async |answers| {
+        open_fence(&answers, 0, None);
+        let first_entry = |term| {
+            let entry = Entry { log_id: log_id(term, 3, 0), payload: Payload::Blank };
+            append(Vote::new_committed(term, 3), None, vec![entry], Some(log_id(term, 3, 0)))
+        };
+        answers.answer(3, first_entry(1)).await.expect("appends");
+        answers.0.line.group.wait(None).applied_index(Some(0), "applied").await.expect("applies");
+        let error = answers.answer(3, first_entry(2)).await.expect_err("stops");
+        assert!(error.to_string().contains("diverged"), "{error}");
+    });
+}
+
+/// Generates messages that are valid more often than not.
+struct Generator(u64);
+
+impl Generator {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0 = mix64(self.0.wrapping_add(0x9e37_79b9_7f4a_7c15));
+        self.0 % bound
+    }
+
+    /// Mostly `value`; else a neighbour or an extreme.
+    fn near(&mut self, value: u64) -> u64 {
+        let others = [0, value.saturating_add(1), value.saturating_sub(1), u64::MAX];
+        others.get(self.below(60) as usize).copied().unwrap_or(value)
+    }
+
+    fn id(&mut self, like: Option<LogId>) -> Option<LogId> {
+        let like = like.filter(|_| self.below(20) > 0)?;
+        Some(log_id(self.near(like.leader_id.term), self.near(like.leader_id.node_id), self.near(like.index)))
+    }
+
+    fn damage(&mut self, bytes: &mut [u8]) {
+        while !bytes.is_empty() && self.below(6) == 0 {
+            bytes[self.below(bytes.len() as u64) as usize] ^= 1 << self.below(8);
+        }
+    }
+
+    fn commands(&mut self) -> Vec<u8> {
+        let mut all = command::tests::one_of_each();
+        // These would end the sender's membership, and apply would ignore its other commands.
+        all.retain(|command| {
+            !matches!(command.kind, Some(command::Kind::Join(_) | command::Kind::StartProcess(_)))
+        });
+        all.push(Command::default());
+        let mut command = all.swap_remove(self.below(all.len() as u64) as usize);
+        let origin = Origin { node: self.near(3) as u16, incarnation: 0, core: self.below(4) as u16 };
+        command.command_id = origin.id(self.0).into();
+        let mut entry = Proposal::of(self.near(1000), vec![command]).bytes().to_vec();
+        self.damage(&mut entry);
+        entry
+    }
+
+    fn payload(&mut self) -> Payload {
+        match self.below(4) {
+            0 => Payload::Blank,
+            1 => {
+                let nodes: BTreeMap<_, _> =
+                    (1..=4).map(|node| (node, openraft::BasicNode::default())).collect();
+                let voters: BTreeSet<u64> = (1..=4).filter(|_| self.below(3) > 0).collect();
+                Payload::Membership(Membership::new(vec![voters], nodes).unwrap_or_default())
+            }
+            _ => Payload::Normal(Proposal::from_bytes(self.commands())),
+        }
+    }
+
+    /// A message of member 3 for a node in this state.
+    fn message(&mut self, state: &PeerState) -> Message {
+        let term = self.near(Vote::from(state.vote).leader_id.term.max(1));
+        let (leader, last) = (Vote::new_committed(term, self.near(3)), self.id(state.last.map(LogId::from)));
+        let mut message = match self.below(12) {
+            0..=5 => {
+                let next = last.map_or(0, |last| last.index.wrapping_add(1));
+                let count = self.below(3);
+                let entry = |at| Entry {
+                    log_id: log_id(self.near(term), 3, self.near(next.wrapping_add(at))),
+                    payload: self.payload(),
+                };
+                let entries = (0..count).map(entry).collect();
+                append(leader, last, entries, self.id(last))
+            }
+            kind @ (6 | 7) => {
+                let request =
+                    VoteRequest { vote: Vote::new(term, 3), last_log_id: last, leadership_transfer: true };
+                message(if kind == 6 { Kind::Vote } else { Kind::PreVote }, &Ballot::from(request), &[])
+            }
+            8 => message(
+                Kind::Transfer,
+                &Handover::from(TransferLeaderRequest::new(leader, self.near(1), last)),
+                &[],
+            ),
+            9 => {
+                let mark = Mark {
+                    last,
+                    membership: crate::consensus::types::StoredMembership::new(
+                        last,
+                        match self.payload() {
+                            Payload::Membership(membership) => membership,
+                            _ => Membership::default(),
+                        },
+                    ),
+                };
+                let (length, offset) = (self.near(8), self.near(0));
+                let piece =
+                    Piece { vote: leader.into(), number: self.0, mark: mark.to_row(), length, offset };
+                message(Kind::Snapshot, &piece, b"HWSN\x01\0\0\0")
+            }
+            _ => {
+                Message { kind: 30 + self.below(20) as u16, ..message(Kind::Propose, &(), &self.commands()) }
+            }
+        };
+        self.damage(&mut message.body);
+        message
+    }
+}
+
+/// A forwarded command of an unknown kind was committed, and stopped every node at every start.
+#[test]
+fn no_forwarded_command_stops_the_leader() {
+    on_node(1, async |answers| {
+        answers.0.line.group.wait(None).current_leader(1, "leads").await.expect("leads");
+        let (mut generator, mut committed, mut refused) = (Generator(1), 0, 0);
+        for _ in 0..1500 {
+            match answers.answer(3, message(Kind::Propose, &(), &generator.commands())).await {
+                Ok(response) => {
+                    assert_eq!(decode::<Proposed>(&response.body).expect("reads").fate(), Fate::Committed);
+                    committed += 1;
+                }
+                Err(_) => refused += 1,
+            }
+        }
+        assert!(committed > 500 && refused > 50, "{committed} committed, {refused} refused");
+    });
+}
+
+#[test]
+fn no_raft_message_makes_a_node_panic() {
+    for seed in 0..200 {
+        on_node(1 + seed % 2, move |answers| async move {
+            open_fence(&answers, 0, None);
+            let (mut generator, mut answered) = (Generator(seed), 0);
+            for _ in 0..200 {
+                let request = answers.answer(3, generator.message(&answers.0.monitor.state()));
+                answered +=
+                    u32::from(matches!(timeout(Duration::from_millis(100), request).await, Ok(Ok(_))));
+            }
+            assert!(answered > 0, "seed {seed}");
+        });
+    }
+}

@@ -1,0 +1,200 @@
+//! Reconciles Raft membership on the leader: adds learners, drops removed nodes, selects voters, and marks members out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use engine::io::{Instant, now, sleep, timeout, unix_ms};
+use openraft::async_runtime::WatchReceiver;
+use openraft::{BasicNode, ChangeMembers};
+
+use super::voters::{Candidate, voters};
+use super::{Fate, Line};
+use crate::consensus::proposal::Proposal;
+use crate::consensus::runtime;
+use crate::consensus::types::Membership;
+use crate::metadata::reads::Readers;
+use crate::state::command::{ChangeMember, Command, Kind};
+use crate::state::read;
+use crate::state::record::{Member, MemberState};
+use crate::{Error, Result};
+
+/// Interval between looks at the members.
+const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
+/// A member that has not answered the leader for so long is out: its shards are rebuilt elsewhere.
+const OUT_AFTER: Duration = Duration::from_secs(if cfg!(sim) { 20 } else { 600 });
+/// A member that has answered within this time is there.
+const THERE_WITHIN: Duration = Duration::from_secs(2);
+/// A member that lacks at most so many entries follows the log.
+const FOLLOWS_WITHIN: u64 = 1000;
+
+/// The deadline of one round.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Change = ChangeMembers<u64, BasicNode>;
+
+/// Looks after the group while this node leads it, for as long as the node lives.
+pub async fn tend(line: Line, readers: Readers) {
+    // Since when this leader has not heard of them.
+    let mut silent: BTreeMap<u16, Instant> = BTreeMap::new();
+    let mut term = 0;
+    while line.is_running() {
+        sleep(INTERVAL).await;
+        if line.leader() != Some(line.id) {
+            continue;
+        }
+        // Another leader may have heard the members in between.
+        if std::mem::replace(&mut term, line.group.metrics().borrow_watched().current_term) != term {
+            silent.clear();
+        }
+        let round = timeout(ROUND_TIMEOUT, reconcile(&line, &readers, &mut silent)).await;
+        if let Err(error) = round.unwrap_or(Err(Error::OutcomeUnknown)) {
+            tracing::warn!("cannot update the Raft membership, and will retry: {error}");
+        }
+    }
+}
+
+/// Takes one step towards the membership that the member records ask for.
+async fn reconcile(line: &Line, readers: &Readers, silent: &mut BTreeMap<u16, Instant>) -> Result<()> {
+    // A new leader's rows may lack members that vote already. The monitor reports a lost quorum.
+    let Some(index) = line.read_index_here().await else { return Ok(()) };
+    line.shared.progress.wait_for(index).await;
+    let (_, members) = readers.read(|view| read::members(view)).await?;
+    let metrics = line.group.metrics().borrow_watched().clone();
+    let (Some(replication), Some(heard)) = (&metrics.replication, &metrics.heartbeat) else { return Ok(()) };
+    let is_up = |member: u64| {
+        let last = heard.get(&member).copied().flatten();
+        member == line.id
+            || last
+                .is_some_and(|last| <runtime::Instant as openraft_rt::Instant>::now() - *last < THERE_WITHIN)
+    };
+    let follows = |member: u64| {
+        let matched = replication.get(&member).copied().flatten();
+        is_up(member) && matched.is_some_and(|matched| matched.index + FOLLOWS_WITHIN >= index)
+    };
+    silent.retain(|member, _| !is_up((*member).into()));
+    for member in &members {
+        let down_for =
+            (!is_up(member.number.into())).then(|| silent.entry(member.number).or_insert_with(now).elapsed());
+        let to = match (member.record.state(), down_for) {
+            (MemberState::Active, Some(time)) if time > OUT_AFTER => MemberState::Out,
+            (MemberState::Out, None) => MemberState::Active,
+            _ => continue,
+        };
+        engine::reach!("member-out-or-back");
+        let change = ChangeMember { number: member.number.into(), from: member.record.state, to: to.into() };
+        let command = Command::new([0; 16], Kind::ChangeMember(change));
+        let fate = line.propose(Proposal::of(unix_ms(), vec![command])).await;
+        return if fate == Fate::Committed { Ok(()) } else { Err(Error::OutcomeUnknown) };
+    }
+    let change = next_change(&members, metrics.membership_config.membership(), line.id, follows);
+    if let Some((change, keeps_voters_as_learners)) = change {
+        engine::reach!("membership-changed");
+        let changed = line.group.change_membership(change, keeps_voters_as_learners).await;
+        changed.map_err(|error| Error::Refused(error.to_string()))?;
+    }
+    Ok(())
+}
+
+/// The next step from the group's membership to the one that the members' records ask for, and whether those who lose
+/// their vote stay in the group.
+fn next_change(
+    members: &[Member],
+    membership: &Membership,
+    leader: u64,
+    follows: impl Fn(u64) -> bool,
+) -> Option<(Change, bool)> {
+    let known: BTreeMap<u64, &BasicNode> = membership.nodes().map(|(number, node)| (*number, node)).collect();
+    let voting: BTreeSet<u64> = membership.voter_ids().collect();
+    let left: Vec<&Member> =
+        members.iter().filter(|member| member.record.state() != MemberState::Removed).collect();
+    let node =
+        |member: &&Member| (u64::from(member.number), BasicNode { addr: member.record.address.clone() });
+    let joined: BTreeMap<u64, BasicNode> =
+        left.iter().map(node).filter(|(number, _)| !known.contains_key(number)).collect();
+    if !joined.is_empty() {
+        return Some((Change::AddNodes(joined), true));
+    }
+    let moved: BTreeMap<u64, BasicNode> =
+        left.iter().map(node).filter(|(number, node)| known.get(number) != Some(&node)).collect();
+    if !moved.is_empty() {
+        return Some((Change::SetNodes(moved), true));
+    }
+    let candidates: Vec<Candidate<'_>> = left
+        .iter()
+        .filter(|member| member.record.is_counted())
+        .map(|member| Candidate {
+            number: member.number.into(),
+            zone: &member.record.zone,
+            host: &member.record.host,
+            votes: voting.contains(&member.number.into()),
+            follows: follows(member.number.into()),
+            is_out: member.record.state() == MemberState::Out,
+        })
+        .collect();
+    let chosen = voters(&candidates, leader);
+    if membership.get_joint_config().len() > 1 || chosen != voting {
+        // A change to voters without a live quorum could never be committed or undone.
+        let live = chosen.iter().filter(|voter| **voter == leader || follows(**voter)).count();
+        return (live > chosen.len() / 2).then_some((Change::ReplaceAllVoters(chosen), true));
+    }
+    let gone: BTreeSet<u64> = known
+        .into_keys()
+        .filter(|number| !left.iter().any(|member| u64::from(member.number) == *number))
+        .collect();
+    (!gone.is_empty()).then_some((Change::RemoveNodes(gone), false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::record::MemberRecord;
+
+    fn member(number: u16, address: &str, state: MemberState) -> Member {
+        let (name, address) = (number.to_string(), address.to_owned());
+        Member {
+            number,
+            record: MemberRecord { name, address, state: state.into(), ..MemberRecord::default() },
+        }
+    }
+
+    fn membership(voters: &[&[u64]], nodes: &[(u64, &str)]) -> Membership {
+        let nodes = nodes.iter().map(|(number, addr)| (*number, BasicNode { addr: (*addr).to_owned() }));
+        let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
+        Membership::new(voters, nodes.collect::<BTreeMap<_, _>>()).expect("voters are nodes")
+    }
+
+    #[test]
+    fn a_member_follows_then_votes_and_leaves_in_the_opposite_order() {
+        use MemberState::{Active, Removed};
+        let two = [member(1, "a", Active), member(2, "b", Active)];
+        let change = |members: &[Member], now: &Membership, follows: bool| {
+            next_change(members, now, 1, |_| follows).map(|(change, _)| change)
+        };
+        let b = || BTreeMap::from([(2, BasicNode { addr: "b".to_owned() })]);
+        let alone = membership(&[&[1]], &[(1, "a")]);
+        assert_eq!(change(&two, &alone, false), Some(Change::AddNodes(b())));
+        let learns = membership(&[&[1]], &[(1, "a"), (2, "b")]);
+        assert_eq!(change(&two, &learns, false), None);
+        assert_eq!(change(&two, &learns, true), Some(Change::ReplaceAllVoters(BTreeSet::from([1, 2]))));
+        let joining = [member(1, "a", Active), member(2, "b", MemberState::Joining)];
+        assert_eq!(change(&joining, &learns, true), None);
+        let both = membership(&[&[1, 2]], &[(1, "a"), (2, "b")]);
+        assert_eq!(change(&two, &both, true), None);
+
+        let one = [member(1, "a", Active), member(2, "b", Removed)];
+        assert_eq!(change(&one, &both, true), Some(Change::ReplaceAllVoters(BTreeSet::from([1]))));
+        assert_eq!(change(&one, &learns, true), Some(Change::RemoveNodes(BTreeSet::from([2]))));
+        assert_eq!(change(&one, &alone, true), None);
+    }
+
+    #[test]
+    fn a_new_address_is_passed_on_and_a_half_done_change_is_finished() {
+        let two = [member(1, "a", MemberState::Active), member(2, "c", MemberState::Active)];
+        let now = membership(&[&[1, 2]], &[(1, "a"), (2, "b")]);
+        let moved = BTreeMap::from([(2, BasicNode { addr: "c".to_owned() })]);
+        assert_eq!(next_change(&two, &now, 1, |_| true), Some((Change::SetNodes(moved), true)));
+        let joint = membership(&[&[1], &[1, 2]], &[(1, "a"), (2, "c")]);
+        let both = BTreeSet::from([1, 2]);
+        assert_eq!(next_change(&two, &joint, 1, |_| true), Some((Change::ReplaceAllVoters(both), true)));
+    }
+}

@@ -1,0 +1,256 @@
+//! Watches the group from this node: polls the other members, tests whether reads work, and gives up leadership when this
+//! node's disk or clock is faulty.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::{DiskSpace, Instant, now, sleep, spawn, timeout, unix_ms};
+use openraft::async_runtime::WatchReceiver;
+
+use super::Line;
+use super::message::{Kind, PeerState, Voters};
+use super::network::{ask, message};
+use crate::consensus::types::{LogId, Vote};
+use crate::consensus::wal::Wal;
+
+/// Interval between probes of the other members, and between tests of the quorum.
+const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 500 });
+/// Interval between probes while the directory waits for confirmation.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
+/// The least time between two calls of [`super::Fence::invalidate_copies`], each of which costs two syncs.
+const COPY_INTERVAL: Duration = Duration::from_secs(1);
+/// The deadline of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The quorum counts as lost after this long without a read index. An election takes less.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
+/// The node counts as behind if it needs this long to apply the log up to a read index. Reads give up then.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node whose clock is further from the cluster's time gives up leadership, milliseconds.
+const LEADER_SKEW_MS: u64 = 30_000;
+
+/// Why this node's metadata cannot serve requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unavailable {
+    /// The data directory is new or a copy, and too few voters have answered.
+    Unconfirmed,
+    /// No leader with a quorum answers.
+    NoQuorum,
+    /// This node has not applied the committed entries.
+    Behind,
+}
+
+impl fmt::Display for Unavailable {
+    /// Names the thing that the node waits for.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unconfirmed => {
+                "a quorum of the other voters to confirm this new or copied data directory (start the other members)"
+            }
+            Self::NoQuorum => "a quorum (no leader with a majority of the voters answers: start the members that are down)",
+            Self::Behind => "the Raft log (this node is behind the leader)",
+        })
+    }
+}
+
+/// This node's view of the group's health.
+pub struct Monitor {
+    line: Line,
+    wal: Wal,
+    disk: Arc<DiskSpace>,
+    /// When the leader last gave a read index.
+    quorum_at: Cell<Option<Instant>>,
+    /// The oldest read index that was not applied yet, and when it was given.
+    awaited: Cell<(u64, Instant)>,
+    /// See [`PeerState::acknowledged`].
+    acknowledged: RefCell<BTreeMap<u64, u64>>,
+    /// How far the clock of each member that answered the last probe is from this node's, milliseconds.
+    offsets: RefCell<BTreeMap<u64, i64>>,
+}
+
+impl Monitor {
+    /// Starts to watch, for as long as the group runs.
+    pub fn start(line: Line, wal: Wal, disk: Arc<DiskSpace>) -> Rc<Monitor> {
+        let (quorum_at, awaited, acknowledged, offsets) = Default::default();
+        let monitor = Rc::new(Monitor { line, wal, disk, quorum_at, awaited, acknowledged, offsets });
+        spawn(monitor.clone().watch_peers());
+        spawn(monitor.clone().watch_quorum());
+        spawn(monitor.clone().invalidate_copies());
+        monitor
+    }
+
+    /// Why reads would fail now; `None` if they work.
+    pub fn unavailable(&self) -> Option<Unavailable> {
+        let (index, since) = self.awaited.get();
+        if self.line.is_only_voter() {
+            None
+        } else if !self.line.shared.fence.is_open() {
+            Some(Unavailable::Unconfirmed)
+        } else if self.quorum_at.get().is_none_or(|at| at.elapsed() > QUORUM_TIMEOUT) {
+            Some(Unavailable::NoQuorum)
+        } else {
+            let is_behind = self.line.shared.progress.applied() < index && since.elapsed() > APPLY_TIMEOUT;
+            is_behind.then_some(Unavailable::Behind)
+        }
+    }
+
+    /// Asks the leader for a read index, and notes the result for [`Monitor::unavailable`].
+    pub async fn test_quorum(&self) -> Option<u64> {
+        let index = self.line.read_index().await.ok()?;
+        self.quorum_at.set(Some(now()));
+        if self.line.shared.progress.applied() >= self.awaited.get().0 {
+            self.awaited.set((index, now()));
+        }
+        Some(index)
+    }
+
+    async fn watch_quorum(self: Rc<Self>) {
+        while self.line.is_running() {
+            self.test_quorum().await;
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Marks earlier copies of the directory as copies once they lack a vote or an entry. The only voter skips this: its copy
+    /// starts in any case.
+    async fn invalidate_copies(self: Rc<Self>) {
+        let (fence, mut recorded) = (&self.line.shared.fence, None);
+        while self.line.is_running() {
+            let state = Some((self.wal.vote(), self.wal.last()));
+            if state == recorded || fence.started().is_none() || self.line.is_only_voter() {
+                sleep(INTERVAL / 2).await;
+                continue;
+            }
+            match fence.invalidate_copies().await {
+                Ok(()) => recorded = state,
+                Err(error) => tracing::warn!("cannot renew the data directory's copy detection: {error}"),
+            }
+            sleep(COPY_INTERVAL).await;
+        }
+    }
+
+    /// How far each reachable member's clock is ahead of this node's, milliseconds.
+    pub fn clock_offsets(&self) -> BTreeMap<u64, i64> {
+        self.offsets.borrow().clone()
+    }
+
+    /// The end of this node's log, or of its snapshot.
+    pub fn last_log(&self) -> Option<LogId> {
+        self.wal.last().max(self.line.group.metrics().borrow_watched().last_applied)
+    }
+
+    /// The id of the entry at an index of this node's log.
+    pub fn id_at(&self, index: u64) -> Option<LogId> {
+        self.wal.id_at(index)
+    }
+
+    /// A committed entry that the leader with `vote` must have; `None` if that leader was deposed.
+    /// `accepted` is the commit index of the last append, which openraft reports only later.
+    pub fn committed_before(&self, vote: &Vote, accepted: Option<LogId>) -> Option<LogId> {
+        let metrics = self.line.group.metrics();
+        let metrics = metrics.borrow_watched();
+        // A change of membership proves the one before it committed.
+        let membership = metrics.committed_membership_config.log_id().filter(|id| id.index > 0);
+        let committed = self.wal.committed().max(metrics.last_applied).max(membership).max(accepted);
+        committed.filter(|_| Some(*vote) >= self.wal.vote())
+    }
+
+    /// The last committed index that a member is known to have acknowledged.
+    pub fn acknowledged(&self, member: u64) -> u64 {
+        self.note_acknowledged(&self.state());
+        self.acknowledged.borrow().get(&member).copied().unwrap_or(0)
+    }
+
+    fn note_acknowledged(&self, state: &PeerState) {
+        let (mut known, last) = (self.acknowledged.borrow_mut(), self.last_log().map_or(0, |id| id.index));
+        // An index beyond this node's log can't be checked, and is not passed on.
+        let plausible = state.acknowledged.range(..=u64::from(u16::MAX)).filter(|(_, index)| **index <= last);
+        for (member, index) in plausible {
+            let known = known.entry(*member).or_default();
+            *known = (*known).max(*index);
+        }
+    }
+
+    /// This node's answer to a probe.
+    pub(super) fn state(&self) -> PeerState {
+        let (can_lead, last) = (self.fault().is_none(), self.last_log());
+        let metrics = self.line.group.metrics();
+        let metrics = metrics.borrow_watched();
+        let voters = metrics.membership_config.membership().get_joint_config().iter();
+        let acknowledged = |(member, matched): (&u64, &Option<LogId>)| {
+            Some((*member, (*matched).min(metrics.local_committed)?.index))
+        };
+        PeerState {
+            unix_ms: unix_ms(),
+            vote: self.wal.vote().unwrap_or(metrics.vote).into(),
+            last: last.map(Into::into),
+            voters: voters.map(|set| Voters { members: set.iter().copied().collect() }).collect(),
+            confirmed: self.line.shared.fence.is_confirmed(),
+            can_lead,
+            acknowledged: metrics.replication.iter().flatten().filter_map(acknowledged).collect(),
+        }
+    }
+
+    /// Why this node should not lead.
+    fn fault(&self) -> Option<String> {
+        if let Some(fault) = self.disk.fault() {
+            return Some(fault.to_string());
+        }
+        let skew_ms = self.line.time().skew_ms.unsigned_abs();
+        (skew_ms > LEADER_SKEW_MS)
+            .then(|| format!("its clock is {} s off the cluster's time", skew_ms / 1000))
+    }
+
+    async fn watch_peers(self: Rc<Self>) {
+        let fence = &self.line.shared.fence;
+        while self.line.is_running() {
+            let members = self.line.shared.peers.connected();
+            let probes: Vec<_> = members.iter().map(|member| spawn(self.clone().probe(*member))).collect();
+            let mut states = BTreeMap::new();
+            for (member, probe) in members.into_iter().zip(probes) {
+                states.extend(probe.await.flatten().map(|state| (member, state)));
+            }
+            self.offsets.borrow_mut().retain(|member, _| states.contains_key(member));
+            self.hand_over_if_faulty(&states).await;
+            states.insert(self.line.id, self.state());
+            states.values().for_each(|state| self.note_acknowledged(state));
+            fence.try_open(&states);
+            sleep(if fence.is_open() { INTERVAL } else { CONFIRMATION_INTERVAL }).await;
+        }
+    }
+
+    async fn probe(self: Rc<Self>, member: u64) -> Option<PeerState> {
+        let (shared, request) = (&self.line.shared, message(Kind::Probe, &(), &[]));
+        let state = ask(&*shared.peers, member, request, Kind::PeerState, PROBE_TIMEOUT).await;
+        let state: PeerState =
+            state.inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}")).ok()?;
+        shared.record_clock(member, Some(state.unix_ms));
+        self.offsets.borrow_mut().insert(member, state.unix_ms.wrapping_sub(unix_ms()).cast_signed());
+        Some(state)
+    }
+
+    /// Transfers leadership to the healthy voter with the longest log. Without such a voter, this node leads on.
+    async fn hand_over_if_faulty(&self, states: &BTreeMap<u64, PeerState>) {
+        let Line { id, group, .. } = &self.line;
+        let Some(fault) = self.fault().filter(|_| self.line.leader() == Some(*id)) else { return };
+        // A node whose disk hangs cannot record that it was deposed.
+        let own = group.metrics().borrow_watched().vote;
+        if states.values().any(|state| Vote::from(state.vote) > own) {
+            return;
+        }
+        let voters = group.voter_ids().filter_map(|voter| states.get_key_value(&voter));
+        let healthy = voters.filter(|(_, state)| state.can_lead && state.confirmed);
+        let Some((successor, _)) = healthy.max_by_key(|(_, state)| state.last.map(LogId::from)) else {
+            return;
+        };
+        tracing::warn!("this node hands leadership to member {successor}: {fault}");
+        if !matches!(timeout(PROBE_TIMEOUT, group.trigger().transfer_leader(*successor)).await, Ok(Ok(()))) {
+            tracing::warn!(
+                "cannot hand leadership over, because Raft does not respond; the other voters will elect a leader"
+            );
+        }
+    }
+}

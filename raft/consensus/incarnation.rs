@@ -1,0 +1,185 @@
+//! The incarnations that ran on a data directory, and whether the directory is a copy.
+//!
+//! Each process draws a nonce, records it here, and then commits it. A directory that lacks the nonce which the cluster knows
+//! was emptied or is an older copy: its log may lack entries that this node acknowledged, and votes that it cast.
+//!
+//! The file records its own identity, which a copy does not share. Every write makes a new file, so a copy that is written back
+//! over the directory is noticed too, if the file was written since the copy was made.
+//!
+//! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), a [`History`] as protobuf, zeros. Version 1 had a
+//! count and that many nonces in the place of length and message. Numbers are little-endian.
+
+use std::io;
+use std::path::Path;
+
+use engine::buf::Buf;
+use engine::hash::crc32c;
+use engine::io::{ALIGNMENT, File, file_exists, file_identity, read_small_file, rename, sync_dir};
+use prost::Message;
+
+use crate::state::record::Bytes16;
+
+const NAME: &str = "processes";
+/// The first bytes of the file; the last digit is the version of the format.
+const MAGIC: &[u8; 8] = b"HAMPROC2";
+const MAGIC_1: &[u8; 8] = b"HAMPROC1";
+/// Maximum number of recorded starts.
+const MAX_STARTS: usize = 128;
+
+/// A start of this node. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct Start {
+    #[prost(fixed64, tag = "1")]
+    nonce: u64,
+    /// 0 unless the process saw its start committed.
+    #[prost(uint32, tag = "2")]
+    incarnation: u32,
+}
+
+/// The contents of the file. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct History {
+    /// Oldest first.
+    #[prost(message, repeated, tag = "1")]
+    starts: Vec<Start>,
+    /// The [`file_identity`] of the file when it was written.
+    #[prost(message, optional, tag = "2")]
+    file: Option<Bytes16>,
+    /// The directory is new or a copy, and has not caught up with the cluster since.
+    #[prost(bool, tag = "3")]
+    pub unconfirmed: bool,
+    /// Why the directory is stale; empty unless it is known to be.
+    #[prost(string, tag = "4")]
+    pub stale: String,
+}
+
+impl History {
+    /// Reads the history in a folder; `None` if the file does not exist.
+    ///
+    /// # Errors
+    /// The file can't be read, or is damaged.
+    pub fn read(folder: &Path) -> io::Result<Option<History>> {
+        let path = folder.join(NAME);
+        if !file_exists(&path) {
+            return Ok(None);
+        }
+        let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("{path:?} is damaged"));
+        let mut history = parse(&read_small_file(&path, ALIGNMENT as u64)?).ok_or_else(damaged)?;
+        let identity = Bytes16::from(file_identity(&path)?.to_be_bytes());
+        history.unconfirmed |= history.file.is_some_and(|file| file != identity);
+        Ok(Some(history))
+    }
+
+    /// Replaces the file. It is durable on return.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub async fn write(mut self, folder: &Path) -> io::Result<()> {
+        let (draft, path) = (folder.join(NAME).with_extension("tmp"), folder.join(NAME));
+        let file = File::create(&draft).await?;
+        self.file = Some(file_identity(&draft)?.to_be_bytes().into());
+        let message = self.encode_to_vec();
+        let mut bytes = Buf::with_capacity(ALIGNMENT);
+        bytes.extend_from_slice(&page(MAGIC, message.len(), &message));
+        file.write_at(bytes, 0).await?;
+        file.sync_data().await?;
+        file.close().await?;
+        rename(&draft, &path).await?;
+        sync_dir(folder).await
+    }
+
+    /// The nonces of all recorded starts.
+    pub fn nonces(&self) -> Vec<u64> {
+        self.starts.iter().map(|start| start.nonce).collect()
+    }
+
+    /// Records a start; `incarnation` is 0 until the start is committed.
+    pub fn record(&mut self, nonce: u64, incarnation: u32) {
+        self.starts.retain(|start| start.nonce != nonce);
+        self.starts.push(Start { nonce, incarnation });
+        while self.starts.len() > MAX_STARTS {
+            // The latest committed start stays, however many starts fail after it.
+            let committed = self.starts.iter().rposition(|start| start.incarnation > 0);
+            self.starts.remove(usize::from(committed == Some(0)));
+        }
+    }
+
+    /// Whether this committed start ran on another directory. A start before all recorded ones proves nothing.
+    pub fn lacks(&self, nonce: u64, incarnation: u32) -> bool {
+        let committed = self.starts.iter().map(|start| start.incarnation).filter(|number| *number > 0);
+        let oldest = match committed.min() {
+            Some(oldest) => oldest,
+            None if self.starts.is_empty() => 1,
+            // Version 1 recorded no incarnations.
+            None => return false,
+        };
+        incarnation >= oldest && self.starts.iter().all(|start| start.nonce != nonce)
+    }
+}
+
+/// Describes a start that the history lacks.
+pub fn ran_elsewhere(incarnation: u32) -> String {
+    format!("incarnation {incarnation} of this node did not run on it, so it was emptied or is an older copy")
+}
+
+fn page(magic: &[u8; 8], length: usize, body: &[u8]) -> Vec<u8> {
+    let mut rest = [&(length as u32).to_le_bytes(), body].concat();
+    assert!(rest.len() <= ALIGNMENT - 12, "the history fits a page");
+    rest.resize(ALIGNMENT - 12, 0);
+    [&magic[..], &crc32c(&rest).to_le_bytes(), &rest].concat()
+}
+
+fn parse(page: &[u8]) -> Option<History> {
+    let (magic, rest) = page.split_first_chunk()?;
+    let (_, rest) =
+        rest.split_first_chunk().filter(|(crc, rest)| u32::from_le_bytes(**crc) == crc32c(rest))?;
+    let (length, body) = rest.split_first_chunk()?;
+    let length = u32::from_le_bytes(*length) as usize;
+    match magic {
+        MAGIC => History::decode(body.get(..length)?).ok(),
+        MAGIC_1 => {
+            let start = |nonce: &[u8; 8]| Start { nonce: u64::from_le_bytes(*nonce), incarnation: 0 };
+            Some(History {
+                starts: body.as_chunks().0.get(..length)?.iter().map(start).collect(),
+                ..History::default()
+            })
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn history(starts: u32) -> History {
+        let mut history = History::default();
+        (1..=starts).for_each(|number| history.record(u64::from(number) + 1000, number));
+        history
+    }
+
+    #[test]
+    fn a_page_keeps_the_processes_and_a_damaged_one_is_noticed() {
+        for count in [0, 1, 500] {
+            let message = history(count).encode_to_vec();
+            let mut page = page(MAGIC, message.len(), &message);
+            assert_eq!((page.len(), parse(&page)), (ALIGNMENT, Some(history(count))));
+            page[20] ^= 1;
+            assert_eq!(parse(&page), None);
+        }
+        assert_eq!(hex::encode(history(1).encode_to_vec()), "0a0b09e9030000000000001001");
+        assert_eq!(parse(&page(MAGIC_1, 1, &7u64.to_le_bytes())).unwrap().nonces(), [7]);
+    }
+
+    #[test]
+    fn a_start_on_another_directory_is_noticed() {
+        assert!(history(0).lacks(1001, 1), "emptied");
+        assert!(history(2).lacks(1003, 3), "an older copy");
+        assert!(history(5).lacks(7, 3), "an older copy that was restarted alone");
+        assert!(!history(5).lacks(1003, 3) && !history(500).lacks(1003, 3), "the peer lags");
+        assert!(!history(0).lacks(0, 0), "the first start");
+        let mut failing = history(3);
+        (0..500).for_each(|nonce| failing.record(nonce, 0));
+        assert!(failing.nonces().contains(&1003));
+    }
+}

@@ -1,0 +1,15 @@
+//! Raft: the log, the replication of commands, and membership. Only this module names openraft.
+
+pub(crate) mod applier;
+pub(crate) mod digest;
+pub(crate) mod group;
+pub(crate) mod incarnation;
+pub(crate) mod log;
+pub mod node;
+pub mod proposal;
+pub(crate) mod proposer;
+pub(crate) mod reconcile;
+pub(crate) mod runtime;
+pub(crate) mod state_machine;
+pub(crate) mod types;
+pub mod wal;

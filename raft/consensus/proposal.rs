@@ -1,0 +1,203 @@
+//! What an entry of the log carries: commands that reached the Raft core together, and the leader's time.
+//!
+//! Promise: an entry is encoded as one version byte (2) and a protobuf message whose field numbers are frozen. An entry
+//! of version 1 is one command. The commands of an entry are executed in its order, and none without the others.
+//!
+//! Each entry names a generation of formats: a node that does not know it stops before it. So no node applies a
+//! command, or writes a record, whose fields it does not know.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use prost::Message;
+
+use crate::error::corrupt;
+use crate::state::command::{Command, MAX_COMMAND_BYTES};
+use crate::state::record::DigestRecord;
+use crate::{Error, Result};
+
+/// The maximum length of what an entry holds besides commands: the version, the time, the generation and the stamp.
+pub const FRAME_BYTES: usize = 80;
+/// The maximum length of an encoded entry: the longest command and its frame.
+pub const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + 8 + FRAME_BYTES;
+const VERSION: u8 = 2;
+/// An entry of this version is one command.
+const SINGLE: u8 = 1;
+/// The latest generation of commands and records that this program knows. 2 adds several nodes, 3 settings
+/// of buckets, locks and tags, 4 stamps and joining members.
+const GENERATION: u32 = 4;
+
+/// The encoded commands of an entry. Clones share them.
+///
+/// The node that proposed them keeps the decoded commands beside the bytes, so that apply need not decode them.
+#[derive(Clone)]
+pub struct Proposal(Arc<Inner>);
+
+struct Inner {
+    bytes: Vec<u8>,
+    decoded: Mutex<Option<Commands>>,
+}
+
+/// The decoded form of an entry.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Commands {
+    /// The time at the node that proposed them, milliseconds since 1970. It counts only if there is no stamp.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    /// The generation of formats that they need.
+    #[prost(uint32, tag = "2")]
+    generation: u32,
+    /// The commands, in order.
+    #[prost(message, repeated, tag = "3")]
+    pub commands: Vec<Command>,
+    /// The leader's stamp. Entries of earlier generations have none.
+    #[prost(message, optional, tag = "4")]
+    pub stamp: Option<Stamp>,
+}
+
+/// The facts that the leader adds to an entry. Times are milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Stamp {
+    /// The cluster's time: the median of the voters' clocks.
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    /// A time that a quorum of the voters' clocks has passed. Retentions end by this time.
+    #[prost(uint64, tag = "2")]
+    pub passed_ms: u64,
+    /// The member that proposed the commands; 0 if unknown.
+    #[prost(uint32, tag = "3")]
+    pub proposer: u32,
+    /// The leader's hash of the entries that it had applied.
+    #[prost(message, optional, tag = "4")]
+    pub digest: Option<DigestRecord>,
+}
+
+impl Stamp {
+    /// The stamp of a single clock.
+    pub fn at(unix_ms: u64) -> Stamp {
+        Stamp { at_ms: unix_ms, passed_ms: unix_ms, ..Stamp::default() }
+    }
+}
+
+impl Proposal {
+    /// The bytes that a command adds to an entry.
+    ///
+    /// # Errors
+    /// It is longer than a command may be.
+    pub fn bytes_of(command: &Command) -> Result<usize> {
+        let bytes = command.encoded_len();
+        if bytes > MAX_COMMAND_BYTES {
+            return Err(Error::TooLarge { bytes, limit: MAX_COMMAND_BYTES });
+        }
+        Ok(1 + prost::length_delimiter_len(bytes) + bytes)
+    }
+
+    /// Commands that this node proposes at `at_ms`, milliseconds since 1970. What they add to an entry must add up to at
+    /// most [`MAX_ENTRY_BYTES`] less [`FRAME_BYTES`].
+    pub fn of(at_ms: u64, commands: Vec<Command>) -> Proposal {
+        let message = Commands { at_ms, generation: GENERATION, commands, stamp: None };
+        let mut bytes = Vec::with_capacity(1 + message.encoded_len());
+        bytes.push(VERSION);
+        message.encode_raw(&mut bytes);
+        debug_assert!(bytes.len() <= MAX_ENTRY_BYTES, "an entry of {} bytes", bytes.len());
+        Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(Some(message)) }))
+    }
+
+    /// The entry for the leader's log. `self` must come from [`Proposal::of`].
+    pub(crate) fn stamped(&self, stamp: Stamp) -> Proposal {
+        let stamp = Some(stamp);
+        // Concatenated protobuf messages decode as one.
+        let suffix = Commands { stamp, ..Commands::default() };
+        let mut bytes = Vec::with_capacity(self.0.bytes.len() + suffix.encoded_len());
+        bytes.extend_from_slice(&self.0.bytes);
+        suffix.encode_raw(&mut bytes);
+        let decoded = self.decoded().take().map(|commands| Commands { stamp, ..commands });
+        Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(decoded) }))
+    }
+
+    /// Checks that apply can execute an entry from a peer, and keeps the decoded commands for apply.
+    ///
+    /// # Errors
+    /// The entry is malformed, or needs a later version of this program.
+    pub(crate) fn validate(&self) -> Result<()> {
+        let entry = self.take_commands()?;
+        if !entry.commands.iter().all(Command::is_known) {
+            return Err(Error::later_version());
+        }
+        *self.decoded() = Some(entry);
+        Ok(())
+    }
+
+    fn decoded(&self) -> MutexGuard<'_, Option<Commands>> {
+        self.0.decoded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// An entry as the log or a peer holds it.
+    pub fn from_bytes(bytes: Vec<u8>) -> Proposal {
+        Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(None) }))
+    }
+
+    /// The encoded commands.
+    pub fn bytes(&self) -> &[u8] {
+        &self.0.bytes
+    }
+
+    /// The commands. Apply takes them once, and gets the decoded ones if this node has them.
+    ///
+    /// # Errors
+    /// This program can't read the entry.
+    pub fn take_commands(&self) -> Result<Commands> {
+        let kept = self.decoded().take();
+        kept.map_or_else(|| decode(&self.0.bytes), Ok)
+    }
+}
+
+fn decode(entry: &[u8]) -> Result<Commands> {
+    const WHAT: &str = "log entry";
+    if entry.len() > MAX_ENTRY_BYTES {
+        return Err(corrupt(WHAT, "longer than any entry"));
+    }
+    let commands = match entry.split_first() {
+        Some((&VERSION, message)) => Commands::decode(message),
+        Some((&SINGLE, message)) => Command::decode(message).map(|command| Commands {
+            at_ms: command.at_ms,
+            generation: GENERATION,
+            commands: vec![command],
+            stamp: None,
+        }),
+        Some(_) => return Err(Error::later_version()),
+        None => return Err(corrupt(WHAT, "empty")),
+    };
+    let commands = commands.map_err(|_| corrupt(WHAT, "not a protobuf message"))?;
+    if commands.generation > GENERATION { Err(Error::later_version()) } else { Ok(commands) }
+}
+
+impl fmt::Debug for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Proposal({} bytes)", self.0.bytes.len())
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+impl PartialEq for Proposal {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.bytes == other.0.bytes
+    }
+}
+
+impl serde::Serialize for Proposal {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0.bytes)
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Proposal {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::<u8>::deserialize(deserializer).map(Proposal::from_bytes)
+    }
+}

@@ -1,0 +1,143 @@
+//! The nodes of the cluster.
+
+use std::sync::Arc;
+
+use super::{Change, Session};
+use crate::Result;
+use crate::state::command::{ChangeMember, Join, JoinRefusal, Outcome};
+use crate::state::kv::Reader;
+use crate::state::record::{Member, MemberRecord, MemberState, Record, TokenRecord};
+use crate::state::{key, read};
+
+impl<R: Reader> Session<'_, R> {
+    /// Adds a node. A node that asks again with the same id and key, because the reply was lost, gets the same number.
+    pub(super) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
+        let Join { token_id, expires_ms, member: Some(mut record), replaces, issuer } = command else {
+            return Ok(Outcome::InvalidRecord);
+        };
+        let members = read::members(&self.rows)?;
+        let is_left = |member: &&Member| member.record.state() != MemberState::Removed;
+        let known = members.iter().find(|member| member.record.node_id == record.node_id);
+        let retrying = known.filter(|known| known.record.public_key == record.public_key);
+        let used = self.record::<TokenRecord>(&key::token(token_id))?;
+        if used.is_some_and(|token| retrying.is_none_or(|member| token.member != u32::from(member.number))) {
+            return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
+        }
+        if let Some(known) = known {
+            if !is_left(&known) {
+                return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
+            }
+            if retrying.is_none() {
+                return Ok(Outcome::JoinRefused(JoinRefusal::IdTaken));
+            }
+            self.rows
+                .put(key::token(token_id), TokenRecord { member: known.number.into(), expires_ms }.to_row());
+            return Ok(Outcome::Joined { number: known.number });
+        }
+        if !issuer.is_empty()
+            && !members.iter().filter(is_left).any(|member| member.record.public_key == issuer)
+        {
+            return Ok(Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
+        }
+        if expires_ms <= self.now_ms {
+            return Ok(Outcome::JoinRefused(JoinRefusal::TokenExpired));
+        }
+        let is_replaced = |member: &&Member| Some(member.record.node_id) == replaces;
+        let replaced = members.iter().filter(is_left).find(is_replaced);
+        if replaces.is_some() && replaced.is_none() {
+            return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNobody));
+        }
+        let others = members.iter().filter(is_left).filter(|member| !is_replaced(member));
+        if others.into_iter().any(|member| member.record.name == record.name) {
+            return Ok(Outcome::JoinRefused(JoinRefusal::NameTaken));
+        }
+        let Some(number) = members.last().map_or(Some(1), |last| last.number.checked_add(1)) else {
+            return Ok(Outcome::JoinRefused(JoinRefusal::Full));
+        };
+        let token = TokenRecord { member: number.into(), expires_ms };
+        self.rows.put(key::token(token_id), token.to_row());
+        if let Some(replaced) = replaced {
+            let record = MemberRecord { state: MemberState::Removed.into(), ..replaced.record.clone() };
+            self.put_member(replaced.number, &record, changes)?;
+        }
+        record.joined_ms = self.now_ms;
+        record.state = MemberState::Joining.into();
+        self.put_member(number, &record, changes)?;
+        Ok(Outcome::Joined { number })
+    }
+
+    /// Updates what a node says of itself when it starts, except for its id and key. A joining member becomes active. The
+    /// founder has no other record.
+    pub(super) fn describe_member(
+        &mut self,
+        number: u16,
+        described: MemberRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let known = self.record::<MemberRecord>(&key::member(number))?;
+        let mut record =
+            MemberRecord { joined_ms: self.now_ms, state: MemberState::Active.into(), ..described };
+        if let Some(known) = &known {
+            (record.node_id, record.joined_ms) = (known.node_id, known.joined_ms);
+            if known.state() != MemberState::Joining {
+                record.state = known.state;
+            }
+            if !known.public_key.is_empty() {
+                record.public_key.clone_from(&known.public_key);
+            }
+        }
+        if known.as_ref() != Some(&record) {
+            self.put_member(number, &record, changes)?;
+        }
+        Ok(())
+    }
+
+    /// Changes a member's state, unless somebody else has. One that was removed stays so.
+    pub(super) fn change_member(
+        &mut self,
+        command: ChangeMember,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let ChangeMember { number, from, to } = command;
+        let Ok(number) = u16::try_from(number) else { return Ok(Outcome::InvalidRecord) };
+        let known = self.record::<MemberRecord>(&key::member(number))?;
+        let as_expected =
+            |record: &MemberRecord| record.state == from && record.state() != MemberState::Removed;
+        let Some(record) = known.filter(as_expected).filter(|_| MemberState::try_from(to).is_ok()) else {
+            return Ok(Outcome::PreconditionFailed);
+        };
+        self.put_member(number, &MemberRecord { state: to, ..record }, changes)?;
+        Ok(Outcome::Done)
+    }
+
+    fn put_member(&mut self, number: u16, record: &MemberRecord, changes: &mut Vec<Change>) -> Result<()> {
+        self.rows.put(key::member(number), record.to_row());
+        let members = read::members(&self.rows)?;
+        self.agree_on_signing(&members);
+        self.applier.members = None;
+        changes.push(Change::Members(Arc::new(members)));
+        Ok(())
+    }
+
+    /// A root credential and region become the cluster's once every member that serves S3, and is not out, has started with them.
+    fn agree_on_signing(&mut self, members: &[Member]) {
+        let records = members.iter().map(|member| &member.record);
+        let serving = records.filter(|record| record.is_counted() && record.state() != MemberState::Out);
+        let mut signings = serving.filter_map(|record| record.signing.as_ref());
+        if let Some(first) = signings.next()
+            && signings.all(|other| other == first)
+        {
+            self.rows.put(key::SIGNING.to_vec(), first.to_row());
+        }
+    }
+
+    /// Whether a node is a member that was not removed, or the founder before its first command.
+    pub(super) fn may_propose(&mut self, node: u32) -> Result<bool> {
+        if self.applier.members.is_none() {
+            let mut members = read::members(&self.rows)?;
+            members.retain(|member| member.record.state() != MemberState::Removed);
+            self.applier.members = Some(members.iter().map(|member| member.number.into()).collect());
+        }
+        Ok(self.applier.members.as_ref().is_some_and(|members| members.is_empty() || members.contains(&node)))
+    }
+}

@@ -1,0 +1,50 @@
+//! Queues blobs that nothing refers to any more, and forgets those whose bytes are gone.
+
+use super::{Change, Session};
+use crate::Result;
+use crate::state::command::{Outcome, Reclaimed};
+use crate::state::key;
+use crate::state::kv::Reader;
+use crate::state::record::{BlobRecord, ReclaimRecord, Record, Released, ReleasedBlob};
+
+/// Maximum number of blobs in a row, which is written again when some of them are gone.
+const MAX_BLOBS_PER_ROW: usize = if cfg!(any(sim, test)) { 3 } else { 256 };
+
+impl<R: Reader> Session<'_, R> {
+    /// Queues a blob that nothing refers to any more.
+    pub(super) fn release(&mut self, blob: &BlobRecord, changes: &mut Vec<Change>) {
+        if self.released.len() == MAX_BLOBS_PER_ROW {
+            self.write_released();
+        }
+        let blob = ReleasedBlob::of(blob, self.now_ms);
+        self.released.push(blob.clone());
+        changes.push(Change::Reclaim(Released { row: self.released[0].data_id, blob }));
+    }
+
+    /// Writes the row of the blobs released since the last one.
+    pub(super) fn write_released(&mut self) {
+        let record = ReclaimRecord { blobs: std::mem::take(&mut self.released) };
+        if let Some(first) = record.blobs.first() {
+            self.rows.put(key::reclaim(first.data_id), record.to_row());
+        }
+    }
+
+    pub(super) fn reclaimed(&mut self, mut command: Reclaimed) -> Result<Outcome> {
+        command.data_ids.sort_unstable();
+        let node = u16::try_from(command.node.max(1)).unwrap_or_default();
+        for id in command.rows {
+            let row = key::reclaim(id);
+            let Some(mut record) = self.record::<ReclaimRecord>(&row)? else { continue };
+            record.blobs.retain_mut(|blob| {
+                command.data_ids.binary_search(&blob.data_id).is_err()
+                    || blob.forget(node) && !engine::canary!("old-shard-kept")
+            });
+            if record.blobs.is_empty() {
+                self.rows.delete(row);
+            } else {
+                self.rows.put(row, record.to_row());
+            }
+        }
+        Ok(Outcome::Done)
+    }
+}

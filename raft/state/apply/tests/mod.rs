@@ -1,0 +1,263 @@
+//! Tests of apply: each command's outcomes, and random histories against what must always hold.
+
+mod buckets;
+mod encryption;
+mod history;
+mod incarnation;
+mod lock;
+mod members;
+mod multipart;
+mod objects;
+mod random;
+
+use std::ops::ControlFlow;
+
+use super::*;
+use crate::consensus::proposal::{Proposal, Stamp};
+use crate::state::command::*;
+use crate::state::key::{Name, RowKey};
+use crate::state::kv::{Kv, MemoryKv};
+use crate::state::list;
+use crate::state::record::tests::blob;
+use crate::state::record::{
+    BlobListRecord, NullRecord, ObjectHeaders, PartRecord, ReclaimRecord, UploadRecord, VersionKind,
+    Versioning,
+};
+
+fn id(number: u64) -> Bytes16 {
+    u128::from(number).to_be_bytes().into()
+}
+
+fn change_versioning(bucket: &str, state: Versioning) -> Kind {
+    let setting = Some(Setting::Versioning(state.into()));
+    Kind::ChangeBucket(ChangeBucket { name: bucket.into(), setting })
+}
+
+/// A store and an applier over it.
+struct World {
+    kv: MemoryKv,
+    applier: Applier,
+    /// The time of the commands.
+    at_ms: u64,
+    changes: Vec<Change>,
+}
+
+impl World {
+    fn new() -> Self {
+        Self { kv: MemoryKv::new(), applier: Applier::new(), at_ms: 1000, changes: Vec::new() }
+    }
+
+    /// With bucket `b` in this versioning state.
+    fn with_bucket(versioning: Versioning) -> Self {
+        let mut world = Self::new();
+        world.set_bucket("b", versioning);
+        world
+    }
+
+    fn set_bucket(&mut self, name: &str, versioning: Versioning) {
+        let record = BucketRecord { name: name.into(), versioning: versioning.into(), ..Default::default() };
+        let mut batch = Batch::default();
+        batch.put(key::bucket(name).unwrap(), record.to_row());
+        self.kv.write(batch).unwrap();
+        self.applier.reset();
+    }
+
+    fn run(&mut self, kind: Kind) -> Outcome {
+        self.run_all(vec![kind]).remove(0)
+    }
+
+    /// Executes commands as one batch; `self.changes` then holds what they changed.
+    fn run_all(&mut self, kinds: Vec<Kind>) -> Vec<Outcome> {
+        let at_ms = self.at_ms;
+        self.run_at(kinds.into_iter().map(|kind| (at_ms, kind)).collect())
+    }
+
+    /// Executes commands, each at its time, as one batch.
+    fn run_at(&mut self, commands: Vec<(u64, Kind)>) -> Vec<Outcome> {
+        let snapshot = self.kv.snapshot();
+        let mut session = self.applier.begin(&snapshot);
+        self.changes.clear();
+        let mut outcomes = Vec::new();
+        for (at_ms, kind) in commands {
+            let entry = Proposal::of(at_ms, vec![Command::new([0; 16], kind)]).bytes().to_vec();
+            let entry = Proposal::from_bytes(entry).take_commands().unwrap();
+            session.begin_entry(Stamp::at(entry.at_ms)).unwrap();
+            for command in entry.commands {
+                outcomes.push(session.apply(command, &mut self.changes).unwrap().expect("is new"));
+            }
+        }
+        let batch = session.finish();
+        self.kv.write(batch).unwrap();
+        check_invariants(&self.kv.snapshot());
+        outcomes
+    }
+
+    /// Executes a command under a stamp; `None` if apply ignores the command.
+    fn run_stamped(&mut self, stamp: Stamp, kind: Kind) -> Option<Outcome> {
+        let snapshot = self.kv.snapshot();
+        let mut session = self.applier.begin(&snapshot);
+        session.begin_entry(stamp).unwrap();
+        let outcome = session.apply(Command::new([0; 16], kind), &mut self.changes).unwrap();
+        self.kv.write(session.finish()).unwrap();
+        outcome
+    }
+
+    fn put(&mut self, key: &str, number: u64) -> Outcome {
+        self.run(put(key, number, None))
+    }
+
+    fn reclaimed_now(&self) -> Vec<Bytes16> {
+        let ids = self.changes.iter().filter_map(|change| match change {
+            Change::Reclaim(released) => Some(released.blob.data_id),
+            _ => None,
+        });
+        ids.collect()
+    }
+
+    /// The key's versions as listed: id, `n` for null, `d` for a delete marker.
+    fn versions(&self, key: &str) -> String {
+        let query = list::Query { prefix: key, max: 1000, ..Default::default() };
+        let page =
+            list::all_turns(|cursor| list::versions(&self.kv.snapshot(), "b", query, None, cursor)).unwrap();
+        let text = |entry: &list::Listed<list::ListedVersion>| match entry {
+            list::Listed::Row(row) => {
+                let number = u128::from_be_bytes(row.version.version_id.to_bytes());
+                let null = if row.version.null_version { "n" } else { "" };
+                let marker = if row.version.is_delete_marker() { "d" } else { "" };
+                format!("{number}{null}{marker}")
+            }
+            list::Listed::CommonPrefix(_) => unreachable!("there is no delimiter"),
+        };
+        page.entries.iter().map(text).collect::<Vec<_>>().join(" ")
+    }
+
+    fn rows(&self, tag: u8) -> usize {
+        let mut count = 0;
+        self.kv
+            .snapshot()
+            .scan(&[tag], &[tag + 1], &mut |_, _| {
+                count += 1;
+                Ok(ControlFlow::Continue(()))
+            })
+            .unwrap();
+        count
+    }
+}
+
+fn version(number: u64) -> VersionRecord {
+    VersionRecord {
+        version_id: id(number),
+        size: 10,
+        md5: id(number),
+        blobs: vec![BlobRecord { data_id: id(number), ..blob(0, 10) }],
+        ..VersionRecord::default()
+    }
+}
+
+fn put(key: &str, number: u64, precondition: Option<Precondition>) -> Kind {
+    let (bucket, key) = ("b".to_owned(), key.to_owned());
+    Kind::PutVersion(Box::new(PutVersion { bucket, key, version: version(number), precondition }))
+}
+
+fn delete(key: &str, selector: Selector, marker: u64) -> Kind {
+    Kind::DeleteVersion(DeleteVersion {
+        bucket: "b".into(),
+        key: key.into(),
+        selector: Some(selector),
+        marker_version_id: id(marker),
+        ..DeleteVersion::default()
+    })
+}
+
+fn written(outcome: &Outcome) -> &VersionRecord {
+    match outcome {
+        Outcome::Written { version } => version,
+        other => panic!("{other:?} is not a write"),
+    }
+}
+
+/// Checks what is true of the rows after every batch: a key with versions has a newest one; ids and times never ascend
+/// in its list; the null version below others is found; blobs are apart where there are several; a blob has one place; a
+/// bucket that never kept versions has only null versions; and every row has a bucket.
+///
+/// Returns all blobs that rows refer to.
+fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
+    let mut above: BTreeMap<(String, String), VersionRecord> = BTreeMap::new();
+    let (mut nulls, mut older_nulls) = (BTreeMap::new(), BTreeMap::new());
+    let (mut apart, mut blob_lists) = (Vec::new(), Vec::new());
+    let mut blobs: Vec<Bytes16> = Vec::new();
+    reader
+        .scan(&[0], &[0xff], &mut |row, value| {
+            let names = |name: Name<'_>| (name.bucket().to_owned(), name.key().to_owned());
+            let bucket = match key::decode(row)? {
+                found @ (RowKey::Newest(name) | RowKey::Version(name, _)) => {
+                    let version = VersionRecord::from_row(value)?;
+                    blobs.extend(version.blobs.iter().map(|blob| blob.data_id));
+                    if version.blobs_apart {
+                        apart.push((names(name), version.version_id));
+                    }
+                    let bucket: BucketRecord =
+                        crate::state::read::bucket(reader, name.bucket())?.expect("has a bucket");
+                    let never_kept = bucket.versioning() == Versioning::Unversioned;
+                    assert!(!never_kept || version.null_version, "a null version");
+                    let newer = above.insert(names(name), version.clone());
+                    if let RowKey::Version(_, id) = found {
+                        assert!(!never_kept, "one version");
+                        assert_eq!(version.version_id, id, "a record is in its row");
+                        let newer = newer.expect("a newest version above it");
+                        assert!(
+                            newer.version_id > id
+                                && !(1..=60_000)
+                                    .contains(&version.modified_ms.saturating_sub(newer.modified_ms))
+                        );
+                        assert_eq!((newer.older, version.newer), (Some(id), Some(newer.version_id)), "links");
+                        if version.null_version {
+                            let record = NullRecord { version_id: id };
+                            assert_eq!(older_nulls.insert(names(name), record), None, "one null version");
+                        }
+                    }
+                    name.bucket().to_owned()
+                }
+                RowKey::BlobList(name, id) => {
+                    let list = BlobListRecord::from_row(value)?.blobs;
+                    assert!(list.len() > 1);
+                    blobs.extend(list.iter().map(|blob| blob.data_id));
+                    blob_lists.push((names(name), id));
+                    name.bucket().to_owned()
+                }
+                RowKey::Null(name) => {
+                    nulls.insert(names(name), NullRecord::from_row(value)?);
+                    name.bucket().to_owned()
+                }
+                RowKey::Upload(name, _) => name.bucket().to_owned(),
+                RowKey::Part(name, upload, number) => {
+                    let part = PartRecord::from_row(value)?;
+                    assert_eq!(part.number, u32::from(number));
+                    blobs.push(part.blob.data_id);
+                    assert!(
+                        crate::state::read::upload(reader, name, upload)?.is_some(),
+                        "a part has its upload"
+                    );
+                    name.bucket().to_owned()
+                }
+                RowKey::Reclaim(data_id) => {
+                    let released = ReclaimRecord::from_row(value)?.blobs;
+                    assert!(!released.is_empty(), "row {data_id:?}");
+                    blobs.extend(released.iter().map(|blob| blob.data_id));
+                    return Ok(ControlFlow::Continue(()));
+                }
+                _ => return Ok(ControlFlow::Continue(())),
+            };
+            assert!(crate::state::read::bucket(reader, &bucket)?.is_some(), "rows without a bucket");
+            Ok(ControlFlow::Continue(()))
+        })
+        .unwrap();
+    assert_eq!(nulls, older_nulls, "the null version below others is found");
+    apart.sort();
+    assert_eq!(blob_lists, apart, "blobs are listed where there are several");
+    let count = blobs.len();
+    blobs.sort();
+    blobs.dedup();
+    assert_eq!(blobs.len(), count, "a blob has one place");
+    blobs
+}

@@ -1,0 +1,282 @@
+//! A key's version list: reading it, adding to it, removing from it.
+
+use std::sync::Arc;
+
+use super::precondition::Target;
+use super::{Change, Session};
+use crate::Result;
+use crate::state::command::Outcome;
+use crate::state::key::Name;
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{
+    BlobListRecord, BucketRecord, Bytes16, NullRecord, Record, VersionRecord, Versioning,
+};
+
+/// What a command needs to know about a key's version list. Blobs that are apart are not read.
+pub(super) struct KeyState {
+    newest: Option<VersionRecord>,
+    /// The null version below it, if a write replaces that.
+    older_null: Option<VersionRecord>,
+}
+
+impl KeyState {
+    /// Whether all versions of the key have lower ids.
+    pub(super) fn precedes(&self, id: Bytes16) -> bool {
+        self.newest.as_ref().is_none_or(|newest| newest.version_id < id)
+    }
+
+    /// The current object.
+    pub(super) fn target(&self) -> Target<'_> {
+        self.newest.as_ref().and_then(target_of)
+    }
+}
+
+/// A version, if it is an object.
+pub(super) fn target_of(version: &VersionRecord) -> Target<'_> {
+    let is_object = !version.is_delete_marker() || engine::canary!("marker-counted-as-an-object");
+    is_object.then_some(version)
+}
+
+impl<R: Reader> Session<'_, R> {
+    /// Reads the state of a key: one row, unless the bucket's versioning is suspended.
+    pub(super) fn key_state(&self, name: Name<'_>, versioning: Versioning) -> Result<KeyState> {
+        let newest = read::newest_row(&self.rows, name)?;
+        let covered = newest.as_ref().is_some_and(|newest| !newest.null_version);
+        let older_null = match versioning {
+            Versioning::Suspended if covered => read::older_null_row(&self.rows, name)?,
+            _ => None,
+        };
+        Ok(KeyState { newest, older_null })
+    }
+
+    /// Adds the newest version of a key, replacing the null version if the bucket's versioning state says so.
+    pub(super) fn add_version(
+        &mut self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        mut state: KeyState,
+        mut version: VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<Arc<VersionRecord>> {
+        let versioning = bucket.versioning();
+        let forgets_lock = version.upload_id.is_some() && engine::canary!("uploads-get-no-default-retention");
+        if !(version.is_delete_marker() || forgets_lock) {
+            version.lock = self.lock_of_new(bucket, version.lock);
+        }
+        version.modified_ms = modified_ms(self.now_ms, state.newest.as_ref());
+        if engine::canary!("apply-reads-clock") {
+            version.modified_ms = engine::io::unix_ms();
+        }
+        version.null_version = versioning != Versioning::Enabled;
+        if let Some(null) = &state.older_null {
+            self.drop_older(name, null, changes)?;
+            // Its link may have changed.
+            state.newest = read::newest_row(&self.rows, name)?;
+        }
+        self.clear_delete_fence(bucket, changes)?;
+        version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
+        version.newer = None;
+        if let Some(newest) = &state.newest {
+            if engine::canary!("live-blob-reclaimed") {
+                version.blobs.iter().for_each(|blob| self.release(blob, changes));
+            }
+            if versioning != Versioning::Unversioned && version.version_id <= newest.version_id {
+                version.version_id = id_after(newest.version_id, version.version_id);
+            }
+            let replaces_null =
+                version.null_version || engine::canary!("null-replaced-while-versioning-is-on");
+            if newest.null_version && replaces_null {
+                self.release_blobs(name, newest, changes)?;
+                version.older = newest.older;
+                self.link_older(name, newest, version.version_id)?;
+            } else {
+                version.older = Some(newest.version_id);
+                let covered = VersionRecord { newer: Some(version.version_id), ..newest.clone() };
+                self.rows.put(name.version(newest.version_id), covered.to_row());
+                if newest.null_version {
+                    self.rows.put(name.null(), NullRecord { version_id: newest.version_id }.to_row());
+                }
+            }
+        }
+        let version = Arc::new(self.put_newest(name, version));
+        let keeps_bytes = || state.target().is_some_and(|old| old.md5 == version.md5);
+        if !(engine::canary!("new-headers-not-announced") && keeps_bytes()) {
+            announce(name, Some(version.clone()), changes);
+        }
+        Ok(version)
+    }
+
+    /// Replaces the row of a version by this one.
+    pub(super) fn rewrite(
+        &mut self,
+        name: Name<'_>,
+        version: VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let newest = read::newest_row(&self.rows, name)?;
+        let is_newest = newest.is_some_and(|newest| newest.version_id == version.version_id);
+        let row = if is_newest { name.newest() } else { name.version(version.version_id) };
+        self.rows.put(row, version.to_row());
+        let version = Arc::new(read::with_blobs(&self.rows, name, version)?);
+        if is_newest {
+            announce(name, Some(version.clone()), changes);
+        }
+        Ok(Outcome::Written { version })
+    }
+
+    /// Writes the row of the newest version, and that of its blobs if there are several.
+    fn put_newest(&mut self, name: Name<'_>, mut version: VersionRecord) -> VersionRecord {
+        version.blobs_apart = version.blobs.len() > 1;
+        if !version.blobs_apart {
+            self.rows.put(name.newest(), version.to_row());
+            return version;
+        }
+        let list = BlobListRecord { blobs: std::mem::take(&mut version.blobs) };
+        self.rows.put(name.newest(), version.to_row());
+        self.rows.put(name.blob_list(version.version_id), list.to_row());
+        VersionRecord { blobs: list.blobs, blobs_apart: false, ..version }
+    }
+
+    /// Removes the only version of a key whose bucket never kept versions.
+    pub(super) fn remove_only(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        self.release_blobs(name, version, changes)?;
+        self.rows.delete(name.newest());
+        announce(name, None, changes);
+        Ok(())
+    }
+
+    /// Removes one version of a list, given as its row has it.
+    pub(super) fn remove_version(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let mut newest = read::newest_row(&self.rows, name)?;
+        if newest.as_ref().is_some_and(|newest| newest.version_id == version.version_id) {
+            self.release_blobs(name, version, changes)?;
+            newest = self.uncover(name, version)?;
+        } else {
+            self.drop_older(name, version, changes)?;
+            newest = read::newest_row(&self.rows, name)?;
+        }
+        if newest.is_some() && engine::canary!("uncovered-version-not-announced") {
+            return Ok(());
+        }
+        let newest = newest.map(|newest| read::with_blobs(&self.rows, name, newest)).transpose()?;
+        announce(name, newest.map(Arc::new), changes);
+        Ok(())
+    }
+
+    /// Puts the first of a key's older versions, if there is one, in the place of its newest.
+    fn uncover(&mut self, name: Name<'_>, removed: &VersionRecord) -> Result<Option<VersionRecord>> {
+        let newest = name.newest();
+        let next = read::next_older_row(&self.rows, name, removed)?
+            .map(|next| VersionRecord { newer: None, ..next });
+        match &next {
+            Some(next) => {
+                self.rows.delete(name.version(next.version_id));
+                if next.null_version {
+                    self.rows.delete(name.null());
+                }
+                self.rows.put(newest, next.to_row());
+            }
+            None => self.rows.delete(newest),
+        }
+        Ok(next)
+    }
+
+    /// Deletes the row of an older version, releases its blobs, and links its neighbours to each other.
+    fn drop_older(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        self.release_blobs(name, version, changes)?;
+        self.rows.delete(name.version(version.version_id));
+        if version.null_version {
+            self.rows.delete(name.null());
+        }
+        let Some(newer_id) = version.newer else { return Ok(()) };
+        // Where linked rows meet unlinked ones, this scans once.
+        let older = read::next_older_row(&self.rows, name, version)?;
+        let older_id = older.as_ref().map(|older| older.version_id).unwrap_or_default();
+        if let Some(older) = older {
+            self.rows.put(name.version(older_id), VersionRecord { newer: Some(newer_id), ..older }.to_row());
+        }
+        for row in [name.version(newer_id), name.newest()] {
+            if let Some(newer) = self.record::<VersionRecord>(&row)?
+                && newer.older == Some(version.version_id)
+            {
+                self.rows.put(row, VersionRecord { older: Some(older_id), ..newer }.to_row());
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Links the version below a replaced one to the replacement.
+    fn link_older(&mut self, name: Name<'_>, replaced: &VersionRecord, replacement: Bytes16) -> Result<()> {
+        let Some(row) = replaced.older.map(|id| name.version(id)) else { return Ok(()) };
+        if let Some(older) = self.record::<VersionRecord>(&row)? {
+            self.rows.put(row, VersionRecord { newer: Some(replacement), ..older }.to_row());
+        }
+        Ok(())
+    }
+
+    /// Releases the blobs of a version, given as its row has it.
+    fn release_blobs(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let listed;
+        let blobs = if version.blobs_apart {
+            listed = read::with_blobs(&self.rows, name, version.clone())?.blobs;
+            self.rows.delete(name.blob_list(version.version_id));
+            &listed
+        } else {
+            &version.blobs
+        };
+        let count = if engine::canary!("first-blob-released") { 1 } else { blobs.len() };
+        blobs.iter().take(count).for_each(|blob| self.release(blob, changes));
+        Ok(())
+    }
+}
+
+/// The Last-Modified of a version that follows `newest`. It does not go back across ordinary clock skew, which would hide the
+/// change from If-Modified-Since. A larger lead came from a wrong clock, and is not inherited.
+fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
+    const ORDINARY_SKEW_MS: u64 = 60_000;
+    if engine::canary!("modified-goes-back") {
+        return now_ms;
+    }
+    let lead_ms = newest.map_or(0, |newest| newest.modified_ms.saturating_sub(now_ms));
+    engine::reach!("time-kept-from-going-back", (1..=ORDINARY_SKEW_MS).contains(&lead_ms));
+    if lead_ms <= ORDINARY_SKEW_MS { now_ms + lead_ms } else { now_ms }
+}
+
+/// Makes an id greater than the newest one out of a proposed one that is not, since its node's clock is behind. It has the
+/// random bits of the proposed id: counted on from the newest, it could be that of a version that was deleted.
+fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
+    /// Below the 48 bits of a UUIDv7 that are its time in milliseconds.
+    const RANDOM_BITS: u32 = 80;
+    let [latest, proposed] = [newest, proposed].map(|id| u128::from_be_bytes(id.to_bytes()));
+    let time = ((latest >> RANDOM_BITS) + 1) << RANDOM_BITS;
+    let later = time | proposed & ((1 << RANDOM_BITS) - 1);
+    newest.next().max(later.to_be_bytes().into())
+}
+
+/// Tells the cores a key's newest version.
+pub(super) fn announce(name: Name<'_>, newest: Option<Arc<VersionRecord>>, changes: &mut Vec<Change>) {
+    let current = newest.filter(|version| !version.is_delete_marker());
+    changes.push(Change::Key { bucket: name.bucket().to_owned(), key: name.key().to_owned(), current });
+}

@@ -1,0 +1,254 @@
+use engine::hash::ChecksumAlgorithm;
+use proptest::prelude::*;
+use prost::Message;
+
+use super::*;
+use crate::consensus::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
+use crate::state::record::tests::{checksum, id};
+use crate::state::record::{BlobRecord, ChecksumType};
+use crate::{Error, Result};
+
+#[test]
+fn a_command_tells_whether_its_blob_has_less_than_full_width() {
+    let put = |size, k, m, nodes: &[u32]| {
+        let blob = BlobRecord { size, k, m, nodes: nodes.to_vec(), ..BlobRecord::default() };
+        Kind::PutPart(Box::new(PutPart {
+            part: PartRecord { blob, ..PartRecord::default() },
+            ..PutPart::default()
+        }))
+    };
+    assert!(!put(5, 1, 0, &[]).is_narrow(1));
+    assert!(put(5, 1, 0, &[]).is_narrow(2));
+    assert!(!put(5, 1, 2, &[1, 2, 3]).is_narrow(5));
+    assert!(put(5, 1, 1, &[1, 2]).is_narrow(5));
+    assert!(!put(1 << 20, 3, 2, &[1, 2, 3, 4, 5]).is_narrow(5));
+    assert!(put(1 << 20, 3, 2, &[1, 2, 0, 4, 5]).is_narrow(5));
+}
+
+fn command(kind: Kind) -> Command {
+    Command { at_ms: 300, ..Command::new([7; 16], kind) }
+}
+
+pub(crate) fn one_of_each() -> Vec<Command> {
+    let (bucket, key) = (String::from("b"), String::from("k"));
+    let precondition =
+        Some(Precondition { if_match: vec!["e".into()], if_none_match_any: true, ..Precondition::default() });
+    let blob = BlobRecord { data_id: id(9), size: 4, k: 1, ..BlobRecord::default() };
+    let version =
+        VersionRecord { version_id: id(1), size: 4, blobs: vec![blob.clone()], ..Default::default() };
+    let part = PartRecord { number: 2, blob: blob.clone(), size: 4, md5: id(3), ..PartRecord::default() };
+    let upload = UploadRecord { upload_id: id(4), bucket: "b".into(), key: "k".into(), ..Default::default() };
+    let upload_id = id(4);
+    [
+        Kind::CreateBucket(CreateBucket { name: "b".into(), owner: "o".into(), ..CreateBucket::default() }),
+        Kind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
+        Kind::PutVersion(Box::new(PutVersion {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            version,
+            precondition: precondition.clone(),
+        })),
+        Kind::DeleteVersion(DeleteVersion {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            selector: Some(Selector::Id(id(5))),
+            marker_version_id: id(6),
+            ..DeleteVersion::default()
+        }),
+        Kind::CreateUpload(Box::new(CreateUpload { upload })),
+        Kind::PutPart(Box::new(PutPart { bucket: bucket.clone(), key: key.clone(), upload_id, part })),
+        Kind::AbortUpload(AbortUpload { bucket: bucket.clone(), key: key.clone(), upload_id }),
+        Kind::CompleteUpload(Box::new(CompleteUpload {
+            bucket,
+            key,
+            upload_id,
+            parts: vec![CompletedPart { number: 2, md5: id(3), checksum: vec![1, 2, 3, 4] }],
+            version_id: id(1),
+            precondition,
+            expected_checksum: Some(checksum(
+                ChecksumAlgorithm::Crc32,
+                ChecksumType::FullObject,
+                &[1, 2, 3, 4],
+            )),
+            expected_size: Some(4),
+        })),
+        Kind::Reclaimed(Reclaimed { data_ids: vec![id(9)], rows: vec![id(8)], node: 0 }),
+        Kind::StartProcess(StartProcess { node: 1, nonce: 2, ..StartProcess::default() }),
+        Kind::Join(Join {
+            issuer: vec![],
+            token_id: id(10),
+            expires_ms: 5,
+            member: Some(MemberRecord { node_id: id(11), ..MemberRecord::default() }),
+            replaces: Some(id(12)),
+        }),
+        Kind::ChangeBlob(ChangeBlob {
+            bucket: "b".into(),
+            key: "k".into(),
+            row: vec![1, 2],
+            old: blob.clone(),
+            new: BlobRecord { nodes: vec![1, 2], ..blob },
+        }),
+        Kind::ChangeMember(ChangeMember { number: 2, from: 0, to: 1 }),
+        Kind::ChangeBucket(ChangeBucket {
+            name: "b".into(),
+            setting: Some(Setting::Versioning(Versioning::Enabled.into())),
+        }),
+        Kind::ChangeVersion(ChangeVersion {
+            bucket: "b".into(),
+            key: "k".into(),
+            selector: Some(Selector::Current(true)),
+            change: Some(VersionChange::Retention(ChangeRetention {
+                retention: Some(Retention { mode: 1, until_ms: 300 }),
+                bypasses_governance: true,
+            })),
+        }),
+        Kind::TellTime(TellTime {}),
+    ]
+    .into_iter()
+    .chain(encryption())
+    .map(command)
+    .collect()
+}
+
+fn encryption() -> [Kind; 2] {
+    [
+        Kind::ChangeEncryption(ChangeEncryption {
+            from: Some(EncryptionRecord { master: 1, retiring: None }),
+            to: EncryptionRecord { master: 2, retiring: Some(1) },
+        }),
+        Kind::ChangeKeys(ChangeKeys {
+            bucket: "b".into(),
+            key: "k".into(),
+            row: vec![1, 2],
+            retiring: 1,
+            keys: vec![NewKey { data_id: id(9), key: WrappedKey { by: 2, ..WrappedKey::default() } }],
+        }),
+    ]
+}
+
+/// Its entry as an earlier version wrote it: the version byte and one command.
+fn single(command: &Command) -> Vec<u8> {
+    [&[1], &command.encode_to_vec()[..]].concat()
+}
+
+fn decoded(entry: &[u8]) -> Result<Vec<Command>> {
+    Proposal::from_bytes(entry.to_vec()).take_commands().map(|entry| entry.commands)
+}
+
+#[test]
+fn the_bytes_of_every_command_are_frozen() {
+    let got: Vec<_> = one_of_each().iter().map(|command| hex::encode(single(command))).collect();
+    assert_eq!(got, GOLDEN);
+    for (golden, command) in GOLDEN.iter().zip(one_of_each()) {
+        assert_eq!(decoded(&hex::decode(golden).unwrap()).unwrap(), [command]);
+    }
+}
+
+#[test]
+fn an_entry_holds_many_commands() {
+    let proposal = Proposal::of(u64::MAX, one_of_each());
+    let commands = Proposal::from_bytes(proposal.bytes().to_vec()).take_commands().unwrap();
+    assert_eq!((commands.at_ms, &commands.commands), (u64::MAX, &one_of_each()));
+    assert_eq!(proposal.take_commands().unwrap(), commands, "those that it was made of");
+    let each = one_of_each().iter().map(|command| Proposal::bytes_of(command).unwrap()).sum::<usize>();
+    let digest = Some(crate::state::record::DigestRecord { index: u64::MAX, hash: 1 });
+    let stamp = crate::consensus::proposal::Stamp {
+        at_ms: u64::MAX,
+        passed_ms: u64::MAX,
+        proposer: u32::MAX,
+        digest,
+    };
+    let stamped = proposal.stamped(stamp);
+    assert!(stamped.bytes().len() <= FRAME_BYTES + each);
+    assert_eq!(stamped.take_commands().unwrap().stamp, Some(stamp));
+    let two = Proposal::of(300, one_of_each()[..2].to_vec());
+    assert_eq!(hex::encode(two.bytes()), TWO);
+    let of_generation_1 = TWO.replacen("1004", "1001", 1);
+    assert_eq!(decoded(&hex::decode(of_generation_1).unwrap()).unwrap(), one_of_each()[..2]);
+}
+
+#[test]
+fn every_selector_comes_back_as_it_was() {
+    for selector in [Selector::Current(true), Selector::Null(true), Selector::Id(id(5))] {
+        let delete = DeleteVersion { selector: Some(selector), ..DeleteVersion::default() };
+        let command = command(Kind::DeleteVersion(delete));
+        assert_eq!(decoded(Proposal::of(1, vec![command.clone()]).bytes()).unwrap(), [command]);
+    }
+}
+
+#[test]
+fn a_kind_of_a_later_version_decodes_as_none() {
+    let mut entry = single(&Command { kind: None, ..command(Kind::Reclaimed(Reclaimed::default())) });
+    entry.extend_from_slice(&[0xfa, 0x07, 1, 0]); // Field 127: a future kind.
+    assert_eq!(decoded(&entry).unwrap()[0].kind, None);
+}
+
+#[test]
+fn entries_that_are_not_commands_are_refused() {
+    // The last one needs the formats of generation 5.
+    for entry in [&b""[..], &[3], &[2, 0xff], &[1, 0xff], &[2, 0x10, 5]] {
+        assert!(matches!(decoded(entry), Err(Error::Corrupt { .. } | Error::Refused(_))), "{entry:?}");
+    }
+    assert!(decoded(&vec![1; MAX_ENTRY_BYTES + 1]).is_err());
+}
+
+#[test]
+fn the_longest_complete_fits_and_what_is_longer_is_refused() {
+    let parts = (1..=10_000).map(|number| CompletedPart { number, md5: id(1), checksum: vec![0xff; 64] });
+    let mut complete = CompleteUpload { parts: parts.collect(), key: "k".repeat(1024), ..Default::default() };
+    assert!(Proposal::bytes_of(&command(Kind::CompleteUpload(Box::new(complete.clone())))).is_ok());
+    complete.parts.extend_from_within(..);
+    let refused = Proposal::bytes_of(&command(Kind::CompleteUpload(Box::new(complete))));
+    assert!(matches!(refused, Err(Error::TooLarge { limit: MAX_COMMAND_BYTES, .. })));
+}
+
+proptest! {
+    #[test]
+    fn no_bytes_make_decoding_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        let _ = decoded(&[&[2], &bytes[..]].concat());
+    }
+
+    #[test]
+    fn a_damaged_command_never_makes_decoding_panic(which in 0..GOLDEN.len(), at: prop::sample::Index, byte: u8) {
+        let mut entry = Proposal::of(1, one_of_each()[which..].to_vec()).bytes().to_vec();
+        let at = at.index(entry.len());
+        entry[at] = byte;
+        let _ = decoded(&entry);
+    }
+}
+
+const TWO: &str = "0208ac0210041a200a1209070707070707070711070707070707070710ac028201060a016212016f1a1d0a1209\
+     070707070707070711070707070707070710ac028a01030a0162";
+
+const GOLDEN: &[&str] = &[
+    "010a1209070707070707070711070707070707070710ac028201060a016212016f",
+    "010a1209070707070707070711070707070707070710ac028a01030a0162",
+    "010a1209070707070707070711070707070707070710ac029201410a016212016b1a320a120901010101010101011101\
+     010101010101012804320052180a120909090909090909091109090909090909091004200122051201651801",
+    "010a1209070707070707070711070707070707070710ac029a012e0a016212016b2a1209050505050505050511050505\
+     05050505053212090606060606060606110606060606060606",
+    "010a1209070707070707070711070707070707070710ac02a2011c0a1a0a120904040404040404041104040404040404\
+     041201621a016b",
+    "010a1209070707070707070711070707070707070710ac02aa014e0a016212016b1a1209040404040404040411040404\
+     04040404042232080212180a120909090909090909091109090909090909091004200118042212090303030303030303\
+     110303030303030303",
+    "010a1209070707070707070711070707070707070710ac02b2011a0a016212016b1a1209040404040404040411040404\
+     0404040404",
+    "010a1209070707070707070711070707070707070710ac02ba015f0a016212016b1a1209040404040404040411040404\
+     0404040404221c080212120903030303030303031103030303030303031a04010203042a120901010101010101011101\
+     01010101010101320512016518013a0808011a04010203044004",
+    "010a1209070707070707070711070707070707070710ac02c201280a120909090909090909091109090909090909091212090808080808080808110808080808080808",
+    "010a1209070707070707070711070707070707070710ac02ca010b0801110200000000000000",
+    "010a1209070707070707070711070707070707070710ac02d201400a12090a0a0a0a0a0a0a0a110a0a0a0a0a0a0a0a1\
+     0051a140a12090b0b0b0b0b0b0b0b110b0b0b0b0b0b0b0b2212090c0c0c0c0c0c0c0c110c0c0c0c0c0c0c0c",
+    "010a1209070707070707070711070707070707070710ac02da01420a016212016b1a02010222180a120909090909090\
+     90909110909090909090909100420012a1c0a120909090909090909091109090909090909091004200152020102",
+    "010a1209070707070707070711070707070707070710ac02e2010408021801",
+    "010a1209070707070707070711070707070707070710ac02ea01050a01621001",
+    "010a1209070707070707070711070707070707070710ac02f201130a016212016b180132090a05080110ac021001",
+    "010a1209070707070707070711070707070707070710ac02fa0100",
+    "010a1209070707070707070711070707070707070710ac0282021f0a090901000000000000001212090200000000000\
+     000110100000000000000",
+    "010a1209070707070707070711070707070707070710ac028a02340a016212016b1a0201022101000000000000002a1\
+     f0a120909090909090909091109090909090909091209110200000000000000",
+];

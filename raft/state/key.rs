@@ -1,0 +1,283 @@
+//! Row keys: one tag byte, then components.
+//!
+//! | row | key |
+//! |---|---|
+//! | cluster state | `s` name |
+//! | bucket | `b` bucket NUL |
+//! | newest version | `v` bucket NUL key NUL |
+//! | older version | `v` bucket NUL key NUL id (16 bytes, complemented: newest first) |
+//! | blobs of a version that has several | `w` bucket NUL key NUL id |
+//! | null version, if it is not the newest | `n` bucket NUL key NUL |
+//! | upload | `u` bucket NUL key NUL upload id (16) |
+//! | part | `u` bucket NUL key NUL upload id (16) number (2, big-endian) |
+//! | credential | `k` access key |
+//! | blobs to reclaim | `g` data id of the first (16) |
+//!
+//! Promise: rows of one kind sort in the order in which S3 lists them: by bucket, then by the key's UTF-8 bytes,
+//! then versions newest first, uploads oldest first, parts by number. This holds because no component may contain a
+//! NUL, which a [`Name`] guarantees.
+
+use super::record::Bytes16;
+use crate::{Error, Result};
+
+/// The maximum length of an object key, in bytes of UTF-8.
+pub const MAX_KEY_BYTES: usize = 1024;
+/// The maximum length of a bucket name in a row key; the protocol's own limit (63) is stricter.
+pub const MAX_BUCKET_BYTES: usize = 255;
+/// The highest part number.
+pub const MAX_PART_NUMBER: u32 = 10_000;
+
+/// Tag of cluster state rows.
+pub const TAG_CLUSTER: u8 = b's';
+/// Tag of bucket rows.
+pub const TAG_BUCKET: u8 = b'b';
+/// Tag of version rows.
+pub const TAG_VERSION: u8 = b'v';
+/// Tag of rows that list the blobs of a version.
+pub const TAG_BLOB_LIST: u8 = b'w';
+/// Tag of rows that name a null version.
+pub const TAG_NULL: u8 = b'n';
+/// Tag of upload and part rows.
+pub const TAG_UPLOAD: u8 = b'u';
+/// Tag of credential rows.
+pub const TAG_CREDENTIAL: u8 = b'k';
+/// Tag of reclaim rows.
+pub const TAG_RECLAIM: u8 = b'g';
+
+/// The row in which the state machine records what it has applied, in an encoding of its own.
+pub const APPLIED: &[u8] = b"sapplied";
+/// The row of the running hash of applied entries.
+pub const DIGEST: &[u8] = b"sdigest";
+/// The row of the cluster's root credential and region.
+pub const SIGNING: &[u8] = b"ssigning";
+/// The row that says how the cluster encrypts.
+pub const ENCRYPTION: &[u8] = b"sencryption";
+
+/// Refuses a bucket name that can't be part of a row key.
+pub fn check_bucket(bucket: &str) -> Result<()> {
+    match bucket.len() {
+        0 => Err(Error::InvalidName("the bucket's name is empty")),
+        1..=MAX_BUCKET_BYTES if !bucket.as_bytes().contains(&0) => Ok(()),
+        1..=MAX_BUCKET_BYTES => Err(Error::InvalidName("the bucket's name holds a NUL")),
+        _ => Err(Error::InvalidName("the bucket's name is too long")),
+    }
+}
+
+/// A bucket and a key that can be part of a row key: neither is empty, too long, or contains a NUL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Name<'a> {
+    bucket: &'a str,
+    key: &'a str,
+}
+
+impl<'a> Name<'a> {
+    /// Checks both.
+    pub fn new(bucket: &'a str, key: &'a str) -> Result<Self> {
+        check_bucket(bucket)?;
+        match key.len() {
+            0 => Err(Error::InvalidName("the key is empty")),
+            1..=MAX_KEY_BYTES if !key.as_bytes().contains(&0) => Ok(Self { bucket, key }),
+            1..=MAX_KEY_BYTES => Err(Error::InvalidName("the key holds a NUL")),
+            _ => Err(Error::InvalidName("the key is longer than 1024 bytes")),
+        }
+    }
+
+    /// The bucket.
+    pub fn bucket(self) -> &'a str {
+        self.bucket
+    }
+
+    /// The key.
+    pub fn key(self) -> &'a str {
+        self.key
+    }
+
+    /// The `n/` row.
+    pub fn null(self) -> Vec<u8> {
+        self.head(TAG_NULL, 0)
+    }
+
+    /// The `v/` row of the newest version, which is also the prefix of those of the older ones.
+    pub fn newest(self) -> Vec<u8> {
+        self.head(TAG_VERSION, 16)
+    }
+
+    /// The `v/` row of an older version.
+    pub fn version(self, id: Bytes16) -> Vec<u8> {
+        let mut row = self.newest();
+        row.extend_from_slice(&id.complement().to_bytes());
+        row
+    }
+
+    /// The `w/` row of a version.
+    pub fn blob_list(self, id: Bytes16) -> Vec<u8> {
+        let mut row = self.head(TAG_BLOB_LIST, 16);
+        row.extend_from_slice(&id.to_bytes());
+        row
+    }
+
+    /// The prefix of the rows of the key's uploads and of their parts.
+    pub fn uploads(self) -> Vec<u8> {
+        self.head(TAG_UPLOAD, 18)
+    }
+
+    /// The `u/` row of one upload, which is also the prefix of its parts' rows.
+    pub fn upload(self, id: Bytes16) -> Vec<u8> {
+        let mut row = self.uploads();
+        row.extend_from_slice(&id.to_bytes());
+        row
+    }
+
+    /// The `u/` row of one part.
+    pub fn part(self, id: Bytes16, number: u16) -> Vec<u8> {
+        let mut row = self.upload(id);
+        row.extend_from_slice(&number.to_be_bytes());
+        row
+    }
+
+    fn head(self, tag: u8, spare: usize) -> Vec<u8> {
+        let mut row = Vec::with_capacity(3 + self.bucket.len() + self.key.len() + spare);
+        row.push(tag);
+        row.extend_from_slice(self.bucket.as_bytes());
+        row.push(0);
+        row.extend_from_slice(self.key.as_bytes());
+        row.push(0);
+        row
+    }
+}
+
+/// The `b/` row.
+pub fn bucket(name: &str) -> Result<Vec<u8>> {
+    check_bucket(name)?;
+    Ok(in_bucket(TAG_BUCKET, name))
+}
+
+/// The prefix of all rows with this tag in this bucket. The caller has checked the name.
+pub(crate) fn in_bucket(tag: u8, bucket: &str) -> Vec<u8> {
+    let mut row = Vec::with_capacity(2 + bucket.len());
+    row.push(tag);
+    row.extend_from_slice(bucket.as_bytes());
+    row.push(0);
+    row
+}
+
+/// The `g/` row.
+pub fn reclaim(data_id: Bytes16) -> Vec<u8> {
+    let mut row = Vec::with_capacity(17);
+    row.push(TAG_RECLAIM);
+    row.extend_from_slice(&data_id.to_bytes());
+    row
+}
+
+/// The prefix of the rows of processes.
+pub const PROCESSES: &[u8] = b"sprocess";
+
+/// The row of a node's process.
+pub fn process(node: u16) -> Vec<u8> {
+    [PROCESSES, &node.to_be_bytes()].concat()
+}
+
+/// The prefix of the rows of members.
+pub const MEMBERS: &[u8] = b"smember";
+/// The prefix of the rows of used tokens.
+pub const TOKENS: &[u8] = b"stoken";
+
+/// The row of a member.
+pub fn member(number: u16) -> Vec<u8> {
+    [MEMBERS, &number.to_be_bytes()].concat()
+}
+
+/// The row of a used token.
+pub fn token(id: Bytes16) -> Vec<u8> {
+    [TOKENS, &id.to_bytes()].concat()
+}
+
+/// The `k/` row.
+pub fn credential(access_key: &str) -> Vec<u8> {
+    let mut row = Vec::with_capacity(1 + access_key.len());
+    row.push(TAG_CREDENTIAL);
+    row.extend_from_slice(access_key.as_bytes());
+    row
+}
+
+/// The first key after all keys that start with `prefix`: the exclusive end of its range.
+///
+/// # Panics
+///
+/// If `prefix` is empty or all 0xff. No row's prefix is: each starts with a tag.
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let keep = prefix.iter().rposition(|&byte| byte != 0xff).expect("a row starts with a tag below 0xff");
+    let mut end = prefix[..=keep].to_vec();
+    end[keep] += 1;
+    end
+}
+
+/// A decoded row key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowKey<'a> {
+    /// `s/`: its name.
+    Cluster(&'a [u8]),
+    /// `b/`: the bucket.
+    Bucket(&'a str),
+    /// `v/`: a key's newest version.
+    Newest(Name<'a>),
+    /// `v/`: an older version.
+    Version(Name<'a>, Bytes16),
+    /// `w/`: the blobs of a version.
+    BlobList(Name<'a>, Bytes16),
+    /// `n/`: a null version that is not the newest.
+    Null(Name<'a>),
+    /// `u/`: an upload.
+    Upload(Name<'a>, Bytes16),
+    /// `u/`: one part of an upload.
+    Part(Name<'a>, Bytes16, u16),
+    /// `k/`: an access key.
+    Credential(&'a [u8]),
+    /// `g/`: the first of some blobs.
+    Reclaim(Bytes16),
+}
+
+/// Decodes a row key.
+pub fn decode(row: &[u8]) -> Result<RowKey<'_>> {
+    parse(row).ok_or(Error::Corrupt { what: "row key", why: "not the key of any row" })
+}
+
+fn parse(row: &[u8]) -> Option<RowKey<'_>> {
+    let (&tag, rest) = row.split_first()?;
+    match tag {
+        TAG_CLUSTER => Some(RowKey::Cluster(rest)),
+        TAG_CREDENTIAL => Some(RowKey::Credential(rest)),
+        TAG_RECLAIM => Some(RowKey::Reclaim(Bytes16::from_slice(rest)?)),
+        TAG_BUCKET => {
+            let (bucket, tail) = component(rest)?;
+            (tail.is_empty() && check_bucket(bucket).is_ok()).then_some(RowKey::Bucket(bucket))
+        }
+        TAG_NULL | TAG_VERSION | TAG_BLOB_LIST | TAG_UPLOAD => {
+            let (bucket, tail) = component(rest)?;
+            let (key, tail) = component(tail)?;
+            let name = Name::new(bucket, key).ok()?;
+            match (tag, tail.len()) {
+                (TAG_NULL, 0) => Some(RowKey::Null(name)),
+                (TAG_VERSION, 0) => Some(RowKey::Newest(name)),
+                (TAG_BLOB_LIST, 16) => Some(RowKey::BlobList(name, Bytes16::from_slice(tail)?)),
+                (TAG_VERSION, 16) => Some(RowKey::Version(name, Bytes16::from_slice(tail)?.complement())),
+                (TAG_UPLOAD, 16) => Some(RowKey::Upload(name, Bytes16::from_slice(tail)?)),
+                (TAG_UPLOAD, 18) => {
+                    let number = u16::from_be_bytes([tail[16], tail[17]]);
+                    Some(RowKey::Part(name, Bytes16::from_slice(&tail[..16])?, number))
+                }
+                _ => None,
+            }
+        }
+        _ => None,
+    }
+}
+
+/// Splits at the next NUL: the text before it, and the bytes after it.
+pub(crate) fn component(bytes: &[u8]) -> Option<(&str, &[u8])> {
+    let nul = bytes.iter().position(|&byte| byte == 0)?;
+    Some((std::str::from_utf8(&bytes[..nul]).ok()?, &bytes[nul + 1..]))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,320 @@
+//! The store on disk: fjall, a log-structured tree.
+//!
+//! Two keyspaces with one journal, so that a batch over both is still atomic: one for versions, which stay, and one for
+//! all other rows, most of which soon go again.
+//!
+//! All rows are replaced by writing the new ones into two keyspaces of the next generation, and the mark of what was
+//! applied last. So the latest generation that has a mark is the one to use, whenever a crash comes.
+//!
+//! Memory: the block cache, plus at most five write buffers per keyspace (fjall halts writers at four sealed ones),
+//! stays below [`MEMORY_BOUND`], also while all rows are replaced. Small write buffers also shorten fjall's stalls: it frees a full one under a lock
+//! that readers need.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use ::fjall::compaction::Leveled;
+use ::fjall::compaction::filter::{
+    CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
+};
+use ::fjall::config::{PinningPolicy, RestartIntervalPolicy};
+use ::fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
+
+use super::{Batch, Kv, Reader, Slice, Visit};
+use crate::state::key::{APPLIED, TAG_VERSION};
+use crate::{Error, Result};
+
+const MIB: u64 = 1024 * 1024;
+const CACHE_BYTES: u64 = 32 * MIB;
+const WRITE_BUFFER_BYTES: u64 = 6 * MIB;
+/// Maximum memory that the store may take, bytes.
+pub const MEMORY_BOUND: u64 = 160 * MIB;
+const _: () = assert!(CACHE_BYTES + 4 * 5 * WRITE_BUFFER_BYTES <= MEMORY_BOUND);
+
+/// Maximum size of the journal kept for rows that are not in tables yet.
+const JOURNAL_BYTES: u64 = 128 * MIB;
+/// One of fjall's threads only flushes. When it gets a compaction, it puts it back into the queue and takes it out
+/// again at once, until another thread is free. With two threads, this kept one CPU busy for as long as a
+/// compaction ran; with three, another thread is free unless both keyspaces are being compacted.
+const THREADS: usize = 3;
+/// Size of a table. With fjall's 64 MiB the first level holds 256 MiB, all of which is rewritten by each compaction
+/// of a few write buffers.
+const TABLE_BYTES: u64 = 16 * MIB;
+/// Rows per batch while all rows are being replaced.
+const REPLACE_ROWS: usize = 1024;
+
+/// The store on disk.
+pub struct FjallKv {
+    database: Database,
+    /// The current generation.
+    keyspaces: RwLock<Arc<Keyspaces>>,
+    poisoned: AtomicBool,
+}
+
+struct Keyspaces {
+    generation: u64,
+    /// `v/` and `w/` rows, which have the highest tags.
+    versions: Keyspace,
+    /// All other rows, many of which live for a short time only.
+    others: Keyspace,
+}
+
+impl FjallKv {
+    /// Opens the store in `folder`, or creates it there.
+    pub fn open(folder: &Path) -> Result<Self> {
+        let database = Database::builder(folder)
+            .cache_size(CACHE_BYTES)
+            .max_journaling_size(JOURNAL_BYTES)
+            .worker_threads(THREADS)
+            .with_compaction_filter_factories(Arc::new(|_| Some(Arc::new(DropTombstones))))
+            .open()
+            .map_err(store)?;
+        let mut generations: Vec<u64> =
+            database.list_keyspace_names().iter().filter_map(|name| generation_of(name)).collect();
+        generations.sort_unstable();
+        generations.dedup();
+        let mut current = Keyspaces::open(&database, generations.pop().unwrap_or(0))?;
+        for generation in generations.into_iter().rev() {
+            let older = Keyspaces::open(&database, generation)?;
+            let replaced = if current.has_mark()? { older } else { std::mem::replace(&mut current, older) };
+            replaced.delete(&database)?;
+        }
+        Ok(Self { database, keyspaces: RwLock::new(Arc::new(current)), poisoned: AtomicBool::new(false) })
+    }
+
+    fn keyspaces(&self) -> Arc<Keyspaces> {
+        self.keyspaces.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Runs a write unless an earlier one failed; a failure poisons the store.
+    fn guarded<T>(&self, write: impl FnOnce() -> ::fjall::Result<T>) -> Result<T> {
+        if self.poisoned.load(Ordering::Acquire) {
+            return Err(Error::Poisoned);
+        }
+        write().map_err(|error| {
+            self.poisoned.store(true, Ordering::Release);
+            store(error)
+        })
+    }
+
+    fn write_to(&self, keyspaces: &Keyspaces, batch: Batch) -> Result<()> {
+        self.guarded(|| {
+            let mut out = ::fjall::OwnedWriteBatch::with_capacity(self.database.clone(), batch.changes.len());
+            for (key, value) in batch.changes {
+                let keyspace = keyspaces.of(&key);
+                out.insert(keyspace, key, value.unwrap_or_else(Slice::empty));
+            }
+            // Handed to the system but not synced: it survives kill -9. The write-ahead log covers a crash of the
+            // machine.
+            out.durability(Some(PersistMode::Buffer)).commit()
+        })
+    }
+
+    /// Writes rows to the keyspaces of a new generation, durably, the mark last.
+    fn fill(
+        &self,
+        new: &Keyspaces,
+        rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>,
+    ) -> Result<()> {
+        let (mut mark, mut batch) = (Batch::default(), Batch::default());
+        for row in rows {
+            let (key, value) = row?;
+            if key == APPLIED { &mut mark } else { &mut batch }.put(key, value);
+            if batch.changes.len() == REPLACE_ROWS {
+                self.write_to(new, std::mem::take(&mut batch))?;
+            }
+        }
+        self.write_to(new, batch)?;
+        self.persist()?;
+        self.write_to(new, mark)?;
+        self.persist()
+    }
+}
+
+/// Drops tombstones when they reach the last level, as fjall does with its own. Those can't be used: its iterators skip
+/// any number of them in a single step.
+struct DropTombstones;
+
+impl Factory for DropTombstones {
+    fn name(&self) -> &str {
+        "drop tombstones"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(DropTombstones)
+    }
+}
+
+impl CompactionFilter for DropTombstones {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, context: &Context) -> CompactionFilterResult {
+        Ok(if context.is_last_level && item.value()?.is_empty() { Verdict::Remove } else { Verdict::Keep })
+    }
+}
+
+/// The name of a keyspace. The first generation has no number.
+fn name_of(keyspace: &str, generation: u64) -> String {
+    if generation == 0 { keyspace.to_owned() } else { format!("{keyspace}-{generation}") }
+}
+
+fn generation_of(name: &str) -> Option<u64> {
+    name.split_once('-').map_or(Some(0), |(_, generation)| generation.parse().ok())
+}
+
+impl Keyspaces {
+    fn open(database: &Database, generation: u64) -> Result<Keyspaces> {
+        let options = || {
+            KeyspaceCreateOptions::default()
+                .max_memtable_size(WRITE_BUFFER_BYTES)
+                .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)))
+                .index_block_pinning_policy(PinningPolicy::all(true))
+                .filter_block_pinning_policy(PinningPolicy::all(true))
+                .data_block_restart_interval_policy(RestartIntervalPolicy::all(16))
+        };
+        let versions = database.keyspace(&name_of("versions", generation), options).map_err(store)?;
+        let others = database.keyspace(&name_of("others", generation), options).map_err(store)?;
+        Ok(Keyspaces { generation, versions, others })
+    }
+
+    fn has_mark(&self) -> Result<bool> {
+        Ok(self.others.get(APPLIED).map_err(store)?.is_some_and(|value| !value.is_empty()))
+    }
+
+    /// Deletes them. Their files go with the last snapshot that needs them.
+    fn delete(&self, database: &Database) -> Result<()> {
+        // The one with the mark goes first: without it, a generation is never preferred to another.
+        for keyspace in [&self.others, &self.versions] {
+            database.delete_keyspace(keyspace.clone()).map_err(store)?;
+        }
+        Ok(())
+    }
+
+    fn of(&self, key: &[u8]) -> &Keyspace {
+        if key.first() >= Some(&TAG_VERSION) { &self.versions } else { &self.others }
+    }
+}
+
+fn store(error: ::fjall::Error) -> Error {
+    match error {
+        ::fjall::Error::Poisoned => Error::Poisoned,
+        ::fjall::Error::Locked => Error::Store("another process has it open".to_owned()),
+        other => Error::Store(other.to_string()),
+    }
+}
+
+impl Kv for FjallKv {
+    type Snapshot = FjallSnapshot;
+
+    fn snapshot(&self) -> FjallSnapshot {
+        // In this order: rows that have been replaced don't change any more.
+        let keyspaces = self.keyspaces();
+        FjallSnapshot { snapshot: self.database.snapshot(), keyspaces }
+    }
+
+    fn write(&self, batch: Batch) -> Result<()> {
+        self.write_to(&self.keyspaces(), batch)
+    }
+
+    fn persist(&self) -> Result<()> {
+        self.guarded(|| self.database.persist(PersistMode::SyncAll))
+    }
+
+    fn replace(&self, rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>) -> Result<()> {
+        if self.poisoned.load(Ordering::Acquire) {
+            return Err(Error::Poisoned);
+        }
+        let old = self.keyspaces();
+        let new = Arc::new(Keyspaces::open(&self.database, old.generation + 1)?);
+        if let Err(error) = self.fill(&new, rows) {
+            if let Err(error) = new.delete(&self.database) {
+                tracing::warn!(%error, "cannot delete a partly installed snapshot; the next start deletes it");
+            }
+            return Err(error);
+        }
+        *self.keyspaces.write().unwrap_or_else(PoisonError::into_inner) = new;
+        old.delete(&self.database)
+    }
+}
+
+/// The rows at one point in time.
+pub struct FjallSnapshot {
+    snapshot: Snapshot,
+    keyspaces: Arc<Keyspaces>,
+}
+
+impl FjallSnapshot {
+    /// Scans one keyspace; returns whether the visitor broke off.
+    fn scan_in(&self, keyspace: &Keyspace, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<bool> {
+        if start >= end {
+            return Ok(false);
+        }
+        for row in self.snapshot.range(keyspace, start..end) {
+            let (key, value) = row.into_inner().map_err(store)?;
+            if visit(&key, &value)?.is_break() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+impl Reader for FjallSnapshot {
+    fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
+        Ok(self.snapshot.get(self.keyspaces.of(key), key).map_err(store)?.filter(|value| !value.is_empty()))
+    }
+
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+        let Keyspaces { versions, others, .. } = &*self.keyspaces;
+        let first: &[u8] = &[TAG_VERSION];
+        if !self.scan_in(others, start, end.min(first), visit)? {
+            self.scan_in(versions, start.max(first), end, visit)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_turn_pauses_among_tombstones_until_compaction_drops_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let kv = FjallKv::open(folder.path()).unwrap();
+        for (count, value) in [(101, Some(Slice::from(*b"1"))), (100, None)] {
+            let changes = (0..count).map(|number| ([TAG_VERSION, number].into(), value.clone()));
+            kv.write(Batch { changes: changes.collect() }).unwrap();
+            kv.keyspaces().versions.rotate_memtable_and_wait().unwrap();
+        }
+        let turn = |kv: &FjallKv| {
+            assert_eq!(kv.snapshot().get(&[TAG_VERSION, 0]), Ok(None));
+            let mut rows = 0;
+            let resume =
+                crate::state::kv::Turn { rows_left: 10 }.scan(&kv.snapshot(), b"v", b"w", &mut |_, _| {
+                    rows += 1;
+                    Ok(std::ops::ControlFlow::Continue(()))
+                });
+            (rows, resume.unwrap())
+        };
+        assert_eq!(turn(&kv), (0, Some(vec![TAG_VERSION, 10])));
+        kv.keyspaces().versions.major_compact().unwrap();
+        assert_eq!(turn(&kv), (1, None));
+        drop(kv);
+        assert_eq!(FjallKv::open(folder.path()).unwrap().snapshot().get(&[TAG_VERSION, 0]), Ok(None));
+    }
+
+    #[test]
+    fn after_an_io_error_every_write_is_refused_and_reads_go_on() {
+        let folder = tempfile::tempdir().unwrap();
+        let kv = FjallKv::open(folder.path()).unwrap();
+        let mut batch = Batch::default();
+        batch.put(*b"ca", *b"1");
+        kv.write(batch.clone()).unwrap();
+        let failed: Result<()> = kv.guarded(|| Err(std::io::Error::other("disk").into()));
+        assert!(matches!(failed, Err(Error::Store(why)) if why.contains("disk")));
+        assert_eq!(kv.write(batch), Err(Error::Poisoned));
+        assert_eq!(kv.persist(), Err(Error::Poisoned));
+        assert_eq!(kv.replace(&mut std::iter::empty()), Err(Error::Poisoned));
+        assert!(kv.snapshot().get(b"ca").unwrap().is_some());
+    }
+}

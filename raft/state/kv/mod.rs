@@ -1,0 +1,125 @@
+//! The seam to the store under the metadata: an ordered map from bytes to bytes.
+//!
+//! Promise: a [`Batch`] becomes visible and survives as a whole or not at all. Batches survive a crash in order:
+//! what a crash loses is a suffix of those written since the last [`Kv::persist`]. Several rows are consistent with
+//! each other only when read through one snapshot. After an I/O error every later write is refused: what reached
+//! the disk is unknown until a restart reads it.
+//!
+//! A deleted row leaves a tombstone until compaction drops it, and scans step over tombstones. A tombstone is stored as
+//! an empty value, which no row has, so that a [`Turn`] can count it and pause there.
+//!
+//! One thread writes; any number read. All calls may block, so they belong on OS threads of their own.
+
+mod fjall;
+mod memory;
+
+#[cfg(test)]
+mod tests;
+
+use std::ops::ControlFlow;
+
+/// A row's key or value: reference-counted bytes.
+pub use ::fjall::Slice;
+
+pub use self::fjall::FjallKv;
+pub use self::memory::MemoryKv;
+use crate::Result;
+
+/// What a scan calls with each row's key and value; `Break` ends the scan.
+pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>> + 'a;
+
+/// A consistent view of all rows.
+pub trait Reader {
+    /// The value of one row.
+    fn get(&self, key: &[u8]) -> Result<Option<Slice>>;
+
+    /// Calls `visit` with the rows from `start` (inclusive) to `end` (exclusive), in order, until it breaks.
+    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+        self.scan_with_tombstones(start, end, &mut |key, value| {
+            if value.is_empty() { Ok(ControlFlow::Continue(())) } else { visit(key, value) }
+        })
+    }
+
+    /// Like [`Reader::scan`], but also visits tombstones, with an empty value. Replicas differ in their tombstones, so
+    /// apply must not use this.
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()>;
+}
+
+/// The work that a long scan may still do before other reads get its thread.
+#[derive(Clone, Copy, Debug)]
+pub struct Turn {
+    /// Rows and tombstones.
+    pub rows_left: usize,
+}
+
+impl Default for Turn {
+    /// Enough for a page of 1,000 keys with a few versions each.
+    fn default() -> Self {
+        Self { rows_left: if cfg!(sim) { 11 } else { 4096 } }
+    }
+}
+
+impl Turn {
+    /// Like [`Reader::scan`]. If the turn ends before the scan does, returns the `start` for the next turn.
+    pub fn scan(
+        &mut self,
+        reader: &impl Reader,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut Visit<'_>,
+    ) -> Result<Option<Vec<u8>>> {
+        let mut resume = None;
+        reader.scan_with_tombstones(start, end, &mut |key, value| {
+            if self.rows_left == 0 {
+                resume = Some(key.to_vec());
+                return Ok(ControlFlow::Break(()));
+            }
+            self.rows_left -= 1;
+            if value.is_empty() { Ok(ControlFlow::Continue(())) } else { visit(key, value) }
+        })?;
+        Ok(resume)
+    }
+}
+
+/// The store.
+pub trait Kv: Send + Sync + 'static {
+    /// Its consistent view.
+    type Snapshot: Reader + Send;
+
+    /// The rows as the last write left them. Hold it briefly: it keeps replaced rows alive.
+    fn snapshot(&self) -> Self::Snapshot;
+
+    /// Writes a batch, atomically. It survives the process; it survives the machine only after [`Kv::persist`].
+    fn write(&self, batch: Batch) -> Result<()>;
+
+    /// Makes all that was written survive a crash of the machine.
+    fn persist(&self) -> Result<()>;
+
+    /// Replaces all rows with `rows`, durably. Reads, and the next start, see either the old rows or the new ones, also
+    /// if it fails. A failure of `rows` leaves the store usable.
+    fn replace(&self, rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>) -> Result<()>;
+}
+
+/// Rows to write together. A later change of a key overrides an earlier one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Batch {
+    /// The key, and its new value or `None` to delete the row.
+    pub changes: Vec<(Slice, Option<Slice>)>,
+}
+
+impl Batch {
+    /// Sets a row. The value must not be empty.
+    pub fn put(&mut self, key: impl Into<Slice>, value: impl Into<Slice>) {
+        self.changes.push((key.into(), Some(value.into())));
+    }
+
+    /// Deletes a row.
+    pub fn delete(&mut self, key: impl Into<Slice>) {
+        self.changes.push((key.into(), None));
+    }
+
+    /// Whether it changes nothing.
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+}

@@ -1,0 +1,13 @@
+//! The replicated state machine: commands, the records that they change, and reads of those records.
+//!
+//! Everything here is deterministic and does I/O only through [`kv`].
+
+pub mod apply;
+pub mod command;
+pub mod key;
+pub mod kv;
+pub mod list;
+pub(crate) mod outcome;
+pub mod read;
+pub mod record;
+pub(crate) mod snapshot;

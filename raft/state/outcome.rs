@@ -1,0 +1,107 @@
+//! The results of commands.
+
+use std::sync::Arc;
+
+use super::record::{Bytes16, VersionRecord};
+
+/// The result of a command. It goes to the proposer and is not stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// Executed; there is nothing more to report.
+    Done,
+    /// The version was written.
+    Written {
+        /// As it is stored.
+        version: Arc<VersionRecord>,
+    },
+    /// The delete was executed, even if there was nothing to delete.
+    Deleted {
+        /// The version removed, or the delete marker added; `None` if neither.
+        version_id: Option<Bytes16>,
+        /// Clients know that version as `null`.
+        null_version: bool,
+        /// That version is a delete marker.
+        delete_marker: bool,
+        /// There was something to delete or to hide.
+        existed: bool,
+    },
+    /// Refused: the bucket does not exist.
+    NoSuchBucket,
+    /// Refused: the bucket exists.
+    BucketAlreadyExists {
+        /// It belongs to the requester.
+        same_owner: bool,
+    },
+    /// Refused: the bucket holds versions.
+    BucketNotEmpty,
+    /// Refused: Object Lock needs versioning, and the bucket would have only one of them.
+    LockNeedsVersioning,
+    /// Refused: the bucket has no Object Lock.
+    NoObjectLock,
+    /// Refused: a retention or a legal hold protects the version.
+    ObjectLocked,
+    /// Refused: the blob is not encrypted as new ones have to be since a moment ago.
+    NotEncrypted,
+    /// Refused: a precondition requires an object, and there is none.
+    NoSuchKey,
+    /// Refused: a precondition does not hold.
+    PreconditionFailed,
+    /// Refused: a precondition holds, but another request has written or deleted the object since this one began.
+    Conflict,
+    /// Refused: a concurrent write has invalidated the delete fence or the version id of the command. Try again.
+    Overtaken,
+    /// Refused: the upload was completed or aborted, or never existed.
+    NoSuchUpload,
+    /// Refused: this part was not uploaded, or its ETag or checksum differs. 0: the list is empty.
+    InvalidPart {
+        /// Its number.
+        number: u32,
+    },
+    /// Refused: the part numbers are not in ascending order.
+    InvalidPartOrder,
+    /// Refused: a part other than the last is below 5 MiB.
+    EntityTooSmall {
+        /// Its number.
+        number: u32,
+        /// Its size, bytes.
+        size: u64,
+    },
+    /// Refused: the parts add up to more than the maximum object size.
+    EntityTooLarge,
+    /// Refused: the object's checksum is not the expected one.
+    BadChecksum,
+    /// Refused: the object's size is not the expected one.
+    SizeMismatch,
+    /// The node is a member.
+    Joined {
+        /// Its number.
+        number: u16,
+    },
+    /// Refused: the node may not join.
+    JoinRefused(JoinRefusal),
+    /// Refused: the bucket name or the key can't be part of a row key.
+    InvalidKey,
+    /// Refused: the record in the command contradicts itself.
+    InvalidRecord,
+}
+
+/// Why a node may not join.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JoinRefusal {
+    /// Another node has joined with this token.
+    TokenUsed,
+    /// The member that signed the token was removed.
+    IssuerRemoved,
+    /// A member with another key has this id.
+    IdTaken,
+    /// The token has expired.
+    TokenExpired,
+    /// Another member has this name.
+    NameTaken,
+    /// The node was a member and has been removed.
+    Removed,
+    /// All numbers are taken.
+    Full,
+    /// The member that it should replace is none.
+    ReplacesNobody,
+}

@@ -1,0 +1,3 @@
+//! Authorisation: decides whether an authenticated caller may perform an action on a resource.
+
+pub mod access;

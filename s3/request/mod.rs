@@ -1,0 +1,12 @@
+//! Parsers for the headers and parameters of S3 requests. They do no I/O.
+
+pub mod checksum;
+pub mod condition;
+pub mod copy_source;
+pub mod encryption;
+pub mod meta;
+pub mod name;
+pub mod object_lock;
+pub mod part_number;
+pub mod range;
+pub mod tags;

@@ -1,0 +1,112 @@
+//! Tags: their limits, and the header that gives them to a new object (AWS, "Categorizing your storage using tags").
+
+use raft::state::record::{Tag, Tags};
+
+use crate::error::{Code, S3Error};
+use crate::http::head::RequestHead;
+use crate::http::uri;
+
+/// The most tags of an object.
+pub const OBJECT_TAGS_MAX: usize = 10;
+/// The most tags of a bucket.
+pub const BUCKET_TAGS_MAX: usize = 50;
+const KEY_CHARS_MAX: usize = 128;
+const VALUE_CHARS_MAX: usize = 256;
+
+/// Sorts tags by their keys and checks them against the rules of AWS; there may be `max`.
+pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
+    tags.all.sort_by(|a, b| a.key.cmp(&b.key));
+    if tags.all.len() > max {
+        let what = if max == OBJECT_TAGS_MAX { "Object" } else { "Bucket" };
+        return Err(Code::BadRequest.with(format!("{what} tags cannot be greater than {max}")));
+    }
+    for (place, Tag { key, value }) in tags.all.iter().enumerate() {
+        let is_allowed =
+            |text: &str| text.chars().all(|c| c.is_alphanumeric() || c == ' ' || "_.:/=+-@".contains(c));
+        let why = if key.is_empty() || key.chars().count() > KEY_CHARS_MAX || !is_allowed(key) {
+            "The TagKey you have provided is invalid"
+        } else if value.chars().count() > VALUE_CHARS_MAX || !is_allowed(value) {
+            "The TagValue you have provided is invalid"
+        } else if key.starts_with("aws:") {
+            "System tags cannot be added/updated by requester"
+        } else if place > 0 && tags.all[place - 1].key == *key {
+            "Cannot provide multiple Tags with the same key"
+        } else {
+            continue;
+        };
+        return Err(Code::InvalidTag.with(why).field("TagKey", key));
+    }
+    Ok(tags)
+}
+
+/// The tags that `x-amz-tagging` gives to a new object, encoded like a query.
+pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
+    let Some(text) = head.header("x-amz-tagging") else { return Ok(None) };
+    let invalid = || {
+        Code::InvalidArgument
+            .with("The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query parameters without tag name duplicates.")
+            .field("ArgumentName", "x-amz-tagging")
+    };
+    let mut tags = Tags::default();
+    for pair in text.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
+        let (key, value) = match pair.iter().position(|byte| *byte == b'=') {
+            Some(at) => (&pair[..at], &pair[at + 1..]),
+            None => (pair, &[][..]),
+        };
+        let decode = |text| uri::decode_str(text, true).map(|text| text.into_owned()).map_err(|_| invalid());
+        let (key, value) = (decode(key)?, decode(value)?);
+        if tags.all.iter().any(|tag| tag.key == key) {
+            return Err(invalid());
+        }
+        tags.all.push(Tag { key, value });
+    }
+    Ok(Some(check(tags, OBJECT_TAGS_MAX)?).filter(|tags| !tags.all.is_empty()))
+}
+
+/// The tags that a copy gets; `None` if it gets those of its source.
+pub fn for_copy(head: &RequestHead) -> Result<Option<Option<Tags>>, S3Error> {
+    match head.header("x-amz-tagging-directive") {
+        None | Some(b"COPY") => Ok(None),
+        Some(b"REPLACE") => from_head(head).map(Some),
+        Some(value) => Err(Code::InvalidArgument
+            .with("Unknown tagging directive.")
+            .field("ArgumentName", "x-amz-tagging-directive")
+            .field("ArgumentValue", String::from_utf8_lossy(value))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(header: &str) -> Result<Vec<(String, String)>, Code> {
+        let mut head = RequestHead::new();
+        let text = format!("PUT /b/k HTTP/1.1\r\nHost: h\r\nx-amz-tagging: {header}\r\n\r\n");
+        head.parse(text.as_bytes()).unwrap().unwrap();
+        let tags = from_head(&head).map_err(|error| error.code())?.unwrap_or_default();
+        Ok(tags.all.into_iter().map(|tag| (tag.key, tag.value)).collect())
+    }
+
+    #[test]
+    fn the_header_is_encoded_like_a_query() {
+        let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+        assert_eq!(parsed("a=1&b+c=%C3%BC&d"), Ok(vec![pair("a", "1"), pair("b c", "ü"), pair("d", "")]));
+        assert_eq!(parsed(""), Ok(Vec::new()));
+        assert_eq!(parsed("a=1&a=2"), Err(Code::InvalidArgument));
+        assert_eq!(parsed("a=%ff"), Err(Code::InvalidArgument));
+    }
+
+    #[test]
+    fn tags_beyond_the_limits_are_refused() {
+        let many =
+            |count: usize| (0..count).map(|number| format!("k{number}=v")).collect::<Vec<_>>().join("&");
+        assert_eq!(parsed(&many(10)).unwrap().len(), 10);
+        assert_eq!(parsed(&many(11)), Err(Code::BadRequest));
+        for (key, value, valid) in [(128, 256, true), (129, 0, false), (1, 257, false), (0, 1, false)] {
+            let found = parsed(&format!("{}={}", "k".repeat(key), "v".repeat(value)));
+            assert_eq!(found.is_ok(), valid, "{key} {value}: {found:?}");
+        }
+        assert_eq!(parsed("aws:x=1"), Err(Code::InvalidTag));
+        assert_eq!(parsed("a=%3C"), Err(Code::InvalidTag));
+    }
+}

@@ -1,0 +1,153 @@
+//! The master keys that a node is started with.
+//!
+//! A key comes from a file, from the output of a command, or from a passphrase. It stays in the memory of the process.
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use argon2::{Algorithm, Argon2, Block, Params, Version};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use engine::crypto::{KEY_BYTES, KeyRing, WrappingKey};
+use zeroize::Zeroizing;
+
+use crate::data_dir::files::{self, Secrecy};
+use crate::error::{Error, Result};
+
+/// Cost of deriving a key from a passphrase: KiB of memory, passes, lanes. They are part of the key (RFC 9106, 4).
+const COST: (u32, u32, u32) = (64 * 1024, 3, 1);
+/// The shortest passphrase, characters.
+const PASSPHRASE_CHARS_MIN: usize = 16;
+
+/// Where a master key comes from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeySource {
+    /// A file with the key.
+    File(PathBuf),
+    /// A shell command that prints the key.
+    Command(String),
+    /// A file with a passphrase.
+    Passphrase(PathBuf),
+}
+
+/// Loads the keys from their sources, in order. `cluster` is the cluster's id.
+pub fn load(sources: &[KeySource], cluster: &[u8]) -> Result<KeyRing> {
+    let keys = sources.iter().map(|source| Ok(WrappingKey::new(&*source.key(cluster)?)));
+    keys.collect::<Result<_>>().map(KeyRing::new)
+}
+
+/// How people see a key's fingerprint.
+pub fn shown(fingerprint: u64) -> String {
+    format!("{fingerprint:016x}")
+}
+
+impl KeySource {
+    fn key(&self, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>> {
+        let wrong = |what: String| {
+            Error::refused(format!(
+                "{what} holds no master key: it takes {KEY_BYTES} bytes, as they are, in hexadecimal or in base64"
+            ))
+        };
+        match self {
+            // Orchestrators mount secrets with modes of their own choosing, so the mode is not checked.
+            KeySource::File(path) => {
+                let bytes = Zeroizing::new(files::read(path, Secrecy::Public)?);
+                parse(&bytes).ok_or_else(|| wrong(path.display().to_string()))
+            }
+            KeySource::Command(command) => parse(&output(command)?)
+                .ok_or_else(|| wrong("the output of the command for the master key".to_owned())),
+            KeySource::Passphrase(path) => derive(&files::read_secret_text(path, Secrecy::Public)?, cluster),
+        }
+    }
+}
+
+/// A key as it is, in hexadecimal, or in base64.
+fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
+    if let Ok(key) = bytes.try_into() {
+        return Some(Zeroizing::new(key));
+    }
+    let text = bytes.trim_ascii();
+    let mut key = Zeroizing::new([0; KEY_BYTES + 2]);
+    let length = match text.len() {
+        64 => hex::decode_to_slice(text, &mut key[..KEY_BYTES]).map(|()| KEY_BYTES).ok(),
+        44 => STANDARD.decode_slice(text, &mut key[..]).ok(),
+        _ => None,
+    };
+    length.filter(|length| *length == KEY_BYTES)?;
+    key.first_chunk().copied().map(Zeroizing::new)
+}
+
+fn output(command: &str) -> Result<Zeroizing<Vec<u8>>> {
+    let failed = |why: String| Error::refused(format!("the command for the master key failed: {why}"));
+    let shell =
+        Command::new("sh").args(["-c", command]).stdin(Stdio::null()).stderr(Stdio::inherit()).output();
+    let output = shell.map_err(|error| failed(error.to_string()))?;
+    let bytes = Zeroizing::new(output.stdout);
+    if output.status.success() { Ok(bytes) } else { Err(failed(output.status.to_string())) }
+}
+
+/// Derives a key from a passphrase. The cluster's id is the salt: it is random, and all members know it.
+fn derive(passphrase: &str, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>> {
+    let passphrase = passphrase.trim_end_matches(['\n', '\r']);
+    if passphrase.chars().count() < PASSPHRASE_CHARS_MIN {
+        return Err(Error::refused(format!(
+            "the passphrase of the master key is short: take {PASSPHRASE_CHARS_MIN} characters or more"
+        )));
+    }
+    let failed = |error: argon2::Error| Error::refused(format!("no master key from the passphrase: {error}"));
+    let (memory, passes, lanes) = COST;
+    let params = Params::new(memory, passes, lanes, Some(KEY_BYTES)).map_err(failed)?;
+    let mut memory = Zeroizing::new(vec![Block::default(); params.block_count()]);
+    let mut key = Zeroizing::new([0; KEY_BYTES]);
+    let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
+    let derived =
+        argon2.hash_password_into_with_memory(passphrase.as_bytes(), cluster, &mut *key, &mut *memory);
+    derived.map(|()| key).map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fingerprint(source: KeySource) -> Result<String> {
+        load(&[source], &[7; 16]).map(|ring| ring.fingerprints().map(shown).collect())
+    }
+
+    #[test]
+    fn a_key_is_the_same_in_every_form() {
+        let dir = tempfile::tempdir().unwrap();
+        let key: [u8; KEY_BYTES] = std::array::from_fn(|at| at as u8 * 7);
+        let expected = shown(WrappingKey::new(&key).fingerprint());
+        let forms = [key.to_vec(), (hex::encode(key) + "\n").into(), STANDARD.encode(key).into_bytes()];
+        for form in forms {
+            let path = dir.path().join("key");
+            std::fs::write(&path, &form).unwrap();
+            assert_eq!(fingerprint(KeySource::File(path.clone())).as_ref(), Ok(&expected));
+            let printed = KeySource::Command(format!("cat {}", path.display()));
+            assert_eq!(fingerprint(printed).as_ref(), Ok(&expected));
+        }
+    }
+
+    #[test]
+    fn what_is_no_key_is_refused_without_showing_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
+        for wrong in ["secret", &"x".repeat(64), &"=".repeat(44), &"a".repeat(33), ""] {
+            std::fs::write(&path, wrong).unwrap();
+            let line = fingerprint(KeySource::File(path.clone())).unwrap_err().to_string();
+            assert!(line.contains("32 bytes") && (wrong.is_empty() || !line.contains(wrong)), "{line}");
+        }
+        let failed = fingerprint(KeySource::Command("exit 3".to_owned())).unwrap_err();
+        assert!(failed.to_string().contains("exit status: 3"), "{failed}");
+        std::fs::write(&path, "too short").unwrap();
+        assert!(fingerprint(KeySource::Passphrase(path)).is_err());
+    }
+
+    /// Objects depend on it.
+    #[test]
+    fn the_key_of_a_passphrase_never_changes() {
+        let key = derive("correct horse battery staple\n", &[7; 16]).unwrap();
+        assert_eq!(hex::encode(*key), "6ad10af97f1744119bd7135c85121dc589794f9c5d646200b8ad4d6becf15084");
+        assert_ne!(derive("correct horse battery staple", &[8; 16]), Ok(key));
+    }
+}

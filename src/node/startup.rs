@@ -1,0 +1,96 @@
+//! From a checked configuration to everything that a node needs to run: identity, lock, cores, ports, limits.
+
+use std::sync::{Arc, Mutex};
+
+use engine::segment::Sizes;
+use s3::auth::sigv4::keys::{Credentials as Signers, Secret};
+
+use super::{checks, signals};
+use crate::cluster::tls::ClusterKeys;
+use crate::config::credentials::Credentials;
+use crate::config::{Config, cpus, master_keys};
+use crate::data_dir::{Addresses, DataDir};
+use crate::error::Result;
+use crate::identity;
+use crate::net::tls::S3Tls;
+use crate::node::{InnerPorts, Plan, Ready};
+use crate::telemetry::metrics::Board;
+use crate::telemetry::{access_log, event_log};
+
+/// What a node is started with. Every port was free a moment ago and has its number.
+pub struct Startup {
+    /// The locked data directory: kept as long as the node runs.
+    pub data: DataDir,
+    /// The number of cores, fixed for this data directory.
+    pub cores: u16,
+    /// Writes the access log, unless it is off. Call [`access_log::Writer::finish`] after the cores have ended.
+    pub log_writer: Option<access_log::Writer>,
+    /// What the cores run.
+    pub plan: Plan,
+}
+
+/// Confines the process to its CPUs, and starts the event log. Call it before any thread exists: threads inherit the CPUs.
+///
+/// # Errors
+/// The process may not use one of the CPUs, or no thread can be started.
+pub fn begin(config: &Config) -> Result<()> {
+    config.cpus.as_ref().map(cpus::confine).transpose()?;
+    event_log::start(&config.event_log)
+}
+
+/// Checks the machine, and takes from it what the node needs. `credentials` begins with the root credential.
+pub fn prepare(
+    mut config: Config,
+    data: DataDir,
+    mut credentials: Vec<Credentials>,
+    buckets: Vec<String>,
+    ready: Ready,
+) -> Result<Startup> {
+    let identity = identity::load(data.path())?;
+    let mut record = identity.record.clone();
+    let open_files = checks::open_files()?;
+    let cores = data.cores(config.cores)?;
+    checks::choose_io(config.io, cores)?;
+    let listen = config.listen.unwrap_or(record.listen_address());
+    let s3 = config.s3.iter().map(|address| checks::port("--s3", *address));
+    let addresses = Addresses {
+        s3: s3.collect::<Result<_>>()?,
+        listen: checks::port("--listen", listen)?,
+        admin: checks::port("--admin", config.admin)?,
+    };
+    let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);
+    let public_key = identity.public_key()?;
+    let cluster_tls = ClusterKeys::new(identity)?;
+    let s3_tls = config.tls.as_ref().map(S3Tls::load).transpose()?;
+    let board = Board::new(cores);
+    let (logger, log_writer) = access_log::start(&config.access_log, &board)?.unzip();
+    config.advertise.as_ref().map(|address| identity::advertise(&data, &mut record, address)).transpose()?;
+    data.fix_cores(cores)?;
+    data.close_folders(cores)?;
+    data.note_addresses(&addresses)?;
+    let shutdown = signals::watch()?;
+    s3_tls.as_ref().map(S3Tls::watch).transpose()?;
+    let unclean = !data.take_clean_mark()?;
+    config.data_dir = data.path().to_owned();
+    let s3_is_on = !config.s3.is_empty();
+    credentials.retain(|_| s3_is_on);
+    let fingerprints = credentials.iter().map(|credential| credential.fingerprint(&record.cluster)).collect();
+    let signer = |pair: Credentials| (pair.access_key_id, Secret::new(pair.secret_access_key.as_str()));
+    let plan = Plan {
+        config,
+        connections_per_core: checks::connections_per_core(open_files, cores),
+        sizes: Sizes::default(),
+        credentials: s3_is_on.then(|| Signers::new(credentials.into_iter().map(signer))),
+        keys,
+        inner: InnerPorts { record, cluster_tls, public_key, credentials: fingerprints },
+        s3_tls,
+        board,
+        logger,
+        addresses,
+        shutdown,
+        buckets,
+        unclean,
+        ready: Mutex::new(Some(ready)),
+    };
+    Ok(Startup { data, cores, log_writer, plan })
+}

@@ -1,0 +1,251 @@
+#!/usr/bin/env python3
+"""Real nodes, each in a network of its own, with a mixed load at all of them while nodes are killed, frozen, cut off and
+added, and while the master key is replaced. No acknowledged byte may be lost or wrong, and no operation may fail that an SDK
+would try again. It prints how many operations the clients had acknowledged a second before each event, during it, and after.
+
+    tests/cluster/chaos.py [--nodes 3] [--cores 1] [--clients 6] [--seconds 8] [--seed N]
+
+The load is that of tests/support/load.py; each client knows what its keys hold. Needs root, for the networks.
+"""
+
+import argparse
+import os
+import pathlib
+import random
+import shutil
+import subprocess
+import sys
+import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
+
+from support.cluster import Cluster, ClusterWorker, enter_network, run_workers  # noqa: E402
+from support.disk import MIB, fill, mounted  # noqa: E402
+from support.load import verify_all  # noqa: E402
+from support.server import temp_dir  # noqa: E402
+from support.session import Session  # noqa: E402
+from support.values import value  # noqa: E402
+
+# Each shard has several extents, also with six nodes.
+LARGE = 300 * MIB
+
+
+def killed(cluster, node, seconds):
+    """As many nodes at once as the cluster can lose."""
+    count = 1 if len(cluster.nodes) < 5 else 2
+    others = [other for other in cluster.nodes if other is not node]
+    victims = [node, *others[: count - 1]]
+    for victim in victims:
+        victim.kill()
+    time.sleep(seconds)
+    for victim in victims:
+        victim.start()
+
+
+def killed_alone(node, seconds):
+    node.kill()
+    time.sleep(seconds)
+    node.start()
+
+
+def leader_killed(cluster, _, seconds):
+    killed_alone(cluster.leader(), seconds)
+
+
+def leaders_killed(cluster, _, seconds):
+    for _ in range(3):
+        killed_alone(cluster.leader(), seconds)
+
+
+def leader_frozen(cluster, _, seconds):
+    node = cluster.leader()
+    node.freeze()
+    time.sleep(seconds)
+    node.thaw()
+
+
+def cut_off(cluster, node, seconds):
+    node.cut()
+    time.sleep(seconds)
+    node.heal()
+
+
+def deaf(_, node, seconds):
+    """The node sends, but receives nothing: every packet is larger than the bucket."""
+    node.shape("tbf", "rate", "8kbit", "burst", "10", "limit", "10")
+    time.sleep(seconds)
+    node.shape("pfifo_fast")
+
+
+def slow(_, node, seconds):
+    node.shape("tbf", "rate", "20mbit", "burst", "32kb", "latency", "400ms")
+    time.sleep(seconds)
+    node.shape("pfifo_fast")
+
+
+def leader_cut_off(cluster, _, seconds):
+    cut_off(cluster, cluster.leader(), seconds)
+
+
+def shut_down(cluster, node, seconds):
+    assert node.stop() == 0
+    time.sleep(seconds)
+    node.start()
+
+
+def all_killed(cluster, _, seconds):
+    for node in cluster.nodes:
+        node.kill()
+    time.sleep(1)
+    for node in reversed(cluster.nodes):
+        node.spawn()
+    for node in cluster.nodes:
+        node.wait_ready()
+
+
+def nodes_added(cluster, _, seconds):
+    for _ in range(3):
+        cluster.grow()
+    time.sleep(seconds)
+
+
+def replaced(cluster, _, seconds):
+    """The first node keeps the authority's key, so it is another one."""
+    node = cluster.nodes[-1]
+    node.kill()
+    node.wipe()
+    time.sleep(seconds)
+    node.start()
+
+
+def moved(_, node, seconds):
+    """The node comes back with another address, and tells the others."""
+    node.kill()
+    node.move()
+    time.sleep(seconds)
+    node.start()
+
+
+def disk_full(_, node, seconds):
+    """The node's data moves to a disk of its own, which something else fills."""
+    assert node.stop() == 0
+    point = mounted("cluster", 3 << 10)
+    subprocess.run(["cp", "-a", "--sparse=never", node.data_dir, point / "data"], check=True)
+    shutil.rmtree(node.data_dir)
+    node.data_dir = point / "data"
+    ballast = fill(point, 150 * MIB)
+    node.start()
+    time.sleep(seconds)
+    ballast.unlink()
+
+
+def key_rotated(cluster, node, seconds):
+    """The cluster begins to encrypt and gets another master key. Each step restarts one node after the other."""
+    usual = {node: node.serve_args for node in cluster.nodes}
+    old, new = (temp_dir("keys") / "key" for _ in range(2))
+    for path in (old, new):
+        path.write_bytes(os.urandom(32))
+
+    def restart(*flags):
+        for each in cluster.nodes:
+            assert each.stop() == 0
+            each.serve_args = [*usual[each], *flags]
+            each.start()
+        cluster.settings["serve_args"] = flags
+
+    restart("--master-key-file", old)
+    node.cli("encrypt", "--data-dir", node.data_dir)
+    time.sleep(seconds)
+    restart("--master-key-file", old, "--new-master-key-file", new)
+    node.cli("rotate-key", "--data-dir", node.data_dir)
+    restart("--master-key-file", new)
+
+
+def rotten(cluster, node, _):
+    """A disk returns other bytes than were written to it. The last event, since only reads find that out."""
+    cluster.wait_for("hamster_repair_waiting_blobs", 0, 300)
+    node.kill()
+    for path in node.data_dir.glob("core-*/extent-*.seg"):
+        with open(path, "r+b") as file:
+            for at in range(100_000, path.stat().st_size, 300_000):
+                file.seek(at)
+                byte = file.read(1)[0]
+                file.seek(at)
+                file.write(bytes([byte ^ 1]))
+    node.start()
+
+
+EVENTS = (
+    killed, leader_killed, leaders_killed, leader_frozen, cut_off, leader_cut_off, deaf, slow, shut_down, all_killed,
+    replaced, moved, key_rotated, nodes_added, disk_full, rotten,
+)
+
+
+class Rate:
+    """How many operations a second clients have acknowledged."""
+
+    def __init__(self, workers):
+        self.workers, self.last = workers, (time.monotonic(), self.count(workers))
+
+    @staticmethod
+    def count(workers):
+        return sum(worker.writes + worker.deletes + worker.reads for worker in workers)
+
+    def next(self):
+        """The rate since the last call."""
+        (then, before), self.last = self.last, (time.monotonic(), self.count(self.workers))
+        return (self.last[1] - before) / (self.last[0] - then)
+
+
+def main():
+    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options.add_argument("--nodes", type=int, default=3)
+    options.add_argument("--cores", type=int, default=1)
+    options.add_argument("--clients", type=int, default=6)
+    options.add_argument("--seconds", type=float, default=8)
+    options.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
+    options.add_argument("--events", default=",".join(event.__name__ for event in EVENTS))
+    args = options.parse_args()
+    enter_network()
+    print(f"cluster: {args.nodes} nodes, {args.clients} clients, --seed {args.seed}", flush=True)
+    rng = random.Random(args.seed)
+    cluster = Cluster(args.nodes, cores=args.cores)
+    workers = [ClusterWorker(number, cluster, rng, None, keys=20) for number in range(args.clients)]
+    Session(cluster.nodes[0]).create_bucket("large")
+    large = {str(number): value(number, LARGE) for number in range(2)}
+    for key, content in large.items():
+        assert Session(rng.choice(cluster.nodes), 60).put("large", key, content).status == 200
+    events = {event.__name__: event for event in EVENTS}
+    for name in args.events.split(","):
+        workers, stop = run_workers(cluster, workers, rng)
+        rate = Rate(workers)
+        time.sleep(2)
+        before = rate.next()
+        events[name](cluster, rng.choice(cluster.nodes), args.seconds)
+        during = rate.next()
+        time.sleep(2)
+        after = rate.next()
+        stop.set()
+        for worker in workers:
+            worker.join(60)
+            if worker.error or worker.fault:
+                raise SystemExit(f"cluster: {name}: client {worker.number}: {worker.error or worker.fault!r}")
+        slowest, operation = max(worker.session.slowest for worker in workers)
+        failures = verify_all(cluster.nodes[rng.randrange(len(cluster.nodes))], cluster.bucket, workers)
+        if failures:
+            raise SystemExit("\n".join([f"cluster: LOST after {name}", *failures[:20]]))
+        rates = f"{before:4.0f} operations/s before, {during:4.0f} during, {after:4.0f} after"
+        print(f"{name:>15}: {rates}; the slowest ({operation}) took {slowest:.1f} s", flush=True)
+    time.sleep(12)  # By now all nodes have looked at their records.
+    took = cluster.wait_for("hamster_narrow_blobs", 0, 300)
+    print(f"full width after {took:.0f} s", flush=True)
+    for key, content in large.items():
+        assert Session(rng.choice(cluster.nodes), 60).get("large", key).body == content, key
+    for node in cluster.nodes:
+        assert node.stop() == 0, node.log_tail()
+        shutil.rmtree(node.data_dir, True)
+    print("cluster: passed")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,149 @@
+#!/usr/bin/env python3
+"""One of three nodes falls silent: how long do the others take to answer?
+
+    tests/cluster/silence.py [--seconds 6] [--limit 2] [--events cut_off,leader_cut_off,leader_frozen,leader_killed]
+
+Clients of the other nodes write, read and list, and ask for status and metrics, one request after the other. None may
+take longer than the limit, from the first moment on. It may be refused with 503, as SDKs try again: boto3, with its standard
+retries, may not fail at all. Needs root.
+"""
+
+import argparse
+import pathlib
+import subprocess
+import sys
+import threading
+import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
+
+from support.cluster import RETRYABLE, Cluster, Node, enter_network  # noqa: E402
+from support.server import binary  # noqa: E402
+from support.session import Session  # noqa: E402
+
+# How a node falls silent, and comes back.
+EVENTS = {
+    "cut_off": (Node.cut, Node.heal),
+    "leader_cut_off": (Node.cut, Node.heal),
+    "leader_frozen": (Node.freeze, Node.thaw),
+    "leader_killed": (Node.kill, Node.start),
+}
+
+
+KEY = "always-there"
+CLIENTS = {}
+
+def boto3_put_and_get(node, bucket):
+    if node.name not in CLIENTS:
+        CLIENTS[node.name] = node.boto3(retries={"mode": "standard"})
+    client = CLIENTS[node.name]
+    client.put_object(Bucket=bucket, Key=f"{node.name}-boto3", Body=b"x" * 4096)
+    return client.get_object(Bucket=bucket, Key=f"{node.name}-boto3")["ResponseMetadata"]["HTTPStatusCode"]
+
+
+# What a client with a session, or an operator, asks of a node in a bucket. Each returns a status of HTTP.
+OPERATIONS = {
+    "PUT 4 KiB": lambda session, node, bucket: session.put(bucket, f"{node.name}-small", b"x" * 4096).status,
+    "PUT 3 MiB": lambda session, node, bucket: session.put(bucket, f"{node.name}-large", b"x" * (3 << 20)).status,
+    "GET": lambda session, _, bucket: session.get(bucket, KEY).status,
+    "list": lambda session, _, bucket: session.request("GET", f"/{bucket}", [("list-type", "2")]).status,
+    "metrics": lambda _, node, __: node.admin("/metrics")[0],
+    "boto3": lambda _, node, bucket: boto3_put_and_get(node, bucket),
+    "status": lambda _, node, __: node.cli("status", "--data-dir", node.data_dir) and 200,
+}
+
+
+class Client(threading.Thread):
+    """Repeats one operation until `stop` is set."""
+
+    def __init__(self, node, bucket, name, stop):
+        super().__init__(daemon=True)
+        self.node, self.bucket, self.name, self.stop_event = node, bucket, name, stop
+        self.slowest, self.refused, self.wrong = 0, 0, None
+
+    def run(self):
+        session = Session(self.node)
+        while not self.stop_event.is_set() and self.wrong is None:
+            began = time.monotonic()
+            try:
+                status = OPERATIONS[self.name](session, self.node, self.bucket)
+            except Exception as error:  # Whatever it is, the operation has failed.
+                self.wrong = error
+                return
+            self.slowest = max(self.slowest, time.monotonic() - began)
+            self.refused += status in RETRYABLE
+            self.wrong = None if status == 200 or status in RETRYABLE else status
+            time.sleep(0.02)
+
+
+def can_stop(node):
+    """The answer of `hamster can-stop`, and its exit code."""
+    command = [binary(), "can-stop", "--data-dir", node.data_dir]
+    done = subprocess.run(command, env=node.env(), capture_output=True, text=True, timeout=60)
+    return done.returncode, done.stdout.strip()
+
+
+def wait_until(what, holds, seconds):
+    began = time.monotonic()
+    while not holds():
+        assert time.monotonic() - began < seconds, f"{what}: not within {seconds} s"
+        time.sleep(0.1)
+
+
+def idle(cluster):
+    """While nobody uses the cluster, its nodes know all the same who is down."""
+    *others, victim = cluster.nodes
+    wait_until("YES everywhere", lambda: all(can_stop(node)[0] == 0 for node in cluster.nodes), 60)
+    victim.kill()
+    for node in others:
+        rows = lambda: node.cli("status", "--data-dir", node.data_dir).splitlines()  # noqa: E731
+        wait_until(f"down at {node.name}", lambda: any(victim.name in row and " down " in row for row in rows()), 5)
+        assert can_stop(node) == (1, f"NO: {victim.name} is down"), can_stop(node)
+    victim.start()
+    wait_until("YES again", lambda: all(can_stop(node)[0] == 0 for node in cluster.nodes), 60)
+    print("           idle: a node that is killed is down in every status within 5 s, and no other can stop", flush=True)
+
+
+def main():
+    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options.add_argument("--seconds", type=float, default=6)
+    options.add_argument("--limit", type=float, default=2)
+    options.add_argument("--events", default=",".join(EVENTS))
+    args = options.parse_args()
+    enter_network()
+    cluster, failures = Cluster(3, cores=1), []
+    Session(cluster.nodes[0]).put(cluster.bucket, KEY, b"x" * 4096)
+    idle(cluster)
+    for event in args.events.split(","):
+        leader = cluster.leader()
+        victim = leader if event.startswith("leader") else next(node for node in cluster.nodes if node is not leader)
+        others = [node for node in cluster.nodes if node is not victim]
+        stop = threading.Event()
+        clients = [Client(node, cluster.bucket, name, stop) for node in others for name in OPERATIONS]
+        for client in clients:
+            client.start()
+        time.sleep(1)
+        silence, wake = EVENTS[event]
+        silence(victim)
+        time.sleep(args.seconds)
+        stop.set()
+        for client in clients:
+            client.join()
+            # What boto3 tries again takes longer, since it pauses first.
+            if client.wrong is not None or client.slowest > args.limit and client.name != "boto3":
+                failures.append(f"{event}: {client.name}: {client.slowest:.1f} s, {client.wrong!r}")
+        slowest = {name: max(client.slowest for client in clients if client.name == name) for name in OPERATIONS}
+        refused = sum(client.refused for client in clients)
+        took = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in slowest.items())
+        print(f"{event:>15}: at most {took}; {refused} refused with 503", flush=True)
+        wake(victim)
+        cluster.wait_for("hamster_repair_waiting_blobs", 0, 300)
+    for node in cluster.nodes:
+        node.stop()
+    if failures:
+        raise SystemExit("\n".join(["silence: too slow, or wrong:", *failures]))
+    print("silence: passed")
+
+
+if __name__ == "__main__":
+    main()
