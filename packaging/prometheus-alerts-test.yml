@@ -13,14 +13,14 @@ tests:
       - {series: 'hamster_requests_total{instance="a",core="0",operation="GetObject",status="200"}', values: '0+6000x60'}
       - {series: 'hamster_requests_total{instance="a",core="0",operation="GetObject",status="404"}', values: '0+6000x60'}
       - {series: 'hamster_corrupt_reads_total{instance="a",core="0"}', values: '0x60'}
-      - {series: 'hamster_damaged_places{instance="a",core="0"}', values: '0x60'}
+      - {series: 'hamster_damaged_regions{instance="a",core="0"}', values: '0x60'}
       - {series: 'hamster_failed_commits_total{instance="a",core="0"}', values: '0x60'}
       - {series: 'hamster_disk_available_bytes{instance="a"}', values: '9e11-1e6x60'}
       - {series: 'hamster_disk_reserve_bytes{instance="a"}', values: '268435456x60'}
       - {series: 'hamster_raft_leader_known{instance="a"}', values: '1x60'}
       - {series: 'hamster_raft_last_log_index{instance="a"}', values: '0+6000x60'}
       - {series: 'hamster_raft_applied_index{instance="a"}', values: '0+6000x60'}
-      - {series: 'hamster_busy_seconds_total{instance="a",core="0"}', values: '0+50x60'}
+      - {series: 'hamster_core_busy_seconds_total{instance="a",core="0"}', values: '0+50x60'}
     alert_rule_test:
       - {alertname: HamsterDown, eval_time: 60m, exp_alerts: []}
       - {alertname: HamsterNotReady, eval_time: 60m, exp_alerts: []}
@@ -43,7 +43,7 @@ tests:
       - {series: 'hamster_ready{instance="b"}', values: '1x5 0x20'}
       - {series: 'hamster_master_key_missing{instance="b"}', values: '0x5 1x20'}
       - {series: 'hamster_disk_fault{instance="b"}', values: '0x5 1x20'}
-      - {series: 'hamster_peer_reachable{instance="b",peer="a",carries="raft"}', values: '1x5 0x20'}
+      - {series: 'hamster_peer_up{instance="b",peer="a",link="raft"}', values: '1x5 0x20'}
       - {series: 'hamster_uptime_seconds{instance="c"}', values: '0+60x9 0+60x9 0+60x9 0+60x9'}
     alert_rule_test:
       - {alertname: HamsterDown, eval_time: 11m, exp_alerts: []}
@@ -70,7 +70,7 @@ tests:
       - alertname: HamsterPeerUnreachable
         eval_time: 15m
         exp_alerts:
-          - exp_labels: {severity: warning, instance: b, peer: a, carries: raft}
+          - exp_labels: {severity: warning, instance: b, peer: a, link: raft}
             exp_annotations: {summary: b has no connection to a, runbook_url: docs/MONITORING.md#hamsterpeerunreachable}
       - alertname: HamsterRestarts
         eval_time: 39m
@@ -83,10 +83,10 @@ tests:
     input_series:
       - {series: 'hamster_corrupt_reads_total{instance="a",core="0"}', values: '0x10 1x20'}
       - {series: 'hamster_failed_commits_total{instance="a",core="1"}', values: '0x10 1x20'}
-      - {series: 'hamster_narrow_blobs{instance="a",core="0",width="critical"}', values: '7x30'}
-      - {series: 'hamster_narrow_blobs{instance="a",core="0",width="reduced"}', values: '9x30'}
-      - {series: 'hamster_damaged_places{instance="a",core="0"}', values: '1x30'}
-      - {series: 'hamster_damaged_places{instance="a",core="1"}', values: '2x30'}
+      - {series: 'hamster_degraded_blobs{instance="a",core="0",state="critical"}', values: '7x30'}
+      - {series: 'hamster_degraded_blobs{instance="a",core="0",state="degraded"}', values: '9x30'}
+      - {series: 'hamster_damaged_regions{instance="a",core="0"}', values: '1x30'}
+      - {series: 'hamster_damaged_regions{instance="a",core="1"}', values: '2x30'}
       - {series: 'hamster_requests_total{instance="a",core="0",operation="PutObject",status="200"}', values: '0+99x30'}
       - {series: 'hamster_requests_total{instance="a",core="0",operation="PutObject",status="500"}', values: '0+1x30'}
       - {series: 'hamster_requests_total{instance="a",core="0",operation="PutObject",status="501"}', values: '0+50x30'}
@@ -156,8 +156,8 @@ tests:
     input_series:
       - {series: 'hamster_requests_total{instance="a",core="0",operation="PutObject",status="200"}', values: '0+95x60'}
       - {series: 'hamster_requests_total{instance="a",core="0",operation="PutObject",status="503"}', values: '0+5x60'}
-      - {series: 'hamster_busy_seconds_total{instance="a",core="0"}', values: '0+60x60'}
-      - {series: 'hamster_busy_seconds_total{instance="a",core="1"}', values: '0+6x60'}
+      - {series: 'hamster_core_busy_seconds_total{instance="a",core="0"}', values: '0+60x60'}
+      - {series: 'hamster_core_busy_seconds_total{instance="a",core="1"}', values: '0+6x60'}
       - {series: 'hamster_buffers_used_bytes{instance="a",core="0"}', values: '100x60'}
       - {series: 'hamster_buffers_limit_bytes{instance="a",core="0"}', values: '100x60'}
       - {series: 'hamster_connections_refused_total{instance="a",core="0"}', values: '0+6x60'}

@@ -28,7 +28,7 @@ groups:
           summary: "{{ $labels.instance }} does not have a master key with which the cluster encrypts"
           runbook_url: docs/MONITORING.md#hamstermasterkeymissing
       - alert: HamsterPeerUnreachable
-        expr: hamster_peer_reachable == 0
+        expr: hamster_peer_up == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -78,7 +78,7 @@ groups:
           summary: "{{ $labels.instance }} read other bytes from a disk than were written"
           runbook_url: docs/MONITORING.md#hamstercorruptread
       - alert: HamsterDamagedSegment
-        expr: sum by (instance) (hamster_damaged_places) > 0
+        expr: sum by (instance) (hamster_damaged_regions) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} found {{ $value }} damaged places in its segments"
@@ -90,7 +90,7 @@ groups:
           summary: "{{ $labels.instance }} could not write or sync a group commit"
           runbook_url: docs/MONITORING.md#hamsterfailedcommit
       - alert: HamsterCriticalBlobs
-        expr: sum by (instance) (hamster_narrow_blobs{width="critical"}) > 0
+        expr: sum by (instance) (hamster_degraded_blobs{state="critical"}) > 0
         for: 15m
         labels: {severity: critical}
         annotations:
@@ -166,7 +166,7 @@ groups:
           summary: "The last snapshot of {{ $labels.instance }} is {{ $value }} entries old"
           runbook_url: docs/MONITORING.md#hamstersnapshotlate
       - alert: HamsterStoreStalls
-        expr: rate(hamster_store_stalls_total[10m]) > 1
+        expr: rate(hamster_metadata_store_stalls_total[10m]) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -176,7 +176,7 @@ groups:
   - name: hamster-load
     rules:
       - alert: HamsterCoreBusy
-        expr: rate(hamster_busy_seconds_total[10m]) > 0.95
+        expr: rate(hamster_core_busy_seconds_total[10m]) > 0.95
         for: 30m
         labels: {severity: warning}
         annotations:

@@ -14,6 +14,7 @@ pub use consensus::applier::replay;
 pub use consensus::applier::{Mark, OnFatal};
 pub use consensus::group::{Answers, Peers, Unavailable, Witness};
 pub use consensus::node::{GroupConfig, Node, NodeSeed, assemble};
+pub use consensus::role::Role;
 #[cfg(sim)]
 pub use consensus::types::Entry;
 pub use error::{Error, RESTORE_ADVICE};

@@ -1,7 +1,8 @@
 //! Hamster: an S3-compatible object store in one binary.
 //!
-//! A verb of [`cli`] turns the command line into a checked `config::Config`; `startup` checks the machine; [`node`]
-//! runs the node, and [`core`] is the life of each of its cores.
+//! A verb of [`cli`] turns the command line into a validated [`config::Config`], and [`node`] runs a node from it.
+//! Each module imports only those listed after it: `cli`, `node`, `admin`, `jobs`, `cluster`, `identity`, `net`,
+//! `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch` and `limits`.
 
 #![forbid(unsafe_code)]
 
@@ -11,8 +12,11 @@ pub mod cluster;
 pub mod config;
 pub mod data_dir;
 mod error;
+mod fatal;
 mod identity;
-pub mod jobs;
-pub mod net;
+mod jobs;
+pub mod latch;
+mod limits;
+mod net;
 pub mod node;
 pub mod telemetry;

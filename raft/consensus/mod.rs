@@ -9,6 +9,7 @@ pub mod node;
 pub mod proposal;
 pub(crate) mod proposer;
 pub(crate) mod reconcile;
+pub(crate) mod role;
 pub(crate) mod runtime;
 pub(crate) mod state_machine;
 pub(crate) mod types;

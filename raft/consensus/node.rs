@@ -29,6 +29,7 @@ use super::log::LogStore;
 use super::proposal::Proposal;
 use super::proposer::{self, ProposalCounts};
 use super::reconcile::{self, LogContents, Start, StoreContents};
+use super::role::Role;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::wal::{Wal, WalConfig, WalStats};
@@ -174,7 +175,7 @@ pub struct Stats {
     /// The current term.
     pub term: u64,
     /// `leader`, `follower`, `candidate`, `learner`, `shutdown`, or `isolated` for a leader that has lost its quorum.
-    pub state: &'static str,
+    pub state: Role,
     /// The leader's node id; `None` unless a leader with a quorum has answered recently.
     pub leader: Option<u64>,
     /// Why the metadata cannot serve requests; `None` if it can.
@@ -472,12 +473,12 @@ impl Node {
             clock_offsets_ms: self.0.monitor.clock_offsets(),
             term: metrics.current_term,
             state: match metrics.state {
-                ServerState::Learner => "learner",
-                ServerState::Follower => "follower",
-                ServerState::Candidate => "candidate",
-                ServerState::Leader if has_quorum => "leader",
-                ServerState::Leader => "isolated",
-                ServerState::Shutdown => "shutdown",
+                ServerState::Learner => Role::Learner,
+                ServerState::Follower => Role::Follower,
+                ServerState::Candidate => Role::Candidate,
+                ServerState::Leader if has_quorum => Role::Leader,
+                ServerState::Leader => Role::Isolated,
+                ServerState::Shutdown => Role::Shutdown,
             },
             leader: metrics.current_leader.filter(|_| has_quorum),
             voters: metrics.membership_config.membership().voter_ids().collect(),

@@ -234,7 +234,7 @@ fn all_cores_read_at_once_what_one_core_writes() {
             meet(&at, 8).await;
             if let Some(node) = node {
                 let stats = node.stats();
-                assert_eq!((stats.state, stats.leader), ("leader", Some(1)));
+                assert_eq!((stats.state, stats.leader), (crate::Role::Leader, Some(1)));
                 assert!(stats.applied >= 101 && stats.wal.syncs > 0 && stats.leader.is_some(), "{stats:?}");
                 node.stop().await.expect("stops");
             }

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use engine::budget::{Class, Held, Holder};
 use engine::limits::{FREE_INPUT_BYTES, SMALL_BLOB_BYTES};
 
+use super::ObjectStream;
 use super::body::wait_failed;
 use super::wire::{Moved, Wire};
 use crate::error::{Code, S3Error};
 use crate::http::response::ResponseHead;
-use crate::op::ObjectStream;
 use crate::service::{RequestId, Service};
 
 /// Bodies up to this size are sent in one write with their head.

@@ -10,8 +10,8 @@ use raft::metadata::Resolved;
 use raft::state::command::Selector;
 use raft::state::record::{Bytes16, ObjectHeaders, VersionRecord};
 
-use super::{Exchange, ObjectStream, Reclaimed, headers, no_such_bucket};
-use crate::conn::{Reply, ReplyBody};
+use super::{Exchange, Reclaimed, headers, no_such_bucket};
+use crate::conn::{ObjectStream, Reply, ReplyBody};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;

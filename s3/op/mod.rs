@@ -41,7 +41,6 @@ use raft::state::command::{ChangeBucket, ChangeVersion, Kind, Outcome, Selector,
 use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
 
 use crate::auth::sigv4::PayloadMode;
-pub(crate) use crate::conn::ObjectStream;
 use crate::conn::object_stream::Reclaimed;
 use crate::conn::{Body, Deferral, Reply};
 use crate::error::{Code, S3Error, S3Result};

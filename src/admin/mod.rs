@@ -1,4 +1,129 @@
-//! Administration: the operations that the CLI calls, the status report, and the HTTP admin port.
+//! Administration of a running node.
+//!
+//! [`api`] declares the operations, [`Admin`] runs them on the Raft core, and the CLI calls them through [`client`].
+//! [`http`] serves metrics and health checks.
 
+pub mod api;
+pub(crate) mod client;
+mod encryption;
 pub(crate) mod http;
-pub(crate) mod status;
+mod join;
+mod node;
+pub mod status;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use engine::crypto::KeyRing;
+use engine::ids::NodeId;
+use engine::io::{Stream, timeout};
+use raft::Metadata;
+
+use crate::cluster::admission::{Admission, Candidate};
+use crate::cluster::peer_pool::Neighbours;
+use crate::cluster::server::Handler;
+use crate::cluster::{ErrorCode, Hello, MemberList, RpcResult};
+use crate::identity::NodeRecord;
+use crate::latch::Latch;
+use crate::telemetry::metrics::Board;
+
+/// How long an operation that commits a command waits for a node that is still starting.
+const START_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The parts of a node that admin operations use.
+pub struct Admin {
+    /// This node's identity.
+    pub record: NodeRecord,
+    /// This node's counters and health.
+    pub stats: Arc<Board>,
+    /// The Raft core's handle to the metadata.
+    pub metadata: Metadata,
+    /// The Raft core's connections to the other members.
+    pub peers: Rc<Neighbours>,
+    /// This node's master keys.
+    pub keys: Arc<KeyRing>,
+    /// The repair bandwidth limit, bytes per second.
+    pub repair_rate: Arc<AtomicU64>,
+    /// Opens when the node has finished its start, or cancelled it.
+    pub started: Latch,
+    /// Set before `started` opens if the start was cancelled.
+    pub start_cancelled: Arc<AtomicBool>,
+}
+
+impl Admin {
+    /// Waits until the node can commit commands.
+    async fn wait_for_start(&self) -> RpcResult<()> {
+        let reason = match timeout(START_TIMEOUT, self.started.wait()).await {
+            Ok(()) if !self.start_cancelled.load(Ordering::Acquire) => return Ok(()),
+            Ok(()) => "the node is shutting down".to_owned(),
+            Err(_) => format!("the node still waits for {}", self.stats.waits_for().join(", ")),
+        };
+        Err(ErrorCode::Unavailable.with(reason))
+    }
+}
+
+impl Handler for Admin {
+    async fn authorize(&self, hello: &Hello, key: &[u8]) -> RpcResult<Hello> {
+        self.peers.authorize(hello, key).await
+    }
+
+    fn adopt(&self, hello: Hello, stream: Stream) {
+        self.peers.adopt(hello, stream);
+    }
+
+    fn members(&self) -> MemberList {
+        self.peers.member_list()
+    }
+
+    async fn admit(&self, candidate: Candidate) -> RpcResult<Admission> {
+        join::admit(self, candidate).await
+    }
+
+    async fn call(&self, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+        api::dispatch(self, kind, body).await
+    }
+}
+
+/// Finds the member that an operator means by a name, a number or an id. `describe` returns those three for a member.
+///
+/// # Errors
+/// No member matches, or the text is the name of one member and the number or id of another.
+pub fn find_member<'a, M>(
+    text: &str,
+    members: impl IntoIterator<Item = &'a M>,
+    describe: impl Fn(&'a M) -> (&'a str, u32, Option<NodeId>),
+) -> RpcResult<&'a M> {
+    let mut found = members.into_iter().filter(|member| {
+        let (name, number, id) = describe(member);
+        text == name || text.parse() == Ok(number) || id.is_some_and(|id| text.parse().ok() == Some(id))
+    });
+    match (found.next(), found.next()) {
+        (Some(member), None) => Ok(member),
+        (None, _) => Err(ErrorCode::NotFound.with(format!(
+            "no member has the name, number or id {text:?}: `hamster status` lists the members"
+        ))),
+        (Some(_), Some(_)) => Err(ErrorCode::InvalidRequest
+            .with(format!("{text:?} matches two members: give the id that `hamster status` shows"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_is_found_by_name_number_or_id_unless_that_is_ambiguous() {
+        let members = [("a", 1), ("3", 2), ("c", 3)];
+        let find = |text: &str| {
+            let found = find_member(text, &members, |&(name, number)| {
+                (name, number, Some(NodeId([number as u8; 16])))
+            });
+            found.map(|member| member.1).map_err(|error| error.code())
+        };
+        assert_eq!(["a", "2", "c", &NodeId([3; 16]).to_string()].map(find), [Ok(1), Ok(2), Ok(3), Ok(3)]);
+        assert_eq!(find("3"), Err(ErrorCode::InvalidRequest));
+        assert_eq!(["d", "4", ""].map(find), [Err(ErrorCode::NotFound); 3]);
+    }
+}

@@ -3,38 +3,37 @@
 use std::path::PathBuf;
 
 use super::{Out, say};
-use crate::admin::status::{Member, Status};
-use crate::cluster::{Kind, client};
+use crate::admin::status::{Member, MemberRole, MemberState, Status};
+use crate::admin::{api, client, find_member};
 use crate::config;
 use crate::error::{Error, Result};
-use crate::jobs::redundancy::{Dependents, DependentsCall};
+use crate::jobs::redundancy::Dependents;
 
 /// The flags of `can-stop`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// The data directory of a running node, which is asked
+    /// Data directory of a running node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// The name or id of the node to stop [default: the one that is asked]
+    /// Name, number or id of the node to stop [default: the node of --data-dir]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 }
 
 /// Prints the answer. Exit codes: 0 yes, 1 no, others if nobody could be asked.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let status: Status = client::call(&flags.data_dir, Kind::Status, &(), Kind::StatusReply)
+    let status = client::call::<api::GetStatus>(&flags.data_dir, &api::StatusRequest::default())
         .map_err(|error| Error::refused(error.to_string()))?;
-    let is_meant = |member: &&Member| match &flags.node {
-        Some(node) => [&member.name, &member.node_id].contains(&node),
-        None => member.number == status.number,
-    };
-    let node = status.members.iter().find(is_meant);
-    let node =
-        node.ok_or_else(|| Error::usage("no member has this name or id: `hamster status` shows them"))?;
-    let call = DependentsCall { node: node.number };
-    let scan = || client::call(&flags.data_dir, Kind::Dependents, &call, Kind::DependentsReply);
+    let own = status.members.iter().find(|member| member.number == status.number);
+    let text = flags.node.as_ref().or(own.map(|member| &member.node_id)).map_or("", String::as_str);
+    let node = find_member(text, &status.members, |member| {
+        (&member.name, member.number, member.node_id.parse().ok())
+    })
+    .map_err(|error| Error::usage(error.message))?;
+    let call = api::DependentsRequest { node: node.number };
+    let scan = || client::call::<api::FindDependents>(&flags.data_dir, &call);
     match objection(&status, node).or_else(|| data_objection(scan(), node)) {
-        None => say(out, format_args!("YES: the others can do without {}", node.name)),
+        None => say(out, format_args!("YES: {} can be stopped safely", node.name)),
         Some(why) => {
             say(out, format_args!("NO: {why}"))?;
             Err(Error::No)
@@ -45,11 +44,12 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
 /// Why the others can't do without a node now.
 fn objection(status: &Status, node: &Member) -> Option<String> {
     let others = || status.members.iter().filter(|member| member.number != node.number);
-    if others().all(|member| member.state == "joining") {
+    if others().all(|member| member.state() == MemberState::Joining) {
         return Some("it is the only node".to_owned());
     }
     // The scan counts on neither a member that is out nor one that has never served.
-    for member in others().filter(|member| !["out", "joining"].contains(&&member.state[..])) {
+    for member in others().filter(|member| !matches!(member.state(), MemberState::Out | MemberState::Joining))
+    {
         match answer(status, member) {
             None => return Some(format!("{} is down", member.name)),
             Some(status) if !status.waits_for.is_empty() => {
@@ -62,13 +62,13 @@ fn objection(status: &Status, node: &Member) -> Option<String> {
             Some(_) => {}
         }
     }
-    let votes = |member: &&Member| ["leader", "voter"].contains(&&member.role[..]);
+    let votes = |member: &&Member| member.role() != MemberRole::Learner;
     // A voter that is out keeps its seat.
     let serves = |member: &&Member| answer(status, member).is_some_and(|status| status.waits_for.is_empty());
     let all = status.members.iter().filter(votes).count();
     let left = others().filter(votes).filter(serves).count();
     if 2 * left <= all {
-        return Some(format!("{left} of {all} voters would be left, which is no majority"));
+        return Some(format!("{left} of {all} voters would be left, which is not a quorum"));
     }
     None
 }
@@ -97,7 +97,7 @@ mod tests {
         let member = |number| Member {
             number,
             name: format!("n{number}"),
-            role: if number == 1 { "leader" } else { "voter" }.to_owned(),
+            role: if number == 1 { MemberRole::Leader } else { MemberRole::Voter }.into(),
             status: (number > 1).then(Box::default),
             ..Member::default()
         };
@@ -113,20 +113,20 @@ mod tests {
         assert_eq!(objection_to(&cluster(3), 1), "");
         assert_eq!(objection_to(&cluster(3), 3), "");
         assert_eq!(objection_to(&cluster(1), 1), "it is the only node");
-        assert_eq!(objection_to(&cluster(2), 2), "1 of 2 voters would be left, which is no majority");
+        assert_eq!(objection_to(&cluster(2), 2), "1 of 2 voters would be left, which is not a quorum");
 
         let mut status = cluster(3);
         status.members[2].status = None;
         assert_eq!(objection_to(&status, 1), "n3 is down");
         assert_eq!(objection_to(&status, 3), "", "it is down already");
 
-        status.members[2].state = "out".to_owned();
-        assert_eq!(objection_to(&status, 1), "1 of 3 voters would be left, which is no majority");
-        status.members[2].role = "learner".to_owned();
-        assert_eq!(objection_to(&status, 1), "1 of 2 voters would be left, which is no majority");
+        status.members[2].state = MemberState::Out.into();
+        assert_eq!(objection_to(&status, 1), "1 of 3 voters would be left, which is not a quorum");
+        status.members[2].role = MemberRole::Learner.into();
+        assert_eq!(objection_to(&status, 1), "1 of 2 voters would be left, which is not a quorum");
 
         let mut status = cluster(4);
-        status.members[3] = Member { number: 4, state: "joining".to_owned(), ..Member::default() };
+        status.members[3] = Member { number: 4, state: MemberState::Joining.into(), ..Member::default() };
         assert_eq!(objection_to(&status, 1), "", "a node that has never served");
 
         let mut status = cluster(3);

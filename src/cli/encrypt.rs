@@ -3,29 +3,27 @@
 use std::path::PathBuf;
 
 use super::{Out, say};
-use crate::admin::status::Encryption;
-use crate::cluster::{EncryptionCall, Kind, client};
+use crate::admin::{api, client};
 use crate::config;
 use crate::error::Result;
 
 /// The flags of `encrypt`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// The data directory of a running node
+    /// Data directory of a running node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
 }
 
 /// Asks the node to begin, and prints how the cluster encrypts.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let call = EncryptionCall { rotate: false };
-    let now: Encryption =
-        client::call(&flags.data_dir, Kind::ChangeEncryption, &call, Kind::EncryptionReply)?;
+    let call = api::EncryptionRequest { rotate: false };
+    let now = client::call::<api::ChangeEncryption>(&flags.data_dir, &call)?;
     say(
         out,
         format_args!(
             "the cluster encrypts new objects with the master key {}: without that key they are lost, so keep a copy",
-            now.master
+            now.master_key
         ),
     )
 }

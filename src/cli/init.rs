@@ -12,16 +12,16 @@ use crate::identity::{self, NodeRecord};
 /// The flags of `init`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// The data directory to create
+    /// Data directory to create
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// The address of the cluster port
+    /// Address of the cluster port, for traffic between nodes
     #[arg(long, value_name = "IP:PORT", default_value_t = config::LISTEN_ADDRESS, value_parser = parse_address)]
     listen: SocketAddr,
-    /// The host name or address that other nodes dial, if it is not that of --listen
+    /// Host name or address that other nodes connect to [default: --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
     advertise: Option<String>,
-    /// The cluster's name, for people
+    /// Display name of the cluster
     #[arg(long, value_name = "NAME", default_value = "hamster")]
     cluster: String,
     #[command(flatten)]
@@ -31,17 +31,17 @@ pub struct Flags {
 /// The flags that describe a new node.
 #[derive(clap::Args, Default, PartialEq, Eq)]
 pub struct Labels {
-    /// The new node's name, for people [default: the machine's name]
-    #[arg(long, value_name = "NAME")]
+    /// Name of the node, unique in the cluster [default: the host name]
+    #[arg(long, value_name = "NAME", help_heading = "New node")]
     node: Option<String>,
-    /// The machine that it is on; copies are spread over machines [default: the machine's name]
-    #[arg(long, value_name = "NAME")]
+    /// Machine of the node; shards are spread across machines [default: the host name]
+    #[arg(long, value_name = "NAME", help_heading = "New node")]
     host: Option<String>,
-    /// The zone of the machine; copies are spread over zones first [default: default]
-    #[arg(long, value_name = "NAME")]
+    /// Zone of the node, such as a rack; shards are spread across zones first [default: default]
+    #[arg(long, value_name = "NAME", help_heading = "New node")]
     zone: Option<String>,
-    /// The capacity of the node, such as 10TiB [default: the size of the file system]
-    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the file system's size]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes, help_heading = "New node")]
     capacity: Option<u64>,
 }
 

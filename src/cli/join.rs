@@ -3,8 +3,6 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use engine::ids::NodeId;
-
 use super::init::Labels;
 use super::{Out, say};
 use crate::cluster::joining;
@@ -17,11 +15,11 @@ use crate::identity::Token;
 /// The sources of a join token.
 #[derive(clap::Args)]
 pub struct TokenFlags {
-    /// Join a cluster with the token that `hamster token` printed at a member [default: $HAMSTER_TOKEN]
-    #[arg(long, value_name = "TOKEN")]
+    /// Token that `hamster token` printed at a member [env: HAMSTER_TOKEN]
+    #[arg(long, value_name = "TOKEN", help_heading = "Joining")]
     token: Option<String>,
-    /// Read the token from a file, which keeps it out of the process list [default: $HAMSTER_TOKEN_FILE]
-    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    /// Read the token from a file, which keeps it out of the process list [env: HAMSTER_TOKEN_FILE]
+    #[arg(long, value_name = "FILE", conflicts_with = "token", help_heading = "Joining")]
     token_file: Option<PathBuf>,
 }
 
@@ -39,40 +37,47 @@ impl TokenFlags {
     }
 }
 
+/// The flags that `join` and `serve` use to join a cluster.
+#[derive(clap::Args)]
+pub struct JoinFlags {
+    #[command(flatten)]
+    pub token: TokenFlags,
+    /// Name, number or id of a permanently lost member that the new node replaces
+    #[arg(long, value_name = "NODE", help_heading = "Joining")]
+    pub replaces: Option<String>,
+    /// With --replaces: go ahead even if objects will be lost
+    #[arg(long, requires = "replaces", help_heading = "Joining")]
+    pub force: bool,
+}
+
 /// The flags of `join`.
 #[derive(clap::Args)]
 pub struct Flags {
-    #[command(flatten)]
-    token: TokenFlags,
-    /// The data directory to create
+    /// Data directory to create
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// The address of the cluster port
+    /// Address of the cluster port, for traffic between nodes
     #[arg(long, value_name = "IP:PORT", default_value_t = config::LISTEN_ADDRESS, value_parser = parse_address)]
     listen: SocketAddr,
-    /// The host name or address that other nodes dial, if it is not that of --listen
+    /// Host name or address that other nodes connect to [default: --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
     advertise: Option<String>,
     #[command(flatten)]
+    join: JoinFlags,
+    #[command(flatten)]
     labels: Labels,
-    /// The id of a member that is gone for good and whose place the node takes
-    #[arg(long, value_name = "ID")]
-    replaces: Option<NodeId>,
-    /// With --replaces: replace the member even if objects are lost with it
-    #[arg(long, requires = "replaces")]
-    force: bool,
 }
 
 /// Joins and prints what to do next.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let record = flags.labels.record(flags.listen, flags.advertise.as_deref())?;
     // Before taking the lock, which would create the directory.
-    let token = flags.token.read()?.ok_or_else(|| {
+    let token = flags.join.token.read()?.ok_or_else(|| {
         Error::usage("join needs a token: give --token or --token-file, or set HAMSTER_TOKEN")
     })?;
     Token::read(&token)?;
     let data = DataDir::lock(&flags.data_dir)?;
-    let record = joining::join(&data, &token, &record, flags.replaces, flags.force)?;
+    let record = joining::join(&data, &token, &record, flags.join.replaces.as_deref(), flags.join.force)?;
     say(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
     say(
         out,

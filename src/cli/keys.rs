@@ -4,26 +4,26 @@ use std::path::PathBuf;
 
 use crate::config::master_keys::KeySource;
 
-/// See the fields.
+/// The sources of the current master key and of the next one.
 #[derive(clap::Args)]
 pub struct KeyFlags {
-    /// The master key with which the cluster encrypts: 32 bytes, as they are, in hexadecimal or in base64
-    #[arg(long, value_name = "FILE", group = "master")]
+    /// File with the master key: 32 bytes, raw, in hexadecimal or in base64
+    #[arg(long, value_name = "FILE", group = "master", help_heading = "Encryption")]
     master_key_file: Option<PathBuf>,
-    /// A shell command that prints the master key
-    #[arg(long, value_name = "COMMAND", group = "master")]
+    /// Shell command that prints the master key
+    #[arg(long, value_name = "COMMAND", group = "master", help_heading = "Encryption")]
     master_key_command: Option<String>,
-    /// A file with a passphrase, from which the master key is derived
-    #[arg(long, value_name = "FILE", group = "master")]
+    /// File with a passphrase to derive the master key from
+    #[arg(long, value_name = "FILE", group = "master", help_heading = "Encryption")]
     master_passphrase_file: Option<PathBuf>,
-    /// The next master key, for `hamster rotate-key`
-    #[arg(long, value_name = "FILE", group = "next", requires = "master")]
+    /// File with the next master key, for `hamster rotate-key`
+    #[arg(long, value_name = "FILE", group = "next", requires = "master", help_heading = "Encryption")]
     new_master_key_file: Option<PathBuf>,
-    /// A shell command that prints the next master key
-    #[arg(long, value_name = "COMMAND", group = "next", requires = "master")]
+    /// Shell command that prints the next master key
+    #[arg(long, value_name = "COMMAND", group = "next", requires = "master", help_heading = "Encryption")]
     new_master_key_command: Option<String>,
-    /// A file with the passphrase of the next master key
-    #[arg(long, value_name = "FILE", group = "next", requires = "master")]
+    /// File with a passphrase to derive the next master key from
+    #[arg(long, value_name = "FILE", group = "next", requires = "master", help_heading = "Encryption")]
     new_master_passphrase_file: Option<PathBuf>,
 }
 

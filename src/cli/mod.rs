@@ -16,12 +16,14 @@ mod serve;
 mod status;
 mod token;
 mod tune;
+mod verbs;
 
 use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
-use clap::{ArgMatches, Args, Command, FromArgMatches};
+use clap::{ArgMatches, Command, FromArgMatches};
+use verbs::{GROUPS, VERBS};
 
 use crate::error::{Error, Result};
 
@@ -32,112 +34,26 @@ pub type Out<'a> = &'a mut dyn Write;
 struct Verb {
     name: &'static str,
     group: &'static str,
-    about: &'static str,
+    /// One line for the list of verbs.
+    summary: &'static str,
+    /// The text of `hamster help VERB` above the flags, wrapped at 100 columns.
+    description: &'static str,
+    /// Command lines shown below the flags.
+    examples: &'static [&'static str],
     flags: fn(Command) -> Command,
     run: fn(&ArgMatches, Out<'_>) -> Result<()>,
 }
 
 impl Verb {
     fn command(&self) -> Command {
-        environment::with_variables((self.flags)(Command::new(self.name).about(self.about)))
+        let examples: String = self.examples.iter().map(|example| format!("\n  {example}")).collect();
+        environment::with_variables((self.flags)(Command::new(self.name)))
+            .about(format!("{}.\n\n{}", self.summary, self.description))
+            .long_about(None)
+            .after_help(format!("Examples:{examples}"))
+            .next_line_help(true)
     }
 }
-
-const GROUPS: [&str; 4] = ["run", "operate", "security", "other"];
-
-const VERBS: [Verb; 13] = [
-    Verb {
-        name: "init",
-        group: "run",
-        about: "Found a one-node cluster in a data directory",
-        flags: init::Flags::augment_args,
-        run: |matches, out| init::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "token",
-        group: "run",
-        about: "Make a token with which another node can join",
-        flags: token::Flags::augment_args,
-        run: |matches, out| token::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "join",
-        group: "run",
-        about: "Make a new node a member of a cluster",
-        flags: join::Flags::augment_args,
-        run: |matches, out| join::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "serve",
-        group: "run",
-        about: "Serve a data directory until SIGTERM",
-        flags: serve::ServeFlags::augment_args,
-        run: |matches, out| serve::run(flags(matches)?, out),
-    },
-    Verb {
-        name: "quickstart",
-        group: "run",
-        about: "Found, make a credential and a bucket, serve, and print what to try",
-        flags: quickstart::Flags::augment_args,
-        run: |matches, out| quickstart::run(flags(matches)?, out),
-    },
-    Verb {
-        name: "status",
-        group: "operate",
-        about: "Show members and what each core does",
-        flags: status::Flags::augment_args,
-        run: |matches, out| status::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "can-stop",
-        group: "operate",
-        about: "Say whether the others can do without a node now",
-        flags: can_stop::Flags::augment_args,
-        run: |matches, out| can_stop::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "metrics",
-        group: "operate",
-        about: "Print a running node's metrics in the Prometheus text format",
-        flags: metrics::Flags::augment_args,
-        run: |matches, out| metrics::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "tune",
-        group: "operate",
-        about: "Show or change settings of a running node",
-        flags: tune::Flags::augment_args,
-        run: |matches, out| tune::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "encrypt",
-        group: "security",
-        about: "Encrypt every new object from now on",
-        flags: encrypt::Flags::augment_args,
-        run: |matches, out| encrypt::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "rotate-key",
-        group: "security",
-        about: "Replace the master key with which the cluster encrypts",
-        flags: rotate_key::Flags::augment_args,
-        run: |matches, out| rotate_key::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "version",
-        group: "other",
-        about: "Print the version",
-        flags: |command| command,
-        run: version,
-    },
-    Verb {
-        name: "help",
-        group: "other",
-        about: "Print this help, or a verb's",
-        flags: |command| command.arg(clap::Arg::new("verb").help("The verb to explain")),
-        run: help,
-    },
-];
 
 /// Runs the verb that the arguments (without the program's name) ask for.
 pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
@@ -183,10 +99,10 @@ fn overview() -> String {
     for group in GROUPS {
         text.push_str(&format!("\n{group}\n"));
         for verb in VERBS.iter().filter(|verb| verb.group == group) {
-            text.push_str(&format!("  {:<12}{}\n", verb.name, verb.about));
+            text.push_str(&format!("  {:<12}{}\n", verb.name, verb.summary));
         }
     }
-    text.push_str("\n`hamster help VERB` shows a verb's flags. To begin: `hamster quickstart`.\n");
+    text.push_str("\nRun `hamster help VERB` for a verb's flags and examples. To try Hamster, run `hamster quickstart`.\n");
     text
 }
 
@@ -213,7 +129,7 @@ fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
         Some(name) => {
             let verb = verb(name)?;
             let mut command = verb.command().bin_name(format!("hamster {}", verb.name));
-            say(out, format_args!("{}", command.render_long_help().to_string().trim_end()))
+            say(out, format_args!("{}", command.render_help().to_string().trim_end()))
         }
     }
 }
@@ -258,6 +174,21 @@ mod tests {
     fn the_table_makes_a_valid_command_and_every_verb_has_a_known_group() {
         command().debug_assert();
         assert!(VERBS.iter().all(|verb| GROUPS.contains(&verb.group)));
+    }
+
+    #[test]
+    fn every_verb_has_a_description_and_examples_that_parse() {
+        for verb in &VERBS {
+            let mut out = Vec::new();
+            run(vec!["help".into(), verb.name.into()], &mut out).unwrap();
+            let text = String::from_utf8(out).unwrap();
+            assert!(text.starts_with(verb.summary) && text.contains(verb.description), "{text}");
+            assert!(!verb.description.is_empty() && !verb.examples.is_empty(), "{}", verb.name);
+            for example in verb.examples {
+                let matches = command().try_get_matches_from(example.split(' ')).expect(example);
+                assert_eq!(matches.subcommand_name(), Some(verb.name));
+            }
+        }
     }
 
     #[test]

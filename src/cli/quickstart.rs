@@ -3,10 +3,11 @@
 //! A second run keeps the credential and the data.
 
 use std::io::Write;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use super::environment::environment;
 use super::{Out, init, serve};
+use crate::cluster::client::dialled;
 use crate::config;
 use crate::config::credentials::{self, Credentials};
 use crate::data_dir::{Addresses, DataDir};
@@ -18,7 +19,7 @@ use crate::node::{self, startup};
 #[derive(clap::Args)]
 #[group(id = "quickstart")]
 pub struct Flags {
-    /// Create this bucket unless it exists; may be repeated
+    /// Create this bucket unless it exists; repeatable
     #[arg(long, value_name = "NAME", default_value = "first-bucket", value_parser = parse_bucket)]
     bucket: Vec<String>,
     #[command(flatten)]
@@ -43,17 +44,23 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         let record = init::Labels::default().record(listen, config.advertise.as_deref())?;
         identity::init(&data, &NodeRecord { cluster_name: "hamster".to_owned(), ..record })?;
     }
-    let credentials = match credentials::from_environment(environment)? {
+    let given = credentials::from_environment(environment)?;
+    let is_given = given.is_some();
+    let credentials = match given {
         Some(credentials) => credentials,
         None => credentials::quickstart(data.path())?,
     };
-    let (shown, region) = (credentials.clone(), config.settings.region.clone());
+    // The output of a container often goes to a log, so a secret that the operator knows already is not printed.
+    let (shown, region) = ((!is_given).then(|| credentials.clone()), config.settings.region.clone());
     let (encrypted, bucket) = (config.tls.is_some(), buckets.first().cloned().unwrap_or_default());
     let ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
             // The one place that shows the secret, to the person who asked for it.
-            let _ =
-                write!(std::io::stdout(), "{}", instructions(*address, encrypted, &region, &bucket, &shown));
+            let _ = write!(
+                std::io::stdout(),
+                "{}",
+                instructions(*address, encrypted, &region, &bucket, shown.as_ref())
+            );
         }
     });
     let credentials = credentials::accepted(credentials, environment)?;
@@ -66,16 +73,25 @@ fn instructions(
     encrypted: bool,
     region: &str,
     bucket: &str,
-    credentials: &Credentials,
+    generated: Option<&Credentials>,
 ) -> String {
+    let credential = match generated {
+        Some(Credentials { access_key_id, secret_access_key }) => format!(
+            "export AWS_ACCESS_KEY_ID={access_key_id}\nexport AWS_SECRET_ACCESS_KEY={}",
+            secret_access_key.as_str()
+        ),
+        None => {
+            "# Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the root credential that you gave Hamster."
+                .to_owned()
+        }
+    };
     let scheme = if encrypted { "https" } else { "http" };
     let endpoint = dialled(address);
     format!(
         "\
 # Hamster serves S3 on {scheme}://{endpoint}. In another terminal, paste:
 
-export AWS_ACCESS_KEY_ID={id}
-export AWS_SECRET_ACCESS_KEY={secret}
+{credential}
 export AWS_ENDPOINT_URL={scheme}://{endpoint}
 export AWS_REGION={region}
 export AWS_DEFAULT_REGION={region}
@@ -87,18 +103,8 @@ aws s3 ls s3://{bucket}/
 aws s3 cp s3://{bucket}/hello.txt -
 
 # Ctrl-C stops it; the same command starts it again with the same data and credential.
-",
-        id = credentials.access_key_id,
-        secret = credentials.secret_access_key.as_str(),
+"
     )
-}
-
-/// An address that a client on this machine can dial.
-fn dialled(address: SocketAddr) -> SocketAddr {
-    if address.ip().is_unspecified() {
-        return SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port());
-    }
-    address
 }
 
 #[cfg(test)]
@@ -110,7 +116,8 @@ mod tests {
     #[test]
     fn what_is_printed_can_be_pasted_into_a_shell() {
         let credentials = Credentials::new("AKEY", Zeroizing::new("secret-secret".into())).unwrap();
-        let text = instructions("0.0.0.0:9000".parse().unwrap(), false, "us-east-1", "things", &credentials);
+        let text =
+            instructions("0.0.0.0:9000".parse().unwrap(), false, "us-east-1", "things", Some(&credentials));
         for line in [
             "export AWS_ACCESS_KEY_ID=AKEY",
             "export AWS_SECRET_ACCESS_KEY=secret-secret",

@@ -5,25 +5,23 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use engine::ids::NodeId;
 use s3::http::proxies::{Cidr, Proxies};
 use s3::service::Settings;
 
 use super::environment::environment;
 use super::init::Labels;
-use super::join::TokenFlags;
+use super::join::JoinFlags;
 use super::keys::KeyFlags;
 use super::{Out, say};
 use crate::cluster::joining::join;
 use crate::config::cpus::{self, CpuList};
-use crate::config::{
-    self, AccessLog, Config, IoMode, LogForm, TlsFiles, credentials, parse_address, parse_cores,
-};
+use crate::config::{self, Config, IoMode, TlsFiles, credentials, parse_address, parse_cores};
 use crate::data_dir::{Addresses, DataDir};
 use crate::error::{Error, Result};
 use crate::identity;
 use crate::identity::{NodeRecord, Token};
 use crate::node::{self, startup};
+use crate::telemetry::access_log::{AccessLog, LogForm};
 use crate::telemetry::event_log;
 
 /// The flags of `serve`.
@@ -32,93 +30,87 @@ pub struct ServeFlags {
     #[command(flatten)]
     serve: Flags,
     #[command(flatten)]
-    token: TokenFlags,
+    join: JoinFlags,
     #[command(flatten)]
     labels: Labels,
-    /// With --token: the id of a member that is gone for good and whose place the node takes
-    #[arg(long, value_name = "ID")]
-    replaces: Option<NodeId>,
-    /// With --replaces: replace the member even if objects are lost with it
-    #[arg(long, requires = "replaces")]
-    force: bool,
 }
 
 /// The flags of a node that runs.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// The data directory
+    /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     pub data_dir: PathBuf,
-    /// The address of the S3 port; may be repeated, as for IPv4 and IPv6
-    #[arg(long, value_name = "IP:PORT", default_values_t = [config::S3_ADDRESS], value_parser = parse_address)]
+    /// Address of the S3 port; repeat it for several, such as IPv4 and IPv6
+    #[arg(long, value_name = "IP:PORT", default_values_t = [config::S3_ADDRESS], value_parser = parse_address, help_heading = "S3")]
     s3: Vec<SocketAddr>,
-    /// Do not serve S3
-    #[arg(long, conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key"])]
+    /// Do not serve S3; the node still stores data for the cluster
+    #[arg(long, conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key"], help_heading = "S3")]
     no_s3: bool,
-    /// Answer health checks without a signature at PATH/live and PATH/ready of the S3 port
-    #[arg(long, value_name = "PATH")]
+    /// Serve unsigned health checks at PATH/live and PATH/ready on the S3 port
+    #[arg(long, value_name = "PATH", help_heading = "S3")]
     s3_health: Option<String>,
-    /// Allow an --s3-health PATH that could be in a bucket; signed requests still reach the bucket
-    #[arg(long, requires = "s3_health")]
+    /// Allow an --s3-health PATH that is a valid bucket name; signed requests still reach the bucket
+    #[arg(long, requires = "s3_health", help_heading = "S3")]
     s3_health_over_bucket: bool,
-    /// Take the client's address from proxies in this network: X-Forwarded-For, PROXY protocol; may be repeated
-    #[arg(long, value_name = "CIDR", value_parser = str::parse::<Cidr>)]
+    /// Trust X-Forwarded-For and PROXY headers from this network; repeatable
+    #[arg(long, value_name = "CIDR", value_parser = str::parse::<Cidr>, help_heading = "S3")]
     trust_proxy: Vec<Cidr>,
-    /// The address of the cluster port [default: the one recorded by init]
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    /// Address of the cluster port, for traffic between nodes [default: the address given to init or join]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address, help_heading = "Cluster")]
     pub listen: Option<SocketAddr>,
-    /// The host name or address that other nodes dial, if it is not that of --listen [default: the one recorded before]
-    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
+    /// Host name or address that other nodes connect to [default: the last one given, or --listen]
+    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port, help_heading = "Cluster")]
     advertise: Option<String>,
-    /// The address of the admin port: metrics and health checks
-    #[arg(long, value_name = "IP:PORT", default_value_t = config::ADMIN_ADDRESS, value_parser = parse_address)]
+    /// Address of the admin port, which serves metrics and health checks
+    #[arg(long, value_name = "IP:PORT", default_value_t = config::ADMIN_ADDRESS, value_parser = parse_address, help_heading = "Logs and metrics")]
     admin: SocketAddr,
-    /// The region that clients sign for
-    #[arg(long, value_name = "NAME", default_value = config::REGION)]
+    /// Region that clients sign requests for
+    #[arg(long, value_name = "NAME", default_value = config::REGION, help_heading = "S3")]
     region: String,
-    /// Accept bucket names as the first label of hosts below this domain; may be repeated
-    #[arg(long, value_name = "DOMAIN")]
+    /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
+    #[arg(long, value_name = "DOMAIN", help_heading = "S3")]
     domain: Vec<String>,
-    /// The number of cores, fixed at the first start; may exceed the number of CPUs [default: one per CPU]
-    #[arg(long, value_name = "N", value_parser = parse_cores)]
+    /// Number of worker threads; fixed at the first start [default: one per available CPU]
+    #[arg(long, value_name = "N", value_parser = parse_cores, help_heading = "Performance")]
     cores: Option<u16>,
-    /// The CPUs to run on, such as 0-3,8; core I is pinned to the I-th of them [default: all that are allowed]
-    #[arg(long, value_name = "LIST", value_parser = cpus::parse)]
+    /// CPUs to pin the worker threads to, such as 0-3,8 [default: all available CPUs]
+    #[arg(long, value_name = "LIST", value_parser = cpus::parse, help_heading = "Performance")]
     cpus: Option<CpuList>,
-    /// How the cores do their I/O
-    #[arg(long, value_name = "MODE", default_value = "auto")]
+    /// I/O backend; auto uses io_uring if the system allows it, and epoll otherwise
+    #[arg(long, value_name = "MODE", default_value = "auto", help_heading = "Performance")]
     io: IoMode,
-    /// How much this node may repair a second; `hamster tune` changes it [default: 10MiB for each core, at most 100MiB]
-    #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes)]
+    /// Repair bandwidth limit per second [default: 10MiB per core, at most 100MiB]
+    #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes, help_heading = "Performance")]
     repair_rate: Option<u64>,
-    /// The certificate chain of the S3 port (PEM); reloaded when it changes
-    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    /// Serve HTTPS with this certificate chain (PEM); reloaded when the file changes
+    #[arg(long, value_name = "FILE", requires = "tls_key", help_heading = "S3")]
     tls_cert: Option<PathBuf>,
-    /// The private key of the S3 port (PEM)
-    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    /// Private key for --tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "tls_cert", help_heading = "S3")]
     tls_key: Option<PathBuf>,
     #[command(flatten)]
     keys: KeyFlags,
-    /// Let clients send encryption keys of their own (SSE-C) over connections without TLS, as behind a proxy that has it
-    #[arg(long)]
+    /// Accept customer-provided keys (SSE-C) over plain HTTP, for use behind a TLS proxy
+    #[arg(long, help_heading = "Encryption")]
     sse_c_without_tls: bool,
-    /// The format of the event log on standard error
-    #[arg(long, value_name = "FORM", default_value = "text")]
+    /// Format of the event log, which goes to standard error
+    #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Logs and metrics")]
     log_format: event_log::Format,
-    /// The events to log: a level (error, warn, info, debug), and levels of modules, such as warn,raft=debug
-    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = event_log::parse_filter)]
+    /// Log level (error, warn, info, debug), optionally per module, such as warn,raft=debug
+    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = event_log::parse_filter, help_heading = "Logs and metrics")]
     log_filter: event_log::Filter,
-    /// The format of the access log
-    #[arg(long, value_name = "FORM", default_value = "off")]
+    /// Format of the access log, which has one line per request
+    #[arg(long, value_name = "FORMAT", default_value = "off", help_heading = "Logs and metrics")]
     access_log: LogForm,
     /// Append the access log to this file [default: standard output]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Logs and metrics")]
     access_log_file: Option<PathBuf>,
 }
 
 /// Runs the node.
 pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
-    let ServeFlags { serve, token, labels, replaces, force } = flags;
+    let ServeFlags { serve, join: JoinFlags { token, replaces, force }, labels } = flags;
     let token = match token.read() {
         // The file of a used token may be gone.
         Err(_) if identity::exists(&serve.data_dir) => None,
@@ -140,7 +132,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let joining = joining(token, &labels, &config)?;
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = joining {
-        join(&data, &token, &record, replaces, force)?;
+        join(&data, &token, &record, replaces.as_deref(), force)?;
     }
     let ready = Box::new(|addresses: &Addresses| {
         let _ = writeln!(std::io::stdout(), "{}", announcement(addresses));

@@ -12,13 +12,13 @@ use crate::{config, data_dir};
 /// The flags of `token`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// The data directory of any member
+    /// Data directory of any member
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// How long the token is valid, such as 30m; at most 720h
+    /// Lifetime of the token, such as 30m; at most 720h
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_ttl)]
     ttl: Duration,
-    /// The address at which the new node reaches this one [default: the one that other nodes dial]
+    /// Address at which the new node reaches this member [default: the member's advertised address]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
     address: Option<String>,
 }

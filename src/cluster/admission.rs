@@ -1,23 +1,22 @@
 //! How a cluster takes in a new member: the call of a node that asks to join, and its answer.
 //!
-//! Whether it becomes a member is left to [`Admit`]. Before that, all that can be checked is checked, and nothing is
+//! Whether it becomes a member is left to the node's `Handler`. Before that, all that can be checked is checked, and nothing is
 //! spent; after it, the node gets its certificate.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use engine::ids::NodeId;
 use engine::io::{timeout, unix_ms};
-use futures_lite::future::BoxedLocal;
 use jiff::SignedDuration;
 use prost::Message;
 use raft::state::record::{Member, MemberRecord};
 use rcgen::{PublicKey, PublicKeyData};
 
-use super::server::Answers;
-use super::tls::ClusterKeys;
+use super::server::{Handler, Server};
+use super::{ErrorCode, RpcResult};
 use crate::identity::{self, NodeRecord, Token};
+use crate::limits::SCAN_TIMEOUT;
 
 /// How long the cluster may take to admit a node.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,9 +35,10 @@ pub struct Join {
     /// Its request for a certificate (PKCS #10, DER).
     #[prost(bytes = "vec", tag = "3")]
     pub request: Vec<u8>,
-    /// The id of the member that it replaces; empty if it replaces none.
-    #[prost(bytes = "vec", tag = "4")]
-    pub replaces: Vec<u8>,
+    // Tag 4 is reserved: it held the id of the replaced member.
+    /// The name, number or id of the member that it replaces.
+    #[prost(string, optional, tag = "7")]
+    pub replaces: Option<String>,
     /// The time at the new node, milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub unix_ms: u64,
@@ -84,8 +84,8 @@ pub struct Candidate {
     pub token_issuer: Vec<u8>,
     /// When the token expires, milliseconds since 1970.
     pub token_expires_ms: u64,
-    /// The member that it replaces.
-    pub replaces: Option<NodeId>,
+    /// The name, number or id of the member that it replaces.
+    pub replaces: Option<String>,
     /// Replace that member even if data is lost.
     pub force: bool,
     /// What others dial.
@@ -109,36 +109,32 @@ pub struct Admission {
     pub members: Vec<Member>,
 }
 
-/// Commits a new member, or says in one line why it can't be one and what to do.
-///
-/// A candidate may ask again because it did not get the answer: the same id and key get the same number.
-pub type Admit = Rc<dyn Fn(Candidate) -> BoxedLocal<Result<Admission, String>>>;
-
-/// Answers a node that asks to join.
-///
-/// # Errors
-/// Why it can't, in one line that says what to do.
-pub async fn admit(call: &[u8], keys: &ClusterKeys, answers: &Answers) -> Result<Joined, String> {
-    let call = Join::decode(call).map_err(|_| "the call can't be read: use the same version of hamster")?;
-    let authority = keys
-        .authority
-        .as_ref()
-        .ok_or("this node lacks identity/ca.key: make the token at another member, and join there")?;
-    let token = Token::verify(&call.token, authority).map_err(|error| error.to_string())?;
-    check_time(unix_ms(), call.unix_ms, token.expires_unix_ms)?;
-    let key = identity::requested_key(&call.request).ok_or("the request for a certificate is not valid")?;
-    let candidate = candidate(call, &key, token)?;
+/// Handles an encoded [`Join`] request.
+pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcResult<Joined> {
+    let call = Join::decode(request)?;
+    let authority = server.keys.authority.as_ref().ok_or_else(|| {
+        ErrorCode::FailedPrecondition
+            .with("this node lacks identity/ca.key: make the token at another member, and join there")
+    })?;
+    let token =
+        Token::verify(&call.token, authority).map_err(|error| ErrorCode::Denied.with(error.to_string()))?;
+    check_time(unix_ms(), call.unix_ms, token.expires_unix_ms).map_err(|why| ErrorCode::Denied.with(why))?;
+    let key = identity::requested_key(&call.request)
+        .ok_or_else(|| ErrorCode::InvalidRequest.with("the certificate signing request is not valid"))?;
+    let candidate = candidate(call, &key, token).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
     let node = candidate.node;
-    let admit =
-        answers.admit.as_ref().ok_or("this node takes in no others yet: run a newer hamster there")?;
-    let scan = candidate.replaces.map_or(Duration::ZERO, |_| crate::jobs::redundancy::SCAN_TIMEOUT);
-    let admission = timeout(ADMISSION_TIMEOUT + scan, admit(candidate)).await;
-    let admission = admission.map_err(|_| "the cluster did not decide in time: ask again")??;
+    let scan = if candidate.replaces.is_some() { SCAN_TIMEOUT } else { Duration::ZERO };
+    let admission = timeout(ADMISSION_TIMEOUT + scan, server.handler.admit(candidate)).await;
+    let timed_out =
+        |_| ErrorCode::Unavailable.with("the join timed out: check `hamster status` and try again");
+    let admission = admission.map_err(timed_out)??;
     Ok(Joined {
-        certificate: authority.certify(node, &key).map_err(|error| error.to_string())?,
+        certificate: authority
+            .certify(node, &key)
+            .map_err(|error| ErrorCode::Internal.with(error.to_string()))?,
         authority: authority.certificate.clone(),
         number: admission.number.into(),
-        cluster_name: answers.record.cluster_name.clone(),
+        cluster_name: server.record.cluster_name.clone(),
         members: admission.members.into_iter().map(|member| (member.number.into(), member.record)).collect(),
         ca_key: authority.key(),
     })
@@ -170,13 +166,15 @@ fn check_time(now: u64, at_node: u64, expires: u64) -> Result<(), String> {
 fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, String> {
     let node = call.node.filter(NodeRecord::is_whole).ok_or("the node has no id or no address")?;
     node.check_labels().map_err(|error| error.to_string())?;
+    let replaces = call.replaces.as_deref().map(|text| identity::check_label("replaces", text));
+    replaces.transpose().map_err(|error| error.to_string())?;
     Ok(Candidate {
         node: node.node_id(),
         key: key.der_bytes().to_vec(),
         token_expires_ms: token.expires_unix_ms,
         token_issuer: token.issuer,
         token: token.id,
-        replaces: call.replaces.try_into().ok().map(NodeId),
+        replaces: call.replaces,
         force: call.force,
         address: node.advertised(node.listen_address()),
         name: node.node_name,

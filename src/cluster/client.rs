@@ -2,7 +2,6 @@
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,43 +11,29 @@ use engine::transport::wire::{HEAD_BYTES, Head};
 use prost::Message;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-use super::{Hello, Kind, PURPOSE_CONTROL, REPLY_BYTES_MAX, decode_reply, encode, tls};
+use super::{Hello, Kind, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, decode_reply, encode, tls};
 use crate::error::{Error, Result};
 use crate::identity::Identity;
-use crate::{data_dir, identity};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the handshake and all answers may take together.
 const ANSWERS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Calls the node that serves a data directory, at the address it noted there, and returns its reply.
-pub fn call<M: Message + Default>(
-    data_dir: &Path,
-    call: Kind,
-    message: &impl Message,
-    expected: Kind,
-) -> Result<M> {
-    let identity = identity::load(data_dir)?;
-    let address = match data_dir::addresses(data_dir)? {
-        Some(addresses) => addresses.listen,
-        None => identity.record.listen_address(),
-    };
-    call_at(&identity, address, call, message, expected)
-}
-
-/// Calls the node of this identity at an address.
+/// Sends an encoded request to the node of this identity, and returns its response, which has the message kind `expected`.
+/// `limit` is the time that the node may spend on the request.
 pub fn call_at<M: Message + Default>(
     identity: &Identity,
     address: SocketAddr,
-    call: Kind,
-    message: &impl Message,
-    expected: Kind,
+    request: &[u8],
+    expected: u16,
+    limit: Duration,
 ) -> Result<M> {
     let address = dialled(address);
     let absent = |error: io::Error| {
         Error::failed(format!("no node answers on {address} ({error}): start it with `hamster serve`"))
     };
     let broken = |error: io::Error| match error.kind() {
+        _ if RpcError::from_io(&error).is_some() => Error::failed(error.to_string()),
         // The kernel closes the port of a node that ended a moment later.
         io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => absent(error),
         _ => Error::failed(format!("the node at {address} did not answer: {error}")),
@@ -62,11 +47,9 @@ pub fn call_at<M: Message + Default>(
     let socket = dial(address).map_err(absent)?;
     let mut connection =
         Connection::new(socket, tls::client(identity)?, identity.record.node_id()).map_err(broken)?;
-    connection.ask::<Hello>(&encode(Kind::Hello, &hello), Kind::Hello).map_err(broken)?;
-    if call == Kind::Dependents {
-        connection.wait_for_scan();
-    }
-    connection.ask(&encode(call, message), expected).map_err(broken)
+    connection.ask::<Hello>(&encode(Kind::Hello, &hello), Kind::Hello as u16).map_err(broken)?;
+    connection.extend_deadline(limit);
+    connection.ask(request, expected).map_err(broken)
 }
 
 /// A socket that fails when its time is over, however slowly the other end sends.
@@ -132,13 +115,13 @@ impl Connection {
         Ok(Connection(StreamOwned::new(session, socket)))
     }
 
-    /// Extends the deadline for a call that scans all metadata.
-    pub fn wait_for_scan(&mut self) {
-        self.0.sock.until = now() + ANSWERS_TIMEOUT + crate::jobs::redundancy::SCAN_TIMEOUT;
+    /// Gives the node `limit` to handle the next request, in addition to the usual timeout.
+    pub fn extend_deadline(&mut self, limit: Duration) {
+        self.0.sock.until = now() + ANSWERS_TIMEOUT + limit;
     }
 
     /// Sends a call and returns the answer.
-    pub fn ask<M: Message + Default>(&mut self, call: &[u8], expected: Kind) -> io::Result<M> {
+    pub fn ask<M: Message + Default>(&mut self, call: &[u8], expected: u16) -> io::Result<M> {
         self.0.write_all(call)?;
         self.0.flush()?;
         let mut head = [0; HEAD_BYTES];

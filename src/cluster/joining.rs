@@ -14,6 +14,7 @@ use super::{Kind, encode, tls};
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
 use crate::identity::{Applicant, NodeRecord, Token, fingerprint};
+use crate::limits::SCAN_TIMEOUT;
 use crate::net::tls::certificates;
 
 /// How long the node that a token names may take to start: operators often start several at once.
@@ -30,7 +31,7 @@ pub fn join(
     data: &DataDir,
     text: &str,
     record: &NodeRecord,
-    replaces: Option<NodeId>,
+    replaces: Option<&str>,
     force: bool,
 ) -> Result<NodeRecord> {
     let token = Token::read(text)?;
@@ -60,15 +61,15 @@ pub fn join(
         token: text.to_owned(),
         node: Some(applicant.record.clone()),
         request: applicant.request()?,
-        replaces: replaces.map_or_else(Vec::new, |node| node.0.to_vec()),
+        replaces: replaces.map(str::to_owned),
         unix_ms: unix_ms(),
         force,
     };
     if replaces.is_some() {
-        connection.wait_for_scan();
+        connection.extend_deadline(SCAN_TIMEOUT);
     }
     let joined: Joined = connection
-        .ask(&encode(Kind::Join, &call), Kind::Joined)
+        .ask(&encode(Kind::Join, &call), Kind::Joined as u16)
         .map_err(|error| Error::failed(format!("the node on {at} did not admit this one: {error}")))?;
     let authority = certificates(joined.authority.as_bytes()).map(|all| fingerprint(&all[0]).to_vec());
     if authority.ok() != Some(token.authority) {

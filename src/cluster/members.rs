@@ -11,11 +11,14 @@ use raft::state::record::MemberRecord;
 
 use super::server::in_time;
 use super::tls::{self, ClusterKeys};
-use super::{CALL_BYTES_MAX, Hello, Kind, decode_reply, encode};
+use super::{CALL_BYTES_MAX, Hello, Kind, PURPOSE_CONTROL, REPLY_BYTES_MAX, decode_reply, encode};
 use crate::identity::NodeRecord;
 
 /// How long a member may take to answer the hello.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time limit of a control call to another member, including the connection.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long an address of a host name may take to connect, if the name has further addresses.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -85,7 +88,7 @@ impl Members {
             }
             stream.write_all(&encode(Kind::Hello, &Hello { purpose, witness, ..self.hello.clone() })).await?;
             let (kind, body) = wire::receive(&mut stream, CALL_BYTES_MAX).await?;
-            let hello: Hello = decode_reply(kind, &body, Kind::Hello)?;
+            let hello: Hello = decode_reply(kind, &body, Kind::Hello as u16)?;
             // Where TLS is simulated, only the hello tells.
             if hello.node != node.0 {
                 return Err(io::Error::other(format!("another node than {node} is at {address}")));
@@ -93,5 +96,24 @@ impl Members {
             Ok((stream, hello))
         };
         in_time(CONNECT_TIMEOUT, connect).await
+    }
+
+    /// Sends an encoded request to a member over a new control connection, and returns the response of kind `expected`.
+    ///
+    /// # Errors
+    /// Those of the connection, the member's error response, or a timeout after `CALL_TIMEOUT`.
+    pub async fn call<M: prost::Message + Default>(
+        &self,
+        member: &MemberRecord,
+        request: &[u8],
+        expected: u16,
+    ) -> io::Result<M> {
+        let call = async {
+            let (mut stream, _) = self.connect(&member.address, member, PURPOSE_CONTROL, None).await?;
+            stream.write_all(request).await?;
+            let (kind, body) = wire::receive(&mut stream, REPLY_BYTES_MAX).await?;
+            decode_reply(kind, &body, expected)
+        };
+        in_time(CALL_TIMEOUT, call).await
     }
 }

@@ -1,9 +1,9 @@
-//! The cluster port: [messages](engine::transport::wire) over mutual TLS 1.3, whose bodies are protobuf messages.
+//! The cluster port: protobuf [messages](engine::transport::wire) over mutual TLS 1.3.
 //!
-//! A member's connection begins with a hello that names the cluster, the node and the connection's purpose. Control calls
-//! are answered one after the other; what follows on connections for other purposes is left to those who use them.
+//! A member's connection begins with a [`Hello`] that names the cluster, the node and the connection's purpose. A control
+//! connection then carries one call at a time. Other connections become links, which [`peer_pool`] takes over.
 //!
-//! A node that is no member yet has no certificate. All it can do is to ask for one, once per connection ([`admission`]).
+//! A node that is not a member has no certificate. It can only ask to join, once per connection ([`admission`]).
 
 pub mod admission;
 pub mod client;
@@ -11,50 +11,42 @@ pub mod joining;
 pub mod members;
 pub mod peer_pool;
 mod roster;
+mod rpc_error;
 pub mod server;
 pub mod tls;
 
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 
 use engine::transport::wire::{self, Fault};
+use raft::state::record::MemberRecord;
+pub use rpc_error::{ErrorCode, RpcError, RpcResult};
+use tls::ClusterKeys;
+
+use crate::identity::NodeRecord;
 
 /// The longest body of a call.
 pub const CALL_BYTES_MAX: usize = 64 * 1024;
 /// The longest body of a reply: the metrics of 256 cores take about 3 MiB.
 pub const REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// What a message holds. Numbers are frozen.
+/// The message kinds that this module handles itself. Admin operations use the other numbers. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum Kind {
     /// [`Hello`], first from the client, then from the server.
     Hello = 1,
-    /// A refusal: [`Refusal`].
-    Refusal = 2,
-    /// Asks for the node's status: [`StatusCall`].
-    Status = 3,
-    /// [`crate::admin::status::Status`].
-    StatusReply = 4,
-    /// Asks for the node's metrics: an empty body.
-    Metrics = 5,
-    /// [`MetricsReply`].
-    MetricsReply = 6,
-    /// Asks for membership: [`admission::Join`].
+    /// [`RpcError`], instead of any response.
+    Error = 2,
+    /// Requests membership: [`admission::Join`].
     Join = 7,
     /// [`admission::Joined`].
     Joined = 8,
-    /// Changes settings of the node: [`Tuning`].
-    Tune = 9,
-    /// [`Tuning`], as it is now.
-    Tuned = 10,
-    /// Begins to encrypt, or to change the master key: [`EncryptionCall`].
-    ChangeEncryption = 11,
-    /// [`crate::admin::status::Encryption`].
-    EncryptionReply = 12,
-    /// Asks which blobs depend on a node: [`crate::jobs::redundancy::DependentsCall`].
-    Dependents = 13,
-    /// [`crate::jobs::redundancy::Dependents`].
-    DependentsReply = 14,
+    /// Requests the list of members: an empty body.
+    ListMembers = 15,
+    /// [`MemberList`].
+    MemberList = 16,
 }
 
 /// The first message of a connection. Field numbers are frozen.
@@ -96,44 +88,54 @@ pub const PURPOSE_RAFT: u32 = 2;
 /// The purpose of connections that carry the bytes of objects.
 pub const PURPOSE_BYTES: u32 = 3;
 
-/// Asks for a node's status. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct StatusCall {
-    /// Without what the other members say of themselves.
-    #[prost(bool, tag = "1")]
-    pub alone: bool,
-}
-
-/// Asks for a change of how the cluster encrypts. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct EncryptionCall {
-    /// The cluster encrypts already, and is to go on with the next master key.
-    #[prost(bool, tag = "1")]
-    pub rotate: bool,
-}
-
-/// Settings that change while a node runs. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Tuning {
-    /// How many bytes a second it may repair.
-    #[prost(uint64, optional, tag = "1")]
-    pub repair_rate: Option<u64>,
-}
-
-/// Why a call was not answered.
+/// The current members as one node knows them. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Refusal {
-    /// One line.
-    #[prost(string, tag = "1")]
-    pub message: String,
+pub struct MemberList {
+    /// The members by number.
+    #[prost(btree_map = "uint32, message", tag = "1")]
+    pub members: BTreeMap<u32, MemberRecord>,
 }
 
-/// The metrics in the Prometheus text format.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct MetricsReply {
-    /// The text.
-    #[prost(string, tag = "1")]
-    pub text: String,
+/// The identity that this node presents to other members.
+pub struct LocalNode {
+    /// What the cluster port reports about the node.
+    pub record: NodeRecord,
+    /// What the cluster port speaks TLS with.
+    pub cluster_tls: Arc<ClusterKeys>,
+    /// The key in the node's certificate.
+    pub public_key: Vec<u8>,
+    /// The fingerprints of the credentials that the S3 port accepts, the root credential first.
+    pub credentials: Vec<u64>,
+}
+
+#[cfg(sim)]
+impl LocalNode {
+    /// The cluster port of a simulated member, whose connections are not encrypted: any keys will do.
+    ///
+    /// # Panics
+    /// If no keys can be made.
+    pub fn simulated(number: u16) -> LocalNode {
+        let record = NodeRecord {
+            cluster: vec![1; 16],
+            node: u128::from(number).to_be_bytes().to_vec(),
+            cluster_name: "simulated".to_owned(),
+            node_name: format!("node-{number}"),
+            listen: "10.0.0.1:7946".to_owned(),
+            host: format!("host-{number}"),
+            zone: "zone".to_owned(),
+            capacity_bytes: 1 << 40,
+            number: number.into(),
+            ..NodeRecord::default()
+        };
+        let minted = crate::identity::mint(record.clone());
+        let keys = minted.and_then(|(identity, _)| ClusterKeys::new(identity));
+        LocalNode {
+            record,
+            cluster_tls: keys.expect("keys"),
+            public_key: Vec::new(),
+            credentials: Vec::new(),
+        }
+    }
 }
 
 /// Encodes a message.
@@ -141,16 +143,16 @@ pub fn encode<M: prost::Message>(kind: Kind, message: &M) -> Vec<u8> {
     wire::encode(kind as u16, |out| message.encode_raw(out))
 }
 
-/// Decodes the answer to a call.
+/// Decodes a response, which should have the message kind `expected`.
 ///
 /// # Errors
-/// A refusal, with its line as the message, or a [`Fault`].
-pub fn decode_reply<M: prost::Message + Default>(kind: u16, body: &[u8], expected: Kind) -> io::Result<M> {
-    if kind == Kind::Refusal as u16 {
-        let refusal = <Refusal as prost::Message>::decode(body).map_err(|_| Fault::Body)?;
-        return Err(io::Error::other(refusal.message));
+/// The peer's [`RpcError`], or a [`Fault`].
+pub fn decode_reply<M: prost::Message + Default>(kind: u16, body: &[u8], expected: u16) -> io::Result<M> {
+    if kind == Kind::Error as u16 {
+        let error = <RpcError as prost::Message>::decode(body).map_err(|_| Fault::Body)?;
+        return Err(io::Error::other(error));
     }
-    if kind != expected as u16 {
+    if kind != expected {
         return Err(Fault::Kind(kind).into());
     }
     Ok(M::decode(body).map_err(|_| Fault::Body)?)

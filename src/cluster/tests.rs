@@ -2,26 +2,23 @@ use std::cell::RefCell;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use engine::ids::NodeId;
 use engine::io::{Listener, Stream, block_on, spawn, spawn_thread};
+use prost::Message;
 use raft::state::record::{Member, MemberRecord};
 
-use super::admission::{Admission, Admit, Candidate, Join};
+use super::admission::{Admission, Candidate, Join};
 use super::client::call_at;
 use super::joining::join;
 use super::members::Members;
-use super::server::{Answers, Attend, serve_cluster};
+use super::server::{Handler, Server};
 use super::tls::{ClusterKeys, joining_client};
 use super::*;
-use crate::admin::status::Status;
 use crate::data_dir::DataDir;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::identity::{self, Identity, NodeRecord, Token};
-use crate::telemetry::metrics::{Board, CoreStats};
 
 fn new_node(name: &str) -> NodeRecord {
     NodeRecord {
@@ -43,29 +40,14 @@ fn found(name: &str) -> (tempfile::TempDir, Identity) {
 
 /// Serves the node of a data directory while `client` runs on another thread.
 fn with_server<T: Send + 'static>(served: &Path, client: impl FnOnce(SocketAddr) -> T + Send + 'static) -> T {
-    let board = Board::new(1);
-    board.publish(0, CoreStats { bytes_in: 77, ..CoreStats::default() });
     let identity = identity::load(served).unwrap();
     let record = identity.record.clone();
     let keys = ClusterKeys::new(identity).unwrap();
     block_on(async move {
-        let answers = Answers {
-            record,
-            board,
-            admit: Some(register()),
-            attend: Some(echo()),
-            authorize: Rc::new(|hello, _| {
-                let refusal = Err("another member has that number".to_owned());
-                Box::pin(std::future::ready(if hello.number == 77 { refusal } else { Ok(Hello::default()) }))
-            }),
-            repair_rate: Arc::new(100.into()),
-            survey: None,
-            encrypt: None,
-            dependents: None,
-        };
+        let server = Server { record, cores: 1, keys, handler: FakeNode::default() };
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
-        drop(spawn(serve_cluster(listener, keys, Rc::new(answers))));
+        drop(spawn(server.run(listener)));
         let (done, result) = flume::bounded(1);
         let _thread = spawn_thread("client", move || drop(done.send(client(address)))).unwrap();
         result.recv_async().await.unwrap()
@@ -73,40 +55,25 @@ fn with_server<T: Send + 'static>(served: &Path, client: impl FnOnce(SocketAddr)
     .unwrap()
 }
 
-/// Admits nodes as a cluster does: each name once, and each token once. The first answer to a node named `unlucky` is lost.
-fn register() -> Admit {
-    let members = RefCell::new(Vec::<Candidate>::new());
-    Rc::new(move |candidate| {
-        let mut members = members.borrow_mut();
-        let known =
-            members.iter().position(|other| (other.node, &other.key) == (candidate.node, &candidate.key));
-        let number = match known {
-            Some(at) => Ok(at),
-            None if members.iter().any(|other| other.name == candidate.name) => {
-                Err(format!("the name {} is taken: give another --node", candidate.name))
-            }
-            None if members.iter().any(|other| other.token == candidate.token) => {
-                Err("another node used the token: make one for each".to_owned())
-            }
-            None => {
-                members.push(candidate);
-                let is_lost = members.last().is_some_and(|node| node.name == "unlucky");
-                if is_lost { Err("no leader: ask again".to_owned()) } else { Ok(members.len() - 1) }
-            }
-        };
-        let record =
-            |member: &Candidate| MemberRecord { address: member.address.clone(), ..MemberRecord::default() };
-        let addresses =
-            (2..).zip(members.iter().map(record)).map(|(number, record)| Member { number, record }).collect();
-        let admission = number.map(|at| Admission { number: at as u16 + 2, members: addresses });
-        Box::pin(std::future::ready(admission))
-    })
+/// The message kind of the only operation of [`FakeNode`], which returns its request.
+const ECHO: u16 = 100;
+
+#[derive(Default)]
+struct FakeNode {
+    members: RefCell<Vec<Candidate>>,
 }
 
-/// Sends each member its own id, and then what it sends.
-fn echo() -> Attend {
-    Rc::new(|hello, mut stream| {
-        let mut bytes = hello.node.clone();
+impl Handler for FakeNode {
+    async fn authorize(&self, hello: &Hello, _key: &[u8]) -> RpcResult<Hello> {
+        match hello.number {
+            77 => Err(ErrorCode::Denied.with("another member has that number")),
+            _ => Ok(Hello::default()),
+        }
+    }
+
+    /// Sends the member its own id, and then echoes its bytes.
+    fn adopt(&self, hello: Hello, mut stream: Stream) {
+        let mut bytes = hello.node;
         spawn(async move {
             while stream.write_all(&bytes).await.is_ok() {
                 bytes.resize(16, 0);
@@ -114,7 +81,51 @@ fn echo() -> Attend {
                 bytes.truncate(count);
             }
         });
-    })
+    }
+
+    fn members(&self) -> MemberList {
+        MemberList::default()
+    }
+
+    /// Admits each name once and each token once. The first response to a node named `unlucky` is an error.
+    async fn admit(&self, candidate: Candidate) -> RpcResult<Admission> {
+        let mut members = self.members.borrow_mut();
+        let known =
+            members.iter().position(|other| (other.node, &other.key) == (candidate.node, &candidate.key));
+        let at = match known {
+            Some(at) => at,
+            None if members.iter().any(|other| other.name == candidate.name) => {
+                let message = format!("the name {} is taken: give another --node", candidate.name);
+                return Err(ErrorCode::FailedPrecondition.with(message));
+            }
+            None if members.iter().any(|other| other.token == candidate.token) => {
+                return Err(ErrorCode::Denied.with("another node used the token"));
+            }
+            None => {
+                members.push(candidate);
+                if members.last().is_some_and(|node| node.name == "unlucky") {
+                    return Err(ErrorCode::Unavailable.with("no leader"));
+                }
+                members.len() - 1
+            }
+        };
+        let record =
+            |member: &Candidate| MemberRecord { address: member.address.clone(), ..MemberRecord::default() };
+        let members = (2..).zip(members.iter().map(record)).map(|(number, record)| Member { number, record });
+        Ok(Admission { number: at as u16 + 2, members: members.collect() })
+    }
+
+    async fn call(&self, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+        match kind {
+            ECHO => Ok(wire::encode(ECHO + 1, |out| out.extend(body))),
+            _ => Err(ErrorCode::InvalidRequest.with("no such operation")),
+        }
+    }
+}
+
+fn call(caller: &Identity, address: SocketAddr, kind: u16) -> Result<String> {
+    let request = wire::encode(kind, |out| "text".to_owned().encode_raw(out));
+    call_at(caller, address, &request, kind + 1, Duration::ZERO)
 }
 
 /// A token of this node's cluster, to be used at `address`.
@@ -135,26 +146,11 @@ fn refused<T>(result: Result<T>, words: &[&str]) {
 }
 
 #[test]
-fn status_and_metrics_travel_over_mutual_tls() {
+fn a_call_returns_its_response_or_the_nodes_own_error() {
     let (dir, founder) = found("c");
-    let (status, metrics): (Result<Status>, Result<MetricsReply>) = with_server(dir.path(), move |address| {
-        let status = call_at(&founder, address, Kind::Status, &(), Kind::StatusReply);
-        (status, call_at(&founder, address, Kind::Metrics, &(), Kind::MetricsReply))
-    });
-    assert_eq!(status.unwrap().cluster_name, "c");
-    assert!(metrics.unwrap().text.contains("hamster_received_bytes_total{core=\"0\"} 77"));
-}
-
-#[test]
-fn a_setting_changes_only_when_one_is_given() {
-    let (dir, founder) = found("c");
-    let rates = with_server(dir.path(), move |address| {
-        [None, Some(7), None].map(|repair_rate| {
-            let call = Tuning { repair_rate };
-            call_at::<Tuning>(&founder, address, Kind::Tune, &call, Kind::Tuned).unwrap().repair_rate
-        })
-    });
-    assert_eq!(rates, [Some(100), Some(7), Some(7)]);
+    let results =
+        with_server(dir.path(), move |address| [ECHO, 200].map(|kind| call(&founder, address, kind)));
+    assert_eq!(results, [Ok("text".to_owned()), Err(Error::failed("no such operation"))]);
 }
 
 #[test]
@@ -162,7 +158,7 @@ fn a_node_of_another_cluster_is_refused_in_the_handshake() {
     let (dir, served) = found("one");
     let (_other_dir, mut stranger) = found("two");
     with_server(dir.path(), move |address| {
-        let ask = |who: &Identity| call_at::<Status>(who, address, Kind::Status, &(), Kind::StatusReply);
+        let ask = |who: &Identity| call(who, address, ECHO);
         refused(ask(&stranger), &["certificate"]);
         // It trusts the served cluster and knows its ids, but has no certificate from it.
         stranger.ca_certificate.clone_from(&served.ca_certificate);
@@ -175,7 +171,7 @@ fn a_node_of_another_cluster_is_refused_in_the_handshake() {
 fn a_hello_of_another_cluster_is_refused_by_name() {
     let (dir, mut mistaken) = found("one");
     mistaken.record.cluster = vec![9; 16];
-    let ask = move |address| call_at::<Status>(&mistaken, address, Kind::Status, &(), Kind::StatusReply);
+    let ask = move |address| call(&mistaken, address, ECHO);
     refused(with_server(dir.path(), ask), &["belongs to the cluster"]);
 }
 

@@ -99,8 +99,7 @@ pub fn name(node: NodeId) -> io::Result<ServerName<'static>> {
 
 /// Whether the other end of a connection is a member of the cluster.
 pub fn is_member(stream: &Stream) -> bool {
-    // TLS is not simulated.
-    cfg!(sim) || stream.peer_certificate().is_some()
+    stream.peer_certificate().is_some()
 }
 
 /// Whether the other end of a connection is this node, by the certificate that it has.
@@ -109,7 +108,7 @@ pub fn is_node(stream: &Stream, node: NodeId) -> bool {
         let certificate = ParsedCertificate::try_from(certificate).ok()?;
         verify_server_name(&certificate, &name(node).ok()?).ok()
     };
-    cfg!(sim) || stream.peer_certificate().and_then(named).is_some()
+    stream.peer_certificate().and_then(named).is_some()
 }
 
 /// The public key in the certificate of the other end; empty if it shows no Ed25519 key.

@@ -15,6 +15,7 @@ use s3::service::health::HealthPath;
 
 use crate::data_dir::CORES_MAX;
 use crate::error::{Error, Result};
+use crate::telemetry::access_log::{AccessLog, LogForm};
 use crate::telemetry::event_log;
 
 /// The S3 port unless `--s3` says otherwise.
@@ -104,26 +105,6 @@ pub struct TlsFiles {
     pub certificate: PathBuf,
     /// The private key.
     pub key: PathBuf,
-}
-
-/// The form of an access log line.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum LogForm {
-    /// A line of words.
-    Text,
-    /// A JSON object.
-    Json,
-    /// No access log.
-    Off,
-}
-
-/// Where the access log goes, and how.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AccessLog {
-    /// The form of a line.
-    pub form: LogForm,
-    /// The file that lines are appended to; `None` is standard output.
-    pub file: Option<PathBuf>,
 }
 
 /// Parses `IP:PORT` or `localhost:PORT`.

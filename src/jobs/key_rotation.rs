@@ -1,23 +1,21 @@
-//! Beginning to encrypt, and changing the master key: what `hamster encrypt` and `hamster rotate-key` ask a node for.
+//! The key rotation job: rewraps every data key with the new master key, then retires the old master key.
 //!
 //! A rotation is a state of the cluster. While there is one, the node that leads the group reads all records again and again,
 //! and replaces the keys of blobs that the old master key encrypts. Apply lets no new ones in, and a blob that exists when a
 //! walk begins is seen by it. So once a walk has found none, nothing needs the old key.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::crypto::KeyRing;
 use engine::io::{self, Semaphore, sleep, spawn};
 use raft::Metadata;
-use raft::state::command::{ChangeEncryption, ChangeKeys, Kind, NewKey, Outcome};
+use raft::state::command::{ChangeEncryption, ChangeKeys, Kind, NewKey};
 use raft::state::key::{self, RowKey};
 use raft::state::record::{BlobRecord, EncryptionRecord};
 
 use super::repair::name_of;
-use crate::cluster::peer_pool::Neighbours;
 use crate::config::master_keys::shown;
 use crate::telemetry::metrics::{Board, KeyStats};
 
@@ -34,81 +32,13 @@ pub struct KeyKeeper {
     pub metadata: Metadata,
     /// The master keys of this node.
     pub keys: Arc<KeyRing>,
-    /// The other members.
-    pub neighbours: Rc<Neighbours>,
     /// Where it says how far it is.
     pub board: Arc<Board>,
 }
 
 impl KeyKeeper {
-    /// Begins to encrypt or, with `rotate`, begins with the next master key. Does nothing if that has been done. Returns how the
-    /// cluster encrypts from now on.
-    ///
-    /// # Errors
-    /// A line that says what is in the way.
-    pub async fn change(&self, rotate: bool) -> Result<EncryptionRecord, String> {
-        let unknown = |error: raft::Error| format!("{error}: try again");
-        self.metadata.catch_up().await.map_err(unknown)?;
-        let from = self.metadata.encryption();
-        let held: Vec<u64> = self.keys.fingerprints().collect();
-        let (master, needed) = match (rotate, from, held.as_slice()) {
-            (false, Some(record), _) => return Ok(record),
-            (true, Some(record @ EncryptionRecord { retiring: Some(_), .. }), _) => return Ok(record),
-            (true, None, _) => {
-                return Err("the cluster does not encrypt: run `hamster encrypt` first".to_owned());
-            }
-            (false, None, [master, ..]) => (*master, vec![*master]),
-            (true, Some(record), [_, next]) if record.master == *next => return Ok(record),
-            (true, Some(record), [_, next]) => (*next, vec![record.master, *next]),
-            (false, None, []) => {
-                return Err("this node has no master key: start every node with --master-key-file".to_owned());
-            }
-            (true, Some(_), _) => {
-                return Err("this node has no next master key: start every node with --new-master-key-file"
-                    .to_owned());
-            }
-        };
-        self.check_members(&needed).await?;
-        let to = EncryptionRecord { master, retiring: from.map(|record| record.master) };
-        match self.metadata.commit(Kind::ChangeEncryption(ChangeEncryption { from, to })).await {
-            Ok(Outcome::Done) => Ok(to),
-            Ok(_) => {
-                Err("somebody else has changed how the cluster encrypts: see `hamster status`".to_owned())
-            }
-            Err(error) => Err(unknown(error)),
-        }
-    }
-
-    /// Checks that every member has these keys: one without them could not take part.
-    async fn check_members(&self, needed: &[u64]) -> Result<(), String> {
-        if let Some(lacking) = needed.iter().find(|key| self.keys.get(**key).is_none()) {
-            return Err(format!("this node does not have the master key {}", shown(*lacking)));
-        }
-        let number = u32::from(self.neighbours.number());
-        for member in self
-            .neighbours
-            .survey(true)
-            .await
-            .iter()
-            .filter(|member| member.number != number && member.state != "joining")
-        {
-            let Some(status) = &member.status else {
-                return Err(format!("{} does not answer: every member has to show its keys", member.name));
-            };
-            let lacks = |key: &&u64| !status.master_keys.contains(&shown(**key));
-            if let Some(lacking) = needed.iter().find(lacks) {
-                return Err(format!(
-                    "{} does not have the master key {}: start it with the same keys as this node",
-                    member.name,
-                    shown(*lacking)
-                ));
-            }
-        }
-        Ok(())
-    }
-
     /// Replaces keys whenever a rotation wants it and this node leads the group, for as long as the node lives.
-    pub async fn run(self: Rc<Self>, group: raft::Node) {
+    pub async fn run(self, group: raft::Node) {
         let held: Vec<u64> = self.keys.fingerprints().collect();
         let (mut told, mut left, mut rotating) = (None, 0, None);
         loop {
@@ -156,7 +86,7 @@ impl KeyKeeper {
     }
 
     /// Replaces all keys of blobs that the old master key encrypts. Returns how many there were.
-    async fn replace(self: &Rc<Self>, old: u64, master: u64) -> raft::Result<u64> {
+    async fn replace(&self, old: u64, master: u64) -> raft::Result<u64> {
         self.metadata.catch_up().await?;
         let (turns, mut found) = (Semaphore::new(AT_ONCE), 0);
         self.metadata

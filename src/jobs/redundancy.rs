@@ -4,30 +4,19 @@
 //! scan trusts the records: it does not read shards.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
-use std::time::Duration;
 
 use engine::io::{self, timeout};
 use engine::shard::Fleet;
-use futures_lite::future::BoxedLocal;
 use raft::Metadata;
 use raft::state::key::{self, RowKey};
-use raft::state::record::{BlobRecord, Bytes16, Member, MemberState};
+use raft::state::record::{BlobRecord, Member, MemberState};
 
 use super::repair::name_of;
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::limits::SCAN_TIMEOUT;
 
-/// The time limit of a scan.
-pub const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of objects that an answer names.
 const MAX_EXAMPLES: usize = 3;
-
-/// Asks which blobs depend on a node. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct DependentsCall {
-    /// The node's number.
-    #[prost(uint32, tag = "1")]
-    pub node: u32,
-}
 
 /// The blobs that have a shard on a node, and fewer than k on the other nodes that are up. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -49,53 +38,11 @@ impl std::fmt::Display for Dependents {
     }
 }
 
-/// Answers a [`DependentsCall`].
-pub type Scanner = Rc<dyn Fn(u32) -> BoxedLocal<Result<Dependents, String>>>;
-
-/// The scanner of this node.
-pub fn scanner(metadata: Metadata, fleet: Fleet) -> Scanner {
-    Rc::new(move |node| {
-        let (metadata, fleet) = (metadata.clone(), fleet.clone());
-        Box::pin(async move { dependents(&metadata, &fleet, node).await })
-    })
-}
-
-/// Refuses to replace a member that still answers; or one that holds shards which the others can't rebuild, unless the operator
-/// gave `--force`.
-///
-/// # Errors
-/// One line that states what would be lost, or why that is unknown.
-pub async fn check_replacement(
-    metadata: &Metadata,
-    fleet: &Fleet,
-    replaces: Option<Bytes16>,
-    force: bool,
-) -> Result<(), String> {
-    let Some(id) = replaces else { return Ok(()) };
-    metadata.catch_up().await.map_err(|error| format!("cannot check --replaces: {error}; try again"))?;
-    let members = metadata.members();
-    let is_replaced =
-        |member: &&Member| member.record.node_id == id && member.record.state() != MemberState::Removed;
-    // Apply refuses an unknown id, and recognizes a repeated join.
-    let Some(member) = members.iter().find(is_replaced) else { return Ok(()) };
-    let name = &member.record.name;
-    if fleet.is_reachable(member.number) {
-        return Err(format!("the node {name} still answers: stop it before it is replaced"));
-    }
-    let risk = match dependents(metadata, fleet, member.number.into()).await {
-        Ok(lost) if lost.blobs == 0 => return Ok(()),
-        Ok(lost) => format!("replacing {name} loses {lost}"),
-        Err(why) => format!("replacing {name} may lose data ({why})"),
-    };
-    if force {
-        tracing::warn!("{risk}; continuing because of --force");
-        return Ok(());
-    }
-    Err(format!("{risk}: start the nodes that are down and wait for repair, or accept the loss with --force"))
-}
-
-async fn dependents(metadata: &Metadata, fleet: &Fleet, node: u32) -> Result<Dependents, String> {
-    let failed = |error: raft::Error| format!("the metadata scan failed: {error}");
+/// Scans all metadata for the blobs that cannot be read without the member with this number.
+pub async fn dependents(metadata: &Metadata, fleet: &Fleet, node: u32) -> RpcResult<Dependents> {
+    let unavailable =
+        |cause: String| ErrorCode::Unavailable.with(format!("the metadata scan failed: {cause}"));
+    let failed = |error: raft::Error| unavailable(error.to_string());
     let others_up = || -> BTreeSet<u32> {
         // A node that is out may be deleting shards that repair has rebuilt elsewhere.
         let is_up = |member: &&Member| {
@@ -125,9 +72,9 @@ async fn dependents(metadata: &Metadata, fleet: &Fleet, node: u32) -> Result<Dep
         io::yield_if_needed().await;
     });
     let scanned = timeout(SCAN_TIMEOUT, scan).await;
-    scanned.map_err(|_| format!("the metadata scan took more than {SCAN_TIMEOUT:?}"))?.map_err(failed)?;
+    scanned.map_err(|_| unavailable(format!("it took more than {SCAN_TIMEOUT:?}")))?.map_err(failed)?;
     if !up.is_subset(&others_up()) {
-        return Err("a node went down during the metadata scan".to_owned());
+        return Err(unavailable("a node went down meanwhile".to_owned()));
     }
     Ok(found)
 }

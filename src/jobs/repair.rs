@@ -31,6 +31,7 @@ use raft::state::record::{BlobRecord, Member, MemberState};
 use s3::request::encryption::Opener;
 
 use super::orphan_gc::Doubts;
+use crate::telemetry::metrics::{Amount, RepairCounts};
 
 /// The least pause between two looks at all records.
 const PAUSE: Duration = Duration::from_secs(if cfg!(sim) { 5 } else { 10 });
@@ -57,35 +58,6 @@ pub struct Repairer {
     pub pace: Pace,
     /// What was found and done.
     pub counts: Rc<Cell<RepairCounts>>,
-}
-
-/// Some blobs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amount {
-    /// Their number.
-    pub blobs: u64,
-    /// Their bytes, as clients sent them.
-    pub bytes: u64,
-}
-
-impl Amount {
-    fn add(&mut self, blob: &BlobRecord) {
-        self.blobs += 1;
-        self.bytes += blob.size;
-    }
-}
-
-/// What repair has found and done on one core.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct RepairCounts {
-    /// Blobs of this core's partitions that could lose another shard at the last look, but had fewer than they should.
-    pub reduced: Amount,
-    /// Those that could not lose another one.
-    pub critical: Amount,
-    /// Blobs whose repair falls to this core and that wait for it.
-    pub waiting: Amount,
-    /// Blobs that were repaired since the start.
-    pub repaired: Amount,
 }
 
 /// What is wrong with a blob.

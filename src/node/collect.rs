@@ -16,10 +16,9 @@ use s3::service::counters::Class;
 use s3::service::{Finished, Service};
 
 use crate::cluster::peer_pool::Neighbours;
-use crate::jobs::repair::RepairCounts;
 use crate::node::Shared;
 use crate::telemetry::access_log::{Entry, Logger};
-use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, System};
+use crate::telemetry::metrics::{CoreStats, Latency, RepairCounts, RequestCount, System};
 
 /// The sources of a core's numbers.
 pub struct Sources {

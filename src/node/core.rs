@@ -15,26 +15,27 @@ use engine::io::{self, DiskFault, Listener, sleep, spawn, timeout};
 use engine::segment::{Config, Files};
 use engine::shard::{ByteStore, Fleet, Home};
 use futures_lite::future;
-use raft::state::command::{CreateBucket, Join, JoinRefusal, Kind, Outcome};
-use raft::state::record::{Bytes16, MemberRecord, ReleasedBlob};
+use raft::state::command::{CreateBucket, Kind, Outcome};
+use raft::state::record::ReleasedBlob;
 use raft::{Metadata, NodeSeed, RESTORE_ADVICE};
 use s3::service::{Service, ServiceConfig};
 use s3::{Inbox, Spread};
 
 use super::collect;
 use super::health::HealthCheck;
-use super::latch::Latch;
+use crate::admin::Admin;
 use crate::admin::http::serve_admin;
-use crate::admin::status::Encryption;
-use crate::cluster::admission::{Admission, Candidate};
 use crate::cluster::peer_pool::Neighbours;
-use crate::cluster::server::{Answers, serve_cluster};
+use crate::cluster::server::Server;
 use crate::data_dir::{FOUNDING_MARK, LOG_FOLDER, METADATA_FOLDER};
 use crate::error::Error;
+use crate::fatal;
 use crate::jobs::key_rotation::KeyKeeper;
 use crate::jobs::orphan_gc::Sweeper;
-use crate::jobs::repair::{RepairCounts, Repairer};
-use crate::node::{InnerPorts, Shared, end};
+use crate::jobs::repair::Repairer;
+use crate::latch::Latch;
+use crate::node::Shared;
+use crate::telemetry::metrics::RepairCounts;
 
 /// How long requests in progress may take to finish once the node is told to stop.
 pub const DRAIN_LIMIT: Duration = Duration::from_secs(20);
@@ -46,8 +47,6 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of whether the disk is known to hang, which ends the closing at once.
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a call to a node that is starting waits for the start.
-const START_WAIT: Duration = Duration::from_secs(8);
 /// Interval between reports of the core's counters.
 const REPORT_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 1 });
 
@@ -60,7 +59,7 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
     let config = Config { sizes: shared.plan.sizes, ..Config::new(&shared.disk, core) };
     let home = match Home::open(config).await {
         Ok(home) => home,
-        Err(error) => end(&Error::refused(format!("the segments can't be opened: {error}"))),
+        Err(error) => fatal::exit(&Error::refused(format!("the segments can't be opened: {error}"))),
     };
     let store = home.segments().clone();
     collect::damage(core, &store);
@@ -86,7 +85,7 @@ pub async fn run(core: usize, shared: Arc<Shared>) {
     if let Some((seed, opener)) = parts.group {
         match take_part(seed, &shared, &metadata, &neighbours).await {
             Ok(node) => group = Some(node),
-            Err(error) => end(&Error::refused(format!("the metadata can't be opened: {error}"))),
+            Err(error) => fatal::exit(&Error::refused(format!("the metadata can't be opened: {error}"))),
         }
         drop(opener);
     }
@@ -142,13 +141,13 @@ async fn close(shared: &Shared, bytes: &ByteStore, group: Option<raft::Node>) {
         if let Some(group) = group
             && let Err(error) = group.stop().await
         {
-            end(&Error::failed(format!("the metadata did not close: {error}")));
+            fatal::exit(&Error::failed(format!("the metadata did not close: {error}")));
         }
     };
     let (mut closed, deadline) = (pin!(closed), io::now() + CLOSE_TIMEOUT);
     while timeout(CLOSE_CHECK_INTERVAL, &mut closed).await.is_err() {
         if io::now() > deadline || shared.disk.fault() == Some(DiskFault::Hung) {
-            end(&Error::failed(
+            fatal::exit(&Error::failed(
                 "cannot close the data directory, because the disk does not respond: check dmesg",
             ));
         }
@@ -196,44 +195,20 @@ async fn take_part(
 ) -> raft::Result<raft::Node> {
     let starting = seed.open(no_blobs(shared), neighbours.peers()).await?;
     neighbours.answer_with(starting.answers());
-    let InnerPorts { record, cluster_tls, .. } = &shared.plan.inner;
-    let (attending, surveying, knowing) = (neighbours.clone(), neighbours.clone(), neighbours.clone());
-    let keeper = Rc::new(KeyKeeper {
+    let plan = &shared.plan;
+    let admin = Admin {
+        record: plan.inner.record.clone(),
+        stats: plan.board.clone(),
         metadata: metadata.clone(),
-        keys: shared.plan.keys.clone(),
-        neighbours: neighbours.clone(),
-        board: shared.plan.board.clone(),
-    });
-    let (encrypting, ready) = (keeper.clone(), shared.clone());
-    let (admitting, fleet, started) = (metadata.clone(), neighbours.fleet.clone(), shared.clone());
-    let answers = Answers {
-        record: record.clone(),
-        board: shared.plan.board.clone(),
-        admit: Some(Rc::new(move |candidate| {
-            let (metadata, fleet, started) = (admitting.clone(), fleet.clone(), started.clone());
-            Box::pin(async move {
-                has_started(&started).await?;
-                admit(metadata, fleet, candidate).await
-            })
-        })),
-        attend: Some(Rc::new(move |hello, stream| attending.adopt(hello, stream))),
-        authorize: Rc::new(move |hello, key| Box::pin(knowing.clone().authorize(hello, key))),
+        peers: neighbours.clone(),
+        keys: plan.keys.clone(),
         repair_rate: shared.repair_rate.clone(),
-        survey: Some(Rc::new(move |ask| {
-            let neighbours = surveying.clone();
-            Box::pin(async move { neighbours.survey(ask).await })
-        })),
-        dependents: Some(crate::jobs::redundancy::scanner(metadata.clone(), neighbours.fleet.clone())),
-        encrypt: Some(Rc::new(move |rotate| {
-            let (keeper, ready) = (encrypting.clone(), ready.clone());
-            Box::pin(async move {
-                has_started(&ready).await?;
-                keeper.change(rotate).await.map(|record| Encryption::of(record, 0))
-            })
-        })),
+        started: shared.group_started.clone(),
+        start_cancelled: shared.start_cancelled.clone(),
     };
-    let listener = bind("the cluster", shared.plan.addresses.listen);
-    spawn(serve_cluster(listener, cluster_tls.clone(), Rc::new(answers)));
+    let (record, keys) = (plan.inner.record.clone(), plan.inner.cluster_tls.clone());
+    let server = Server { record, cores: plan.board.cores(), keys, handler: admin };
+    spawn(server.run(bind("the cluster", plan.addresses.listen)));
     let node = starting.node();
     node.serve_reads(metadata);
     let mut health = HealthCheck::new(shared.clone(), node.clone(), metadata.clone(), neighbours.clone());
@@ -253,19 +228,10 @@ async fn take_part(
     neighbours.set_started();
     health.check().await;
     spawn(async move { health.run::<()>().await });
-    spawn(keeper.run(node.clone()));
+    let rotation =
+        KeyKeeper { metadata: metadata.clone(), keys: plan.keys.clone(), board: plan.board.clone() };
+    spawn(rotation.run(node.clone()));
     Ok(node)
-}
-
-/// Waits until the node can commit commands.
-async fn has_started(shared: &Shared) -> Result<(), String> {
-    match timeout(START_WAIT, shared.group_started.wait()).await {
-        Ok(()) if shared.start_cancelled.load(Ordering::Acquire) => {
-            Err("the node is shutting down".to_owned())
-        }
-        Ok(()) => Ok(()),
-        Err(_) => Err(format!("the node still waits for {}", shared.plan.board.waits_for().join(", "))),
-    }
 }
 
 async fn remove_founding_mark(data_dir: &Path) -> std::io::Result<()> {
@@ -275,68 +241,6 @@ async fn remove_founding_mark(data_dir: &Path) -> std::io::Result<()> {
     }
     io::remove_file(&mark).await?;
     io::sync_dir(data_dir).await
-}
-
-/// Makes a node a member.
-async fn admit(metadata: Metadata, fleet: Fleet, candidate: Candidate) -> Result<Admission, String> {
-    let replaces = candidate.replaces.map(|node| node.0.into());
-    let member = MemberRecord {
-        node_id: candidate.node.0.into(),
-        name: candidate.name.clone(),
-        address: candidate.address,
-        public_key: candidate.key,
-        host: candidate.host,
-        zone: candidate.zone,
-        capacity_bytes: candidate.capacity_bytes,
-        ..MemberRecord::default()
-    };
-    let token_id = Bytes16::from_slice(&candidate.token).ok_or("the token has an id of another length")?;
-    let join = Join {
-        token_id,
-        expires_ms: candidate.token_expires_ms,
-        member: Some(member),
-        replaces,
-        issuer: candidate.token_issuer,
-    };
-    if replaces.is_some() {
-        // The check scans all metadata and names objects, so a used or revoked token must not get that far.
-        let preview = metadata.preview_join(join.clone()).await.map_err(|error| error.to_string())?;
-        if let Some(Outcome::JoinRefused(refusal)) = preview {
-            return Err(refused(refusal, &candidate.name));
-        }
-        crate::jobs::redundancy::check_replacement(&metadata, &fleet, replaces, candidate.force).await?;
-    }
-    let outcome = metadata.commit(Kind::Join(join)).await;
-    let number = match outcome.map_err(|error| error.to_string())? {
-        Outcome::Joined { number } => number,
-        Outcome::JoinRefused(refusal) => return Err(refused(refusal, &candidate.name)),
-        other => return Err(format!("the cluster answered {other:?}")),
-    };
-    Ok(Admission { number, members: metadata.members().to_vec() })
-}
-
-fn refused(refusal: JoinRefusal, name: &str) -> String {
-    match refusal {
-        JoinRefusal::TokenUsed => {
-            "another node has joined with this token: make one with `hamster token`".to_owned()
-        }
-        JoinRefusal::TokenExpired => "the token has expired: make another with `hamster token`".to_owned(),
-        JoinRefusal::IssuerRemoved => {
-            "the node that made this token is not a member: make another with `hamster token` at a member"
-                .to_owned()
-        }
-        JoinRefusal::IdTaken => {
-            "a member with another key has this node's id: join with a new data directory".to_owned()
-        }
-        JoinRefusal::NameTaken => format!("another member is called {name}: give this node another --node"),
-        JoinRefusal::Removed => {
-            "this node was removed from the cluster: join with a new data directory".to_owned()
-        }
-        JoinRefusal::ReplacesNobody => {
-            "no member has the id that --replaces names: `hamster status` shows them".to_owned()
-        }
-        JoinRefusal::Full => "the cluster has had as many members as there are numbers".to_owned(),
-    }
 }
 
 /// Refuses to found the group of a node whose cores hold blobs: its log and metadata store are gone, and the sweep
@@ -359,7 +263,7 @@ async fn no_blobs(shared: &Shared) -> raft::Result<()> {
 fn bind(what: &str, address: SocketAddr) -> Listener {
     match Listener::bind(address) {
         Ok(listener) => listener,
-        Err(error) => end(&Error::refused(format!("cannot listen on {address} for {what}: {error}"))),
+        Err(error) => fatal::exit(&Error::refused(format!("cannot listen on {address} for {what}: {error}"))),
     }
 }
 
@@ -420,8 +324,8 @@ async fn make_bucket(metadata: &Metadata, name: String, shutdown: &Latch) {
                     return;
                 }
             }
-            Ok(other) => end(&Error::failed(format!("the first bucket can't be made: {other:?}"))),
-            Err(error) => end(&Error::failed(format!("the first bucket can't be made: {error}"))),
+            Ok(other) => fatal::exit(&Error::failed(format!("the first bucket can't be made: {other:?}"))),
+            Err(error) => fatal::exit(&Error::failed(format!("the first bucket can't be made: {error}"))),
         }
     }
 }

@@ -4,7 +4,6 @@ pub(crate) mod checks;
 mod collect;
 pub mod core;
 mod health;
-pub mod latch;
 mod signals;
 pub(crate) mod startup;
 
@@ -15,7 +14,6 @@ use engine::crypto::KeyRing;
 use engine::io::{DiskSpace, run_executors};
 use engine::segment::Sizes;
 use engine::shard;
-use latch::{Latch, Opener};
 use raft::state::kv::{FjallKv, Kv};
 use raft::state::record::{MemberRecord, SigningRecord};
 use raft::{GroupConfig, MetadataSeed, NodeSeed, OnFatal};
@@ -23,13 +21,15 @@ use s3::auth::sigv4::keys::Credentials;
 use s3::{Inbox, Spread};
 use startup::Startup;
 
+use crate::cluster::LocalNode;
 use crate::cluster::peer_pool::Handover;
-use crate::cluster::tls::ClusterKeys;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_OF_CORE};
 use crate::data_dir::{Addresses, LOG_FOLDER, METADATA_FOLDER};
 use crate::error::{Error, Result};
+use crate::fatal;
 use crate::identity::NodeRecord;
 use crate::jobs::orphan_gc::Doubts;
+use crate::latch::{self, Latch, Opener};
 use crate::net::tls::S3Tls;
 use crate::telemetry::access_log::Logger;
 use crate::telemetry::metrics::Board;
@@ -50,7 +50,7 @@ pub struct Plan {
     /// The master keys: the current one, then the next one.
     pub keys: Arc<KeyRing>,
     /// The cluster port.
-    pub inner: InnerPorts,
+    pub inner: LocalNode,
     /// TLS of the S3 port, if it is on.
     pub s3_tls: Option<Arc<S3Tls>>,
     /// Where cores publish their counters.
@@ -67,48 +67,6 @@ pub struct Plan {
     pub unclean: bool,
     /// Called once, when the node answers on all of its ports.
     pub ready: Mutex<Option<Ready>>,
-}
-
-/// What the cluster port and the admin port need.
-pub struct InnerPorts {
-    /// What the cluster port reports about the node.
-    pub record: NodeRecord,
-    /// What the cluster port speaks TLS with.
-    pub cluster_tls: Arc<ClusterKeys>,
-    /// The key in the node's certificate.
-    pub public_key: Vec<u8>,
-    /// The fingerprints of the credentials that the S3 port accepts, the root credential first.
-    pub credentials: Vec<u64>,
-}
-
-#[cfg(sim)]
-impl InnerPorts {
-    /// The cluster port of a simulated member, whose connections are not encrypted: any keys will do.
-    ///
-    /// # Panics
-    /// If no keys can be made.
-    pub fn simulated(number: u16) -> InnerPorts {
-        let record = NodeRecord {
-            cluster: vec![1; 16],
-            node: u128::from(number).to_be_bytes().to_vec(),
-            cluster_name: "simulated".to_owned(),
-            node_name: format!("node-{number}"),
-            listen: "10.0.0.1:7946".to_owned(),
-            host: format!("host-{number}"),
-            zone: "zone".to_owned(),
-            capacity_bytes: 1 << 40,
-            number: number.into(),
-            ..NodeRecord::default()
-        };
-        let minted = crate::identity::mint(record.clone());
-        let keys = minted.and_then(|(identity, _)| ClusterKeys::new(identity));
-        InnerPorts {
-            record,
-            cluster_tls: keys.expect("keys"),
-            public_key: Vec::new(),
-            credentials: Vec::new(),
-        }
-    }
 }
 
 /// What a node says of itself to the other members.
@@ -139,7 +97,7 @@ pub struct Shared {
     /// Opens once this node's part of the Raft group has applied its log.
     pub group_started: Latch,
     /// Set before `group_started` opens if the node was told to stop first.
-    pub start_cancelled: AtomicBool,
+    pub start_cancelled: Arc<AtomicBool>,
     /// Set while this node accepts only other credentials than the cluster's.
     pub has_wrong_credential: Arc<AtomicBool>,
     /// Cores that have opened their segments, and the entries of blobs that they found.
@@ -201,7 +159,7 @@ impl Shared {
             disk,
             started_ms: engine::io::unix_ms(),
             group_started,
-            start_cancelled: AtomicBool::new(false),
+            start_cancelled: Arc::default(),
             has_wrong_credential: Arc::default(),
             opened: AtomicUsize::new(0),
             found: AtomicUsize::new(0),
@@ -245,17 +203,9 @@ impl Shared {
     }
 }
 
-/// Ends the process with one line: what is durable stays, what was not acknowledged may be lost.
-pub fn end(error: &Error) -> ! {
-    if crate::telemetry::event_log::finish(Some(error)) {
-        std::process::exit(error.exit_code().into());
-    }
-    engine::io::end_process(&format!("hamster: {error}"), error.exit_code())
-}
-
 /// Reports why the metadata can't go on, and ends the process.
 pub fn on_fatal() -> OnFatal {
-    Arc::new(|why: &str| end(&Error::failed(why)))
+    Arc::new(|why: &str| fatal::exit(&Error::failed(why)))
 }
 
 /// Runs a node until it is told to drain.

@@ -3,8 +3,8 @@
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use super::latch::{Latch, latch};
 use crate::error::{Error, Result};
+use crate::latch::{Latch, latch};
 
 /// Starts the thread that handles signals, which lives as long as the process. The latch opens at the first signal.
 pub fn watch() -> Result<Latch> {

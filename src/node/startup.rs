@@ -6,6 +6,7 @@ use engine::segment::Sizes;
 use s3::auth::sigv4::keys::{Credentials as Signers, Secret};
 
 use super::{checks, signals};
+use crate::cluster::LocalNode;
 use crate::cluster::tls::ClusterKeys;
 use crate::config::credentials::Credentials;
 use crate::config::{Config, cpus, master_keys};
@@ -13,7 +14,7 @@ use crate::data_dir::{Addresses, DataDir};
 use crate::error::Result;
 use crate::identity;
 use crate::net::tls::S3Tls;
-use crate::node::{InnerPorts, Plan, Ready};
+use crate::node::{Plan, Ready};
 use crate::telemetry::metrics::Board;
 use crate::telemetry::{access_log, event_log};
 
@@ -82,7 +83,7 @@ pub fn prepare(
         sizes: Sizes::default(),
         credentials: s3_is_on.then(|| Signers::new(credentials.into_iter().map(signer))),
         keys,
-        inner: InnerPorts { record, cluster_tls, public_key, credentials: fingerprints },
+        inner: LocalNode { record, cluster_tls, public_key, credentials: fingerprints },
         s3_tls,
         board,
         logger,

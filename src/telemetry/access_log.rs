@@ -18,9 +18,28 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::metrics::Board;
-use crate::config::{AccessLog, LogForm};
 use crate::data_dir::files;
 use crate::error::{Error, Result};
+
+/// The form of an access log line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum LogForm {
+    /// A line of words.
+    Text,
+    /// A JSON object.
+    Json,
+    /// No access log.
+    Off,
+}
+
+/// Where the access log goes, and how.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AccessLog {
+    /// The form of a line.
+    pub form: LogForm,
+    /// The file that lines are appended to; `None` is standard output.
+    pub file: Option<std::path::PathBuf>,
+}
 
 /// Maximum number of lines queued for the writer.
 const LINES_MAX: usize = 8192;

@@ -163,7 +163,7 @@ def key_rotated(cluster, node, seconds):
 
 def rotten(cluster, node, _):
     """A disk returns other bytes than were written to it. The last event, since only reads find that out."""
-    cluster.wait_for("hamster_repair_waiting_blobs", 0, 300)
+    cluster.wait_for("hamster_repair_pending_blobs", 0, 300)
     node.kill()
     for path in node.data_dir.glob("core-*/extent-*.seg"):
         with open(path, "r+b") as file:
@@ -237,7 +237,7 @@ def main():
         rates = f"{before:4.0f} operations/s before, {during:4.0f} during, {after:4.0f} after"
         print(f"{name:>15}: {rates}; the slowest ({operation}) took {slowest:.1f} s", flush=True)
     time.sleep(12)  # By now all nodes have looked at their records.
-    took = cluster.wait_for("hamster_narrow_blobs", 0, 300)
+    took = cluster.wait_for("hamster_degraded_blobs", 0, 300)
     print(f"full width after {took:.0f} s", flush=True)
     for key, content in large.items():
         assert Session(rng.choice(cluster.nodes), 60).get("large", key).body == content, key

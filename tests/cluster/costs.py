@@ -55,7 +55,7 @@ def sent(costs):
 
     def counted():
         time.sleep(PUBLISHED)
-        return [node.metric("hamster_peer_sent_bytes_total", peer=leader.name, carries=it) for it in ("raft", "bytes")]
+        return [node.metric("hamster_peer_sent_bytes_total", peer=leader.name, link=it) for it in ("raft", "data")]
 
     before = counted()
     for number in range(puts):

@@ -40,12 +40,12 @@ def test_a_token_can_come_from_a_file_that_is_deleted_later(lab, tmp_path):
     b.start()
 
 
-def ask_to_join(node, text, node_id, replaces=b""):
+def ask_to_join(node, text, node_id, replaces=""):
     """Asks for the certificate of `node_id` for a new key."""
     key = node.data_dir.with_name("stranger.key")
     request = peer.openssl("req", "-new", "-newkey", "ed25519", "-nodes", "-keyout", key, "-subj", "/CN=x", "-outform", "DER")
     record = {1: bytes(16), 2: uuid.UUID(node_id).bytes, 4: "x", 5: "127.0.0.1:1", 6: "x", 7: "x"}
-    Peer(node).call(peer.JOIN, {1: text, 2: record, 3: request, 4: replaces, 5: int(time.time() * 1000)}, peer.JOINED)
+    Peer(node).call(peer.JOIN, {1: text, 2: record, 3: request, 5: int(time.time() * 1000), **({7: replaces} if replaces else {})}, peer.JOINED)
 
 
 def test_no_token_gives_a_stranger_the_certificate_of_a_member(lab):
@@ -60,13 +60,16 @@ def test_a_used_token_learns_no_names_of_objects(lab):
     first = lab.add(serve_args=["--repair-rate", "1MiB"])
     first.fill("secret", 1, 64 << 20)
     b, c = lab.cluster(2, serve_args=["--repair-rate", "1MiB"])
-    lost = uuid.UUID(b.member(first)["node_id"]).bytes
+    lost = first.name
     first.kill()
     until(lambda: b.is_ready() and not b.member(first)["reachable"])
     b.fill("quorum", 1, 1)
     for text, reason in [(token(b), "secret0"), (c.joining[1], "joined with this token")]:
         with pytest.raises(Refused, match=reason):
             ask_to_join(b, text, str(uuid.uuid4()), lost)
+    for text, reason in [(token(b), "no member has the name"), (c.joining[1], "joined with this token")]:
+        with pytest.raises(Refused, match=reason):
+            ask_to_join(b, text, str(uuid.uuid4()), "a-typo")
 
 
 @pytest.mark.parametrize("claim", [{3: 1 << 60}, {1: 99}], ids=["acknowledged", "incarnation"])

@@ -26,7 +26,8 @@ def test_can_stop_waits_for_repair_after_growth(lab):
     assert code == 1 and "2 blobs" in said and "lab/open" in said and "lab/k0" in said, said
     until(lambda: third.verb("can-stop")[0] == 0, what="a yes for a node without shards")
     for node in lab.nodes:
-        node.verb("tune", "--repair-rate", "400MiB")
+        assert node.verb("tune") == (0, "repair-rate 1.0 MiB/s\n")
+        assert node.verb("tune", "--repair-rate", "400MiB") == (0, "repair-rate 400.0 MiB/s\n")
     until(lambda: first.verb("can-stop")[0] == 0, 180, "repair")
     first.stop()
     lab.leader()

@@ -3,6 +3,8 @@
 //! nothing uses, and paths of somebody's machine. Each detector is itself tested below on small texts, so that it
 //! is known to be able to fail.
 
+mod structure;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -11,12 +13,13 @@ const FUNCTION_LINES_MAX: usize = 80;
 /// Maximum number of lines between an `unsafe` and the SAFETY line above it.
 const SAFETY_LINES_ABOVE: usize = 8;
 /// The modules of `engine` that `raft` may use; capitalised names are the crate's root re-exports.
-const ENGINE_FOR_RAFT: [&str; 13] = [
+const ENGINE_FOR_RAFT: [&str; 14] = [
     "io",
     "ids",
     "hash",
     "placement",
-    "peer",
+    "shard",
+    "transport",
     "buf",
     "error",
     "limits",
@@ -355,7 +358,7 @@ fn machine_paths(path: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// The files that `mod` declarations in `source` name, those of `#[path]` among them; not all need exist.
+/// The files that `mod` declarations in `source` name; not all need exist.
 fn declared_files(source: &Source) -> Vec<String> {
     let (folder, file) = source.path.rsplit_once('/').unwrap_or(("", &source.path));
     let stem = file.strip_suffix(".rs").unwrap();
@@ -363,7 +366,6 @@ fn declared_files(source: &Source) -> Vec<String> {
         || matches!(folder, "tests" | "benches")
         || folder.ends_with("/benches");
     let children = if is_root { folder.to_owned() } else { format!("{folder}/{stem}") };
-    let text: Vec<&str> = source.text.lines().collect();
     let mut found = Vec::new();
     for at in words(&source.code, "mod") {
         let rest = source.code[at + 3..].trim_start();
@@ -371,13 +373,7 @@ fn declared_files(source: &Source) -> Vec<String> {
         if name.is_empty() || !rest[name.len()..].trim_start().starts_with(';') {
             continue;
         }
-        let line = line_of(&source.code, at);
-        let mut above = text[..line - 1].iter().rev().take_while(|l| l.trim_start().starts_with("#["));
-        let given = above.find_map(|l| Some(l.split_once("#[path = \"")?.1.split_once('"')?.0));
-        match given {
-            Some(path) => found.push(format!("{folder}/{path}")),
-            None => found.extend([format!("{children}/{name}.rs"), format!("{children}/{name}/mod.rs")]),
-        }
+        found.extend([format!("{children}/{name}.rs"), format!("{children}/{name}/mod.rs")]);
     }
     found
 }
@@ -409,6 +405,7 @@ fn unnamed_folders(map: &str, folders: &BTreeSet<String>) -> Vec<String> {
         let name = folder.rsplit('/').next().unwrap();
         let by_their_parent = ["tests/fuzz/corpus/", "tests/compat/sdk/"];
         folder.split('/').skip(1).any(|name| name == "tests")
+            || folder.starts_with("tests/repo/")
             || by_their_parent.iter().any(|parent| folder.starts_with(parent))
             || !words(map, &format!("{name}/")).is_empty()
     };
@@ -557,12 +554,12 @@ mod detectors {
         let tree = |extra: &str| {
             vec![
                 Source::new("engine/lib.rs", &format!("mod a;\npub mod b; {extra}")),
-                Source::new("engine/a.rs", "#[cfg(test)]\n#[path = \"a_tests.rs\"]\nmod tests;\nmod inner;"),
-                Source::new("engine/a_tests.rs", ""),
+                Source::new("engine/a.rs", "#[cfg(test)]\nmod tests;\nmod inner;"),
+                Source::new("engine/a/tests.rs", ""),
                 Source::new("engine/a/inner.rs", ""),
                 Source::new("engine/b/mod.rs", "mod inline { }"),
                 Source::new("engine/c.rs", ""),
-                Source::new("tests/repo/tidy.rs", ""),
+                Source::new("tests/cli.rs", ""),
             ]
         };
         assert_eq!(unreachable_files(&tree("")).len(), 1);

@@ -118,7 +118,7 @@ class Lab:
         node = self.node()
         until(lambda: node.first.is_ready() and not node.first.member(lost)["reachable"])
         node.first.fill("quorum", 1, 1)
-        node.joining = ["--replaces", node.first.member(lost)["node_id"]]
+        node.joining = ["--replaces", lost.name]
         node.start()
         return node
 

@@ -59,6 +59,7 @@ struct Connection {
     /// The connection is cut: each side only gets errors from now on.
     reset: bool,
     addresses: [SocketAddr; 2],
+    client_certificate: Option<CertificateDer<'static>>,
 }
 
 struct Listening {
@@ -147,6 +148,7 @@ impl World {
             closed: [false; 2],
             reset: false,
             addresses: [SocketAddr::from((address_of(here), port)), address],
+            client_certificate: None,
         };
         listening.backlog.push_back(id);
         let waker = listening.waker.take();
@@ -395,7 +397,7 @@ impl Listener {
             })
         })
         .await?;
-        Ok(Accepted(Stream { connection, side: 1, unread: Vec::new() }))
+        Ok(Accepted(Stream { connection, side: 1, unread: Vec::new(), peer_certificate: None }))
     }
 }
 
@@ -435,6 +437,7 @@ pub struct Stream {
     side: Side,
     /// Bytes that were read and put back.
     unread: Vec<u8>,
+    peer_certificate: Option<CertificateDer<'static>>,
 }
 
 impl Stream {
@@ -454,20 +457,32 @@ impl Stream {
             super::sleep(Duration::from_nanos(wait)).await;
         }
         let connection = with(|world| world.connect(address))?;
-        Ok(Stream { connection, side: 0, unread: Vec::new() })
+        Ok(Stream { connection, side: 0, unread: Vec::new(), peer_certificate: None })
     }
 
-    /// Goes on without encryption: its keys would not follow from the seed.
-    pub async fn accept_tls(self, _config: Arc<rustls::ServerConfig>) -> io::Result<Stream> {
+    /// Waits for the client's first bytes, and takes its certificate. The bytes stay unencrypted: session keys would not
+    /// follow from the seed.
+    pub async fn accept_tls(mut self, _config: Arc<rustls::ServerConfig>) -> io::Result<Stream> {
+        let mut first = [0];
+        let count = self.read(&mut first).await?;
+        self.unread(&first[..count]);
+        self.peer_certificate =
+            with(|world| world.network.connections.get(&self.connection)?.client_certificate.clone());
         Ok(self)
     }
 
-    /// Goes on without encryption, like [`Stream::accept_tls`].
+    /// Presents the client's certificate, if it has one. The server presents none.
     pub async fn connect_tls(
         self,
-        _config: Arc<rustls::ClientConfig>,
+        config: Arc<rustls::ClientConfig>,
         _name: ServerName<'static>,
     ) -> io::Result<Stream> {
+        let own = config.client_auth_cert_resolver.resolve(&[], &[rustls::SignatureScheme::ED25519]);
+        with(|world| {
+            let connection = world.network.connections.get_mut(&self.connection).ok_or_else(reset)?;
+            connection.client_certificate = own.and_then(|own| own.cert.first().cloned());
+            io::Result::Ok(())
+        })?;
         Ok(self)
     }
 
@@ -476,9 +491,9 @@ impl Stream {
         Ok(Parked(self))
     }
 
-    /// None: nobody proves who they are.
+    /// Returns the client's certificate, at the accepting end.
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
-        None
+        self.peer_certificate.as_ref()
     }
 
     /// None: there is no handshake.

@@ -9,20 +9,19 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
-use std::rc::Rc;
 use std::time::Duration;
 
 use engine::ids::NodeId;
 use engine::io::{Instant, Stream, now, sleep, spawn};
-use raft::state::record::{Member, MemberState};
+use raft::state::record::{MemberRecord, MemberState};
 use raft::{Answers, Witness};
 
-use super::{Neighbours, ask_status};
+use super::Neighbours;
 use crate::cluster::roster::{PeerId, REMOVED, Verdict};
 use crate::cluster::server::in_time;
-use crate::cluster::{Hello, PURPOSE_CONTROL, PURPOSE_RAFT};
+use crate::cluster::{ErrorCode, Hello, Kind, MemberList, PURPOSE_CONTROL, PURPOSE_RAFT, RpcResult, encode};
 use crate::error::Error;
-use crate::node::end;
+use crate::fatal;
 
 /// The deadline of a dial, with its handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,19 +64,19 @@ impl Neighbours {
         self.roster.borrow().verdict(peer)
     }
 
-    /// See [`crate::cluster::server::Authorize`].
-    pub async fn authorize(self: Rc<Self>, hello: Hello, key: Vec<u8>) -> Result<Hello, String> {
-        let peer = self.peer_id(&hello, key);
+    /// Decides whether a peer with this hello and public key is a member. Returns the fields to add to this node's hello.
+    pub async fn authorize(&self, hello: &Hello, key: &[u8]) -> RpcResult<Hello> {
+        let peer = self.peer_id(hello, key.to_vec());
         let reply = match (self.verdict(&peer), hello.purpose) {
             (Verdict::Refused(reason), _) => Err(io::Error::other(reason)),
             (Verdict::Member, PURPOSE_CONTROL) => Ok(Hello::default()),
-            (_, PURPOSE_CONTROL) => return Err(UNKNOWN.to_owned()),
-            (_, PURPOSE_RAFT) => self.accept_raft(&peer, &hello).await,
+            (_, PURPOSE_CONTROL) => return Err(ErrorCode::Denied.with(UNKNOWN)),
+            (_, PURPOSE_RAFT) => self.accept_raft(&peer, hello).await,
             _ => return self.await_raft_link(&peer, hello.process).await,
         };
         reply.map_err(|error| {
             tracing::warn!("refused a connection from node {}: \"{error}\"", peer.node);
-            error.to_string()
+            ErrorCode::Denied.with(error.to_string())
         })
     }
 
@@ -116,14 +115,16 @@ impl Neighbours {
         let connected = members.filter(|(number, record)| {
             record.state() != MemberState::Removed && self.group.link(*number).is_some()
         });
-        let calls: Vec<_> = connected
-            .map(|(number, record)| spawn(ask_status(self.connect.clone(), Member { number, record })))
-            .collect();
-        let wanted = (u32::from(peer.number), peer.node.to_string(), hex::encode(&peer.key));
+        let list_members = |(_, member): (u16, MemberRecord)| {
+            let (dialler, request) = (self.dialler(), encode(Kind::ListMembers, &()));
+            spawn(async move { dialler.call::<MemberList>(&member, &request, Kind::MemberList as u16).await })
+        };
+        let calls: Vec<_> = connected.map(list_members).collect();
+        let is_peer =
+            |record: &MemberRecord| record.node_id.to_bytes() == peer.node.0 && record.has_key(&peer.key);
         for call in calls {
-            let members = call.await.and_then(Result::ok).unwrap_or_default().members;
-            if members.into_iter().any(|member| (member.number, member.node_id, member.public_key) == wanted)
-            {
+            let list = call.await.and_then(Result::ok).unwrap_or_default();
+            if list.members.get(&peer.number.into()).is_some_and(is_peer) {
                 return true;
             }
         }
@@ -145,7 +146,7 @@ impl Neighbours {
         }
     }
 
-    async fn await_raft_link(&self, peer: &PeerId, process: u64) -> Result<Hello, String> {
+    async fn await_raft_link(&self, peer: &PeerId, process: u64) -> RpcResult<Hello> {
         let (limit, interval) = RAFT_LINK_WAIT;
         let deadline = now() + limit;
         while now() < deadline {
@@ -157,7 +158,7 @@ impl Neighbours {
             }
             sleep(interval).await;
         }
-        Err("this node has no Raft link to the caller".to_owned())
+        Err(ErrorCode::Unavailable.with("this node has no Raft link to the caller"))
     }
 
     /// Disconnects the guests that have turned out not to be members.
@@ -222,7 +223,7 @@ impl Neighbours {
     fn report_failure(&self, member: u16, address: &str, error: &io::Error) {
         let reason = error.to_string();
         if reason == REMOVED {
-            end(&Error::refused(REMOVED));
+            fatal::exit(&Error::refused(REMOVED));
         }
         let mut failures = self.handshakes.failures.borrow_mut();
         let Some((_, since)) = failures.get(&member).filter(|(last, _)| *last == reason) else {
@@ -232,7 +233,7 @@ impl Neighbours {
         };
         if reason == DUPLICATE && since.elapsed() > DUPLICATE_TIMEOUT && !self.handshakes.has_started.get() {
             drop(failures);
-            end(&Error::refused(format!(
+            fatal::exit(&Error::refused(format!(
                 "this data directory is a stale copy: member {member} reports that {DUPLICATE}. To test a backup, start it where \
                  it cannot reach the cluster"
             )));

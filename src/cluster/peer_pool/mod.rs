@@ -7,16 +7,14 @@ use std::cell::{OnceCell, RefCell};
 use std::io;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use engine::ids::NodeId;
 use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn};
 use engine::placement::layout::{Layout, LayoutNode};
 use engine::shard::{ByteStore, Fleet, serve};
 use engine::transport::link::{Channel, Message};
 use engine::transport::links::{Links, Peer, Serve};
-use engine::transport::wire;
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
 use raft::state::record::{Member, MemberRecord, MemberState};
@@ -26,18 +24,10 @@ use super::members::Members;
 use super::roster::{REMOVED, Roster, Verdict};
 use super::server::in_time;
 use super::tls::{self, ClusterKeys};
-use super::{
-    Hello, Kind, PURPOSE_BYTES, PURPOSE_CONTROL, PURPOSE_RAFT, REPLY_BYTES_MAX, StatusCall, decode_reply,
-    encode,
-};
-use crate::admin::status::{self, Status};
+use super::{Hello, LocalNode, MemberList, PURPOSE_BYTES, PURPOSE_RAFT};
 use crate::error::Error;
-use crate::jobs::orphan_gc::Doubts;
-use crate::node::{InnerPorts, end};
+use crate::fatal;
 use crate::telemetry::metrics::PeerStats;
-
-/// How long another member may take to say how it is.
-const STATUS_PATIENCE: Duration = Duration::from_secs(1);
 
 /// How long a core may take to bind a connection that another one has accepted.
 const HANDOVER_PATIENCE: Duration = Duration::from_secs(1);
@@ -90,12 +80,13 @@ pub struct Neighbours {
 }
 
 impl Neighbours {
-    /// Starts the links of a core with this byte store.
+    /// Starts the links of a core with this byte store. `gc_trigger` counts the responses that did not reach a peer, each
+    /// of which may leave an orphaned shard here.
     pub fn start(
-        ports: &InnerPorts,
+        ports: &LocalNode,
         handover: Handover,
         bytes: &ByteStore,
-        doubts: &Doubts,
+        gc_trigger: &Arc<AtomicU64>,
         process: u64,
     ) -> Rc<Neighbours> {
         let Handover { core, inboxes, inbox } = handover;
@@ -118,7 +109,7 @@ impl Neighbours {
                 spawn(answer(answers.clone(), member, channel));
             }
         };
-        let (store, unheard) = (bytes.clone(), doubts.clone());
+        let (store, unheard) = (bytes.clone(), gc_trigger.clone());
         let to_bytes = move |_, channel| {
             let (served, unheard) = (serve(store.clone(), channel), unheard.clone());
             spawn(async move {
@@ -205,7 +196,7 @@ impl Neighbours {
         let is_left = |member: &&Member| member.record.state() != MemberState::Removed;
         members.iter().for_each(|member| self.roster.borrow_mut().update(member.number, &member.record));
         if members.iter().any(|member| member.number == self.number && !is_left(&member)) {
-            end(&Error::refused(REMOVED));
+            fatal::exit(&Error::refused(REMOVED));
         }
         self.review_guests();
         self.follow_roster();
@@ -226,6 +217,23 @@ impl Neighbours {
         }
     }
 
+    /// Returns the members that have not been removed.
+    pub fn members(&self) -> Vec<Member> {
+        self.members.borrow().clone()
+    }
+
+    /// Returns the same members for another node.
+    pub fn member_list(&self) -> MemberList {
+        MemberList {
+            members: self.members().into_iter().map(|member| (member.number.into(), member.record)).collect(),
+        }
+    }
+
+    /// Returns the dialler for control calls to other members.
+    pub fn dialler(&self) -> Rc<Members> {
+        self.connect.clone()
+    }
+
     /// What this core's links know of the other members.
     pub fn stats(&self) -> Vec<PeerStats> {
         let members = self.members.borrow();
@@ -235,47 +243,12 @@ impl Neighbours {
             let describe = |peer: Peer| name(peer.node).map(|name| PeerStats { name, carries, peer });
             links.peers().into_iter().filter_map(describe).collect::<Vec<_>>()
         };
-        [of("bytes", &self.bytes), of("raft", &self.group)].concat()
-    }
-
-    /// The members as this node sees them; if `ask`, with what they say of themselves.
-    pub async fn survey(&self, ask: bool) -> Vec<status::Member> {
-        let members = self.members.borrow().clone();
-        let is_asked =
-            |member: &Member| ask && member.number != self.number && self.fleet.is_reachable(member.number);
-        let asked: Vec<_> = members
-            .iter()
-            .map(|member| is_asked(member).then(|| spawn(ask_status(self.connect.clone(), member.clone()))))
-            .collect();
-        let mut seen = Vec::with_capacity(members.len());
-        for (Member { number, record }, asked) in members.into_iter().zip(asked) {
-            let status = match asked {
-                Some(answer) => answer.await.and_then(io::Result::ok).map(Box::new),
-                None => None,
-            };
-            seen.push(status::Member {
-                node_id: NodeId(record.node_id.to_bytes()).to_string(),
-                state: format!("{:?}", record.state()).to_lowercase(),
-                public_key: hex::encode(&record.public_key),
-                name: record.name,
-                listen: record.address,
-                host: record.host,
-                zone: record.zone,
-                capacity_bytes: record.capacity_bytes,
-                role: String::new(),
-                number: number.into(),
-                version: record.version,
-                reachable: self.fleet.is_reachable(number),
-                disk_fault: self.fleet.disk_fault(number).map(|fault| fault.name().to_owned()),
-                status,
-            });
-        }
-        seen
+        [of("data", &self.bytes), of("raft", &self.group)].concat()
     }
 }
 
 /// The members that a node knows before it has read its metadata: itself, and those that the cluster named when it joined.
-fn first_roster(InnerPorts { record, public_key, .. }: &InnerPorts) -> Roster {
+fn first_roster(LocalNode { record, public_key, .. }: &LocalNode) -> Roster {
     let mut roster = Roster::default();
     for (number, member) in &record.members {
         roster.update(u16::try_from(*number).unwrap_or_default(), member);
@@ -283,18 +256,6 @@ fn first_roster(InnerPorts { record, public_key, .. }: &InnerPorts) -> Roster {
     let (node_id, public_key) = (record.node_id().0.into(), public_key.clone());
     roster.update(record.number(), &MemberRecord { node_id, public_key, ..MemberRecord::default() });
     roster
-}
-
-/// Asks a member for its status.
-async fn ask_status(connect: Rc<Members>, member: Member) -> io::Result<Status> {
-    let ask = async {
-        let (mut stream, _) =
-            connect.connect(&member.record.address, &member.record, PURPOSE_CONTROL, None).await?;
-        stream.write_all(&encode(Kind::Status, &StatusCall { alone: true })).await?;
-        let (kind, body) = wire::receive(&mut stream, REPLY_BYTES_MAX).await?;
-        decode_reply(kind, &body, Kind::StatusReply)
-    };
-    in_time(STATUS_PATIENCE, ask).await
 }
 
 /// Where new shards go.

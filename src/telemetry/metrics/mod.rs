@@ -20,9 +20,7 @@ use engine::io::Instant;
 use engine::transport::links::Peer;
 use hdrhistogram::Histogram;
 pub use prometheus::render;
-use raft::state::record::EncryptionRecord;
-
-use crate::jobs::repair::RepairCounts;
+use raft::state::record::{BlobRecord, EncryptionRecord};
 
 /// A snapshot is kept as the start of a window this often.
 const MARK_INTERVAL: Duration = Duration::from_secs(5);
@@ -104,12 +102,42 @@ pub struct CoreStats {
     pub peers: Vec<PeerStats>,
 }
 
+/// Some blobs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Amount {
+    /// Their number.
+    pub blobs: u64,
+    /// Their bytes, as clients sent them.
+    pub bytes: u64,
+}
+
+impl Amount {
+    /// Counts a blob.
+    pub fn add(&mut self, blob: &BlobRecord) {
+        self.blobs += 1;
+        self.bytes += blob.size;
+    }
+}
+
+/// What repair has found and done on one core.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RepairCounts {
+    /// Blobs of this core's partitions that could lose another shard at the last look, but had fewer than they should.
+    pub reduced: Amount,
+    /// Those that could not lose another one.
+    pub critical: Amount,
+    /// Blobs whose repair falls to this core and that wait for it.
+    pub waiting: Amount,
+    /// Blobs that were repaired since the start.
+    pub repaired: Amount,
+}
+
 /// Links of a core to another node.
 #[derive(Clone, Debug)]
 pub struct PeerStats {
     /// The node's name.
     pub name: String,
-    /// What the links carry: `bytes` of objects, or the messages of the group (`raft`).
+    /// What the links carry: object `data`, or the messages of the group (`raft`).
     pub carries: &'static str,
     /// What is known of them.
     pub peer: Peer,

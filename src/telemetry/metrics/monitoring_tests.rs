@@ -11,10 +11,10 @@ use super::prometheus::gather;
 /// Metrics that neither the dashboard nor a rule shows, and why.
 const NOT_SHOWN: [(&str, &str); 5] = [
     ("hamster_log_dropped_total", "explains a gap in the event log; for reading by hand"),
-    ("hamster_old_key_blobs", "for the time of a rotation; `hamster status` shows it"),
+    ("hamster_key_rotation_pending_blobs", "for the time of a rotation; `hamster status` shows it"),
     ("hamster_peer_disk_fault", "the alert comes from the node that has the disk"),
     ("hamster_raft_term", "grows only by elections; for reading by hand"),
-    ("hamster_swept_blobs_total", "grows only at starts after a crash; for reading by hand"),
+    ("hamster_orphans_deleted_total", "grows only at starts after a crash; for reading by hand"),
 ];
 /// Labels that Prometheus adds.
 const LABELS_ADDED: [&str; 3] = ["instance", "job", "le"];

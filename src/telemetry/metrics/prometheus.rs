@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use engine::transport::links::Peer;
+use raft::Role;
 
 use super::families::{Families, Family};
 use super::{Board, CoreStats, KeyStats, PeerStats, Span};
@@ -95,7 +96,7 @@ fn requests(out: &mut Families, cores: &Cores) {
     let family = out.counter("hamster_memory_shrunk_total", help, &["core"]);
     each(family, cores, |stats| stats.shortages.shrunk as f64);
     let help = "Requests of slow clients that were ended to make room for others";
-    let family = out.counter("hamster_memory_ended_total", help, &["core"]);
+    let family = out.counter("hamster_memory_evicted_total", help, &["core"]);
     each(family, cores, |stats| stats.shortages.ended as f64);
 }
 
@@ -136,7 +137,7 @@ fn storage(out: &mut Families, cores: &Cores) {
     let family = out.counter("hamster_compactions_total", help, &["core"]);
     each(family, cores, |stats| stats.compactions as f64);
     let help = "Blobs that a crash left behind, deleted at the start";
-    let family = out.counter("hamster_swept_blobs_total", help, &["core"]);
+    let family = out.counter("hamster_orphans_deleted_total", help, &["core"]);
     each(family, cores, |stats| stats.swept_blobs as f64);
     let family = out.gauge("hamster_index_entries", "Entries of the in-memory index", &["core"]);
     each(family, cores, |stats| stats.index_entries as f64);
@@ -147,28 +148,28 @@ fn storage(out: &mut Families, cores: &Cores) {
     let family = out.counter("hamster_corrupt_reads_total", help, &["core"]);
     each(family, cores, |stats| stats.corrupt_reads as f64);
     let help = "Damaged places found in segments, at start and since";
-    let family = out.gauge("hamster_damaged_places", help, &["core"]);
+    let family = out.gauge("hamster_damaged_regions", help, &["core"]);
     each(family, cores, |stats| stats.damaged as f64);
 }
 
 fn repair(out: &mut Families, cores: &Cores) {
     let help =
         "Blobs of the whole cluster that lack shards; critical: the loss of one more node destroys them";
-    let family = out.gauge("hamster_narrow_blobs", help, &["core", "width"]);
+    let family = out.gauge("hamster_degraded_blobs", help, &["core", "state"]);
     for (core, stats) in cores {
-        family.sample(&[core, "reduced"], stats.repair.reduced.blobs as f64);
+        family.sample(&[core, "degraded"], stats.repair.reduced.blobs as f64);
         family.sample(&[core, "critical"], stats.repair.critical.blobs as f64);
     }
-    let family = out.gauge("hamster_narrow_bytes", "Bytes of these blobs", &["core", "width"]);
+    let family = out.gauge("hamster_degraded_bytes", "Bytes of these blobs", &["core", "state"]);
     for (core, stats) in cores {
-        family.sample(&[core, "reduced"], stats.repair.reduced.bytes as f64);
+        family.sample(&[core, "degraded"], stats.repair.reduced.bytes as f64);
         family.sample(&[core, "critical"], stats.repair.critical.bytes as f64);
     }
     let help = "Blobs that lack a shard or could be wider, and whose repair falls to this core";
-    let family = out.gauge("hamster_repair_waiting_blobs", help, &["core"]);
+    let family = out.gauge("hamster_repair_pending_blobs", help, &["core"]);
     each(family, cores, |stats| stats.repair.waiting.blobs as f64);
     let family =
-        out.gauge("hamster_repair_waiting_bytes", "Bytes of the blobs that wait for repair", &["core"]);
+        out.gauge("hamster_repair_pending_bytes", "Bytes of the blobs that wait for repair", &["core"]);
     each(family, cores, |stats| stats.repair.waiting.bytes as f64);
     let family = out.counter("hamster_repaired_blobs_total", "Blobs repaired", &["core"]);
     each(family, cores, |stats| stats.repair.repaired.blobs as f64);
@@ -194,8 +195,8 @@ fn peers(out: &mut Families, cores: &Cores) {
             value(peer).into_iter().for_each(|value| family.sample(&[name, carries], value));
         }
     };
-    const LABELS: &[&str] = &["peer", "carries"];
-    let family = out.gauge("hamster_peer_reachable", "1 when all cores have a link to the node", LABELS);
+    const LABELS: &[&str] = &["peer", "link"];
+    let family = out.gauge("hamster_peer_up", "1 when all cores have a link to the node", LABELS);
     each(family, |peer| Some(peer.is_reachable.into()));
     let family =
         out.gauge("hamster_peer_disk_fault", "1 when the node reports a hung or failing disk", LABELS);
@@ -221,23 +222,24 @@ fn cores_themselves(out: &mut Families, cores: &Cores) {
     let help = "Disk space reserved for bodies in progress and not yet written";
     let family = out.gauge("hamster_reserved_bytes", help, &["core"]);
     each(family, cores, |stats| stats.reserved_bytes as f64);
-    let family = out.counter("hamster_busy_seconds_total", "Time in which the core ran tasks", &["core"]);
+    let family =
+        out.counter("hamster_core_busy_seconds_total", "Time in which the core ran tasks", &["core"]);
     each(family, cores, |stats| stats.busy.as_secs_f64());
-    let family = out.counter("hamster_row_cache_hits_total", "Rows found in the row cache", &["core"]);
+    let family = out.counter("hamster_metadata_cache_hits_total", "Rows found in the row cache", &["core"]);
     each(family, cores, |stats| stats.cache_hits as f64);
     let help = "Rows read from the metadata store";
-    let family = out.counter("hamster_row_cache_misses_total", help, &["core"]);
+    let family = out.counter("hamster_metadata_cache_misses_total", help, &["core"]);
     each(family, cores, |stats| stats.cache_misses as f64);
     let help = "Small objects sent from memory, without a read from disk";
-    let family = out.counter("hamster_memory_reads_total", help, &["core"]);
+    let family = out.counter("hamster_blob_cache_hits_total", help, &["core"]);
     each(family, cores, |stats| stats.memory_reads as f64);
 }
 
 fn raft(out: &mut Families, board: &Board) {
     let raft = board.raft();
     let family = out.gauge("hamster_raft_state", "1 for the current state of this node", &["state"]);
-    for state in ["leader", "follower", "candidate", "learner", "isolated"] {
-        family.sample(&[state], f64::from(u8::from(raft.state == state)));
+    for role in [Role::Leader, Role::Follower, Role::Candidate, Role::Learner, Role::Isolated] {
+        family.sample(&[&format!("{role:?}").to_lowercase()], f64::from(u8::from(raft.state == role)));
     }
     let known = f64::from(u8::from(raft.leader.is_some()));
     out.gauge("hamster_raft_leader_known", "1 when a leader with a quorum answers this node", &[])
@@ -260,12 +262,12 @@ fn raft(out: &mut Families, board: &Board) {
         ("hamster_raft_apply_batches_total", "Batches of entries applied", raft.apply_batches as f64),
         ("hamster_raft_apply_entries_total", "Entries applied", raft.apply_entries as f64),
         ("hamster_raft_apply_busy_seconds_total", "Time in which the apply thread worked", apply_busy),
-        ("hamster_store_stalls_total", "Metadata store writes over 10 ms", raft.kv_stalls as f64),
+        ("hamster_metadata_store_stalls_total", "Metadata store writes over 10 ms", raft.kv_stalls as f64),
     ] {
         out.counter(name, help, &[]).sample(&[], value);
     }
     let longest = raft.kv_longest_write_us as f64 / 1e6;
-    out.gauge("hamster_store_stall_max_seconds", "The longest metadata store write", &[])
+    out.gauge("hamster_metadata_store_stall_max_seconds", "The longest metadata store write", &[])
         .sample(&[], longest);
 }
 
@@ -296,7 +298,7 @@ fn keys(out: &mut Families, board: &Board) {
     let help = "1 when the cluster encrypts with a master key that this node does not have";
     out.gauge("hamster_master_key_missing", help, &[]).sample(&[], f64::from(u8::from(lacks)));
     let help = "Blobs that needed the old master key at the last look of a rotation, at the node that leads the group";
-    out.gauge("hamster_old_key_blobs", help, &[]).sample(&[], left as f64);
+    out.gauge("hamster_key_rotation_pending_blobs", help, &[]).sample(&[], left as f64);
 }
 
 fn node(out: &mut Families, board: &Board) {
@@ -314,7 +316,7 @@ fn node(out: &mut Families, board: &Board) {
     }
     let help = "Bytes reserved for deletes and metadata: with fewer left, writes are refused with 507";
     out.gauge("hamster_disk_reserve_bytes", help, &[]).sample(&[], engine::limits::RESERVE_BYTES as f64);
-    let family = out.gauge("hamster_memory_bytes", "Resident memory of the process", &[]);
+    let family = out.gauge("hamster_resident_memory_bytes", "Resident memory of the process", &[]);
     if let Some(bytes) = system.memory_bytes {
         family.sample(&[], bytes as f64);
     }

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use engine::transport::wire::{self, Fault, HEAD_BYTES, Head};
-use hamster::cluster::{CALL_BYTES_MAX, Hello, Kind, MetricsReply, Refusal, encode};
+use hamster::cluster::{CALL_BYTES_MAX, Hello, Kind, MemberList, RpcError, encode};
 use hamster::data_dir::record;
 use hamster_fuzz::{Source, bounded, crc32c, put_u32};
 use libfuzzer_sys::fuzz_target;
@@ -24,7 +24,7 @@ fn read(bytes: &[u8]) -> Result<(Kind, &[u8]), Fault> {
 }
 
 fn message<M: Message + Default + PartialEq>(kind: Kind, body: &[u8]) {
-    let Ok(message) = bounded(16 * body.len() + 4096, || M::decode(body)) else { return };
+    let Ok(message) = bounded(512 * body.len() + 4096, || M::decode(body)) else { return };
     let frame = encode(kind, &message);
     if frame.len() > HEAD_BYTES + CALL_BYTES_MAX {
         return;
@@ -78,8 +78,8 @@ fuzz_target!(|data: &[u8]| {
     let rest = source.rest();
     match choice % 5 {
         0 => message::<Hello>(Kind::Hello, rest),
-        1 => message::<Refusal>(Kind::Refusal, rest),
-        2 => message::<MetricsReply>(Kind::MetricsReply, rest),
+        1 => message::<RpcError>(Kind::Error, rest),
+        2 => message::<MemberList>(Kind::MemberList, rest),
         3 => raw(rest.to_vec(), at, bit),
         _ => file_record(rest.to_vec(), at, bit),
     }

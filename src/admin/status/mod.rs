@@ -1,0 +1,324 @@
+//! The status report that `hamster status` prints. The same types are the wire format (protobuf) and the JSON output.
+
+mod collect;
+
+pub(super) use collect::{get, members};
+use raft::Role;
+use raft::state::record::EncryptionRecord;
+use serde::{Serialize, Serializer};
+
+use crate::config::master_keys::shown;
+
+/// A member's role in the Raft group. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum MemberRole {
+    /// Receives the log, and does not vote.
+    Learner = 0,
+    /// Votes.
+    Voter = 1,
+    /// Votes, and leads.
+    Leader = 2,
+}
+
+/// A member's committed state. Whether it is up now is [`Member::reachable`]. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum MemberState {
+    /// The reporting node has not read its metadata yet.
+    Unknown = 0,
+    /// Admitted, and has not served yet.
+    Joining = 1,
+    /// Holds shards and receives new ones.
+    Active = 2,
+    /// Down for so long that its shards are rebuilt on other nodes.
+    Out = 3,
+    /// Its shards are moving to other nodes.
+    Draining = 4,
+}
+
+/// The reason why a member's disk accepts no writes. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum DiskFault {
+    /// Writes return errors.
+    Failing = 0,
+    /// Writes do not complete.
+    Hung = 1,
+}
+
+/// The kernel interface that a node uses for I/O. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[repr(i32)]
+pub enum IoBackend {
+    /// io_uring.
+    IoUring = 0,
+    /// epoll, and a thread pool for files.
+    Epoll = 1,
+}
+
+/// Serialises a protobuf enum field by name; a number that this version does not know becomes `null`.
+fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, S: Serializer>(
+    number: &N,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    (*number).into().and_then(|number| E::try_from(number).ok()).serialize(out)
+}
+
+/// A node's answer to the status call. Field numbers are frozen.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct Status {
+    /// The version that runs.
+    #[prost(string, tag = "1")]
+    pub version: String,
+    /// The cluster's id.
+    #[prost(string, tag = "2")]
+    pub cluster_id: String,
+    /// The cluster's name.
+    #[prost(string, tag = "3")]
+    pub cluster_name: String,
+    /// Milliseconds since the node started.
+    #[prost(uint64, tag = "4")]
+    pub uptime_ms: u64,
+    /// What the node waits for before it is ready.
+    #[prost(string, repeated, tag = "5")]
+    pub waits_for: Vec<String>,
+    /// The members of the cluster.
+    #[prost(message, repeated, tag = "6")]
+    pub members: Vec<Member>,
+    /// The cores of this node.
+    #[prost(message, repeated, tag = "7")]
+    pub cores: Vec<Core>,
+    /// The Raft group as this node sees it.
+    #[prost(message, optional, tag = "8")]
+    pub raft: Option<Raft>,
+    /// This node's number in the cluster.
+    #[prost(uint32, tag = "9")]
+    pub number: u32,
+    /// How the cluster encrypts; absent if it does not.
+    #[prost(message, optional, tag = "10")]
+    pub encryption: Option<Encryption>,
+    /// The fingerprints of the master keys that this node has.
+    #[prost(string, repeated, tag = "11")]
+    pub master_keys: Vec<String>,
+    /// The I/O backend in use.
+    #[prost(enumeration = "IoBackend", tag = "12")]
+    #[serde(serialize_with = "by_name::<IoBackend, _, _>")]
+    pub io: i32,
+    /// Problems that do not keep the node from serving.
+    #[prost(string, repeated, tag = "20")]
+    pub warnings: Vec<String>,
+}
+
+/// How the cluster encrypts. Master keys are named by their fingerprints.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Encryption {
+    /// The master key for new blobs.
+    #[prost(string, tag = "1")]
+    pub master_key: String,
+    /// The one before, while blobs may still need it.
+    #[prost(string, tag = "2")]
+    pub retiring_key: String,
+    /// How many blobs needed that one at the last look, at the node that leads the group.
+    #[prost(uint64, tag = "3")]
+    pub pending_blobs: u64,
+}
+
+impl Encryption {
+    /// As a record has it.
+    pub fn of(record: EncryptionRecord, left: u64) -> Encryption {
+        let retiring = record.retiring.map(shown).unwrap_or_default();
+        Encryption { master_key: shown(record.master), retiring_key: retiring, pending_blobs: left }
+    }
+}
+
+/// A member of the cluster. Tags 7, 10 and 13 are reserved.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct Member {
+    /// The node's id.
+    #[prost(string, tag = "1")]
+    pub node_id: String,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// Its cluster port.
+    #[prost(string, tag = "3")]
+    pub listen: String,
+    /// Its machine.
+    #[prost(string, tag = "4")]
+    pub host: String,
+    /// Its zone.
+    #[prost(string, tag = "5")]
+    pub zone: String,
+    /// Its capacity in bytes.
+    #[prost(uint64, tag = "6")]
+    pub capacity_bytes: u64,
+    /// Its role in the Raft group: leader, voter or learner.
+    #[prost(enumeration = "MemberRole", tag = "14")]
+    #[serde(serialize_with = "by_name::<MemberRole, _, _>")]
+    pub role: i32,
+    /// Its number.
+    #[prost(uint32, tag = "8")]
+    pub number: u32,
+    /// The version that it last started with.
+    #[prost(string, tag = "9")]
+    pub version: String,
+    /// What it does in the cluster: joining, active, out or draining.
+    #[prost(enumeration = "MemberState", tag = "15")]
+    #[serde(serialize_with = "by_name::<MemberState, _, _>")]
+    pub state: i32,
+    /// Whether the node that answers can reach it.
+    #[prost(bool, tag = "11")]
+    pub reachable: bool,
+    /// `hung` or `failing` while its disk takes no writes.
+    #[prost(enumeration = "DiskFault", optional, tag = "16")]
+    #[serde(serialize_with = "by_name::<DiskFault, _, _>")]
+    pub disk_fault: Option<i32>,
+    /// What it says of itself; absent where it was not asked, or did not answer in time.
+    #[prost(message, optional, boxed, tag = "12")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<Box<Status>>,
+    /// Its pinned public key, in hex.
+    #[prost(string, tag = "20")]
+    pub public_key: String,
+}
+
+/// One core. Rates and latencies cover the last 5 to 10 seconds, unless a field says otherwise.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct Core {
+    /// Its number.
+    #[prost(uint32, tag = "1")]
+    pub core: u32,
+    /// Finished requests per second.
+    #[prost(double, tag = "2")]
+    pub requests_per_second: f64,
+    /// Bytes of request bodies per second.
+    #[prost(double, tag = "3")]
+    pub bytes_in_per_second: f64,
+    /// Bytes of responses per second, heads included.
+    #[prost(double, tag = "4")]
+    pub bytes_out_per_second: f64,
+    /// Median latency, µs.
+    #[prost(uint64, tag = "5")]
+    pub p50_us: u64,
+    /// 99th percentile of latency, µs.
+    #[prost(uint64, tag = "6")]
+    pub p99_us: u64,
+    /// Share of time in which the core ran tasks.
+    #[prost(double, tag = "7")]
+    pub utilization: f64,
+    /// Open connections.
+    #[prost(uint64, tag = "8")]
+    pub connections: u64,
+    /// Current length of each queue.
+    #[prost(message, repeated, tag = "9")]
+    pub queues: Vec<Named>,
+    /// Current number of segments by class.
+    #[prost(message, repeated, tag = "10")]
+    pub segments: Vec<Named>,
+    /// Bytes of records that are still needed.
+    #[prost(uint64, tag = "11")]
+    pub live_bytes: u64,
+    /// Bytes that wait to be reclaimed.
+    #[prost(uint64, tag = "12")]
+    pub dead_bytes: u64,
+    /// Finished requests since the start.
+    #[prost(uint64, tag = "13")]
+    pub requests_total: u64,
+    /// Latency by class of operation.
+    #[prost(message, repeated, tag = "14")]
+    pub classes: Vec<Class>,
+    /// Blobs that wait for repair by this core.
+    #[prost(uint64, tag = "15")]
+    pub repair_pending_blobs: u64,
+    /// Their bytes.
+    #[prost(uint64, tag = "16")]
+    pub repair_pending_bytes: u64,
+    /// Bytes of blobs repaired a second.
+    #[prost(double, tag = "17")]
+    pub repaired_bytes_per_second: f64,
+    /// Blobs of this core's partitions, wherever they are, that lack shards but can lose another one.
+    #[prost(uint64, tag = "18")]
+    pub degraded_blobs: u64,
+    /// Their bytes.
+    #[prost(uint64, tag = "19")]
+    pub degraded_bytes: u64,
+    /// Those that can't lose another one.
+    #[prost(uint64, tag = "20")]
+    pub critical_blobs: u64,
+    /// Their bytes.
+    #[prost(uint64, tag = "21")]
+    pub critical_bytes: u64,
+}
+
+/// A named number.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct Named {
+    /// The name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The number.
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+}
+
+/// The latency of a class of operations on one core.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct Class {
+    /// The class.
+    #[prost(string, tag = "1")]
+    pub class: String,
+    /// Requests per second.
+    #[prost(double, tag = "2")]
+    pub requests_per_second: f64,
+    /// Median latency, µs.
+    #[prost(uint64, tag = "3")]
+    pub p50_us: u64,
+    /// 99th percentile of latency, µs.
+    #[prost(uint64, tag = "4")]
+    pub p99_us: u64,
+}
+
+/// The Raft group. Tag 1 is reserved.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct Raft {
+    /// This node's role.
+    #[prost(enumeration = "Role", tag = "7")]
+    #[serde(serialize_with = "by_name::<Role, _, _>")]
+    pub state: i32,
+    /// The term.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The last entry in the log.
+    #[prost(uint64, tag = "3")]
+    pub last_log: u64,
+    /// The last committed entry.
+    #[prost(uint64, tag = "4")]
+    pub committed: u64,
+    /// The last applied entry.
+    #[prost(uint64, tag = "5")]
+    pub applied: u64,
+    /// The last entry in a snapshot.
+    #[prost(uint64, tag = "6")]
+    pub snapshot: u64,
+}
+
+impl Status {
+    /// How many blobs needed the old master key at the last look of a rotation.
+    pub fn keys_left(&self) -> u64 {
+        self.all()
+            .filter_map(|status| status.encryption.as_ref())
+            .map(|encryption| encryption.pending_blobs)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// The statuses of all nodes that have answered.
+    pub fn all(&self) -> impl Iterator<Item = &Status> {
+        [self].into_iter().chain(self.members.iter().filter_map(|member| member.status.as_deref()))
+    }
+}

@@ -1,0 +1,75 @@
+//! The error response of the cluster port.
+
+use std::{fmt, io};
+
+/// The class of a failed call. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum ErrorCode {
+    /// A fault of the node. Also stands for codes that this version does not know.
+    Internal = 0,
+    /// The request is malformed or ambiguous.
+    InvalidRequest = 1,
+    /// The caller is not allowed to make the call.
+    Denied = 2,
+    /// The request names something that does not exist.
+    NotFound = 3,
+    /// The state of the cluster forbids the operation until the operator changes that state.
+    FailedPrecondition = 4,
+    /// The operation cannot be completed now, and can be retried. It may have taken effect.
+    Unavailable = 5,
+}
+
+impl ErrorCode {
+    /// Creates an error of this class.
+    pub fn with(self, message: impl Into<String>) -> RpcError {
+        RpcError { message: message.into(), code: self.into() }
+    }
+}
+
+/// A failed call. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct RpcError {
+    /// One line for the operator, with the cause and the next step.
+    #[prost(string, tag = "1")]
+    pub message: String,
+    /// The class of the error.
+    #[prost(enumeration = "ErrorCode", tag = "2")]
+    pub code: i32,
+}
+
+/// The result of a call's handler.
+pub type RpcResult<T> = Result<T, RpcError>;
+
+impl RpcError {
+    /// Returns the peer's error response if `error` carries one, and `None` if the connection itself failed.
+    pub fn from_io(error: &io::Error) -> Option<&RpcError> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+impl fmt::Display for RpcError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for RpcError {}
+
+impl From<prost::DecodeError> for RpcError {
+    fn from(error: prost::DecodeError) -> Self {
+        ErrorCode::InvalidRequest
+            .with(format!("cannot decode the request ({error}): use the same version of hamster as the node"))
+    }
+}
+
+impl From<raft::Error> for RpcError {
+    fn from(error: raft::Error) -> Self {
+        match error {
+            raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown => {
+                ErrorCode::Unavailable.with(format!("{error}; check `hamster status` and try again"))
+            }
+            _ => ErrorCode::Internal.with(format!("{error}; see the node's log")),
+        }
+    }
+}
