@@ -1,4 +1,5 @@
-//! Durable appends to a core's log on a real disk: one writer pays a sync for each, many share them (group commit).
+//! Benchmarks durable appends to a core's log on a real disk. A single writer pays one sync per append; concurrent
+//! writers share syncs (group commit).
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +19,7 @@ const PAYLOAD_BYTES: usize = 4096;
 /// A request for a number of rounds; the reply is how long they took.
 type Request = (u64, flume::Sender<Duration>);
 
-/// One append after the other, as one connection does it.
+/// Appends sequentially, as one connection does.
 async fn write(store: Store, writer: u32, rounds: u64) {
     let origin = Origin { incarnation: writer, ..Origin::default() };
     let body = frame(&[7; PAYLOAD_BYTES], DataId::default(), 0);
@@ -39,7 +40,7 @@ async fn write(store: Store, writer: u32, rounds: u64) {
 async fn serve(directory: &Path, writers: u64, requests: flume::Receiver<Request>) {
     let store = Store::open(Config::new(&DiskSpace::new(directory), 0)).await.expect("a store");
     let mut tasks = 0;
-    while let Ok((rounds, answer)) = requests.recv_async().await {
+    while let Ok((rounds, reply)) = requests.recv_async().await {
         let start = io::now();
         let running: Vec<_> = (0..writers)
             .map(|_| {
@@ -50,7 +51,7 @@ async fn serve(directory: &Path, writers: u64, requests: flume::Receiver<Request
         for task in running {
             task.await.expect("a writer");
         }
-        answer.send(start.elapsed()).expect("the benchmark");
+        reply.send(start.elapsed()).expect("the benchmark");
     }
     store.shutdown().await;
 }
@@ -67,8 +68,8 @@ fn append(c: &mut Criterion) {
         group.throughput(Throughput::Elements(writers));
         group.bench_function(BenchmarkId::new("writers", writers), |b| {
             b.iter_custom(|rounds| {
-                let (answer, replies) = flume::bounded(1);
-                sender.send((rounds, answer)).expect("the core");
+                let (reply, replies) = flume::bounded(1);
+                sender.send((rounds, reply)).expect("the core");
                 replies.recv().expect("the core")
             });
         });

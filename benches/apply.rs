@@ -1,12 +1,12 @@
-//! Applies PUT commands from their log bytes, a group at a time, as followers and the leader do for each entry.
-//! Rows are in memory and the batch is not written, so that only the commands are measured.
+//! Benchmarks applying Raft log entries of PUT commands, as followers and the leader do. Rows are in memory and the
+//! batch is not written, so that only the commands are measured.
 
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use raft::consensus::proposal::Proposal;
 use raft::state::apply::Applier;
-use raft::state::command::{Command, CreateBucket, Kind, Outcome, PutVersion};
+use raft::state::command::{Command, CommandKind, CreateBucket, Outcome, PutVersion};
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::{BlobRecord, Bytes16, ObjectHeaders, VersionRecord};
 
@@ -18,7 +18,7 @@ const KEYS: u64 = 100_000;
 /// Commands in one entry.
 const GROUP: u64 = 64;
 
-fn command(number: u64, kind: Kind) -> Command {
+fn command(number: u64, kind: CommandKind) -> Command {
     Command::new(id(number), kind)
 }
 
@@ -42,7 +42,12 @@ fn put(key: u64, number: u64) -> Command {
     let key = format!("photos/2025/{key:08}.jpg");
     command(
         number,
-        Kind::PutVersion(Box::new(PutVersion { bucket: "photos".into(), key, version, precondition: None })),
+        CommandKind::PutVersion(Box::new(PutVersion {
+            bucket: "photos".into(),
+            key,
+            version,
+            precondition: None,
+        })),
     )
 }
 
@@ -64,7 +69,7 @@ fn puts(c: &mut Criterion) {
     let kv = MemoryKv::new();
     let mut applier = Applier::new();
     let bucket = CreateBucket { name: "photos".into(), owner: "owner".into(), ..CreateBucket::default() };
-    let mut commands = vec![command(0, Kind::CreateBucket(bucket))];
+    let mut commands = vec![command(0, CommandKind::CreateBucket(bucket))];
     commands.extend((1..=KEYS).map(|n| put(2 * n, n)));
     for some in commands.chunks(1024) {
         let batch = apply(&mut applier, &kv, Proposal::of(NOW_MS, some.to_vec()).bytes());

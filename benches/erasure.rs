@@ -1,4 +1,4 @@
-//! Erasure coding: the parity of a row, and one block restored from the others.
+//! Benchmarks erasure coding: computing the parity of a stripe, and rebuilding one block from the others.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use engine::erasure::{encode, rebuild};
@@ -7,7 +7,7 @@ use engine::placement::Profile;
 
 const PROFILE: Profile = Profile { k: 4, m: 2 };
 
-fn rows(c: &mut Criterion) {
+fn stripes(c: &mut Criterion) {
     let data: Vec<Vec<u8>> = (0..PROFILE.k).map(|shard| vec![shard; BLOCK_PAYLOAD_BYTES]).collect();
     let data: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
     let mut parity = vec![vec![0; BLOCK_PAYLOAD_BYTES]; PROFILE.m.into()];
@@ -26,5 +26,5 @@ fn rows(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, rows);
+criterion_group!(benches, stripes);
 criterion_main!(benches);

@@ -1,13 +1,13 @@
-//! Closing and verifying blocks: mostly CRC-32C, at the size of a small object and at a full block's.
+//! Benchmarks writing and verifying block trailers (mostly CRC-32C), for small objects and for full blocks.
 
 use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use engine::frame::{BlockPlace, block_len, close_block, verify_block};
+use engine::frame::{BlockId, block_len, close_block, verify_block};
 use engine::ids::DataId;
 use engine::limits::BLOCK_PAYLOAD_BYTES;
 
-const PLACE: BlockPlace = BlockPlace { data_id: DataId([7; 16]), shard: 0, block: 3 };
+const PLACE: BlockId = BlockId { data_id: DataId([7; 16]), shard: 0, block: 3 };
 
 fn blocks(c: &mut Criterion) {
     let mut group = c.benchmark_group("frame");

@@ -1,9 +1,9 @@
-//! Throughput of body hashing: MD5 over 1 to 32 streams, SHA-256 over 1 to 16 streams, CRC-64/NVME.
+//! Benchmarks body hashing: MD5 over 1 to 32 streams, SHA-256 over 1 to 16 streams, CRC-64/NVME.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use engine::hash::{ChecksumAlgorithm, ChecksumState, Md5, Sha256, update_many};
 
-/// A block's payload: what a connection hands over at once.
+/// The payload size of a block, the unit in which a connection submits data for hashing.
 const PIECE_BYTES: usize = 65_504;
 
 fn md5(c: &mut Criterion) {

@@ -1,4 +1,4 @@
-//! Parsing of request heads as clients send them: all at once, and arriving in two pieces.
+//! Benchmarks parsing the HTTP request heads of real clients, arriving whole and in two pieces.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! The index of one core: filling it, and lookups among a million entries, far more than the CPU's caches hold.
+//! Benchmarks a core's segment index: inserts, and lookups among a million entries, far more than the CPU caches hold.
 
 use std::hint::black_box;
 
@@ -9,7 +9,7 @@ use engine::segment::{Index, Key, Slot};
 const FILL_ENTRIES: u64 = 100_000;
 const ENTRIES: u64 = 1_000_000;
 
-/// Keys as a core makes them, oldest first.
+/// Returns keys in the order that a core generates them, oldest first.
 fn keys(count: u64) -> Vec<Key> {
     let origin = Origin { node: 1, incarnation: 1, core: 0 };
     (0..count).map(|number| key(DataId(origin.id(number)))).collect()
@@ -44,11 +44,11 @@ fn of_a_million(c: &mut Criterion) {
     let all = keys(2 * ENTRIES);
     let (present, absent) = all.split_at(ENTRIES as usize);
     let mut index = filled(present);
-    // In random order, so that the lines of neither the keys nor the tables are fetched ahead.
-    let mut turn = 0;
+    // Random order defeats prefetching of both the keys and the tables.
+    let mut counter = 0;
     let mut any = move |keys: &[Key]| {
-        turn += 1;
-        keys[(mix64(turn) % ENTRIES) as usize]
+        counter += 1;
+        keys[(mix64(counter) % ENTRIES) as usize]
     };
     group.throughput(Throughput::Elements(1));
     group.bench_function("get", |b| b.iter(|| index.get(&any(present)).expect("an entry")));

@@ -1,4 +1,4 @@
-//! A page of 1,000 entries of ListObjectsV2: read from rows in memory, and written as XML.
+//! Benchmarks a ListObjectsV2 page of 1,000 entries: reading it from in-memory rows, and writing it as XML.
 
 use std::hint::black_box;
 
@@ -53,7 +53,7 @@ fn pages(c: &mut Criterion) {
     let plain = list::Query { marker: MARKER, max: PAGE_KEYS, ..list::Query::default() };
     let grouped = list::Query { delimiter: Some("/"), max: PAGE_KEYS, ..list::Query::default() };
     let read = |query| {
-        list::all_turns(|cursor| list::objects(&snapshot, BUCKET, black_box(query), cursor)).expect("a page")
+        list::run_to_end(|cursor| list::objects(&snapshot, BUCKET, black_box(query), cursor)).expect("a page")
     };
     let mut group = c.benchmark_group("list");
     group.throughput(Throughput::Elements(PAGE_KEYS as u64));

@@ -1,4 +1,4 @@
-//! Signature checks of AWS's published examples, with the day's signing key cached and with deriving it.
+//! Benchmarks Signature Version 4 verification of AWS's examples, with a cached and a freshly derived signing key.
 
 use std::hint::black_box;
 

@@ -1,6 +1,6 @@
-//! What can go wrong below the protocol, sorted by who is at fault. One enum for the whole crate.
+//! The error type of the whole `engine` crate, with variants grouped by cause.
 //!
-//! Errors are cheap to clone: one failed group commit answers many writers, and they cross cores.
+//! Errors are cheap to clone, because one failed group commit is reported to many writers, also on other cores.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,23 +11,23 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// Why an operation of the byte store failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Error {
-    /// The caller asked for something impossible, such as a length over its limit or an empty list.
+    /// An invalid argument, such as a length over its limit or an empty list.
     Invalid(&'static str),
-    /// Nothing is stored here under that name.
+    /// The requested shard is not stored here.
     NotFound,
-    /// There is no room for new bytes. Deletes still work, and free space.
+    /// There is no disk space for new data. Deletes still work, and free space.
     Full,
-    /// Refused for now; the same call may succeed later.
+    /// Temporarily unavailable; the same call may succeed later.
     Busy(&'static str),
     /// The store is shutting down.
     Closed,
-    /// The node that was asked can't be reached.
+    /// The peer node is unreachable.
     Unreachable,
-    /// The stored bytes are not what was written.
+    /// Stored data is corrupt.
     Corrupt(Corrupt),
     /// The bytes were written by a newer version, or with a feature that this version lacks.
     Unsupported(&'static str),
-    /// The operating system failed.
+    /// An I/O error from the operating system.
     Io {
         /// The operation that failed.
         during: &'static str,
@@ -77,14 +77,14 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Invalid(what) => write!(f, "invalid call: {what}"),
-            Error::NotFound => f.write_str("not stored here"),
-            Error::Full => f.write_str("no room for new bytes: delete objects or add disk space"),
-            Error::Busy(why) => write!(f, "refused for now: {why}"),
+            Error::NotFound => f.write_str("shard not found"),
+            Error::Full => f.write_str("out of disk space: delete objects or add disk space"),
+            Error::Busy(why) => write!(f, "temporarily unavailable: {why}"),
             Error::Closed => f.write_str("the store is shutting down"),
-            Error::Unreachable => f.write_str("another node can't be reached"),
-            Error::Corrupt(corrupt) => write!(f, "stored bytes are damaged: {corrupt}"),
+            Error::Unreachable => f.write_str("a peer node is unreachable"),
+            Error::Corrupt(corrupt) => write!(f, "stored data is corrupt: {corrupt}"),
             Error::Unsupported(what) => {
-                write!(f, "written with {what}, which this version does not support: upgrade")
+                write!(f, "written with {what}, which this version does not support; upgrade Hamster")
             }
             Error::Io { during, message, .. } => write!(f, "{during}: {message}"),
         }
@@ -94,13 +94,13 @@ impl fmt::Display for Error {
 impl fmt::Display for Corrupt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Corrupt::Short => f.write_str("too short"),
+            Corrupt::Short => f.write_str("truncated"),
             Corrupt::Magic => f.write_str("wrong magic bytes"),
-            Corrupt::Header => f.write_str("header checksum"),
-            Corrupt::Body => f.write_str("body checksum"),
-            Corrupt::Block(index) => write!(f, "checksum of block {index}"),
-            Corrupt::Field(name) => write!(f, "field {name}"),
-            Corrupt::Unreadable => f.write_str("unreadable"),
+            Corrupt::Header => f.write_str("header checksum mismatch"),
+            Corrupt::Body => f.write_str("body checksum mismatch"),
+            Corrupt::Block(index) => write!(f, "bad checksum or trailer in block {index}"),
+            Corrupt::Field(name) => write!(f, "invalid {name}"),
+            Corrupt::Unreadable => f.write_str("the disk returned a read error"),
         }
     }
 }

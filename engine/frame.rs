@@ -1,4 +1,4 @@
-//! Blocks: the on-disk framing of payload bytes, in pieces that are checked, sealed and read one by one.
+//! The on-disk block format: payload is framed in blocks that are checksummed, encrypted and read individually.
 //!
 //! A shard is a run of blocks. Each block but the last holds [`BLOCK_PAYLOAD_BYTES`] of payload and a trailer of
 //! [`BLOCK_TRAILER_BYTES`], together 64 KiB. The last block holds the rest of the payload, padded with zeros to a
@@ -8,12 +8,12 @@
 //! payload | zeros to 8 | crc32c u32 | payload length u32 | tag 16 B | version u8 | flags u8 | zeros 6 B
 //! ```
 //!
-//! Integers are little-endian. The CRC-32C covers the whole block except itself, then the data id, shard and block
-//! index. So no block can pass for another, and a block can move to another file unchanged. A flag tells that the payload is
-//! encrypted and the tag authenticates it ([`crate::crypto`]); without it, the tag is zero.
+//! Integers are little-endian. The CRC-32C covers the whole block except itself, then the data id, shard index and
+//! block index. So a block can't be mistaken for another, and can move to another file unchanged. A flag indicates that
+//! the payload is encrypted and the tag authenticates it ([`crate::crypto`]); without the flag, the tag is zero.
 //!
-//! Promises: [`verify_block`] accepts only what [`close_block`] made for the same place. It is up to the caller where a
-//! shard's first block lies.
+//! A block is *closed* by writing its padding and trailer. [`verify_block`] accepts only a block that [`close_block`]
+//! produced for the same [`BlockId`]. The caller decides where in a file a shard starts.
 
 use std::ops::Range;
 
@@ -26,7 +26,7 @@ use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BLOCK_TRAILER_BYTES};
 /// Version of the block's layout.
 const BLOCK_VERSION: u8 = 1;
 /// Flag: the payload is encrypted and the tag authenticates it.
-const FLAG_SEALED: u8 = 1;
+const FLAG_ENCRYPTED: u8 = 1;
 /// The last block's payload is padded to a multiple of this, bytes.
 const PAYLOAD_ALIGN: usize = 8;
 
@@ -36,23 +36,23 @@ const TAG: Range<usize> = 8..24;
 const VERSION: usize = 24;
 const FLAGS: usize = 25;
 
-/// The place of a block; part of its checksum.
+/// The identity of a block; part of its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlockPlace {
+pub struct BlockId {
     /// The blob.
     pub data_id: DataId,
-    /// The shard of the blob.
+    /// The shard index.
     pub shard: u8,
     /// The index of the block in the shard, counted from 0.
     pub block: u32,
 }
 
-/// What a block holds.
+/// The payload and authentication tag of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Content<'a> {
     /// The payload, encrypted if there is a tag.
     pub payload: &'a [u8],
-    /// The tag of an encrypted payload. That of a parity block is the parity of the tags in its row.
+    /// The tag of an encrypted payload. A parity block's tag is the parity of the tags in its stripe.
     pub tag: Option<Tag>,
 }
 
@@ -83,17 +83,17 @@ pub fn payload_of_block(payload: u64, block: u64) -> usize {
     payload.saturating_sub(start).min(BLOCK_PAYLOAD_BYTES as u64) as usize
 }
 
-/// The block that holds the payload byte at `offset`, and the offset of that byte in the block.
+/// Returns the block that holds the payload byte at `offset`, and the offset of that byte in the block.
 pub const fn block_of(offset: u64) -> (u64, usize) {
     (offset / BLOCK_PAYLOAD_BYTES as u64, (offset % BLOCK_PAYLOAD_BYTES as u64) as usize)
 }
 
-/// The offset of block `block` in the framed shard.
+/// Returns the offset of block `block` in the framed shard.
 pub const fn framed_offset(block: u64) -> u64 {
     block * BLOCK_BYTES as u64
 }
 
-/// The blocks that a range of the payload touches.
+/// Returns the blocks that a range of the payload touches.
 pub fn blocks_of(range: Range<u64>) -> Range<u64> {
     if range.is_empty() {
         return 0..0;
@@ -101,11 +101,11 @@ pub fn blocks_of(range: Range<u64>) -> Range<u64> {
     block_of(range.start).0..block_of(range.end - 1).0 + 1
 }
 
-fn checksum(covered: [&[u8]; 2], place: BlockPlace) -> u32 {
+fn checksum(covered: [&[u8]; 2], id: BlockId) -> u32 {
     let mut salt = [0; 21];
-    salt[..16].copy_from_slice(&place.data_id.0);
-    salt[16] = place.shard;
-    salt[17..].copy_from_slice(&place.block.to_le_bytes());
+    salt[..16].copy_from_slice(&id.data_id.0);
+    salt[16] = id.shard;
+    salt[17..].copy_from_slice(&id.block.to_le_bytes());
     let mut crc = Crc32c::new();
     for bytes in covered {
         crc.update(bytes);
@@ -119,7 +119,7 @@ fn checksum(covered: [&[u8]; 2], place: BlockPlace) -> u32 {
 ///
 /// # Panics
 /// If the payload is empty or too long, or `area` is too short.
-pub fn close_block(area: &mut [u8], payload: usize, tag: Option<Tag>, place: BlockPlace) -> usize {
+pub fn close_block(area: &mut [u8], payload: usize, tag: Option<Tag>, id: BlockId) -> usize {
     assert!((1..=BLOCK_PAYLOAD_BYTES).contains(&payload), "block of {payload} bytes");
     let len = block_len(payload);
     let (body, trailer) = area[..len].split_at_mut(len - BLOCK_TRAILER_BYTES);
@@ -129,39 +129,39 @@ pub fn close_block(area: &mut [u8], payload: usize, tag: Option<Tag>, place: Blo
     trailer[VERSION] = BLOCK_VERSION;
     if let Some(tag) = tag {
         trailer[TAG].copy_from_slice(&tag);
-        trailer[FLAGS] = FLAG_SEALED;
+        trailer[FLAGS] = FLAG_ENCRYPTED;
     }
-    let crc = checksum([body, &trailer[LENGTH.start..]], place);
+    let crc = checksum([body, &trailer[LENGTH.start..]], id);
     trailer[CRC].copy_from_slice(&crc.to_le_bytes());
     len
 }
 
-/// The tag of a closed block, if its payload is encrypted. The block is not checked.
+/// Returns the tag of a closed block, if its payload is encrypted. The block is not checked.
 pub fn tag_of(block: &[u8]) -> Option<Tag> {
     let trailer = &block[block.len() - BLOCK_TRAILER_BYTES..];
-    (trailer[FLAGS] & FLAG_SEALED != 0).then(|| trailer[TAG].try_into().unwrap_or_default())
+    (trailer[FLAGS] & FLAG_ENCRYPTED != 0).then(|| trailer[TAG].try_into().unwrap_or_default())
 }
 
-/// Checks the whole block `block` and returns what it holds.
+/// Verifies the checksum and trailer of `block` and returns its content.
 ///
 /// # Errors
-/// [`Error::Corrupt`] if the block is not what was written at this place, [`Error::Unsupported`] if it is of a later
+/// [`Error::Corrupt`] if the block is corrupt or has another identity, [`Error::Unsupported`] if it is of a later
 /// version.
-pub fn verify_block(block: &[u8], place: BlockPlace) -> Result<Content<'_>> {
+pub fn verify_block(block: &[u8], id: BlockId) -> Result<Content<'_>> {
     let trailer = block.len().saturating_sub(BLOCK_TRAILER_BYTES);
     let (body, trailer) = block.split_at(trailer);
     if trailer.len() < BLOCK_TRAILER_BYTES
-        || word(trailer, CRC) != checksum([body, &trailer[LENGTH.start..]], place)
+        || word(trailer, CRC) != checksum([body, &trailer[LENGTH.start..]], id)
     {
-        return Err(Error::Corrupt(Corrupt::Block(place.block)));
+        return Err(Error::Corrupt(Corrupt::Block(id.block)));
     }
-    content_of(block, place.block)
+    content_of(block, id.block)
 }
 
-/// What a block holds by its trailer. Its checksum is not looked at: for blocks whose tag will be.
+/// Parses a block without verifying its checksum. Use it only if the authentication tag is verified afterwards.
 ///
 /// # Errors
-/// Those of [`verify_block`], for what no block can hold.
+/// As [`verify_block`], if the length or trailer is invalid.
 pub fn content_of(block: &[u8], number: u32) -> Result<Content<'_>> {
     let corrupt = Error::Corrupt(Corrupt::Block(number));
     if block.len() <= BLOCK_TRAILER_BYTES || block.len() > BLOCK_BYTES {
@@ -171,7 +171,7 @@ pub fn content_of(block: &[u8], number: u32) -> Result<Content<'_>> {
     if trailer[VERSION] != BLOCK_VERSION {
         return Err(Error::Unsupported("a later block version"));
     }
-    if trailer[FLAGS] & !FLAG_SEALED != 0 {
+    if trailer[FLAGS] & !FLAG_ENCRYPTED != 0 {
         return Err(Error::Unsupported("an unknown block flag"));
     }
     let payload = word(trailer, LENGTH) as usize;
@@ -191,8 +191,8 @@ pub fn frame(payload: &[u8], data_id: DataId, shard: u8) -> Vec<u8> {
     let mut at = 0;
     for (index, chunk) in payload.chunks(BLOCK_PAYLOAD_BYTES).enumerate() {
         framed[at..at + chunk.len()].copy_from_slice(chunk);
-        let place = BlockPlace { data_id, shard, block: index as u32 };
-        at += close_block(&mut framed[at..], chunk.len(), None, place);
+        let id = BlockId { data_id, shard, block: index as u32 };
+        at += close_block(&mut framed[at..], chunk.len(), None, id);
     }
     framed
 }
@@ -204,22 +204,22 @@ mod tests {
     use super::*;
 
     const ID: DataId = DataId([7; 16]);
-    const PLACE: BlockPlace = BlockPlace { data_id: ID, shard: 2, block: 5 };
+    const BLOCK_ID: BlockId = BlockId { data_id: ID, shard: 2, block: 5 };
 
-    fn closed(payload: &[u8], place: BlockPlace) -> Vec<u8> {
-        closed_with(payload, None, place)
+    fn closed(payload: &[u8], id: BlockId) -> Vec<u8> {
+        closed_with(payload, None, id)
     }
 
-    fn closed_with(payload: &[u8], tag: Option<Tag>, place: BlockPlace) -> Vec<u8> {
+    fn closed_with(payload: &[u8], tag: Option<Tag>, id: BlockId) -> Vec<u8> {
         let mut area = vec![0xaa; block_len(payload.len())];
         area[..payload.len()].copy_from_slice(payload);
-        close_block(&mut area, payload.len(), tag, place);
+        close_block(&mut area, payload.len(), tag, id);
         area
     }
 
     #[test]
     fn the_bytes_of_a_block_never_change() {
-        let block = closed(b"hello", PLACE);
+        let block = closed(b"hello", BLOCK_ID);
         let golden = concat!(
             "68656c6c6f000000",
             // Computed bit by bit from the definition of CRC-32C.
@@ -230,47 +230,47 @@ mod tests {
         );
         let hex = |block: &[u8]| block.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         assert_eq!(hex(&block), golden);
-        let sealed = closed_with(b"hello", Some([9; 16]), PLACE);
-        assert_eq!(hex(&sealed[12..]), ["05000000", &"09".repeat(16), "0101000000000000"].concat());
-        assert_eq!(verify_block(&sealed, PLACE), Ok(Content { payload: b"hello", tag: Some([9; 16]) }));
+        let encrypted = closed_with(b"hello", Some([9; 16]), BLOCK_ID);
+        assert_eq!(hex(&encrypted[12..]), ["05000000", &"09".repeat(16), "0101000000000000"].concat());
+        assert_eq!(verify_block(&encrypted, BLOCK_ID), Ok(Content { payload: b"hello", tag: Some([9; 16]) }));
     }
 
     #[test]
     fn every_flipped_bit_is_found() {
-        let block = closed(b"some payload that is not a multiple", PLACE);
+        let block = closed(b"some payload that is not a multiple", BLOCK_ID);
         for bit in 0..block.len() * 8 {
-            let mut rotten = block.clone();
-            rotten[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(verify_block(&rotten, PLACE), Err(Error::Corrupt(Corrupt::Block(5))), "bit {bit}");
+            let mut corrupt = block.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(verify_block(&corrupt, BLOCK_ID), Err(Error::Corrupt(Corrupt::Block(5))), "bit {bit}");
         }
-        assert!(verify_block(&block, PLACE).is_ok());
+        assert!(verify_block(&block, BLOCK_ID).is_ok());
     }
 
     #[test]
-    fn a_block_at_another_place_is_refused() {
-        let block = closed(b"payload", PLACE);
-        for place in [
-            BlockPlace { block: 6, ..PLACE },
-            BlockPlace { shard: 1, ..PLACE },
-            BlockPlace { data_id: DataId([8; 16]), ..PLACE },
+    fn a_block_with_another_id_is_refused() {
+        let block = closed(b"payload", BLOCK_ID);
+        for id in [
+            BlockId { block: 6, ..BLOCK_ID },
+            BlockId { shard: 1, ..BLOCK_ID },
+            BlockId { data_id: DataId([8; 16]), ..BLOCK_ID },
         ] {
-            assert!(verify_block(&block, place).is_err());
+            assert!(verify_block(&block, id).is_err());
         }
         for len in 0..block.len() {
-            assert!(verify_block(&block[..len], PLACE).is_err());
+            assert!(verify_block(&block[..len], BLOCK_ID).is_err());
         }
     }
 
     #[test]
     fn unknown_flags_and_later_versions_are_refused_as_such() {
         for (at, value) in [(FLAGS, 0x80), (VERSION, 2)] {
-            let mut block = closed(b"payload.", PLACE);
+            let mut block = closed(b"payload.", BLOCK_ID);
             let trailer = block.len() - BLOCK_TRAILER_BYTES;
             block[trailer + at] = value;
             let (body, rest) = block.split_at(trailer);
-            let crc = checksum([body, &rest[LENGTH.start..]], PLACE);
+            let crc = checksum([body, &rest[LENGTH.start..]], BLOCK_ID);
             block[trailer..trailer + 4].copy_from_slice(&crc.to_le_bytes());
-            assert!(matches!(verify_block(&block, PLACE), Err(Error::Unsupported(_))));
+            assert!(matches!(verify_block(&block, BLOCK_ID), Err(Error::Unsupported(_))));
         }
     }
 
@@ -295,7 +295,7 @@ mod tests {
             for block in 0..block_count(len as u64) {
                 let start = framed_offset(block) as usize;
                 let expected = payload_of_block(len as u64, block);
-                let place = BlockPlace { data_id: ID, shard: 1, block: block as u32 };
+                let place = BlockId { data_id: ID, shard: 1, block: block as u32 };
                 let bytes = verify_block(&framed[start..start + block_len(expected)], place).expect("verifies");
                 prop_assert_eq!((bytes.payload.len(), bytes.tag), (expected, None));
                 back.extend_from_slice(bytes.payload);

@@ -1,11 +1,11 @@
 //! Identifiers that are never reused.
 //!
-//! What clients see (versions, uploads) has UUIDs of version 7 (RFC 9562), which sort by creation time and can't be
+//! Ids that clients see (versions, uploads) are UUIDs of version 7 (RFC 9562), which sort by creation time and can't be
 //! guessed. A generator's ids strictly increase, even when the clock stands still or steps back. Time and randomness
 //! are passed in as arguments.
 //!
-//! Blobs and commands have UUIDs of version 8, which name their [`Origin`] and count up. So everyone can tell whose a blob
-//! is, and whether the process that made it has ended.
+//! Blobs and commands have UUIDs of version 8, which encode their [`Origin`] and a counter. So any node can determine
+//! which core created a blob, and whether that incarnation (one start of a node) has ended.
 //!
 //! This module also holds the fixed-seed hasher for tables keyed by ids or by small keys that an attacker can't choose
 //! freely.
@@ -23,7 +23,7 @@ macro_rules! id {
         pub struct $name(pub [u8; 16]);
 
         impl $name {
-            /// When the id was made, in milliseconds since 1970.
+            /// The timestamp of a version 7 id, in milliseconds since 1970.
             pub fn unix_ms(&self) -> u64 {
                 u64::from_be_bytes([
                     0, 0, self.0[0], self.0[1], self.0[2], self.0[3], self.0[4], self.0[5],
@@ -60,11 +60,11 @@ macro_rules! id {
     };
 }
 
-id!(/// Names a blob: one stored run of bytes, the body of a PUT or one part.
+id!(/// Identifies a blob: one stored run of bytes, the body of a PUT or one part.
     DataId);
-id!(/// Names a cluster.
+id!(/// Identifies a cluster.
     ClusterId);
-id!(/// Names a node.
+id!(/// Identifies a node.
     NodeId);
 
 fn write_uuid(bytes: &[u8; 16], f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -100,7 +100,7 @@ fn parse_uuid(text: &str) -> Option<[u8; 16]> {
     Some(out)
 }
 
-/// Makes the ids of one core.
+/// Generates the UUIDv7 ids of one core.
 #[derive(Debug, Default)]
 pub struct IdGenerator {
     last_ms: u64,
@@ -111,12 +111,12 @@ pub struct IdGenerator {
 const RANDOM_BITS: u32 = 74;
 
 impl IdGenerator {
-    /// A generator that has made no id yet.
+    /// Creates a generator.
     pub fn new() -> IdGenerator {
         IdGenerator::default()
     }
 
-    /// The 16 bytes of a UUIDv7, greater than every one that this generator made before.
+    /// Returns a UUIDv7 that is greater than all earlier ids of this generator.
     ///
     /// `unix_ms` is the time and `random` is fresh random bits. While the time does not advance, the random part grows
     /// by 1 to 2^32 per id, so that ids stay hard to guess.
@@ -140,19 +140,19 @@ impl IdGenerator {
     }
 }
 
-/// What made an id: one core of a node, in one run of its process.
+/// The creator of an id: one core in one incarnation of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
     /// The node's number in its cluster.
     pub node: u16,
-    /// The number of the run. Each start of a node gets a higher one.
+    /// The node's incarnation number, which increases with each start.
     pub incarnation: u32,
     /// The core, below 4096.
     pub core: u16,
 }
 
 impl Origin {
-    /// Its id number `count`, which is below 2^62.
+    /// Returns this origin's id with the sequence number `count`, which must be below 2^62.
     pub fn id(self, count: u64) -> [u8; 16] {
         let high = u64::from(self.node) << 48 | u64::from(self.incarnation) << 16 | 8 << 12;
         let high = high | u64::from(self.core & 0xfff);
@@ -160,7 +160,7 @@ impl Origin {
         (u128::from(high) << 64 | u128::from(low)).to_be_bytes()
     }
 
-    /// The origin of an id, and its number. `None` if it is not of this kind.
+    /// Returns the origin and sequence number of an id; `None` if it is not a UUIDv8.
     pub fn of(id: [u8; 16]) -> Option<(Origin, u64)> {
         let value = u128::from_be_bytes(id);
         let (high, low) = ((value >> 64) as u64, value as u64);
@@ -170,7 +170,7 @@ impl Origin {
     }
 }
 
-/// Mixes 64 bits so that each input bit reaches every output bit (the finisher of SplitMix64, Steele et al. 2014).
+/// Mixes 64 bits so that each input bit reaches every output bit (the finaliser of SplitMix64, Steele et al. 2014).
 pub const fn mix64(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_tells_its_origin_and_number() {
+    fn an_id_encodes_its_origin_and_sequence_number() {
         for (node, incarnation, core, count) in
             [(0, 0, 0, 0), (1, 2, 3, 4), (u16::MAX, u32::MAX, 4095, u64::MAX >> 2)]
         {

@@ -1,10 +1,10 @@
-//! The byte store under Hamster: executors and I/O, buffers, segments, frames, placement.
+//! Hamster's storage engine (the byte store): executors and I/O, buffers, segments, erasure coding, placement.
 //!
 //! This crate knows no HTTP, no S3 and no Raft. Everything that touches time, randomness, disk, network or tasks goes
 //! through [`io`], so that the same code runs on io_uring and in a simulated world.
 
-/// Whether the named bug is planted. Planted bugs are the ones that the simulator must find. False in every other build,
-/// where the compiler removes whatever depends on it.
+/// Whether the named bug is planted (deliberately enabled) in this simulator run, to check that the simulator finds it.
+/// Always false in other builds, where the compiler removes the dependent code.
 #[macro_export]
 macro_rules! canary {
     ($name:literal) => {
@@ -12,8 +12,8 @@ macro_rules! canary {
     };
 }
 
-/// Counts that a state was reached (if `$when` holds), so that the simulator can tell which states its seeds never
-/// reach. In every other build it is nothing, and `$when` is not evaluated. `tests/sim/reach.rs` lists the names.
+/// Counts that a state was reached (if `$when` holds), so that the simulator can report states that no seed covers. In
+/// other builds it is a no-op, and `$when` is not evaluated. `tests/sim/reach.rs` lists the names.
 #[macro_export]
 macro_rules! reach {
     ($name:literal) => {

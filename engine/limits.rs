@@ -1,4 +1,4 @@
-//! Every limit of the byte store, with the relations between them checked at compile time.
+//! All size, count and time limits of the storage engine, with the relations between them checked at compile time.
 //!
 //! A simulated node has smaller segments and less memory, so that even a short run fills, seals, compacts and reuses many
 //! segments, and has requests wait for memory.
@@ -27,9 +27,9 @@ pub const MAX_EXTENTS: usize = 1 << 12;
 
 /// Budget of one core for the bodies of all its requests (buffers, documents, long responses), bytes.
 pub const BODY_BUDGET_BYTES: usize = if cfg!(sim) { 3 << 20 } else { 96 << 20 };
-/// While less of [`BODY_BUDGET_BYTES`] than this is free, stalled requests are asked for their buffers and new long ones
-/// start with a small one, bytes. It is more than requests need for buffers of full size, so that those whose clients
-/// are fast keep them.
+/// While less of [`BODY_BUDGET_BYTES`] than this is free, stalled requests must release their buffers and new large
+/// requests start with a small buffer, bytes. It exceeds the need for full-size buffers, so requests with fast clients
+/// keep theirs.
 pub const AMPLE_BODY_BYTES: usize = BODY_BUDGET_BYTES / 4 * 3;
 /// The part of [`BODY_BUDGET_BYTES`] reserved for bodies of at most [`SMALL_BLOB_BYTES`], bytes.
 pub const SMALL_RESERVE_BYTES: usize = BODY_BUDGET_BYTES / 6;
@@ -46,42 +46,42 @@ pub const SMALL_SPACE_RESERVE_BYTES: usize = SPACE_BUDGET_BYTES / 4;
 pub const SMALL_SPACE_BYTES: usize = EXTENT_BYTES as usize / 8;
 /// A request that has waited this long for memory is refused.
 pub const BUDGET_WAIT: Duration = Duration::from_secs(10);
-/// When memory is short, a request whose client has neither read nor sent anything for this long gives its buffers
-/// back.
+/// When memory is low, a request whose client has neither read nor sent anything for this long releases its buffers.
 pub const SHRINK_AFTER_STALL: Duration = Duration::from_millis(100);
-/// When memory is still short after that, a request whose client has neither read nor sent anything for this long is
-/// ended.
-pub const END_AFTER_STALL: Duration = Duration::from_secs(1);
+/// When memory is still low after that, a request whose client has neither read nor sent anything for this long is
+/// aborted.
+pub const ABORT_AFTER_STALL: Duration = Duration::from_secs(1);
 /// Maximum number of blocks that one write or read of a large blob moves. Every extent but the last one of a shard holds a
 /// multiple of it.
 pub const PIECE_BLOCKS: usize = if cfg!(sim) { 8 } else { 16 };
 /// Maximum number of writes in flight for one request.
 pub const WRITES_IN_FLIGHT: usize = 4;
-/// Maximum number of blobs that one core copies at a time. A copy holds what it has read while it waits for room to
-/// write, so too many copies could hold the whole budget and wait for one another.
-pub const COPIES: usize = if cfg!(sim) { 1 } else { 16 };
-/// The same for copies of at most [`SMALL_BLOB_BYTES`], which do not wait for long ones.
-pub const SMALL_COPIES: usize = if cfg!(sim) { 2 } else { 64 };
-/// Maximum number of parts of an object that one read locates and holds in place at a time. An object of no more parts
-/// is read to its end even if it is replaced meanwhile; so many locations take 56 KiB.
+/// Maximum number of blobs that one core copies concurrently. A copy holds its read buffers while it waits for write
+/// buffers, so too many copies could hold the whole budget and deadlock.
+pub const COPY_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 16 };
+/// The same for copies of at most [`SMALL_BLOB_BYTES`], which do not wait for large copies.
+pub const SMALL_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 64 };
+/// Maximum number of parts of an object that one read locates and pins at a time; their locations take 56 KiB. An
+/// object with at most this many parts is read to its end even if it is replaced meanwhile.
 pub const LOCATED_PARTS: usize = if cfg!(sim) { 3 } else { 1024 };
-/// Memory of one core for the payloads of small blobs that are read often, bytes.
+/// Capacity of one core's cache of frequently read small blobs, bytes.
 pub const HOT_BLOBS_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 32 << 20 };
-/// Largest payload that is kept there, bytes.
+/// Largest payload in that cache, bytes.
 pub const HOT_BLOB_BYTES: usize = 32 << 10;
 /// Approximate limit on the reads, and on the writes, that all other cores together have open at one core.
 pub const PEER_OPERATIONS: usize = 2048;
 /// Lower and upper bound of the limit on the reads, and on the writes, that one core has open at another.
 pub const PEER_OPERATIONS_PER_PAIR: (usize, usize) = if cfg!(sim) { (4, 4) } else { (32, 1024) };
 
-/// Longest wait for a place in a queue: a call of a link, a request to another core, a command.
+/// Longest wait for admission to a queue: for a call over a link, a request to another core, or a command.
 pub const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest wait for one step of a peer: an answer, or room for the next blocks.
+/// Longest wait for one step of a peer: a response, or room for the next blocks.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait for this node's disk. Writes give up sooner if the disk is found to be hung.
+/// Longest wait for this node's disk. Writes fail sooner if the disk is detected as hung.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum number of calls (one request, one reply) that each end of a link between two nodes may have open.
+/// Maximum number of calls (one request, one reply) that each end of a link (a multiplexed connection between two
+/// nodes) may have open.
 pub const LINK_CALLS: usize = if cfg!(sim) { 4 } else { 256 };
 /// The same for streams, which stay open for as long as an upload or a download takes: one for each connection of a core.
 pub const LINK_STREAMS: usize = if cfg!(sim) { 32 } else { 16_384 };
@@ -89,24 +89,25 @@ pub const LINK_STREAMS: usize = if cfg!(sim) { 32 } else { 16_384 };
 pub const LINK_BODY_BYTES: usize = 64 << 10;
 /// Longest run of blocks in a message over a link, bytes. The longest entry of the Raft log fits, too.
 pub const LINK_BULK_BYTES: usize = 16 * BLOCK_BYTES + 2 * LINK_BODY_BYTES;
-/// What a channel may have sent and the other end not finished with, bytes: two of the longest messages.
+/// Flow-control window of a channel (sent but not yet consumed), bytes: two of the longest messages.
 pub const LINK_WINDOW_BYTES: usize =
     (LINK_BULK_BYTES + LINK_BODY_BYTES + 4096) * if cfg!(sim) { 1 } else { 2 };
-/// The part of it that each call has to itself, bytes: a small blob. The rest comes from [`LINK_POOL_BYTES`].
+/// The part of the window that each call owns, bytes: enough for a small blob. The rest comes from [`LINK_POOL_BYTES`].
 pub const LINK_SHARE_BYTES: usize = 160 << 10;
-/// The part of it that each stream has to itself, bytes: enough for messages without blocks.
+/// The part of the window that each stream owns, bytes: enough for messages without blocks.
 pub const LINK_STREAM_SHARE_BYTES: usize = 1 << 10;
-/// What all channels of a link together may have sent beyond their own shares, bytes. So the channels that a peer opens
-/// make a node hold at most 88 MiB per link.
+/// Flow-control credit that all channels of a link share beyond their own parts, bytes. So the channels that a peer
+/// opens make a node buffer at most 88 MiB per link.
 pub const LINK_POOL_BYTES: usize = if cfg!(sim) { LINK_WINDOW_BYTES } else { 32 << 20 };
-/// Maximum number of bytes of a long message that leave before others get their turn.
+/// Maximum number of bytes of a long message that are sent before other messages are interleaved.
 pub const LINK_FRAME_BYTES: usize = 128 << 10;
-/// Bytes of small messages that wait for a link's socket above which further ones take turns with the long ones.
+/// Bytes of small messages queued for a link's socket, above which further small messages are interleaved with long
+/// messages.
 pub const LINK_QUEUE_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 1 << 20 };
 /// How often the ends of a link ping each other.
 pub const LINK_PING_INTERVAL: Duration = Duration::from_millis(250);
-/// A link is broken when a ping is unanswered, and no channel moves, for so many intervals.
-pub const LINK_PING_PATIENCE: u32 = 4;
+/// A link is broken when a ping gets no reply, and no channel makes progress, for this many intervals.
+pub const LINK_TIMEOUT_INTERVALS: u32 = 4;
 
 /// Largest body of a record, bytes.
 pub const MAX_RECORD_BODY_BYTES: usize = 256 << 10;
@@ -139,10 +140,10 @@ pub const METADATA_RESERVE_BYTES: u64 = RESERVE_BYTES / 2;
 pub const METADATA_STORE_RESERVE_BYTES: u64 = METADATA_RESERVE_BYTES / 2;
 /// Maximum number of segment files that a core keeps open for reading.
 pub const MAX_OPEN_FILES: usize = if cfg!(sim) { 8 } else { 256 };
-/// A segment file that nobody has read for this long, or up to twice as long, is closed, milliseconds: the file may have
-/// been removed, and an open handle keeps its space allocated.
+/// A segment file that has not been read for this long, or up to twice as long, is closed, milliseconds: the file may
+/// have been removed, and an open handle keeps its space allocated.
 pub const CLOSE_IDLE_FILES_MS: u64 = 10_000;
-/// Maximum number of damaged places that a report lists; all of them are counted.
+/// Maximum number of damaged locations that a report lists; all of them are counted.
 pub const MAX_REPORTED_DAMAGE: usize = 1000;
 
 const _: () = assert!(BLOCK_BYTES == 65_536);
@@ -150,9 +151,10 @@ const _: () =
     assert!(EXTENT_BLOCKS.is_multiple_of(PIECE_BLOCKS) && PIECE_BLOCKS.is_multiple_of(SLICE_BLOCKS));
 // A body of unknown size can still be stored as a small blob while it fits its first buffer, which is one slice.
 const _: () = assert!(SMALL_BLOB_BYTES < SLICE_PAYLOAD_BYTES);
-const _: () = assert!(COPIES * 3 * PIECE_BLOCKS * BLOCK_BYTES <= BODY_BUDGET_BYTES / 2);
-// Three blocks are read for what is written as one record.
-const _: () = assert!(SMALL_COPIES * (4 * BLOCK_BYTES + MAX_RECORD_BODY_BYTES) <= BODY_BUDGET_BYTES / 2);
+const _: () = assert!(COPY_CONCURRENCY * 3 * PIECE_BLOCKS * BLOCK_BYTES <= BODY_BUDGET_BYTES / 2);
+// A small copy reads three blocks and writes one record.
+const _: () =
+    assert!(SMALL_COPY_CONCURRENCY * (4 * BLOCK_BYTES + MAX_RECORD_BODY_BYTES) <= BODY_BUDGET_BYTES / 2);
 // A simulated node has room for fewer uploads.
 const WIDE_UPLOADS: usize = if cfg!(sim) { 1 } else { 8 };
 const _: () =

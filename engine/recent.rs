@@ -1,7 +1,7 @@
-//! Values by key, of which those that nobody has used lately are dropped.
+//! A size-bounded key-value cache with approximate LRU eviction.
 //!
-//! Bounded by bytes, with two generations: the older is dropped whole when the younger takes half of the allowance.
-//! An entry found in the older moves to the younger.
+//! It has two generations: when the young generation exceeds half of the capacity, the old generation is dropped and
+//! the young one takes its place. A hit in the old generation promotes the entry.
 
 use std::hash::{BuildHasher, Hasher};
 use std::mem::swap;
@@ -19,8 +19,8 @@ struct Item<V> {
     bytes: usize,
 }
 
-/// The values. Cloning one should be cheap.
-pub struct Recent<V> {
+/// The cache. Values should be cheap to clone.
+pub struct LruCache<V> {
     young: HashTable<Item<V>>,
     old: HashTable<Item<V>>,
     young_bytes: usize,
@@ -34,13 +34,13 @@ fn hash(key: &[u8]) -> u64 {
     hasher.finish()
 }
 
-impl<V: Clone> Recent<V> {
-    /// At most `bytes` of entries.
-    pub fn new(bytes: usize) -> Recent<V> {
-        Recent { young: HashTable::new(), old: HashTable::new(), young_bytes: 0, half_bytes: bytes / 2 }
+impl<V: Clone> LruCache<V> {
+    /// Creates a cache that holds at most `bytes` of entries.
+    pub fn new(bytes: usize) -> LruCache<V> {
+        LruCache { young: HashTable::new(), old: HashTable::new(), young_bytes: 0, half_bytes: bytes / 2 }
     }
 
-    /// The value of a key.
+    /// Returns the value of a key, and marks the entry as recently used.
     pub fn get(&mut self, key: &[u8]) -> Option<V> {
         let hash = hash(key);
         if let Some(entry) = self.young.find(hash, |entry| *entry.key == *key) {
@@ -52,7 +52,7 @@ impl<V: Clone> Recent<V> {
         Some(value)
     }
 
-    /// Stores a value of `bytes` bytes, unless the key has one that `replaces` declines to replace.
+    /// Stores a value of `bytes` bytes, unless the key has a value for which `replaces` returns false.
     pub fn insert(&mut self, key: &[u8], value: V, bytes: usize, replaces: impl FnOnce(&V) -> bool) {
         let hash = hash(key);
         let bytes = ENTRY_OVERHEAD_BYTES + key.len() + bytes;
@@ -60,7 +60,7 @@ impl<V: Clone> Recent<V> {
             if replaces(&entry.value) {
                 self.young_bytes = self.young_bytes + bytes - entry.bytes;
                 (entry.value, entry.bytes) = (value, bytes);
-                self.age();
+                self.rotate_if_full();
             }
             return;
         }
@@ -76,11 +76,11 @@ impl<V: Clone> Recent<V> {
     fn add(&mut self, hash: u64, entry: Item<V>) {
         self.young_bytes += entry.bytes;
         self.young.insert_unique(hash, entry, |entry| self::hash(&entry.key));
-        self.age();
+        self.rotate_if_full();
     }
 
-    /// Makes the younger generation the older one once it takes half of the allowance.
-    fn age(&mut self) {
+    /// Rotates the generations once the young generation exceeds half of the capacity.
+    fn rotate_if_full(&mut self) {
         if self.young_bytes > self.half_bytes {
             crate::reach!("cache-generation-dropped", !self.old.is_empty());
             // Both keep their allocations: the next generation will be as large as the last.
@@ -112,8 +112,8 @@ impl<V: Clone> Recent<V> {
 mod tests {
     use super::*;
 
-    fn four_of_ten_bytes() -> Recent<u32> {
-        Recent::new(4 * (ENTRY_OVERHEAD_BYTES + 11))
+    fn four_of_ten_bytes() -> LruCache<u32> {
+        LruCache::new(4 * (ENTRY_OVERHEAD_BYTES + 11))
     }
 
     #[test]

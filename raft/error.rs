@@ -1,41 +1,41 @@
-//! The crate's only error type. Its variants say who is at fault.
+//! The crate's only error type.
 //!
-//! What S3 calls an error of a request (no such bucket, a failed precondition) is not one here: apply returns it as
-//! an [`Outcome`](crate::state::command::Outcome), since it is a regular result of a committed command.
+//! S3 request errors (no such bucket, a failed precondition) are not part of it: they are regular results of a
+//! committed command, and apply returns them as an [`Outcome`](crate::state::command::Outcome).
 
 use std::fmt;
 
 /// Why a call into the metadata layer failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Error {
-    /// The caller's: a bucket name or a key that can't be part of a row key (empty, too long, with a NUL).
+    /// A bucket name or object key can't be part of a row key: it is empty, too long, or contains a NUL.
     InvalidName(&'static str),
-    /// The caller's: a command longer than [`MAX_COMMAND_BYTES`](crate::state::command::MAX_COMMAND_BYTES).
+    /// A command is longer than [`MAX_COMMAND_BYTES`](crate::state::command::MAX_COMMAND_BYTES).
     TooLarge {
         /// Its encoded length.
         bytes: usize,
         /// The limit.
         limit: usize,
     },
-    /// Refused for now, and nothing was done: try again.
+    /// The metadata is temporarily unavailable. The call had no effect and can be retried.
     Unavailable(&'static str),
     /// The command was proposed, but its outcome is unknown: propose it again with `retry` set.
     OutcomeUnknown,
-    /// The command was executed, but its outcome went by while this node was away.
+    /// The command was applied, but this node caught up from a snapshot and so missed its outcome.
     OutcomeLost,
-    /// The byte store's: the blob that came with a command was not stored.
+    /// The byte store failed to store the blob that belongs to a command.
     Bytes(engine::shard::Error),
-    /// The disk's: the store failed. It takes no more writes; restart the process.
+    /// The metadata store failed and accepts no more writes; the process must restart.
     Store(String),
-    /// The operator's: the node can't go on from what is in the data directory. The line says what to do.
+    /// The node can't run on this data directory. The message gives the operator's next step.
     Refused(String),
     /// An earlier [`Error::Store`] poisoned the store.
     Poisoned,
-    /// Bytes that this code did not write, or that a later version wrote.
+    /// Stored or received bytes are corrupt, or were written by a later version.
     Corrupt {
-        /// What was being read.
+        /// The item that was being read.
         what: &'static str,
-        /// What was wrong with it.
+        /// The cause.
         why: &'static str,
     },
 }
@@ -45,10 +45,12 @@ impl fmt::Display for Error {
         match self {
             Self::InvalidName(why) => write!(f, "invalid name: {why}"),
             Self::TooLarge { bytes, limit } => {
-                write!(f, "the command takes {bytes} bytes, more than the {limit} allowed: send less at once")
+                write!(f, "command size {bytes} exceeds the limit of {limit} bytes: split the request")
             }
-            Self::Unavailable(why) => write!(f, "the metadata is unavailable for now ({why}): try again"),
-            Self::OutcomeLost => write!(f, "the command was executed, but its outcome is lost: look"),
+            Self::Unavailable(why) => write!(f, "metadata is temporarily unavailable ({why}): try again"),
+            Self::OutcomeLost => {
+                write!(f, "the command was applied, but its outcome is lost: read the current state")
+            }
             Self::OutcomeUnknown => write!(f, "the command's outcome is not known yet: try again"),
             Self::Bytes(error) => error.fmt(f),
             Self::Store(why) => write!(f, "the metadata store failed ({why}): check the disk, then restart"),
@@ -61,11 +63,12 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// The next step when a part of a node's data is lost. A restored part would be older than the rest.
+/// The operator's next step when part of a node's data is lost. Restoring only that part would leave it older than the
+/// rest.
 pub const RESTORE_ADVICE: &str = "replace this node (--token and --replaces), or if it is the only one, restore its whole data directory from one backup";
 
 impl Error {
-    /// The data directory lacks state that this node once had, or contradicts the cluster.
+    /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
     pub(crate) fn stale(cause: &str) -> Error {
         Error::Refused(format!(
             "this data directory is stale: {cause}. Put this node's current directory back, or start a new node on an empty \
@@ -73,9 +76,11 @@ impl Error {
         ))
     }
 
-    /// The log holds what only a later version of this program can execute.
+    /// Returns the error for a log entry that only a later version of this program can apply.
     pub(crate) fn later_version() -> Error {
-        Error::Refused("the log was continued by a later version of Hamster: start that version".to_owned())
+        Error::Refused(
+            "the Raft log has entries from a later version of Hamster: start that version".to_owned(),
+        )
     }
 }
 

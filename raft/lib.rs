@@ -1,7 +1,8 @@
-//! Metadata: which objects exist, agreed on by a Raft group.
+//! The metadata store: buckets, objects and cluster members, replicated by one Raft group.
 //!
-//! The parts below that are pure do no I/O except through [`kv`]: log entries carry [`command`]s, [`apply`]
-//! executes them on [`record`]s in rows whose keys [`key`] makes, and [`read`] and [`list`] read the rows.
+//! [`consensus`] replicates a log of commands. [`state`] is the state machine that applies them to the rows of a
+//! key-value store, which is its only I/O. [`metadata`] is the interface through which each core reads rows and commits
+//! commands.
 #![forbid(unsafe_code)]
 
 pub mod consensus;
@@ -11,19 +12,19 @@ pub mod state;
 
 #[cfg(sim)]
 pub use consensus::applier::replay;
-pub use consensus::applier::{Mark, OnFatal};
-pub use consensus::group::{Answers, Peers, Unavailable, Witness};
-pub use consensus::node::{GroupConfig, Node, NodeSeed, assemble};
+pub use consensus::applier::{AppliedState, OnFatal};
+pub use consensus::group::{Peers, RpcHandler, Unavailable, Witness};
+pub use consensus::node::{GroupConfig, Node, NodeInit, assemble};
 pub use consensus::role::Role;
 #[cfg(sim)]
 pub use consensus::types::Entry;
 pub use error::{Error, RESTORE_ADVICE};
-pub use metadata::{Metadata, MetadataSeed};
+pub use metadata::{Metadata, MetadataInit};
 
-/// What the fuzz targets decode.
+/// Exports for the fuzz targets.
 #[cfg(fuzzing)]
 pub mod fuzz {
-    pub use crate::consensus::applier::Mark;
+    pub use crate::consensus::applier::AppliedState;
     pub use crate::state::snapshot::{export, install};
 }
 

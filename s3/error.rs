@@ -1,27 +1,27 @@
-//! The error type of the S3 front end, and the one table that maps it to the wire.
+//! The error type of the S3 front end, and the one table that maps errors to HTTP responses.
 //!
-//! A [`Code`] names what went wrong, grouped by whose fault it is. Its row in the table below gives AWS's code, the
-//! HTTP status and a default message. An [`S3Error`] is a code with, where needed, a more specific message, the fields
-//! that AWS adds to the body of some errors, and headers. No other code in the crate knows the status of a failure.
+//! A [`Code`] is an AWS error code. Its row in the table below gives its category ([`Fault`]), the HTTP status and a
+//! default message. An [`S3Error`] is a code with, where needed, a more specific message, the fields that AWS adds to
+//! the body of some errors, and headers. No other code in the crate knows the status of a failure.
 //!
 //! Source of codes and statuses: AWS, "Error Responses", "List of Error Codes".
 
 use crate::xml::write::Xml;
 
-/// Who has to act to make a failure go away.
+/// The category of an error, by its cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// The request is wrong; the same request will fail again.
     Caller,
-    /// The caller is not who it claims to be, or is not allowed to do this.
+    /// Authentication or authorisation failed.
     Identity,
-    /// What the request names does not exist.
+    /// The requested resource does not exist.
     NotFound,
     /// The request conflicts with the current state.
     State,
-    /// Hamster does not have this operation.
+    /// Hamster does not implement this operation.
     Unsupported,
-    /// Refused for now; the same request may succeed later.
+    /// A temporary failure; the same request may succeed later.
     Later,
     /// A failure of this server.
     Server,
@@ -29,7 +29,7 @@ pub enum Fault {
 
 macro_rules! codes {
     ($($fault:ident { $($name:ident $status:literal $message:literal,)+ })+) => {
-        /// What went wrong, by AWS's name for it.
+        /// An S3 error code, named as at AWS.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Code {
             $($(#[doc = $message] $name,)+)+
@@ -143,7 +143,7 @@ impl Code {
         self.row().2
     }
 
-    /// Whose fault it is.
+    /// The category of the error.
     pub const fn fault(self) -> Fault {
         self.row().0
     }
@@ -153,7 +153,7 @@ impl Code {
         self.row().3
     }
 
-    /// An error of this code with a more specific message than the table's.
+    /// Creates an error with this code and a more specific message than the table's.
     pub fn with(self, message: impl Into<String>) -> S3Error {
         S3Error {
             code: self,
@@ -161,7 +161,7 @@ impl Code {
         }
     }
 
-    /// An error of this code with the table's message and one more field in its body.
+    /// Creates an error with this code, the table's message and one more field in its body.
     pub fn field(self, name: &'static str, value: impl Into<String>) -> S3Error {
         S3Error::from(self).field(name, value)
     }
@@ -185,12 +185,12 @@ struct Detail {
 pub type S3Result<T> = Result<T, S3Error>;
 
 impl S3Error {
-    /// Its code.
+    /// The error code.
     pub fn code(&self) -> Code {
         self.code
     }
 
-    /// Its HTTP status.
+    /// The HTTP status.
     pub fn status(&self) -> u16 {
         self.code.status()
     }
@@ -229,12 +229,11 @@ impl S3Error {
         self
     }
 
-    /// The response headers beyond the common ones: those that were added, and `Retry-After` on a refusal that is worth
-    /// a retry.
+    /// Returns the extra response headers: any added by [`S3Error::header`], and `Retry-After` for retryable errors.
     pub fn headers(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let later = matches!(self.code, Code::SlowDown | Code::ServiceUnavailable);
+        let retryable = matches!(self.code, Code::SlowDown | Code::ServiceUnavailable);
         let added = self.detail.iter().flat_map(|detail| &detail.headers);
-        added.map(|(name, value)| (*name, value.as_str())).chain(later.then_some(("Retry-After", "1")))
+        added.map(|(name, value)| (*name, value.as_str())).chain(retryable.then_some(("Retry-After", "1")))
     }
 
     /// Whether the response has a body. A 304 must not have one. (Nor has the response to HEAD, but that is for the

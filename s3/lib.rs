@@ -1,4 +1,5 @@
-//! The S3 front end of Hamster. The protocol code does no I/O: it takes bytes and the current time as arguments.
+//! The S3 front end of Hamster: the HTTP server, authentication, routing and the operation handlers. The protocol
+//! parsers do no I/O: they take bytes and the current time as arguments.
 #![forbid(unsafe_code)]
 
 pub mod auth;
@@ -19,4 +20,4 @@ pub mod xml;
 
 pub use op::OWNER_ID;
 pub use server::serve;
-pub use service::{Inbox, Spread};
+pub use service::{Balancer, Inbox};

@@ -7,15 +7,15 @@ use std::time::Duration;
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time limit from the first byte of a head to its last.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a connection that waits for its next request keeps the state of requests.
+/// How long an idle connection keeps its boxed request future before freeing it.
 pub const KEEP_STATE: Duration = Duration::from_secs(2);
 /// A body or response that makes no progress for this long ends its connection.
-pub const STALL: Duration = Duration::from_secs(60);
-/// The minimum rate. A client that sends a body or takes a response more slowly than this ends its connection. The rate
-/// is measured over all the time spent waiting for the client, and [`STALL`] is allowed on top. Unit tests have no time
-/// for clients that are so slow.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The minimum transfer rate of a request or response body; a slower client is disconnected. The rate is measured over
+/// all the time spent waiting for the client, and [`STALL_TIMEOUT`] is allowed on top. Unit tests use a higher rate to
+/// run quickly.
 pub const BODY_BYTES_PER_SECOND: u64 = if cfg!(test) { 1 << 20 } else { 1024 };
-/// The response to a long copy or completion begins after this time, before the work is done. Unit tests do not wait.
+/// The response to a long copy begins after this time, before the work is done. Unit tests do not wait.
 pub const DEFERRED_AFTER: Duration = Duration::from_millis(if cfg!(test) {
     0
 } else if cfg!(sim) {
@@ -23,35 +23,35 @@ pub const DEFERRED_AFTER: Duration = Duration::from_millis(if cfg!(test) {
 } else {
     5000
 });
-/// After that, white space is sent at this interval.
-pub const WHITE_SPACE_INTERVAL: Duration = Duration::from_millis(if cfg!(test) {
+/// The interval at which such a response sends white space as a keepalive.
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(if cfg!(test) {
     1
 } else if cfg!(sim) {
     100
 } else {
     5000
 });
-/// How long a copy waits for one of those before it to end.
+/// How long a copy waits for a copy permit.
 pub const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time limit of a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest PROXY header, bytes; the specification itself advises to stay below 536.
-pub const PREAMBLE_BYTES_MAX: usize = 1024;
+pub const PROXY_HEADER_BYTES_MAX: usize = 1024;
 /// The time limit from the first byte of a PROXY header to its last.
-pub const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many entries of `X-Forwarded-For` are read, counted from the last.
 pub const PROXY_HOPS_MAX: usize = 32;
 /// The most connections that one core holds; fewer if the limit on open files is low. A connection that finds every
 /// core full is closed at once.
 pub const CONNECTIONS_PER_CORE: usize = 16_384;
-/// The most connections that other cores have handed to a core and it has not taken yet.
+/// The capacity of a core's inbox for connections that other cores hand over.
 pub const HANDED_CONNECTIONS: usize = 256;
 /// The most bytes of an unwanted body that are read so that the connection can be reused; if more are left, the
 /// connection is closed.
 pub const DISCARD_BYTES: u64 = 256 << 10;
 /// The most bytes read after the last response, so that a reset does not destroy it.
 pub const LINGER_BYTES: usize = 16 << 20;
-/// How long they are read: see [`LINGER_BYTES`].
+/// How long input is read after the last response: see [`LINGER_BYTES`].
 pub const LINGER: Duration = Duration::from_secs(5);
 
 /// Largest body of one PUT or one part, bytes.

@@ -1,9 +1,9 @@
 //! The one table of S3's operations. A row states how a request selects the operation, its name in logs and metrics,
 //! the action by which a policy would allow it, the class under which its latency is counted, the features it supports,
-//! and the handler that answers it. [`crate::route`], `dispatch` in `op`, metrics, authorisation and the refusal of
+//! and the handler for it. [`crate::route`], `dispatch` in `op`, metrics, authorisation and the refusal of
 //! headers all use this table, so a new operation is a row here and a file in `op/`.
 //!
-//! All of AWS's operations are listed. `refused::not_implemented` answers those that Hamster does not have, so a
+//! All of AWS's operations are listed. `refused::not_implemented` handles the operations that Hamster lacks, so a
 //! subresource is never mistaken for the plain request.
 //!
 //! Source: AWS, "Amazon S3 API Reference", "Actions"; "Actions, resources, and condition keys for Amazon S3".
@@ -14,7 +14,7 @@ use crate::http::head::Method;
 /// The kind of resource that a request's path names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
-    /// Nothing: `/`.
+    /// The service itself: `/`.
     Service,
     /// A bucket.
     Bucket,
@@ -61,7 +61,7 @@ impl Class {
     /// Every class, in order.
     pub const ALL: [Class; 5] = [Class::Get, Class::Put, Class::List, Class::Delete, Class::Other];
 
-    /// Its name in metrics.
+    /// The class's name in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Class::Get => "get",
@@ -78,17 +78,17 @@ impl Class {
 pub struct Row {
     /// The operation.
     pub operation: Operation,
-    /// AWS's name for it.
+    /// AWS's name for the operation.
     pub name: &'static str,
-    /// What the path must name.
+    /// The kind of resource that the path must name.
     pub target: Target,
     /// The method.
     pub method: Method,
-    /// What the request must have beyond that, the subresource first: a query parameter (`uploads`), one with a value
-    /// (`list-type=2`), or a header (`x-amz-…`). The first row that matches a request counts.
+    /// Further conditions on the request, the subresource first: a query parameter (`uploads`), a parameter with a
+    /// value (`list-type=2`), or a header (`x-amz-…`). The first row that matches a request wins.
     pub selectors: &'static [&'static str],
-    /// The action by which a policy allows it; empty if no permission is needed, since browsers send the request
-    /// unsigned.
+    /// The IAM action that authorises the operation; empty for requests that browsers send unsigned, which need no
+    /// permission.
     pub action: &'static str,
     /// The class under which its latency is counted.
     pub class: Class,
@@ -106,17 +106,17 @@ macro_rules! operations {
 
             PreflightRequest Any Options [] "" Other [] browser::preflight;
 
-            GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] unconfigured::answer;
+            GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] unconfigured::response;
             PutBucketAccelerateConfiguration Bucket Put ["accelerate"] "s3:PutAccelerateConfiguration" Other [] refused::not_implemented;
             GetBucketAcl Bucket Get ["acl"] "s3:GetBucketAcl" Other [] acl::get;
             PutBucketAcl Bucket Put ["acl"] "s3:PutBucketAcl" Other [] acl::put;
-            GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::answer;
-            ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::answer;
+            GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::response;
+            ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::response;
             PutBucketAnalyticsConfiguration Bucket Put ["analytics"] "s3:PutAnalyticsConfiguration" Other [] refused::not_implemented;
             DeleteBucketAnalyticsConfiguration Bucket Delete ["analytics"] "s3:PutAnalyticsConfiguration" Other [] refused::not_implemented;
             GetBucketAbac Bucket Get ["abac"] "s3:GetBucketAbac" Other [] refused::not_implemented;
             PutBucketAbac Bucket Put ["abac"] "s3:PutBucketAbac" Other [] refused::not_implemented;
-            GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] unconfigured::answer;
+            GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] unconfigured::response;
             PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] refused::not_implemented;
             DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] refused::not_implemented;
             GetBucketDefaultStorageClass Bucket Get ["default-storage-class"] "s3:GetBucketDefaultStorageClass" Other [] refused::not_implemented;
@@ -124,18 +124,18 @@ macro_rules! operations {
             GetBucketEncryption Bucket Get ["encryption"] "s3:GetEncryptionConfiguration" Other [] encryption::get;
             PutBucketEncryption Bucket Put ["encryption"] "s3:PutEncryptionConfiguration" Other [] encryption::put;
             DeleteBucketEncryption Bucket Delete ["encryption"] "s3:PutEncryptionConfiguration" Other [] encryption::delete;
-            GetBucketIntelligentTieringConfiguration Bucket Get ["intelligent-tiering", "id"] "s3:GetIntelligentTieringConfiguration" Other [] unconfigured::answer;
-            ListBucketIntelligentTieringConfigurations Bucket Get ["intelligent-tiering"] "s3:GetIntelligentTieringConfiguration" Other [] unconfigured::answer;
+            GetBucketIntelligentTieringConfiguration Bucket Get ["intelligent-tiering", "id"] "s3:GetIntelligentTieringConfiguration" Other [] unconfigured::response;
+            ListBucketIntelligentTieringConfigurations Bucket Get ["intelligent-tiering"] "s3:GetIntelligentTieringConfiguration" Other [] unconfigured::response;
             PutBucketIntelligentTieringConfiguration Bucket Put ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] refused::not_implemented;
             DeleteBucketIntelligentTieringConfiguration Bucket Delete ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] refused::not_implemented;
-            GetBucketInventoryConfiguration Bucket Get ["inventory", "id"] "s3:GetInventoryConfiguration" Other [] unconfigured::answer;
-            ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] unconfigured::answer;
+            GetBucketInventoryConfiguration Bucket Get ["inventory", "id"] "s3:GetInventoryConfiguration" Other [] unconfigured::response;
+            ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] unconfigured::response;
             PutBucketInventoryConfiguration Bucket Put ["inventory"] "s3:PutInventoryConfiguration" Other [] refused::not_implemented;
             DeleteBucketInventoryConfiguration Bucket Delete ["inventory"] "s3:PutInventoryConfiguration" Other [] refused::not_implemented;
-            GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] unconfigured::answer;
+            GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] unconfigured::response;
             PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] refused::not_implemented;
             DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] refused::not_implemented;
-            GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] unconfigured::answer;
+            GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] unconfigured::response;
             PutBucketLogging Bucket Put ["logging"] "s3:PutBucketLogging" Other [] refused::not_implemented;
             GetBucketMetadataConfiguration Bucket Get ["metadataConfiguration"] "s3:GetBucketMetadataTableConfiguration" Other [] refused::not_implemented;
             CreateBucketMetadataConfiguration Bucket Post ["metadataConfiguration"] "s3:CreateBucketMetadataTableConfiguration" Other [] refused::not_implemented;
@@ -146,28 +146,28 @@ macro_rules! operations {
             GetBucketMetadataTableConfiguration Bucket Get ["metadataTable"] "s3:GetBucketMetadataTableConfiguration" Other [] refused::not_implemented;
             CreateBucketMetadataTableConfiguration Bucket Post ["metadataTable"] "s3:CreateBucketMetadataTableConfiguration" Other [] refused::not_implemented;
             DeleteBucketMetadataTableConfiguration Bucket Delete ["metadataTable"] "s3:DeleteBucketMetadataTableConfiguration" Other [] refused::not_implemented;
-            GetBucketMetricsConfiguration Bucket Get ["metrics", "id"] "s3:GetMetricsConfiguration" Other [] unconfigured::answer;
-            ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] unconfigured::answer;
+            GetBucketMetricsConfiguration Bucket Get ["metrics", "id"] "s3:GetMetricsConfiguration" Other [] unconfigured::response;
+            ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] unconfigured::response;
             PutBucketMetricsConfiguration Bucket Put ["metrics"] "s3:PutMetricsConfiguration" Other [] refused::not_implemented;
             DeleteBucketMetricsConfiguration Bucket Delete ["metrics"] "s3:PutMetricsConfiguration" Other [] refused::not_implemented;
-            GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] unconfigured::answer;
+            GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] unconfigured::response;
             PutBucketNotificationConfiguration Bucket Put ["notification"] "s3:PutBucketNotification" Other [] refused::not_implemented;
             GetObjectLockConfiguration Bucket Get ["object-lock"] "s3:GetBucketObjectLockConfiguration" Other [] locking::get_configuration;
             PutObjectLockConfiguration Bucket Put ["object-lock"] "s3:PutBucketObjectLockConfiguration" Other [] locking::put_configuration;
             GetBucketOwnershipControls Bucket Get ["ownershipControls"] "s3:GetBucketOwnershipControls" Other [] acl::get_ownership;
             PutBucketOwnershipControls Bucket Put ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] acl::put_ownership;
             DeleteBucketOwnershipControls Bucket Delete ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] refused::not_implemented;
-            GetBucketPolicy Bucket Get ["policy"] "s3:GetBucketPolicy" Other [] unconfigured::answer;
+            GetBucketPolicy Bucket Get ["policy"] "s3:GetBucketPolicy" Other [] unconfigured::response;
             PutBucketPolicy Bucket Put ["policy"] "s3:PutBucketPolicy" Other [] refused::not_implemented;
             DeleteBucketPolicy Bucket Delete ["policy"] "s3:DeleteBucketPolicy" Other [] refused::not_implemented;
-            GetBucketPolicyStatus Bucket Get ["policyStatus"] "s3:GetBucketPolicyStatus" Other [] unconfigured::answer;
-            GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] unconfigured::answer;
+            GetBucketPolicyStatus Bucket Get ["policyStatus"] "s3:GetBucketPolicyStatus" Other [] unconfigured::response;
+            GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] unconfigured::response;
             PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] refused::not_implemented;
             DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] refused::not_implemented;
-            GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] unconfigured::answer;
+            GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] unconfigured::response;
             PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] refused::not_implemented;
             DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] refused::not_implemented;
-            GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] unconfigured::answer;
+            GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] unconfigured::response;
             PutBucketRequestPayment Bucket Put ["requestPayment"] "s3:PutBucketRequestPayment" Other [] refused::not_implemented;
             CreateSession Bucket Get ["session"] "s3express:CreateSession" Other [] refused::not_implemented;
             GetBucketTagging Bucket Get ["tagging"] "s3:GetBucketTagging" Other [] tagging::get_of_bucket;
@@ -175,7 +175,7 @@ macro_rules! operations {
             DeleteBucketTagging Bucket Delete ["tagging"] "s3:PutBucketTagging" Other [] tagging::delete_of_bucket;
             GetBucketVersioning Bucket Get ["versioning"] "s3:GetBucketVersioning" Other [] versioning::get;
             PutBucketVersioning Bucket Put ["versioning"] "s3:PutBucketVersioning" Other [] versioning::put;
-            GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] unconfigured::answer;
+            GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] unconfigured::response;
             PutBucketWebsite Bucket Put ["website"] "s3:PutBucketWebsite" Other [] refused::not_implemented;
             DeleteBucketWebsite Bucket Delete ["website"] "s3:DeleteBucketWebsite" Other [] refused::not_implemented;
             GetBucketLocation Bucket Get ["location"] "s3:GetBucketLocation" Other [] buckets::location;
@@ -265,7 +265,7 @@ impl Operation {
         self.row().name
     }
 
-    /// The error for an operation that Hamster does not have.
+    /// The error for an operation that Hamster does not implement.
     pub fn not_implemented(self) -> S3Error {
         Code::NotImplemented.with(format!("Hamster does not implement {}.", self.name()))
     }

@@ -80,7 +80,7 @@ pub fn bucket_of_host<'a>(host: &'a [u8], domains: &[String]) -> Option<&'a str>
 /// The operation of the first row that matches the request, as if it were sent with `method`.
 fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operation, S3Error> {
     let query = head.query();
-    let carries = |selector: &str| {
+    let has_selector = |selector: &str| {
         if operation::is_header(selector) {
             return head.header(selector).is_some();
         }
@@ -91,14 +91,14 @@ fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operatio
                 None => query.has(selector),
             }
     };
-    let found = rows_for(target, Some(method)).find(|row| row.selectors.iter().all(|s| carries(s)));
+    let found = rows_for(target, Some(method)).find(|row| row.selectors.iter().all(|s| has_selector(s)));
     if query.raw().is_empty() {
         return found.map(|row| row.operation).ok_or_else(not_allowed);
     }
     // A preflight announces another request, including its subresource.
     let is_plain = method != Method::Options && found.is_none_or(|row| row.subresource().is_none());
     if is_plain && target == Target::Object && method == Method::Put {
-        require_both(query)?;
+        require_part_params(query)?;
     }
     // A subresource that does not support the method is not a plain request.
     if is_plain && rows_for(target, None).filter_map(Row::subresource).any(|name| query.has(name)) {
@@ -116,7 +116,7 @@ fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operatio
 }
 
 /// Refuses a PUT with only one of the two parameters that select UploadPart.
-fn require_both(query: Query<'_>) -> Result<(), S3Error> {
+fn require_part_params(query: Query<'_>) -> Result<(), S3Error> {
     let missing = match (query.has("uploadId"), query.has("partNumber")) {
         (true, false) => "partNumber",
         (false, true) => "uploadId",

@@ -1,4 +1,4 @@
-//! What unit tests share.
+//! Helpers for unit tests: an in-process node and a minimal S3 client that signs its requests.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use engine::io::{DiskSpace, Listener, Stream, block_on, unix_ms};
 use engine::segment::{Config, Files};
-use engine::shard::{self, ByteStore, Fleet, Home};
+use engine::shard::{self, ByteStore, ClusterView, Home};
 use engine::transport::links::Links;
 use hmac::Mac;
 use raft::GroupConfig;
@@ -17,7 +17,7 @@ use crate::auth::sigv4::keys::{Credentials, Secret, SigningKey, update};
 use crate::http::head::RequestHead;
 use crate::http::time::amz_date;
 use crate::server::serve;
-use crate::service::{Service, ServiceConfig, Settings, Spread};
+use crate::service::{Balancer, Service, ServiceConfig, Settings};
 
 const ACCESS_KEY: &str = "tester";
 const SECRET: &str = "tester's secret";
@@ -30,27 +30,27 @@ pub fn head(headers: &str) -> RequestHead {
     head
 }
 
-/// Runs a test against a node of one core with its metadata in memory, and with the bucket `bucket`. The address is that
-/// of its S3 port.
+/// Runs `test` against a single-core node with in-memory metadata and a bucket named `bucket`. Passes the service and
+/// the address of its S3 port.
 pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
-    let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-    let disk = DiskSpace::new(folder.path());
+    let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+    let disk = DiskSpace::new(directory.path());
     let on_fatal = Arc::new(|why: &str| panic!("{why}"));
-    let mut config = GroupConfig::new(1, folder.path().join("raft"), disk.clone(), 1, on_fatal);
+    let mut config = GroupConfig::new(1, directory.path().join("raft"), disk.clone(), 1, on_fatal);
     config.wal.segment_bytes = 256 << 10;
     let (node, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
     block_on(async {
         let home = Home::open(Config::new(&disk, 0)).await.unwrap();
-        let files = Rc::new(Files::new(folder.path()));
-        let bytes = ByteStore::start(shard::seeds(1).pop().unwrap(), home.clone(), files);
+        let files = Rc::new(Files::new(directory.path()));
+        let bytes = ByteStore::start(shard::mesh_inits(1).pop().unwrap(), home.clone(), files);
         let metadata = metadata.pop().unwrap().start(&bytes);
         let node = node.start(async { Ok(()) }).await.unwrap();
-        let (spread, inbox) = Spread::over(1, 100).pop().unwrap();
+        let (balancer, inbox) = Balancer::for_cores(1, 100).pop().unwrap();
         let config = ServiceConfig {
             settings: Arc::new(Settings { region: REGION.to_owned(), ..Settings::default() }),
             core: 0,
             started_ms: unix_ms(),
-            spread,
+            balancer,
             credentials: Credentials::single(ACCESS_KEY, Secret::new(SECRET)),
             keys: Arc::default(),
             tls: Box::new(|| None),
@@ -58,12 +58,12 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             ready: Box::new(|| true),
             has_wrong_credential: Default::default(),
         };
-        let fleet = Fleet::new(1, bytes.clone(), Links::none());
-        let service = Service::new(config, metadata, bytes, fleet);
+        let cluster = ClusterView::new(1, bytes.clone(), Links::none());
+        let service = Service::new(config, metadata, bytes, cluster);
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
         serve(&service, vec![listener], inbox);
-        let made = Client::connect(address).await.ask("PUT /bucket", &[], "").await;
+        let made = Client::connect(address).await.request("PUT /bucket", &[], "").await;
         assert!(made.0.starts_with("HTTP/1.1 200 "), "{made:?}");
         test(service, address).await;
         home.close().await;
@@ -85,12 +85,12 @@ impl Client {
         Client { stream, received: Vec::new(), version: "HTTP/1.1" }
     }
 
-    /// The same client with requests of HTTP/1.0.
-    pub fn of_http_1_0(self) -> Client {
+    /// Makes the client send HTTP/1.0 requests.
+    pub fn with_http_1_0(self) -> Client {
         Client { version: "HTTP/1.0", ..self }
     }
 
-    /// Sends a request that is signed. `line` is its method and target, whose query is in order and encoded.
+    /// Sends a signed request. `line` is the method and target; the query must be sorted and URL-encoded.
     pub async fn send(&mut self, line: &str, headers: &[(&str, &str)], body: &str) {
         let request = self.signed_head(line, headers, body.len()) + body;
         self.send_text(&request).await;
@@ -128,8 +128,8 @@ impl Client {
         )
     }
 
-    /// Receives more; false at the end of the stream.
-    pub async fn more(&mut self) -> bool {
+    /// Reads more bytes into the buffer; returns false at the end of the stream.
+    pub async fn read_more(&mut self) -> bool {
         let mut bytes = [0; 4096];
         let count = self.stream.read(&mut bytes).await.unwrap();
         self.received.extend_from_slice(&bytes[..count]);
@@ -138,7 +138,7 @@ impl Client {
 
     async fn take(&mut self, count: usize) -> String {
         while self.received.len() < count {
-            assert!(self.more().await, "the reply ended early");
+            assert!(self.read_more().await, "the reply ended early");
         }
         String::from_utf8(self.received.drain(..count).collect()).unwrap()
     }
@@ -148,7 +148,7 @@ impl Client {
             if let Some(at) = memchr::memmem::find(&self.received, end.as_bytes()) {
                 return self.take(at + end.len()).await;
             }
-            assert!(self.more().await, "the reply ended early");
+            assert!(self.read_more().await, "the reply ended early");
         }
     }
 
@@ -176,14 +176,14 @@ impl Client {
         }
     }
 
-    /// All that comes until the server closes the connection.
-    pub async fn rest(&mut self) -> String {
-        while self.more().await {}
+    /// Reads until the server closes the connection.
+    pub async fn read_to_end(&mut self) -> String {
+        while self.read_more().await {}
         self.take(self.received.len()).await
     }
 
-    /// Sends a request whose reply has a length; gives head and body of the reply.
-    pub async fn ask(&mut self, line: &str, headers: &[(&str, &str)], body: &str) -> (String, String) {
+    /// Sends a request and returns the head and body of the reply, which must not be chunked.
+    pub async fn request(&mut self, line: &str, headers: &[(&str, &str)], body: &str) -> (String, String) {
         self.send(line, headers, body).await;
         let head = self.head().await;
         let length =

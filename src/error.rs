@@ -1,19 +1,19 @@
 //! The binary's error type: one line for people and an exit code for scripts.
 //!
-//! A message says on one line what is wrong and what to do about it. It never contains a secret.
+//! A message states the problem and the next step on one line. It never contains a secret.
 
 use std::fmt;
 
-/// What went wrong, by who can fix it.
+/// An error, classified by exit code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Error {
     /// The command line or an environment variable is invalid: exit code 2.
     Usage(String),
     /// The machine, a file or another process prevents the start: exit code 3.
     Refused(String),
-    /// Something failed while running: exit code 1.
+    /// An operation failed at run time: exit code 1.
     Failed(String),
-    /// Nothing did, but the answer, which has been printed, is no: exit code 1.
+    /// The command ran and has printed a negative result, as `can-stop` may: exit code 1.
     No,
 }
 
@@ -21,17 +21,17 @@ pub enum Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// An invalid command line.
+    /// Creates an error for an invalid command line.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::Usage(one_line(message.into()))
     }
 
-    /// A refusal to start.
+    /// Creates an error that prevents the start.
     pub fn refused(message: impl Into<String>) -> Self {
         Self::Refused(one_line(message.into()))
     }
 
-    /// A failure at run time.
+    /// Creates an error for a failure at run time.
     pub fn failed(message: impl Into<String>) -> Self {
         Self::Failed(one_line(message.into()))
     }
@@ -57,7 +57,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// Prints one line for the operator to standard error; the node goes on.
+/// Prints a non-fatal message for the operator to standard error, on one line.
 pub fn note(text: fmt::Arguments<'_>) {
     engine::io::log_line(&format!("hamster: {}", one_line(text.to_string())));
 }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_one_line_and_the_fault_decides_the_exit_code() {
+    fn a_message_is_one_line_and_the_variant_decides_the_exit_code() {
         assert_eq!(Error::usage("a\nb").to_string(), "a b");
         assert_eq!(Error::failed("x").exit_code(), 1);
         assert_eq!(Error::usage("x").exit_code(), 2);

@@ -1,4 +1,4 @@
-//! Ends the process after an error that a running node cannot recover from.
+//! Exits the process after an error that a running node cannot recover from.
 
 use crate::error::Error;
 use crate::telemetry::event_log;

@@ -1,4 +1,4 @@
-//! A gate that opens once, shared by cores and threads.
+//! A one-shot latch: tasks on any core or thread can wait until it is opened, after which it stays open.
 
 use std::convert::Infallible;
 
@@ -7,7 +7,7 @@ pub struct Opener {
     _sender: flume::Sender<Infallible>,
 }
 
-/// Can be waited for on any core; cheap to clone.
+/// The waiting side of a latch. Usable on any core; cheap to clone.
 #[derive(Clone)]
 pub struct Latch(flume::Receiver<Infallible>);
 
@@ -18,7 +18,7 @@ pub fn latch() -> (Opener, Latch) {
 }
 
 impl Latch {
-    /// Waits until it is open.
+    /// Waits until the latch is open.
     pub async fn wait(&self) {
         // Nothing is ever sent. Closing the channel wakes all receivers.
         let _ = self.0.recv_async().await;

@@ -1,6 +1,6 @@
 //! Hamster: an S3-compatible object store in one binary.
 //!
-//! A verb of [`cli`] turns the command line into a validated [`config::Config`], and [`node`] runs a node from it.
+//! A subcommand of [`cli`] turns the command line into a validated [`config::Config`], and [`node`] runs a node from it.
 //! Each module imports only those listed after it: `cli`, `node`, `admin`, `jobs`, `cluster`, `identity`, `net`,
 //! `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch` and `limits`.
 

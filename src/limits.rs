@@ -1,4 +1,4 @@
-//! Limits that several modules share, and those that the simulator shortens so that its runs reach them.
+//! Limits that several modules share.
 
 use std::time::Duration;
 

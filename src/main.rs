@@ -1,16 +1,16 @@
-//! The binary: the command line, and the allocator.
+//! The entry point of the `hamster` binary: sets the allocator and the panic hook, and runs the command line.
 
 #![forbid(unsafe_code)]
 
 use std::io::Write;
 use std::process::ExitCode;
 
-/// Keeps freed buffers mapped, where the system's allocator would page-fault each large one anew.
+/// mimalloc keeps freed buffers mapped. With the system allocator, every large buffer would page-fault again.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    end_on_panic();
+    abort_on_panic();
     let arguments = std::env::args_os().skip(1).collect();
     let result = hamster::cli::run(arguments, &mut std::io::stdout());
     let is_logged = hamster::telemetry::event_log::finish(result.as_ref().err());
@@ -19,7 +19,7 @@ fn main() -> ExitCode {
         Err(error) => {
             let line = error.to_string();
             if !line.is_empty() && !is_logged {
-                // If standard error is closed, there is nobody left to tell.
+                // If standard error is closed, the error cannot be reported anywhere.
                 let _ = writeln!(std::io::stderr(), "hamster: {line}");
             }
             ExitCode::from(error.exit_code())
@@ -27,9 +27,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Ends the process when any thread panics. Release builds do so anyway; tests use others, whose threads could otherwise
-/// serve what the panic left half done.
-fn end_on_panic() {
+/// Aborts the process when any thread panics. Release builds do so anyway. In the builds that tests use, the remaining
+/// threads could otherwise serve state that the panic left inconsistent.
+fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);

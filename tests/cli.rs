@@ -1,4 +1,4 @@
-//! The binary as seen from a terminal: help, refusals, exit codes, start and stop.
+//! Tests of the binary's command line: help, errors, exit codes, start and stop.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -33,7 +33,7 @@ fn refused(output: &Output, code: i32, words: &[&str]) {
 /// A serving process, killed when the test ends.
 struct Node {
     child: Child,
-    /// What it printed until it was ready.
+    /// The standard output up to the ready line.
     printed: String,
 }
 
@@ -121,7 +121,7 @@ fn a_wrong_command_line_is_one_line_and_exit_code_2() {
     refused(&run(&["serve", "--s3-health-over-bucket"]), 2, &["--s3-health"]);
     refused(&run(&["serve", "--admin", "127.0.0.1:9000"]), 2, &["--s3", "--admin", "127.0.0.1:9000"]);
     refused(&run(&["serve", "--cpus", "3-1"]), 2, &["--cpus", "0-3,8"]);
-    refused(&run(&["serve", "--cpus", "0,0"]), 2, &["CPU 0 is named twice"]);
+    refused(&run(&["serve", "--cpus", "0,0"]), 2, &["CPU 0 is listed twice"]);
     refused(&run(&["init", "--zone", "a b"]), 2, &["--zone"]);
     refused(&run(&["serve", "--zone", "a"]), 2, &["--zone", "--token"]);
     refused(&run(&["token", "--ttl", "0s"]), 2, &["720h"]);
@@ -132,7 +132,7 @@ fn a_wrong_command_line_is_one_line_and_exit_code_2() {
 }
 
 #[test]
-fn init_founds_once() {
+fn a_second_init_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let output = init(&data);
@@ -166,13 +166,13 @@ fn serve_refuses_with_one_line_that_says_what_to_do() {
     refused(&unreadable.output().unwrap(), 3, &["/does/not/exist"]);
 
     let no_pem = data.join("identity/node");
-    let unfit =
+    let invalid =
         serve(&data, &["--tls-cert", no_pem.to_str().unwrap(), "--tls-key", no_pem.to_str().unwrap()])
             .output();
-    refused(&unfit.unwrap(), 3, &["--tls-cert"]);
+    refused(&invalid.unwrap(), 3, &["--tls-cert"]);
     let unwritable = serve(&data, &["--access-log", "json", "--access-log-file", "/does/not/exist"]).output();
     refused(&unwritable.unwrap(), 3, &["/does/not/exist"]);
-    assert!(!data.join("cores").exists(), "a refusal leaves the number of cores open");
+    assert!(!data.join("cores").exists(), "a refusal does not fix the number of cores");
 
     std::fs::remove_file(data.join("identity/node.key")).unwrap();
     refused(&serve(&data, &[]).output().unwrap(), 3, &["node.key"]);
@@ -204,14 +204,14 @@ fn a_node_starts_answers_and_drains_and_one_directory_has_one_node() {
 
     assert_eq!(node.terminate(), Some(0));
     let stopped = run(&["status", "--data-dir", data.to_str().unwrap()]);
-    refused(&stopped, 1, &["no node answers", "hamster serve"]);
+    refused(&stopped, 1, &["cannot connect to the node", "hamster serve"]);
     refused(&serve(&data, &["--cores", "2"]).output().unwrap(), 2, &["--cores"]);
     let mut other = hamster(&["serve", "--no-s3", "--cores", "2", "--data-dir", data.to_str().unwrap()]);
     other.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
     refused(&other.output().unwrap(), 3, &["--cores 1"]);
 }
 
-/// The token that a data directory's node makes, and what is said about it.
+/// Runs `hamster token`, and returns the token and the standard error output.
 fn token(data: &Path, more: &[&str]) -> (String, String) {
     let output = hamster(&["token", "--data-dir", data.to_str().unwrap()]).args(more).output().unwrap();
     let (token, notes) = (text(&output.stdout), text(&output.stderr));
@@ -220,7 +220,7 @@ fn token(data: &Path, more: &[&str]) -> (String, String) {
 }
 
 #[test]
-fn a_token_is_made_offline_and_taken_to_a_running_node() {
+fn a_token_is_issued_offline_and_used_at_a_running_node() {
     let dir = tempfile::tempdir().unwrap();
     let [data, other, new] = ["data", "other", "new"].map(|name| dir.path().join(name));
     init(&data);
@@ -238,16 +238,16 @@ fn a_token_is_made_offline_and_taken_to_a_running_node() {
     refused(&serve(&data, &["--token", &foreign]).output().unwrap(), 3, &["another cluster", "--data-dir"]);
     let mut node = Node::start(serve(&data, &["--token", &offline]), "ready:");
     let second = token(&data, &[]).0;
-    refused(&join(&second), 1, &["did not admit", "another --node"]);
+    refused(&join(&second), 1, &["cannot join through", "another --node"]);
     let join_as = |name: &str| {
-        let folder = dir.path().join(name);
-        run(&["join", "--node", name, "--token", &second, "--data-dir", folder.to_str().unwrap()])
+        let path = dir.path().join(name);
+        run(&["join", "--node", name, "--token", &second, "--data-dir", path.to_str().unwrap()])
     };
     let joined = join_as("second");
     assert!(joined.status.success() && text(&joined.stdout).contains("number 2"), "{joined:?}");
-    refused(&join_as("third"), 1, &["did not admit", "another node has joined"]);
+    refused(&join_as("third"), 1, &["cannot join through", "another node has joined"]);
     assert_eq!(node.terminate(), Some(0));
-    refused(&join(&token(&data, &[]).0), 1, &["nobody answers"]);
+    refused(&join(&token(&data, &[]).0), 1, &["cannot connect to"]);
 }
 
 /// The CPUs that this process may use.
@@ -279,7 +279,7 @@ fn all_threads_of_a_node_keep_to_the_cpus_that_it_is_given() {
         command.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]).args(more);
         command
     };
-    refused(&start(&["--cpus", "1023"]).output().unwrap(), 3, &["CPU 1023 is not one", "--cpus"]);
+    refused(&start(&["--cpus", "1023"]).output().unwrap(), 3, &["CPU 1023 is not available", "--cpus"]);
 
     // Without --cores the first start takes one core per CPU of the list.
     let mut node = Node::start(start(&["--cpus", &cpu]), "ready:");
@@ -287,8 +287,8 @@ fn all_threads_of_a_node_keep_to_the_cpus_that_it_is_given() {
     assert!(threads.iter().all(|(_, cpus)| *cpus == cpu), "{threads:?}");
     assert!(threads.len() > 3, "cores, the watchdog, the metadata store's threads");
     assert_eq!(node.terminate(), Some(0));
-    refused(&start(&["--cores", "2"]).output().unwrap(), 3, &["divided over 1 core", "--cores 1"]);
-    // The CPUs may change while the cores stay.
+    refused(&start(&["--cores", "2"]).output().unwrap(), 3, &["fixed at 1", "--cores 1"]);
+    // The CPU list may change between starts; the number of cores may not.
     let mut node = Node::start(start(&[]), "ready:");
     assert_eq!(node.terminate(), Some(0));
 }
@@ -310,7 +310,7 @@ fn each_core_is_pinned_to_one_of_the_cpus() {
 }
 
 #[test]
-fn a_killed_node_starts_again_at_once_on_its_port() {
+fn a_killed_node_restarts_immediately_on_the_same_port() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     init(&data);

@@ -1,4 +1,4 @@
-//! Whole blobs: writes, reads and rebuilds the bytes of one PUT or one part across their shards.
+//! Writes, reads and rebuilds blobs across their shards. A blob is the bytes of one PUT or one multipart part.
 
 pub mod read;
 pub mod rebuild;

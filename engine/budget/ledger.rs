@@ -1,27 +1,27 @@
-//! Who holds how much of a core's memory, and who is served next. Pure.
+//! The accounting behind a core's memory budget: bytes in use by class and account, and fair queues of waiters. No I/O.
 //!
-//! Invariants: no pool exceeds its limit; large bodies never touch the reserve for small ones; a request is served at
-//! once only if nobody waits for the same class. Among waiters, the one whose credential holds least is served first,
-//! then the one whose address holds least, then the oldest.
+//! Invariants: no class exceeds its limit; large bodies never use the reserve for small bodies; a request is served
+//! immediately only if its class has no waiters. Waiters are served in order of the bytes that their credential holds,
+//! then the bytes that their address holds (fewest first), then their age (oldest first).
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES, SMALL_RESERVE_BYTES, SPACE_BUDGET_BYTES};
 
-/// Up to this many entries are kept, even of accounts that hold nothing, so that a lone client does not allocate.
+/// Idle accounts are kept until there are more entries than this, so that a single client causes no allocations.
 const IDLE_ACCOUNTS: usize = 256;
 
-/// The use of memory.
+/// The purpose of an allocation. Each class has its own limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// Incomplete heads, and input behind the request being served.
+    /// Incomplete HTTP request heads, and input that follows the request being served.
     Input,
     /// A body of at most [`crate::limits::SMALL_BLOB_BYTES`].
     Small,
     /// Any other body.
     Large,
-    /// Disk space that is reserved for a body and not yet written. Nobody waits for it: those that hold memory would
-    /// wait for those that hold space, and the other way round.
+    /// Disk space that is reserved for a body and not yet written. Requests never wait for it, because holders of
+    /// memory and holders of space could deadlock.
     Space,
 }
 
@@ -33,7 +33,7 @@ impl Class {
     }
 }
 
-/// The owner of memory: a hash of the credential, and the address.
+/// The client that memory is charged to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account {
     /// Hash of the credential; 0 before a request is verified.
@@ -61,12 +61,12 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Bytes held of a class.
+    /// Returns the bytes in use in a class.
     pub(super) fn held(&self, class: Class) -> usize {
         self.held[class as usize]
     }
 
-    /// Maximum number of bytes that one more request of the class could get.
+    /// Returns the bytes still available to a class.
     pub(super) fn free(&self, class: Class) -> usize {
         let bodies = self.held(Class::Small) + self.held(Class::Large);
         match class {
@@ -79,23 +79,23 @@ impl Ledger {
         }
     }
 
-    /// Bytes that requests of the class are waiting for.
+    /// Returns the bytes that requests of the class are waiting for.
     pub(super) fn waiting(&self, class: Class) -> usize {
         self.waiting_bytes[class as usize]
     }
 
-    /// Body bytes that an account holds.
+    /// Returns the body bytes that an account holds.
     pub(super) fn held_by(&self, account: Account) -> usize {
         self.accounts.get(&account).copied().unwrap_or(0)
     }
 
-    /// Body bytes of each account if they were shared evenly among the accounts that hold any.
+    /// Returns the mean of the body bytes over the accounts that hold any.
     pub(super) fn fair_share(&self) -> usize {
         let holders = self.accounts.values().filter(|held| **held > 0).count();
         (self.held(Class::Small) + self.held(Class::Large)) / holders.max(1)
     }
 
-    /// Takes `bytes` if they are free and nobody waits for the same class.
+    /// Takes `bytes` if they are free and the class has no waiters.
     pub(super) fn try_take(&mut self, class: Class, account: Account, bytes: usize) -> bool {
         let free = self.queues[class as usize].is_empty() && bytes <= self.free(class);
         if free {
@@ -137,7 +137,7 @@ impl Ledger {
     }
 
     /// Removes a request that no longer waits. Returns false if it was already served.
-    pub(super) fn leave(&mut self, class: Class, account: Account, ticket: u64) -> bool {
+    pub(super) fn dequeue(&mut self, class: Class, account: Account, ticket: u64) -> bool {
         let Some(queue) = self.queues[class as usize].get_mut(&account) else { return false };
         let Some(at) = queue.iter().position(|waiting| waiting.ticket == ticket) else { return false };
         self.waiting_bytes[class as usize] -= queue.remove(at).map_or(0, |waiting| waiting.bytes);
@@ -147,7 +147,7 @@ impl Ledger {
         true
     }
 
-    /// Serves the next waiting request if there is room for it. No smaller request overtakes it.
+    /// Serves the next waiter if its bytes are free, and returns its ticket. Smaller requests do not overtake it.
     pub(super) fn next(&mut self) -> Option<u64> {
         [Class::Input, Class::Small, Class::Large].into_iter().find_map(|class| self.next_of(class))
     }
@@ -164,7 +164,7 @@ impl Ledger {
         if bytes > self.free(class) {
             return None;
         }
-        self.leave(class, account, ticket);
+        self.dequeue(class, account, ticket);
         self.take(class, account, bytes);
         Some(ticket)
     }

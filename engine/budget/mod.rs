@@ -1,16 +1,16 @@
-//! The memory budget of one core's requests, whatever is connected, and the disk space that they reserve.
+//! Limits the memory and the reserved disk space of one core's requests, however many clients are connected.
 //!
-//! Every connection has a [`Holder`]. It acquires memory before it needs it, for a body, an incomplete head or a long
-//! response, and waits for it for at most [`BUDGET_WAIT`]. While it waits for its client it says so
-//! ([`Holder::poll_demand`]). When memory runs short, the holders that have waited longest are asked to give back what
-//! they can do without ([`Demand::Shrink`]), and if that is not enough, to end ([`Demand::End`]). Holders with more
-//! than a fair share are asked first.
+//! Every connection has a [`Holder`], its handle to the budget. The holder acquires a [`BudgetPermit`] before it uses
+//! memory for a body, an incomplete request head or a long response, and waits for at most [`BUDGET_WAIT`]. A holder
+//! that waits for its client is stalled, and reports that with [`Holder::poll_demand`]. Under memory pressure, the
+//! holders that have stalled longest must release the buffers that they can spare ([`Demand::Shrink`]), and if that is
+//! not enough, they are evicted ([`Demand::Evict`]). Holders with more than a fair share are chosen first.
 //!
-//! Disk space that is reserved for a body and not yet written has a budget too. It is acquired at once or not at all,
-//! and while it is short, the holders that have waited longest for their clients are asked to end.
+//! Disk space that is reserved for a body and not yet written has a budget too. It is acquired immediately or not at
+//! all, and while it is low, the holders that have stalled longest are evicted.
 //!
-//! Promises: the limits of [`crate::limits`] hold at all times; nobody waits forever; small bodies have a reserve. Left
-//! to others: how a request shrinks, and what its client is sent.
+//! Guarantees: the limits of [`crate::limits`] hold at all times; every wait has a timeout; small bodies have a
+//! reserve. Out of scope: how a request shrinks, and which response its client gets.
 
 mod ledger;
 
@@ -27,44 +27,44 @@ pub use ledger::{Account, Class};
 use crate::error::{Error, Result};
 use crate::io::{self, Instant, OneshotSender, oneshot};
 use crate::limits::{
-    AMPLE_BODY_BYTES, BLOCK_BYTES, BODY_BUDGET_BYTES, BUDGET_WAIT, END_AFTER_STALL, EXTENT_BYTES,
+    ABORT_AFTER_STALL, AMPLE_BODY_BYTES, BLOCK_BYTES, BODY_BUDGET_BYTES, BUDGET_WAIT, EXTENT_BYTES,
     INPUT_BUDGET_BYTES, PIECE_BLOCKS, SHRINK_AFTER_STALL, SMALL_SPACE_BYTES, SMALL_SPACE_RESERVE_BYTES,
     SPACE_BUDGET_BYTES,
 };
 
-/// How often memory is collected while it is short.
-const COLLECT_EVERY: Duration = Duration::from_millis(50);
+/// Interval between attempts to reclaim memory while the budget is under pressure.
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long work that can wait leaves memory to clients while half of it is in use.
+/// Longest time that background work defers to clients while more than half of the body budget is in use.
 const YIELD_WAIT: Duration = Duration::from_secs(1);
 
-/// Bytes that a client has to move to count as making progress.
+/// Bytes that a client has to transfer to count as making progress.
 const PROGRESS_BYTES: usize = BLOCK_BYTES;
 
-/// What a holder that waits for its client is asked to do.
+/// The action that the budget demands of a stalled holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Demand {
-    /// Give back what it can read or receive again.
+    /// Release the buffers whose contents can be read or received again.
     Shrink,
-    /// End, and give everything back.
-    End,
+    /// Abort the request and release everything.
+    Evict,
 }
 
-/// How often memory, or disk space to reserve, was short.
+/// Counters of the actions taken because memory or reservable disk space was low.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shortages {
     /// Requests that were refused: they waited too long for memory, or no space was left to reserve.
     pub refused: u64,
     /// Requests that were asked to shrink.
     pub shrunk: u64,
-    /// Requests and incomplete heads that were ended because their clients were slow.
-    pub ended: u64,
+    /// Requests and incomplete request heads that were evicted because their clients were slow.
+    pub evicted: u64,
 }
 
 /// A request that waits for memory.
 struct Waiter {
-    held: Held,
-    sender: OneshotSender<Held>,
+    permit: BudgetPermit,
+    sender: OneshotSender<BudgetPermit>,
 }
 
 #[derive(Default)]
@@ -72,9 +72,9 @@ struct Inner {
     ledger: RefCell<Ledger>,
     waiters: RefCell<BTreeMap<u64, Waiter>>,
     holders: RefCell<Vec<Weak<Holder>>>,
-    collecting: Cell<bool>,
+    reclaiming: Cell<bool>,
     shortages: Cell<Shortages>,
-    /// What may be reserved in all before the disk is crowded, bytes, as of the last reservation.
+    /// Total bytes that may be reserved before the disk runs low on space, as of the last reservation.
     disk_limit: Cell<usize>,
 }
 
@@ -82,60 +82,62 @@ struct Inner {
 #[derive(Clone, Default)]
 pub struct Budget(Rc<Inner>);
 
-/// A connection or another user of memory.
+/// The budget handle of a connection or another user of memory. Tracks its usage and how long its client has stalled.
 pub struct Holder {
     budget: Budget,
-    /// Whether clients come first.
-    yields: bool,
+    /// Whether this is background work, which defers to clients.
+    is_background: bool,
     account: Cell<Account>,
     input: Cell<usize>,
     bodies: Cell<usize>,
     space: Cell<usize>,
-    /// Since when it has waited for its client; `None` while it does not wait.
+    /// When the current wait for the client began; `None` while the holder is not waiting.
     waits_since: Cell<Option<Instant>>,
-    /// How long it waited before that, while its client moved `progress` bytes: too few to count as progress.
+    /// Total of the earlier waits, during which the client transferred only `progress` bytes: too few to count as
+    /// progress.
     waited: Cell<Duration>,
     progress: Cell<usize>,
-    /// Whether it shrank since its client last made progress.
+    /// Whether the holder has shrunk since its client last made progress.
     shrunk: Cell<bool>,
-    /// It may be asked to shrink again once its client has moved something.
+    /// Whether the holder may be asked to shrink again as soon as its client has transferred any bytes.
     shrinks_again: Cell<bool>,
     demand: Cell<Option<Demand>>,
     waker: RefCell<Option<Waker>>,
 }
 
-/// Acquired memory. It is released on drop.
-pub struct Held {
+/// Memory or disk space acquired from the budget. It is released on drop.
+pub struct BudgetPermit {
     holder: Rc<Holder>,
     account: Account,
     class: Class,
     bytes: usize,
-    /// False while it waits to be served.
-    booked: bool,
+    /// False while the request for this permit is queued.
+    granted: bool,
 }
 
 impl Budget {
-    /// A budget with nothing held.
+    /// Creates a budget with nothing in use.
     pub fn new() -> Budget {
         let budget = Budget::default();
         budget.0.disk_limit.set(usize::MAX);
         budget
     }
 
-    /// A new holder without an account.
+    /// Creates a holder without an account.
     pub fn holder(&self) -> Rc<Holder> {
         self.new_holder(false)
     }
 
-    /// A holder for work that can wait: no slow client has to end for its memory, unless others need it too.
-    pub fn yielding_holder(&self) -> Rc<Holder> {
+    /// Creates a holder for background work. It defers to clients, so that slow clients are not evicted for its sake
+    /// alone.
+    pub fn background_holder(&self) -> Rc<Holder> {
         self.new_holder(true)
     }
 
-    fn new_holder(&self, yields: bool) -> Rc<Holder> {
+    fn new_holder(&self, is_background: bool) -> Rc<Holder> {
         let holder = Rc::new(Holder {
             budget: self.clone(),
-            yields,
+            is_background,
             account: Cell::default(),
             input: Cell::new(0),
             bodies: Cell::new(0),
@@ -158,79 +160,80 @@ impl Budget {
         holder
     }
 
-    /// Bytes held of a class.
+    /// Returns the bytes in use in a class.
     pub fn held(&self, class: Class) -> usize {
         self.0.ledger.borrow().held(class)
     }
 
-    /// Bytes of the body budget that are free.
+    /// Returns the free bytes of the body budget.
     pub fn free(&self) -> usize {
         self.0.ledger.borrow().free(Class::Small)
     }
 
-    /// How often memory was short.
+    /// Returns the counters of refused, shrunk and evicted requests.
     pub fn shortages(&self) -> Shortages {
         self.0.shortages.get()
     }
 
-    fn note(&self, note: impl FnOnce(&mut Shortages)) {
+    fn count(&self, note: impl FnOnce(&mut Shortages)) {
         let mut shortages = self.0.shortages.get();
         note(&mut shortages);
         self.0.shortages.set(shortages);
     }
 
-    /// Hands out freed memory to the waiters in turn.
+    /// Grants free memory to the waiters, in the ledger's fair order.
     fn serve(&self) {
         loop {
             let Some(ticket) = self.0.ledger.borrow_mut().next() else { return };
             let waiter = self.0.waiters.borrow_mut().remove(&ticket);
-            let Waiter { mut held, sender } =
+            let Waiter { mut permit, sender } =
                 waiter.unwrap_or_else(|| unreachable!("a ticket has its waiter"));
-            held.book();
-            sender.send(held);
+            permit.grant();
+            sender.send(permit);
         }
     }
 
-    fn is_short(&self) -> bool {
+    fn under_pressure(&self) -> bool {
         let ledger = self.0.ledger.borrow();
         ledger.free(Class::Small) < AMPLE_BODY_BYTES
             || ledger.free(Class::Input) < INPUT_BUDGET_BYTES / 4
             || ledger.waiting(Class::Small) + ledger.waiting(Class::Large) > 0
-            || ledger.held(Class::Space) > self.ample_space()
+            || ledger.held(Class::Space) > self.space_threshold()
     }
 
-    /// The reserved space up to which nobody is asked to end: half of the budget, or of what the disk can take.
-    fn ample_space(&self) -> usize {
+    /// Returns the reserved space above which holders are evicted: half of the budget or of the disk limit, if lower.
+    fn space_threshold(&self) -> usize {
         SPACE_BUDGET_BYTES.min(self.0.disk_limit.get()) / 2
     }
 
-    /// Starts collecting memory, if it is short and nobody collects yet.
-    fn collect_if_short(&self) {
-        if !self.is_short() || self.0.collecting.replace(true) {
+    /// Starts the task that reclaims memory, if the budget is under pressure and the task is not running.
+    fn reclaim_if_needed(&self) {
+        if !self.under_pressure() || self.0.reclaiming.replace(true) {
             return;
         }
         let inner = Rc::downgrade(&self.0);
         io::spawn(async move {
             while let Some(budget) = inner.upgrade().map(Budget) {
-                if !budget.is_short() {
-                    return budget.0.collecting.set(false);
+                if !budget.under_pressure() {
+                    return budget.0.reclaiming.set(false);
                 }
-                budget.collect(io::now());
+                budget.reclaim(io::now());
                 drop(budget);
-                io::sleep(COLLECT_EVERY).await;
+                io::sleep(RECLAIM_INTERVAL).await;
             }
         });
     }
 
-    /// Asks the holders that have waited longest for their clients: to shrink while less than three quarters of the
-    /// memory for bodies are free, to end while less than a quarter is. Holders with less than a fair share are asked last.
-    fn collect(&self, now: Instant) {
-        let (free, waiting, free_input, share, space, ample_space) = {
+    /// Reclaims memory from stalled holders, longest stall first. They shrink while less than three quarters of the
+    /// body budget is free, and are evicted while less than a quarter is. Holders with less than a fair share are
+    /// chosen last.
+    fn reclaim(&self, now: Instant) {
+        let (free, waiting, free_input, share, space, threshold) = {
             let ledger = self.0.ledger.borrow();
             let waiting = ledger.waiting(Class::Small) + ledger.waiting(Class::Large);
             let (free, free_input) = (ledger.free(Class::Small), ledger.free(Class::Input));
-            let (space, ample_space) = (ledger.held(Class::Space), self.ample_space());
-            (free, waiting, free_input, ledger.fair_share(), space, ample_space)
+            let (space, threshold) = (ledger.held(Class::Space), self.space_threshold());
+            (free, waiting, free_input, ledger.fair_share(), space, threshold)
         };
         let mut stalled: Vec<_> = {
             let holders = self.0.holders.borrow();
@@ -240,64 +243,70 @@ impl Budget {
             });
             let ledger = self.0.ledger.borrow();
             let with_age = stalled.filter_map(|holder| {
-                let modest = ledger.held_by(holder.account.get()) < share;
-                Some((modest, holder.stall(now)?, holder))
+                let below_share = ledger.held_by(holder.account.get()) < share;
+                Some((below_share, holder.stall(now)?, holder))
             });
             with_age.collect()
         };
-        stalled.sort_by_key(|(modest, stall, _)| (*modest, Reverse(*stall)));
-        let ask =
-            |demand: Demand, what: fn(&Holder) -> usize, wanted: usize, free: usize, after: Duration| {
+        stalled.sort_by_key(|(below_share, stall, _)| (*below_share, Reverse(*stall)));
+        let reclaim =
+            |demand: Demand, usage: fn(&Holder) -> usize, wanted: usize, free: usize, after: Duration| {
                 let mut missing = wanted.saturating_sub(free);
                 for (_, stall, holder) in &stalled {
                     if missing == 0 {
                         break;
                     }
-                    let ready = demand == Demand::End || !holder.shrunk.get();
-                    if ready && what(holder) > 0 && *stall >= after {
-                        missing = missing.saturating_sub(what(holder));
-                        holder.ask(demand);
+                    let ready = demand == Demand::Evict || !holder.shrunk.get();
+                    if ready && usage(holder) > 0 && *stall >= after {
+                        missing = missing.saturating_sub(usage(holder));
+                        holder.send_demand(demand);
                     }
                 }
             };
         let bodies = |holder: &Holder| holder.bodies.get();
-        ask(Demand::Shrink, bodies, AMPLE_BODY_BYTES + waiting, free, SHRINK_AFTER_STALL);
+        reclaim(Demand::Shrink, bodies, AMPLE_BODY_BYTES + waiting, free, SHRINK_AFTER_STALL);
         // The waiters need not all be served at once.
         let soon = waiting.min(BODY_BUDGET_BYTES / 8);
-        ask(Demand::End, bodies, BODY_BUDGET_BYTES / 4 + soon, free, END_AFTER_STALL);
-        ask(Demand::End, |holder| holder.space.get(), space, ample_space, END_AFTER_STALL);
-        ask(Demand::End, |holder| holder.input.get(), INPUT_BUDGET_BYTES / 4, free_input, SHRINK_AFTER_STALL);
+        reclaim(Demand::Evict, bodies, BODY_BUDGET_BYTES / 4 + soon, free, ABORT_AFTER_STALL);
+        reclaim(Demand::Evict, |holder| holder.space.get(), space, threshold, ABORT_AFTER_STALL);
+        reclaim(
+            Demand::Evict,
+            |holder| holder.input.get(),
+            INPUT_BUDGET_BYTES / 4,
+            free_input,
+            SHRINK_AFTER_STALL,
+        );
     }
 }
 
 impl Holder {
-    /// Sets the account that memory acquired from now on counts for.
+    /// Sets the account that future acquisitions are charged to.
     pub fn set_account(&self, account: Account) {
         self.account.set(account);
     }
 
-    /// Whether memory for input is short, so that a body should be received in small pieces.
-    pub fn input_is_short(&self) -> bool {
+    /// Whether less than half of the input budget is free, so that a body should be received in small pieces.
+    pub fn input_is_low(&self) -> bool {
         self.budget.0.ledger.borrow().free(Class::Input) < INPUT_BUDGET_BYTES / 2
     }
 
-    /// Acquires `bytes` at once if they are free and nobody waits for the same class.
-    pub fn try_acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Option<Held> {
+    /// Acquires `bytes` without waiting, if they are free and the class has no waiters.
+    pub fn try_acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Option<BudgetPermit> {
         let account = self.account.get();
         let taken = self.budget.0.ledger.borrow_mut().try_take(class, account, bytes);
-        self.budget.collect_if_short();
+        self.budget.reclaim_if_needed();
         taken.then(|| {
-            let mut held = Held { holder: self.clone(), account, class, bytes, booked: false };
-            held.book();
-            held
+            let mut permit = BudgetPermit { holder: self.clone(), account, class, bytes, granted: false };
+            permit.grant();
+            permit
         })
     }
 
-    /// Length of the next extent of a shard that has `received` bytes: the longest while little space is reserved, no
-    /// longer than what came before otherwise, so that clients that stall reserve little. A multiple of what one write
-    /// or read moves.
+    /// Returns the length of the next extent (contiguous range on disk) for a shard that has `received` bytes. It is
+    /// the maximum while little space is reserved, and otherwise about `received`, so that stalled clients reserve
+    /// little. It is always a multiple of the size of one write or read.
     pub fn extent_bytes(&self, received: u64) -> u64 {
-        if self.budget.held(Class::Space) < self.budget.ample_space() / 4 {
+        if self.budget.held(Class::Space) < self.budget.space_threshold() / 4 {
             return EXTENT_BYTES;
         }
         crate::reach!("extent-shortened");
@@ -309,71 +318,71 @@ impl Holder {
     /// # Errors
     /// [`Error::Busy`] if the budget is used up.
     pub fn check_space(&self, bytes: usize) -> Result<()> {
-        let kept = if bytes > SMALL_SPACE_BYTES { SMALL_SPACE_RESERVE_BYTES } else { 0 };
-        if self.budget.held(Class::Space) + bytes + kept <= SPACE_BUDGET_BYTES {
+        let reserve = if bytes > SMALL_SPACE_BYTES { SMALL_SPACE_RESERVE_BYTES } else { 0 };
+        if self.budget.held(Class::Space) + bytes + reserve <= SPACE_BUDGET_BYTES {
             return Ok(());
         }
         crate::reach!("space-refused");
-        self.budget.note(|shortages| shortages.refused += 1);
+        self.budget.count(|shortages| shortages.refused += 1);
         Err(Error::Busy("the disk space for bodies in progress is reserved"))
     }
 
-    /// Acquires `bytes` of disk space for a body, at once. This core's requests may reserve `disk_share` bytes more
-    /// before the disk is crowded.
+    /// Acquires `bytes` of disk space for a body, without waiting. `disk_share` is how many more bytes this core's
+    /// requests may reserve before the disk runs low on space.
     ///
     /// # Errors
     /// [`Error::Busy`] if the budget is used up.
-    pub fn reserve_space(self: &Rc<Self>, bytes: usize, disk_share: usize) -> Result<Held> {
+    pub fn reserve_space(self: &Rc<Self>, bytes: usize, disk_share: usize) -> Result<BudgetPermit> {
         self.budget.0.disk_limit.set(self.budget.held(Class::Space).saturating_add(disk_share));
         self.check_space(bytes)?;
         let space = self.try_acquire(Class::Space, bytes);
-        Ok(space.unwrap_or_else(|| unreachable!("nobody waits for space, and the budget has room")))
+        Ok(space.unwrap_or_else(|| unreachable!("space has no waiters and was just checked")))
     }
 
     /// Acquires `bytes`, and waits for them if necessary.
     ///
     /// # Errors
-    /// [`Error::Busy`] if they are not free within [`BUDGET_WAIT`], or a part of it for work that can wait.
-    pub async fn acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Result<Held> {
-        if self.yields {
-            self.wait_for_clients().await;
+    /// [`Error::Busy`] if the bytes are not free within [`BUDGET_WAIT`], or a quarter of that for background work.
+    pub async fn acquire(self: &Rc<Self>, class: Class, bytes: usize) -> Result<BudgetPermit> {
+        if self.is_background {
+            self.defer_to_clients().await;
         }
-        if let Some(held) = self.try_acquire(class, bytes) {
-            return Ok(held);
+        if let Some(permit) = self.try_acquire(class, bytes) {
+            return Ok(permit);
         }
         crate::reach!("memory-waited-for");
         let account = self.account.get();
         let (sender, served) = oneshot();
         let ticket = self.budget.0.ledger.borrow_mut().queue(class, account, bytes);
-        let held = Held { holder: self.clone(), account, class, bytes, booked: false };
-        self.budget.0.waiters.borrow_mut().insert(ticket, Waiter { held, sender });
-        let _turn = Turn { budget: &self.budget, class, account, ticket };
-        // This account may hold less than those that wait already.
+        let permit = BudgetPermit { holder: self.clone(), account, class, bytes, granted: false };
+        self.budget.0.waiters.borrow_mut().insert(ticket, Waiter { permit, sender });
+        let _guard = WaitGuard { budget: &self.budget, class, account, ticket };
+        // This account may hold less than the earlier waiters, and so be first in line.
         self.budget.serve();
-        self.budget.collect_if_short();
-        // Clients may wait for what this work holds already, so it gives up long before they do.
-        let patience = if self.yields { BUDGET_WAIT / 4 } else { BUDGET_WAIT };
-        match io::timeout(patience, served).await {
-            Ok(Ok(held)) => {
+        self.budget.reclaim_if_needed();
+        // Clients may be waiting for memory that background work already holds, so it times out long before they do.
+        let timeout = if self.is_background { BUDGET_WAIT / 4 } else { BUDGET_WAIT };
+        match io::timeout(timeout, served).await {
+            Ok(Ok(permit)) => {
                 crate::reach!("memory-served-after-a-wait");
-                Ok(held)
+                Ok(permit)
             }
             _ => {
                 crate::reach!("memory-not-served-in-time");
-                self.budget.note(|shortages| shortages.refused += 1);
+                self.budget.count(|shortages| shortages.refused += 1);
                 Err(Error::Busy("the memory for requests is in use"))
             }
         }
     }
 
-    async fn wait_for_clients(&self) {
+    async fn defer_to_clients(&self) {
         let began = io::now();
         while self.budget.free() < BODY_BUDGET_BYTES / 2 && began.elapsed() < YIELD_WAIT {
-            io::sleep(COLLECT_EVERY).await;
+            io::sleep(RECLAIM_INTERVAL).await;
         }
     }
 
-    /// Reports that this holder waits for its client. Ready when memory is demanded from it; the task is woken then.
+    /// Marks this holder as waiting for its client, and polls for a [`Demand`]. A later demand wakes the task.
     pub fn poll_demand(&self, cx: &Context<'_>) -> Poll<Demand> {
         if let Some(demand) = self.demand.take() {
             self.shrunk.set(true);
@@ -389,9 +398,10 @@ impl Holder {
         Poll::Pending
     }
 
-    /// Reports that the client moved `bytes`, so the holder no longer waits; returns how long it did. Its waits add up
-    /// until `PROGRESS_BYTES` have been moved: a client that moves a byte now and then is as slow as one that moves none.
-    pub fn moved(&self, bytes: usize) -> Duration {
+    /// Records that the client transferred `bytes`, which ends the current wait, and returns that wait's duration.
+    /// Waits add up until `PROGRESS_BYTES` have been transferred, so a client that trickles bytes still counts as
+    /// stalled.
+    pub fn record_transfer(&self, bytes: usize) -> Duration {
         let waited = self.waiting();
         self.waits_since.set(None);
         self.waited.set(self.waited.get() + waited);
@@ -400,24 +410,24 @@ impl Holder {
             self.shrunk.set(false);
         }
         if self.progress.get() >= PROGRESS_BYTES {
-            self.start();
+            self.reset_stall();
         }
         waited
     }
 
-    /// Notes that nothing has to be done twice because the holder gave back memory. So it may be asked for the next as soon
-    /// as its client moves something. (A reader reads again what it has released, so it is asked once in a block.)
+    /// Allows another [`Demand::Shrink`] as soon as the client transfers any bytes. Call it if shrinking caused no
+    /// repeated work. (A reader must re-read the data that it releases, so it shrinks only once per block.)
     pub fn may_shrink_again(&self) {
         self.shrinks_again.set(true);
     }
 
-    /// How long it has been waiting for its client.
+    /// Returns the duration of the current wait for the client.
     pub fn waiting(&self) -> Duration {
         self.waits_since.get().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Resets the wait: something new begins, for which the holder has not waited yet.
-    pub fn start(&self) {
+    /// Resets the stall time and any pending demand. Call it when a new request or phase begins.
+    pub fn reset_stall(&self) {
         self.waits_since.set(None);
         self.waited.set(Duration::ZERO);
         self.progress.set(0);
@@ -425,22 +435,22 @@ impl Holder {
         self.demand.set(None);
     }
 
-    /// How long it has waited for its client in total; `None` while it does not wait.
+    /// Returns the total wait since the client last made progress; `None` while the holder is not waiting.
     fn stall(&self, now: Instant) -> Option<Duration> {
         Some(self.waited.get() + (now - self.waits_since.get()?))
     }
 
-    fn ask(&self, demand: Demand) {
+    fn send_demand(&self, demand: Demand) {
         self.demand.set(Some(demand));
         crate::reach!("asked-to-shrink", demand == Demand::Shrink);
-        crate::reach!("asked-to-end", demand == Demand::End);
+        crate::reach!("asked-to-end", demand == Demand::Evict);
         #[cfg(sim)]
-        if demand == Demand::End {
-            io::sim::control::note_ended_for_memory();
+        if demand == Demand::Evict {
+            io::sim::control::record_eviction();
         }
-        self.budget.note(|shortages| match demand {
+        self.budget.count(|shortages| match demand {
             Demand::Shrink => shortages.shrunk += 1,
-            Demand::End => shortages.ended += 1,
+            Demand::Evict => shortages.evicted += 1,
         });
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
@@ -456,17 +466,17 @@ impl Holder {
     }
 }
 
-/// A place in the queue. It is given up on drop.
-struct Turn<'a> {
+/// Removes a waiter from the queue on drop, unless it has been served.
+struct WaitGuard<'a> {
     budget: &'a Budget,
     class: Class,
     account: Account,
     ticket: u64,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        if self.budget.0.ledger.borrow_mut().leave(self.class, self.account, self.ticket) {
+        if self.budget.0.ledger.borrow_mut().dequeue(self.class, self.account, self.ticket) {
             let waiter = self.budget.0.waiters.borrow_mut().remove(&self.ticket);
             drop(waiter);
             // The next waiter may want less.
@@ -475,15 +485,15 @@ impl Drop for Turn<'_> {
     }
 }
 
-impl Held {
-    /// Counts the memory as held, once the ledger has taken it.
-    fn book(&mut self) {
-        self.booked = true;
+impl BudgetPermit {
+    /// Charges the bytes to the holder, once the ledger has granted them.
+    fn grant(&mut self) {
+        self.granted = true;
         let held = self.holder.held(self.class);
         held.set(held.get() + self.bytes);
     }
 
-    /// Bytes.
+    /// Returns the size of the permit in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -496,11 +506,11 @@ impl Held {
     }
 
     /// Splits off `bytes`, to be released separately.
-    pub fn split(&mut self, bytes: usize) -> Held {
+    pub fn split(&mut self, bytes: usize) -> BudgetPermit {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        let Held { ref holder, account, class, booked, .. } = *self;
-        Held { holder: holder.clone(), account, class, bytes, booked }
+        let BudgetPermit { ref holder, account, class, granted: booked, .. } = *self;
+        BudgetPermit { holder: holder.clone(), account, class, bytes, granted: booked }
     }
 
     fn release(&self, bytes: usize) {
@@ -508,7 +518,7 @@ impl Held {
             Class::Space => crate::canary!("space-never-returned"),
             _ => crate::canary!("budget-never-returned"),
         };
-        if !self.booked || bytes == 0 || kept {
+        if !self.granted || bytes == 0 || kept {
             return;
         }
         let held = self.holder.held(self.class);
@@ -519,7 +529,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for BudgetPermit {
     fn drop(&mut self) {
         self.release(self.bytes);
     }

@@ -1,3 +1,4 @@
+//! Tests of the memory budget: waiting, shrinking, eviction and disk space reservations.
 use std::future::poll_fn;
 
 use super::*;
@@ -7,12 +8,12 @@ use crate::limits::{EXTENT_BYTES, PIECE_BLOCKS, SMALL_RESERVE_BYTES};
 
 const MIB: usize = 1 << 20;
 
-/// A task that holds `bytes` while its client does nothing, shrinks to `kept` when asked, and ends when told to.
-fn slow(holder: Rc<Holder>, class: Class, bytes: usize, kept: usize) -> io::JoinHandle<Vec<Demand>> {
+/// Spawns a task that holds `bytes` for a stalled client, shrinks to `kept` on demand, and ends when evicted.
+fn spawn_stalled(holder: Rc<Holder>, class: Class, bytes: usize, kept: usize) -> io::JoinHandle<Vec<Demand>> {
     spawn(async move {
         let mut held = holder.acquire(class, bytes).await.expect("memory");
         let mut demands = Vec::new();
-        while demands.last() != Some(&Demand::End) {
+        while demands.last() != Some(&Demand::Evict) {
             demands.push(poll_fn(|cx| holder.poll_demand(cx)).await);
             held.shrink(kept);
         }
@@ -21,12 +22,12 @@ fn slow(holder: Rc<Holder>, class: Class, bytes: usize, kept: usize) -> io::Join
 }
 
 #[test]
-fn slow_clients_give_their_memory_to_those_that_wait_for_it() {
+fn stalled_clients_release_memory_to_waiters() {
     block_on(async {
         let budget = Budget::new();
         let holders: Vec<_> = (0..80).map(|_| budget.holder()).collect();
         let tasks: Vec<_> =
-            holders.iter().map(|holder| slow(holder.clone(), Class::Large, MIB, 64 << 10)).collect();
+            holders.iter().map(|holder| spawn_stalled(holder.clone(), Class::Large, MIB, 64 << 10)).collect();
         while budget.held(Class::Large) < 70 * MIB {
             io::yield_now().await;
         }
@@ -36,13 +37,13 @@ fn slow_clients_give_their_memory_to_those_that_wait_for_it() {
             taken.push(good.acquire(Class::Large, MIB).await.expect("memory, soon"));
         }
         assert_eq!(budget.shortages().refused, 0);
-        assert_eq!(budget.shortages().ended, 0, "what they keep leaves enough room");
+        assert_eq!(budget.shortages().evicted, 0, "shrinking frees enough memory");
         drop((taken, tasks));
     })
     .expect("executor");
 }
 
-/// Stalled requests kept half of the memory, from where on everybody's buffers are small.
+/// Regression: stalled requests kept half of the memory, the point at which all requests get smaller buffers.
 #[test]
 fn stalled_requests_shrink_before_the_buffers_of_others_get_smaller() {
     block_on(async {
@@ -57,14 +58,14 @@ fn stalled_requests_shrink_before_the_buffers_of_others_get_smaller() {
 }
 
 #[test]
-fn work_that_can_wait_leaves_memory_to_clients() {
+fn background_work_defers_to_clients() {
     block_on(async {
         let budget = Budget::new();
         let client = budget.holder();
         let held = client.try_acquire(Class::Large, BODY_BUDGET_BYTES / 2 + 1).expect("memory");
-        let holder = budget.yielding_holder();
+        let holder = budget.background_holder();
         let waits = spawn(async move { holder.acquire(Class::Large, MIB).await.map(|held| held.bytes()) });
-        sleep(COLLECT_EVERY).await;
+        sleep(RECLAIM_INTERVAL).await;
         assert_eq!(budget.held(Class::Large), held.bytes());
         drop(held);
         assert_eq!(waits.await, Some(Ok(MIB)));
@@ -72,12 +73,12 @@ fn work_that_can_wait_leaves_memory_to_clients() {
     .expect("executor");
 }
 
-/// Repair held what it had read while it waited for memory to write, and a client waited for both in vain.
+/// Regression: repair kept its read buffers while it waited for memory to write, and a client timed out behind it.
 #[test]
-fn work_that_can_wait_gives_up_before_a_client_does() {
+fn background_work_times_out_before_a_client_does() {
     block_on(async {
         let budget = Budget::new();
-        let (client, work) = (budget.holder(), budget.yielding_holder());
+        let (client, work) = (budget.holder(), budget.background_holder());
         let read = work.try_acquire(Class::Large, BODY_BUDGET_BYTES / 2).expect("memory");
         let writes = spawn(async move {
             let written = work.acquire(Class::Large, BODY_BUDGET_BYTES / 2 + MIB).await.map(drop);
@@ -92,13 +93,13 @@ fn work_that_can_wait_gives_up_before_a_client_does() {
 }
 
 #[test]
-fn holders_that_waited_longest_end_if_shrinking_is_not_enough() {
+fn longest_stalled_holders_are_evicted_if_shrinking_is_not_enough() {
     block_on(async {
         let budget = Budget::new();
         let holders: Vec<_> = (0..78).map(|_| budget.holder()).collect();
         let mut tasks = Vec::new();
         for holder in &holders {
-            tasks.push(slow(holder.clone(), Class::Large, MIB, MIB));
+            tasks.push(spawn_stalled(holder.clone(), Class::Large, MIB, MIB));
             io::yield_now().await;
         }
         let good = budget.holder();
@@ -107,14 +108,14 @@ fn holders_that_waited_longest_end_if_shrinking_is_not_enough() {
             taken.push(good.acquire(Class::Large, MIB).await.expect("memory, soon"));
         }
         assert_eq!(budget.shortages().refused, 0);
-        assert_eq!(tasks.remove(0).await.expect("ended"), [Demand::Shrink, Demand::End]);
-        assert!(holders[77].demand.get() != Some(Demand::End), "the newest holder stays");
+        assert_eq!(tasks.remove(0).await.expect("ended"), [Demand::Shrink, Demand::Evict]);
+        assert!(holders[77].demand.get() != Some(Demand::Evict), "the newest holder stays");
     })
     .expect("executor");
 }
 
 #[test]
-fn nobody_waits_forever() {
+fn acquire_times_out() {
     block_on(async {
         let budget = Budget::new();
         let (busy, other) = (budget.holder(), budget.holder());
@@ -152,35 +153,35 @@ fn a_waiter_that_gives_up_leaves_the_queue_and_keeps_nothing() {
         .await;
         drop(waits);
         drop(all);
-        // It was served, but never looked at the result.
+        // This waiter was served, but is dropped before it polls the result.
         drop(served);
         assert_eq!(budget.free(), BODY_BUDGET_BYTES);
-        sleep(2 * COLLECT_EVERY).await;
-        assert!(!budget.0.collecting.get(), "nobody collects memory any more");
+        sleep(2 * RECLAIM_INTERVAL).await;
+        assert!(!budget.0.reclaiming.get(), "the reclaim task has stopped");
     })
     .expect("executor");
 }
 
 #[test]
-fn the_address_that_holds_most_is_asked_first() {
+fn the_address_that_holds_most_is_evicted_first() {
     block_on(async {
         let budget = Budget::new();
         let (modest, greedy) = (budget.holder(), budget.holder());
         modest.set_account(Account { credential: 1, address: 1 });
         greedy.set_account(Account { credential: 1, address: 2 });
-        let first = slow(modest.clone(), Class::Large, 5 * MIB, 5 * MIB);
+        let first = spawn_stalled(modest.clone(), Class::Large, 5 * MIB, 5 * MIB);
         io::yield_now().await;
-        let second = slow(greedy.clone(), Class::Large, 70 * MIB, 70 * MIB);
-        assert_eq!(second.await.expect("ended"), [Demand::Shrink, Demand::End]);
+        let second = spawn_stalled(greedy.clone(), Class::Large, 70 * MIB, 70 * MIB);
+        assert_eq!(second.await.expect("ended"), [Demand::Shrink, Demand::Evict]);
         assert!(modest.waits_since.get().is_some());
-        assert_ne!(modest.demand.get(), Some(Demand::End));
+        assert_ne!(modest.demand.get(), Some(Demand::Evict));
         drop(first);
     })
     .expect("executor");
 }
 
 #[test]
-fn a_holder_that_moved_again_does_not_see_an_old_demand() {
+fn progress_clears_a_pending_demand() {
     block_on(async {
         let budget = Budget::new();
         let holder = budget.holder();
@@ -194,19 +195,19 @@ fn a_holder_that_moved_again_does_not_see_an_old_demand() {
             polled
         };
         assert!(poll(&holder).is_pending());
-        holder.ask(Demand::Shrink);
-        holder.moved(PROGRESS_BYTES);
+        holder.send_demand(Demand::Shrink);
+        holder.record_transfer(PROGRESS_BYTES);
         assert!(poll(&holder).is_pending());
-        holder.ask(Demand::Shrink);
+        holder.send_demand(Demand::Shrink);
         assert_eq!(poll(&holder), Poll::Ready(Demand::Shrink));
         drop(held);
     })
     .expect("executor");
 }
 
-/// A client that sent a few bytes every 90 ms used to count as making progress, and kept all its memory for good.
+/// Regression: a client that sent a few bytes every 90 ms counted as making progress, and kept its memory forever.
 #[test]
-fn a_client_that_drips_is_as_slow_as_one_that_does_nothing() {
+fn a_client_that_trickles_bytes_counts_as_stalled() {
     block_on(async {
         let budget = Budget::new();
         let holder = budget.holder();
@@ -214,48 +215,48 @@ fn a_client_that_drips_is_as_slow_as_one_that_does_nothing() {
         let dripping = spawn(async move {
             loop {
                 let demand = io::timeout(SHRINK_AFTER_STALL / 2, poll_fn(|cx| holder.poll_demand(cx)));
-                if let Ok(Demand::End) = demand.await {
+                if let Ok(Demand::Evict) = demand.await {
                     return drop(held);
                 }
-                holder.moved(1);
+                holder.record_transfer(1);
             }
         });
         let good = budget.holder();
         let taken = good.acquire(Class::Large, 20 * MIB).await;
-        assert!(taken.is_ok() && budget.shortages().ended == 1);
+        assert!(taken.is_ok() && budget.shortages().evicted == 1);
         dripping.await.expect("ended");
     })
     .expect("executor");
 }
 
-/// A task that reserves an extent's space while its client does nothing, and ends when told to.
-fn reserves(holder: Rc<Holder>, disk_share: usize) -> io::JoinHandle<()> {
+/// Spawns a task that reserves an extent's space for a stalled client, and ends when evicted.
+fn spawn_reserver(holder: Rc<Holder>, disk_share: usize) -> io::JoinHandle<()> {
     spawn(async move {
         let held = holder.reserve_space(EXTENT_BYTES as usize, disk_share).expect("space");
-        while poll_fn(|cx| holder.poll_demand(cx)).await != Demand::End {}
+        while poll_fn(|cx| holder.poll_demand(cx)).await != Demand::Evict {}
         drop(held);
     })
 }
 
-/// Slow clients that had sent a block each reserved an extent each, until the disk was full and everybody got a 507.
+/// Regression: slow clients each sent one block and reserved a whole extent, until the disk was full and all got a 507.
 #[test]
 fn slow_clients_give_up_the_space_that_they_reserved() {
     block_on(async {
         let budget = Budget::new();
         let most = SPACE_BUDGET_BYTES - SMALL_SPACE_RESERVE_BYTES;
         let slots = most / EXTENT_BYTES as usize;
-        let mut tasks: Vec<_> = (0..slots).map(|_| reserves(budget.holder(), usize::MAX)).collect();
+        let mut tasks: Vec<_> = (0..slots).map(|_| spawn_reserver(budget.holder(), usize::MAX)).collect();
         while budget.held(Class::Space) < most {
             io::yield_now().await;
         }
         let good = budget.holder();
         let refused = good.reserve_space(EXTENT_BYTES as usize, usize::MAX);
-        assert!(matches!(refused, Err(Error::Busy(_))), "nobody waits for space");
+        assert!(matches!(refused, Err(Error::Busy(_))), "a space reservation fails without waiting");
         let small =
             good.reserve_space(SMALL_SPACE_BYTES, usize::MAX).expect("bodies of a few MiB have a reserve");
         drop(small);
-        sleep(END_AFTER_STALL + 2 * COLLECT_EVERY).await;
-        assert_eq!(budget.shortages().ended as usize, slots / 3, "until half of the budget is free");
+        sleep(ABORT_AFTER_STALL + 2 * RECLAIM_INTERVAL).await;
+        assert_eq!(budget.shortages().evicted as usize, slots / 3, "until half of the budget is free");
         tasks.remove(0).await.expect("the oldest has ended");
         let held = good.reserve_space(slots / 3 * EXTENT_BYTES as usize, usize::MAX).expect("space");
         drop((held, tasks));
@@ -264,15 +265,15 @@ fn slow_clients_give_up_the_space_that_they_reserved() {
 }
 
 #[test]
-fn a_crowded_disk_ends_slow_clients_before_the_budget_is_used_up() {
+fn a_nearly_full_disk_evicts_slow_clients_before_the_budget_is_used_up() {
     block_on(async {
         let budget = Budget::new();
-        let ample: Vec<_> = (0..6).map(|_| reserves(budget.holder(), usize::MAX)).collect();
-        sleep(END_AFTER_STALL + 2 * COLLECT_EVERY).await;
-        assert_eq!(budget.shortages().ended, 0, "the disk has room");
-        let crowded = reserves(budget.holder(), 0);
-        sleep(2 * COLLECT_EVERY).await;
-        assert_eq!(budget.shortages().ended, 4, "of seven, three may stay");
+        let ample: Vec<_> = (0..6).map(|_| spawn_reserver(budget.holder(), usize::MAX)).collect();
+        sleep(ABORT_AFTER_STALL + 2 * RECLAIM_INTERVAL).await;
+        assert_eq!(budget.shortages().evicted, 0, "the disk has room");
+        let crowded = spawn_reserver(budget.holder(), 0);
+        sleep(2 * RECLAIM_INTERVAL).await;
+        assert_eq!(budget.shortages().evicted, 4, "of seven, three may stay");
         drop((ample, crowded));
     })
     .expect("executor");

@@ -1,4 +1,4 @@
-//! Memory that the kernel reads and writes directly.
+//! Page-aligned heap allocations, which the kernel can read and write with direct I/O.
 
 #![allow(unsafe_code)]
 
@@ -13,39 +13,39 @@ pub struct Memory {
     layout: Layout,
 }
 
-// SAFETY: it owns the memory, and any thread may use and free it.
+// SAFETY: `Memory` owns its allocation, and any thread may use and free it.
 unsafe impl Send for Memory {}
 
 impl Memory {
-    /// Zeroed memory of `length` bytes, which must not be 0.
+    /// Allocates `length` zeroed bytes. `length` must not be 0.
     pub fn zeroed(length: usize) -> Memory {
         assert!(length > 0, "the length must not be 0");
         let layout = Layout::from_size_align(length, PAGE_BYTES)
-            .unwrap_or_else(|_| panic!("memory of {length} bytes"));
+            .unwrap_or_else(|_| panic!("cannot allocate {length} bytes: the size is too large"));
         // SAFETY: the layout's size is not 0.
         let start = unsafe { alloc_zeroed(layout) };
         let start = NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout));
         Memory { start, layout }
     }
 
-    /// Length, bytes.
+    /// Returns the length in bytes.
     pub fn length(&self) -> usize {
         self.layout.size()
     }
 
-    /// A pointer to the first byte.
+    /// Returns a pointer to the first byte.
     #[cfg(not(any(sim, feature = "glommio")))]
     pub fn pointer(&self) -> *mut u8 {
         self.start.as_ptr()
     }
 
-    /// The bytes.
+    /// Returns the memory as a slice.
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: `length` bytes are allocated at `start`, initialised, and borrowed as `self` is.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.length()) }
     }
 
-    /// The bytes, mutable.
+    /// Returns the memory as a mutable slice.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         // SAFETY: as for `bytes`, and `self` is borrowed exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.length()) }

@@ -1,8 +1,8 @@
 //! Aligned buffers for direct I/O, pooled per core.
 //!
-//! A [`Buf`] of up to 1 MiB returns to the core's pool on drop and after a write. The pool sorts buffers by their
-//! number of pages. So in steady state no memory is allocated and no page faults occur. The pool's size is bounded;
-//! what requests may hold is bounded by the permits that they acquire ([`crate::io::Semaphore`]).
+//! A [`Buf`] of up to 1 MiB returns to the core's pool on drop. The pool has a size class for each number of pages. So
+//! in steady state no memory is allocated and no page faults occur. The pool's size is bounded; the memory that
+//! requests use is bounded by the memory budget ([`crate::budget`]).
 
 mod memory;
 
@@ -16,7 +16,7 @@ const PAGE_BYTES: usize = 4096;
 /// Largest pooled capacity, bytes.
 const MAX_POOLED_BYTES: usize = 1 << 20;
 const CLASSES: usize = MAX_POOLED_BYTES / PAGE_BYTES + 1;
-/// Free memory that a core's pool keeps, bytes.
+/// Maximum free memory that a core's pool keeps, bytes.
 const POOL_LIMIT_BYTES: usize = 64 << 20;
 
 struct Pool {
@@ -30,20 +30,20 @@ thread_local! {
         const { Pool { free: RefCell::new([const { Vec::new() }; CLASSES]), free_bytes: Cell::new(0) } };
 }
 
-/// A buffer aligned to 4096 bytes whose length goes up to its capacity. The core that drops it gets the memory.
+/// A fixed-capacity buffer aligned to 4096 bytes. Its memory goes to the pool of the core that drops it.
 pub struct Buf {
     /// `None` in a buffer without memory.
     memory: Option<Memory>,
     len: usize,
 }
 
-/// The size class of a capacity, if buffers of that capacity are pooled.
+/// Returns the size class of a capacity, if buffers of that capacity are pooled.
 fn class_of(capacity: usize) -> Option<usize> {
     (capacity > 0 && capacity <= MAX_POOLED_BYTES && capacity.is_multiple_of(PAGE_BYTES))
         .then_some(capacity / PAGE_BYTES)
 }
 
-/// Memory of exactly `capacity` bytes, a multiple of the page size.
+/// Takes `capacity` bytes, a multiple of the page size, from the pool, or allocates them.
 fn allocate(capacity: usize) -> Memory {
     let pooled = class_of(capacity).and_then(|class| {
         POOL.with(|pool| {
@@ -56,26 +56,25 @@ fn allocate(capacity: usize) -> Memory {
 }
 
 impl Buf {
-    /// An empty buffer for at least `capacity` bytes. Its bytes are arbitrary until written.
+    /// Creates an empty buffer for at least `capacity` bytes. Its memory has arbitrary contents until written.
     pub fn with_capacity(capacity: usize) -> Buf {
         let capacity = capacity.max(1).next_multiple_of(PAGE_BYTES);
         Buf { memory: Some(allocate(capacity)), len: 0 }
     }
 
-    /// A buffer without memory.
+    /// Creates a buffer without memory.
     pub fn empty() -> Buf {
         Buf { memory: None, len: 0 }
     }
 
-    /// Bytes that fit.
+    /// Returns the capacity in bytes.
     pub fn capacity(&self) -> usize {
         self.memory.as_ref().map_or(0, Memory::length)
     }
 
-    /// Where the kernel finds the memory, the whole capacity. The memory stays in place for as long as the buffer
-    /// lives.
+    /// Returns a pointer to the whole capacity, for the kernel. The memory does not move while the buffer lives.
     #[cfg(not(any(sim, feature = "glommio")))]
-    pub(crate) fn memory(&self) -> *mut u8 {
+    pub(crate) fn as_raw_ptr(&self) -> *mut u8 {
         self.memory.as_ref().map_or(std::ptr::null_mut(), Memory::pointer)
     }
 
@@ -84,7 +83,7 @@ impl Buf {
     /// # Panics
     /// If `len` exceeds the capacity.
     pub fn set_len(&mut self, len: usize) {
-        assert!(len <= self.capacity(), "buffer of {} bytes set to {len}", self.capacity());
+        assert!(len <= self.capacity(), "length {len} exceeds the buffer's capacity of {}", self.capacity());
         self.len = len;
     }
 
@@ -98,10 +97,10 @@ impl Buf {
         self[start..].copy_from_slice(bytes);
     }
 
-    /// Moves the bytes from `at` on to a buffer of their own.
+    /// Moves the bytes from `at` onwards into a new buffer.
     ///
     /// # Panics
-    /// If there are fewer.
+    /// If `at` exceeds the length.
     pub fn split_off(&mut self, at: usize) -> Buf {
         let mut rest = Buf::with_capacity(self.len() - at);
         rest.extend_from_slice(&self[at..]);
@@ -127,7 +126,7 @@ fn recycle(memory: Memory) {
         free[class].push(memory);
         let mut free_bytes = pool.free_bytes.get() + capacity;
         while free_bytes > POOL_LIMIT_BYTES {
-            // Most of it may be of a size that nobody asks for any more.
+            // Evict from the class with the most free memory, whose size may no longer be in demand.
             let fullest = (0..CLASSES).max_by_key(|class| class * free[*class].len());
             free_bytes -= fullest.and_then(|class| free[class].pop()).map_or(free_bytes, |it| it.length());
         }
@@ -136,7 +135,7 @@ fn recycle(memory: Memory) {
 }
 
 impl Default for Buf {
-    /// A buffer without memory.
+    /// Creates a buffer without memory.
     fn default() -> Buf {
         Buf::empty()
     }
@@ -177,7 +176,7 @@ impl std::fmt::Debug for Buf {
     }
 }
 
-/// Whether all bytes are zero. It looks at many of them at once, which `all` does not.
+/// Whether all bytes are zero. Checks a chunk at a time, so that the compiler can vectorise it, unlike a plain `all`.
 pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(512).all(|chunk| chunk.iter().fold(0, |any, byte| any | byte) == 0)
 }

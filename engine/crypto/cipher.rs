@@ -1,5 +1,5 @@
-//! The cipher: AES-256-GCM by `ring`, which encrypts 3.5 times as fast as `aes-gcm`, but leaves its keys in memory. Here they
-//! are wiped.
+//! AES-256-GCM from `ring`, which encrypts 3.5 times as fast as `aes-gcm` but leaves its keys in memory. This wrapper
+//! zeroes them on drop.
 
 #![allow(unsafe_code)]
 
@@ -19,25 +19,25 @@ impl Cipher {
         Cipher(ManuallyDrop::new(LessSafeKey::new(key)))
     }
 
-    pub(super) fn seal(&self, nonce: [u8; 12], context: &[u8], bytes: &mut [u8]) -> Tag {
+    pub(super) fn encrypt(&self, nonce: [u8; 12], aad: &[u8], bytes: &mut [u8]) -> Tag {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let tag = self.0.seal_in_place_separate_tag(nonce, Aad::from(context), bytes);
+        let tag = self.0.seal_in_place_separate_tag(nonce, Aad::from(aad), bytes);
         let tag = tag.unwrap_or_else(|_| unreachable!("a block is shorter than GCM's limit"));
         tag.as_ref().try_into().unwrap_or_else(|_| unreachable!("GCM's tags have 16 bytes"))
     }
 
-    /// Decrypts `bytes[gap..]` to the start of `bytes`. False if they are not what was encrypted with this nonce and
-    /// context. Then they are of no use.
-    pub(super) fn open(
+    /// Decrypts `bytes[gap..]` to the start of `bytes`. Returns false if authentication with this nonce and associated
+    /// data fails; `bytes` must then be discarded.
+    pub(super) fn decrypt(
         &self,
         nonce: [u8; 12],
-        context: &[u8],
+        aad: &[u8],
         bytes: &mut [u8],
         gap: usize,
         tag: &Tag,
     ) -> bool {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        self.0.open_in_place_separate_tag(nonce, Aad::from(context), (*tag).into(), bytes, gap..).is_ok()
+        self.0.open_in_place_separate_tag(nonce, Aad::from(aad), (*tag).into(), bytes, gap..).is_ok()
     }
 }
 

@@ -1,19 +1,20 @@
-//! Keys that encrypt the keys of blobs: the cluster's master key, or one that a client sends with its requests.
+//! Key wrapping: encrypts the data key of each blob with the cluster's master key, or with a key that the client sends
+//! with its requests (SSE-C).
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-use super::{BlobKey, Cipher, KEY_BYTES, Sealer, Tag};
+use super::{Cipher, DataKey, Encryptor, KEY_BYTES, Tag};
 use crate::ids::DataId;
 use crate::io::fill_random;
 
-/// Length of an encrypted blob key, bytes: a random nonce, the key, and its tag.
+/// Length of a wrapped data key, in bytes: a random nonce, the encrypted key, and its tag.
 pub const WRAPPED_KEY_BYTES: usize = NONCE_BYTES + KEY_BYTES + size_of::<Tag>();
 
 const NONCE_BYTES: usize = 12;
 
-/// A key that encrypts the keys of blobs.
+/// A key that wraps data keys.
 #[derive(Clone)]
 pub struct WrappingKey {
     mac: Hmac<Sha256>,
@@ -21,7 +22,7 @@ pub struct WrappingKey {
 }
 
 impl WrappingKey {
-    /// From the key itself.
+    /// Creates a wrapping key from raw key bytes.
     pub fn new(key: &[u8; KEY_BYTES]) -> WrappingKey {
         let mac = Hmac::new_from_slice(key).unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"));
         let mut wrapping = WrappingKey { mac, fingerprint: 0 };
@@ -38,7 +39,7 @@ impl WrappingKey {
         Zeroizing::new(mac.finalize().into_bytes().into())
     }
 
-    /// Tells it from other keys, but nothing about it.
+    /// Returns a number that identifies the key without revealing it.
     pub fn fingerprint(&self) -> u64 {
         self.fingerprint
     }
@@ -49,8 +50,8 @@ impl WrappingKey {
         std::array::from_fn(|at| hash[at])
     }
 
-    /// What encrypts the key of a blob. Another cluster may have the same master key and a blob with the same id, so the
-    /// nonce is random.
+    /// Derives the cipher that wraps a blob's data key. Another cluster may have the same master key and a blob with
+    /// the same id, so the nonce must be random.
     fn cipher_for(&self, blob: DataId) -> Cipher {
         Cipher::new(&self.derive(b"hamster blob key", &blob.0))
     }
@@ -63,37 +64,37 @@ impl WrappingKey {
         let (bytes, tag) = rest.split_at_mut(KEY_BYTES);
         front.copy_from_slice(&nonce);
         bytes.copy_from_slice(key);
-        tag.copy_from_slice(&self.cipher_for(blob).seal(nonce, &blob.0, bytes));
+        tag.copy_from_slice(&self.cipher_for(blob).encrypt(nonce, &blob.0, bytes));
         wrapped
     }
 
-    fn open(&self, blob: DataId, wrapped: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
+    fn unwrap_bytes(&self, blob: DataId, wrapped: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
         let (nonce, rest) = wrapped.split_first_chunk()?;
         let (bytes, tag) = rest.split_first_chunk()?;
         let mut key = Zeroizing::new(*bytes);
-        self.cipher_for(blob).open(*nonce, &blob.0, &mut *key, 0, &tag.try_into().ok()?).then_some(key)
+        self.cipher_for(blob).decrypt(*nonce, &blob.0, &mut *key, 0, &tag.try_into().ok()?).then_some(key)
     }
 
-    /// Draws a key for a new blob. Returns what encrypts the blob, and the key as its record keeps it.
-    pub fn new_blob_key(&self, blob: DataId) -> (Sealer, [u8; WRAPPED_KEY_BYTES]) {
+    /// Generates a data key for a new blob. Returns its encryptor, and the wrapped key to store in the blob's record.
+    pub fn new_data_key(&self, blob: DataId) -> (Encryptor, [u8; WRAPPED_KEY_BYTES]) {
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         fill_random(&mut *key);
-        (Sealer { key: BlobKey::new(&key, blob), next: 0 }, self.wrap(blob, &key))
+        (Encryptor { key: DataKey::new(&key, blob), next: 0 }, self.wrap(blob, &key))
     }
 
-    /// The key of a blob, which had this data id when it was encrypted. `None` if another key has encrypted it.
-    pub fn unwrap(&self, blob: DataId, wrapped: &[u8]) -> Option<BlobKey> {
-        Some(BlobKey::new(&*self.open(blob, wrapped)?, blob))
+    /// Unwraps a data key. `blob` is the data id at the time of encryption. Returns `None` if another key wrapped it.
+    pub fn unwrap(&self, blob: DataId, wrapped: &[u8]) -> Option<DataKey> {
+        Some(DataKey::new(&*self.unwrap_bytes(blob, wrapped)?, blob))
     }
 
-    /// Encrypts a blob's key with another key.
+    /// Unwraps a data key and wraps it with another key. Returns `None` if this key did not wrap it.
     pub fn rewrap(
         &self,
         blob: DataId,
         wrapped: &[u8],
         with: &WrappingKey,
     ) -> Option<[u8; WRAPPED_KEY_BYTES]> {
-        Some(with.wrap(blob, &*self.open(blob, wrapped)?))
+        Some(with.wrap(blob, &*self.unwrap_bytes(blob, wrapped)?))
     }
 }
 
@@ -102,7 +103,7 @@ impl WrappingKey {
 pub struct KeyRing(Vec<WrappingKey>);
 
 impl KeyRing {
-    /// In order of preference.
+    /// Creates a key ring from keys in order of preference.
     pub fn new(keys: Vec<WrappingKey>) -> KeyRing {
         KeyRing(keys)
     }
@@ -112,7 +113,7 @@ impl KeyRing {
         self.0.iter().find(|key| key.fingerprint == fingerprint)
     }
 
-    /// The fingerprints of all.
+    /// Returns the fingerprints of all keys.
     pub fn fingerprints(&self) -> impl Iterator<Item = u64> {
         self.0.iter().map(WrappingKey::fingerprint)
     }
@@ -125,13 +126,13 @@ mod tests {
     const BLOB: DataId = DataId([7; 16]);
 
     #[test]
-    fn a_blob_key_opens_only_with_its_wrapping_key_and_for_its_blob() {
+    fn a_data_key_unwraps_only_with_its_wrapping_key_and_for_its_blob() {
         let [old, new] = [1, 2].map(|byte| WrappingKey::new(&[byte; KEY_BYTES]));
-        let (mut sealer, wrapped) = old.new_blob_key(BLOB);
+        let (mut encryptor, wrapped) = old.new_data_key(BLOB);
         let mut payload = *b"payload";
-        let tag = sealer.seal(&mut payload);
+        let tag = encryptor.encrypt(&mut payload);
         let opens =
-            |key: Option<BlobKey>| key.is_some_and(|key| key.open(0, &mut payload.clone(), &tag).is_ok());
+            |key: Option<DataKey>| key.is_some_and(|key| key.decrypt(0, &mut payload.clone(), &tag).is_ok());
         assert!(opens(old.unwrap(BLOB, &wrapped)));
         assert!(new.unwrap(BLOB, &wrapped).is_none());
         assert!(old.unwrap(DataId([8; 16]), &wrapped).is_none());
@@ -140,7 +141,7 @@ mod tests {
         assert!(opens(new.unwrap(BLOB, &rewrapped)) && old.unwrap(BLOB, &rewrapped).is_none());
     }
 
-    /// Records hold both.
+    /// Both are stored in metadata records.
     #[test]
     fn fingerprints_and_wrapped_keys_never_change() {
         let key = WrappingKey::new(&[1; KEY_BYTES]);
@@ -153,7 +154,7 @@ mod tests {
             .step_by(2)
             .map(|at| u8::from_str_radix(&bytes[at..at + 2], 16).expect("hexadecimal"))
             .collect();
-        assert_eq!(key.open(BLOB, &wrapped).as_deref(), Some(&[2; KEY_BYTES]));
+        assert_eq!(key.unwrap_bytes(BLOB, &wrapped).as_deref(), Some(&[2; KEY_BYTES]));
         assert_ne!(key.wrap(BLOB, &[2; KEY_BYTES]), key.wrap(BLOB, &[2; KEY_BYTES]));
     }
 }

@@ -1,11 +1,12 @@
-//! Reed-Solomon over the blocks of a row.
+//! Reed-Solomon encoding and reconstruction of the blocks of one stripe.
 //!
 //! Source: `reed-solomon-simd` 3, an implementation of "Novel Polynomial Basis and Its Application to Reed-Solomon
-//! Erasure Codes" (Lin, Chung, Han, 2014) over GF(2^16). Its encoders are kept, since making one costs more than to use it.
+//! Erasure Codes" (Lin, Chung, Han, 2014) over GF(2^16). Its encoder is cached, since creating it costs more than using
+//! it.
 //!
-//! Its decoder is made for thousands of shards, and takes several times as long for each row as a few shards need. A lost
-//! shard is a sum of k others, each times a factor that only depends on which ones are known. The decoder finds the factors
-//! once.
+//! Its decoder is designed for thousands of shards, and is several times slower per stripe than necessary for a few. A
+//! lost shard is a linear combination of k others, with factors that depend only on which shards are known. So the
+//! decoder runs once to find the factors, which are cached.
 
 use std::cell::RefCell;
 
@@ -15,7 +16,7 @@ use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 use crate::error::{Error, Result};
 use crate::placement::Profile;
 
-/// The number of this codec in the records of blobs. Blobs of k = 1 have none, 0.
+/// The id of this codec in blob records. Blobs with k = 1 are plain copies and use 0.
 pub const REED_SOLOMON: u8 = 1;
 
 thread_local! {
@@ -27,17 +28,17 @@ thread_local! {
 /// The codec sees a shard as chunks of 64 bytes, each of 32 elements: first their lower bytes, then their upper ones. A
 /// shorter chunk at the end is halved likewise.
 const CHUNK: usize = 64;
-/// Chunks that are multiplied at a time, so that they stay in the nearest cache.
+/// Chunks that are multiplied at a time, so that they stay in the L1 cache.
 const CHUNKS: usize = 64;
-/// All profiles together need 53.
+/// Maximum number of cached factor sets. All profiles together need 53.
 const MAX_FACTORS: usize = 64;
 
 fn failed(_: reed_solomon_simd::Error) -> Error {
-    Error::Invalid("a row that cannot be coded")
+    Error::Invalid("the Reed-Solomon codec rejected the stripe")
 }
 
-/// Calls `with` with the bytes and as many zeros after them as `length` asks for.
-fn extended<T>(bytes: &[u8], length: usize, with: impl FnOnce(&[u8]) -> T) -> T {
+/// Calls `with` with `bytes`, zero-padded to `length`.
+fn zero_padded<T>(bytes: &[u8], length: usize, with: impl FnOnce(&[u8]) -> T) -> T {
     if bytes.len() == length {
         return with(bytes);
     }
@@ -46,18 +47,18 @@ fn extended<T>(bytes: &[u8], length: usize, with: impl FnOnce(&[u8]) -> T) -> T 
     with(&whole)
 }
 
-/// Computes the parity of a row from the payloads of its k data blocks, into m buffers of the same even length. A payload
-/// that is shorter counts as if zeros followed.
+/// Computes the parity of a stripe from the payloads of its k data blocks, into m buffers of the same even length.
+/// Shorter payloads are treated as zero-padded.
 ///
 /// # Errors
-/// [`Error::Invalid`] for other numbers of blocks, or lengths that don't fit.
+/// [`Error::Invalid`] if the block counts do not match the profile, or the lengths do not match each other.
 pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Result<()> {
     let Some(length) = parity.first().map(|parity| parity.len()) else { return Ok(()) };
     if data.len() != usize::from(profile.k) || parity.len() != usize::from(profile.m) {
-        return Err(Error::Invalid("a row of another profile"));
+        return Err(Error::Invalid("the stripe does not match the profile"));
     }
     if data.iter().any(|data| data.len() > length) || parity.iter().any(|parity| parity.len() != length) {
-        return Err(Error::Invalid("a row of blocks of different lengths"));
+        return Err(Error::Invalid("the block lengths of the stripe do not match"));
     }
     let (k, m) = (data.len(), parity.len());
     ENCODER.with_borrow_mut(|kept| {
@@ -69,7 +70,7 @@ pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Res
             None => kept.insert(ReedSolomonEncoder::new(k, m, length).map_err(failed)?),
         };
         for data in data {
-            extended(data, length, |data| encoder.add_original_shard(data)).map_err(failed)?;
+            zero_padded(data, length, |data| encoder.add_original_shard(data)).map_err(failed)?;
         }
         let coded = encoder.encode().map_err(failed)?;
         for (parity, coded) in parity.iter_mut().zip(coded.recovery_iter()) {
@@ -79,19 +80,19 @@ pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Res
     })
 }
 
-/// Restores the payload of shard `wanted` in a row from those of k others, each with its shard. A data shard without a
-/// block in this row counts as known and empty. `out` is as long as the parity of the row.
+/// Reconstructs the payload of shard `wanted` in a stripe from k other payloads, each given with its shard index. A
+/// data shard without a block in this stripe counts as known and empty. `out` is as long as the stripe's parity.
 ///
 /// # Errors
 /// [`Error::Invalid`] if fewer than k others are known, or lengths don't fit.
 pub fn rebuild(profile: Profile, known: &[(u8, &[u8])], wanted: u8, out: &mut [u8]) -> Result<()> {
-    let mut known = known.get(..profile.k.into()).ok_or(Error::Invalid("a row of too few blocks"))?.to_vec();
+    let mut known = known.get(..profile.k.into()).ok_or(Error::Invalid("fewer than k blocks"))?.to_vec();
     if out.len() % 2 == 1 || known.iter().any(|(shard, bytes)| *shard == wanted || bytes.len() > out.len()) {
-        return Err(Error::Invalid("a row of other blocks"));
+        return Err(Error::Invalid("a block of the stripe has a wrong length or shard index"));
     }
     known.sort_unstable_by_key(|(shard, _)| *shard);
     FACTORS.with_borrow_mut(|kept| {
-        let index = match kept.iter().position(|factors| factors.are_of(profile, &known, wanted)) {
+        let index = match kept.iter().position(|factors| factors.matches(profile, &known, wanted)) {
             Some(index) => index,
             None => {
                 kept.truncate(MAX_FACTORS - 1);
@@ -107,7 +108,7 @@ pub fn rebuild(profile: Profile, known: &[(u8, &[u8])], wanted: u8, out: &mut [u
     })
 }
 
-/// `out += bytes * factor`, as if zeros followed `bytes`.
+/// `out += bytes * factor`, with `bytes` zero-padded.
 fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
     let mut product = [[0; CHUNK]; CHUNKS];
     for (out, bytes) in out.chunks_mut(CHUNK * CHUNKS).zip(bytes.chunks(CHUNK * CHUNKS)) {
@@ -127,36 +128,36 @@ fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
     }
 }
 
-/// What to multiply k known shards with, so that their sum is another shard.
+/// The coefficients that express one shard as a linear combination of k known shards.
 struct Factors {
     profile: Profile,
     known: Vec<u8>,
     wanted: u8,
-    /// The logarithm of each.
+    /// The logarithm of each factor.
     logs: Vec<GfElement>,
 }
 
 impl Factors {
-    fn are_of(&self, profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> bool {
+    fn matches(&self, profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> bool {
         (self.profile, self.wanted) == (profile, wanted)
             && self.known.iter().eq(known.iter().map(|(shard, _)| shard))
     }
 
-    /// Restores a row in which each known shard has a 1 where the others have a 0. What stands there is its factor.
+    /// Finds the factors by decoding a stripe of unit vectors: element i of the result is the factor of known shard i.
     fn find(profile: Profile, known: Vec<u8>, wanted: u8) -> Result<Factors> {
-        let place = |index: usize| index / (CHUNK / 2) * CHUNK + index % (CHUNK / 2);
-        let mut row = vec![vec![0; known.len().div_ceil(CHUNK / 2) * CHUNK]; known.len()];
-        row.iter_mut().enumerate().for_each(|(index, shard)| shard[place(index)] = 1);
-        let row: Vec<(u8, &[u8])> = known.iter().copied().zip(row.iter().map(Vec::as_slice)).collect();
-        let sum = decode(profile, &row, wanted)?;
-        let factor = |index| u16::from_le_bytes([sum[place(index)], sum[place(index) + CHUNK / 2]]);
+        let offset = |index: usize| index / (CHUNK / 2) * CHUNK + index % (CHUNK / 2);
+        let mut stripe = vec![vec![0; known.len().div_ceil(CHUNK / 2) * CHUNK]; known.len()];
+        stripe.iter_mut().enumerate().for_each(|(index, shard)| shard[offset(index)] = 1);
+        let stripe: Vec<(u8, &[u8])> = known.iter().copied().zip(stripe.iter().map(Vec::as_slice)).collect();
+        let sum = decode(profile, &stripe, wanted)?;
+        let factor = |index| u16::from_le_bytes([sum[offset(index)], sum[offset(index) + CHUNK / 2]]);
         let logs =
             (0..known.len()).map(|index| tables::get_exp_log().log[usize::from(factor(index))]).collect();
         Ok(Factors { profile, known, wanted, logs })
     }
 }
 
-/// Restores a shard of a row from k others.
+/// Reconstructs one block of a stripe from k others with the library's decoder.
 // The decoder keeps a table of 128 KiB on the stack. Inlined, every read of a block would probe the pages for it.
 #[inline(never)]
 fn decode(profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> Result<Vec<u8>> {
@@ -180,7 +181,7 @@ fn decode(profile: Profile, known: &[(u8, &[u8])], wanted: u8) -> Result<Vec<u8>
     let mut all = vec![vec![0; length]; m];
     let data: Vec<&[u8]> = (0..k).map(data).collect();
     encode(profile, &data, &mut all.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
-    all.into_iter().nth(parity).ok_or(Error::Invalid("a shard of another profile"))
+    all.into_iter().nth(parity).ok_or(Error::Invalid("the shard index is outside the profile"))
 }
 
 #[cfg(test)]
@@ -199,7 +200,7 @@ mod tests {
         parity
     }
 
-    /// Stored blobs depend on them.
+    /// Stored blobs depend on these bytes.
     #[test]
     fn the_bytes_of_parity_never_change() {
         let found = parity(SIX, &[b"one", b"two two", b"", b"four4444"], 8);
@@ -223,7 +224,7 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
-        /// For each profile with parity and every set of lost shards that it can lose.
+        /// Covers each profile with parity and every set of m lost shards.
         #[test]
         fn any_k_shards_restore_every_other(nodes in 3usize..7, length in 1usize..700, short in 0usize..700, seed: u64) {
             let profile = Profile::for_nodes(nodes);

@@ -1,11 +1,11 @@
-//! How a blob is spread over k data shards and m parity shards, so that any k of them restore it.
+//! Erasure coding: stripes a blob over k data shards and m parity shards, so that any k of them restore it.
 //!
-//! The payload is cut into blocks ([`crate::frame`]), which are dealt to the data shards in turn. The blocks with the same
-//! index in their shards are a row. The parity of a row is computed from its data blocks alone, so that one row restores
-//! one block. For k = 2, m = 1 and five blocks:
+//! The payload is cut into blocks ([`crate::frame`]), which are assigned to the data shards round-robin. The blocks
+//! with the same index in their shards form a *stripe*. A stripe's parity is computed from its data blocks alone, so a
+//! lost block is restored from its own stripe. For k = 2, m = 1 and five blocks:
 //!
 //! ```text
-//!            row 0  1  2
+//!         stripe 0  1  2
 //! shard 0        0  2  4
 //! shard 1        1  3
 //! shard 2        p  p  p
@@ -23,24 +23,24 @@ use crate::frame::{block_count, padded, payload_of_block};
 use crate::limits::BLOCK_PAYLOAD_BYTES;
 use crate::placement::Profile;
 
-/// Where a block lies among the shards.
+/// The shard and stripe of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// The shard.
+    /// The shard index.
     pub shard: u8,
-    /// The row, which is also the block's index in its shard.
-    pub row: u64,
+    /// The stripe, which is also the block's index in its shard.
+    pub stripe: u64,
 }
 
 impl Position {
-    /// Where block `block` of the payload lies.
+    /// Returns the position of block `block` of the payload.
     pub fn of_block(profile: Profile, block: u64) -> Position {
         let k = u64::from(profile.k);
-        Position { shard: (block % k) as u8, row: block / k }
+        Position { shard: (block % k) as u8, stripe: block / k }
     }
 }
 
-/// How the blocks of one blob are spread.
+/// The striping of one blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// The numbers of shards.
@@ -50,26 +50,26 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Number of rows: the blocks in each parity shard, and in the first data shard.
-    pub fn rows(&self) -> u64 {
+    /// Number of stripes: the blocks in each parity shard, and in the first data shard.
+    pub fn stripes(&self) -> u64 {
         block_count(self.size).div_ceil(self.profile.k.into())
     }
 
-    /// Payload bytes of the block at a position; 0 if there is none. The payload of a parity block is as long as the longest
-    /// of its row, padded.
+    /// Payload bytes of the block at a position; 0 if there is none. A parity payload is as long as the longest data
+    /// payload of its stripe, padded.
     pub fn payload(&self, position: Position) -> usize {
         let k = self.profile.k;
-        let in_row = if position.shard < k { position.shard } else { 0 };
-        let payload = payload_of_block(self.size, position.row * u64::from(k) + u64::from(in_row));
+        let in_stripe = if position.shard < k { position.shard } else { 0 };
+        let payload = payload_of_block(self.size, position.stripe * u64::from(k) + u64::from(in_stripe));
         if position.shard < k || k == 1 { payload } else { padded(payload) }
     }
 
     /// Payload bytes of a whole shard. Only its last block can be short.
     pub fn shard_payload(&self, shard: u8) -> u64 {
-        let rows = self.rows();
-        let last = rows.saturating_sub(1);
-        match self.payload(Position { shard, row: last }) {
-            // The last row has no block of this shard, so the one before it is full.
+        let stripes = self.stripes();
+        let last = stripes.saturating_sub(1);
+        match self.payload(Position { shard, stripe: last }) {
+            // The last stripe has no block of this shard, so all its blocks are full.
             0 => last * BLOCK_PAYLOAD_BYTES as u64,
             payload => last * BLOCK_PAYLOAD_BYTES as u64 + payload as u64,
         }
@@ -83,14 +83,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_picture_above_is_right() {
+    fn the_diagram_in_the_module_comment_is_correct() {
         let layout = Layout { profile: Profile { k: 2, m: 1 }, size: 5 * BLOCK_PAYLOAD_BYTES as u64 };
         let positions: Vec<(u8, u64)> = (0..5)
             .map(|block| Position::of_block(layout.profile, block))
-            .map(|Position { shard, row }| (shard, row))
+            .map(|Position { shard, stripe }| (shard, stripe))
             .collect();
         assert_eq!(positions, [(0, 0), (1, 0), (0, 1), (1, 1), (0, 2)]);
-        assert_eq!(layout.rows(), 3);
+        assert_eq!(layout.stripes(), 3);
         assert_eq!(
             [0, 1, 2].map(|shard| layout.shard_payload(shard) / BLOCK_PAYLOAD_BYTES as u64),
             [3, 2, 3]
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn parity_is_as_long_as_the_longest_block_of_its_row() {
+    fn parity_is_as_long_as_the_longest_block_of_its_stripe() {
         let payloads = |profile: Profile, size| {
             let layout = Layout { profile, size };
             (0..profile.shards()).map(|shard| layout.shard_payload(shard as u8)).collect::<Vec<_>>()
@@ -116,7 +116,7 @@ mod tests {
             let blocks = (0..block_count(size)).map(|block| {
                 let position = Position::of_block(layout.profile, block);
                 assert_eq!(layout.payload(position), payload_of_block(size, block));
-                assert!(position.row < layout.rows());
+                assert!(position.stripe < layout.stripes());
                 layout.payload(position) as u64
             });
             prop_assert_eq!(blocks.sum::<u64>(), size);

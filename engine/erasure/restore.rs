@@ -1,22 +1,23 @@
-//! Restoring a block from others of its row.
+//! Reconstructs a lost block, with its authentication tag and trailer, from k other blocks of its stripe.
 
 use smallvec::SmallVec;
 
 use super::{Layout, Position, rebuild};
 use crate::crypto::Tag;
 use crate::error::{Error, Result};
-use crate::frame::{BlockPlace, Content, close_block};
+use crate::frame::{BlockId, Content, close_block};
 use crate::ids::DataId;
 use crate::placement::Profile;
 
-/// Maximum number of data blocks in a row of any profile.
-const ROW: usize = 4;
+/// Maximum number of data blocks in a stripe of any profile.
+const MAX_K: usize = 4;
 
-/// Restores the block at a position from k others of its row, each with its shard, and closes it at the beginning of `area`,
-/// which has room for any block. Returns its length. A data shard without a block in this row counts as known and empty.
+/// Reconstructs the block at `lost` from k other blocks of its stripe, each given with its shard index. Writes it, with
+/// its trailer, to the start of `area`, which must fit any block, and returns its length. A data shard without a block
+/// in this stripe counts as known and empty.
 ///
 /// # Errors
-/// [`Error::NotFound`] if fewer than k others are known; those of [`rebuild`].
+/// [`Error::NotFound`] if fewer than k others are known; the errors of [`rebuild`].
 pub fn restore_block(
     Layout { profile, size }: Layout,
     data_id: DataId,
@@ -25,25 +26,26 @@ pub fn restore_block(
     area: &mut [u8],
 ) -> Result<usize> {
     let known = known.get(..profile.k.into()).ok_or(Error::NotFound)?;
-    let payload_at = |shard| Layout { profile, size }.payload(Position { shard, row: lost.row });
+    let payload_at = |shard| Layout { profile, size }.payload(Position { shard, stripe: lost.stripe });
     let payload = payload_at(lost.shard);
     match known {
         [(_, copy)] => area[..payload].copy_from_slice(copy.payload),
         _ => {
-            let payloads: SmallVec<[_; ROW]> =
+            let payloads: SmallVec<[_; MAX_K]> =
                 known.iter().map(|(shard, content)| (*shard, content.payload)).collect();
             rebuild(profile, &payloads, lost.shard, &mut area[..payload_at(profile.k)])?;
         }
     }
-    let tags: SmallVec<[_; ROW]> = known.iter().map(|(shard, content)| (*shard, content.tag)).collect();
+    let tags: SmallVec<[_; MAX_K]> = known.iter().map(|(shard, content)| (*shard, content.tag)).collect();
     let tag = restore_tag(profile, &tags, lost.shard)?;
-    Ok(close_block(area, payload, tag, BlockPlace { data_id, shard: lost.shard, block: lost.row as u32 }))
+    Ok(close_block(area, payload, tag, BlockId { data_id, shard: lost.shard, block: lost.stripe as u32 }))
 }
 
-/// The tag of a block, from those of k others of its row; `None` if the blob is not encrypted. Tags are coded like payloads.
+/// Reconstructs a block's authentication tag from k other tags of its stripe; `None` if the blob is not encrypted. Tags
+/// are erasure-coded like payloads.
 ///
 /// # Errors
-/// Those of [`rebuild`].
+/// The errors of [`rebuild`].
 pub fn restore_tag(profile: Profile, known: &[(u8, Option<Tag>)], wanted: u8) -> Result<Option<Tag>> {
     if known.iter().all(|(_, tag)| tag.is_none()) {
         return Ok(None);
@@ -52,7 +54,7 @@ pub fn restore_tag(profile: Profile, known: &[(u8, Option<Tag>)], wanted: u8) ->
         return Ok(*copy);
     }
     let bytes = known.iter().map(|(shard, tag)| (*shard, tag.as_ref().map_or(&[][..], |tag| &tag[..])));
-    let known: SmallVec<[_; ROW]> = bytes.collect();
+    let known: SmallVec<[_; MAX_K]> = bytes.collect();
     let mut tag = Tag::default();
     rebuild(profile, &known, wanted, &mut tag)?;
     Ok(Some(tag))

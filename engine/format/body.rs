@@ -1,4 +1,4 @@
-//! Bodies of delete and publish records.
+//! Encodes the bodies of delete records (a list of tombstones) and publish records (the location of an extent).
 //!
 //! ```text
 //! tombstone: 0 data id [16]  16 oldest u32  20 newest u32
@@ -17,7 +17,7 @@ pub const PUBLISH_BYTES: usize = 16;
 /// A deleted blob, with the log segments that may hold records of it.
 ///
 /// The tombstone may be dropped once no log segment with an id in `oldest..=newest` is in use, except the segment that
-/// holds the tombstone, which goes at the same time.
+/// holds the tombstone, which is removed at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tombstone {
     /// The blob.
@@ -69,7 +69,7 @@ impl Publish {
     /// Length of the body.
     pub const BYTES: usize = PUBLISH_BYTES;
 
-    /// The body's bytes.
+    /// Encodes the body of a publish record.
     ///
     /// # Panics
     /// If the offset is not a multiple of the unit, or beyond 32 GiB.

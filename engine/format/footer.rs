@@ -62,7 +62,7 @@ pub struct SegmentEntry {
 }
 
 impl SegmentEntry {
-    /// The entry of a tombstone in the record at `record`.
+    /// Creates the entry of a tombstone in the record at offset `record`.
     pub fn tombstone(tombstone: Tombstone, record: u64) -> SegmentEntry {
         let Tombstone { data_id, oldest, newest } = tombstone;
         SegmentEntry {
@@ -90,7 +90,7 @@ pub struct FooterTrailer {
 }
 
 impl FooterTrailer {
-    /// The trailer's bytes.
+    /// Encodes the trailer.
     pub fn encode(&self) -> [u8; TRAILER_BYTES] {
         let mut out = [0; TRAILER_BYTES];
         out[..4].copy_from_slice(&MAGIC);
@@ -108,7 +108,7 @@ impl FooterTrailer {
     /// Reads the trailer of the segment with the given salt and length.
     ///
     /// # Errors
-    /// [`Corrupt::Magic`] if there is no trailer (or one of an earlier use), other faults if there is one.
+    /// [`Corrupt::Magic`] if there is no trailer for this use of the file; other errors if the trailer is invalid.
     pub fn decode(bytes: &[u8], salt: Salt, segment_bytes: u64) -> Result<FooterTrailer> {
         let mut trailer = [0; TRAILER_BYTES];
         trailer.copy_from_slice(bytes.get(..TRAILER_BYTES).ok_or(Corrupt::Short)?);
@@ -122,7 +122,7 @@ impl FooterTrailer {
             return Err(Corrupt::Header.into());
         }
         if trailer[4] != VERSION {
-            return Err(Error::Unsupported("a footer version"));
+            return Err(Error::Unsupported("an unknown footer version"));
         }
         let entries = u32_at(&trailer, 20);
         let offset = u64_at(&trailer, 24);
@@ -157,7 +157,7 @@ pub fn encode_entries(entries: &[SegmentEntry]) -> Vec<u8> {
     out
 }
 
-/// Reads what [`encode_entries`] wrote. `bytes` holds exactly that.
+/// Decodes the output of [`encode_entries`]. `bytes` must have no padding.
 ///
 /// # Errors
 /// [`Error::Corrupt`] for a partial entry, [`Error::Unsupported`] for an unknown kind.
@@ -174,7 +174,7 @@ fn decode_entry(bytes: &[u8]) -> Result<SegmentEntry> {
         1 => EntryKind::Blob { length },
         2 => EntryKind::Tombstone { oldest: a, newest: b },
         3 => EntryKind::Publish(Publish { segment: a, offset: u64::from(b) * UNIT_BYTES, length }),
-        _ => return Err(Error::Unsupported("a footer entry")),
+        _ => return Err(Error::Unsupported("an unknown kind of footer entry")),
     };
     Ok(SegmentEntry {
         data_id: DataId(id_at(bytes, 0)),

@@ -9,9 +9,9 @@
 //! 64 batch u32        68 batch length u32 (first record of a batch, else 0)
 //! 72 zeros to 96
 //! ```
-//! The header CRC covers the 96 bytes with its own field as zero, followed by the segment's id and generation. So bytes
-//! left over from an earlier use of a file never pass for live ones, nor does a body that looks like records. The body
-//! CRC covers the body.
+//! The header CRC covers the 96 bytes with its own field as zero, followed by the segment's id and generation (the
+//! salt). So neither stale bytes from an earlier use of the file nor a body that imitates records are accepted as
+//! records. The body CRC covers the body.
 
 use super::{id_at, u16_at, u32_at, u64_at};
 use crate::error::{Corrupt, Error, Result};
@@ -24,13 +24,13 @@ pub const HEADER_BYTES: usize = 96;
 
 const MAGIC: [u8; 4] = *b"HMRC";
 const VERSION: u8 = 1;
-const FLAG_SEALED: u16 = 1 << 0;
+const FLAG_ENCRYPTED: u16 = 1 << 0;
 const FLAG_LAST: u16 = 1 << 1;
 const FLAGS_KNOWN: u16 = FLAG_LAST;
 
 /// The kind of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RecordKind {
     /// A small blob's shard; the body is its framed blocks.
     Blob,
     /// Deleted blobs; the body is a list of [`super::Tombstone`].
@@ -79,7 +79,7 @@ pub struct BlobHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordHeader {
     /// The kind of the record.
-    pub kind: Kind,
+    pub kind: RecordKind,
     /// The blob that the record belongs to (unused for a delete).
     pub blob: BlobHeader,
     /// Length of the body, bytes.
@@ -103,9 +103,9 @@ impl RecordHeader {
         out[..4].copy_from_slice(&MAGIC);
         out[4] = VERSION;
         out[5] = match self.kind {
-            Kind::Blob => 1,
-            Kind::Delete => 2,
-            Kind::Publish => 3,
+            RecordKind::Blob => 1,
+            RecordKind::Delete => 2,
+            RecordKind::Publish => 3,
         };
         let flags = if self.blob.last { FLAG_LAST } else { 0 };
         out[6..8].copy_from_slice(&flags.to_le_bytes());
@@ -118,7 +118,7 @@ impl RecordHeader {
         out[44..48].copy_from_slice(&self.body_bytes.to_le_bytes());
         out[48..56].copy_from_slice(&self.blob.payload_bytes.to_le_bytes());
         out[56..64].copy_from_slice(&self.blob.created_ms.to_le_bytes());
-        reseal(out, salt, self.batch, self.batch_bytes);
+        set_batch_and_crc(out, salt, self.batch, self.batch_bytes);
     }
 
     /// Puts a record into a batch: sets the batch fields of an encoded header and recomputes its checksum.
@@ -126,13 +126,13 @@ impl RecordHeader {
     /// # Panics
     /// If `encoded` is shorter than a header.
     pub fn put_in_batch(encoded: &mut [u8], salt: Salt, batch: u32, batch_bytes: u32) {
-        reseal(&mut encoded[..HEADER_BYTES], salt, batch, batch_bytes);
+        set_batch_and_crc(&mut encoded[..HEADER_BYTES], salt, batch, batch_bytes);
     }
 
     /// Reads a header and checks all that can be checked without the body.
     ///
     /// # Errors
-    /// [`Error::Corrupt`] if the bytes are not a header of this segment; [`Error::Unsupported`] if they are one of a
+    /// [`Error::Corrupt`] if the bytes are not a header of this segment; [`Error::Unsupported`] for a header of a
     /// later version.
     pub fn decode(bytes: &[u8], salt: Salt) -> Result<RecordHeader> {
         let bytes = bytes.get(..HEADER_BYTES).ok_or(Corrupt::Short)?;
@@ -143,20 +143,20 @@ impl RecordHeader {
             return Err(Corrupt::Header.into());
         }
         if bytes[4] != VERSION {
-            return Err(Error::Unsupported("a record version"));
+            return Err(Error::Unsupported("an unknown record version"));
         }
         let kind = match bytes[5] {
-            1 => Kind::Blob,
-            2 => Kind::Delete,
-            3 => Kind::Publish,
-            _ => return Err(Error::Unsupported("a record kind")),
+            1 => RecordKind::Blob,
+            2 => RecordKind::Delete,
+            3 => RecordKind::Publish,
+            _ => return Err(Error::Unsupported("an unknown record kind")),
         };
         let flags = u16_at(bytes, 6);
-        if flags & FLAG_SEALED != 0 {
+        if flags & FLAG_ENCRYPTED != 0 {
             return Err(Error::Unsupported("encryption"));
         }
         if flags & !FLAGS_KNOWN != 0 {
-            return Err(Error::Unsupported("a record flag"));
+            return Err(Error::Unsupported("an unknown record flag"));
         }
         let header = RecordHeader {
             kind,
@@ -199,7 +199,7 @@ impl RecordHeader {
     }
 }
 
-fn reseal(header: &mut [u8], salt: Salt, batch: u32, batch_bytes: u32) {
+fn set_batch_and_crc(header: &mut [u8], salt: Salt, batch: u32, batch_bytes: u32) {
     header[64..68].copy_from_slice(&batch.to_le_bytes());
     header[68..72].copy_from_slice(&batch_bytes.to_le_bytes());
     let crc = salted_crc(header, salt);

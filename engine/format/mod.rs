@@ -1,4 +1,4 @@
-//! The on-disk formats of segments, as pure functions between values and bytes. Everything is little-endian.
+//! The on-disk formats of segment files ([`crate::segment`]): pure encoders and decoders. Everything is little-endian.
 //!
 //! A log segment is a [`SegmentHeader`] page, followed by batches, and by a footer if the segment is sealed:
 //!
@@ -11,9 +11,9 @@
 //! of 96 bytes and a body padded to 8 bytes; zeros fill its last page. An extent segment has no structure of its own:
 //! publish records in log segments describe its extents.
 //!
-//! Evolution: bytes that are zero here may get a meaning later, and readers of this version ignore them. A change that
-//! readers must not ignore raises the version or adds a kind, which they refuse. [`crate::frame`] defines what a blob's
-//! body holds.
+//! Compatibility: bytes that are zero here are reserved, and readers of this version ignore them. A change that readers
+//! must not ignore raises the version or adds a record kind, and older readers refuse it. [`crate::frame`] defines the
+//! body of a blob record.
 
 mod body;
 mod footer;
@@ -24,7 +24,7 @@ pub use body::{Publish, Tombstone, decode_tombstones, encode_tombstones};
 pub use footer::{
     ENTRY_BYTES, EntryKind, FooterTrailer, SegmentEntry, TRAILER_BYTES, decode_entries, encode_entries,
 };
-pub use header::{BlobHeader, HEADER_BYTES, Kind, RecordHeader, Salt};
+pub use header::{BlobHeader, HEADER_BYTES, RecordHeader, RecordKind, Salt};
 pub use segment_header::{SEGMENT_HEADER_BYTES, SegmentHeader};
 
 /// Page size of the formats, bytes.

@@ -1,4 +1,4 @@
-//! The first page of a log segment.
+//! The header of a log segment, in the first page of its file.
 //!
 //! ```text
 //! 0 magic "HMSG"   4 version u8   5 zeros   8 CRC u32   12 segment u32   16 generation u32   20 core u32
@@ -32,7 +32,7 @@ pub struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// The header's bytes.
+    /// Encodes the header.
     pub fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut out = [0; SEGMENT_HEADER_BYTES];
         out[..4].copy_from_slice(&MAGIC);
@@ -63,7 +63,7 @@ impl SegmentHeader {
             return Err(Corrupt::Header.into());
         }
         if header[4] != VERSION {
-            return Err(Error::Unsupported("a segment version"));
+            return Err(Error::Unsupported("an unknown segment version"));
         }
         Ok(SegmentHeader {
             segment: u32_at(&header, 12),

@@ -9,7 +9,7 @@ const SALT: Salt = Salt { segment: 7, generation: 3 };
 
 fn sample() -> RecordHeader {
     RecordHeader {
-        kind: Kind::Blob,
+        kind: RecordKind::Blob,
         blob: BlobHeader {
             data_id: DataId([0x11; 16]),
             shard: 2,
@@ -119,7 +119,7 @@ fn a_header_of_another_segment_or_generation_is_refused() {
 }
 
 #[test]
-fn a_sealed_record_an_unknown_kind_and_a_later_version_are_refused_but_not_reported_as_damage() {
+fn an_encrypted_record_an_unknown_kind_and_a_later_version_are_unsupported_not_corrupt() {
     for (at, value) in [(6, 1), (6, 0x80), (5, 9), (4, 2)] {
         let mut bytes = [0; HEADER_BYTES];
         sample().encode(SALT, &mut bytes);
@@ -159,7 +159,7 @@ fn any_header() -> impl Strategy<Value = RecordHeader> {
             pages,
         )| {
             RecordHeader {
-                kind: [Kind::Blob, Kind::Delete, Kind::Publish][kind],
+                kind: [RecordKind::Blob, RecordKind::Delete, RecordKind::Publish][kind],
                 blob: BlobHeader {
                     data_id: DataId(id),
                     shard: bytes[0],

@@ -5,19 +5,19 @@ pub(super) const BLOCK: usize = 64;
 
 /// The bytes of a stream that do not fill a block yet.
 #[derive(Clone, Debug)]
-pub(super) struct Blocks {
+pub(super) struct BlockBuffer {
     /// Number of bytes seen. Those past the last multiple of 64 wait in `rest`.
     seen: u64,
     rest: [u8; BLOCK],
 }
 
-impl Default for Blocks {
-    fn default() -> Blocks {
-        Blocks { seen: 0, rest: [0; BLOCK] }
+impl Default for BlockBuffer {
+    fn default() -> BlockBuffer {
+        BlockBuffer { seen: 0, rest: [0; BLOCK] }
     }
 }
 
-impl Blocks {
+impl BlockBuffer {
     /// Adds bytes. Returns the block that they complete, if an earlier call began one, and the whole blocks after it.
     pub(super) fn add<'a>(&mut self, mut bytes: &'a [u8]) -> (Option<[u8; BLOCK]>, &'a [[u8; BLOCK]]) {
         let fill = (self.seen % BLOCK as u64) as usize;
@@ -37,8 +37,8 @@ impl Blocks {
         (completed, blocks)
     }
 
-    /// The bytes that end the stream, and how many they are: a one bit, zeros, and the stream's length in bits as
-    /// `encode` encodes it.
+    /// Returns the final padding and its length: a one bit, zeros, and the stream's length in bits, encoded by
+    /// `encode`.
     pub(super) fn padding(&self, encode: impl Fn(u64) -> [u8; 8]) -> ([u8; 2 * BLOCK], usize) {
         let fill = (self.seen % BLOCK as u64) as usize;
         let length_at = if fill < BLOCK - 8 { BLOCK - 8 - fill } else { 2 * BLOCK - 8 - fill };

@@ -1,8 +1,8 @@
 //! CRC-32C (Castagnoli), which protects everything on disk.
 //!
-//! The CPU's instruction takes three cycles and can start in every cycle, so three parts of the bytes advance side by side
-//! and are joined by a multiplication. That takes 0.7 of the time of `crc_fast` on one CPU and 1.2 times as much on another
-//! (Zen 3 and Zen 2), so the first use measures which is faster.
+//! The CPU's CRC instruction has a latency of three cycles and a throughput of one per cycle, so three parts of the
+//! input are processed in parallel and combined by carry-less multiplication. That takes 0.7 times as long as
+//! `crc_fast` on Zen 3 and 1.2 times as long on Zen 2, so the first use measures which is faster.
 
 #![allow(unsafe_code)]
 
@@ -19,7 +19,7 @@ impl Default for Crc32c {
 }
 
 impl Crc32c {
-    /// The state before any bytes.
+    /// Creates the initial state.
     pub fn new() -> Crc32c {
         Crc32c::default()
     }
@@ -32,22 +32,22 @@ impl Crc32c {
             self.0 = unsafe { x86::update(self.0, bytes) };
             return;
         }
-        self.update_anywhere(bytes);
+        self.update_portable(bytes);
     }
 
-    fn update_anywhere(&mut self, bytes: &[u8]) {
+    fn update_portable(&mut self, bytes: &[u8]) {
         let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, self.0.into());
         digest.update(bytes);
         self.0 = digest.get_state() as u32;
     }
 
-    /// The CRC of everything that was added.
+    /// Returns the CRC of all added bytes.
     pub fn finish(self) -> u32 {
         !self.0
     }
 }
 
-/// The CRC-32C of `bytes`.
+/// Computes the CRC-32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     let mut crc = Crc32c::new();
     crc.update(bytes);
@@ -67,8 +67,8 @@ mod x86 {
     /// Length of each of three parts, bytes: for whole blocks, and for pages.
     const LONG: usize = 341 * LINE;
     const SHORT: usize = 21 * LINE;
-    /// How far ahead bytes are fetched into the cache: they may come from the disk.
-    const AHEAD: usize = 1024;
+    /// Prefetch distance, bytes: input read from disk is not in the CPU cache.
+    const PREFETCH_BYTES: usize = 1024;
     const LINE: usize = 64;
 
     /// Whether the CPU has the instructions, and [`update`] is faster on it than `crc_fast`. Takes 0.2 ms.
@@ -89,7 +89,7 @@ mod x86 {
             && (cfg!(sim)
                 // SAFETY: the CPU has the instructions.
                 || shortest(&|bytes| _ = black_box(unsafe { update(0, bytes) }))
-                    < shortest(&|bytes| black_box(Crc32c::new()).update_anywhere(bytes)))
+                    < shortest(&|bytes| black_box(Crc32c::new()).update_portable(bytes)))
     });
 
     /// x^n modulo the polynomial, bits reversed.
@@ -104,8 +104,8 @@ mod x86 {
 
     #[target_feature(enable = "sse4.2,pclmulqdq")]
     pub fn update(state: u32, bytes: &[u8]) -> u32 {
-        let (state, bytes) = in_threes::<LONG>(state.into(), bytes);
-        let (mut state, bytes) = in_threes::<SHORT>(state, bytes);
+        let (state, bytes) = three_way::<LONG>(state.into(), bytes);
+        let (mut state, bytes) = three_way::<SHORT>(state, bytes);
         let (words, rest) = bytes.as_chunks();
         for word in words {
             state = _mm_crc32_u64(state, u64::from_le_bytes(*word));
@@ -113,22 +113,22 @@ mod x86 {
         rest.iter().fold(state as u32, |state, byte| _mm_crc32_u8(state, *byte))
     }
 
-    /// Adds as many times three parts of `PART` bytes as there are. Returns the state and the bytes left.
+    /// Adds all whole groups of three parts of `PART` bytes. Returns the state and the bytes left.
     #[inline]
     #[target_feature(enable = "sse4.2,pclmulqdq")]
-    fn in_threes<const PART: usize>(mut state: u64, mut bytes: &[u8]) -> (u64, &[u8]) {
-        // The instruction multiplies by x^32, and the product of two reversed numbers is short of one x.
+    fn three_way<const PART: usize>(mut state: u64, mut bytes: &[u8]) -> (u64, &[u8]) {
+        // The instruction multiplies by x^32, and the product of two reversed numbers lacks one factor x.
         let (one, two) = const { (power(8 * PART - 33), power(16 * PART - 33)) };
         while let Some((three, rest)) = bytes.split_at_checked(3 * PART) {
             let (first, others) = three.as_chunks::<LINE>().0.split_at(PART / LINE);
             let (second, third) = others.split_at(PART / LINE);
             let (mut b, mut c) = (0, 0);
-            // Each turn takes a cache line of each part. A loop over single words was a fifth slower in builds that placed
-            // its code across two cache lines.
+            // Each iteration takes a cache line of each part. A loop over single words was a fifth slower in builds
+            // that placed its code across two cache lines.
             for ((x, y), z) in first.iter().zip(second).zip(third) {
                 if PART == LONG {
                     for line in [x, y, z] {
-                        _mm_prefetch::<_MM_HINT_T0>(line.as_ptr().wrapping_add(AHEAD).cast());
+                        _mm_prefetch::<_MM_HINT_T0>(line.as_ptr().wrapping_add(PREFETCH_BYTES).cast());
                     }
                 }
                 for ((x, y), z) in x.as_chunks().0.iter().zip(y.as_chunks().0).zip(z.as_chunks().0) {
@@ -153,14 +153,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_castagnoli_however_the_bytes_are_split() {
+    fn the_crc_is_correct_however_the_bytes_are_split() {
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
         let bytes: Vec<u8> = (0..140_000u32).map(|at| (at.wrapping_mul(0x9e37_79b1) >> 24) as u8).collect();
         for len in [0, 1, 7, 8, 9, 4031, 4032, 4096, 65_471, 65_472, 65_536, 69_553, 140_000] {
             let whole = crc32c(&bytes[..len]);
-            let mut elsewhere = Crc32c::new();
-            elsewhere.update_anywhere(&bytes[..len]);
-            assert_eq!(whole, elsewhere.finish(), "{len} bytes");
+            let mut portable = Crc32c::new();
+            portable.update_portable(&bytes[..len]);
+            assert_eq!(whole, portable.finish(), "{len} bytes");
             let mut parts = Crc32c::new();
             for part in bytes[..len].chunks(len / 3 + 1) {
                 parts.update(part);

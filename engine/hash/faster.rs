@@ -1,47 +1,47 @@
-//! Two ways to compute the same, of which the faster one is used.
+//! Selects the faster of two equivalent implementations at run time.
 //!
-//! Which one that is may depend on the neighbours: two threads of one physical core share its units. So both are timed
-//! while they work.
+//! The winner may depend on the load of the sibling hardware thread, which shares the core's execution units. So both
+//! variants are timed continually on real work.
 
 use std::cell::Cell;
 
 use crate::io::{Instant, now};
 
-/// The slower way has one turn in so many.
-const TURNS: u32 = 64;
-/// An average moves by this part of the difference.
-const PART: f32 = 1.0 / 8.0;
+/// The slower variant runs once in this many calls, to keep its timing current.
+const PROBE_EVERY: u32 = 64;
+/// Weight of a new sample in the exponential moving average.
+const SMOOTHING: f32 = 1.0 / 8.0;
 
-/// How long each way takes.
+/// The measured cost of each variant.
 #[derive(Default)]
-pub struct Faster {
-    /// Nanoseconds per unit of work, averaged; 0 before the first turn.
+pub struct Autotuner {
+    /// Nanoseconds per unit of work, averaged; 0 before the first run.
     costs: [Cell<f32>; 2],
-    turns: Cell<u32>,
+    calls: Cell<u32>,
 }
 
-impl Faster {
-    /// Has `units` units of work done by one of the ways, 0 or 1.
+impl Autotuner {
+    /// Calls `work` with the chosen variant, 0 or 1, and records its time per unit.
     pub fn run(&self, units: usize, work: impl FnOnce(usize)) {
-        let way = self.next();
+        let variant = self.next();
         let began: Instant = now();
-        work(way);
-        self.note(way, began.elapsed().as_nanos() as f32 / units.max(1) as f32);
+        work(variant);
+        self.record(variant, began.elapsed().as_nanos() as f32 / units.max(1) as f32);
     }
 
     fn next(&self) -> usize {
-        let turn = self.turns.get();
-        self.turns.set(turn.wrapping_add(1));
+        let call = self.calls.get();
+        self.calls.set(call.wrapping_add(1));
         let [first, second] = &self.costs;
         let faster = usize::from(second.get() < first.get());
-        if turn.is_multiple_of(TURNS) { 1 - faster } else { faster }
+        if call.is_multiple_of(PROBE_EVERY) { 1 - faster } else { faster }
     }
 
-    fn note(&self, way: usize, cost: f32) {
-        let known = self.costs[way].get();
-        // A turn that was interrupted says little.
-        let moved = known + (cost.min(2.0 * known) - known) * PART;
-        self.costs[way].set(if known == 0.0 { cost } else { moved });
+    fn record(&self, variant: usize, cost: f32) {
+        let known = self.costs[variant].get();
+        // Cap the sample: a preempted run is an outlier.
+        let moved = known + (cost.min(2.0 * known) - known) * SMOOTHING;
+        self.costs[variant].set(if known == 0.0 { cost } else { moved });
     }
 }
 
@@ -50,14 +50,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_faster_way_serves_also_when_it_becomes_the_other() {
-        let ways = Faster::default();
+    fn the_faster_variant_is_chosen_even_after_the_costs_change() {
+        let ways = Autotuner::default();
         for costs in [[2.0, 1.0], [2.0, 3.0], [4.0, 3.0]] {
             let mut turns = [0; 2];
             for turn in 0..2000 {
                 let way = ways.next();
-                ways.note(way, costs[way] * if turn % 100 == 7 { 1000.0 } else { 1.0 });
-                // The first half is for finding out.
+                ways.record(way, costs[way] * if turn % 100 == 7 { 1000.0 } else { 1.0 });
+                // The first half is warm-up.
                 turns[way] += usize::from(turn >= 1000);
             }
             let faster = usize::from(costs[1] < costs[0]);

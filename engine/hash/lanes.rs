@@ -1,5 +1,5 @@
-//! The operations on a vector of 32-bit lanes that MD5 and SHA-256 need, and the vectors: one `u32`, AVX2's eight,
-//! AVX-512's sixteen.
+//! SIMD abstraction for MD5 and SHA-256: the operations on a vector of 32-bit lanes, implemented for a scalar `u32` (1
+//! lane), AVX2 (8 lanes) and AVX-512 (16 lanes).
 //!
 //! All methods are `inline(always)`, so that they are compiled into a function that enables the instructions.
 
@@ -18,7 +18,7 @@ pub struct Cpu {
 /// The widest vectors of a CPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Vectors {
-    /// None: plain words.
+    /// No SIMD: scalar code.
     None,
     /// Eight lanes. BMI1 and BMI2 come with them.
     Avx2,
@@ -27,7 +27,7 @@ pub(super) enum Vectors {
 }
 
 impl Cpu {
-    /// All that this CPU offers.
+    /// Detects the features of this CPU.
     pub(super) fn detect() -> Cpu {
         #[cfg(target_arch = "x86_64")]
         {
@@ -48,7 +48,7 @@ impl Cpu {
         Cpu { vectors: Vectors::None, sha: false }
     }
 
-    /// Every selection of what this CPU offers.
+    /// Returns every subset of this CPU's features.
     #[cfg(test)]
     pub(super) fn selections() -> impl Iterator<Item = Cpu> {
         let all = Cpu::detect();
@@ -64,12 +64,12 @@ pub(super) trait Lanes: Copy {
     /// Number of lanes.
     const WIDTH: usize;
 
-    /// The same value in every lane.
+    /// Broadcasts `value` to every lane.
     ///
     /// # Safety
     /// Here and below: the CPU has the instructions of the implementing type.
     unsafe fn splat(value: u32) -> Self;
-    /// Loads the first [`Lanes::WIDTH`] words, which there must be.
+    /// Loads the first [`Lanes::WIDTH`] words; `words` must be at least that long.
     unsafe fn load(words: &[u32]) -> Self;
     /// Stores the first [`Lanes::WIDTH`] words.
     unsafe fn store(self, words: &mut [u32; 16]);
@@ -77,10 +77,10 @@ pub(super) trait Lanes: Copy {
     unsafe fn message(inputs: &[&[[u8; BLOCK]]], at: usize) -> [Self; 16];
     /// Lane-wise sum.
     unsafe fn add(self, other: Self) -> Self;
-    /// The same value, computed before anything is added to it. Otherwise the compiler may add what is known early to what
-    /// is known late, and each step of a lone stream waits for one more sum.
+    /// Returns the value unchanged, as an optimisation barrier. Otherwise the compiler may reorder the additions so
+    /// that each step of a single stream has one more addition on its critical path.
     #[inline(always)]
-    unsafe fn early(self) -> Self {
+    unsafe fn barrier(self) -> Self {
         self
     }
     /// Rotates left by `L`; `R` is 32 - `L`.
@@ -95,13 +95,13 @@ pub(super) trait Lanes: Copy {
     unsafe fn parity(self, b: Self, c: Self) -> Self;
     /// The bits that at least two of the three have.
     unsafe fn majority(self, b: Self, c: Self) -> Self;
-    /// Adds RFC 1321's G: `d` chooses between `b` and `c`. `b` is known last.
+    /// Adds RFC 1321's G: `d` chooses between `b` and `c`. `b` is computed last.
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self;
     /// Adds RFC 1321's I: `c ^ (b | !d)`.
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self;
 }
 
-/// The states of [`Lanes::WIDTH`] streams, side by side.
+/// Transposes the states of [`Lanes::WIDTH`] streams into vectors, one stream per lane.
 ///
 /// # Safety
 /// The CPU has the instructions of `L`.
@@ -121,7 +121,7 @@ pub(super) unsafe fn gather<L: Lanes, const WORDS: usize>(states: &[[u32; WORDS]
     }
 }
 
-/// Puts the states back that [`gather`] took.
+/// Writes the vectors back to the states; the inverse of [`gather`].
 ///
 /// # Safety
 /// The CPU has the instructions of `L`.
@@ -167,7 +167,7 @@ impl Lanes for u32 {
     }
     #[cfg(target_arch = "x86_64")]
     #[inline(always)]
-    unsafe fn early(mut self) -> u32 {
+    unsafe fn barrier(mut self) -> u32 {
         // SAFETY: there is no instruction, only a value that the compiler can't see through.
         unsafe {
             std::arch::asm!("/* {0:e} */", inout(reg) self, options(pure, nomem, nostack, preserves_flags));
@@ -202,7 +202,7 @@ impl Lanes for u32 {
     unsafe fn add_g(self, b: u32, c: u32, d: u32) -> u32 {
         // The two halves share no bits, so they may be added.
         // SAFETY: as the caller's.
-        unsafe { self.wrapping_add(!d & c).early().wrapping_add(d & b) }
+        unsafe { self.wrapping_add(!d & c).barrier().wrapping_add(d & b) }
     }
     #[inline(always)]
     unsafe fn add_i(self, b: u32, c: u32, d: u32) -> u32 {

@@ -1,29 +1,33 @@
-//! MD5 (RFC 1321) of one stream, and of many streams side by side.
+//! MD5 (RFC 1321) of one stream, and of many streams in parallel (multi-buffer hashing).
 //!
 //! S3 uses it as an object's ETag; nothing here relies on it for security.
 //!
-//! Each step of a stream depends on the one before, so a core computes several streams in the time of one. The same
-//! code runs over plain words (one to four streams interleaved), AVX2 and AVX-512 (one or two vectors interleaved). The
-//! CPU and the number of streams decide at run time which is used. Measured (`benches/hash.rs`), GB/s: plain words
-//! 0.73, 1.5, 2.1, 2.2; AVX2 over 8 and 16 streams 2.9 and 5.4; AVX-512 over 8, 16, 32 streams 3.2, 6.4, 13. There, four
-//! plain streams interleaved beat vectors that are half empty. On a CPU with AVX2 alone (Zen 3) they lose: plain words
-//! 0.65, 1.2, 1.4, 1.0; AVX2 over 8 and 16 streams 3.7 and 5.8, and a vector takes as long however full it is. Two plain
-//! streams win there only while the core's other hardware thread is idle: beside a busy one they get 0.7, vectors 0.9. So
-//! both ways are timed.
+//! Each step of a stream depends on the previous step, so a core can compute several streams in the time of one. The
+//! same code runs as scalar (one to four streams interleaved), AVX2 and AVX-512 (one or two vectors interleaved),
+//! selected at run time by the CPU and the number of streams. Measured in GB/s (`benches/hash.rs`):
+//!
+//! | CPU               | scalar, 1 to 4 streams | AVX2, 8 and 16 streams | AVX-512, 8, 16 and 32 streams |
+//! |-------------------|------------------------|------------------------|-------------------------------|
+//! | with AVX-512      | 0.73, 1.5, 2.1, 2.2    | 2.9, 5.4               | 3.2, 6.4, 13                  |
+//! | AVX2 only (Zen 3) | 0.65, 1.2, 1.4, 1.0    | 3.7, 5.8               |                               |
+//!
+//! With AVX-512, four interleaved scalar streams beat half-empty vectors. On Zen 3 they lose, and a vector takes the
+//! same time however full it is. Two scalar streams win there only while the sibling hardware thread is idle: if it is
+//! busy, they reach 0.7 and vectors 0.9. So for two streams both variants are timed at run time.
 
 #![allow(unsafe_code)]
 
 use super::blocks::BLOCK;
-use super::faster::Faster;
+use super::faster::Autotuner;
 #[cfg(target_arch = "x86_64")]
 use super::lanes::x86::{Avx2, Avx512};
 use super::lanes::{Cpu, Lanes, Vectors, gather, scatter};
 use super::stream::{HashFunction, MAX_STREAMS, Stream, simulate};
 
-/// The MD5 of a stream so far.
+/// The incremental MD5 state of one stream.
 pub type Md5 = Stream<Function>;
 
-/// MD5 as a function of blocks.
+/// The MD5 compression function.
 #[derive(Clone, Debug)]
 pub enum Function {}
 
@@ -88,7 +92,7 @@ macro_rules! step {
         const WORD: usize = ($n * $multiply + $plus) % 16;
         const SINE: u32 = T[$n];
         for i in 0..I {
-            let sum = $a[i].add($w[i][WORD].add(L::splat(SINE))).early();
+            let sum = $a[i].add($w[i][WORD].add(L::splat(SINE))).barrier();
             $a[i] = add!($op, sum, $b[i], $c[i], $d[i]).rotate::<$shift, { 32 - $shift }>().add($b[i]);
         }
     }};
@@ -160,7 +164,7 @@ unsafe fn compress<L: Lanes, const I: usize>(
 }
 
 fn scalar<const I: usize>(states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]], blocks: usize) {
-    // SAFETY: plain words need no special instructions.
+    // SAFETY: scalar code needs no special instructions.
     unsafe { compress::<u32, I>(states, inputs, blocks) }
 }
 
@@ -179,8 +183,8 @@ unsafe fn avx512<const I: usize>(states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK
 }
 
 thread_local! {
-    /// Two streams on a CPU with AVX2: as a vector, or as plain words.
-    static TWO: Faster = Faster::default();
+    /// Chooses between vector and scalar code for two streams on a CPU with AVX2 only.
+    static TWO_STREAMS: Autotuner = Autotuner::default();
 }
 
 fn advance(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]]) {
@@ -188,8 +192,8 @@ fn advance(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]])
     let blocks = first.len();
     match (states.len(), vectors) {
         (1, _) => scalar::<1>(states, inputs, blocks),
-        (2, Vectors::Avx2) => TWO.with(|two| {
-            two.run(blocks, |way| match way {
+        (2, Vectors::Avx2) => TWO_STREAMS.with(|two| {
+            two.run(blocks, |variant| match variant {
                 0 => advance_vectors(vectors, states, inputs),
                 _ => scalar::<2>(states, inputs, blocks),
             });
@@ -202,13 +206,13 @@ fn advance(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]])
     }
 }
 
-/// Advances more than one stream, by vectors if there are any.
+/// Advances more than one stream, with SIMD if the CPU has it.
 fn advance_vectors(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]]) {
     #[cfg(target_arch = "x86_64")]
     if vectors >= Vectors::Avx2 {
         let (streams, first) = (states.len(), inputs[0]);
         let blocks = first.len();
-        // Lanes without a stream compute the first one's input into states that nobody uses.
+        // Unused lanes hash the first stream's input, and their results are discarded.
         let mut all_states = [Function::INITIAL; MAX_STREAMS];
         all_states[..streams].copy_from_slice(states);
         let mut all_inputs = [first; MAX_STREAMS];

@@ -1,11 +1,11 @@
-//! Digests of bodies, computed in one pass per buffer, for many requests at a time.
+//! Checksums and digests of request bodies, computed in one pass per buffer and batched across requests.
 //!
 //! A request opens a [`BodyHash`] at its core's [`HashService`] with the digests that it needs ([`Plan`]), and passes
-//! it buffers. MD5 and SHA-256, which are slow for a single stream, wait a moment and then advance for all requests
-//! together ([`update_many`]). The other digests are computed at once.
+//! it buffers. MD5 and SHA-256 are slow for a single stream, so buffers are queued briefly and then hashed together,
+//! one stream per SIMD lane ([`update_many`]). The other digests are computed immediately.
 //!
-//! Promises: a digest does not depend on how the bytes were split or on what else is being hashed. A lone stream never
-//! waits. Left to others: what the digests are compared with.
+//! Guarantees: a digest does not depend on how the bytes were split or on the other streams. A lone stream never waits.
+//! Comparing digests is up to the caller.
 
 mod blocks;
 mod crc32c;
@@ -19,7 +19,7 @@ mod stream;
 use crc_fast::CrcAlgorithm;
 pub use crc32c::{Crc32c, crc32c};
 pub use md5::Md5;
-pub use service::{BodyHash, HashService, Hurry, Ranges};
+pub use service::{BodyHash, FlushHandle, HashService, Ranges};
 use sha1::Digest as _;
 pub use sha256::Sha256;
 pub use stream::update_many;
@@ -99,20 +99,20 @@ pub struct Checksum {
 }
 
 impl Checksum {
-    /// A value from its bytes; `None` if their number is wrong for the algorithm.
+    /// Creates a checksum from its bytes; `None` if their length is wrong for the algorithm.
     pub fn new(algorithm: ChecksumAlgorithm, value: &[u8]) -> Option<Checksum> {
-        (value.len() == algorithm.value_len()).then(|| Checksum::ending(algorithm, value))
+        (value.len() == algorithm.value_len()).then(|| Checksum::from_suffix(algorithm, value))
     }
 
-    /// The checksum of `bytes`.
+    /// Computes the checksum of `bytes`.
     pub fn of(algorithm: ChecksumAlgorithm, bytes: &[u8]) -> Checksum {
         let mut state = ChecksumState::new(algorithm);
         state.update(bytes);
         state.finish()
     }
 
-    /// The value with which `digest` ends: a CRC-32 may come as a wider number.
-    fn ending(algorithm: ChecksumAlgorithm, digest: &[u8]) -> Checksum {
+    /// Takes the value from the last bytes of `digest`: a CRC-32 may come as a wider number.
+    fn from_suffix(algorithm: ChecksumAlgorithm, digest: &[u8]) -> Checksum {
         let (mut bytes, len) = ([0; VALUE_BYTES_MAX], algorithm.value_len());
         bytes[..len].copy_from_slice(&digest[digest.len() - len..]);
         Checksum { algorithm, bytes }
@@ -128,15 +128,15 @@ impl Checksum {
         &self.bytes[..self.algorithm.value_len()]
     }
 
-    /// The checksum of the bytes behind this value, followed by the `next_len` bytes behind `next`. Multipart uploads
-    /// with full-object checksums need this. `None` for algorithms that can't combine, or if the two differ.
+    /// Combines two checksums into that of the concatenated data; `next` covers `next_len` bytes. Multipart uploads
+    /// with full-object checksums need this. `None` if the algorithms differ or can't be combined.
     pub fn followed_by(&self, next: &Checksum, next_len: u64) -> Option<Checksum> {
         let algorithm = self.algorithm.crc().filter(|_| self.algorithm == next.algorithm)?;
         let number = |checksum: &Checksum| {
             checksum.as_bytes().iter().fold(0u64, |value, byte| value << 8 | u64::from(*byte))
         };
         let combined = crc_fast::checksum_combine(algorithm, number(self), number(next), next_len);
-        Some(Checksum::ending(self.algorithm, &combined.to_be_bytes()))
+        Some(Checksum::from_suffix(self.algorithm, &combined.to_be_bytes()))
     }
 }
 
@@ -168,7 +168,7 @@ enum Inner {
 }
 
 impl ChecksumState {
-    /// The state before any bytes.
+    /// Creates the initial state.
     pub fn new(algorithm: ChecksumAlgorithm) -> ChecksumState {
         let inner = match algorithm {
             ChecksumAlgorithm::Crc32 => Inner::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc)),
@@ -199,9 +199,9 @@ impl ChecksumState {
         }
     }
 
-    /// The value.
+    /// Returns the checksum of all added bytes.
     pub fn finish(self) -> Checksum {
-        let value = |digest: &[u8]| Checksum::ending(self.algorithm, digest);
+        let value = |digest: &[u8]| Checksum::from_suffix(self.algorithm, digest);
         match self.inner {
             Inner::Crc32c(crc) => value(&crc.finish().to_be_bytes()),
             Inner::Crc(digest) => value(&digest.finalize().to_be_bytes()),
@@ -236,7 +236,7 @@ pub struct Digests {
     pub md5: Option<[u8; 16]>,
     /// SHA-256, if planned or requested as the additional checksum.
     pub sha256: Option<[u8; 32]>,
-    /// SHA-256 of each signed chunk, but for those that [`BodyHash::next_chunk`] returned, if planned.
+    /// SHA-256 of each signed chunk, except those already returned by [`BodyHash::next_chunk`], if planned.
     pub chunks: Vec<[u8; 32]>,
     /// The additional checksum, if planned.
     pub checksum: Option<Checksum>,

@@ -1,12 +1,12 @@
-//! Hashes all request bodies of a core.
+//! Batches the MD5 and SHA-256 work of all request bodies on a core, for multi-buffer SIMD hashing.
 //!
-//! While a buffer waits for its MD5 and SHA-256, the service owns it, so that its bytes stay in place without a borrow;
-//! it is returned when it is done. The first buffer of a scheduler round starts a task that runs after everything that
-//! is ready now. It waits a moment for more if other requests may bring them, and then hashes all the buffers that have
-//! gathered: many cost as much as one. If a request is the only one in flight on its core, it does not wait.
+//! The service owns a queued buffer, so that no borrow is needed, and returns it once it is hashed. The first buffer of
+//! a scheduler round spawns a task that runs after all tasks that are ready. That task waits briefly if other requests
+//! may add buffers, and then hashes the whole batch: many buffers cost as much as one. A request that is the only one
+//! in flight on its core does not wait.
 //!
-//! The last bytes of a large body are hashed while the disk syncs them. They are patient: they wait until the first of
-//! them has been synced, and then all of them are hashed together.
+//! The last buffer of a large body is hashed while the disk syncs it. Such buffers are *deferred*: they stay queued
+//! until the first of them has been synced ([`FlushHandle`]), and are then hashed together.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::VecDeque;
@@ -24,23 +24,23 @@ use super::{ChecksumAlgorithm, ChecksumState, Digests, Md5, Plan, Sha256, update
 use crate::buf::Buf;
 use crate::io;
 
-/// Shorter pieces are hashed at once: waiting for others would cost more than it saves.
+/// Shorter pieces are hashed immediately: queueing them would cost more than it saves.
 const QUEUE_MIN_BYTES: usize = 2048;
-/// Shorter pieces are not worth a timer: they are hashed together with what is ready.
+/// Shorter pieces are not worth a timer: they are hashed with the buffers that are already queued.
 const GATHER_MIN_BYTES: usize = 16 << 10;
-/// Maximum number of batches that do not wait after waits that brought nothing.
-const MAX_VAIN: u32 = 15;
-/// Buffers are patient only if so many requests are in flight: fewer would have nobody to wait for.
-const PATIENT_MIN_REQUESTS: usize = 4;
-/// So many buffers are worth hashing, however patient they are: a full set of lanes.
-const ENOUGH: usize = MAX_STREAMS / 2;
-/// The signed chunks of so many buffers fill the lanes. More at a time would only keep the core busy for longer.
-const CHUNKED_TOGETHER: usize = 8;
+/// Maximum number of batches that skip the wait after earlier waits gained no buffer.
+const MAX_BACKOFF: u32 = 15;
+/// Buffers are deferred only with at least this many requests in flight: with fewer, there is little to batch.
+const DEFER_MIN_REQUESTS: usize = 4;
+/// A batch of this many buffers fills the SIMD lanes, and is hashed even if its buffers are deferred.
+const FULL_BATCH: usize = MAX_STREAMS / 2;
+/// The signed chunks of this many buffers fill the SIMD lanes. More per pass would only block the core for longer.
+const CHUNKED_JOBS_MAX: usize = 8;
 
 /// The parts of a buffer that hold payload, in order.
 pub type Ranges = SmallVec<[Range<usize>; 6]>;
 
-/// The service of one core.
+/// The hash service of one core.
 #[derive(Clone, Default)]
 pub struct HashService(Rc<Queue>);
 
@@ -48,24 +48,24 @@ pub struct HashService(Rc<Queue>);
 struct Queue {
     waiting: RefCell<VecDeque<SharedLane>>,
     draining: Cell<bool>,
-    /// A buffer came or left, or is needed now.
+    /// Notified when a buffer is queued, removed or flushed.
     changed: io::Event,
-    /// How many batches are hashed without a wait because the last waits brought nothing, and how many of them were.
-    vain: Cell<u32>,
-    unwaited: Cell<u32>,
+    /// Number of batches that skip the wait because recent waits gained no buffer, and how many have skipped it so far.
+    backoff: Cell<u32>,
+    skipped: Cell<u32>,
 }
 
-/// One body's MD5 and SHA-256, and the buffer that waits for them.
+/// One body's MD5 and SHA-256 state, and its pending buffer.
 #[derive(Default)]
 struct Lane {
     md5: Option<Md5>,
     sha256: Option<Sha256>,
     chunks: Option<Chunks>,
     job: Option<Job>,
-    /// It waits to be hashed.
+    /// The lane is in the queue.
     queued: bool,
-    /// Its buffer is patient no longer.
-    hurried: bool,
+    /// The lane's buffer must no longer be deferred.
+    flush_requested: bool,
     waker: Option<Waker>,
 }
 
@@ -74,10 +74,10 @@ type SharedLane = Rc<RefCell<Lane>>;
 struct Job {
     buf: Buf,
     ranges: Ranges,
-    patient: bool,
+    deferred: bool,
     /// How many of the ranges are hashed.
     hashed: usize,
-    /// The signed chunks, if there are any, have all of the ranges.
+    /// All ranges have been added to the signed chunks' digests, or the body has no signed chunks.
     chunked: bool,
 }
 
@@ -110,7 +110,7 @@ pub struct BodyHash {
 }
 
 impl HashService {
-    /// A service with nothing to do.
+    /// Creates an idle service.
     pub fn new() -> HashService {
         HashService::default()
     }
@@ -131,14 +131,14 @@ impl HashService {
         }
     }
 
-    /// Number of buffers that wait now.
+    /// Number of queued buffers.
     pub fn depth(&self) -> usize {
         self.0.waiting.borrow().len()
     }
 
     fn enqueue(&self, lane: &SharedLane) {
-        // A lane may still wait though its last buffer is done: that came while the batch before was being hashed, which
-        // took it along.
+        // The lane may still be queued although its last buffer is done: that buffer arrived while the previous batch
+        // was being hashed, and was hashed with it.
         if !std::mem::replace(&mut lane.borrow_mut().queued, true) {
             self.0.waiting.borrow_mut().push_back(lane.clone());
         }
@@ -176,59 +176,58 @@ impl Queue {
         }
     }
 
-    /// Lets other requests add their buffers: those that are ready now, and those that come in the time in which one
-    /// lane would hash the longest buffer. So a wait costs at most what it might have saved. Patient buffers wait
-    /// longer, at no cost.
+    /// Waits for other requests to add their buffers, for at most the time that hashing the longest buffer alone would
+    /// take. So a wait costs at most as much as it could save. Deferred buffers wait longer, at no cost.
     async fn gather(&self) {
-        // A new task runs at once: let the tasks that are ready now go first.
+        // A new task runs immediately: let the tasks that are ready now go first.
         io::yield_now().await;
-        while self.is_patient() {
+        while self.all_deferred() {
             self.changed.wait().await;
         }
         let (ready, longest, hurried) = {
             let waiting = self.waiting.borrow();
             let length = |lane: &SharedLane| lane.borrow().job.as_ref().map_or(0, Job::bytes);
-            let hurried = waiting.iter().any(|lane| lane.borrow().hurried);
-            (waiting.len(), waiting.iter().map(length).max().unwrap_or(0), hurried)
+            let flush_requested = waiting.iter().any(|lane| lane.borrow().flush_requested);
+            (waiting.len(), waiting.iter().map(length).max().unwrap_or(0), flush_requested)
         };
         if hurried || longest < GATHER_MIN_BYTES || self.is_complete() {
             return;
         }
-        if self.unwaited.get() < self.vain.get() {
-            self.unwaited.set(self.unwaited.get() + 1);
+        if self.skipped.get() < self.backoff.get() {
+            self.skipped.set(self.skipped.get() + 1);
             return;
         }
         // MD5 takes somewhat more than a nanosecond per byte.
         let _ = io::timeout(Duration::from_nanos(longest as u64), self.completed()).await;
         let came = self.waiting.borrow().len() > ready;
-        self.unwaited.set(0);
-        self.vain.set(if came { 0 } else { (2 * self.vain.get() + 1).min(MAX_VAIN) });
+        self.skipped.set(0);
+        self.backoff.set(if came { 0 } else { (2 * self.backoff.get() + 1).min(MAX_BACKOFF) });
     }
 
-    /// Whether every request in flight has a buffer here, or there are enough.
+    /// Whether every request in flight has a buffer here, or the batch is full.
     fn is_complete(&self) -> bool {
-        self.waiting.borrow().len() >= io::requests_in_flight().min(ENOUGH)
+        self.waiting.borrow().len() >= io::requests_in_flight().min(FULL_BATCH)
     }
 
-    /// Waits until it is.
+    /// Waits until the batch is complete.
     async fn completed(&self) {
         while !self.is_complete() {
             self.changed.wait().await;
         }
     }
 
-    /// Whether all buffers that wait are patient.
-    fn is_patient(&self) -> bool {
+    /// Whether all queued buffers are deferred and the batch is not full.
+    fn all_deferred(&self) -> bool {
         let waiting = self.waiting.borrow();
-        let patient = |lane: &SharedLane| {
+        let deferred = |lane: &SharedLane| {
             let lane = lane.borrow();
-            !lane.hurried && lane.job.as_ref().is_some_and(|job| job.patient)
+            !lane.flush_requested && lane.job.as_ref().is_some_and(|job| job.deferred)
         };
-        (1..ENOUGH).contains(&waiting.len()) && waiting.iter().all(patient)
+        (1..FULL_BATCH).contains(&waiting.len()) && waiting.iter().all(deferred)
     }
 }
 
-/// Streams that advance together, and what is added to each.
+/// Streams that advance together, and the input of each.
 struct Streams<'a, F: HashFunction> {
     streams: SmallVec<[&'a mut Stream<F>; MAX_STREAMS]>,
     inputs: SmallVec<[&'a [u8]; MAX_STREAMS]>,
@@ -276,13 +275,13 @@ fn advance(lanes: &[SharedLane]) -> bool {
     more
 }
 
-/// Adds some jobs, each of them whole, to the signed chunks of their bodies, which are all independent of each other.
+/// Hashes the signed chunks of up to [`CHUNKED_JOBS_MAX`] whole jobs. Each chunk is an independent stream.
 fn add_chunks(lanes: &mut [RefMut<'_, Lane>]) {
     let mut split: SmallVec<[(&mut Chunks, Split<'_>); 4]> = SmallVec::new();
     for lane in lanes {
         if let Lane { chunks: Some(chunks), job: Some(job), .. } = &mut **lane
             && !job.chunked
-            && split.len() < CHUNKED_TOGETHER
+            && split.len() < CHUNKED_JOBS_MAX
         {
             job.chunked = true;
             let pieces = chunks.split(job.ranges.iter().map(|range| &job.buf[range.clone()]));
@@ -308,7 +307,7 @@ fn add_chunks(lanes: &mut [RefMut<'_, Lane>]) {
 
 /// The parts of a buffer that belong to one chunk, in order.
 type Pieces<'a> = SmallVec<[&'a [u8]; 2]>;
-/// Those of all chunks.
+/// The pieces of each chunk in a buffer.
 type Split<'a> = SmallVec<[Pieces<'a>; 6]>;
 
 impl Chunks {
@@ -316,7 +315,7 @@ impl Chunks {
         Chunks { open: smallvec![Sha256::new()], ends: SmallVec::new(), digests: VecDeque::new() }
     }
 
-    /// Opens the chunks that begin in `parts`, which follow each other, and returns what to add to each open one.
+    /// Opens the chunks that begin in the consecutive `parts`, and returns the pieces of each open chunk.
     fn split<'a>(&mut self, parts: impl Iterator<Item = &'a [u8]>) -> Split<'a> {
         let (mut split, mut chunk) = (SmallVec::new(), Pieces::new());
         let (mut ends, mut passed) = (self.ends.iter().copied().peekable(), 0);
@@ -339,55 +338,55 @@ impl Chunks {
         split
     }
 
-    /// Completes all open chunks but the last one, which goes on.
+    /// Completes all open chunks except the last, which continues.
     fn close(&mut self) {
         let last = self.open.len() - 1;
         self.digests.extend(self.open.drain(..last).map(Sha256::finish));
     }
 }
 
-/// Ends the patience of one body's buffer, whether it waits already or is still to come.
-pub struct Hurry {
+/// Stops the deferral of one body's buffer, whether that is already queued or still to come.
+pub struct FlushHandle {
     service: HashService,
     lane: Option<SharedLane>,
 }
 
-impl Hurry {
-    /// The buffer is needed now. Others that wait are hashed with it.
-    pub fn now(&self) {
+impl FlushHandle {
+    /// Hashes this body's buffer without waiting for a fuller batch. Other queued buffers are hashed with it.
+    pub fn flush(&self) {
         if let Some(lane) = &self.lane {
-            lane.borrow_mut().hurried = true;
+            lane.borrow_mut().flush_requested = true;
             self.service.0.changed.notify();
         }
     }
 }
 
-/// Completes a lane's job at once.
+/// Completes a lane's job immediately.
 fn complete(lane: &SharedLane) {
     while advance(std::slice::from_ref(lane)) {}
 }
 
 impl BodyHash {
     /// Adds the bytes in `ranges` of `buf` and returns the buffer. Waits for other buffers if other requests are in
-    /// flight. A patient buffer waits until [`Hurry::now`] is called, or others are hashed anyway.
+    /// flight. A deferred buffer waits for [`FlushHandle::flush`], or until another batch is hashed.
     ///
     /// A caller that stops waiting loses the buffer, but the bytes are still added.
     ///
     /// # Panics
     /// If a range lies outside the buffer.
-    pub async fn update(&mut self, buf: Buf, ranges: Ranges, patient: bool) -> Buf {
+    pub async fn update(&mut self, buf: Buf, ranges: Ranges, deferred: bool) -> Buf {
         for range in &ranges {
-            self.update_others(&buf[range.clone()]);
+            self.update_checksum(&buf[range.clone()]);
         }
         let Some(lane) = &self.lane else { return buf };
-        self.settle();
+        self.finish_pending();
         let requests = io::requests_in_flight();
-        let patient = patient && requests >= PATIENT_MIN_REQUESTS;
+        let deferred = deferred && requests >= DEFER_MIN_REQUESTS;
         let chunked = lane.borrow().chunks.is_none();
-        let job = Job { buf, ranges, patient, hashed: 0, chunked };
-        let at_once = requests < 2 || job.bytes() < QUEUE_MIN_BYTES;
+        let job = Job { buf, ranges, deferred, hashed: 0, chunked };
+        let immediately = requests < 2 || job.bytes() < QUEUE_MIN_BYTES;
         lane.borrow_mut().job = Some(job);
-        if at_once {
+        if immediately {
             complete(lane);
         } else {
             self.service.enqueue(lane);
@@ -405,15 +404,15 @@ impl BodyHash {
         .await
     }
 
-    /// What ends the patience of this body's buffer.
-    pub fn hurry(&self) -> Hurry {
-        Hurry { service: self.service.clone(), lane: self.lane.clone() }
+    /// Returns a handle that stops the deferral of this body's buffer.
+    pub fn flush_handle(&self) -> FlushHandle {
+        FlushHandle { service: self.service.clone(), lane: self.lane.clone() }
     }
 
-    /// Adds bytes at once.
+    /// Adds bytes immediately, without batching.
     pub fn update_now(&mut self, bytes: &[u8]) {
-        self.update_others(bytes);
-        self.settle();
+        self.update_checksum(bytes);
+        self.finish_pending();
         let Some(lane) = &self.lane else { return };
         let lane = &mut *lane.borrow_mut();
         if let Some(md5) = &mut lane.md5 {
@@ -427,7 +426,7 @@ impl BodyHash {
     /// Notes that a signed chunk ends `ahead` bytes after everything that was added. These bytes must be added next,
     /// perhaps with others after them.
     pub fn end_chunk(&mut self, ahead: usize) {
-        self.settle();
+        self.finish_pending();
         if let Some(lane) = &self.lane
             && let Some(chunks) = &mut lane.borrow_mut().chunks
         {
@@ -435,14 +434,14 @@ impl BodyHash {
         }
     }
 
-    /// The SHA-256 of the first chunk that has ended and was not returned before, as soon as it is known.
+    /// Returns the SHA-256 of the next completed chunk, if it has been computed.
     pub fn next_chunk(&mut self) -> Option<[u8; 32]> {
         self.lane.as_ref()?.borrow_mut().chunks.as_mut()?.digests.pop_front()
     }
 
-    /// The digests of everything that was added.
+    /// Returns the digests of all added bytes.
     pub fn finish(mut self) -> Digests {
-        self.settle();
+        self.finish_pending();
         let Lane { md5, sha256, chunks, .. } = self.lane.as_ref().map(|lane| lane.take()).unwrap_or_default();
         let sha256 = sha256.map(Sha256::finish);
         let chunks = chunks.map(|mut chunks| {
@@ -463,14 +462,14 @@ impl BodyHash {
         }
     }
 
-    fn update_others(&mut self, bytes: &[u8]) {
+    fn update_checksum(&mut self, bytes: &[u8]) {
         if let Some(state) = &mut self.checksum {
             state.update(bytes);
         }
     }
 
     /// Completes a job whose caller stopped waiting, to keep the order of the bytes.
-    fn settle(&self) {
+    fn finish_pending(&self) {
         let Some(lane) = self.lane.as_ref().filter(|lane| lane.borrow().job.is_some()) else { return };
         self.leave_queue(lane);
         complete(lane);
@@ -502,9 +501,9 @@ mod tests {
 
     use super::*;
 
-    /// It waited twice, and hashing a lane beside itself ended the process.
+    /// Regression: the lane was queued twice, and borrowing it twice in one batch crashed the process.
     #[test]
-    fn a_body_whose_buffer_was_hashed_with_an_earlier_batch_waits_once() {
+    fn a_body_whose_buffer_was_hashed_with_an_earlier_batch_is_queued_once() {
         let waiting = io::block_on(async {
             let _requests = (io::begin_request(), io::begin_request());
             let service = HashService::new();

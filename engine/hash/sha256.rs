@@ -1,10 +1,11 @@
-//! SHA-256 (FIPS 180-4) of one stream, and of many streams side by side.
+//! SHA-256 (FIPS 180-4) of one stream, and of many streams in parallel (multi-buffer hashing).
 //!
-//! Each SHA-NI instruction waits for the one before. Two streams whose rounds alternate hide most of that latency.
+//! Each SHA-NI instruction depends on the previous one. Interleaving the rounds of two streams hides most of that
+//! latency.
 //!
-//! Without SHA-NI, vectors help in two ways. Of a few streams, each advances alone: the words that its rounds add depend
-//! on its bytes only, so that those of as many blocks as a vector has lanes are computed together, and plain words do
-//! the rounds. Many streams advance in the lanes of a vector, as those of MD5 do.
+//! Without SHA-NI, SIMD helps in two ways. With few streams, each is hashed alone: the message schedule depends only on
+//! the input, so the schedules of consecutive blocks are computed in the lanes of a vector, and the rounds run as
+//! scalar code. With many streams, each takes one lane, as in MD5.
 
 #![allow(unsafe_code)]
 
@@ -16,10 +17,10 @@ use super::lanes::x86::{Avx2, Avx512};
 use super::lanes::{Cpu, Lanes, Vectors, gather, scatter};
 use super::stream::{HashFunction, Stream, simulate};
 
-/// The SHA-256 of a stream so far.
+/// The incremental SHA-256 state of one stream.
 pub type Sha256 = Stream<Function>;
 
-/// SHA-256 as a function of blocks.
+/// The SHA-256 compression function.
 #[derive(Clone, Debug)]
 pub enum Function {}
 
@@ -88,9 +89,9 @@ impl HashFunction for Function {
     }
 }
 
-/// Fewer streams advance one after the other.
+/// Minimum number of streams to hash one per lane; fewer are hashed one after the other.
 const MIN_STREAMS: usize = 3;
-/// Fewer blocks of a stream leave most lanes empty.
+/// Minimum number of blocks for a vectorised message schedule; fewer leave most lanes empty.
 const MIN_BLOCKS: usize = 4;
 
 /// FIPS 180-4, section 4.2.2.
@@ -106,7 +107,7 @@ const K: [u32; 64] = [
     0x748f_82ee, 0x78a5_636f, 0x84c8_7814, 0x8cc7_0208, 0x90be_fffa, 0xa450_6ceb, 0xbef9_a3f7, 0xc671_78f2,
 ];
 
-/// What the rounds add of sixteen blocks: each word of the schedule and its constant.
+/// The message schedules of sixteen blocks, with the round constant added to each word.
 type Schedule = [[u32; 16]; 64];
 
 /// Extends the message of a block in each lane to its schedule (FIPS 180-4, section 6.2.2, step 1).
@@ -167,16 +168,16 @@ unsafe fn rounds<L: Lanes>(state: &mut [L; 8], schedule: &Schedule, lane: usize)
 
 /// Adds each input to its state, one after the other: the lanes hold consecutive blocks.
 #[inline(always)]
-unsafe fn each<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
+unsafe fn hash_sequentially<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
     let mut schedule = [[0; 16]; 64];
     for (state, input) in states.iter_mut().zip(inputs) {
         for group in input.chunks(L::WIDTH) {
-            // Lanes without a block extend the first one.
+            // Unused lanes repeat the first block.
             let mut blocks = [group; 16];
             for lane in 1..group.len() {
                 blocks[lane] = &group[lane..];
             }
-            // SAFETY: the caller has the instructions; plain words need none.
+            // SAFETY: the caller has the instructions; scalar code needs none.
             unsafe {
                 extend(L::message(&blocks[..L::WIDTH], 0), &mut schedule);
                 for lane in 0..group.len() {
@@ -189,10 +190,10 @@ unsafe fn each<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
 
 /// Adds each input to its state, as many together as there are lanes.
 #[inline(always)]
-unsafe fn together<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
+unsafe fn hash_in_parallel<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
     let mut schedule = [[0; 16]; 64];
     for (states, inputs) in states.chunks_mut(L::WIDTH).zip(inputs.chunks(L::WIDTH)) {
-        // Lanes without a stream compute the first one's input into states that nobody uses.
+        // Unused lanes hash the first stream's input, and their results are discarded.
         let mut all_states = [Function::INITIAL; 16];
         all_states[..states.len()].copy_from_slice(states);
         let mut all_inputs = [inputs[0]; 16];
@@ -214,21 +215,21 @@ unsafe fn together<L: Lanes>(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
 #[target_feature(enable = "avx2,bmi1,bmi2")]
 unsafe fn avx2_each(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
     // SAFETY: the instructions are enabled for this function.
-    unsafe { each::<Avx2>(states, inputs) }
+    unsafe { hash_sequentially::<Avx2>(states, inputs) }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
 unsafe fn avx2(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
     // SAFETY: AVX2 is enabled for this function.
-    unsafe { together::<Avx2>(states, inputs) }
+    unsafe { hash_in_parallel::<Avx2>(states, inputs) }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f")]
 unsafe fn avx512(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
     // SAFETY: AVX-512F is enabled for this function.
-    unsafe { together::<Avx512>(states, inputs) }
+    unsafe { hash_in_parallel::<Avx512>(states, inputs) }
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -237,7 +238,7 @@ mod ni {
 
     use super::{BLOCK, K};
 
-    /// Adds the blocks of each of `I` inputs, which have equally many, to their states.
+    /// Adds the blocks of `I` inputs of equal length to their states.
     ///
     /// # Safety
     /// The CPU has SHA-NI, SSSE3 and SSE4.1.

@@ -1,26 +1,26 @@
-//! Streams of bytes that are hashed by functions of blocks, MD5 and SHA-256: one alone, or many side by side.
+//! Incremental hashing with the block-based functions MD5 and SHA-256: one stream alone, or many streams in parallel.
 
 use std::fmt::Debug;
 
-use super::blocks::{BLOCK, Blocks};
+use super::blocks::{BLOCK, BlockBuffer};
 use super::lanes::Cpu;
 
 /// Maximum number of streams that one call of [`HashFunction::advance`] takes.
 pub(super) const MAX_STREAMS: usize = 32;
 
-/// A hash function of the family of MD5: it adds blocks of 64 bytes to a state, and ends a stream with its length.
+/// A Merkle-Damgård hash function: it adds blocks of 64 bytes to a state, and ends a stream with its length.
 pub trait HashFunction {
     /// The state between two blocks.
     type State: Copy + Debug;
-    /// The value of a whole stream.
+    /// The digest of a whole stream.
     type Digest;
     /// The state before any bytes.
     const INITIAL: Self::State;
 
-    /// The value of a stream that ended with this state.
+    /// Converts the final state to the digest.
     fn digest(state: Self::State) -> Self::Digest;
 
-    /// How the stream's length in bits stands at its end.
+    /// Encodes the stream's length in bits for the final padding.
     fn length(bits: u64) -> [u8; 8];
 
     /// Adds all blocks of each input to the state of the same index. All inputs have the same length, and there are at
@@ -28,21 +28,21 @@ pub trait HashFunction {
     fn advance(cpu: Cpu, states: &mut [Self::State], inputs: &[&[[u8; BLOCK]]]);
 }
 
-/// The digest of a stream so far.
+/// The incremental hash state of one stream.
 #[derive(Clone, Debug)]
 pub struct Stream<F: HashFunction> {
     state: F::State,
-    blocks: Blocks,
+    blocks: BlockBuffer,
 }
 
 impl<F: HashFunction> Default for Stream<F> {
     fn default() -> Stream<F> {
-        Stream { state: F::INITIAL, blocks: Blocks::default() }
+        Stream { state: F::INITIAL, blocks: BlockBuffer::default() }
     }
 }
 
 impl<F: HashFunction> Stream<F> {
-    /// The digest before any bytes.
+    /// Creates the initial state.
     pub fn new() -> Stream<F> {
         Stream::default()
     }
@@ -53,15 +53,15 @@ impl<F: HashFunction> Stream<F> {
         self.advance(Cpu::detect(), blocks);
     }
 
-    /// The digest of everything that was added.
+    /// Returns the digest of all added bytes.
     pub fn finish(mut self) -> F::Digest {
         let (padding, length) = self.blocks.padding(F::length);
         self.update(&padding[..length]);
         F::digest(self.state)
     }
 
-    /// Adds bytes to the blocks and completes the one that an earlier call began. Returns the blocks that are left to
-    /// go into the state.
+    /// Completes and hashes the buffered partial block, and buffers the tail of `bytes`. Returns the whole blocks in
+    /// between, which the caller must hash.
     fn begin<'a>(&mut self, cpu: Cpu, bytes: &'a [u8]) -> &'a [[u8; BLOCK]] {
         let (completed, blocks) = self.blocks.add(bytes);
         if let Some(block) = completed {
@@ -78,7 +78,7 @@ impl<F: HashFunction> Stream<F> {
 /// Adds each input to the stream of the same index. Many streams take the time of a few.
 ///
 /// The inputs may have any lengths: the streams advance together by the blocks of the shortest one, and a finished
-/// stream leaves its place to the next in line.
+/// stream frees its lane for the next stream.
 ///
 /// # Panics
 /// If there is not one input per stream.

@@ -49,7 +49,7 @@ fn crcs_of_parts_combine_into_the_crc_of_the_whole() {
     assert_eq!(sha.followed_by(&sha, 0), None);
 }
 
-/// The bytes in a buffer as the writer leaves them: in `blocks` payloads, each followed by a trailer.
+/// Lays out `bytes` as the write path does: payloads of `block` bytes, each followed by a trailer.
 fn in_blocks(bytes: &[u8], block: usize) -> (Buf, Ranges) {
     let mut buf = Buf::with_capacity(3 + bytes.len() + 5 * bytes.len().div_ceil(block.max(1)));
     buf.extend_from_slice(&[9; 3]);
@@ -86,16 +86,16 @@ async fn digest_pieces(
             body.end_chunk(end - from);
         }
         let (buf, ranges) = in_blocks(piece, block);
-        let patient = number % 3 == 2;
-        if patient {
-            let hurry = body.hurry();
+        let deferred = number % 3 == 2;
+        if deferred {
+            let handle = body.flush_handle();
             io::spawn(async move {
                 io::sleep(Duration::from_micros(number as u64)).await;
-                hurry.now();
+                handle.flush();
             });
         }
         let expected = buf.to_vec();
-        assert_eq!(&body.update(buf, ranges, patient).await[..], expected);
+        assert_eq!(&body.update(buf, ranges, deferred).await[..], expected);
         while let Some(digest) = body.next_chunk() {
             known.push(digest);
         }
@@ -167,7 +167,7 @@ fn a_body_abandoned_while_it_waits_disturbs_no_other() {
         })
         .await;
         drop(waiting);
-        // The piece is added although nobody waited for it.
+        // The piece is added although its future was dropped.
         assert_eq!(abandoned.finish().md5, Some(<::md5::Md5 as ::md5::Digest>::digest(&bytes).into()));
         let (buf, ranges) = one_range(&bytes);
         kept.update(buf, ranges, false).await;
@@ -192,9 +192,9 @@ fn a_body_waits_only_while_another_request_is_in_flight() {
     });
 }
 
-/// A core with many stalled requests must not wait for them with every block of the one that moves.
+/// A core with many stalled requests must not wait for them on every block of the one active request.
 #[test]
-fn a_large_piece_waits_for_others_and_waits_that_bring_nothing_become_rare() {
+fn a_large_piece_waits_for_a_batch_and_futile_waits_back_off() {
     run(async {
         let _requests = (io::begin_request(), io::begin_request());
         let service = HashService::new();
@@ -203,7 +203,7 @@ fn a_large_piece_waits_for_others_and_waits_that_bring_nothing_become_rare() {
             let mut body = service.open(Plan { md5: true, ..Plan::default() });
             let (buf, ranges) = one_range(&[5; 1 << 20]);
             let body = io::spawn(async move { body.update(buf, ranges, false).await });
-            // Without a wait, it is hashed after what is ready now.
+            // Without a wait, it is hashed after the tasks that are ready now.
             for _ in 0..3 {
                 io::yield_now().await;
             }
@@ -215,16 +215,16 @@ fn a_large_piece_waits_for_others_and_waits_that_bring_nothing_become_rare() {
 }
 
 #[test]
-fn patient_buffers_are_hashed_together_when_one_of_them_is_needed_or_another_is_urgent() {
+fn deferred_buffers_are_hashed_together_on_a_flush_or_with_an_urgent_buffer() {
     run(async {
         let _requests: Vec<_> = (0..5).map(|_| io::begin_request()).collect();
         let service = HashService::new();
         for urgent in [false, true] {
-            let wait = |patient| {
+            let wait = |deferred| {
                 let mut body = service.open(Plan { md5: true, ..Plan::default() });
-                let hurry = body.hurry();
+                let handle = body.flush_handle();
                 let (buf, ranges) = one_range(&[5; 5000]);
-                (io::spawn(async move { body.update(buf, ranges, patient).await }), hurry)
+                (io::spawn(async move { body.update(buf, ranges, deferred).await }), handle)
             };
             let waiting = [wait(true), wait(true), wait(true)];
             io::sleep(Duration::from_millis(20)).await;
@@ -232,7 +232,7 @@ fn patient_buffers_are_hashed_together_when_one_of_them_is_needed_or_another_is_
             if urgent {
                 wait(false).0.await.expect("ran");
             } else {
-                waiting[1].1.now();
+                waiting[1].1.flush();
             }
             for (body, _) in waiting {
                 body.await.expect("ran");
@@ -241,20 +241,20 @@ fn patient_buffers_are_hashed_together_when_one_of_them_is_needed_or_another_is_
     });
 }
 
-/// A publish that fails at once is over before the buffer waits: nothing would have woken it.
+/// A publish that fails immediately flushes before the buffer is queued, and no later event would wake it.
 #[test]
-fn a_buffer_that_was_hurried_before_it_came_does_not_wait() {
+fn a_buffer_that_was_flushed_before_it_was_queued_does_not_wait() {
     run(async {
         let _requests: Vec<_> = (0..5).map(|_| io::begin_request()).collect();
         let mut body = HashService::new().open(Plan { md5: true, ..Plan::default() });
-        body.hurry().now();
+        body.flush_handle().flush();
         let (buf, ranges) = one_range(&[5; 5000]);
         assert!(io::timeout(Duration::from_secs(10), body.update(buf, ranges, true)).await.is_ok());
     });
 }
 
 #[test]
-fn a_patient_buffer_that_is_abandoned_leaves_nothing_waiting() {
+fn an_abandoned_deferred_buffer_leaves_the_queue() {
     run(async {
         let _requests: Vec<_> = (0..5).map(|_| io::begin_request()).collect();
         let service = HashService::new();

@@ -1,4 +1,5 @@
-//! The slower mechanisms that this process uses because the machine refuses the fast ones. None of them weakens durability.
+//! Records the fallbacks in use: slower mechanisms that replace features that the kernel, the file system or a sandbox
+//! does not provide. No fallback weakens durability.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,14 +22,14 @@ pub enum Fallback {
     NoPinning,
 }
 
-/// The fallbacks in use, each with its cause and the way to the fast path.
+/// Locks the map of enabled fallbacks. Each value gives the cause and the remedy.
 fn in_use() -> MutexGuard<'static, BTreeMap<Fallback, String>> {
     static IN_USE: Mutex<BTreeMap<Fallback, String>> = Mutex::new(BTreeMap::new());
     IN_USE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Fallback {
-    /// Records that the process uses this fallback. `advice` gives the cause and the next step; the first one is kept.
+    /// Enables this fallback for the process. `advice` gives the cause and the remedy; only the first advice is kept.
     pub fn enable(self, advice: &str) {
         in_use().entry(self).or_insert_with(|| advice.to_owned());
     }
@@ -38,7 +39,7 @@ impl Fallback {
         in_use().contains_key(&self)
     }
 
-    /// One sentence for each fallback in use, with the advice in parentheses.
+    /// Returns one sentence for each enabled fallback, with the advice in parentheses.
     pub fn describe_all() -> Vec<String> {
         in_use().iter().map(|(fallback, advice)| format!("{} ({advice})", fallback.effect())).collect()
     }

@@ -1,8 +1,9 @@
 //! Detects a disk that hangs or fails, and its recovery.
 //!
-//! Writers report their operations with [`DiskSpace::track`], and a probe keeps an idle disk under observation. Once a
-//! second the monitor turns the counts into a verdict. It counts its own ticks rather than time, so a paused process does
-//! not blame its disk. A disk that completes writes, however long its queue, is busy and not hung.
+//! Writers report their operations with [`DiskSpace::track`], and a periodic probe write checks an idle disk. Once a
+//! second the monitor derives the disk's state from the counts. The monitor counts its own ticks rather than time, so a
+//! paused process does not mistake the pause for a hang. A disk that completes writes, however long its queue, is busy
+//! and not hung.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,12 +24,13 @@ const HUNG_TICKS: u32 = 6;
 const SLOW_TICKS: u32 = 3;
 /// A stalled write that this many probes have overtaken is stuck rather than queued.
 const OVERTAKING_PROBES: u64 = 3;
-/// A disk is failing after this many ticks in which a source saw errors, with no success of that source in between.
+/// A disk is failing after this many ticks with errors from one source, with no success of that source in between.
 const FAILING_TICKS: u32 = 3;
-/// Errors are forgotten after this many ticks without one: a failing disk gets no shards that could prove its recovery.
+/// Errors expire after this many error-free ticks, because a failing disk gets no shard writes that could show
+/// recovery.
 const RETRY_TICKS: u32 = 10;
 
-/// Why a disk takes no writes. The numbers are sent to peers, and frozen.
+/// Why a disk accepts no writes. The numbers are sent to peers and must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum DiskFault {
@@ -39,7 +41,7 @@ pub enum DiskFault {
 }
 
 impl DiskFault {
-    /// One word for `status`.
+    /// Returns the one-word name that `status` shows.
     pub fn name(self) -> &'static str {
         match self {
             DiskFault::Hung => "hung",
@@ -69,7 +71,7 @@ impl fmt::Display for DiskFault {
     }
 }
 
-/// The origin of a write. Each is judged separately, so that the progress of one does not hide a fault of another.
+/// The origin of a write. Sources are evaluated separately, so that progress in one does not hide a fault in another.
 #[derive(Clone, Copy, Debug)]
 pub enum WriteSource {
     /// The segments of all cores.
@@ -78,7 +80,7 @@ pub enum WriteSource {
     RaftLog,
     /// The monitor's probe.
     Probe,
-    /// Apply, which reads and writes the metadata store.
+    /// The Raft apply thread, which reads and writes the metadata store.
     Metadata,
 }
 
@@ -99,10 +101,10 @@ struct Counters {
     failed: AtomicU64,
 }
 
-/// An operation that the monitor watches. It ends when this is dropped.
+/// Counts an operation as in flight until dropped.
 struct InFlight<'a> {
     counters: &'a Counters,
-    /// The counter of its result; `None` if it was cancelled.
+    /// The counter to increment on drop; `None` if the operation was cancelled.
     result: Option<&'a AtomicU64>,
 }
 
@@ -114,20 +116,20 @@ impl Drop for InFlight<'_> {
 }
 
 impl DiskSpace {
-    /// Why the disk takes no writes; `None` if it works. One atomic load.
+    /// Returns the disk's current fault, or `None` if it is healthy. Costs one atomic load.
     pub fn fault(&self) -> Option<DiskFault> {
         DiskFault::decode(self.health.fault.load(Relaxed))
     }
 
-    /// How often [`DiskSpace::fault`] has changed.
+    /// Returns how often [`DiskSpace::fault`] has changed.
     pub fn fault_changes(&self) -> u64 {
         self.health.changes.load(Relaxed)
     }
 
-    /// Runs a write or a sync and counts its result. A full disk is not a faulty one.
+    /// Runs a write or a sync and counts its result. Running out of space does not count as a fault.
     ///
     /// # Errors
-    /// Those of `write`.
+    /// Returns the error of `write`.
     pub async fn track<T>(
         &self,
         source: WriteSource,
@@ -140,7 +142,7 @@ impl DiskSpace {
         result
     }
 
-    /// Watches work for a hang until the result is dropped. For work whose errors end the process.
+    /// Monitors an operation for a hang until the returned guard is dropped. For operations whose errors are fatal.
     pub fn watch(&self, source: WriteSource) -> impl Drop {
         let mut in_flight = self.begin(source);
         in_flight.result = Some(&in_flight.counters.succeeded);
@@ -187,7 +189,7 @@ impl DiskSpace {
         let path = self.path().display();
         match fault {
             Some(fault) => tracing::error!(%path, "{fault}; this node is down for writes; check dmesg"),
-            None => tracing::info!(%path, "the disk works again; this node takes writes"),
+            None => tracing::info!(%path, "the disk has recovered; this node accepts writes"),
         }
     }
 
@@ -229,7 +231,7 @@ struct Sample {
     failed: u64,
 }
 
-/// The recent past of one source.
+/// The recent stalls and errors of one source.
 #[derive(Default)]
 struct History {
     stalled_ticks: u32,
@@ -239,7 +241,7 @@ struct History {
     ticks_since_error: u32,
 }
 
-/// Decides on faults. Pure.
+/// Derives the fault state from the samples of each tick. Performs no I/O.
 #[derive(Default)]
 struct Detector {
     sources: [History; SOURCES],
@@ -250,7 +252,7 @@ struct Detector {
 impl Detector {
     fn tick(&mut self, samples: [Sample; SOURCES]) -> Option<DiskFault> {
         let is_silent = |sample: &Sample| sample.succeeded + sample.failed == 0;
-        // Apply's writes end in the page cache, and prove nothing about the disk.
+        // The apply thread's writes only reach the page cache, so they prove nothing about the disk.
         let synced = &samples[..WriteSource::Metadata as usize];
         self.silent_ticks = if synced.iter().all(is_silent) { self.silent_ticks + 1 } else { 0 };
         for (history, sample) in self.sources.iter_mut().zip(&samples) {
@@ -282,7 +284,8 @@ impl Detector {
 mod tests {
     use super::*;
 
-    /// One letter per tick for the segments, the Raft log, the probe and perhaps apply: `w`aits, `o`k, `e`rror, or idle.
+    /// Runs the detector on one letter per tick for the segments, the Raft log, the probe and optionally the apply
+    /// thread: `w`aits, `o`k, `e`rror, or idle.
     fn verdicts<const N: usize>(sources: [&str; N]) -> String {
         let sources: [&str; SOURCES] = std::array::from_fn(|at| *sources.get(at).unwrap_or(&"."));
         let mut detector = Detector::default();
@@ -319,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lasting_errors_are_a_fault() {
+    fn only_persistent_errors_are_a_fault() {
         assert_eq!(verdicts(["eeo", "o", "e.o."]), "..............");
         assert_eq!(verdicts([".", ".", "e.e.e.e.o.o.o."]), "....ffff......");
     }

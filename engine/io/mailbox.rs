@@ -1,7 +1,7 @@
-//! Bounded mailboxes between cores (and between a core and a plain thread).
+//! Mailboxes: bounded multi-producer, single-consumer queues between cores, or between a core and an OS thread.
 //!
-//! Many senders, one receiver. A full mailbox makes the sender wait: back-pressure, never a drop. A wake-up costs
-//! something only when the receiver sleeps, so under load a message costs a push and a pop.
+//! A full mailbox makes the sender wait (back-pressure); it never drops a message. The receiver is woken only when it
+//! sleeps, so under load a message costs a push and a pop.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -15,7 +15,7 @@ struct Shared<T> {
     queue: ArrayQueue<T>,
     receiver: Mutex<Option<Waker>>,
     receiver_sleeps: AtomicBool,
-    receiver_gone: AtomicBool,
+    receiver_dropped: AtomicBool,
     senders: AtomicUsize,
     blocked: Mutex<VecDeque<Waker>>,
     blocked_count: AtomicUsize,
@@ -27,17 +27,17 @@ pub struct Sender<T>(Arc<Shared<T>>);
 /// The receiving half of a mailbox.
 pub struct Receiver<T>(Arc<Shared<T>>);
 
-/// The receiver is gone. The message is returned.
+/// The receiver was dropped. Contains the unsent message.
 #[derive(Debug)]
 pub struct SendError<T>(pub T);
 
-/// A mailbox that holds at most `capacity` messages.
+/// Creates a mailbox that holds at most `capacity` messages.
 pub fn mailbox<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     let shared = Arc::new(Shared {
         queue: ArrayQueue::new(capacity),
         receiver: Mutex::new(None),
         receiver_sleeps: AtomicBool::new(false),
-        receiver_gone: AtomicBool::new(false),
+        receiver_dropped: AtomicBool::new(false),
         senders: AtomicUsize::new(1),
         blocked: Mutex::new(VecDeque::new()),
         blocked_count: AtomicUsize::new(0),
@@ -45,7 +45,7 @@ pub fn mailbox<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     (Sender(shared.clone()), Receiver(shared))
 }
 
-/// One mailbox for each of `cores`, with room for `capacity` messages each.
+/// Creates one mailbox per core, each for `capacity` messages.
 pub fn mailboxes<T: Send>(cores: usize, capacity: usize) -> (Vec<Sender<T>>, Vec<Receiver<T>>) {
     (0..cores).map(|_| mailbox(capacity)).unzip()
 }
@@ -82,9 +82,9 @@ impl<T> Shared<T> {
 }
 
 impl<T> Sender<T> {
-    /// Sends at once, or returns the message if the mailbox is full or its receiver is gone.
+    /// Sends without waiting. Returns the message if the mailbox is full or the receiver was dropped.
     pub fn try_send(&self, message: T) -> Result<(), T> {
-        if self.0.receiver_gone.load(Ordering::Acquire) {
+        if self.0.receiver_dropped.load(Ordering::Acquire) {
             return Err(message);
         }
         self.0.queue.push(message)?;
@@ -101,7 +101,7 @@ impl<T> Sender<T> {
     fn poll_send(&self, cx: &mut Context<'_>, held: &mut Option<T>) -> Poll<Result<(), SendError<T>>> {
         for registered in [false, true] {
             let Some(message) = held.take() else { return Poll::Ready(Ok(())) };
-            if self.0.receiver_gone.load(Ordering::Acquire) {
+            if self.0.receiver_dropped.load(Ordering::Acquire) {
                 return Poll::Ready(Err(SendError(message)));
             }
             match self.try_send(message) {
@@ -117,7 +117,7 @@ impl<T> Sender<T> {
         Poll::Pending
     }
 
-    /// Messages waiting now.
+    /// Returns the number of queued messages.
     pub fn depth(&self) -> usize {
         self.0.queue.len()
     }
@@ -139,7 +139,7 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The next message, if there is one.
+    /// Returns the next message without waiting, or `None` if the mailbox is empty.
     pub fn try_recv(&mut self) -> Option<T> {
         let message = self.0.queue.pop();
         if message.is_some() {
@@ -148,7 +148,7 @@ impl<T> Receiver<T> {
         message
     }
 
-    /// The next message; `None` once every sender is gone and the mailbox is empty.
+    /// Waits for the next message. Returns `None` once all senders are dropped and the mailbox is empty.
     pub async fn recv(&mut self) -> Option<T> {
         poll_fn(|cx| self.poll_recv(cx)).await
     }
@@ -170,7 +170,7 @@ impl<T> Receiver<T> {
         Poll::Pending
     }
 
-    /// Messages waiting now.
+    /// Returns the number of queued messages.
     pub fn depth(&self) -> usize {
         self.0.queue.len()
     }
@@ -178,7 +178,7 @@ impl<T> Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.0.receiver_gone.store(true, Ordering::Release);
+        self.0.receiver_dropped.store(true, Ordering::Release);
         while self.0.queue.pop().is_some() {}
         self.0.wake_blocked();
     }

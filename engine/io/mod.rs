@@ -1,10 +1,11 @@
-//! The seam between Hamster and the machine: tasks, time, randomness, files, sockets and mailboxes.
+//! The I/O interface: tasks, time, randomness, files, sockets and mailboxes. One backend implements it, selected at
+//! build time: `uring` (the default), `glommio`, or `sim` (the deterministic simulator).
 //!
-//! Promises: nothing outside this folder names the executor library, and every signature here can have a simulated
-//! twin. Invariants: a task stays on the core that spawned it; a detached task runs to completion even if nobody waits
-//! for it; file positions and lengths are multiples of [`ALIGNMENT`].
+//! Guarantees: no code outside this directory names the executor library, and the simulator can implement every
+//! signature here. Invariants: a task stays on the core that spawned it; a detached task runs to completion; file
+//! positions and lengths are multiples of [`ALIGNMENT`].
 //!
-//! Left to others: what the bytes mean ([`crate::segment`]), and which core does what.
+//! Out of scope: the contents of files ([`crate::segment`]), and the assignment of work to cores.
 
 mod fallback;
 #[cfg(all(not(sim), feature = "glommio"))]
@@ -60,14 +61,14 @@ pub const fn align_down(bytes: u64) -> u64 {
     bytes & !(ALIGNMENT as u64 - 1)
 }
 
-/// A random 128-bit number.
+/// Returns a random 128-bit number.
 pub fn random_u128() -> u128 {
     let mut bytes = [0; 16];
     fill_random(&mut bytes);
     u128::from_le_bytes(bytes)
 }
 
-/// A random 64-bit number.
+/// Returns a random 64-bit number.
 pub fn random_u64() -> u64 {
     let mut bytes = [0; 8];
     fill_random(&mut bytes);

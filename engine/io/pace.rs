@@ -1,12 +1,12 @@
-//! The pace of group commits.
+//! Delays group commits briefly so that batches grow larger.
 //!
-//! A commit that starts as soon as the last one ends finds few records: most writers are still on their way back with
-//! their next one. When there are many writers, a short wait makes batches several times as large, and each batch costs
-//! one write, one sync and one round of wake-ups. A lone writer never waits, nor does the first of many after a pause.
+//! A commit that starts as soon as the previous one ends finds few records, because most writers have not yet submitted
+//! their next record. With many writers, a short wait makes batches several times as large, and each batch costs one
+//! write, one sync and one round of wake-ups. A single writer never waits, nor does the first of many after a pause.
 //!
-//! A writer counts from the moment when its record is certain to come (its body has arrived) until it has its reply; it
-//! soon returns with the next record. Requests that only read, or whose bodies have not arrived, don't count: their
-//! record may never come.
+//! A request counts as a writer from the moment when its record is certain to come (its body has arrived) until it has
+//! its reply; its client is expected to send the next record soon. Requests that only read, or whose bodies have not
+//! arrived, don't count: they may never produce a record.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use std::time::Duration;
 use super::{Event, Instant};
 
 /// Longest time between the starts of two batches while records are waiting.
-const LONGEST: Duration = Duration::from_millis(6);
+const INTERVAL_MAX: Duration = Duration::from_millis(6);
 
-/// The writers of one log, on all cores.
+/// Counts the writers of one log across all cores.
 #[derive(Clone, Debug, Default)]
 pub struct Writers(Arc<AtomicUsize>);
 
-/// A writer whose record is about to be queued or that waits for its reply. It stops counting on drop.
+/// A guard that counts as a writer until dropped: its record is about to be queued, or it waits for its reply.
 #[derive(Debug)]
 pub struct Writer(Arc<AtomicUsize>);
 
@@ -44,46 +44,46 @@ impl Drop for Writer {
     }
 }
 
-/// When the next batch of one log may start.
+/// Decides when the next batch of one log may start.
 pub struct Pacer {
     writers: Writers,
     cores: usize,
     last: Cell<Option<Instant>>,
-    /// The number of records that the pacer waits for; 0 while nobody waits.
+    /// The number of records that the pacer waits for; 0 while it is not waiting.
     wanted: Cell<usize>,
     enough: Event,
 }
 
 impl Pacer {
-    /// The pacer of a log with these writers, on `cores` cores. It waits for one core's share of them, since the cores
-    /// don't keep step.
+    /// Creates the pacer of a log whose `writers` are spread over `cores` cores. It waits for one core's share of the
+    /// writers, since the cores do not run in lockstep.
     pub fn new(writers: Writers, cores: usize) -> Pacer {
         Pacer { writers, cores, last: Cell::default(), wanted: Cell::default(), enough: Event::new() }
     }
 
-    /// How many records make a batch: one from each of three quarters of a core's writers.
-    pub fn wanted(&self) -> usize {
+    /// Returns the target batch size in records: three quarters of the writers per core.
+    pub fn target_records(&self) -> usize {
         self.writers.count() * 3 / (4 * self.cores)
     }
 
-    /// How long a batch may still wait for more records: until 6 ms after the start of the last one.
-    pub fn patience(&self) -> Duration {
-        self.last.get().map_or(Duration::ZERO, |last| LONGEST.saturating_sub(last.elapsed()))
+    /// Returns how long a batch may still wait for more records: until 6 ms after the previous batch started.
+    pub fn time_left(&self) -> Duration {
+        self.last.get().map_or(Duration::ZERO, |last| INTERVAL_MAX.saturating_sub(last.elapsed()))
     }
 
-    /// Waits until as many records as are wanted are queued (`queued` are queued already), or patience ends. Call it when
-    /// there is something to write.
+    /// Waits until the target number of records is queued or [`Pacer::time_left`] has elapsed. `queued` is the number
+    /// queued so far. Call it when there is something to write.
     pub async fn wait(&self, queued: usize) {
-        let (wanted, patience) = (self.wanted(), self.patience());
-        if queued >= wanted || patience.is_zero() {
+        let (wanted, time_left) = (self.target_records(), self.time_left());
+        if queued >= wanted || time_left.is_zero() {
             return;
         }
         self.wanted.set(wanted);
-        let _ = super::timeout(patience, self.enough.wait()).await;
+        let _ = super::timeout(time_left, self.enough.wait()).await;
         self.wanted.set(0);
     }
 
-    /// Notes that `queued` records are queued now.
+    /// Reports the number of queued records, and ends the wait if it reaches the target.
     pub fn queued(&self, queued: usize) {
         let wanted = self.wanted.get();
         if wanted > 0 && queued >= wanted {
@@ -107,8 +107,8 @@ mod tests {
     use super::*;
     use crate::io::{begin_request, block_on};
 
-    /// The pacer used to wait for every request in flight: next to sixteen downloads whose clients read nothing, a lone
-    /// small PUT took 6 ms.
+    /// Regression: the pacer waited for every request in flight, so next to sixteen stalled downloads a single small
+    /// PUT took 6 ms.
     #[test]
     fn a_batch_waits_for_other_writers_but_not_for_requests_that_write_nothing() {
         block_on(async {
@@ -122,7 +122,7 @@ mod tests {
             let others: Vec<_> = (0..3).map(|_| writers.enter()).collect();
             assert!(waits());
             drop(others);
-            assert!(!waits(), "they have left");
+            assert!(!waits(), "the other writers were dropped");
             drop((downloads, lone));
         })
         .expect("executor");

@@ -1,7 +1,7 @@
 //! Accounting of the free space of a file system, shared by all cores whose files grow on it.
 //!
-//! Promises: a claim made before a file grows leaves the reserve that it names untouched, however many files grow at
-//! the same time. The file system's own count of free bytes does not include growth in progress; the claims do.
+//! A writer claims space before it grows a file. A granted claim leaves the requested reserve free, however many files
+//! grow concurrently. The file system's own count of free bytes does not include growth in progress; the claims do.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,22 +10,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::health::Health;
 use super::{free_bytes, unix_ms};
 
-/// How long a reading of the free bytes stays valid where no growth depends on it, milliseconds.
-const READING_MS: u64 = 50;
+/// How long the cached count of free bytes stays valid, milliseconds. Claims bypass the cache.
+const CACHE_TTL_MS: u64 = 50;
 
-/// For how long new bytes go elsewhere after some have been refused, milliseconds.
+/// How long the disk counts as full after a write was refused, milliseconds. New data goes elsewhere meanwhile.
 const FULL_MS: u64 = 10_000;
 
-/// The ledger of one file system.
+/// The free space, claims and health of one file system.
 #[derive(Debug)]
 pub struct DiskSpace {
     path: PathBuf,
     /// Bytes that files are about to grow by.
     claimed: AtomicU64,
-    /// Free bytes at the last reading, and when that was.
-    seen: AtomicU64,
-    seen_ms: AtomicU64,
-    /// When new bytes were last refused.
+    /// The cached count of free bytes, and when it was read.
+    cached_free: AtomicU64,
+    cached_ms: AtomicU64,
+    /// When a write was last refused for lack of space.
     refused_ms: AtomicU64,
     pub(super) health: Health,
 }
@@ -38,19 +38,19 @@ pub struct Claim {
 }
 
 impl DiskSpace {
-    /// The ledger of the file system that holds `path`. Everything that grows there shares one.
+    /// Creates the accounting for the file system that holds `path`. All writers on it must share one instance.
     pub fn new(path: impl Into<PathBuf>) -> Arc<DiskSpace> {
         Arc::new(DiskSpace {
             path: path.into(),
             claimed: AtomicU64::new(0),
-            seen: AtomicU64::new(u64::MAX),
-            seen_ms: AtomicU64::new(0),
+            cached_free: AtomicU64::new(u64::MAX),
+            cached_ms: AtomicU64::new(0),
             refused_ms: AtomicU64::new(0),
             health: Health::default(),
         })
     }
 
-    /// A folder on the file system.
+    /// Returns a directory on the file system.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -68,40 +68,40 @@ impl DiskSpace {
         fits(before).then_some(claim)
     }
 
-    /// Bytes that are free and not claimed, from a reading that may be a moment old.
+    /// Returns the bytes that are free and not claimed, based on a briefly cached count.
     pub fn unclaimed_bytes(&self) -> u64 {
-        let fresh = unix_ms().abs_diff(self.seen_ms.load(Ordering::Relaxed)) < READING_MS;
-        let free = if fresh { self.seen.load(Ordering::Relaxed) } else { self.read_free() };
+        let fresh = unix_ms().abs_diff(self.cached_ms.load(Ordering::Relaxed)) < CACHE_TTL_MS;
+        let free = if fresh { self.cached_free.load(Ordering::Relaxed) } else { self.read_free() };
         free.saturating_sub(self.claimed.load(Ordering::Relaxed))
     }
 
     fn read_free(&self) -> u64 {
-        // Failing to find out is no reason to refuse: the growth itself will show.
+        // If the query fails, allow the write: it fails anyway if the disk is full.
         let free = free_bytes(&self.path).unwrap_or(u64::MAX);
-        self.seen.store(free, Ordering::Relaxed);
-        self.seen_ms.store(unix_ms(), Ordering::Relaxed);
+        self.cached_free.store(free, Ordering::Relaxed);
+        self.cached_ms.store(unix_ms(), Ordering::Relaxed);
         free
     }
 
-    /// Notes that there was no room for new bytes.
+    /// Records that a write was refused for lack of space.
     pub fn note_refusal(&self) {
         self.refused_ms.store(unix_ms(), Ordering::Relaxed);
     }
 
-    /// Whether there was no room for new bytes a moment ago.
+    /// Whether a write was recently refused for lack of space.
     pub fn is_full(&self) -> bool {
         unix_ms().abs_diff(self.refused_ms.load(Ordering::Relaxed)) < FULL_MS
     }
 
-    /// Makes the next query read the free bytes afresh, because some were freed.
-    pub fn expire_reading(&self) {
-        self.seen_ms.store(0, Ordering::Relaxed);
+    /// Invalidates the cached count of free bytes. Call it after freeing space.
+    pub fn invalidate_cache(&self) {
+        self.cached_ms.store(0, Ordering::Relaxed);
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.space.expire_reading();
+        self.space.invalidate_cache();
         self.space.claimed.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
@@ -115,7 +115,7 @@ mod tests {
         let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
         let space = DiskSpace::new(directory.path());
         let free = space.unclaimed_bytes();
-        // Others use the disk too: the claims are orders of magnitude larger than what those may use in the meantime.
+        // Other processes use the disk too, so the claims are orders of magnitude larger than their likely usage.
         let (step, reserve) = (free / 16, free / 2);
         let claims: Vec<_> = std::thread::scope(|threads| {
             let cores: Vec<_> = (0..12).map(|_| threads.spawn(|| space.claim(step, reserve))).collect();
@@ -128,8 +128,8 @@ mod tests {
         assert!(space.claim(step, reserve).is_some(), "a dropped claim frees its bytes");
     }
 
-    /// Claims were counted before they were refused. On a nearly full disk, a core that asked for a whole segment made the
-    /// much smaller claim of another core fail.
+    /// Regression: claims were counted before they were refused. On a nearly full disk, one core's claim for a whole
+    /// segment made the much smaller claim of another core fail.
     #[test]
     fn a_claim_that_is_too_large_does_not_get_others_refused() {
         let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");

@@ -1,5 +1,5 @@
-//! Waiting within one core: a oneshot, an event, a counting semaphore. None of them is `Send`. Waiters are served first
-//! come, first served, so a run is repeatable.
+//! Synchronisation between the tasks of one core: a oneshot channel, an event and a counting semaphore. None of them is
+//! `Send`. Waiters are served in FIFO order, so a run is repeatable.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -25,7 +25,7 @@ pub async fn yield_now() {
 struct Slot<T> {
     value: RefCell<Option<T>>,
     waker: RefCell<Option<Waker>>,
-    sender_gone: Cell<bool>,
+    sender_dropped: Cell<bool>,
 }
 
 /// The sending half of [`oneshot`].
@@ -38,15 +38,18 @@ pub struct OneshotReceiver<T>(Rc<Slot<T>>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Canceled;
 
-/// A channel for one value between two tasks of one core.
+/// Creates a channel for one value between two tasks of one core.
 pub fn oneshot<T>() -> (OneshotSender<T>, OneshotReceiver<T>) {
-    let slot =
-        Rc::new(Slot { value: RefCell::new(None), waker: RefCell::new(None), sender_gone: Cell::new(false) });
+    let slot = Rc::new(Slot {
+        value: RefCell::new(None),
+        waker: RefCell::new(None),
+        sender_dropped: Cell::new(false),
+    });
     (OneshotSender(slot.clone()), OneshotReceiver(slot))
 }
 
 impl<T> OneshotSender<T> {
-    /// Sends the value. A receiver that is gone is not an error: the value is dropped.
+    /// Sends the value, or drops it if the receiver was dropped.
     pub fn send(self, value: T) {
         *self.0.value.borrow_mut() = Some(value);
     }
@@ -54,7 +57,7 @@ impl<T> OneshotSender<T> {
 
 impl<T> Drop for OneshotSender<T> {
     fn drop(&mut self) {
-        self.0.sender_gone.set(true);
+        self.0.sender_dropped.set(true);
         let waker = self.0.waker.borrow_mut().take();
         if let Some(waker) = waker {
             waker.wake();
@@ -69,7 +72,7 @@ impl<T> Future for OneshotReceiver<T> {
         if let Some(value) = self.0.value.borrow_mut().take() {
             return Poll::Ready(Ok(value));
         }
-        if self.0.sender_gone.get() {
+        if self.0.sender_dropped.get() {
             return Poll::Ready(Err(Canceled));
         }
         *self.0.waker.borrow_mut() = Some(cx.waker().clone());
@@ -85,12 +88,12 @@ pub struct Event {
 }
 
 impl Event {
-    /// An event that has not happened.
+    /// Creates an event that is not set.
     pub fn new() -> Event {
         Event::default()
     }
 
-    /// Marks the event and wakes every waiter.
+    /// Sets the event and wakes every waiter.
     pub fn notify(&self) {
         self.set.set(true);
         let waiters = std::mem::take(&mut *self.waiters.borrow_mut());
@@ -124,7 +127,7 @@ struct SemaphoreState {
 struct Waiter {
     wanted: usize,
     granted: Cell<bool>,
-    gone: Cell<bool>,
+    cancelled: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -132,24 +135,24 @@ struct Waiter {
 #[derive(Clone)]
 pub struct Semaphore(Rc<SemaphoreState>);
 
-/// Units acquired from a [`Semaphore`]. They return on drop.
+/// Units acquired from a [`Semaphore`]. They are released on drop.
 pub struct Permit {
     semaphore: Semaphore,
     units: usize,
 }
 
 impl Semaphore {
-    /// A semaphore with `units` free.
+    /// Creates a semaphore with `units` available.
     pub fn new(units: usize) -> Semaphore {
         Semaphore(Rc::new(SemaphoreState { free: Cell::new(units), waiters: RefCell::default() }))
     }
 
-    /// Units that nobody holds.
+    /// Returns the number of available units.
     pub fn available(&self) -> usize {
         self.0.free.get()
     }
 
-    /// Acquires `units` at once if they are free and nobody is waiting.
+    /// Acquires `units` without waiting, if they are available and no task is queued.
     pub fn try_acquire(&self, units: usize) -> Option<Permit> {
         if !self.0.waiters.borrow().is_empty() || self.0.free.get() < units {
             return None;
@@ -158,7 +161,7 @@ impl Semaphore {
         Some(Permit { semaphore: self.clone(), units })
     }
 
-    /// Acquires `units`, and waits for at most `limit` until they are free.
+    /// Acquires `units`, waiting for at most `limit`. Returns `None` on timeout.
     pub async fn acquire_within(&self, units: usize, limit: Duration) -> Option<Permit> {
         match self.try_acquire(units) {
             // Boxed, so that the state of this rare wait does not enlarge every caller.
@@ -175,20 +178,20 @@ impl Semaphore {
         let waiter = Rc::new(Waiter {
             wanted: units,
             granted: Cell::new(false),
-            gone: Cell::new(false),
+            cancelled: Cell::new(false),
             waker: RefCell::new(None),
         });
         self.0.waiters.borrow_mut().push_back(waiter.clone());
-        let turn = Turn { semaphore: self.clone(), waiter };
+        let guard = WaitGuard { semaphore: self.clone(), waiter };
         std::future::poll_fn(|cx| {
-            if turn.waiter.granted.get() {
+            if guard.waiter.granted.get() {
                 return Poll::Ready(());
             }
-            *turn.waiter.waker.borrow_mut() = Some(cx.waker().clone());
+            *guard.waiter.waker.borrow_mut() = Some(cx.waker().clone());
             Poll::Pending
         })
         .await;
-        turn.waiter.granted.set(false);
+        guard.waiter.granted.set(false);
         Permit { semaphore: self.clone(), units }
     }
 
@@ -202,14 +205,14 @@ impl Semaphore {
             let next = {
                 let mut waiters = self.0.waiters.borrow_mut();
                 match waiters.front() {
-                    Some(waiter) if waiter.gone.get() || waiter.wanted <= self.0.free.get() => {
+                    Some(waiter) if waiter.cancelled.get() || waiter.wanted <= self.0.free.get() => {
                         waiters.pop_front()
                     }
                     _ => None,
                 }
             };
             let Some(waiter) = next else { return };
-            if waiter.gone.get() {
+            if waiter.cancelled.get() {
                 continue;
             }
             self.0.free.set(self.0.free.get() - waiter.wanted);
@@ -221,15 +224,15 @@ impl Semaphore {
     }
 }
 
-/// A place in the queue. Leaving it early gives back what was granted in the meantime.
-struct Turn {
+/// Guards a queued waiter. Dropping it cancels the wait and releases any units granted in the meantime.
+struct WaitGuard {
     semaphore: Semaphore,
     waiter: Rc<Waiter>,
 }
 
-impl Drop for Turn {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
-        self.waiter.gone.set(true);
+        self.waiter.cancelled.set(true);
         if self.waiter.granted.replace(false) {
             self.semaphore.release(self.waiter.wanted);
         } else {

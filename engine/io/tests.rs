@@ -1,3 +1,4 @@
+//! Tests of the I/O interface, run against the selected backend.
 use std::task::Poll;
 use std::time::Duration;
 
@@ -151,14 +152,14 @@ fn bytes_put_back_are_read_again_first() {
 }
 
 #[test]
-fn bytes_that_come_with_the_end_of_the_stream_do_not_hide_it() {
+fn eof_is_reported_when_it_arrives_with_data() {
     run(async {
         let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
         let mut near = Stream::connect(listener.local_addr().expect("address")).await.expect("connect");
         let mut far = listener.accept().await.expect("accept");
         near.write_all(b"last words").await.expect("write");
         near.close().await.expect("close");
-        // Both are there before the first read, which has more room than there are bytes.
+        // The data and the FIN both arrive before the first read, whose buffer is larger than the data.
         sleep(Duration::from_millis(5)).await;
         let mut bytes = [0; 64];
         assert_eq!(far.read(&mut bytes).await.expect("read"), 10);
@@ -168,8 +169,8 @@ fn bytes_that_come_with_the_end_of_the_stream_do_not_hide_it() {
     });
 }
 
-/// Bytes that arrived between a connection's last wait and its end used to keep the connection open forever: the kernel
-/// does not remove a poll with an event that it has not reported yet.
+/// Regression: bytes that arrived between a stream's last wait and its drop kept the connection open forever, because
+/// the kernel does not remove a poll with an unreported event.
 #[test]
 fn a_stream_dropped_while_bytes_arrive_is_closed() {
     run(async {
@@ -266,16 +267,16 @@ fn more_connections_than_the_ring_has_entries_are_all_served() {
 }
 
 #[test]
-fn connecting_to_a_port_where_nobody_listens_is_refused() {
+fn connecting_to_a_closed_port_is_refused() {
     run(async {
         let address = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind").local_addr();
-        let error = Stream::connect(address.expect("address")).await.err().expect("nobody listens there");
+        let error = Stream::connect(address.expect("address")).await.err().expect("the port is closed");
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionRefused);
     });
 }
 
 #[test]
-fn operations_that_nobody_waits_for_run_to_completion() {
+fn abandoned_operations_run_to_completion() {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
     let path = directory.path().join("f");
     let page = |byte: u8| {
@@ -306,7 +307,7 @@ fn operations_that_nobody_waits_for_run_to_completion() {
 }
 
 #[test]
-fn an_executor_ends_its_unfinished_tasks() {
+fn an_executor_drops_its_unfinished_tasks() {
     struct CountsDrops(std::rc::Rc<std::cell::Cell<u32>>);
     impl Drop for CountsDrops {
         fn drop(&mut self) {
@@ -346,7 +347,7 @@ fn a_task_outlives_its_handle_and_a_kept_handle_yields_its_value() {
 }
 
 #[test]
-fn sleeps_end_in_the_order_of_their_times() {
+fn sleeps_complete_in_deadline_order() {
     run(async {
         let order = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
         let tasks: Vec<_> = [9_u64, 3, 6]
@@ -367,9 +368,9 @@ fn sleeps_end_in_the_order_of_their_times() {
 }
 
 #[test]
-fn a_plain_thread_wakes_a_core_that_sleeps() {
+fn an_os_thread_wakes_a_sleeping_core() {
     let (sender, mut receiver) = mailbox::<u32>(1);
-    let (answer, answers) = std::sync::mpsc::channel();
+    let (response, answers) = std::sync::mpsc::channel();
     let thread = spawn_thread("sender", move || {
         for number in 0..2_000 {
             assert!(sender.try_send(number).is_ok());
@@ -380,7 +381,7 @@ fn a_plain_thread_wakes_a_core_that_sleeps() {
     .expect("thread");
     run(async move {
         while let Some(number) = receiver.recv().await {
-            answer.send(number).expect("the thread listens");
+            response.send(number).expect("the thread listens");
         }
     });
     thread.join().expect("the thread ends");

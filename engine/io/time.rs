@@ -1,4 +1,4 @@
-//! Monotonic time and time-outs.
+//! Monotonic time and timeouts.
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -11,12 +11,12 @@ use std::time::Duration;
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// Time since this instant; zero if it lies in the future.
+    /// Returns the time since this instant; zero if it lies in the future.
     pub fn elapsed(self) -> Duration {
         super::now() - self
     }
 
-    /// Nanoseconds since the beginning of time.
+    /// Returns the nanoseconds since the process (or the simulation) started.
     pub fn as_nanos(self) -> u64 {
         self.0
     }

@@ -1,7 +1,7 @@
-//! When a write may be acknowledged. Pure.
+//! Decides whether enough shards of a write are durable to acknowledge it. Does no I/O.
 //!
-//! At least k+1 shards must be durable (with no parity: all k), so that the loss of any one node destroys nothing. Those
-//! that are missing are named in the blob's record, and repaired later.
+//! At least k+1 shards must be durable (all k if there is no parity), so that losing any one node loses no data.
+//! Missing shards are listed in the blob's record, and repaired later.
 
 use crate::placement::Profile;
 
@@ -21,7 +21,7 @@ pub enum ShardState {
 pub enum Decision {
     /// Wait for more shards.
     Wait,
-    /// Acknowledge it, without the shards of this set.
+    /// Acknowledge the write, although the shards in `missing` failed.
     Acknowledge {
         /// Bit i is shard i.
         missing: u64,
@@ -30,21 +30,21 @@ pub enum Decision {
     Refuse,
 }
 
-/// The fewest durable shards with which a write may be acknowledged.
-pub const fn floor(profile: Profile) -> usize {
+/// Returns the minimum number of durable shards needed to acknowledge a write.
+pub const fn write_quorum(profile: Profile) -> usize {
     profile.k as usize + if profile.m == 0 { 0 } else { 1 }
 }
 
-/// Decides about a write from the states of its k+m shards.
+/// Decides the outcome of a write from the states of its k+m shards.
 ///
 /// # Panics
 /// If there is not one state per shard.
 pub fn decide(profile: Profile, shards: &[ShardState]) -> Decision {
     assert_eq!(shards.len(), profile.shards(), "one state per shard");
     let failed = shards.iter().filter(|state| **state == ShardState::Failed).count();
-    let floor =
-        if crate::canary!("acknowledged-one-shard-early") { profile.k.into() } else { floor(profile) };
-    if shards.len() - failed < floor {
+    let quorum =
+        if crate::canary!("acknowledged-one-shard-early") { profile.k.into() } else { write_quorum(profile) };
+    if shards.len() - failed < quorum {
         return Decision::Refuse;
     }
     if shards.contains(&ShardState::Pending) {

@@ -1,12 +1,12 @@
-//! Which nodes get the shards of a new blob. Pure.
+//! Chooses the nodes for the shards of a new blob. Does no I/O.
 //!
 //! The nodes of a partition are ordered by weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights:
-//! Schindelhauer and Schomaker 2005): each draws a distance from the partition, and a node of twice the weight is nearest
-//! twice as often. So a node that joins takes its share from all others, and nothing else changes. It is computed in
-//! integers, so every node finds the same order.
+//! Schindelhauer and Schomaker 2005): each node has a pseudo-random distance from the partition, and a node of twice
+//! the weight is nearest twice as often. So a node that joins takes its share from all others, and nothing else
+//! changes. Only integer arithmetic is used, so every node computes the same order.
 //!
-//! Shards are spread: over zones first, then over hosts. Where a shard lies is recorded with its blob; a changed layout
-//! moves nothing.
+//! Shards are spread over zones first, then over hosts. Each blob's record lists its nodes, so a change of layout moves
+//! no data.
 
 use std::cmp::Ordering;
 
@@ -22,11 +22,11 @@ pub struct LayoutNode {
     pub number: u16,
     /// Its share of the shards, relative to that of others: its capacity in bytes.
     pub weight: u64,
-    /// What fails together: the zone, and in it the machine.
+    /// The node's zone, the widest failure domain.
     pub zone: String,
-    /// The machine.
+    /// The node's machine, a failure domain within the zone.
     pub host: String,
-    /// It gets shards only where nobody else can take them.
+    /// A draining node gets shards only if no other node can take them.
     pub draining: bool,
 }
 
@@ -38,7 +38,7 @@ pub struct Layout(Vec<LayoutNode>);
 pub type Nodes = SmallVec<[u16; 8]>;
 
 impl Layout {
-    /// A layout of these nodes.
+    /// Creates a layout of these nodes.
     pub fn new(nodes: Vec<LayoutNode>) -> Layout {
         Layout(nodes)
     }
@@ -48,18 +48,18 @@ impl Layout {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Whether the layout has no nodes.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Their numbers.
+    /// Returns the numbers of the nodes.
     pub fn numbers(&self) -> impl Iterator<Item = u16> {
         self.0.iter().map(|node| node.number)
     }
 
-    /// The nodes for the shards of a blob in this partition, in the order of the shards: `shards` of those that are
-    /// `reachable`, or all if there are fewer.
+    /// Chooses `shards` of the `reachable` nodes for a blob in this partition, in shard order; all of them if there are
+    /// fewer.
     pub fn choose(&self, partition: Partition, shards: usize, reachable: impl Fn(u16) -> bool) -> Nodes {
         let reachable = self.0.iter().filter(|node| reachable(node.number));
         let mut left: SmallVec<[_; 16]> =
@@ -80,7 +80,7 @@ impl Layout {
     }
 }
 
-/// Whose distance, divided by its weight, is smaller.
+/// Orders two nodes by distance divided by weight, then by number.
 fn nearer(a: &(u64, &LayoutNode), b: &(u64, &LayoutNode)) -> Ordering {
     let ((a_distance, a), (b_distance, b)) = (a, b);
     let a_scaled = u128::from(*a_distance) * u128::from(b.weight);
@@ -88,14 +88,14 @@ fn nearer(a: &(u64, &LayoutNode), b: &(u64, &LayoutNode)) -> Ordering {
     a_scaled.cmp(&b_scaled).then(a.number.cmp(&b.number))
 }
 
-/// Bits after the point of a distance.
+/// Fractional bits of a fixed-point distance.
 const FRACTION_BITS: u32 = 32;
 
 /// The distance of a node from a partition: -log2 of a hash between 0 and 1, and so exponentially distributed.
 fn distance(partition: Partition, node: u16) -> u64 {
     let hash = mix64(mix64(u64::from(node)) ^ u64::from(partition)) | 1;
     let whole = hash.leading_zeros();
-    // Between 1 and 2, with 63 bits after the point. Squaring it doubles its logarithm, whose next bit is what reaches 2.
+    // In [1, 2), with 63 fractional bits. Squaring doubles the logarithm, whose next bit is 1 if the square reaches 2.
     let mut mantissa = hash << whole;
     let mut logarithm = 0;
     for _ in 0..FRACTION_BITS {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_joins_only_takes_places() {
+    fn a_joining_node_displaces_at_most_one_other() {
         for partition in 0..500 {
             let (before, after) = (choose(equal(1..=6), partition, 4), choose(equal(1..=7), partition, 4));
             let kept = before.iter().filter(|node| after.contains(node)).count();
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_unreachable_is_passed_over() {
+    fn an_unreachable_node_is_skipped() {
         for partition in 0..500 {
             let layout = Layout::new(equal(1..=6));
             let all = layout.choose(partition, 5, |_| true);

@@ -1,9 +1,10 @@
-//! Maps keys to partitions, partitions to the cores of a node, and blobs to a number of shards. Pure.
+//! Maps keys to partitions (hash buckets of the keyspace), partitions to the cores of a node, and cluster sizes to
+//! erasure-coding profiles. Does no I/O.
 //!
 //! The partition of a key never changes: its hash is part of the format. The hash is CRC-64/NVME of `bucket 0x00 key`
 //! (a bucket name holds no NUL), followed for a part by `0x00` and the part number as a big-endian u16, and mixed by
-//! [`mix64`]; the top 12 bits are the partition. The hash has to balance, not to keep secrets: a client that crowds one
-//! partition slows only itself and its neighbours on one core.
+//! [`mix64`]; the top 12 bits are the partition. The hash need not be cryptographic: a client that overloads one
+//! partition slows only itself and the other users of one core.
 
 pub mod ack;
 pub mod layout;
@@ -33,7 +34,7 @@ pub fn partition_of_part(bucket: &str, key: &[u8], part: u16) -> Partition {
     hash(&name)
 }
 
-/// The bytes that are hashed, in one piece: for names as short as most are, copying costs less than hashing in pieces.
+/// Concatenates the bytes to hash. For typical short names, copying is cheaper than hashing incrementally.
 fn full_name(bucket: &str, key: &[u8]) -> SmallVec<[u8; 256]> {
     let mut name = SmallVec::from_slice(bucket.as_bytes());
     name.push(0);

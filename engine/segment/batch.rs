@@ -1,5 +1,5 @@
-//! A group commit that is being formed, and the outcome that its writers wait for. A record is copied once, into the
-//! batch's buffer.
+//! The group commit queue: collects records into batches, and lets writers wait for their batch's outcome. A record is
+//! copied only once, into the batch's buffer.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,21 +10,21 @@ use super::index::Slot;
 use crate::buf::Buf;
 use crate::error::{Error, Result};
 use crate::format::{
-    BlobHeader, ENTRY_BYTES, HEADER_BYTES, Kind, RecordHeader, Salt, SegmentEntry, record_bytes,
+    BlobHeader, ENTRY_BYTES, HEADER_BYTES, RecordHeader, RecordKind, Salt, SegmentEntry, record_bytes,
 };
 use crate::hash::crc32c;
 use crate::io;
 use crate::limits::MAX_BATCH_BYTES;
 
-/// The place where a batch became durable.
+/// The location of a durable batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct BatchPlace {
+pub(super) struct BatchLocation {
     pub(super) segment: u32,
     pub(super) offset: u64,
 }
 
 /// The outcome of a batch or a sync, for any number of waiters.
-pub(super) struct Outcome<T = BatchPlace> {
+pub(super) struct Outcome<T = BatchLocation> {
     result: RefCell<Option<Result<T>>>,
     waiters: RefCell<Vec<Waker>>,
 }
@@ -58,23 +58,23 @@ impl<T: Clone> Outcome<T> {
 /// The effect of a record in a batch once it is durable. `entry.record` counts from the batch's start.
 pub(super) struct PendingEntry {
     pub(super) entry: SegmentEntry,
-    /// Set on a copy made by compaction: what the copy replaces, unless that has changed by then.
+    /// Set on a copy made by compaction: the original, which the copy replaces if it is still live.
     pub(super) moved: Option<Moved>,
     /// Extents (segment, offset) whose space a tombstone frees.
     pub(super) frees: Vec<(u32, u64)>,
 }
 
 impl PendingEntry {
-    /// The pending effect of a new record.
-    pub(super) fn fresh(entry: SegmentEntry) -> PendingEntry {
+    /// Creates the entry of a new record, as opposed to a compaction's copy.
+    pub(super) fn new(entry: SegmentEntry) -> PendingEntry {
         PendingEntry { entry, moved: None, frees: Vec::new() }
     }
 }
 
-/// What a compaction's copy replaces.
+/// The original of a record that compaction has copied.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Moved {
-    /// A blob that lay in this slot.
+    /// A blob in this slot.
     Blob(Slot),
     /// A publish record in this log segment.
     Publish(u32),
@@ -82,9 +82,9 @@ pub(super) enum Moved {
     Tombstone,
 }
 
-/// A record on its way into a batch.
+/// A record to be added to a batch.
 pub(super) struct NewRecord<'a> {
-    pub(super) kind: Kind,
+    pub(super) kind: RecordKind,
     pub(super) blob: BlobHeader,
     pub(super) body: &'a [&'a [u8]],
 }
@@ -168,7 +168,7 @@ impl Batch {
     }
 
     /// Puts the batch number and checksum on each record and returns the bytes to write, leaving an empty buffer.
-    pub(super) fn seal(&mut self, salt: Salt, number: u32) -> Buf {
+    pub(super) fn finish(&mut self, salt: Salt, number: u32) -> Buf {
         let bytes = self.bytes() as u32;
         for (index, &start) in self.records.iter().enumerate() {
             let length = if index == 0 { bytes } else { 0 };
@@ -186,14 +186,14 @@ pub(super) struct Queue {
     closed: Cell<bool>,
 }
 
-/// A record's place in its batch, and the batch's outcome.
+/// A record's offset in its batch, and the batch's outcome.
 pub(super) struct Ticket {
     pub(super) offset: u64,
     pub(super) outcome: Rc<Outcome>,
 }
 
 impl Queue {
-    /// A queue whose batches hold up to `max_batch_bytes`, or more for a single larger record.
+    /// Creates a queue whose batches hold up to `max_batch_bytes`, or more for a single larger record.
     pub(super) fn new(max_batch_bytes: usize) -> Queue {
         let max_batch_bytes = max_batch_bytes.min(MAX_BATCH_BYTES);
         Queue { batches: RefCell::default(), max_batch_bytes, closed: Cell::new(false) }

@@ -1,7 +1,7 @@
-//! Reclaims space: rewrites log segments that are mostly dead, reuses them, and punches out free extents.
+//! Space reclamation: compacts log segments that are mostly dead, recycles them, and punches holes for free extents.
 //!
-//! A segment is rewritten by appending what is still needed of it through ordinary group commits. It is reused only
-//! when all of that is durable and its last reader has finished. In the meantime it is shadowed, and extends the range
+//! Compaction appends a segment's live records to the log through ordinary group commits. The segment is reused only
+//! when all copies are durable and its last reader has finished. In the meantime it is shadowed, and extends the range
 //! of new tombstones ([`super::logs`]).
 
 use std::rc::Rc;
@@ -15,49 +15,52 @@ use super::state::{blob_slot, key_of};
 use super::{Class, open};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    EntryKind, HEADER_BYTES, Kind, PAGE_BYTES, RecordHeader, Salt, SegmentEntry, Tombstone,
+    EntryKind, HEADER_BYTES, PAGE_BYTES, RecordHeader, RecordKind, Salt, SegmentEntry, Tombstone,
     encode_tombstones, record_bytes,
 };
 use crate::io::{self, File};
 use crate::limits::{MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD};
 
-/// A log segment is rewritten when less than this share of it is needed.
-const REWRITE_PERCENT: u64 = 50;
-/// As [`REWRITE_PERCENT`], while space is short.
-const REWRITE_PERCENT_SHORT: u64 = 90;
-/// Free log segments kept while space is short: deletes and rewriting need them.
-const FREE_SEGMENTS_SHORT: usize = 2;
+/// A log segment is compacted when less than this share of it is live.
+const COMPACT_PERCENT: u64 = 50;
+/// Replaces [`COMPACT_PERCENT`] while disk space is low.
+const LOW_SPACE_COMPACT_PERCENT: u64 = 90;
+/// Free log segments kept while disk space is low: deletes and compaction need them.
+const LOW_SPACE_FREE_SEGMENTS: usize = 2;
 
 impl Shared {
-    /// Reclaims what can be reclaimed now, rewriting at most one segment. Returns whether it reclaimed anything.
+    /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
     pub(super) async fn reclaim_once(self: &Rc<Self>) -> Result<bool> {
         let _one = self.reclaiming.acquire(1).await;
-        let short = self.low_on_space();
+        let low_space = self.low_on_space();
         let mut done = self.reuse_dead().await?;
-        let victim =
-            self.state.borrow().logs.victim(if short { REWRITE_PERCENT_SHORT } else { REWRITE_PERCENT });
-        // When space is short, the remaining space belongs to deletes: rewriting may only use room that already exists.
+        let victim = self.state.borrow().logs.victim(if low_space {
+            LOW_SPACE_COMPACT_PERCENT
+        } else {
+            COMPACT_PERCENT
+        });
+        // When space is low, the rest is reserved for deletes: compaction may only use existing segments.
         let fits = |id| {
             let logs = &self.state.borrow().logs;
-            !short || self.pool.has_spare() || logs.needed_bytes(id) <= logs.active_room() / 2
+            !low_space || self.pool.has_spare() || logs.needed_bytes(id) <= logs.active_room() / 2
         };
         if let Some(victim) = victim.filter(|id| fits(*id)) {
             self.compact(victim).await?;
             self.reuse_dead().await?;
             done = true;
         }
-        if short {
+        if low_space {
             crate::reach!("space-reclaimed-while-short");
-            self.shrink_pool(FREE_SEGMENTS_SHORT).await?;
+            self.shrink_pool(LOW_SPACE_FREE_SEGMENTS).await?;
         }
-        done |= self.punch(short).await?;
+        done |= self.punch(low_space).await?;
         if done {
-            self.config.disk.expire_reading();
+            self.config.disk.invalidate_cache();
         }
         if self.pool.is_starved() {
             match self.prepare_ahead().await {
                 Ok(()) => done = true,
-                // Logged when the pool began to starve.
+                // Logged when preparing a segment first failed for lack of space.
                 Err(Error::Full) => {}
                 Err(error) => tracing::warn!(%error, "cannot prepare the next log segment"),
             }
@@ -81,9 +84,9 @@ impl Shared {
         result
     }
 
-    async fn punch(&self, short: bool) -> Result<bool> {
-        let keep = if short { 0 } else { self.config.sizes.kept_free_extent_bytes };
-        let ranges = self.state.borrow_mut().extents.take_for_punching(keep, short);
+    async fn punch(&self, low_space: bool) -> Result<bool> {
+        let keep = if low_space { 0 } else { self.config.sizes.kept_free_extent_bytes };
+        let ranges = self.state.borrow_mut().extents.take_for_punching(keep, low_space);
         let any = !ranges.is_empty();
         for at in ranges {
             // A range that can't be punched is still free.
@@ -98,12 +101,12 @@ impl Shared {
                     tracing::warn!(segment = at.segment, %error, "cannot return free space to the file system");
                 }
             }
-            self.state.borrow_mut().extents.add_hollow(at);
+            self.state.borrow_mut().extents.add_sparse(at);
         }
         Ok(any)
     }
 
-    /// Rewrites a log segment. On failure it stays as it was.
+    /// Compacts a log segment. On failure it stays as it was.
     async fn compact(self: &Rc<Self>, id: u32) -> Result<()> {
         let (stage, generation, length) = {
             let mut state = self.state.borrow_mut();
@@ -126,7 +129,7 @@ impl Shared {
                 self.counters.borrow_mut().compactions += 1;
                 Ok(())
             }
-            // Damage stays where it is, for repair; what could be copied has been copied.
+            // The damaged records stay in place for repair; the intact records have been copied.
             Err(error @ Error::Corrupt(_)) => {
                 tracing::error!(core = self.config.core, segment = id, %error, "cannot compact a log segment");
                 crate::reach!("compaction-found-damage");
@@ -150,13 +153,13 @@ impl Shared {
         let mut outcomes: Vec<Rc<Outcome>> = Vec::new();
         let mut tombstones = Vec::new();
         let mut damaged = None;
-        let mut window = Window { end: length, start: 0, range: ReadRange::default() };
+        let mut window = ReadWindow { end: length, start: 0, range: ReadRange::default() };
         for entry in &loaded.entries {
             if let EntryKind::Tombstone { oldest, newest } = entry.kind {
                 tombstones.push(Tombstone { data_id: entry.data_id, oldest, newest: newest.min(id) });
                 continue;
             }
-            if self.origin(entry, id).is_none() {
+            if self.live_original(entry, id).is_none() {
                 continue;
             }
             match self.copy(&file, &mut window, entry, salt).await {
@@ -164,36 +167,36 @@ impl Shared {
                     outcomes.push(outcome);
                 }
                 Ok(_) => {}
-                Err(error @ Error::Corrupt(what)) => {
+                Err(error @ Error::Corrupt(cause)) => {
                     let data_id = Some(entry.data_id);
-                    self.damage(Damage { segment: id, offset: entry.record, data_id, what });
+                    self.report_damage(Damage { segment: id, offset: entry.record, data_id, cause });
                     damaged = Some(error);
                 }
                 Err(error) => return Err(error),
             }
             io::yield_if_needed().await;
         }
-        for some in tombstones.chunks(MAX_DELETES_PER_RECORD) {
-            outcomes.extend(self.copy_tombstones(id, some).await?);
+        for chunk in tombstones.chunks(MAX_DELETES_PER_RECORD) {
+            outcomes.extend(self.copy_tombstones(id, chunk).await?);
         }
         for outcome in outcomes {
             outcome.get().await?;
         }
         if damaged.is_none() && self.state.borrow().logs.get(id).is_some_and(|segment| segment.live > 0) {
-            // Something that is live in this segment was not found.
-            loaded.bad.into_iter().for_each(|damage| self.damage(damage));
+            // A live record of this segment was not found.
+            loaded.bad.into_iter().for_each(|damage| self.report_damage(damage));
             damaged = Some(Corrupt::Body.into());
         }
         damaged.map_or(Ok(()), Err)
     }
 
-    pub(super) fn damage(&self, damage: Damage) {
+    pub(super) fn report_damage(&self, damage: Damage) {
         self.counters.borrow_mut().damaged += 1;
         self.report.borrow_mut().add(damage);
     }
 
-    /// What a copy of the record would replace; `None` if the record is dead.
-    fn origin(&self, entry: &SegmentEntry, id: u32) -> Option<Moved> {
+    /// Returns the original that a copy of the record would replace; `None` if the record is dead.
+    fn live_original(&self, entry: &SegmentEntry, id: u32) -> Option<Moved> {
         let state = self.state.borrow();
         let key = key_of(entry);
         match entry.kind {
@@ -210,7 +213,7 @@ impl Shared {
     async fn copy(
         &self,
         file: &File,
-        window: &mut Window,
+        window: &mut ReadWindow,
         entry: &SegmentEntry,
         salt: Salt,
     ) -> Result<Option<Rc<Outcome>>> {
@@ -226,8 +229,8 @@ impl Shared {
         }
         let record = NewRecord { kind: header.kind, blob: header.blob, body: &[body] };
         let room = self.permit(&record).await;
-        // The wait may have been long: only what is still live may follow the tombstones written in the meantime.
-        let Some(moved) = self.origin(entry, salt.segment) else {
+        // Check again after the wait: a copy that followed its blob's tombstone would undo the delete.
+        let Some(moved) = self.live_original(entry, salt.segment) else {
             crate::reach!("record-died-before-its-copy");
             return Ok(None);
         };
@@ -254,12 +257,12 @@ impl Shared {
             return Ok(None);
         }
         let body = encode_tombstones(&tombstones);
-        let record = NewRecord { kind: Kind::Delete, blob: Default::default(), body: &[&body] };
+        let record = NewRecord { kind: RecordKind::Delete, blob: Default::default(), body: &[&body] };
         let room = self.permit(&record).await;
         let ticket = self.push(&record, room, |offset, pending| {
             pending.extend(tombstones.iter().map(|tombstone| PendingEntry {
                 moved: Some(Moved::Tombstone),
-                ..PendingEntry::fresh(SegmentEntry::tombstone(*tombstone, offset))
+                ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, offset))
             }));
         })?;
         Ok(Some(ticket.outcome))
@@ -267,15 +270,15 @@ impl Shared {
 }
 
 /// Reads a file from front to back in large pieces.
-struct Window {
+struct ReadWindow {
     end: u64,
     start: u64,
     range: ReadRange,
 }
 
-impl Window {
-    /// What lies on a page that the disk can't read is damaged. The other records are still copied, and other segments
-    /// are still rewritten.
+impl ReadWindow {
+    /// Reads a record. An unreadable page damages only the records on it: the other records are still copied, and other
+    /// segments are still compacted.
     async fn read(&mut self, file: &File, offset: u64, length: usize) -> Result<&[u8]> {
         let end = offset + length as u64;
         if offset < self.start || end > self.start + self.range.bytes.len() as u64 {

@@ -1,15 +1,16 @@
-//! Which ranges of the extent segments are taken, free or abandoned. Pure bookkeeping. All ranges are 4096-aligned.
+//! The space allocator for extent segments: tracks which ranges are reserved, published or free. No I/O. All ranges are
+//! 4096-aligned.
 //!
-//! There are two kinds of free ranges. *Backed* ranges have space on disk, so that a write into them can't run out of
-//! it. *Hollow* ranges may have none (they were punched out, or it is unknown since a restart) and get their space
-//! before use. Reservations take the first backed range that fits, so that data gathers at the front.
+//! There are two kinds of free ranges. *Backed* ranges have disk blocks allocated, so a write into them can't run out
+//! of space. *Sparse* ranges may be holes (they were punched out, or their state is unknown since a restart) and are
+//! allocated before use. Reservations use first fit among the backed ranges, so that data gathers at the front.
 
 use std::collections::BTreeMap;
 
 use super::index::Key;
 use crate::io::align_up;
 
-/// Space reserved for one extent. Its owner frees it again unless it is published.
+/// Space reserved for one extent. Its holder must either publish or release it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reservation {
     /// Extent segment.
@@ -18,12 +19,12 @@ pub struct Reservation {
     pub offset: u64,
     /// Bytes that may be written, a multiple of 4096.
     pub length: u64,
-    /// Tells it from other reservations of the same space. 0 for a range that no writer has.
+    /// Distinguishes successive reservations of the same range. 0 for a range that no writer holds.
     number: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum RangeState {
     /// Given to a writer, by the reservation with this number.
     Reserved(u64),
     /// The publish record is queued. Even if that fails, the record may be on disk: the space stays taken until the
@@ -38,9 +39,9 @@ enum Use {
 }
 
 #[derive(Debug)]
-struct Taken {
+struct TakenRange {
     length: u64,
-    used_by: Use,
+    state: RangeState,
     pins: u32,
 }
 
@@ -53,7 +54,7 @@ impl Ranges {
             return;
         }
         if let Some((&before, &len)) = self.0.range(..offset).next_back() {
-            assert!(before + len <= offset, "free ranges do not overlap");
+            assert!(before + len <= offset, "free ranges must not overlap");
             if before + len == offset {
                 self.0.remove(&before);
                 (offset, length) = (before, length + len);
@@ -82,7 +83,7 @@ impl Ranges {
 #[derive(Debug, Default)]
 struct Segment {
     /// Length of the file.
-    grown: u64,
+    file_bytes: u64,
     /// The file is missing: nothing is reserved in it.
     missing: bool,
     /// A data sync of the file failed: nothing more is reserved or published in it until the next start.
@@ -90,10 +91,10 @@ struct Segment {
     /// Recovery may not know all extents in it: nothing is reserved in it or punched out of it.
     withheld: bool,
     backed: Ranges,
-    hollow: Ranges,
-    /// Whether hollow ranges are known to be punched out.
+    sparse: Ranges,
+    /// Whether sparse ranges are known to be punched out.
     trimmed: bool,
-    taken: BTreeMap<u64, Taken>,
+    taken: BTreeMap<u64, TakenRange>,
 }
 
 impl Segment {
@@ -110,11 +111,11 @@ pub(super) struct Extents {
 }
 
 impl Extents {
-    /// Registers a segment whose file is `grown` bytes long. What is not taken becomes free in
+    /// Registers a segment whose file is `file_bytes` long. Unclaimed ranges become free in
     /// [`Extents::finish_recovery`] or, for a new segment, in [`Extents::grow`].
-    pub(super) fn add_segment(&mut self, id: u32, grown: u64, missing: bool) {
-        let old = self.segments.insert(id, Segment { grown, missing, ..Segment::default() });
-        assert!(old.is_none(), "extent segment {id} is added only once");
+    pub(super) fn add_segment(&mut self, id: u32, file_bytes: u64, missing: bool) {
+        let old = self.segments.insert(id, Segment { file_bytes, missing, ..Segment::default() });
+        assert!(old.is_none(), "extent segment {id} was added twice");
     }
 
     /// The highest segment id, including missing segments; 0 if there are none.
@@ -132,19 +133,19 @@ impl Extents {
         let mut usable = self.segments.iter_mut().filter(|(_, segment)| segment.is_usable());
         let (segment, offset) = usable.find_map(|(id, segment)| Some((*id, segment.backed.take(length)?)))?;
         self.reserved += 1;
-        self.take(segment, offset, length, Use::Reserved(self.reserved));
+        self.take(segment, offset, length, RangeState::Reserved(self.reserved));
         Some(Reservation { segment, offset, length, number: self.reserved })
     }
 
-    /// Takes a hollow range of `least` to `most` bytes out of the books, so that it can get space on disk.
-    /// [`Extents::add_backed`] or [`Extents::add_hollow`] returns it.
-    pub(super) fn take_hollow(&mut self, least: u64, most: u64) -> Option<Reservation> {
+    /// Removes a sparse range of `least` to `most` bytes from the free list, so that the caller can allocate it on
+    /// disk. The caller hands it back with [`Extents::add_backed`] or [`Extents::add_sparse`].
+    pub(super) fn take_sparse(&mut self, least: u64, most: u64) -> Option<Reservation> {
         let mut usable = self.segments.iter_mut().filter(|(_, segment)| segment.is_usable());
         usable.find_map(|(id, segment)| {
-            let (&offset, &found) = segment.hollow.0.iter().find(|(_, length)| **length >= least)?;
+            let (&offset, &found) = segment.sparse.0.iter().find(|(_, length)| **length >= least)?;
             let length = found.min(most);
-            segment.hollow.0.remove(&offset);
-            segment.hollow.add(offset + length, found - length);
+            segment.sparse.0.remove(&offset);
+            segment.sparse.add(offset + length, found - length);
             Some(Reservation { segment: *id, offset, length, number: 0 })
         })
     }
@@ -157,35 +158,35 @@ impl Extents {
     }
 
     /// Adds a free range that may have no space on disk.
-    pub(super) fn add_hollow(&mut self, at: Reservation) {
+    pub(super) fn add_sparse(&mut self, at: Reservation) {
         if let Some(segment) = self.segments.get_mut(&at.segment) {
-            segment.hollow.add(at.offset, at.length);
+            segment.sparse.add(at.offset, at.length);
         }
     }
 
-    fn take(&mut self, segment: u32, offset: u64, length: u64, used_by: Use) {
+    fn take(&mut self, segment: u32, offset: u64, length: u64, state: RangeState) {
         if let Some(segment) = self.segments.get_mut(&segment) {
-            let old = segment.taken.insert(offset, Taken { length, used_by, pins: 0 });
-            assert!(old.is_none(), "a range is taken only once");
+            let old = segment.taken.insert(offset, TakenRange { length, state, pins: 0 });
+            assert!(old.is_none(), "the range is already taken");
         }
     }
 
-    /// A segment that can grow by `step`, if any, and its length.
+    /// Returns the id and length of a segment that can grow by `step`, if any.
     pub(super) fn growable(&self, step: u64, limit: u64) -> Option<(u32, u64)> {
-        let fits = |segment: &Segment| segment.is_usable() && segment.grown + step <= limit;
-        self.segments.iter().find(|(_, segment)| fits(segment)).map(|(id, segment)| (*id, segment.grown))
+        let fits = |segment: &Segment| segment.is_usable() && segment.file_bytes + step <= limit;
+        self.segments.iter().find(|(_, segment)| fits(segment)).map(|(id, segment)| (*id, segment.file_bytes))
     }
 
     /// Notes that a segment's file became longer. The added range is backed.
     pub(super) fn grow(&mut self, id: u32, new_length: u64) {
         if let Some(segment) = self.segments.get_mut(&id) {
-            segment.backed.add(segment.grown, new_length - segment.grown);
-            segment.grown = new_length;
+            segment.backed.add(segment.file_bytes, new_length - segment.file_bytes);
+            segment.file_bytes = new_length;
         }
     }
 
-    /// Releases a writer's reservation. The space of one that was published may have another writer by now, and is left
-    /// alone.
+    /// Releases a writer's reservation. A reservation that was published is ignored: its range may belong to another
+    /// writer by now.
     pub(super) fn release(&mut self, at: Reservation) -> bool {
         let held = self.is_reserved(at);
         if held && let Some(segment) = self.segments.get_mut(&at.segment) {
@@ -194,7 +195,7 @@ impl Extents {
         held
     }
 
-    /// Frees a range whatever it holds.
+    /// Frees a range regardless of its state.
     #[cfg(test)]
     pub(super) fn forget(&mut self, at: Reservation) {
         self.segments.get_mut(&at.segment).into_iter().for_each(|segment| free(segment, at.offset));
@@ -203,11 +204,11 @@ impl Extents {
     /// Whether a writer holds this reservation.
     pub(super) fn is_reserved(&self, at: Reservation) -> bool {
         let taken = self.segments.get(&at.segment).and_then(|segment| segment.taken.get(&at.offset));
-        taken.is_some_and(|taken| taken.used_by == Use::Reserved(at.number))
+        taken.is_some_and(|taken| taken.state == RangeState::Reserved(at.number))
     }
 
-    /// Seals a segment after a failed sync: what was written since the last good sync is unknown. Published extents
-    /// stay.
+    /// Seals a segment after a failed sync, which may have lost any write since the last successful sync. Published
+    /// extents stay.
     pub(super) fn seal(&mut self, id: u32) {
         crate::reach!("extent-segment-sealed");
         if let Some(segment) = self.segments.get_mut(&id) {
@@ -223,22 +224,22 @@ impl Extents {
     pub(super) fn publishing(&mut self, at: Reservation) {
         let segment = self.segments.get_mut(&at.segment);
         if let Some(taken) = segment.and_then(|segment| segment.taken.get_mut(&at.offset)) {
-            taken.used_by = Use::Publishing;
+            taken.state = RangeState::Publishing;
         }
     }
 
-    /// Notes that a publish record became durable in log segment `log`. What the extent does not need is free again.
+    /// Notes that a publish record became durable in log segment `log`. Frees the reservation's unused tail.
     pub(super) fn published(&mut self, segment: u32, offset: u64, length: u64, key: Key, log: u32) {
         let Some(segment) = self.segments.get_mut(&segment) else { return };
         let Some(taken) = segment.taken.get_mut(&offset) else { return };
         let wanted = align_up(length);
-        assert!(wanted <= taken.length, "an extent fits its reservation");
+        assert!(wanted <= taken.length, "an extent must fit its reservation");
         let rest = taken.length - wanted;
-        *taken = Taken { length: wanted, used_by: Use::Published { key, log }, pins: taken.pins };
+        *taken = TakenRange { length: wanted, state: RangeState::Published { key, log }, pins: taken.pins };
         segment.backed.add(offset + wanted, rest);
     }
 
-    /// Replays a publish record. Returns the older extents that it shows to be gone.
+    /// Replays a publish record. Returns the older extents that it overlaps and so supersedes.
     pub(super) fn replay(
         &mut self,
         segment: u32,
@@ -252,7 +253,7 @@ impl Extents {
             self.add_segment(segment, 0, true);
         }
         let end = offset + align_up(length);
-        let mut gone = Vec::new();
+        let mut superseded = Vec::new();
         if let Some(known) = self.segments.get_mut(&segment) {
             let overlapping: Vec<u64> = known
                 .taken
@@ -262,24 +263,26 @@ impl Extents {
                 .map(|(start, _)| *start)
                 .collect();
             for start in overlapping {
-                if let Some(Taken { used_by: Use::Published { key, log }, .. }) = known.taken.remove(&start) {
-                    gone.push((key, log));
+                if let Some(TakenRange { state: RangeState::Published { key, log }, .. }) =
+                    known.taken.remove(&start)
+                {
+                    superseded.push((key, log));
                 }
             }
         }
-        self.take(segment, offset, end - offset, Use::Published { key, log });
-        gone
+        self.take(segment, offset, end - offset, RangeState::Published { key, log });
+        superseded
     }
 
     /// Whether a range that ends at `end` lies within its file.
     pub(super) fn in_file(&self, segment: u32, end: u64) -> bool {
-        self.segments.get(&segment).is_some_and(|segment| !segment.missing && end <= segment.grown)
+        self.segments.get(&segment).is_some_and(|segment| !segment.missing && end <= segment.file_bytes)
     }
 
-    /// The key of an extent and the log segment of its publish record.
+    /// Returns the key of an extent and the log segment of its publish record.
     pub(super) fn publisher(&self, segment: u32, offset: u64) -> Option<(Key, u32)> {
-        match self.segments.get(&segment)?.taken.get(&offset)?.used_by {
-            Use::Published { key, log } => Some((key, log)),
+        match self.segments.get(&segment)?.taken.get(&offset)?.state {
+            RangeState::Published { key, log } => Some((key, log)),
             _ => None,
         }
     }
@@ -287,17 +290,17 @@ impl Extents {
     /// Notes that the publish record was copied to another log segment.
     pub(super) fn republished(&mut self, segment: u32, offset: u64, to: u32) {
         let taken = self.segments.get_mut(&segment).and_then(|segment| segment.taken.get_mut(&offset));
-        if let Some(Taken { used_by: Use::Published { log, .. }, .. }) = taken {
+        if let Some(TakenRange { state: RangeState::Published { log, .. }, .. }) = taken {
             *log = to;
         }
     }
 
-    /// Begins a delete: the extent is gone, but its space is not yet free. Returns its publish record's segment.
+    /// Begins a delete: the extent is dead, but its space is not yet free. Returns its publish record's segment.
     pub(super) fn begin_delete(&mut self, segment: u32, offset: u64) -> Option<u32> {
         let taken = self.segments.get_mut(&segment)?.taken.get_mut(&offset)?;
-        match taken.used_by {
-            Use::Published { log, .. } => {
-                taken.used_by = Use::Deleting;
+        match taken.state {
+            RangeState::Published { log, .. } => {
+                taken.state = RangeState::Deleting;
                 Some(log)
             }
             _ => None,
@@ -308,8 +311,8 @@ impl Extents {
     pub(super) fn end_delete(&mut self, id: u32, offset: u64) {
         let Some(segment) = self.segments.get_mut(&id) else { return };
         let Some(taken) = segment.taken.get_mut(&offset) else { return };
-        if taken.used_by == Use::Deleting {
-            taken.used_by = Use::Deleted;
+        if taken.state == RangeState::Deleting {
+            taken.state = RangeState::Deleted;
             crate::reach!("extent-deleted-while-read", taken.pins > 0);
             if taken.pins == 0 {
                 free(segment, offset);
@@ -319,25 +322,25 @@ impl Extents {
 
     /// Replays a delete. Returns the publish record's segment.
     pub(super) fn replay_delete(&mut self, segment: u32, offset: u64) -> Option<u32> {
-        match self.segments.get_mut(&segment)?.taken.remove(&offset)?.used_by {
-            Use::Published { log, .. } => Some(log),
+        match self.segments.get_mut(&segment)?.taken.remove(&offset)?.state {
+            RangeState::Published { log, .. } => Some(log),
             _ => None,
         }
     }
 
-    /// Ends recovery: what no extent holds is free and counts as hollow, because it is not known whether it is backed.
-    /// `damaged`: some publish records may not have been found, so all of it is withheld for now.
+    /// Ends recovery. Unclaimed ranges become free and count as sparse, because it is unknown whether they are backed.
+    /// If `damaged`, publish records may have been missed, so all free space is withheld.
     pub(super) fn finish_recovery(&mut self, damaged: bool) {
         for segment in self.segments.values_mut() {
             segment.withheld = damaged;
             let mut at = 0;
             for (offset, taken) in &segment.taken {
                 if *offset > at {
-                    segment.hollow.add(at, (*offset).min(segment.grown).saturating_sub(at));
+                    segment.sparse.add(at, (*offset).min(segment.file_bytes).saturating_sub(at));
                 }
                 at = at.max(offset + taken.length);
             }
-            segment.hollow.add(at, segment.grown.saturating_sub(at));
+            segment.sparse.add(at, segment.file_bytes.saturating_sub(at));
         }
     }
 
@@ -345,7 +348,7 @@ impl Extents {
         self.segments.values().any(|segment| segment.withheld)
     }
 
-    /// Allows the use of what was withheld: all extents are known.
+    /// Releases the withheld space: all extents are known.
     pub(super) fn end_withholding(&mut self) {
         self.segments.values_mut().for_each(|segment| segment.withheld = false);
     }
@@ -364,9 +367,9 @@ impl Extents {
         if crate::canary!("extent-freed-while-read") {
             return;
         }
-        assert!(taken.pins > 0, "an extent has a pin for each unpin");
+        assert!(taken.pins > 0, "unpinned an extent that is not pinned");
         taken.pins -= 1;
-        if taken.pins == 0 && taken.used_by == Use::Deleted {
+        if taken.pins == 0 && taken.state == RangeState::Deleted {
             crate::reach!("extent-freed-by-its-last-reader");
             free(segment, offset);
         }
@@ -378,9 +381,9 @@ impl Extents {
         usable.map(|segment| segment.backed.bytes()).sum()
     }
 
-    /// Takes free ranges out of the books to be punched: backed ranges beyond `keep` bytes in total, every range of a
-    /// sealed segment and, with `untrimmed`, hollow ranges that may still have space. [`Extents::add_hollow`] returns
-    /// them.
+    /// Removes ranges from the free lists for hole punching: backed ranges beyond `keep` bytes in total, every backed
+    /// range of a sealed segment and, with `untrimmed`, sparse ranges that may still be allocated. The caller hands
+    /// them back with [`Extents::add_sparse`].
     pub(super) fn take_for_punching(&mut self, keep: u64, untrimmed: bool) -> Vec<Reservation> {
         let mut excess = self.backed_bytes().saturating_sub(keep);
         let mut out = Vec::new();
@@ -399,8 +402,8 @@ impl Extents {
             }
             if untrimmed && !segment.trimmed {
                 segment.trimmed = true;
-                let hollow = std::mem::take(&mut segment.hollow.0);
-                out.extend(hollow.into_iter().map(|(offset, length)| Reservation {
+                let sparse = std::mem::take(&mut segment.sparse.0);
+                out.extend(sparse.into_iter().map(|(offset, length)| Reservation {
                     segment: id,
                     offset,
                     length,
@@ -411,11 +414,11 @@ impl Extents {
         out
     }
 
-    /// Number of segments, bytes taken, and bytes free for new extents in the files.
+    /// Returns the number of segments, bytes taken, and bytes free for new extents in the files.
     pub(super) fn totals(&self) -> (usize, u64, u64) {
         let taken = self.segments.values().flat_map(|segment| segment.taken.values()).map(|t| t.length).sum();
         let usable = self.segments.values().filter(|segment| segment.is_usable());
-        let free = usable.map(|segment| segment.backed.bytes() + segment.hollow.bytes()).sum();
+        let free = usable.map(|segment| segment.backed.bytes() + segment.sparse.bytes()).sum();
         (self.segments.len(), taken, free)
     }
 }

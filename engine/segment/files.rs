@@ -1,7 +1,7 @@
-//! One core's open handles on the node's segments, its own and those of other cores: a bounded cache.
+//! A bounded per-core cache of open segment files, including those of other cores.
 //!
-//! A handle on another core's segment may outlive the segment, since nobody reports when that core reuses or removes
-//! the file. So handles are closed after a time without use.
+//! A handle on another core's segment may outlive the segment, because the owner does not announce when it reuses or
+//! removes the file. So idle handles are closed periodically.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,19 +21,19 @@ type FileKey = (usize, Class, u32);
 /// that holds a pin.
 pub struct Files {
     data_dir: PathBuf,
-    /// The files, each with the number of checks before its last use.
+    /// The files, each with the value of `checks` at its last use.
     open: RefCell<BTreeMap<FileKey, (Rc<File>, u64)>>,
-    /// How often idle files were looked for.
+    /// Number of idle checks so far.
     checks: Cell<u64>,
 }
 
 impl Files {
-    /// An empty cache over a node's `data` folder.
+    /// Creates an empty cache for a node's `data` directory.
     pub fn new(data_dir: impl Into<PathBuf>) -> Files {
         Files { data_dir: data_dir.into(), open: RefCell::default(), checks: Cell::new(0) }
     }
 
-    /// The handle of a segment of `core`, opened if necessary.
+    /// Returns the handle of a segment of `core`, opening it if necessary.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -122,14 +122,14 @@ mod tests {
     use super::*;
     use crate::segment::core_dir;
 
-    /// Handles used to stay open on files that another core had long since reused or removed, up to 256 of them, and
-    /// for as long the space of removed files was not freed.
+    /// Regression: up to 256 handles stayed open on files that another core had reused or removed, so the space of
+    /// removed files was not freed.
     #[test]
     fn a_file_that_was_not_used_for_a_while_is_closed() {
         let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
         io::block_on(async {
             let data = directory.path();
-            io::create_dir_all(&core_dir(data, 1)).expect("folder");
+            io::create_dir_all(&core_dir(data, 1)).expect("directory");
             File::create(&segment_path(data, 1, Class::Log, 7)).await.expect("creates");
             let files = Rc::new(Files::new(data));
             files.get(1, Class::Log, 7).await.expect("opens");

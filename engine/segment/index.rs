@@ -1,8 +1,8 @@
-//! The in-memory index: it maps (data id, shard, extent) to a place on disk.
+//! The in-memory index: it maps (data id, shard, extent) to a location in a segment file.
 //!
-//! Promises: an entry takes 32 bytes. There are 64 tables, each with a load between 0.67 and 0.9 once it is past its
-//! smallest size, so that an entry costs less than 48 bytes in total, even while tables grow (one at a time, by a
-//! quarter). Probing is linear. Deletion shifts entries back, so there are no tombstones and look-ups stay short.
+//! It consists of 64 hash tables with linear probing. An entry takes 32 bytes. Above its minimum size, a table has a
+//! load factor between 0.67 and 0.9, so an entry costs less than 48 bytes in total, even while tables grow (one at a
+//! time, by a quarter). Deletion shifts entries back, so there are no tombstones and look-ups stay short.
 //!
 //! All entries of a blob share one hash and lie in one probe run, so a single look-up by blob finds all its extents.
 
@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use crate::ids::{DataId, mix64};
 
 const TABLES: usize = if cfg!(sim) { 1 } else { 64 };
-const SMALLEST: usize = 16;
+const MIN_SLOTS: usize = 16;
 
 const USED: u8 = 1 << 0;
 const LAST: u8 = 1 << 1;
@@ -29,7 +29,7 @@ pub struct Key {
     pub extent: u16,
 }
 
-/// The place of an extent or small blob.
+/// The on-disk location of an extent or small blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slot {
     /// Segment id.
@@ -111,7 +111,7 @@ fn hash(id: &[u8; 16]) -> u64 {
     mix64(value as u64 ^ mix64((value >> 64) as u64))
 }
 
-/// The table of a hash: its top six bits. The slot in the table comes from the low 32.
+/// Selects the table by the top six bits of a hash. The slot in the table comes from the low 32.
 fn table_of(hash: u64) -> usize {
     (hash >> 58) as usize & (TABLES - 1)
 }
@@ -125,8 +125,8 @@ impl Table {
         if at + 1 == self.slots.len() { 0 } else { at + 1 }
     }
 
-    /// The slots in the probe run of `hash`, up to the first empty one.
-    fn run(&self, hash: u64) -> impl Iterator<Item = usize> {
+    /// Returns the slots in the probe run of `hash`, up to the first empty one.
+    fn probe_run(&self, hash: u64) -> impl Iterator<Item = usize> {
         let mut at = if self.slots.is_empty() { 0 } else { self.home(hash) };
         std::iter::from_fn(move || {
             let here = at;
@@ -139,13 +139,13 @@ impl Table {
     }
 
     fn find(&self, hash: u64, key: &Key) -> Option<usize> {
-        self.run(hash).find(|&at| {
+        self.probe_run(hash).find(|&at| {
             let entry = &self.slots[at];
             entry.id == key.data_id.0 && entry.shard == key.shard && entry.extent == key.extent
         })
     }
 
-    fn place(&mut self, hash: u64, entry: IndexEntry) {
+    fn insert_new(&mut self, hash: u64, entry: IndexEntry) {
         let mut at = self.home(hash);
         while self.slots[at].used() {
             at = self.next(at);
@@ -155,18 +155,18 @@ impl Table {
     }
 
     fn resize(&mut self, capacity: usize) {
-        assert!(capacity > self.used, "a table keeps an empty slot");
+        assert!(capacity > self.used, "a table must keep an empty slot");
         let old = std::mem::replace(&mut self.slots, vec![EMPTY; capacity]);
         self.used = 0;
         for entry in old.into_iter().filter(IndexEntry::used) {
-            self.place(hash(&entry.id), entry);
+            self.insert_new(hash(&entry.id), entry);
         }
     }
 
     /// Makes room for one more entry: a table that is 0.9 full grows by a quarter.
     fn grow(&mut self) {
-        if self.slots.len() < SMALLEST {
-            self.resize(SMALLEST);
+        if self.slots.len() < MIN_SLOTS {
+            self.resize(MIN_SLOTS);
         } else if (self.used + 1) * 10 > self.slots.len() * 9 {
             crate::reach!("index-table-grown");
             self.resize(self.slots.len() + self.slots.len() / 4);
@@ -175,9 +175,9 @@ impl Table {
 
     /// Shrinks a table that is less than 0.67 full, so that it is 0.8 full afterwards.
     fn shrink(&mut self) {
-        if self.slots.len() > SMALLEST && self.used * 100 < self.slots.len() * 67 {
+        if self.slots.len() > MIN_SLOTS && self.used * 100 < self.slots.len() * 67 {
             crate::reach!("index-table-shrunk");
-            self.resize((self.used * 5 / 4 + 1).max(SMALLEST));
+            self.resize((self.used * 5 / 4 + 1).max(MIN_SLOTS));
         }
     }
 
@@ -202,7 +202,7 @@ impl Table {
 }
 
 impl Index {
-    /// An empty index.
+    /// Creates an empty index.
     pub fn new() -> Index {
         Index { tables: (0..TABLES).map(|_| Table::default()).collect(), recovered: false }
     }
@@ -211,7 +211,7 @@ impl Index {
         &self.tables[table_of(hash)]
     }
 
-    /// Stores the place of `key` and returns the previous one.
+    /// Stores the location of `key` and returns the previous one.
     pub fn insert(&mut self, key: Key, slot: Slot) -> Option<Slot> {
         let mut entry = IndexEntry::new(key, slot);
         entry.flags |= if self.recovered { MARKED } else { 0 };
@@ -221,11 +221,11 @@ impl Index {
             return Some(std::mem::replace(&mut table.slots[at], entry).slot());
         }
         table.grow();
-        table.place(hash, entry);
+        table.insert_new(hash, entry);
         None
     }
 
-    /// Notes that the bytes of `key` have moved. Whether its blob is marked stays as it is.
+    /// Updates the location of `key` after a move, and keeps its mark as it is.
     pub fn relocate(&mut self, key: &Key, slot: Slot) {
         let hash = hash(&key.data_id.0);
         let table = &mut self.tables[table_of(hash)];
@@ -236,19 +236,19 @@ impl Index {
         }
     }
 
-    /// The place of `key`.
+    /// Returns the location of `key`.
     pub fn get(&self, key: &Key) -> Option<Slot> {
         let hash = hash(&key.data_id.0);
         let table = self.table(hash);
         table.find(hash, key).map(|at| table.slots[at].slot())
     }
 
-    /// All extents of one shard of a blob, in order.
+    /// Returns all extents of one shard of a blob, in order.
     pub fn shard(&self, data_id: DataId, shard: u8) -> SmallVec<[(u16, Slot); 1]> {
         let hash = hash(&data_id.0);
         let table = self.table(hash);
         let mut found: SmallVec<[(u16, Slot); 1]> = table
-            .run(hash)
+            .probe_run(hash)
             .map(|at| &table.slots[at])
             .filter(|entry| entry.id == data_id.0 && entry.shard == shard)
             .map(|entry| (entry.extent, entry.slot()))
@@ -261,7 +261,7 @@ impl Index {
     pub fn contains(&self, data_id: DataId) -> bool {
         let hash = hash(&data_id.0);
         let table = self.table(hash);
-        table.run(hash).any(|at| table.slots[at].id == data_id.0)
+        table.probe_run(hash).any(|at| table.slots[at].id == data_id.0)
     }
 
     /// Removes one entry.
@@ -275,13 +275,13 @@ impl Index {
         removed
     }
 
-    /// Removes all shards and extents of a blob and returns their places.
+    /// Removes all shards and extents of a blob and returns their locations.
     pub fn remove_blob(&mut self, data_id: DataId) -> SmallVec<[(Key, Slot); 1]> {
         let hash = hash(&data_id.0);
         let table = &mut self.tables[table_of(hash)];
         let mut removed = SmallVec::new();
         loop {
-            let Some(at) = table.run(hash).find(|&at| table.slots[at].id == data_id.0) else { break };
+            let Some(at) = table.probe_run(hash).find(|&at| table.slots[at].id == data_id.0) else { break };
             let entry = table.remove_at(at);
             removed.push((entry.key(), entry.slot()));
         }
@@ -291,17 +291,17 @@ impl Index {
         removed
     }
 
-    /// Ends recovery. Entries added from now on are marked, because somebody evidently wants them.
+    /// Ends recovery. Entries added from now on are marked, so that they are not taken for orphans.
     pub fn end_recovery(&mut self) {
         self.recovered = true;
     }
 
-    /// Marks all entries of a blob as wanted. Returns whether there are any, and for each extent.
+    /// Marks all entries of a blob as referenced. Returns whether the blob is here with all its extents.
     pub fn mark(&mut self, data_id: DataId) -> bool {
         let hash = hash(&data_id.0);
         let table = &mut self.tables[table_of(hash)];
         let places: SmallVec<[usize; 8]> =
-            table.run(hash).filter(|&at| table.slots[at].id == data_id.0).collect();
+            table.probe_run(hash).filter(|&at| table.slots[at].id == data_id.0).collect();
         let mut expected = 0;
         for &at in &places {
             let entry = &mut table.slots[at];
@@ -316,11 +316,12 @@ impl Index {
         self.tables[table].slots.iter_mut().for_each(|entry| entry.flags &= !MARKED);
     }
 
-    /// Blobs without a marked entry in table number `table` (of [`Index::tables`]).
+    /// Returns the blobs without a marked entry in table number `table` (of [`Index::tables`]).
     pub fn unmarked(&self, table: usize) -> Vec<DataId> {
         let table = &self.tables[table];
         let is_marked = |id: &[u8; 16]| {
-            let mut entries = table.run(hash(id)).map(|at| &table.slots[at]).filter(|entry| entry.id == *id);
+            let mut entries =
+                table.probe_run(hash(id)).map(|at| &table.slots[at]).filter(|entry| entry.id == *id);
             entries.any(|entry| entry.flags & MARKED != 0)
         };
         let mut ids: Vec<DataId> = table
@@ -334,12 +335,12 @@ impl Index {
         ids
     }
 
-    /// Number of tables, so that long walks can pause between them.
+    /// Number of tables, so that long scans can yield between them.
     pub fn tables(&self) -> usize {
         self.tables.len()
     }
 
-    /// All entries, in no meaningful order.
+    /// Returns all entries, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (Key, Slot)> + '_ {
         self.tables
             .iter()

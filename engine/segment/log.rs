@@ -1,4 +1,5 @@
-//! The writer of one core's log. It takes batches from the queue, writes and syncs each, and reports the outcome.
+//! The log writer task of one core, and the state that it shares with the rest of the store. It takes batches from the
+//! group commit queue, writes and syncs each, and reports the outcome.
 //!
 //! One batch is in flight at a time, and the next forms meanwhile. A page that was synced is never written again. A
 //! failed write or sync poisons the segment: the batch fails, nothing more is written to that segment (recovery scans
@@ -8,10 +9,10 @@ use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use super::batch::{Batch, BatchPlace, NewRecord, Outcome, Queue, Ticket};
+use super::batch::{Batch, BatchLocation, NewRecord, Outcome, Queue, Ticket};
 use super::files::Files;
 use super::logs::Stage;
-use super::prepare::{Fresh, Pool};
+use super::prepare::{Pool, PreparedSegment};
 use super::recovery::Report;
 use super::state::State;
 use super::stats::Counters;
@@ -40,13 +41,13 @@ pub(super) struct Shared {
     pacer: io::Pacer,
     /// A batch is waiting, or the queue was closed.
     pub(super) work: Event,
-    /// There may be something to reclaim, or the queue was closed.
+    /// There may be space to reclaim, or the queue was closed.
     pub(super) reclaim: Event,
     pub(super) files: Files,
     pub(super) pool: Pool,
     pub(super) next_id: Cell<u32>,
     pub(super) counters: RefCell<Counters>,
-    /// Each background task that touches files holds a unit; shutdown waits for all of them.
+    /// Each background task that touches files holds a permit; shutdown waits for all of them.
     tasks: Semaphore,
     /// Held while an extent segment grows.
     pub(super) growing: Semaphore,
@@ -55,8 +56,8 @@ pub(super) struct Shared {
     /// Data syncs of extent segments.
     pub(super) syncs: Syncs,
     pub(super) report: RefCell<Report>,
-    /// There may be blobs, or extents of them, that nothing refers to.
-    pub(super) leftovers: Cell<bool>,
+    /// The store may hold orphans: blobs or extents that no metadata references.
+    pub(super) may_hold_orphans: Cell<bool>,
     /// Set when the writer has ended.
     pub(super) ended: Outcome,
     #[cfg(test)]
@@ -64,7 +65,7 @@ pub(super) struct Shared {
     /// The next sync of an extent segment fails.
     #[cfg(test)]
     pub(super) fail_extent_sync: Cell<bool>,
-    /// The next sync of the folder after a segment was retired fails.
+    /// The next sync of the directory after a segment was retired fails.
     #[cfg(test)]
     pub(super) fail_dir_sync: Cell<bool>,
 }
@@ -80,12 +81,12 @@ pub(super) enum Fail {
 }
 
 /// The segment that batches are appended to.
-pub(super) struct Active {
+pub(super) struct ActiveSegment {
     pub(super) id: u32,
     pub(super) generation: u32,
     pub(super) length: u64,
     pub(super) file: Rc<File>,
-    /// Where the next batch goes.
+    /// Offset of the next batch.
     pub(super) tail: u64,
     /// Number of the last batch.
     pub(super) batch: u32,
@@ -93,10 +94,10 @@ pub(super) struct Active {
     pub(super) entries: Vec<SegmentEntry>,
 }
 
-impl Active {
-    pub(super) fn new(fresh: Fresh) -> Active {
-        let Fresh { id, generation, length, file } = fresh;
-        Active { id, generation, length, file, tail: PAGE_BYTES as u64, batch: 0, entries: Vec::new() }
+impl ActiveSegment {
+    pub(super) fn new(prepared: PreparedSegment) -> ActiveSegment {
+        let PreparedSegment { id, generation, length, file } = prepared;
+        ActiveSegment { id, generation, length, file, tail: PAGE_BYTES as u64, batch: 0, entries: Vec::new() }
     }
 
     pub(super) fn salt(&self) -> Salt {
@@ -109,7 +110,7 @@ impl Active {
         self.tail + batch.bytes() + io::align_up(footer) + PAGE_BYTES as u64 <= self.length
     }
 
-    /// Bytes between the last batch and the footer that they have room for.
+    /// Unused bytes between the last batch and the space that the footer needs.
     #[cfg(sim)]
     fn room(&self) -> u64 {
         let footer = io::align_up(encoded_bytes(self.entries.len())) + PAGE_BYTES as u64;
@@ -143,7 +144,7 @@ impl Shared {
             reclaiming: Semaphore::new(1),
             syncs: Syncs::default(),
             report: RefCell::default(),
-            leftovers: Cell::new(false),
+            may_hold_orphans: Cell::new(false),
             ended: Outcome::default(),
             #[cfg(test)]
             fail: Cell::new(None),
@@ -161,9 +162,9 @@ impl Shared {
         id
     }
 
-    /// Starts a background task. Shutdown waits for it; the caller does not, since it may run for as long as others
-    /// ask for more syncs.
-    pub(super) async fn background(&self, task: impl Future<Output = ()> + 'static) {
+    /// Spawns a background task. Shutdown waits for it; the caller does not, because a sync task runs for as long as
+    /// other writers request more syncs.
+    pub(super) async fn spawn_task(&self, task: impl Future<Output = ()> + 'static) {
         let permit = self.tasks.acquire(1).await;
         drop(io::spawn(async move {
             task.await;
@@ -215,7 +216,7 @@ impl Shared {
 }
 
 /// Runs until the queue is closed and empty.
-pub(super) async fn run(shared: Rc<Shared>, mut active: Option<Active>) {
+pub(super) async fn run(shared: Rc<Shared>, mut active: Option<ActiveSegment>) {
     loop {
         if let queued @ 1.. = shared.queue.records() {
             shared.pacer.wait(queued).await;
@@ -229,10 +230,10 @@ pub(super) async fn run(shared: Rc<Shared>, mut active: Option<Active>) {
             None => shared.work.wait().await,
         }
     }
-    shared.ended.set(Ok(BatchPlace { segment: 0, offset: 0 }));
+    shared.ended.set(Ok(BatchLocation { segment: 0, offset: 0 }));
 }
 
-async fn flush(shared: &Rc<Shared>, active: &mut Option<Active>, mut batch: Batch) {
+async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
     let started = io::now();
     match write(shared, active, &mut batch).await {
         Ok(placed) => {
@@ -241,11 +242,11 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<Active>, mut batch: Batc
             let mut state = shared.state.borrow_mut();
             let mut dead = false;
             for pending in &batch.pending {
-                state.durable(pending, placed.segment);
+                state.apply_durable(pending, placed.segment);
                 dead |= pending.moved.is_some() || !pending.frees.is_empty();
             }
             drop(state);
-            shared.counters.borrow_mut().batch(records, placed_bytes(active, placed), took_us);
+            shared.counters.borrow_mut().record_batch(records, placed_bytes(active, placed), took_us);
             batch.outcome.set(Ok(placed));
             if dead {
                 shared.reclaim.notify();
@@ -253,32 +254,36 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<Active>, mut batch: Batc
         }
         Err(error) => {
             crate::reach!("batch-failed");
-            tracing::error!(core = shared.config.core, %error, "a group commit failed");
+            tracing::error!(core = shared.config.core, %error, "group commit to the log failed");
             let mut state = shared.state.borrow_mut();
-            batch.pending.iter().for_each(|pending| state.failed(pending));
+            batch.pending.iter().for_each(|pending| state.apply_failed(pending));
             drop(state);
             shared.counters.borrow_mut().failed_batches += 1;
-            // The next start may find its records all the same, or those of what it was to delete.
-            shared.leftovers.set(true);
+            // The next start may still find the batch's blobs, or the blobs that it should have deleted.
+            shared.may_hold_orphans.set(true);
             batch.outcome.set(Err(error));
         }
     }
 }
 
-fn placed_bytes(active: &Option<Active>, placed: BatchPlace) -> u64 {
+fn placed_bytes(active: &Option<ActiveSegment>, placed: BatchLocation) -> u64 {
     active.as_ref().map_or(0, |active| active.tail - placed.offset)
 }
 
 /// Writes and syncs a batch. On success its entries' offsets count from the segment's start.
-async fn write(shared: &Rc<Shared>, active: &mut Option<Active>, batch: &mut Batch) -> Result<BatchPlace> {
+async fn write(
+    shared: &Rc<Shared>,
+    active: &mut Option<ActiveSegment>,
+    batch: &mut Batch,
+) -> Result<BatchLocation> {
     if !active.as_ref().is_some_and(|active| active.fits(batch)) {
         rotate(shared, active).await?;
     }
     let Some(into) = active.as_mut().filter(|active| active.fits(batch)) else {
-        return Err(Error::Invalid("a batch larger than a log segment"));
+        return Err(Error::Invalid("the batch is larger than a log segment"));
     };
     let (offset, bytes) = (into.tail, batch.bytes());
-    let buf = batch.seal(into.salt(), into.batch + 1);
+    let buf = batch.finish(into.salt(), into.batch + 1);
     match write_synced(shared, &into.file, buf, offset).await {
         Ok(()) => {
             into.tail += bytes;
@@ -290,7 +295,7 @@ async fn write(shared: &Rc<Shared>, active: &mut Option<Active>, batch: &mut Bat
             if let Some(segment) = shared.state.borrow_mut().logs.get_mut(into.id) {
                 segment.used += bytes;
             }
-            Ok(BatchPlace { segment: into.id, offset })
+            Ok(BatchLocation { segment: into.id, offset })
         }
         Err(error) => {
             crate::reach!("log-abandoned");
@@ -323,15 +328,15 @@ async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Re
 }
 
 /// Seals the active segment and opens the next.
-async fn rotate(shared: &Rc<Shared>, active: &mut Option<Active>) -> Result<()> {
+async fn rotate(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>) -> Result<()> {
     if let Some(full) = active.take() {
         shared.state.borrow_mut().logs.set_stage(full.id, Stage::Sealing);
-        shared.background(seal(shared.clone(), full)).await;
+        shared.spawn_task(seal(shared.clone(), full)).await;
     }
-    let fresh = shared.take_fresh().await?;
-    shared.state.borrow_mut().logs.add(fresh.id, fresh.generation, fresh.length, Stage::Active);
-    shared.files.insert((shared.config.core, Class::Log, fresh.id), fresh.file.clone());
-    *active = Some(Active::new(fresh));
+    let prepared = shared.take_prepared().await?;
+    shared.state.borrow_mut().logs.add(prepared.id, prepared.generation, prepared.length, Stage::Active);
+    shared.files.insert((shared.config.core, Class::Log, prepared.id), prepared.file.clone());
+    *active = Some(ActiveSegment::new(prepared));
     prepare_in_background(shared).await;
     Ok(())
 }
@@ -346,11 +351,11 @@ pub(super) async fn prepare_in_background(shared: &Rc<Shared>) {
             ahead.reclaim.notify();
         }
     };
-    shared.background(task).await;
+    shared.spawn_task(task).await;
 }
 
 /// Writes a footer after the batches. Without it the segment is just as valid, only slower to open.
-pub(super) async fn seal(shared: Rc<Shared>, full: Active) {
+pub(super) async fn seal(shared: Rc<Shared>, full: ActiveSegment) {
     let stage = match write_footer(&full).await {
         Ok(()) => Stage::Sealed,
         Err(error) => {
@@ -365,7 +370,7 @@ pub(super) async fn seal(shared: Rc<Shared>, full: Active) {
     shared.reclaim.notify();
 }
 
-async fn write_footer(full: &Active) -> std::io::Result<()> {
+async fn write_footer(full: &ActiveSegment) -> std::io::Result<()> {
     let skipped = usize::from(crate::canary!("index-entry-lost-at-seal"));
     let encoded = encode_entries(&full.entries[skipped..]);
     let mut at = full.tail;

@@ -1,10 +1,10 @@
-//! What each log segment holds that is still needed. Pure bookkeeping.
+//! Tracks the stage and the live bytes of each log segment, and selects segments for compaction. No I/O.
 //!
-//! A segment is rewritten when less than half of it is live. Live records are blobs and publish records that the index
-//! points to, and tombstones that are still needed. *A tombstone is needed while a log segment other than its own that
-//! may hold a record of the deleted blob is in use.* The range of such segments is written with the tombstone. Usually
-//! it is only the segment of the deleted record. Segments that hold *older copies* (a segment that is being rewritten,
-//! or was when the process ended) are called shadowed, and extend the range.
+//! A segment is compacted when less than half of it is live. Live records are blobs and publish records that the index
+//! points to, and tombstones that are still needed. *A tombstone is needed while any other log segment that may hold a
+//! record of the deleted blob is in use.* The range of such segments is stored in the tombstone. Usually it is only the
+//! segment of the deleted record. Segments that hold *older copies* (a segment that is being compacted, or was when the
+//! process ended) are called *shadowed*, and extend the range.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +19,11 @@ pub(super) enum Stage {
     Sealed,
     /// Abandoned after a failed write. Recovery scans it.
     Unsealed,
-    /// Damaged: reported, never rewritten or reused, left for repair.
+    /// Damaged: reported, never compacted or reused, left for repair.
     Damaged,
-    /// Being rewritten.
+    /// Being compacted.
     Compacting,
-    /// Nothing in it is needed. It waits for its readers.
+    /// Holds no live records. It is reused once its last reader has finished.
     Dead,
 }
 
@@ -53,7 +53,7 @@ impl Logs {
         let segment =
             LogSegment { generation, length, stage, used: 0, live: 0, tombstones: BTreeMap::new(), pins: 0 };
         let old = self.segments.insert(id, segment);
-        assert!(old.is_none(), "log segment {id} is added only once");
+        assert!(old.is_none(), "log segment {id} was added twice");
     }
 
     pub(super) fn get(&self, id: u32) -> Option<&LogSegment> {
@@ -80,15 +80,15 @@ impl Logs {
         self.segments.remove(&id)
     }
 
-    pub(super) fn live(&mut self, id: u32, bytes: u64) {
+    pub(super) fn add_live(&mut self, id: u32, bytes: u64) {
         if let Some(segment) = self.segments.get_mut(&id) {
             segment.live += bytes;
         }
     }
 
-    pub(super) fn dead(&mut self, id: u32, bytes: u64) {
+    pub(super) fn sub_live(&mut self, id: u32, bytes: u64) {
         if let Some(segment) = self.segments.get_mut(&id) {
-            assert!(segment.live >= bytes, "segment {id}: {} live bytes, {bytes} die", segment.live);
+            assert!(segment.live >= bytes, "segment {id}: {bytes} dead > {} live bytes", segment.live);
             segment.live -= bytes;
         }
     }
@@ -99,7 +99,7 @@ impl Logs {
         }
     }
 
-    /// The range for a tombstone of a blob whose records lie in `oldest..=newest`.
+    /// Returns the segment range for a tombstone of a blob whose records lie in `oldest..=newest`.
     pub(super) fn tombstone_range(&self, oldest: u32, newest: u32) -> (u32, u32) {
         match (self.shadowed.first(), self.shadowed.last()) {
             (Some(&first), Some(&last)) => (oldest.min(first), newest.max(last)),
@@ -113,7 +113,7 @@ impl Logs {
         }
     }
 
-    /// Whether a tombstone in segment `id` with this range is still needed once `id` is gone.
+    /// Whether a tombstone in segment `id` with this range is still needed once `id` is removed.
     pub(super) fn tombstone_needed(&self, id: u32, (oldest, newest): (u32, u32)) -> bool {
         oldest <= newest && self.segments.range(oldest..=newest).any(|(other, _)| *other != id)
     }
@@ -124,7 +124,7 @@ impl Logs {
         active.next().map_or(0, |segment| segment.length.saturating_sub(segment.used))
     }
 
-    /// Bytes of a segment that a rewrite would have to copy.
+    /// Bytes of a segment that compaction would have to copy.
     pub(super) fn needed_bytes(&self, id: u32) -> u64 {
         let Some(segment) = self.segments.get(&id) else { return 0 };
         let tombstones: u64 = segment
@@ -136,7 +136,7 @@ impl Logs {
         segment.live + tombstones
     }
 
-    /// The segment that is most worth rewriting, if less than `percent` percent of any segment is needed.
+    /// Returns the segment with the smallest live share, if that share is below `percent` percent.
     pub(super) fn victim(&self, percent: u64) -> Option<u32> {
         self.segments
             .iter()
@@ -157,12 +157,12 @@ impl Logs {
     /// Removes a reader. Returns whether the segment can now be reused.
     pub(super) fn unpin(&mut self, id: u32) -> bool {
         let Some(segment) = self.segments.get_mut(&id) else { return false };
-        assert!(segment.pins > 0, "log segment {id} has a pin for each unpin");
+        assert!(segment.pins > 0, "unpinned log segment {id}, which is not pinned");
         segment.pins -= 1;
         segment.pins == 0 && segment.stage == Stage::Dead
     }
 
-    /// Segments that nobody needs and nobody reads.
+    /// Returns the dead segments that have no readers.
     pub(super) fn reusable(&self) -> Vec<u32> {
         self.iter()
             .filter(|(_, segment)| segment.stage == Stage::Dead && segment.pins == 0)

@@ -1,15 +1,19 @@
-//! One core's share of the disk: log segments, extent segments, and the index of what lies in them.
+//! One core's on-disk shard store: segment files, and an in-memory index of their contents.
 //!
-//! Promises: once [`Store::append_blob`], [`Store::publish`] or [`Store::delete`] has succeeded, its effect is durable.
-//! After a crash the index holds everything that was acknowledged, and each other record wholly or not at all. Damage
+//! A blob is the bytes of one PUT or one part. Shards of small blobs, deletes and publish records are appended to *log
+//! segments* by group commit. Shards of large blobs are written to *extents*, contiguous ranges of *extent segments*; a
+//! *publish record* in the log then assigns each extent to its blob.
+//!
+//! Guarantees: once [`Store::append_blob`], [`Store::publish`] or [`Store::delete`] has succeeded, its effect is
+//! durable. After a crash the index holds every acknowledged record, and each other record wholly or not at all. Damage
 //! is reported and left for repair, never silently dropped. A full disk refuses new data but still accepts deletes.
 //!
-//! A core's folder holds these files, each named by a segment id that this core never reuses: `log-ID.seg` (a log
+//! A core's directory holds these files, each named by a segment id that this core never reuses: `log-ID.seg` (a log
 //! segment; ids give their order), `extent-ID.seg`, `free-ID.seg` (an emptied log segment, kept for reuse) and
 //! `new-ID.seg` (being zero-filled; removed at start).
 //!
-//! Left to others: what the bytes mean ([`crate::frame`]), which core owns a key ([`crate::placement`]), and which
-//! blobs are still wanted (the metadata decides, through [`Store::delete`] and the sweep).
+//! Out of scope: the block format ([`crate::frame`]), which core owns a key ([`crate::placement`]), and which blobs are
+//! still referenced (the metadata decides, through [`Store::delete`] and orphan garbage collection).
 
 mod batch;
 mod compact;
@@ -35,7 +39,7 @@ pub use files::Files;
 pub use index::{Index, Key, Slot};
 pub use names::{core_dir, segment_path};
 #[cfg(fuzzing)]
-pub use recovery::{BatchAt, Verdict, judge, later_batch, read_batch};
+pub use recovery::{BatchAction, ParsedBatch, decide, later_batch, read_batch};
 pub use recovery::{Damage, Report};
 pub use stats::Stats;
 pub use store::{PublishItem, Store};
@@ -43,7 +47,7 @@ pub use store::{PublishItem, Store};
 use crate::io::DiskSpace;
 use crate::limits;
 
-/// What a segment holds.
+/// The type of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
     /// Records of small blobs, deletes and publishes.
@@ -52,7 +56,7 @@ pub enum Class {
     Extent,
 }
 
-/// Where one extent of a shard lies (a small blob has one). Any core of the node may read it.
+/// The location of one extent of a shard (a small blob has one extent). Any core of the node may read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
     /// Class of the segment.
@@ -67,7 +71,7 @@ pub struct Location {
     pub extent: u16,
 }
 
-/// The sizes of a store's files: those of [`crate::limits`], unless a test wants others.
+/// The sizes of a store's files: from [`crate::limits`], unless a test overrides them.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
     /// Length of a new log segment, bytes.
@@ -91,26 +95,26 @@ impl Default for Sizes {
 /// The configuration of a [`Store`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The node's `data` folder. The core's own folder is below it.
+    /// The node's `data` directory, which contains the core's own directory.
     pub data_dir: PathBuf,
-    /// The space ledger of the folder's file system, shared by all cores.
+    /// Free-space accounting for the directory's file system, shared by all cores.
     pub disk: Arc<DiskSpace>,
     /// The core's number.
     pub core: usize,
-    /// The sizes of its files.
+    /// The sizes of the segment files.
     pub sizes: Sizes,
     /// Step in which an extent segment grows, bytes.
     pub extent_growth_bytes: u64,
     /// Freed log segments to keep.
     pub free_log_segments: usize,
-    /// Free space of the file system that new data leaves, bytes. New log segments leave half of it.
+    /// File system space that new data must leave free, bytes. New log segments must leave half of it.
     pub reserve_bytes: u64,
     /// Whether freed space is reclaimed in the background (tests reclaim explicitly).
     pub background: bool,
 }
 
 impl Config {
-    /// The configuration with the sizes of [`crate::limits`], in the `data` folder whose space `disk` accounts for.
+    /// Creates the default configuration ([`crate::limits`]) for `core` in the `data` directory of `disk`.
     pub fn new(disk: &Arc<DiskSpace>, core: usize) -> Config {
         Config {
             data_dir: disk.path().to_owned(),

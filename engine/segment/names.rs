@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::Class;
 
-/// The role of a file in a core's folder.
+/// The role of a file in a core's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     Log,
@@ -16,12 +16,12 @@ pub(super) enum Role {
 const PREFIXES: [(Role, &str); 4] =
     [(Role::Log, "log-"), (Role::Extent, "extent-"), (Role::Free, "free-"), (Role::New, "new-")];
 
-/// The folder of a core's segments.
+/// Returns the directory of a core's segments.
 pub fn core_dir(data_dir: &Path, core: usize) -> PathBuf {
     data_dir.join(format!("core-{core:02}"))
 }
 
-/// The file of a segment.
+/// Returns the path of a segment.
 pub fn segment_path(data_dir: &Path, core: usize, class: Class, segment: u32) -> PathBuf {
     let role = match class {
         Class::Log => Role::Log,

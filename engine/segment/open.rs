@@ -1,47 +1,48 @@
-//! Opens a core's folder: finds its files, reads what they hold, and decides where to continue.
+//! Start-up recovery of a core's directory: lists the segment files, replays the log and picks the segment to append
+//! to.
 //!
-//! |     | found                                                | meaning                                               | action                                          |
+//! |     | found                                                | cause                                                 | action                                          |
 //! |-----|------------------------------------------------------|-------------------------------------------------------|-------------------------------------------------|
-//! | S1  | `new-`                                               | filling it was interrupted                            | removed                                         |
-//! | S2  | `free-` of the right length                          | waits for its next use, whatever it holds             | kept                                            |
-//! | S3  | `free-` with the header of its next use              | its reuse was interrupted before the rename           | kept; the next use has another generation       |
-//! | S4  | `free-` of another length                            | made under other limits                               | removed                                         |
+//! | S1  | `new-`                                               | zero-filling was interrupted                          | removed                                         |
+//! | S2  | `free-` of the right length                          | awaiting reuse; its contents are irrelevant           | kept                                            |
+//! | S3  | `free-` with the header of its next use              | reuse was interrupted before the rename               | kept; the next use has another generation       |
+//! | S4  | `free-` of another length                            | created with a different segment size                 | removed                                         |
 //! | S5  | `log-` whose first page does not verify              | damage                                                | reported, left alone, never reused              |
 //! | S6  | `log-` with the header of another core or id         | a misplaced file                                      | as S5                                           |
 //! | S7  | `log-` shorter than its header says                  | damage                                                | as S5                                           |
 //! | S8  | `log-` with a footer                                 | sealed                                                | replayed from the footer                        |
-//! | S9  | ... whose trailer does not verify                    | sealing was interrupted; or rot, which costs nothing  | replayed from its batches, sealed again         |
-//! | S10 | ... whose entries do not verify, all batches there   | as S9                                                 | as S9                                           |
+//! | S9  | ... whose trailer does not verify                    | sealing was interrupted, or harmless corruption       | replayed from its batches, sealed again         |
+//! | S10 | ... whose entries do not verify, all batches intact  | as S9                                                 | as S9                                           |
 //! | S11 | ... and batches are missing                          | damage                                                | replayed from its batches, reported, left alone |
-//! | S12 | `log-` without a footer, the last with a batch       | the active one                                        | replayed from its batches, appended to          |
-//! | S13 | ... an earlier one                                   | abandoned after a failed write, or not fully sealed   | replayed from its batches, sealed now           |
-//! | S14 | ... the last without one, others sealed after it     | as S13; new batches must come after those segments    | sealed now, a new segment is begun              |
-//! | S15 | `log-` without any batch, the last                   | prepared, not used yet                                | the next segment                                |
-//! | S16 | ... an earlier one                                   | its first write failed                                | kept for reuse, under a new id                  |
-//! | S17 | `log-` whose blobs have copies in later ones         | its rewriting or freeing was interrupted              | the later ones count; rewritten again           |
-//! | S18 | no `log-` of an id in between                        | an operator's accident: nothing here shows it         | its blobs are not found, all others are         |
-//! | S19 | `extent-` with a range that no publish record claims | reserved or freed when the process ended              | free                                            |
+//! | S12 | `log-` without a footer, the last with a batch       | the active segment                                    | replayed from its batches, appended to          |
+//! | S13 | ... not the last with a batch                        | abandoned after a failed write, or not fully sealed   | replayed from its batches, sealed now           |
+//! | S14 | ... the last unsealed, but later segments are sealed | as S13; new batches must come after those segments    | sealed now, a new segment is started            |
+//! | S15 | `log-` without any batch, the last                   | prepared, not used yet                                | becomes the next segment                        |
+//! | S16 | ... not the last                                     | its first write failed                                | kept for reuse, under a new id                  |
+//! | S17 | `log-` whose blobs have copies in later segments     | compaction or freeing was interrupted                 | the later copies win; compacted again           |
+//! | S18 | a `log-` file is missing                             | operator error; not detectable here                   | its blobs are not found, all others are         |
+//! | S19 | `extent-` with a range that no publish record claims | reserved or freed when the process ended              | the range is free                               |
 //! | S20 | `extent-` of length 0                                | created, and not grown yet                            | grows when needed                               |
-//! | S21 | `extent-` shorter than what is published in it       | damage                                                | reported; the entry stays, so that reads fail   |
+//! | S21 | `extent-` too short for its published extents        | damage                                                | reported; the entry stays, so that reads fail   |
 //! | S22 | no `extent-` of an id that a publish record names    | damage                                                | as S21; the id is not used again                |
-//! | S23 | publish records that overlap                         | the earlier one was never acknowledged, or is deleted | the later one holds                             |
-//! | S24 | some extents of a blob, not the last one             | publishing was interrupted                            | reads fail; the sweep deletes them              |
-//! | S25 | bytes of an earlier use after the last batch         | the file was recycled                                 | the end                                         |
+//! | S23 | publish records that overlap                         | the earlier was never acknowledged, or is deleted     | the later record wins                           |
+//! | S24 | some extents of a blob, but not the last             | publishing was interrupted                            | reads fail; deleted as an orphan                |
+//! | S25 | bytes of an earlier use after the last batch         | the file was recycled                                 | treated as the end of the log                   |
 //!
-//! A page that the disk cannot read is reported as damage and taken as zeros. It may have held records of extents, and
-//! another start may be able to read it. So after any damage the space of S19 is withheld until all blobs that are wanted
-//! have been found ([`Store::end_withholding`](super::Store::end_withholding)). For batches see [`super::recovery`].
+//! An unreadable page is reported as damage and treated as zeros. It may have held publish records, and a later start
+//! may be able to read it. So after any damage the space of S19 is withheld from reuse until all referenced blobs have
+//! been found ([`Store::end_withholding`](super::Store::end_withholding)). For batches see [`super::recovery`].
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 
 use super::extent::Extents;
-use super::log::{Active, Shared};
+use super::log::{ActiveSegment, Shared};
 use super::logs::Stage;
 use super::names::{self, Role, file_name};
-use super::prepare::Fresh;
-use super::recovery::{BatchAt, Damage, Report, Verdict, judge, later_batch, read_batch};
+use super::prepare::PreparedSegment;
+use super::recovery::{BatchAction, Damage, ParsedBatch, Report, decide, later_batch, read_batch};
 use super::state::State;
 use super::{Class, Config, core_dir};
 use crate::buf::Buf;
@@ -59,33 +60,33 @@ const PAGE_READS: usize = 3;
 const SCAN_BYTES: usize = 4 * MAX_BATCH_BYTES;
 
 /// The contents of a log segment.
-pub(super) struct Loaded {
+pub(super) struct LoadedSegment {
     pub(super) entries: Vec<SegmentEntry>,
-    /// The end of the batches.
+    /// Offset of the end of the last batch.
     pub(super) tail: u64,
     /// Number of the last batch; 0, for unknown, if loaded from a footer.
     pub(super) batch: u32,
     pub(super) from_footer: bool,
-    /// Sealing was interrupted: the batches are whole, the footer is not.
+    /// Sealing was interrupted: the batches are intact, the footer is not.
     pub(super) footer_torn: bool,
     pub(super) torn: bool,
     pub(super) bad: Vec<Damage>,
 }
 
-impl Loaded {
-    /// The contents of a segment without entries whose batches end at `tail`.
-    fn empty(tail: u64) -> Loaded {
+impl LoadedSegment {
+    /// Creates the contents of a segment that has no entries and whose batches end at `tail`.
+    fn empty(tail: u64) -> LoadedSegment {
         let (entries, bad) = (Vec::new(), Vec::new());
-        Loaded { entries, tail, batch: 0, from_footer: false, footer_torn: false, torn: false, bad }
+        LoadedSegment { entries, tail, batch: 0, from_footer: false, footer_torn: false, torn: false, bad }
     }
 }
 
 fn failed(error: &std::io::Error) -> Error {
-    Error::io("open a data folder", error)
+    Error::io("open a data directory", error)
 }
 
-/// Opens a core's folder, creating it if necessary. Returns the shared state and the segment to continue with.
-pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<Active>)> {
+/// Opens a core's directory, creating it if necessary. Returns the shared state and the segment to append to.
+pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSegment>)> {
     let dir = core_dir(&config.data_dir, config.core);
     io::create_dir_all(&dir).map_err(|error| failed(&error))?;
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
@@ -109,7 +110,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<Active>)>
     }
     replay.check_extents();
     let Replay { mut state, mut report, unsealed, newest, .. } = replay;
-    // The id of a lost extent segment is still referred to by the blobs that lay in it.
+    // The id of a lost extent segment is still referenced by its blobs, and must not be reused.
     let next = next.max(state.extents.newest_id() + 1);
     state.extents.finish_recovery(report.damaged > 0);
     state.index.end_recovery();
@@ -153,9 +154,9 @@ struct Replay<'a> {
     dir: &'a Path,
     state: State,
     report: Report,
-    /// Undamaged segments without a whole footer, in order, and whether each must be sealed in any case.
-    unsealed: Vec<(Active, bool)>,
-    /// The last segment that holds batches, or may hold some.
+    /// Undamaged segments without an intact footer, in order, and whether each must be sealed in any case.
+    unsealed: Vec<(ActiveSegment, bool)>,
+    /// The last segment that holds batches, or is damaged and may hold some.
     newest: u32,
 }
 
@@ -166,9 +167,9 @@ impl Replay<'_> {
         let length = file.len().await.map_err(|error| failed(&error))?;
         let header = match self.header(id, &file, length).await {
             Ok(header) => header,
-            Err(Error::Corrupt(what)) => {
+            Err(Error::Corrupt(cause)) => {
                 crate::reach!("log-header-damaged");
-                self.report.add(Damage { segment: id, offset: 0, data_id: None, what });
+                self.report.add(Damage { segment: id, offset: 0, data_id: None, cause });
                 self.state.logs.add(id, 0, length, Stage::Damaged);
                 self.newest = id;
                 return Ok(());
@@ -198,9 +199,10 @@ impl Replay<'_> {
             self.state.replay(entry, id);
         }
         if stage == Stage::Unsealed {
-            let Loaded { entries, tail, batch, footer_torn, .. } = loaded;
+            let LoadedSegment { entries, tail, batch, footer_torn, .. } = loaded;
             let (generation, length) = (header.generation, header.length);
-            self.unsealed.push((Active { id, generation, length, file, tail, batch, entries }, footer_torn));
+            self.unsealed
+                .push((ActiveSegment { id, generation, length, file, tail, batch, entries }, footer_torn));
         }
         io::yield_if_needed().await;
         Ok(())
@@ -221,26 +223,30 @@ impl Replay<'_> {
         Ok(header)
     }
 
-    /// Reports extents that lie outside their files. They stay in the index: a read must fail, not find nothing.
+    /// Reports extents that lie outside their files. They stay in the index, so that a read fails with an error instead
+    /// of "not found".
     fn check_extents(&mut self) {
         for (key, slot) in self.state.index.iter().filter(|(_, slot)| slot.in_extent) {
             let offset = super::state::slot_offset(slot);
             if !self.state.extents.in_file(slot.segment, offset + u64::from(slot.length)) {
                 crate::reach!("extent-outside-its-file");
                 let data_id = Some(key.data_id);
-                self.report.add(Damage { segment: slot.segment, offset, data_id, what: Corrupt::Short });
+                self.report.add(Damage { segment: slot.segment, offset, data_id, cause: Corrupt::Short });
             }
         }
     }
 }
 
-/// Picks the segment to append to, makes an empty one the next, and seals or frees the others. Segments are replayed in
-/// the order of their ids, so nothing may be written before `newest`, the last segment that holds something.
+/// Picks the segment to append to, keeps an empty segment as the next, and seals or frees the others. Segments are
+/// replayed in id order, so nothing may be appended to a segment older than `newest`, the last non-empty segment.
 ///
-/// What was found need not be durable: a process that was killed may have written it without syncing it. So names and
-/// batches are synced now, before anything is built on them. Otherwise a power failure could later take them away, and
-/// with them the basis of what was acknowledged since.
-async fn resume(shared: &Rc<Shared>, unsealed: Vec<(Active, bool)>, newest: u32) -> Result<Option<Active>> {
+/// The recovered state may not be durable: a killed process may have written it without syncing. So the directory and
+/// the batches are synced first. Otherwise a later power failure could lose data on which acknowledged writes depend.
+async fn resume(
+    shared: &Rc<Shared>,
+    unsealed: Vec<(ActiveSegment, bool)>,
+    newest: u32,
+) -> Result<Option<ActiveSegment>> {
     io::sync_dir(&shared.dir).await.map_err(|error| failed(&error))?;
     for (segment, _) in unsealed.iter().filter(|(segment, _)| segment.batch > 0) {
         segment.file.sync_data().await.map_err(|error| failed(&error))?;
@@ -259,11 +265,11 @@ async fn resume(shared: &Rc<Shared>, unsealed: Vec<(Active, bool)>, newest: u32)
             crate::reach!("log-sealed-at-open");
             crate::reach!("last-log-sealed-at-open", id == newest);
             shared.state.borrow_mut().logs.set_stage(id, Stage::Sealing);
-            shared.background(super::log::seal(shared.clone(), segment)).await;
+            shared.spawn_task(super::log::seal(shared.clone(), segment)).await;
         } else {
             shared.state.borrow_mut().logs.remove(id);
-            let Active { generation, length, file, .. } = segment;
-            if is_next && shared.pool.offer_ready(Fresh { id, generation, length, file }) {
+            let ActiveSegment { generation, length, file, .. } = segment;
+            if is_next && shared.pool.offer_ready(PreparedSegment { id, generation, length, file }) {
                 crate::reach!("prepared-log-kept-at-open");
                 continue;
             }
@@ -274,38 +280,38 @@ async fn resume(shared: &Rc<Shared>, unsealed: Vec<(Active, bool)>, newest: u32)
     Ok(active)
 }
 
-/// The contents of a segment's batches: from its footer, or else from the batches themselves.
-pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result<Loaded> {
+/// Loads a segment's entries from its footer or, failing that, by scanning its batches.
+pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
     let page = read(file, length - PAGE_BYTES as u64, PAGE_BYTES).await;
     let trailer = match page.unreadable.is_empty() {
         true => FooterTrailer::decode(&page.bytes, salt, length),
         false => Err(Corrupt::Unreadable.into()),
     };
-    // What is wrong with the footer, and where the batches end according to it.
+    // If the footer is corrupt: the cause, and the end of the batches according to its trailer.
     let footer = match trailer {
         Ok(trailer) => match load_footer(file, &trailer).await {
             Ok(entries) => {
                 crate::reach!("log-loaded-from-its-footer");
                 let tail = trailer.offset;
-                return Ok(Loaded { entries, from_footer: true, ..Loaded::empty(tail) });
+                return Ok(LoadedSegment { entries, from_footer: true, ..LoadedSegment::empty(tail) });
             }
-            Err(Error::Corrupt(what)) => Some((what, Some(trailer.offset))),
+            Err(Error::Corrupt(cause)) => Some((cause, Some(trailer.offset))),
             Err(error) => return Err(error),
         },
         Err(Error::Corrupt(Corrupt::Magic)) => None,
-        Err(Error::Corrupt(what)) => Some((what, None)),
+        Err(Error::Corrupt(cause)) => Some((cause, None)),
         Err(error) => return Err(error),
     };
     let mut loaded = scan(file, salt, length).await?;
-    if let Some((what, tail)) = footer {
-        // Batches are durable before their footer is begun. The footer is written in one go and synced at its end.
+    if let Some((cause, tail)) = footer {
+        // Batches are durable before their footer is started. The footer is synced only once, after its last write.
         let complete = loaded.bad.is_empty() && tail.is_none_or(|tail| tail == loaded.tail);
-        loaded.footer_torn = complete && matches!(what, Corrupt::Header | Corrupt::Body);
+        loaded.footer_torn = complete && matches!(cause, Corrupt::Header | Corrupt::Body);
         crate::reach!("footer-torn", loaded.footer_torn);
         if !loaded.footer_torn {
             crate::reach!("footer-damaged");
             let offset = length - PAGE_BYTES as u64;
-            loaded.bad.push(Damage { segment: salt.segment, offset, data_id: None, what });
+            loaded.bad.push(Damage { segment: salt.segment, offset, data_id: None, cause });
         }
     }
     Ok(loaded)
@@ -330,40 +336,40 @@ async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<Segment
     decode_entries(&bytes)
 }
 
-async fn scan(file: &File, salt: Salt, length: u64) -> Result<Loaded> {
+async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
     let mut at = PAGE_BYTES as u64;
-    let mut loaded = Loaded::empty(at);
+    let mut loaded = LoadedSegment::empty(at);
     let mut window = (0, ReadRange::default());
     while at < length {
         let held = window.0 + window.1.bytes.len() as u64;
         if at < window.0 || (at + MAX_BATCH_BYTES as u64 > held && held < length) {
             window = (at, read(file, at, SCAN_BYTES.min((length - at) as usize)).await);
-            let unreadable = |place: &u64| Damage {
+            let unreadable = |offset: &u64| Damage {
                 segment: salt.segment,
-                offset: *place,
+                offset: *offset,
                 data_id: None,
-                what: Corrupt::Unreadable,
+                cause: Corrupt::Unreadable,
             };
             loaded.bad.extend(window.1.unreadable.iter().map(unreadable));
         }
         let Some(bytes) = window.1.bytes.get((at - window.0) as usize..) else { break };
         let bytes = &bytes[..bytes.len().min((length - at) as usize)];
         let found = read_batch(bytes, at, salt)?;
-        let whole = matches!(&found, BatchAt::Whole { number, .. } if *number > loaded.batch);
+        let whole = matches!(&found, ParsedBatch::Whole { number, .. } if *number > loaded.batch);
         let later = if whole {
             None
         } else {
             find_later(file, salt, at + PAGE_BYTES as u64, length, &found, loaded.batch).await?
         };
-        match judge(found, at, salt.segment, loaded.batch, later) {
-            Verdict::Replay { number, entries, bad, next } => {
+        match decide(found, at, salt.segment, loaded.batch, later) {
+            BatchAction::Replay { number, entries, bad, next } => {
                 loaded.entries.extend(entries);
                 loaded.bad.extend(bad);
                 loaded.batch = number;
                 at = next;
                 loaded.tail = at;
             }
-            Verdict::End { torn } => {
+            BatchAction::End { torn } => {
                 loaded.torn = torn;
                 break;
             }
@@ -373,17 +379,17 @@ async fn scan(file: &File, salt: Salt, length: u64) -> Result<Loaded> {
     Ok(loaded)
 }
 
-/// The next batch after a place that did not verify: one with a higher number than the one at that place.
+/// Searches from `at` for a batch whose number is above both `last` and that of the invalid batch `found`.
 async fn find_later(
     file: &File,
     salt: Salt,
     mut at: u64,
     length: u64,
-    found: &BatchAt,
+    found: &ParsedBatch,
     last: u32,
 ) -> Result<Option<u64>> {
     let above = match found {
-        BatchAt::Partial { number, .. } => last.max(*number),
+        ParsedBatch::Partial { number, .. } => last.max(*number),
         _ => last,
     };
     while at < length {
@@ -410,13 +416,13 @@ pub(super) struct ReadRange {
 
 #[cfg(test)]
 thread_local! {
-    /// Where no file can be read.
+    /// Fault injection: reads that cover this offset fail, in every file.
     pub(super) static UNREADABLE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
 async fn try_read(file: &File, at: u64, length: usize) -> std::io::Result<Buf> {
     #[cfg(test)]
-    if UNREADABLE.get().is_some_and(|place| (at..at + length as u64).contains(&place)) {
+    if UNREADABLE.get().is_some_and(|offset| (at..at + length as u64).contains(&offset)) {
         return Err(std::io::ErrorKind::Other.into());
     }
     file.read_at(at, length).await
@@ -431,19 +437,19 @@ pub(super) async fn read(file: &File, at: u64, length: usize) -> ReadRange {
         return ReadRange { bytes, unreadable: Vec::new() };
     }
     let mut found = ReadRange { bytes: Buf::with_capacity(length), unreadable: Vec::new() };
-    for place in (at..at + length as u64).step_by(PAGE_BYTES) {
-        let mut page = try_read(file, place, PAGE_BYTES).await;
+    for offset in (at..at + length as u64).step_by(PAGE_BYTES) {
+        let mut page = try_read(file, offset, PAGE_BYTES).await;
         for _ in 1..PAGE_READS {
             if page.is_err() {
-                page = try_read(file, place, PAGE_BYTES).await;
+                page = try_read(file, offset, PAGE_BYTES).await;
             }
         }
         match page {
             Ok(page) => found.bytes.extend_from_slice(&page),
             Err(error) => {
-                tracing::error!(offset = place, %error, "cannot read a page of a log segment; check the disk");
+                tracing::error!(offset = offset, %error, "cannot read a page of a log segment; check the disk");
                 crate::reach!("page-unreadable-at-open");
-                found.unreadable.push(place);
+                found.unreadable.push(offset);
                 found.bytes.extend_from_slice(&[0; PAGE_BYTES]);
             }
         }

@@ -1,8 +1,8 @@
-//! Log segments prepared ahead of use. A data sync of blocks that were never written costs fifty times as much as one
-//! of written blocks, so a segment is a file filled with zeros or one that has been used before.
+//! Preallocates and recycles log segment files. A data sync of never-written blocks costs fifty times as much as one of
+//! overwritten blocks, so each segment is either zero-filled in advance or a reused file.
 //!
 //! The order of the steps makes a crash harmless: a file is named `new-` until it is filled and synced, and `free-`
-//! while it waits. Its header is written and synced before the rename that makes it a `log-`.
+//! while it awaits reuse. Its header is written and synced before the rename that makes it a `log-`.
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
@@ -17,7 +17,7 @@ use crate::io::{self, File, Semaphore};
 use crate::limits::ZERO_FILL_BYTES;
 
 /// An empty log segment with its header.
-pub(super) struct Fresh {
+pub(super) struct PreparedSegment {
     pub(super) id: u32,
     pub(super) generation: u32,
     pub(super) length: u64,
@@ -27,7 +27,7 @@ pub(super) struct Fresh {
 /// Files ready to become log segments.
 pub(super) struct Pool {
     /// The next segment, if it is ready.
-    ready: RefCell<Option<Fresh>>,
+    ready: RefCell<Option<PreparedSegment>>,
     /// Ids in the names of the emptied files.
     free: RefCell<Vec<u32>>,
     busy: Semaphore,
@@ -60,7 +60,7 @@ impl Pool {
         self.ready.borrow().is_some() || self.len() > 0
     }
 
-    /// Whether the next segment can't be prepared. Then deletes have only what is left of the active one.
+    /// Whether the next segment can't be prepared. Then deletes have only the rest of the active segment.
     pub(super) fn is_starved(&self) -> bool {
         self.starved.get() && !self.has_spare()
     }
@@ -70,11 +70,11 @@ impl Pool {
     }
 
     /// Makes an empty segment the next one, unless one is ready already. Returns whether it did.
-    pub(super) fn offer_ready(&self, fresh: Fresh) -> bool {
+    pub(super) fn offer_ready(&self, prepared: PreparedSegment) -> bool {
         let mut ready = self.ready.borrow_mut();
         let taken = ready.is_none();
         if taken {
-            *ready = Some(fresh);
+            *ready = Some(prepared);
         }
         taken
     }
@@ -85,12 +85,12 @@ fn failed(error: &std::io::Error) -> Error {
 }
 
 impl Shared {
-    /// The next segment. It is prepared now if it was not ready.
-    pub(super) async fn take_fresh(&self) -> Result<Fresh> {
+    /// Takes the next segment, preparing it now if it is not ready.
+    pub(super) async fn take_prepared(&self) -> Result<PreparedSegment> {
         let _busy = self.pool.busy.acquire(1).await;
         let ready = self.pool.ready.borrow_mut().take();
         match ready {
-            Some(fresh) => Ok(fresh),
+            Some(prepared) => Ok(prepared),
             None => {
                 crate::reach!("log-segment-not-ready");
                 self.prepare().await.inspect_err(|_| self.reclaim.notify())
@@ -102,14 +102,14 @@ impl Shared {
     pub(super) async fn prepare_ahead(&self) -> Result<()> {
         let _busy = self.pool.busy.acquire(1).await;
         if self.pool.ready.borrow().is_none() && !self.queue.is_closed() {
-            let fresh = self.prepare().await?;
-            self.pool.offer_ready(fresh);
+            let prepared = self.prepare().await?;
+            self.pool.offer_ready(prepared);
         }
         Ok(())
     }
 
     /// Prepares one segment. The caller holds `busy`, so that ids come into use in order.
-    async fn prepare(&self) -> Result<Fresh> {
+    async fn prepare(&self) -> Result<PreparedSegment> {
         if let Some(old) = self.pool.pop() {
             let path = self.dir.join(file_name(Role::Free, old));
             self.pool.starved.set(false);
@@ -119,7 +119,7 @@ impl Shared {
                 self.pool.add(old);
             }
             let file = opened.map_err(|error| failed(&error))?;
-            return self.begin(file, Role::Free, old).await.map_err(|error| failed(&error));
+            return self.init_segment(file, Role::Free, old).await.map_err(|error| failed(&error));
         }
         let claim =
             self.config.disk.claim(self.config.sizes.log_segment_bytes, self.config.reserve_bytes / 2);
@@ -127,11 +127,11 @@ impl Shared {
         crate::reach!("no-space-for-a-log-segment", claim.is_none());
         let Some(_growth) = claim else { return Err(Error::Full) };
         let name = self.take_id();
-        match self.fill(name).await {
-            Ok(file) => self.begin(file, Role::New, name).await.map_err(|error| failed(&error)),
+        match self.zero_fill(name).await {
+            Ok(file) => self.init_segment(file, Role::New, name).await.map_err(|error| failed(&error)),
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");
-                // The likely reason is lack of space: leave none taken.
+                // The likely reason is lack of space: remove the partial file.
                 if let Err(error) = io::remove_file(&self.dir.join(file_name(Role::New, name))).await
                     && error.kind() != ErrorKind::NotFound
                 {
@@ -142,7 +142,7 @@ impl Shared {
         }
     }
 
-    async fn fill(&self, name: u32) -> std::io::Result<File> {
+    async fn zero_fill(&self, name: u32) -> std::io::Result<File> {
         let file = self.track(File::create(&self.dir.join(file_name(Role::New, name)))).await?;
         let length = self.config.sizes.log_segment_bytes;
         let mut at = 0;
@@ -159,7 +159,7 @@ impl Shared {
         Ok(file)
     }
 
-    async fn begin(&self, file: File, role: Role, name: u32) -> std::io::Result<Fresh> {
+    async fn init_segment(&self, file: File, role: Role, name: u32) -> std::io::Result<PreparedSegment> {
         let id = self.take_id();
         // The generation is random, not counted: a client that could guess it could send a body that recovery takes for
         // records.
@@ -176,10 +176,10 @@ impl Shared {
         if !crate::canary!("folder-not-synced") {
             io::sync_dir(&self.dir).await?;
         }
-        Ok(Fresh { id, generation, length, file: Rc::new(file) })
+        Ok(PreparedSegment { id, generation, length, file: Rc::new(file) })
     }
 
-    /// Turns a log segment that nothing needs into a free file, or removes it if enough are kept. It may be called again
+    /// Turns a dead log segment into a free file, or removes it if enough are kept. It may be called again
     /// after an error.
     pub(super) async fn retire(&self, id: u32, length: u64) -> Result<()> {
         let path = self.dir.join(file_name(Role::Log, id));
@@ -188,7 +188,7 @@ impl Shared {
             length == self.config.sizes.log_segment_bytes && self.pool.len() < self.config.free_log_segments;
         let result = if keep { io::rename(&path, &free).await } else { io::remove_file(&path).await };
         match result {
-            // An earlier attempt got this far, and then failed to sync the folder.
+            // An earlier attempt got this far, and then failed to sync the directory.
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 crate::reach!("log-retired-again");
                 keep = File::open(&free).await.is_ok();
@@ -197,9 +197,9 @@ impl Shared {
         }
         #[cfg(test)]
         if self.fail_dir_sync.take() {
-            return Err(Error::io("sync a data folder", &std::io::Error::other("injected")));
+            return Err(Error::io("sync a data directory", &std::io::Error::other("injected")));
         }
-        io::sync_dir(&self.dir).await.map_err(|error| Error::io("sync a data folder", &error))?;
+        io::sync_dir(&self.dir).await.map_err(|error| Error::io("sync a data directory", &error))?;
         if keep {
             self.pool.add(id);
         }

@@ -1,31 +1,31 @@
-//! Reads a log segment after a crash, following a table of cases. Pure.
+//! Parses the batches of a log segment after a crash, and distinguishes a torn tail from damage. No I/O.
 //!
 //! A segment is read batch by batch. Batches are numbered from 1, and each is written and synced before the next. So
-//! only the last one can be torn, and everything before a later valid batch was once durable:
+//! only the last batch can be torn, and everything before a later valid batch was once durable:
 //!
-//! |    | at the place of the next batch      | later batch exists | meaning         | action                                |
-//! |----|-------------------------------------|--------------------|-----------------|---------------------------------------|
-//! | B1 | a whole batch with the next number  | –                  | acknowledged    | replay it                             |
-//! | B2 | no header of this use of the file   | no                 | the end         | append from here                      |
-//! | B3 | no header of this use of the file   | yes                | damage          | report, continue there                |
-//! | B4 | a header, but a record that fails   | no                 | a torn tail     | cut off: append from here             |
-//! | B5 | a header, but a record that fails   | yes                | damage          | replay what verifies, report the rest |
-//! | B6 | a whole batch with an older number  | no                 | left over       | the end                               |
-//! | B7 | a whole batch with an older number  | yes                | damage          | report, continue there                |
-//! | B8 | a record of a later version or kind | –                  | a newer program | refuse to start                       |
+//! |    | at the offset of the next batch     | later batch exists | meaning         | action                                    |
+//! |----|-------------------------------------|--------------------|-----------------|-------------------------------------------|
+//! | B1 | a whole batch with the next number  | –                  | acknowledged    | replay it                                 |
+//! | B2 | no header of this use of the file   | no                 | end of the log  | append from here                          |
+//! | B3 | no header of this use of the file   | yes                | damage          | report, continue at the later batch       |
+//! | B4 | a header, but an invalid record     | no                 | a torn tail     | discard it, append from here              |
+//! | B5 | a header, but an invalid record     | yes                | damage          | replay the valid records, report the rest |
+//! | B6 | a whole batch with an older number  | no                 | stale data      | append from here                          |
+//! | B7 | a whole batch with an older number  | yes                | damage          | report, continue at the later batch       |
+//! | B8 | a record of a later version or kind | –                  | a newer program | refuse to start                           |
 //!
-//! A batch that was written but not acknowledged may be there as a whole: it does not matter whether it is replayed.
+//! An unacknowledged batch may be intact on disk. Replaying it and discarding it are both correct.
 
 use crate::buf::is_zero;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    EntryKind, HEADER_BYTES, Kind, PAGE_BYTES, Publish, RecordHeader, Salt, SegmentEntry, decode_tombstones,
-    record_bytes,
+    EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind, Salt, SegmentEntry,
+    decode_tombstones, record_bytes,
 };
 use crate::ids::DataId;
 use crate::limits::MAX_REPORTED_DAMAGE;
 
-/// One damaged place.
+/// One damaged location in a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
     /// Segment id.
@@ -34,8 +34,8 @@ pub struct Damage {
     pub offset: u64,
     /// The blob, if its header could still be read.
     pub data_id: Option<DataId>,
-    /// What is wrong.
-    pub what: Corrupt,
+    /// The check that failed.
+    pub cause: Corrupt,
 }
 
 /// The findings of recovery.
@@ -49,9 +49,9 @@ pub struct Report {
     pub torn_tails: usize,
     /// Footers whose writing was interrupted. They are written again.
     pub torn_footers: usize,
-    /// Number of damaged places.
+    /// Number of damaged locations.
     pub damaged: u64,
-    /// The first damaged places.
+    /// The first [`MAX_REPORTED_DAMAGE`] damaged locations.
     pub damage: Vec<Damage>,
     /// Index entries after the replay.
     pub entries: usize,
@@ -66,10 +66,10 @@ impl Report {
     }
 }
 
-/// What lies at the place of a batch.
+/// The result of parsing the bytes where a batch is expected.
 #[derive(Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum BatchAt {
+pub enum ParsedBatch {
     /// All records verify.
     Whole { number: u32, length: u64, entries: Vec<SegmentEntry> },
     /// There is no valid first header.
@@ -78,17 +78,17 @@ pub enum BatchAt {
     Partial { number: u32, length: u64, entries: Vec<SegmentEntry>, bad: Vec<Damage> },
 }
 
-/// What to do at the place of a batch.
+/// The action that recovery takes for a [`ParsedBatch`].
 #[derive(Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Verdict {
+pub enum BatchAction {
     /// Replay the entries, report the damage and continue at offset `next`.
     Replay { number: u32, entries: Vec<SegmentEntry>, bad: Vec<Damage>, next: u64 },
     /// The batches end here. `torn`: an unacknowledged batch was cut off.
     End { torn: bool },
 }
 
-/// The first header of a batch at the start of `page`, if there is one.
+/// Returns the first header of a batch at the start of `page`, if there is one.
 pub(super) fn first_header(page: &[u8], salt: Salt) -> Result<Option<RecordHeader>> {
     match RecordHeader::decode(page, salt) {
         Ok(header) if header.batch_bytes > 0 && header.batch > 0 => Ok(Some(header)),
@@ -99,14 +99,14 @@ pub(super) fn first_header(page: &[u8], salt: Salt) -> Result<Option<RecordHeade
 
 /// Reads the batch at the start of `bytes`, which lie at `offset` in the segment and either hold
 /// [`crate::limits::MAX_BATCH_BYTES`] or end with the segment.
-pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<BatchAt> {
-    let Some(first) = first_header(bytes, salt)? else { return Ok(BatchAt::Nothing) };
+pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> {
+    let Some(first) = first_header(bytes, salt)? else { return Ok(ParsedBatch::Nothing) };
     let (number, length) = (first.batch, u64::from(first.batch_bytes));
     let mut entries = Vec::new();
     let mut bad = Vec::new();
     let complete = (length as usize).min(bytes.len());
     if complete < length as usize {
-        bad.push(Damage { segment: salt.segment, offset, data_id: None, what: Corrupt::Short });
+        bad.push(Damage { segment: salt.segment, offset, data_id: None, cause: Corrupt::Short });
     }
     let batch = &bytes[..complete];
     let mut at = 0;
@@ -124,7 +124,7 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<BatchAt> {
                     segment: salt.segment,
                     offset: record,
                     data_id: None,
-                    what: Corrupt::Header,
+                    cause: Corrupt::Header,
                 });
                 match next_record(batch, at, salt, number) {
                     Some(next) => at = next,
@@ -137,79 +137,79 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<BatchAt> {
             header.check_body(&batch[at + HEADER_BYTES..]).and_then(|body| entries_of(&header, body, record));
         match result {
             Ok(found) => entries.extend(found),
-            Err(what) => {
+            Err(cause) => {
                 let data_id = Some(header.blob.data_id);
-                bad.push(Damage { segment: salt.segment, offset: record, data_id, what });
+                bad.push(Damage { segment: salt.segment, offset: record, data_id, cause });
             }
         }
         at += record_bytes(header.body_bytes as usize);
     }
     Ok(if bad.is_empty() {
-        BatchAt::Whole { number, length, entries }
+        ParsedBatch::Whole { number, length, entries }
     } else {
-        BatchAt::Partial { number, length, entries, bad }
+        ParsedBatch::Partial { number, length, entries, bad }
     })
 }
 
 fn next_record(batch: &[u8], after: usize, salt: Salt, number: u32) -> Option<usize> {
-    let mut places = (after + 8..batch.len().saturating_sub(HEADER_BYTES)).step_by(8);
-    places.find(|&at| RecordHeader::decode(&batch[at..], salt).is_ok_and(|header| header.batch == number))
+    let mut offsets = (after + 8..batch.len().saturating_sub(HEADER_BYTES)).step_by(8);
+    offsets.find(|&at| RecordHeader::decode(&batch[at..], salt).is_ok_and(|header| header.batch == number))
 }
 
-/// The index entries of a verified record.
+/// Returns the index entries of a verified record.
 pub(super) fn entries_of(
     header: &RecordHeader,
     body: &[u8],
     record: u64,
 ) -> Result<Vec<SegmentEntry>, Corrupt> {
     let kind = match header.kind {
-        Kind::Delete => {
+        RecordKind::Delete => {
             return Ok(decode_tombstones(body)?
                 .map(|tombstone| SegmentEntry::tombstone(tombstone, record))
                 .collect());
         }
-        Kind::Blob => EntryKind::Blob { length: header.body_bytes },
-        Kind::Publish => EntryKind::Publish(Publish::decode(body)?),
+        RecordKind::Blob => EntryKind::Blob { length: header.body_bytes },
+        RecordKind::Publish => EntryKind::Publish(Publish::decode(body)?),
     };
     let blob = &header.blob;
     let (data_id, shard, extent, last) = (blob.data_id, blob.shard, blob.extent, blob.last);
     Ok(vec![SegmentEntry { data_id, shard, extent, last, record, kind }])
 }
 
-/// Decides by the table at the head of this file. `last` is the number of the last batch replayed. `later` is the place
-/// of the next batch after this place with a higher number, if there is one.
-pub fn judge(found: BatchAt, offset: u64, segment: u32, last: u32, later: Option<u64>) -> Verdict {
+/// Applies the table in the module comment. `last` is the number of the last batch replayed. `later` is the offset of
+/// the next batch with a higher number, if there is one.
+pub fn decide(found: ParsedBatch, offset: u64, segment: u32, last: u32, later: Option<u64>) -> BatchAction {
     match (found, later) {
-        (BatchAt::Whole { number, length, entries }, _) if number > last => {
-            Verdict::Replay { number, entries, bad: Vec::new(), next: offset + length }
+        (ParsedBatch::Whole { number, length, entries }, _) if number > last => {
+            BatchAction::Replay { number, entries, bad: Vec::new(), next: offset + length }
         }
-        (BatchAt::Nothing, None) => Verdict::End { torn: false },
-        (BatchAt::Whole { .. }, None) => {
+        (ParsedBatch::Nothing, None) => BatchAction::End { torn: false },
+        (ParsedBatch::Whole { .. }, None) => {
             crate::reach!("older-batch-at-the-end");
-            Verdict::End { torn: false }
+            BatchAction::End { torn: false }
         }
-        (BatchAt::Partial { number, length, .. }, None) if crate::canary!("torn-tail-accepted") => {
-            Verdict::Replay { number, entries: Vec::new(), bad: Vec::new(), next: offset + length }
+        (ParsedBatch::Partial { number, length, .. }, None) if crate::canary!("torn-tail-accepted") => {
+            BatchAction::Replay { number, entries: Vec::new(), bad: Vec::new(), next: offset + length }
         }
-        (BatchAt::Partial { .. }, None) => {
+        (ParsedBatch::Partial { .. }, None) => {
             crate::reach!("torn-tail-cut-off");
-            Verdict::End { torn: true }
+            BatchAction::End { torn: true }
         }
-        (BatchAt::Nothing | BatchAt::Whole { .. }, Some(next)) => {
+        (ParsedBatch::Nothing | ParsedBatch::Whole { .. }, Some(next)) => {
             crate::reach!("batch-lost-before-a-later-one");
-            let bad = vec![Damage { segment, offset, data_id: None, what: Corrupt::Header }];
-            Verdict::Replay { number: last, entries: Vec::new(), bad, next }
+            let bad = vec![Damage { segment, offset, data_id: None, cause: Corrupt::Header }];
+            BatchAction::Replay { number: last, entries: Vec::new(), bad, next }
         }
-        (BatchAt::Partial { number, entries, bad, .. }, Some(next)) => {
+        (ParsedBatch::Partial { number, entries, bad, .. }, Some(next)) => {
             crate::reach!("batch-damaged-before-a-later-one");
-            // What is left over from an earlier tail (an older number) is not part of this batch.
+            // A batch with an older number is stale data from an earlier tail: do not replay it.
             let (number, entries) = if number > last { (number, entries) } else { (last, Vec::new()) };
-            Verdict::Replay { number, entries, bad, next }
+            BatchAction::Replay { number, entries, bad, next }
         }
     }
 }
 
-/// The first page of `bytes` (which lie at `offset` in the segment) where a batch with a number above `last` begins.
+/// Returns the offset of the first batch in `bytes` with a number above `last`. `bytes` starts at `offset`.
 pub fn later_batch(bytes: &[u8], offset: u64, salt: Salt, last: u32) -> Option<u64> {
     let starts = |page: &[u8]| matches!(first_header(page, salt), Ok(Some(header)) if header.batch > last);
     let at = bytes.chunks_exact(PAGE_BYTES).position(starts)?;

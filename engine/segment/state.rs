@@ -1,5 +1,5 @@
-//! A core's knowledge of its segments, and how each record changes it: one set of rules for records that have just
-//! become durable and for records replayed at start. Pure.
+//! The in-memory state of a core's segments (index, log segments, extents), and how each record changes it. The same
+//! rules apply to records that have just become durable and to records replayed at start. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,12 @@ pub(super) struct State {
     pub(super) extents: Extents,
     /// Number of copies of each blob that compactions have queued and that are not durable yet.
     queued_copies: BTreeMap<DataId, usize>,
-    /// Deletes whose tombstones failed: the blobs are out of the index, and their extents wait for the delete to be
-    /// retried.
+    /// Deletes whose tombstones could not be written. The blobs are no longer in the index, and their extents stay
+    /// taken until a retry succeeds.
     failed_deletes: BTreeMap<DataId, Deletion>,
 }
 
-/// The decision to delete a blob: the range of its tombstone, and the extents to free once the tombstone is durable.
+/// A pending delete of a blob: its tombstone's segment range, and the extents to free once the tombstone is durable.
 #[derive(Debug, Default)]
 pub(super) struct Deletion {
     pub(super) range: Option<(u32, u32)>,
@@ -47,13 +47,13 @@ pub(super) fn key_of(entry: &SegmentEntry) -> Key {
     Key { data_id: entry.data_id, shard: entry.shard, extent: entry.extent }
 }
 
-/// The index slot of a blob record in a log segment.
+/// Returns the index slot of a blob record in a log segment.
 pub(super) fn blob_slot(entry: &SegmentEntry, segment: u32, length: u32) -> Slot {
     let offset = ((entry.record + HEADER_BYTES as u64) / UNIT_BYTES) as u32;
     Slot { segment, offset, length, in_extent: false, last: entry.last }
 }
 
-/// The index slot of an extent.
+/// Returns the index slot of an extent.
 pub(super) fn extent_slot(entry: &SegmentEntry, at: Publish) -> Slot {
     let offset = (at.offset / UNIT_BYTES) as u32;
     Slot { segment: at.segment, offset, length: at.length, in_extent: true, last: entry.last }
@@ -64,8 +64,8 @@ pub(super) fn slot_offset(slot: Slot) -> u64 {
 }
 
 impl State {
-    /// Applies a record of this process that became durable in log segment `log`.
-    pub(super) fn durable(&mut self, pending: &PendingEntry, log: u32) {
+    /// Applies a record that has just become durable in log segment `log`.
+    pub(super) fn apply_durable(&mut self, pending: &PendingEntry, log: u32) {
         let entry = &pending.entry;
         let key = key_of(entry);
         match (entry.kind, pending.moved) {
@@ -76,8 +76,8 @@ impl State {
                 match self.index.get(&key) {
                     Some(at) if at == from => {
                         self.index.relocate(&key, blob_slot(entry, log, length));
-                        self.logs.dead(from.segment, blob_bytes(from.length));
-                        self.logs.live(log, blob_bytes(length));
+                        self.logs.sub_live(from.segment, blob_bytes(from.length));
+                        self.logs.add_live(log, blob_bytes(length));
                     }
                     Some(_) => self.logs.shadow(log),
                     None if crate::canary!("deleted-blob-copied-back") => {
@@ -97,8 +97,8 @@ impl State {
                     Some(publisher) if publisher == (key, from) => {
                         crate::reach!("publish-record-copied");
                         self.extents.republished(at.segment, at.offset, log);
-                        self.logs.dead(from, PUBLISH_RECORD_BYTES);
-                        self.logs.live(log, PUBLISH_RECORD_BYTES);
+                        self.logs.sub_live(from, PUBLISH_RECORD_BYTES);
+                        self.logs.add_live(log, PUBLISH_RECORD_BYTES);
                     }
                     Some((other, _)) if other == key => self.logs.shadow(log),
                     _ => {}
@@ -114,8 +114,8 @@ impl State {
         }
     }
 
-    /// Handles a record of this process that failed to become durable.
-    pub(super) fn failed(&mut self, pending: &PendingEntry) {
+    /// Handles a record that failed to become durable.
+    pub(super) fn apply_failed(&mut self, pending: &PendingEntry) {
         let data_id = pending.entry.data_id;
         match (pending.entry.kind, pending.moved) {
             // The rewrite fails as a whole: the segment keeps the tombstone.
@@ -148,17 +148,17 @@ impl State {
         }
     }
 
-    /// Replays a record of an earlier process in log segment `log`. Segments are replayed in the order of their ids.
+    /// Replays a record found at start in log segment `log`. Segments are replayed in the order of their ids.
     pub(super) fn replay(&mut self, entry: &SegmentEntry, log: u32) {
         let key = key_of(entry);
         match entry.kind {
             EntryKind::Blob { length } => self.add(key, blob_slot(entry, log, length), log),
             EntryKind::Publish(at) => {
                 let slot = extent_slot(entry, at);
-                let gone = self.extents.replay(at.segment, at.offset, u64::from(at.length), key, log);
-                for (old, publisher) in gone {
+                let superseded = self.extents.replay(at.segment, at.offset, u64::from(at.length), key, log);
+                for (old, publisher) in superseded {
                     crate::reach!("overlapping-extents-replayed");
-                    self.logs.dead(publisher, PUBLISH_RECORD_BYTES);
+                    self.logs.sub_live(publisher, PUBLISH_RECORD_BYTES);
                     self.logs.shadow(publisher);
                     let at_old = self.index.get(&old);
                     if at_old.is_some_and(|old| old.in_extent && old.segment == at.segment) {
@@ -178,7 +178,7 @@ impl State {
 
     /// Indexes a record. A record that it replaces is dead, and stays in its segment as an older copy.
     fn add(&mut self, key: Key, slot: Slot, log: u32) {
-        self.logs.live(log, if slot.in_extent { PUBLISH_RECORD_BYTES } else { blob_bytes(slot.length) });
+        self.logs.add_live(log, if slot.in_extent { PUBLISH_RECORD_BYTES } else { blob_bytes(slot.length) });
         let Some(old) = self.index.insert(key, slot) else { return };
         if (old.segment, old.offset, old.in_extent) == (slot.segment, slot.offset, slot.in_extent) {
             return;
@@ -195,7 +195,7 @@ impl State {
     /// reused at once.
     fn forget(&mut self, slot: Slot, durably: bool) -> Option<u32> {
         if !slot.in_extent {
-            self.logs.dead(slot.segment, blob_bytes(slot.length));
+            self.logs.sub_live(slot.segment, blob_bytes(slot.length));
             return Some(slot.segment);
         }
         let offset = slot_offset(slot);
@@ -204,12 +204,13 @@ impl State {
         } else {
             self.extents.begin_delete(slot.segment, offset)
         }?;
-        self.logs.dead(publisher, PUBLISH_RECORD_BYTES);
+        self.logs.sub_live(publisher, PUBLISH_RECORD_BYTES);
         Some(publisher)
     }
 
     /// Removes a blob from the index. Readers no longer find it; its space stays taken until the tombstone is durable.
-    /// If there is no record of it here, there is no range and nothing to write. A delete that failed is decided again.
+    /// If the blob is not stored here, the range is `None` and no tombstone is needed. Also retries an earlier failed
+    /// delete.
     pub(super) fn delete(&mut self, data_id: DataId) -> Deletion {
         crate::reach!("failed-delete-retried", self.failed_deletes.contains_key(&data_id));
         crate::reach!("delete-while-a-copy-is-queued", self.queued_copies.contains_key(&data_id));

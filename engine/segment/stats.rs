@@ -1,18 +1,18 @@
-//! Counters of one core's store.
+//! Statistics of one core's segment store.
 
 use hdrhistogram::Histogram;
 
-/// Number of buckets of the batch size histogram: 1, 2, 3–4, 5–8, ... records; the last one is open.
+/// Number of buckets of the batch size histogram: 1, 2, 3–4, 5–8, ... records; the last is unbounded.
 pub const BATCH_BUCKETS: usize = 12;
 
-/// A snapshot of one core's store.
+/// A snapshot of the statistics of one core's store.
 #[derive(Debug, Clone, Default)]
 pub struct Stats {
     /// Group commits that became durable.
     pub batches: u64,
-    /// Records in them.
+    /// Records in these commits.
     pub records: u64,
-    /// Bytes written by them.
+    /// Bytes written by these commits.
     pub bytes: u64,
     /// Group commits by number of records: 1, 2, 3–4, 5–8, ... .
     pub batch_sizes: [u64; BATCH_BUCKETS],
@@ -40,11 +40,11 @@ pub struct Stats {
     pub index_entries: usize,
     /// Memory of the index, bytes.
     pub index_bytes: usize,
-    /// Log segments rewritten since the start.
+    /// Log segments compacted since the start.
     pub compactions: u64,
-    /// Blobs deleted because nothing referred to them.
-    pub swept: u64,
-    /// Damaged places found at start and since.
+    /// Blobs deleted by orphan garbage collection.
+    pub orphans_deleted: u64,
+    /// Damaged locations found at start and since.
     pub damaged: u64,
     /// Free bytes of the file system at the last reading.
     pub free_bytes: u64,
@@ -59,7 +59,7 @@ pub(super) struct Counters {
     pub(super) failed_batches: u64,
     pub(super) extent_syncs: u64,
     pub(super) compactions: u64,
-    pub(super) swept: u64,
+    pub(super) orphans_deleted: u64,
     pub(super) damaged: u64,
     pub(super) sync_us: Option<Histogram<u64>>,
 }
@@ -74,13 +74,13 @@ impl Counters {
             failed_batches: 0,
             extent_syncs: 0,
             compactions: 0,
-            swept: 0,
+            orphans_deleted: 0,
             damaged: 0,
             sync_us: Histogram::new_with_bounds(1, 60_000_000, 2).ok(),
         }
     }
 
-    pub(super) fn batch(&mut self, records: usize, bytes: u64, took_us: u64) {
+    pub(super) fn record_batch(&mut self, records: usize, bytes: u64, took_us: u64) {
         self.batches += 1;
         self.records += records as u64;
         self.bytes += bytes;

@@ -1,4 +1,4 @@
-//! The store of one core: the interface for the rest of the engine.
+//! [`Store`], the public interface to one core's segments: append, reserve, publish, locate, pin and delete.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use super::stats::Stats;
 use super::{Class, Config, Location, open};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    BlobHeader, EntryKind, Kind, Publish, SegmentEntry, Tombstone, UNIT_BYTES, encode_tombstones,
+    BlobHeader, EntryKind, Publish, RecordKind, SegmentEntry, Tombstone, UNIT_BYTES, encode_tombstones,
 };
 use crate::ids::DataId;
 use crate::io::{self, File};
@@ -27,8 +27,8 @@ use crate::limits::{EXTENT_BYTES, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECOR
 
 /// How often reclaiming checks for work without being notified.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
-/// Blobs that a sweep deletes at a time.
-const SWEPT_AT_ONCE: usize = 1000;
+/// Number of orphans that are deleted per batch.
+const ORPHANS_PER_BATCH: usize = 1000;
 
 /// One core's store. It is cheap to clone and stays on its core.
 #[derive(Clone)]
@@ -48,10 +48,10 @@ pub struct PublishItem {
 }
 
 impl Store {
-    /// Opens a core's folder, creating it if necessary, and recovers what it holds.
+    /// Opens a core's directory, creating it if necessary, and recovers its contents.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Unsupported`] if a newer version wrote to the folder. Damage is not an error:
+    /// [`Error::Io`]; [`Error::Unsupported`] if a newer version wrote to the directory. Damage is not an error:
     /// [`Store::report`] lists it.
     pub async fn open(config: Config) -> Result<Store> {
         let background = config.background;
@@ -64,27 +64,27 @@ impl Store {
         Ok(Store { shared })
     }
 
-    /// The findings of recovery, and damage found since.
+    /// Returns the recovery report, including damage found since.
     pub fn report(&self) -> Report {
         self.shared.report.borrow().clone()
     }
 
-    /// Counts a writer whose blob or extents are certain to reach the log. Group commits wait for it.
+    /// Registers a writer whose blob or extents are certain to reach the log. Group commits wait for it.
     pub fn writer(&self) -> io::Writer {
         self.shared.writers.enter()
     }
 
     /// Stores one shard of a small blob. `parts`, concatenated, are its framed blocks. Returns when it is durable and
-    /// indexed. Once it is in a batch, it is written even if the caller goes away.
+    /// indexed. Once it is in a batch, it is written even if the caller is cancelled.
     ///
     /// # Errors
     /// [`Error::Full`], [`Error::Invalid`] for more than [`MAX_RECORD_BODY_BYTES`], [`Error::Io`], [`Error::Closed`].
     pub async fn append_blob(&self, blob: BlobHeader, parts: &[&[u8]]) -> Result<Location> {
         let shared = &self.shared;
-        let record = NewRecord { kind: Kind::Blob, blob, body: parts };
+        let record = NewRecord { kind: RecordKind::Blob, blob, body: parts };
         let bytes = record.body_bytes();
         if bytes > MAX_RECORD_BODY_BYTES {
-            return Err(Error::Invalid("a blob too large for a log record"));
+            return Err(Error::Invalid("the blob is too large for a log record"));
         }
         if !self.has_room_in_log(bytes as u64) {
             crate::reach!("log-full");
@@ -95,7 +95,7 @@ impl Store {
         let length = bytes as u32;
         let mut entry = entry_of(&blob, EntryKind::Blob { length });
         let ticket = shared.push(&record, room, |record, pending| {
-            pending.push(PendingEntry::fresh(SegmentEntry { record, ..entry }));
+            pending.push(PendingEntry::new(SegmentEntry { record, ..entry }));
         })?;
         let placed = ticket.outcome.get().await?;
         entry.record = placed.offset + ticket.offset;
@@ -111,7 +111,7 @@ impl Store {
     pub async fn reserve(&self, length: u64) -> Result<Reservation> {
         let shared = &self.shared;
         if length == 0 || length > EXTENT_BYTES.min(shared.config.sizes.extent_segment_bytes) {
-            return Err(Error::Invalid("length of an extent"));
+            return Err(Error::Invalid("the extent length is zero or too large"));
         }
         let mut growing = None;
         loop {
@@ -122,15 +122,15 @@ impl Store {
                 return Ok(found);
             }
             match growing {
-                // Another task may make room in the meantime: look again, and keep the turn. A task that gave its turn
-                // back and asked again would pass it around forever among the waiters.
+                // Another task may free space in the meantime: retry, but keep the permit. If each task released it and
+                // queued again, it would circulate among the waiters forever.
                 None => growing = Some(shared.growing.acquire(1).await),
                 Some(_) => self.grow(length).await?,
             }
         }
     }
 
-    /// Gets space on disk for an extent and those that follow it: a whole step if there is room for that.
+    /// Allocates disk space for an extent of `length` bytes: a whole growth step, if the disk has room for it.
     async fn grow(&self, length: u64) -> Result<()> {
         let shared = &self.shared;
         let config = &shared.config;
@@ -145,8 +145,8 @@ impl Store {
         };
         crate::reach!("extents-grow-by-less-than-a-step", step < most);
         let extend = |error: &std::io::Error| Error::io("extend an extent segment", error);
-        let hollow = shared.state.borrow_mut().extents.take_hollow(least, step);
-        if let Some(at) = hollow {
+        let sparse = shared.state.borrow_mut().extents.take_sparse(least, step);
+        if let Some(at) = sparse {
             let backed = async {
                 let file = shared.files.get(config.core, Class::Extent, at.segment).await?;
                 shared.track(file.allocate(at.offset, at.length)).await.map_err(|error| extend(&error))
@@ -157,7 +157,7 @@ impl Store {
             crate::reach!("hollow-range-not-backed", backed.is_err());
             match &backed {
                 Ok(()) => extents.add_backed(at),
-                Err(_) => extents.add_hollow(at),
+                Err(_) => extents.add_sparse(at),
             }
             return backed;
         }
@@ -175,7 +175,9 @@ impl Store {
                     .track(File::create(&path))
                     .await
                     .map_err(|error| Error::io("create an extent segment", &error))?;
-                io::sync_dir(&shared.dir).await.map_err(|error| Error::io("sync a data folder", &error))?;
+                io::sync_dir(&shared.dir)
+                    .await
+                    .map_err(|error| Error::io("sync a data directory", &error))?;
                 shared.state.borrow_mut().extents.add_segment(id, 0, false);
                 let file = Rc::new(file);
                 shared.files.insert((config.core, Class::Extent, id), file.clone());
@@ -184,10 +186,10 @@ impl Store {
         };
         shared.track(file.allocate(grown, step)).await.map_err(|error| extend(&error))?;
         // A publish record may become durable before the bytes of its extent, but must not point beyond its file. The
-        // sync is one of the shared rounds: if it fails, the bytes that others wrote to the file may be lost with it.
+        // sync goes through the shared rounds, because a failure may also lose other writers' bytes in this file.
         let synced = async { shared.start_sync(id).await?.get().await }.await;
         let extents = &mut shared.state.borrow_mut().extents;
-        // A sealed segment gives its free space back.
+        // Record the growth of a sealed segment too, so that its free space is punched out.
         if synced.is_ok() || extents.is_sealed(id) {
             extents.grow(id, grown + step);
         }
@@ -199,9 +201,9 @@ impl Store {
         self.shared.state.borrow_mut().extents.release(at)
     }
 
-    /// Makes written extents part of their blob, a shard's all at once. Returns when they are durable: the sync of their
-    /// bytes and that of their publish records run side by side. Until then nobody may be told of the blob. After a
-    /// crash in between, it may be found with unsynced bytes; nothing refers to it, so it is swept.
+    /// Assigns all written extents of a shard to their blob. Returns when they are durable: their bytes and their
+    /// publish records are synced concurrently. Until then the blob must not be referenced. After a crash in between,
+    /// recovery may find the blob with unsynced bytes; it is then deleted as an orphan.
     ///
     /// Reservations whose records may have reached the disk in spite of an error can't be released: they stay taken
     /// until the next start.
@@ -212,7 +214,7 @@ impl Store {
     pub async fn publish(&self, items: &[PublishItem]) -> Result<()> {
         let shared = &self.shared;
         if items.is_empty() || items.len() > MAX_PUBLISH {
-            return Err(Error::Invalid("number of extents to publish"));
+            return Err(Error::Invalid("no extents, or too many, to publish"));
         }
         let fits = |item: &PublishItem| {
             item.length > 0
@@ -220,7 +222,7 @@ impl Store {
                 && shared.state.borrow().extents.is_reserved(item.at)
         };
         if !items.iter().all(fits) {
-            return Err(Error::Invalid("an extent to publish"));
+            return Err(Error::Invalid("an extent is empty, unreserved or larger than its reservation"));
         }
         let segments: BTreeSet<u32> = items.iter().map(|item| item.at.segment).collect();
         let mut syncs = Vec::with_capacity(segments.len());
@@ -234,17 +236,17 @@ impl Store {
         }
         if synced.is_err() && published.is_ok() {
             crate::reach!("published-but-not-synced");
-            // Nobody knows of the blob. If this fails, the next start sweeps it.
+            // Nothing references the blob yet. If this delete fails, the next start collects it as an orphan.
             let data_ids: BTreeSet<DataId> = items.iter().map(|item| item.blob.data_id).collect();
             if let Err(error) = self.delete(&data_ids.into_iter().collect::<Vec<_>>()).await {
-                tracing::warn!(%error, "cannot delete a shard whose sync failed; the next start will");
-                self.note_leftovers();
+                tracing::warn!(%error, "cannot delete a shard whose sync failed; retrying at next start");
+                self.note_orphans();
             }
         }
         published.and(synced)
     }
 
-    /// Writes the records of extents to the log. On an error, some of them may be durable.
+    /// Writes publish records to the log. On an error, some of them may be durable.
     async fn write_publish_records(&self, items: &[PublishItem]) -> Result<()> {
         let shared = &self.shared;
         let mut outcomes = Vec::new();
@@ -253,15 +255,15 @@ impl Store {
             shared.state.borrow_mut().extents.publishing(item.at);
             let at = Publish { segment: item.at.segment, offset: item.at.offset, length: item.length };
             let body = at.encode();
-            let record = NewRecord { kind: Kind::Publish, blob: item.blob, body: &[&body] };
+            let record = NewRecord { kind: RecordKind::Publish, blob: item.blob, body: &[&body] };
             let room = shared.permit(&record).await;
             let entry = entry_of(&item.blob, EntryKind::Publish(at));
             let ticket = shared
                 .push(&record, room, |record, pending| {
-                    pending.push(PendingEntry::fresh(SegmentEntry { record, ..entry }));
+                    pending.push(PendingEntry::new(SegmentEntry { record, ..entry }));
                 })
-                // Earlier extents of the blob are on their way.
-                .inspect_err(|_| self.note_leftovers())?;
+                // Earlier extents of the blob are already queued.
+                .inspect_err(|_| self.note_orphans())?;
             if !outcomes.last().is_some_and(|last| Rc::ptr_eq(last, &ticket.outcome)) {
                 outcomes.push(ticket.outcome);
             }
@@ -272,7 +274,7 @@ impl Store {
         result
     }
 
-    /// The locations of a shard's extents, in order.
+    /// Returns the locations of a shard's extents, in order.
     ///
     /// # Errors
     /// [`Error::NotFound`] if none of the shard is here, [`Error::Corrupt`] if some of it is missing.
@@ -286,8 +288,8 @@ impl Store {
         Ok(found.into_iter().map(|(extent, slot)| location(extent, slot)).collect())
     }
 
-    /// Keeps locations from being reused while they are read. Call it in the same step as [`Store::locate`]. If one of
-    /// them is gone, it returns false and pins none.
+    /// Prevents the reuse of locations while they are read. Call it after [`Store::locate`], with no `await` in
+    /// between. If any location no longer exists, it returns false and pins none.
     pub fn pin(&self, locations: &[Location]) -> bool {
         let mut state = self.shared.state.borrow_mut();
         for (index, at) in locations.iter().enumerate() {
@@ -320,8 +322,8 @@ impl Store {
         }
     }
 
-    /// Deletes those of the blobs that are here. Returns when that is durable. Readers no longer find them from now on;
-    /// their bytes stay until the last reader has finished. A blob whose append has not returned yet is not here.
+    /// Deletes the given blobs, if stored here. Returns when that is durable. New readers stop finding them immediately;
+    /// their bytes stay until the last reader has finished. A blob whose append has not returned yet is not deleted.
     ///
     /// # Errors
     /// [`Error::Full`], [`Error::Io`], [`Error::Closed`]. The blobs may then be back after a restart, unless the delete
@@ -329,16 +331,16 @@ impl Store {
     pub async fn delete(&self, ids: &[DataId]) -> Result<()> {
         let shared = &self.shared;
         let mut outcomes = Vec::new();
-        for some in ids.chunks(MAX_DELETES_PER_RECORD) {
-            // Room for the largest record that this may become: once the delete is deletion, the record must follow at
-            // once.
-            let room = shared.room.acquire(some.len() * 24 + 128).await;
+        for chunk in ids.chunks(MAX_DELETES_PER_RECORD) {
+            // Acquire queue space for the largest possible record first: once blobs are removed from the index, the
+            // record must be queued without an `await` in between.
+            let room = shared.room.acquire(chunk.len() * 24 + 128).await;
             if shared.queue.is_closed() {
                 return Err(Error::Closed);
             }
-            let mut tombstones = Vec::with_capacity(some.len());
-            let mut frees = Vec::with_capacity(some.len());
-            for &data_id in some {
+            let mut tombstones = Vec::with_capacity(chunk.len());
+            let mut frees = Vec::with_capacity(chunk.len());
+            for &data_id in chunk {
                 let deletion = shared.state.borrow_mut().delete(data_id);
                 if let Some((oldest, newest)) = deletion.range {
                     tombstones.push(Tombstone { data_id, oldest, newest });
@@ -352,11 +354,11 @@ impl Store {
             }
             let body = encode_tombstones(&tombstones);
             let blob = BlobHeader { created_ms: io::unix_ms(), ..BlobHeader::default() };
-            let record = NewRecord { kind: Kind::Delete, blob, body: &[&body] };
+            let record = NewRecord { kind: RecordKind::Delete, blob, body: &[&body] };
             let ticket = shared.push(&record, room, |record, pending| {
                 pending.extend(tombstones.iter().zip(frees).map(|(tombstone, frees)| PendingEntry {
                     frees,
-                    ..PendingEntry::fresh(SegmentEntry::tombstone(*tombstone, record))
+                    ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, record))
                 }));
             })?;
             outcomes.push(ticket.outcome);
@@ -366,28 +368,28 @@ impl Store {
         for outcome in outcomes {
             result = result.and(outcome.get().await.map(drop));
         }
-        // The dead bytes of log segments were booked when the delete was decided.
+        // The dead bytes of log segments were counted when the blobs left the index.
         shared.reclaim.notify();
         result
     }
 
-    /// The ids of all blobs, for checks in the simulator.
+    /// Returns the ids of all blobs, for checks in the simulator.
     #[cfg(sim)]
     pub fn data_ids(&self) -> std::collections::BTreeSet<DataId> {
         self.shared.state.borrow().index.iter().map(|(key, _)| key.data_id).collect()
     }
 
-    /// Whether damage may hide where some extents lie, so that the free space around the known ones is not used.
+    /// Whether free extent space is withheld from reuse, because damage may have hidden publish records.
     pub fn withholds_space(&self) -> bool {
         self.shared.state.borrow().extents.withholds_space()
     }
 
-    /// Uses the space that was withheld at the start: each extent that is wanted has been found.
+    /// Releases the space that was withheld at start. Call it once every referenced extent has been found.
     pub fn end_withholding(&self) {
         self.shared.state.borrow_mut().extents.end_withholding();
     }
 
-    /// Marks a blob as wanted. Returns whether all of it is here.
+    /// Marks a blob as referenced, for orphan garbage collection. Returns whether all of its extents are here.
     pub fn mark(&self, data_id: DataId) -> bool {
         self.shared.state.borrow_mut().index.mark(data_id)
     }
@@ -401,7 +403,7 @@ impl Store {
         }
     }
 
-    /// The blobs that are not marked.
+    /// Returns the blobs that are not marked.
     pub async fn unmarked(&self) -> Vec<DataId> {
         let mut ids = Vec::new();
         let tables = self.shared.state.borrow().index.tables();
@@ -412,15 +414,15 @@ impl Store {
         ids
     }
 
-    /// Deletes blobs that nothing refers to.
+    /// Deletes orphans (blobs that no metadata references) in batches, and counts them.
     ///
     /// # Errors
     /// As [`Store::delete`].
-    pub async fn sweep(&self, ids: &[DataId]) -> Result<()> {
-        for some in ids.chunks(SWEPT_AT_ONCE) {
+    pub async fn delete_orphans(&self, ids: &[DataId]) -> Result<()> {
+        for chunk in ids.chunks(ORPHANS_PER_BATCH) {
             crate::reach!("orphans-swept");
-            self.delete(some).await?;
-            self.shared.counters.borrow_mut().swept += some.len() as u64;
+            self.delete(chunk).await?;
+            self.shared.counters.borrow_mut().orphans_deleted += chunk.len() as u64;
             io::yield_if_needed().await;
         }
         Ok(())
@@ -436,22 +438,22 @@ impl Store {
     /// Reclaims space now. Returns whether there was any to reclaim. This also runs in the background.
     ///
     /// # Errors
-    /// [`Error::Io`]; what was not reclaimed is retried later.
+    /// [`Error::Io`]; the remaining work is retried later.
     pub async fn reclaim(&self) -> Result<bool> {
         self.shared.reclaim_once().await
     }
 
-    /// Notes that nothing may ever refer to a blob that was stored here.
-    pub fn note_leftovers(&self) {
-        self.shared.leftovers.set(true);
+    /// Records that this store may hold an orphan: a blob that no metadata will ever reference.
+    pub fn note_orphans(&self) {
+        self.shared.may_hold_orphans.set(true);
     }
 
-    /// Whether this run may leave blobs, or extents of them, that nothing refers to: the next start should sweep.
-    pub fn may_hold_leftovers(&self) -> bool {
-        self.shared.leftovers.get()
+    /// Whether this incarnation may leave orphaned blobs or extents, which the next start should garbage-collect.
+    pub fn may_hold_orphans(&self) -> bool {
+        self.shared.may_hold_orphans.get()
     }
 
-    /// Counters.
+    /// Returns a snapshot of the counters.
     pub fn stats(&self) -> Stats {
         let shared = &self.shared;
         let state = shared.state.borrow();
@@ -475,13 +477,13 @@ impl Store {
             index_entries: state.index.len(),
             index_bytes: state.index.bytes(),
             compactions: counters.compactions,
-            swept: counters.swept,
+            orphans_deleted: counters.orphans_deleted,
             damaged: counters.damaged,
             free_bytes: shared.config.disk.unclaimed_bytes(),
         }
     }
 
-    /// Free bytes of the file system, from a reading that may be a moment old.
+    /// Free bytes of the file system, from a cached reading.
     pub fn disk_free_bytes(&self) -> u64 {
         self.shared.config.disk.unclaimed_bytes()
     }
@@ -491,12 +493,12 @@ impl Store {
         &self.shared.config.disk
     }
 
-    /// Whether the disk had no room for new bytes a moment ago.
+    /// Whether the disk recently had no room for new data.
     pub fn is_full(&self) -> bool {
         self.shared.config.disk.is_full()
     }
 
-    /// Accepts no more calls, and returns when everything accepted is durable and no task touches the folder any more.
+    /// Rejects new calls, and returns when all accepted writes are durable and no task uses the directory any more.
     pub async fn shutdown(&self) {
         self.shared.queue.close();
         self.shared.work.notify();
@@ -527,7 +529,7 @@ async fn reclaim_loop(shared: Rc<Shared>) {
                 Ok(false) => break,
                 Err(error) => {
                     tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
-                    // The disk fails: wait longer each time, up to a minute.
+                    // The disk is failing: back off exponentially, up to a minute.
                     failures.set((failures.get() + 1).min(6));
                     io::sleep(RECLAIM_EVERY * (1 << failures.get())).await;
                     break;

@@ -1,12 +1,12 @@
-//! Data syncs of extent segments, each shared by all the blobs that wait for it.
+//! Coalesces data syncs of extent segments: all blobs that wait for a segment share one sync (a *round*).
 //!
-//! Any core of the node may write extents. Their owner syncs them while it writes their publish records. One sync of a
-//! segment runs at a time and covers every write that ended before it began. Requests that arrive while it runs share
-//! the next one.
+//! Any core of the node may write extents. The core that owns the segment syncs them while it writes their publish
+//! records. One sync of a segment runs at a time and covers every write that completed before it began. Requests that
+//! arrive meanwhile share the next round.
 //!
-//! After a failed sync, the contents of all pages written since the last good one are unknown, whoever wrote them, and
-//! the next sync would succeed without them. So the segment is sealed: everyone who waits for the sync fails, nothing
-//! more is reserved or published in the segment, and what was published before stays readable.
+//! After a failed sync, the contents of all pages written since the last successful sync are unknown, for all writers,
+//! and the next sync would succeed without them. So the segment is sealed: all waiters fail, nothing more is reserved
+//! or published in the segment, and extents published earlier stay readable.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,12 +20,12 @@ use crate::error::{Error, Result};
 /// The outcome of one sync.
 pub(super) type Round = Rc<Outcome<()>>;
 
-/// The segments that are being synced, each with the following round if somebody waits for one.
+/// The segments that are being synced, each with its next round if that has waiters.
 #[derive(Default)]
 pub(super) struct Syncs(RefCell<BTreeMap<u32, Option<Round>>>);
 
 impl Syncs {
-    /// The first round that covers everything written until now, and whether the caller has to run it.
+    /// Returns the first round that covers everything written until now, and whether the caller has to run it.
     fn join(&self, segment: u32) -> (Round, bool) {
         let mut running = self.0.borrow_mut();
         if let Some(next) = running.get_mut(&segment) {
@@ -36,7 +36,7 @@ impl Syncs {
         (Round::default(), true)
     }
 
-    /// The round to run now that the last one has ended.
+    /// Returns the next round to run, after the current round has ended.
     fn next(&self, segment: u32) -> Option<Round> {
         let mut running = self.0.borrow_mut();
         let next = running.get_mut(&segment).and_then(Option::take);
@@ -49,15 +49,15 @@ impl Syncs {
 
 impl Shared {
     /// Starts to make everything written to an extent segment before this call durable. The round gives the outcome:
-    /// [`Error::Io`] if the sync fails, and [`Error::Busy`] for those that follow, because the segment is sealed.
+    /// [`Error::Io`] if the sync fails, and [`Error::Busy`] for later rounds, because the segment is sealed.
     ///
     /// # Errors
     /// [`Error::Busy`] if the segment is already sealed.
     pub(super) async fn start_sync(self: &Rc<Self>, segment: u32) -> Result<Round> {
         self.check_sealed(segment)?;
-        let (round, mine) = self.syncs.join(segment);
-        if mine {
-            self.background(run_rounds(self.clone(), segment, round.clone())).await;
+        let (round, must_run) = self.syncs.join(segment);
+        if must_run {
+            self.spawn_task(run_rounds(self.clone(), segment, round.clone())).await;
         }
         Ok(round)
     }

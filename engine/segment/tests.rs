@@ -11,7 +11,7 @@ use crate::format::{BlobHeader, HEADER_BYTES};
 use crate::ids::{DataId, IdGenerator};
 use crate::io::{self, File, block_on};
 
-/// Runs a test on its own data folder.
+/// Runs a test on its own data directory.
 pub(super) fn run(test: impl AsyncFnOnce(&Path)) {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
     block_on(test(directory.path())).expect("executor");
@@ -99,7 +99,7 @@ async fn write_extent(store: &Store, at: Reservation, bytes: &[u8]) {
 }
 
 /// Overwrites bytes of a segment's file.
-async fn scribble(data: &Path, class: Class, segment: u32, at: u64, bytes: &[u8]) {
+async fn overwrite(data: &Path, class: Class, segment: u32, at: u64, bytes: &[u8]) {
     let file = File::open(&segment_path(data, 3, class, segment)).await.expect("open");
     let page = io::align_down(at);
     let start = (at - page) as usize;
@@ -184,7 +184,7 @@ fn concurrent_writers_share_a_sync_and_parts_are_joined() {
 }
 
 #[test]
-fn an_append_whose_caller_went_away_is_still_finished() {
+fn an_append_whose_caller_was_cancelled_still_completes() {
     run(async |data| {
         let store = open(data).await;
         let bytes = body(1, 500);
@@ -217,7 +217,7 @@ fn deleted_blobs_stay_deleted_after_a_restart() {
 }
 
 #[test]
-fn full_segments_are_sealed_rewritten_when_mostly_dead_and_reused() {
+fn full_segments_are_sealed_compacted_when_mostly_dead_and_reused() {
     run(async |data| {
         let store = open(data).await;
         for n in 0..200 {
@@ -249,7 +249,7 @@ fn full_segments_are_sealed_rewritten_when_mostly_dead_and_reused() {
 }
 
 #[test]
-fn a_rewritten_segment_keeps_tombstones_until_the_older_segments_of_their_blobs_are_gone() {
+fn compaction_keeps_tombstones_until_the_older_segments_of_their_blobs_are_removed() {
     run(async |data| {
         let store = open(data).await;
         // The first segment stays more than half live, and holds one blob that is deleted later.
@@ -260,7 +260,7 @@ fn a_rewritten_segment_keeps_tombstones_until_the_older_segments_of_their_blobs_
         let second = put(&store, 40, 60_000).await.segment;
         assert_ne!(first, second);
         store.delete(&[id(0)]).await.expect("delete");
-        // The second, which holds the tombstone, dies and is rewritten.
+        // The second, which holds the tombstone, becomes dead and is compacted.
         for n in 41..50 {
             put(&store, n, 60_000).await;
         }
@@ -319,7 +319,7 @@ fn a_pinned_segment_and_a_pinned_extent_are_not_reused_until_unpinned() {
     });
 }
 
-/// S19: space that nothing claims.
+/// S19: space that no publish record claims.
 #[test]
 fn reservations_are_freed_by_a_release_and_by_a_restart_and_a_short_extent_frees_its_rest() {
     run(async |data| {
@@ -344,7 +344,7 @@ fn reservations_are_freed_by_a_release_and_by_a_restart_and_a_short_extent_frees
 }
 
 #[test]
-fn extents_beyond_what_is_kept_are_punched_out_and_reused() {
+fn free_extents_beyond_the_kept_limit_are_punched_out_and_reused() {
     run(async |data| {
         let store = open(data).await;
         for n in 0..4 {
@@ -392,19 +392,19 @@ fn a_failed_write_or_sync_fails_its_writers_and_the_next_batch_goes_to_a_new_seg
     });
 }
 
-/// The node called such an end clean, and no later start swept.
+/// Regression: the node recorded such a shutdown as clean, so no later start collected the orphans.
 #[test]
-fn a_store_knows_that_a_failed_batch_may_have_left_blobs() {
+fn a_failed_batch_records_that_the_store_may_hold_orphans() {
     run(async |data| {
         let store = open(data).await;
         put(&store, 1, 1000).await;
-        assert!(!store.may_hold_leftovers());
+        assert!(!store.may_hold_orphans());
         store.shared().fail.set(Some(Fail::Sync));
         store.append_blob(blob(2), &[&body(2, 1000)]).await.expect_err("injected");
-        assert!(store.may_hold_leftovers());
+        assert!(store.may_hold_orphans());
         let store = reopen(store, data).await;
         expect(&store, 2, 1000).await;
-        assert!(!store.may_hold_leftovers());
+        assert!(!store.may_hold_orphans());
         store.shutdown().await;
     });
 }
@@ -453,7 +453,7 @@ fn a_failed_delete_is_completed_by_a_retry() {
     });
 }
 
-/// When the sync of the folder failed, the file had been renamed already. Later attempts found no file, and the core reclaimed
+/// Regression: the directory sync failed after the file had been renamed. Retries found no file, and the core reclaimed
 /// nothing until the next start.
 #[test]
 fn a_segment_whose_retirement_failed_is_retired_later_and_holds_up_no_other() {
@@ -483,10 +483,10 @@ fn a_segment_whose_retirement_failed_is_retired_later_and_holds_up_no_other() {
     });
 }
 
-/// The mark of a shortage stayed when a segment could be had again. With the next one not prepared yet, new blobs were
-/// refused on a disk with much room.
+/// Regression: the `starved` flag stayed set after a segment became available. While the next segment was not prepared
+/// yet, new blobs were refused on a disk with plenty of room.
 #[test]
-fn the_log_is_not_short_of_segments_once_one_could_be_had() {
+fn the_pool_is_not_starved_once_a_segment_was_available() {
     run(async |data| {
         let store = open(data).await;
         put(&store, 1, 5000).await;
@@ -494,17 +494,17 @@ fn the_log_is_not_short_of_segments_once_one_could_be_had() {
         let full = Config { reserve_bytes: u64::MAX / 2, ..config(data) };
         let store = Store::open(full).await.expect("open");
         let shared = store.shared();
-        let taken = shared.take_fresh().await.expect("one is prepared");
-        while shared.take_fresh().await.is_ok() {}
+        let taken = shared.take_prepared().await.expect("one is prepared");
+        while shared.take_prepared().await.is_ok() {}
         assert!(shared.pool.is_starved());
         shared.retire(taken.id, taken.length).await.expect("retire");
-        shared.take_fresh().await.expect("the free one");
+        shared.take_prepared().await.expect("the free one");
         assert!(!shared.pool.is_starved());
         store.shutdown().await;
     });
 }
 
-/// With sixteen tasks under way, a publisher ran the syncs of a segment by itself, for as long as others asked for more.
+/// Regression: with sixteen tasks running, a publisher ran a segment's syncs inline for as long as requests came.
 #[test]
 fn background_tasks_never_run_in_their_caller_and_shutdown_waits_for_all() {
     run(async |data| {
@@ -517,7 +517,7 @@ fn background_tasks_never_run_in_their_caller_and_shutdown_waits_for_all() {
                 drop(gate.acquire(1).await);
                 done.set(done.get() + 1);
             };
-            let started = futures_lite::future::poll_once(store.shared().background(task)).await;
+            let started = futures_lite::future::poll_once(store.shared().spawn_task(task)).await;
             assert!(started.is_some(), "task {n} runs in its caller");
         }
         let mut shutdown = std::pin::pin!(store.shutdown());
@@ -554,7 +554,7 @@ fn without_space_new_data_is_refused_and_deletes_free_space() {
 }
 
 #[test]
-fn a_sweep_deletes_unmarked_blobs_from_before_the_start() {
+fn orphan_gc_deletes_unmarked_blobs_from_before_the_start() {
     run(async |data| {
         let store = open(data).await;
         for n in 0..20 {
@@ -568,7 +568,7 @@ fn a_sweep_deletes_unmarked_blobs_from_before_the_start() {
         for n in (0..20).step_by(3) {
             assert!(store.mark(id(n)));
         }
-        store.sweep(&store.unmarked().await).await.expect("deletes");
+        store.delete_orphans(&store.unmarked().await).await.expect("deletes");
         for n in 0..30 {
             assert_eq!(get(&store, n).await.is_some(), n % 3 == 0 || n >= 20, "blob {n}");
         }
@@ -577,21 +577,21 @@ fn a_sweep_deletes_unmarked_blobs_from_before_the_start() {
 }
 
 #[test]
-fn damage_found_while_rewriting_is_reported_and_the_segment_is_left_alone() {
+fn damage_found_by_compaction_is_reported_and_the_segment_is_left_alone() {
     run(async |data| {
         let store = open(data).await;
         for n in 0..60 {
             put(&store, n, 5000).await;
         }
-        let rotten = store.locate(id(3), 0).expect("placed")[0];
+        let corrupt = store.locate(id(3), 0).expect("placed")[0];
         store.delete(&(4..45).map(id).collect::<Vec<_>>()).await.expect("delete");
-        scribble(data, Class::Log, rotten.segment, rotten.offset + 100, b"rot").await;
+        overwrite(data, Class::Log, corrupt.segment, corrupt.offset + 100, b"rot").await;
         reclaim_all(&store).await;
         let report = store.report();
         assert_eq!((report.damaged, report.damage[0].data_id), (1, Some(id(3))));
-        assert_eq!(report.damage[0].what, Corrupt::Body);
-        assert_eq!(report.damage[0].offset, rotten.offset - HEADER_BYTES as u64);
-        assert_eq!(stage(&store, rotten.segment), Some(Stage::Damaged));
+        assert_eq!(report.damage[0].cause, Corrupt::Body);
+        assert_eq!(report.damage[0].offset, corrupt.offset - HEADER_BYTES as u64);
+        assert_eq!(stage(&store, corrupt.segment), Some(Stage::Damaged));
         expect(&store, 2, 5000).await;
         store.shutdown().await;
     });

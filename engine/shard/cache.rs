@@ -1,7 +1,7 @@
-//! Small blobs that are read often, in memory: direct I/O bypasses the kernel's page cache.
+//! In-memory cache of small, frequently read blobs. It is needed because direct I/O bypasses the kernel's page cache.
 //!
-//! A blob never changes under its id, so nothing has to be kept current. It is kept from the second read on that follows
-//! another one closely; a scan over many blobs displaces nothing and copies nothing.
+//! Blobs are immutable, so entries are never invalidated. A blob is admitted when it is read twice in close succession,
+//! so a scan over many blobs evicts nothing and copies nothing.
 
 use std::cell::{Cell, RefCell};
 use std::hash::BuildHasher;
@@ -11,29 +11,29 @@ use std::rc::Rc;
 use crate::FixedState;
 use crate::ids::DataId;
 use crate::limits::{HOT_BLOB_BYTES, HOT_BLOBS_BYTES};
-use crate::recent::Recent;
+use crate::recent::LruCache;
 
-/// Number of recent reads that are remembered, roughly; a power of two.
-const REMEMBERED: usize = if cfg!(sim) { 64 } else { 8192 };
+/// Slots in the admission filter, which remembers recent reads; a power of two.
+const FILTER_SLOTS: usize = if cfg!(sim) { 64 } else { 8192 };
 
-/// The payloads of blobs of at most [`HOT_BLOB_BYTES`].
+/// Caches the payloads of blobs of at most [`HOT_BLOB_BYTES`].
 pub(crate) struct HotBlobs {
-    blobs: RefCell<Recent<Rc<[u8]>>>,
-    /// Blobs that were read lately, each in the place that its id gives it.
-    read: RefCell<Box<[u32]>>,
+    blobs: RefCell<LruCache<Rc<[u8]>>>,
+    /// The admission filter: fingerprints of recently read blobs, indexed by a hash of the data id.
+    recent_reads: RefCell<Box<[u32]>>,
     hits: Cell<u64>,
 }
 
 impl HotBlobs {
     pub(crate) fn new() -> HotBlobs {
         HotBlobs {
-            blobs: RefCell::new(Recent::new(HOT_BLOBS_BYTES)),
-            read: RefCell::new(vec![0; REMEMBERED].into()),
+            blobs: RefCell::new(LruCache::new(HOT_BLOBS_BYTES)),
+            recent_reads: RefCell::new(vec![0; FILTER_SLOTS].into()),
             hits: Cell::new(0),
         }
     }
 
-    /// The payload of a blob, if it is in memory.
+    /// Returns the payload of a blob if it is cached.
     pub(crate) fn get(&self, blob: DataId) -> Option<Rc<[u8]>> {
         let found = self.blobs.borrow_mut().get(key(&blob))?;
         crate::reach!("hot-blob-served");
@@ -41,14 +41,14 @@ impl HotBlobs {
         Some(found)
     }
 
-    /// Takes note of a read of a whole blob from disk.
+    /// Records that a whole blob was read from disk, and caches it if it was also read recently.
     pub(crate) fn note_read(&self, blob: DataId, payload: &[u8]) {
         if payload.len() > HOT_BLOB_BYTES {
             return;
         }
         let hash = FixedState.hash_one(blob.0);
-        let mut read = self.read.borrow_mut();
-        let place = &mut read[hash as usize % REMEMBERED];
+        let mut read = self.recent_reads.borrow_mut();
+        let place = &mut read[hash as usize % FILTER_SLOTS];
         let mark = (hash >> 32) as u32;
         if replace(place, mark) == mark {
             self.blobs.borrow_mut().insert(key(&blob), payload.into(), payload.len(), |_| false);

@@ -1,4 +1,5 @@
-//! Shards at other nodes: what [`super::writer`] and [`super::reader`] do here, over a link.
+//! Client side of the shard protocol: writes, reads, pins and deletes shards on another node over a link (a multiplexed
+//! connection). It is the remote counterpart of [`super::writer`] and [`super::reader`].
 //!
 //! Every wait for the peer ends after [`PEER_TIMEOUT`]; a write ends as soon as the peer reports a disk fault.
 
@@ -10,9 +11,11 @@ use std::time::Duration;
 use prost::Message as _;
 
 use super::pin::ShardName;
-use super::server::{Failed, Kind, Named, Rows, Shards, Write, blob_message, data_ids_of, message};
+use super::server::{
+    BlobIds, Failed, ReadBlocks, ShardOp, Shards, Write, blob_message, data_ids_of, message,
+};
 use super::{BlobRef, SmallBlob, deadline};
-use crate::budget::Held;
+use crate::budget::BudgetPermit;
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
@@ -22,49 +25,49 @@ use crate::placement::Partition;
 use crate::transport::link::{Channel, End, Link, Message};
 use crate::transport::links::Links;
 
-/// Blobs in one question.
-const IDS_AT_ONCE: usize = if cfg!(sim) { 2 } else { 500 };
+/// Maximum number of data ids in one request.
+const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
 
-/// Another node.
+/// A client for the shards on another node.
 #[derive(Clone)]
 pub struct RemoteNode {
-    /// Its number.
+    /// The node's number in the cluster.
     pub number: u16,
     links: Links,
 }
 
 const NO_CHANNEL: Error = Error::Busy("all channels to another node are in use");
 
-fn gone(end: End) -> Error {
+fn link_error(end: End) -> Error {
     if end == End::Busy { NO_CHANNEL } else { Error::Unreachable }
 }
 
 /// Waits for a step that does not write to the peer's disk.
-async fn reading<T>(step: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
+async fn wait_for_read<T>(step: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
     let result = deadline::wait(step, PEER_TIMEOUT, || false).await;
-    result.unwrap_or(Err(Error::Busy("another node did not answer in time")))
+    result.unwrap_or(Err(Error::Busy("a request to another node timed out")))
 }
 
-/// Checks that an answer is of the expected kind.
-fn expect(answer: Message, kind: Kind) -> Result<Message> {
-    if answer.kind == kind as u16 {
-        return Ok(answer);
+/// Checks that a response is of the expected kind.
+fn expect(response: Message, kind: ShardOp) -> Result<Message> {
+    if response.kind == kind as u16 {
+        return Ok(response);
     }
-    if answer.kind == Kind::Failed as u16 {
-        return Err(Failed::decode(&answer.body[..]).map_or(Error::Unreachable, Error::from));
+    if response.kind == ShardOp::Failed as u16 {
+        return Err(Failed::decode(&response.body[..]).map_or(Error::Unreachable, Error::from));
     }
-    Err(Error::Unsupported("an answer of another kind"))
+    Err(Error::Unsupported("an unexpected kind of response"))
 }
 
-/// Sends a message. If the other node takes no more, it may have said why.
+/// Sends a message. If the peer has stopped receiving, returns the error from its response, if any.
 async fn send(channel: &mut Channel, message: Message) -> Result<()> {
     let Err(end) = channel.send(message).await else { return Ok(()) };
-    let answer = channel.receive().await.map_err(gone)?;
-    expect(answer, Kind::Done).and(Err(gone(end)))
+    let response = channel.receive().await.map_err(link_error)?;
+    expect(response, ShardOp::Done).and(Err(link_error(end)))
 }
 
 impl RemoteNode {
-    /// The node of this number.
+    /// Creates a client for the node with this number.
     pub fn new(number: u16, links: Links) -> RemoteNode {
         RemoteNode { number, links }
     }
@@ -73,9 +76,9 @@ impl RemoteNode {
         self.links.link(self.number).ok_or(Error::Unreachable)
     }
 
-    /// The time after which a read is later than most: [`Duration::MAX`] if the node can't be reached.
-    pub(super) fn read_patience(&self) -> Duration {
-        self.links.read_patience(self.number)
+    /// Returns how long to wait for a read before hedging it; [`Duration::MAX`] if the node is unreachable.
+    pub(super) fn hedge_delay(&self) -> Duration {
+        self.links.hedge_delay(self.number)
     }
 
     /// Whether the node is down or has a faulty disk.
@@ -84,53 +87,53 @@ impl RemoteNode {
     }
 
     /// Waits for a step that writes to the peer's disk.
-    async fn writing<T>(&self, step: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
+    async fn wait_for_write<T>(&self, step: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
         let result = deadline::wait(step, PEER_TIMEOUT, || self.is_avoided()).await;
         result.unwrap_or(Err(Error::Busy("the disk of another node does not respond")))
     }
 
-    async fn call(&self, question: Message, answer: Kind) -> Result<Message> {
-        expect(self.link()?.call(question).await.map_err(gone)?, answer)
+    async fn call(&self, request: Message, expected: ShardOp) -> Result<Message> {
+        expect(self.link()?.call(request).await.map_err(link_error)?, expected)
     }
 
     /// Stores a small blob. It is durable on return.
     pub(super) async fn store(&self, blob: SmallBlob) -> Result<()> {
-        let store = message(Kind::Store, &blob_message(&blob.header), blob.framed);
-        self.writing(pin!(self.call(store, Kind::Done))).await.map(drop)
+        let store = message(ShardOp::Store, &blob_message(&blob.header), blob.framed);
+        self.wait_for_write(pin!(self.call(store, ShardOp::Done))).await.map(drop)
     }
 
-    /// Those of some blobs, which this node has made, that its writers have in their hands.
-    pub(super) async fn in_hand(&self, blobs: &[DataId]) -> Result<Vec<DataId>> {
+    /// Returns the subset of `blobs` whose writes are still in flight on the peer, which must have created them.
+    pub(super) async fn filter_in_flight(&self, blobs: &[DataId]) -> Result<Vec<DataId>> {
         let mut held = Vec::new();
-        for some in blobs.chunks(IDS_AT_ONCE) {
-            let question = message(Kind::InHand, &Named::all(some), Buf::empty());
-            let answer = reading(pin!(self.call(question, Kind::InHand))).await?;
-            let Named { ids, .. } = Named::decode(&answer.body[..]).map_err(|_| Corrupt::Body)?;
+        for some in blobs.chunks(IDS_PER_REQUEST) {
+            let request = message(ShardOp::InFlight, &BlobIds::all(some), Buf::empty());
+            let response = wait_for_read(pin!(self.call(request, ShardOp::InFlight))).await?;
+            let BlobIds { ids, .. } = BlobIds::decode(&response.body[..]).map_err(|_| Corrupt::Body)?;
             held.extend(data_ids_of(&ids)?);
         }
         Ok(held)
     }
 
-    /// Pins those of some shards that the node has, until the channel is dropped.
+    /// Pins the named shards that the node has, until the returned channel is dropped.
     ///
     /// # Errors
     /// [`Error::NotFound`] if it has none; [`Error::Busy`] if no stream is free; [`Error::Unreachable`].
     pub(super) async fn pin(&self, names: &[ShardName]) -> Result<Channel> {
-        let shards = Shards { shards: names.iter().copied().map(Named::one).collect() };
+        let shards = Shards { shards: names.iter().copied().map(BlobIds::one).collect() };
         let open = pin!(async {
             let mut channel =
-                self.link()?.open(message(Kind::Pin, &shards, Buf::empty())).await.map_err(gone)?;
-            expect(channel.receive().await.map_err(gone)?, Kind::Done)?;
+                self.link()?.open(message(ShardOp::Pin, &shards, Buf::empty())).await.map_err(link_error)?;
+            expect(channel.receive().await.map_err(link_error)?, ShardOp::Done)?;
             Ok(channel)
         });
-        reading(open).await
+        wait_for_read(open).await
     }
 
     /// Deletes blobs of one partition. The delete is durable on return.
     pub(super) async fn delete(&self, partition: Partition, data_ids: &[DataId]) -> Result<()> {
-        let delete = Named { partition: partition.into(), ..Named::all(data_ids) };
-        let delete = message(Kind::Delete, &delete, Buf::empty());
-        self.writing(pin!(self.call(delete, Kind::Done))).await.map(drop)
+        let delete = BlobIds { partition: partition.into(), ..BlobIds::all(data_ids) };
+        let delete = message(ShardOp::Delete, &delete, Buf::empty());
+        self.wait_for_write(pin!(self.call(delete, ShardOp::Done))).await.map(drop)
     }
 }
 
@@ -139,8 +142,8 @@ pub(crate) struct RemoteWriter {
     node: RemoteNode,
     write: Write,
     channel: Option<Channel>,
-    /// The memory of the last blocks, which may still be on their way.
-    pub(super) sending: Option<Held>,
+    /// The memory reservation for the last blocks, which may not have been sent yet.
+    pub(super) sending: Option<BudgetPermit>,
 }
 
 impl RemoteWriter {
@@ -154,89 +157,94 @@ impl RemoteWriter {
         RemoteWriter { node: node.clone(), write, channel: None, sending: None }
     }
 
-    /// Sends `len` bytes of blocks. Waits while the other node has taken too little of what was sent before.
-    pub(super) async fn append(&mut self, mut bulk: Buf, held: Option<Held>, len: usize) -> Result<()> {
+    /// Sends `len` bytes of blocks. Waits while the channel's flow-control window is full.
+    pub(super) async fn append(
+        &mut self,
+        mut bulk: Buf,
+        held: Option<BudgetPermit>,
+        len: usize,
+    ) -> Result<()> {
         bulk.set_len(len);
-        let blocks = message(Kind::Blocks, &(), bulk);
+        let blocks = message(ShardOp::Blocks, &(), bulk);
         // After an error the stream is dropped, so that the peer releases the shard's space.
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
-            None => self.node.writing(pin!(self.open())).await?,
+            None => self.node.wait_for_write(pin!(self.open())).await?,
         };
-        self.node.writing(pin!(send(&mut channel, blocks))).await?;
+        self.node.wait_for_write(pin!(send(&mut channel, blocks))).await?;
         (self.channel, self.sending) = (Some(channel), held);
         Ok(())
     }
 
     async fn open(&self) -> Result<Channel> {
-        self.node.link()?.open(message(Kind::Write, &self.write, Buf::empty())).await.map_err(gone)
+        self.node.link()?.open(message(ShardOp::Write, &self.write, Buf::empty())).await.map_err(link_error)
     }
 
-    /// Makes the shard durable and findable. No append may have failed.
+    /// Makes the shard durable and publishes it. Must not be called after a failed append.
     pub(super) async fn finish(self, blob: BlobHeader) -> Result<()> {
         // A blob of a few blocks leaves some shards empty.
         let Some(mut channel) = self.channel else { return self.node.link().map(drop) };
         let finish = pin!(async {
-            send(&mut channel, message(Kind::Finish, &blob_message(&blob), Buf::empty())).await?;
-            expect(channel.receive().await.map_err(gone)?, Kind::Done).map(drop)
+            send(&mut channel, message(ShardOp::Finish, &blob_message(&blob), Buf::empty())).await?;
+            expect(channel.receive().await.map_err(link_error)?, ShardOp::Done).map(drop)
         });
-        self.node.writing(finish).await
+        self.node.wait_for_write(finish).await
     }
 }
 
-/// How often a small blob is read again whose record may just have moved.
-const MOVES: u8 = 2;
+/// Maximum number of retries of a read of a small blob, whose record may just have moved.
+const MAX_RETRIES: u8 = 2;
 
 /// Reads one shard from another node.
 pub(crate) struct RemoteReader {
     pub(super) node: RemoteNode,
     blob: BlobRef,
     name: ShardName,
-    /// Keeps the shard in place while it is open.
+    /// The channel that pins the shard for as long as it is open.
     hold: RefCell<Option<Channel>>,
-    moves: Cell<u8>,
+    retries: Cell<u8>,
 }
 
 impl RemoteReader {
-    pub(super) fn new(node: &RemoteNode, blob: BlobRef, place: u8) -> RemoteReader {
+    pub(super) fn new(node: &RemoteNode, blob: BlobRef, index: u8) -> RemoteReader {
         let (hold, moves) = (RefCell::default(), Cell::default());
-        RemoteReader { node: node.clone(), blob, name: ShardName::of(&blob, place), hold, moves }
+        RemoteReader { node: node.clone(), blob, name: ShardName::of(&blob, index), hold, retries: moves }
     }
 
-    /// Keeps the shard in place while this lives.
+    /// Pins the shard until this reader is dropped.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if it is gone already; [`Error::Unreachable`].
+    /// [`Error::NotFound`] if the shard is already deleted; [`Error::Unreachable`].
     pub(super) async fn hold(&self) -> Result<()> {
         self.hold.borrow_mut().take_if(|channel| channel.link().is_broken());
         if self.hold.borrow().is_some() {
             return Ok(());
         }
         let channel = self.node.pin(&[self.name]).await?;
-        // Another read may have been faster.
+        // A concurrent read may have pinned it first.
         self.hold.borrow_mut().get_or_insert(channel);
         Ok(())
     }
 
     /// Reads blocks that lie in one extent.
-    pub(super) async fn read(&self, rows: Range<u64>) -> Result<Buf> {
+    pub(super) async fn read(&self, stripes: Range<u64>) -> Result<Buf> {
         if self.blob.size > SMALL_BLOB_BYTES as u64 {
             // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
             self.hold().await.or_else(|error| if error == NO_CHANNEL { Ok(()) } else { Err(error) })?;
         }
-        let len = self.blob.framed(self.name.shard, &rows);
-        let read = Rows { shard: Some(Named::one(self.name)), start: rows.start, bytes: len as u64 };
+        let len = self.blob.framed(self.name.shard, &stripes);
+        let read =
+            ReadBlocks { shard: Some(BlobIds::one(self.name)), start: stripes.start, bytes: len as u64 };
         let _timed = self.node.links.time_read(self.node.number);
-        let read = message(Kind::Read, &read, Buf::empty());
-        let blocks = reading(pin!(self.node.call(read, Kind::Blocks))).await?;
+        let read = message(ShardOp::Read, &read, Buf::empty());
+        let blocks = wait_for_read(pin!(self.node.call(read, ShardOp::Blocks))).await?;
         if blocks.bulk.len() == len { Ok(blocks.bulk) } else { Err(Corrupt::Short.into()) }
     }
 
-    /// Whether the next read may succeed after one that ended with `error`: the record of a small blob may have moved just
-    /// when it was read.
-    pub(super) fn looks_again(&self, error: &Error) -> bool {
+    /// Whether to retry a read that failed with `error`: the record of a small blob may have moved during the read.
+    pub(super) fn should_retry(&self, error: &Error) -> bool {
         let moved = matches!(error, Error::Corrupt(_) | Error::NotFound);
-        self.moves.set(self.moves.get().saturating_add(1));
-        moved && self.blob.size <= SMALL_BLOB_BYTES as u64 && self.moves.get() <= MOVES
+        self.retries.set(self.retries.get().saturating_add(1));
+        moved && self.blob.size <= SMALL_BLOB_BYTES as u64 && self.retries.get() <= MAX_RETRIES
     }
 }

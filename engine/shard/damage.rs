@@ -1,4 +1,4 @@
-//! Records the damage that reads find: for repair, the metrics and the log.
+//! Records the missing and corrupt shards that reads find, for repair, the metrics and the log.
 
 use std::collections::BTreeSet;
 
@@ -6,11 +6,11 @@ use super::ByteStore;
 use crate::error::Error;
 use crate::ids::DataId;
 
-/// Damaged blobs that a core remembers until the next look of repair. Reads will find more.
+/// Maximum number of damaged blobs that a core remembers until the next repair scan. Later reads find the rest again.
 const DAMAGED_BLOBS: usize = 1000;
 
 impl ByteStore {
-    /// Notes that a read had to restore a part of a blob, whose node had lost it.
+    /// Queues a blob for repair because a read found one of its shards missing or corrupt.
     pub fn note_damaged(&self, blob: DataId) {
         let mut damaged = self.0.damaged.borrow_mut();
         if crate::canary!("damage-not-repaired") {
@@ -22,7 +22,7 @@ impl ByteStore {
     }
 
     /// Whether reads have found damaged blobs.
-    pub fn knows_damage(&self) -> bool {
+    pub fn has_damaged_blobs(&self) -> bool {
         !self.0.damaged.borrow().is_empty()
     }
 
@@ -31,17 +31,17 @@ impl ByteStore {
         self.0.damaged.borrow().clone()
     }
 
-    /// Notes that a blob was repaired, or never can be.
+    /// Removes a blob from the repair queue: it was repaired, or is beyond repair.
     pub fn forget_damaged(&self, blob: DataId) {
         self.0.damaged.borrow_mut().remove(&blob);
     }
 
-    /// Number of blocks that reads on this core found to be not what was written.
+    /// Number of corrupt blocks that reads on this core have found.
     pub fn corrupt_reads(&self) -> u64 {
         self.0.corrupt_reads.get()
     }
 
-    /// Logs and counts the failed read of a shard, which another shard may hide from the client.
+    /// Logs and counts a failed shard read. The client may not notice the failure if another shard replaces it.
     pub(crate) fn note_failed_read(&self, blob: DataId, error: &Error) {
         match error {
             Error::Corrupt(_) => {

@@ -1,4 +1,4 @@
-//! Deadlines of waits for this node's disk and for peers.
+//! Timeouts for operations on this node's disk and on peers. A wait can also end early, for example on a disk fault.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -11,17 +11,17 @@ use crate::error::{Error, Result};
 use crate::io::{DiskFault, DiskSpace, sleep};
 use crate::limits::DISK_TIMEOUT;
 
-/// How often a wait checks whether it has become hopeless.
+/// How often a wait checks whether to abort.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 const DISK_STALLED: Error = Error::Busy("the disk of this node does not respond");
 
-/// Waits for `operation`. Returns `None` after `limit`, or soon after `is_hopeless` becomes true. A pause of this process
-/// counts as one interval.
+/// Waits for `operation`. Returns `None` after `limit`, or soon after `should_abort` becomes true. A pause of this
+/// process counts as one interval.
 pub(super) async fn wait<F: Future>(
     mut operation: Pin<&mut F>,
     mut limit: Duration,
-    is_hopeless: impl Fn() -> bool,
+    should_abort: impl Fn() -> bool,
 ) -> Option<F::Output> {
     let mut timer = None;
     poll_fn(|cx| {
@@ -31,7 +31,7 @@ pub(super) async fn wait<F: Future>(
         loop {
             ready!(Pin::new(timer.get_or_insert_with(|| sleep(CHECK_INTERVAL))).poll(cx));
             (timer, limit) = (None, limit.saturating_sub(CHECK_INTERVAL));
-            if limit.is_zero() || is_hopeless() {
+            if limit.is_zero() || should_abort() {
                 return Poll::Ready(None);
             }
         }

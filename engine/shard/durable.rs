@@ -1,48 +1,48 @@
-//! The proof that a blob is durable, which its commit takes.
+//! Waits until enough shards of a blob are durable, and returns a [`Durable`]: the guard that a commit requires, and
+//! that deletes the blob if it is never committed.
 
 use std::iter::repeat_n;
 
 use smallvec::SmallVec;
 
-use super::{BlobRef, InHand, Node, Placement, SmallBlob};
+use super::{BlobRef, InFlightGuard, Node, Placement, SmallBlob};
 use crate::error::{Error, Result};
 use crate::io::{self, JoinHandle, oneshot};
 use crate::placement::Profile;
 use crate::placement::ack::{Decision, ShardState, decide};
 use crate::placement::layout::Nodes;
 
-/// A blob that is durable at its nodes, and that no record names yet. It is deleted again when this is dropped, unless
-/// [`Durable::keep`] is called first.
+/// A blob that is durable on its nodes but not yet referenced by a metadata record. Dropping this deletes the blob,
+/// unless [`Durable::keep`] is called first.
 pub struct Durable {
     placement: Placement,
     blob: BlobRef,
     /// The numbers of the nodes that have its shards, with 0 for a shard that is missing.
     nodes: Nodes,
     kept: bool,
-    /// Other nodes leave their shards alone while this is held.
-    hand: Option<InHand>,
+    /// Protects the shards from orphan garbage collection.
+    in_flight: Option<InFlightGuard>,
 }
 
 impl Durable {
-    /// A blob whose shards are to be stored, or have been.
-    pub(crate) fn new(placement: Placement, blob: BlobRef, hand: Option<InHand>) -> Durable {
+    /// Creates the guard for a blob whose shards are stored or about to be.
+    pub(crate) fn new(placement: Placement, blob: BlobRef, in_flight: Option<InFlightGuard>) -> Durable {
         let nodes = placement.numbers().iter().copied().take(blob.profile.shards()).collect();
-        Durable { placement, blob, nodes, kept: false, hand }
+        Durable { placement, blob, nodes, kept: false, in_flight }
     }
 
-    /// Its name and layout.
+    /// The blob's id and layout.
     pub fn blob(&self) -> BlobRef {
         self.blob
     }
 
-    /// The numbers of the nodes that have its shards, in order, with 0 for a shard that is missing. None if this node is the
-    /// only one.
+    /// The numbers of the nodes that have the shards, in order, with 0 for a missing shard. Empty on a single node.
     pub fn nodes(&self) -> &[u16] {
         &self.nodes
     }
 
-    /// Notes which shards are missing: bit i is shard i.
-    pub(crate) fn lacks(&mut self, missing: u64) {
+    /// Records which shards are missing: bit i is shard i.
+    pub(crate) fn set_missing(&mut self, missing: u64) {
         for (shard, node) in self.nodes.iter_mut().enumerate() {
             if missing & 1 << shard != 0 && !crate::canary!("missing-shard-not-recorded") {
                 *node = 0;
@@ -50,20 +50,20 @@ impl Durable {
         }
     }
 
-    /// Keeps the blob: from now on a record may name it.
+    /// Disables deletion on drop: from now on a record may reference the blob.
     pub fn keep(&mut self) {
         self.kept = true;
     }
 
-    /// Notes that it is not known, and never will be, whether a record names the blob.
-    pub fn lose_track(mut self) {
+    /// Keeps the blob and leaves it in flight permanently, because the outcome of its commit will never be known.
+    pub fn mark_outcome_unknown(mut self) {
         self.kept = true;
-        if let Some(hand) = self.hand.take() {
-            hand.keep();
+        if let Some(guard) = self.in_flight.take() {
+            guard.keep();
         }
     }
 
-    /// Deletes the blob, even if it was kept: no record names it or ever will.
+    /// Deletes the blob, even if it was kept: no record references it or ever will.
     pub async fn discard(mut self) {
         self.kept = true;
         delete(&self.placement, self.blob).await;
@@ -74,39 +74,40 @@ impl Drop for Durable {
     fn drop(&mut self) {
         if !self.kept {
             crate::reach!("stored-blob-dropped");
-            let (placement, blob, hand) = (self.placement.clone(), self.blob, self.hand.take());
+            let (placement, blob, guard) = (self.placement.clone(), self.blob, self.in_flight.take());
             io::spawn(async move {
                 delete(&placement, blob).await;
-                drop(hand);
+                drop(guard);
             });
         }
     }
 }
 
-/// Deletes a blob that no record names, at all of its nodes. Where this fails, the next start sweeps it.
+/// Deletes an unreferenced blob from all of its nodes. If that fails, orphan garbage collection does so after a
+/// restart.
 async fn delete(placement: &Placement, blob: BlobRef) {
     for node in &placement.nodes()[..blob.profile.shards()] {
         let Err(error) = node.delete(blob.partition, vec![blob.data_id]).await else { continue };
         if error != Error::Unreachable {
             tracing::warn!(blob = %blob.data_id, %error, "cannot delete a shard of an abandoned write");
         }
-        if let Node::Here(bytes) = node {
-            bytes.home().segments().note_leftovers();
+        if let Node::Local(bytes) = node {
+            bytes.home().segments().note_orphans();
         }
     }
 }
 
 impl Placement {
-    /// Stores a small blob at as many nodes as its profile asks for, all at once. If this fails or the caller stops
-    /// waiting, the blob is deleted again.
+    /// Stores the copies of a small blob concurrently, on as many nodes as its profile requires. If this fails or the
+    /// caller stops waiting, the blob is deleted again.
     ///
     /// # Errors
     /// Those of [`ByteStore::store`](super::ByteStore::store); [`Error::Busy`] if too few copies became durable.
     pub async fn store(self, blob: SmallBlob) -> Result<Durable> {
         let (sender, stored) = oneshot();
         io::spawn(async move {
-            let (name, hand) = (blob.blob_ref(), self.take_in_hand(blob.header.data_id));
-            let mut stored = Durable::new(self, name, hand);
+            let (name, guard) = (blob.blob_ref(), self.track_in_flight(blob.header.data_id));
+            let mut stored = Durable::new(self, name, guard);
             let profile = stored.blob.profile;
             let nodes = stored.placement.nodes().iter().cloned();
             let copies = nodes
@@ -114,7 +115,7 @@ impl Placement {
                 .map(|(node, copy)| io::spawn(async move { node.store(copy).await }));
             let copies = copies.collect();
             sender.send(all_durable(profile, copies).await.map(|missing| {
-                stored.lacks(missing);
+                stored.set_missing(missing);
                 stored
             }));
         });
@@ -122,8 +123,8 @@ impl Placement {
     }
 }
 
-/// What the failure of one of a blob's shards means for the blob. If there are several, the next attempt goes round a node
-/// whose disk is full or keeps failing.
+/// Converts the error of one shard into the error of the whole write. With several shards, a disk error becomes
+/// retryable, because the next attempt skips a node whose disk is full or keeps failing.
 pub(crate) fn failure_of_shard(error: Error, shards: usize) -> Error {
     match error {
         Error::Full if shards > 1 => Error::Busy("the disk of a node is full"),
@@ -139,11 +140,11 @@ pub(crate) fn log_failed_shard(error: &Error) {
     }
 }
 
-/// Waits for the shards of a blob, each of which is being stored, and decides whether enough of them are durable. Returns
-/// those that are missing: bit i is shard i.
+/// Waits for the tasks that store a blob's shards, and checks that enough shards are durable. Returns the missing
+/// shards: bit i is shard i.
 ///
 /// # Errors
-/// That of the first shard that failed; [`Error::Busy`] if too few are durable.
+/// The error of the first shard that failed; [`Error::Busy`] if too few are durable.
 pub(crate) async fn all_durable(
     profile: Profile,
     shards: SmallVec<[JoinHandle<Result<()>>; 1]>,

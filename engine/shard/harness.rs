@@ -1,10 +1,10 @@
-//! For tests: the byte operations of one core on its own folder.
+//! Test helpers: a [`ByteStore`] on a temporary directory, and functions that write, read and corrupt blobs.
 
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
-use super::{BlobRef, ByteStore, Home, Node, Placement, Result, Seed, seeds};
+use super::{BlobRef, ByteStore, ByteStoreInit, Home, Node, Placement, Result, mesh_inits};
 use crate::blob::read::BlobReader;
 use crate::blob::write::{BlobWriter, Finished};
 use crate::buf::Buf;
@@ -23,7 +23,7 @@ pub(crate) fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at as u32).wrapping_mul(0x9e37_79b1).to_be_bytes()[1]).collect()
 }
 
-pub(crate) async fn start(core: usize, directory: &Path, seed: Seed) -> ByteStore {
+pub(crate) async fn start(core: usize, directory: &Path, init: ByteStoreInit) -> ByteStore {
     let config = Config {
         sizes: Sizes { log_segment_bytes: 4 << 20, ..Sizes::default() },
         reserve_bytes: 1 << 20,
@@ -31,15 +31,15 @@ pub(crate) async fn start(core: usize, directory: &Path, seed: Seed) -> ByteStor
         ..Config::new(&io::DiskSpace::new(directory), core)
     };
     let store = Store::open(config).await.expect("store");
-    ByteStore::start(seed, Home::new(core, store), Rc::new(Files::new(directory)))
+    ByteStore::start(init, Home::new(core, store), Rc::new(Files::new(directory)))
 }
 
 /// Runs a test on one core.
 pub(crate) fn on_one_core<T, F: Future<Output = T>>(test: impl FnOnce(ByteStore) -> F) -> T {
     let directory = directory();
     io::block_on(async {
-        let seed = seeds(1).pop().expect("one");
-        let bytes = start(0, directory.path(), seed).await;
+        let init = mesh_inits(1).pop().expect("one");
+        let bytes = start(0, directory.path(), init).await;
         let result = test(bytes.clone()).await;
         bytes.home().segments().shutdown().await;
         result
@@ -61,9 +61,9 @@ pub(crate) async fn fill(writer: &mut BlobWriter, payload: &[u8], step: usize) -
     Ok(())
 }
 
-/// A reader of a range of a blob whose only shard is here.
+/// Creates a reader for a range of a blob whose only shard is on this node.
 pub(crate) fn reader(bytes: &ByteStore, blob: BlobRef, range: Range<u64>) -> BlobReader {
-    BlobReader::new(bytes, &[Node::Here(bytes.clone())], &bytes.budget().holder(), blob, None, range)
+    BlobReader::new(bytes, &[Node::Local(bytes.clone())], &bytes.budget().holder(), blob, None, range)
 }
 
 pub(crate) async fn write(
@@ -77,7 +77,7 @@ pub(crate) async fn write(
     let plan = Plan { md5: true, ..Plan::default() };
     let mut writer = BlobWriter::new(
         bytes,
-        Placement::here(bytes),
+        Placement::local(bytes),
         &bytes.budget().holder(),
         partition,
         DataId([id; 16]),
@@ -89,7 +89,7 @@ pub(crate) async fn write(
     writer.finish().await.expect("finished")
 }
 
-/// Stores a finished blob for good.
+/// Stores a finished blob and keeps it.
 pub(crate) async fn keep(finished: Finished) -> BlobRef {
     let mut durable = finished.store().await.expect("stored");
     durable.keep();

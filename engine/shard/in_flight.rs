@@ -1,5 +1,5 @@
-//! The blobs that writers on this core have in their hands: shards of them may be stored, and a command may yet name them.
-//! Whoever finds such a shard that no record names must leave it alone.
+//! Tracks the blobs that are being written on this core. Their shards may be stored already, and a command may still
+//! commit them, so orphan garbage collection must not delete them although no record references them.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -9,65 +9,65 @@ use hashbrown::HashSet;
 use crate::FixedState;
 use crate::ids::{DataId, Origin};
 
-/// The blobs in hand. Cheap to clone.
+/// The set of blobs in flight. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Hands(Rc<Inner>);
+pub(crate) struct InFlightWrites(Rc<Inner>);
 
 #[derive(Default)]
 struct Inner {
     held: RefCell<HashSet<DataId, FixedState>>,
-    /// The blobs that this core made before the one with this number are not noted one by one.
-    never_let_go: Cell<u64>,
+    /// Blobs of this core with a lower sequence number count as in flight, without an entry in `held`.
+    watermark: Cell<u64>,
 }
 
-impl Hands {
-    /// Takes a blob in hand until the result is dropped.
-    pub(crate) fn take(&self, blob: DataId) -> InHand {
+impl InFlightWrites {
+    /// Marks a blob as in flight until the guard is dropped.
+    pub(crate) fn track(&self, blob: DataId) -> InFlightGuard {
         self.0.held.borrow_mut().insert(blob);
-        InHand { hands: Some(self.clone()), blob }
+        InFlightGuard { writes: Some(self.clone()), blob }
     }
 
-    /// Takes a blob in hand for ever, and all that this core made before it. It costs next to nothing.
-    pub(crate) fn never_let_go(&self, blob: DataId) {
-        // Blobs are stored in another order than they were made.
-        self.0.never_let_go.set(self.0.never_let_go.get().max(number(&blob) + 1));
+    /// Marks a blob, and all that this core created before it, as permanently in flight. Cheaper than tracking each.
+    pub(crate) fn raise_watermark(&self, blob: DataId) {
+        // Blobs may be stored in a different order than they were created.
+        self.0.watermark.set(self.0.watermark.get().max(number(&blob) + 1));
     }
 
-    /// All that were taken one by one.
+    /// Returns the individually tracked blobs.
     pub(crate) fn all(&self) -> Vec<DataId> {
         self.0.held.borrow().iter().copied().collect()
     }
 
-    /// Those of some blobs, which this core made, that are in hand.
-    pub(crate) fn among(&self, mut blobs: Vec<DataId>) -> Vec<DataId> {
+    /// Returns the subset of `blobs` that is in flight. This core must have created them.
+    pub(crate) fn filter(&self, mut blobs: Vec<DataId>) -> Vec<DataId> {
         let held = self.0.held.borrow();
-        blobs.retain(|blob| held.contains(blob) || number(blob) < self.0.never_let_go.get());
+        blobs.retain(|blob| held.contains(blob) || number(blob) < self.0.watermark.get());
         blobs
     }
 }
 
-/// The number of a blob among those of its core and process.
+/// Returns a blob's sequence number within its core and incarnation.
 fn number(blob: &DataId) -> u64 {
     Origin::of(blob.0).map_or(0, |(_, number)| number)
 }
 
-/// A blob in a writer's hands.
-pub struct InHand {
-    hands: Option<Hands>,
+/// Marks a blob as in flight until dropped.
+pub struct InFlightGuard {
+    writes: Option<InFlightWrites>,
     blob: DataId,
 }
 
-impl InHand {
-    /// Never lets go: what becomes of the blob is not known while this process lives.
+impl InFlightGuard {
+    /// Never releases the blob, because this incarnation will not learn the outcome of its commit.
     pub fn keep(mut self) {
-        self.hands = None;
+        self.writes = None;
     }
 }
 
-impl Drop for InHand {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        if let Some(hands) = &self.hands {
-            hands.0.held.borrow_mut().remove(&self.blob);
+        if let Some(writes) = &self.writes {
+            writes.0.held.borrow_mut().remove(&self.blob);
         }
     }
 }
@@ -77,20 +77,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_blob_is_in_hand_until_it_is_let_go_and_for_ever_if_it_is_kept() {
-        let (hands, [one, two]) = (Hands::default(), [1, 2].map(|first| DataId([first; 16])));
-        let held = hands.take(one);
-        hands.take(two).keep();
-        assert_eq!(hands.among(vec![two, one]), [two, one]);
+    fn a_blob_is_in_flight_until_released_and_permanently_if_kept() {
+        let (writes, [one, two]) = (InFlightWrites::default(), [1, 2].map(|first| DataId([first; 16])));
+        let held = writes.track(one);
+        writes.track(two).keep();
+        assert_eq!(writes.filter(vec![two, one]), [two, one]);
         drop(held);
-        assert_eq!((hands.among(vec![one, two]), hands.all()), (vec![two], vec![two]));
+        assert_eq!((writes.filter(vec![one, two]), writes.all()), (vec![two], vec![two]));
     }
 
     #[test]
-    fn what_a_node_made_while_it_was_alone_is_in_hand_for_ever() {
-        let (hands, made) = (Hands::default(), [0, 1, 2].map(|count| DataId(Origin::default().id(count))));
-        hands.never_let_go(made[1]);
-        hands.never_let_go(made[0]);
-        assert_eq!(hands.among(made.to_vec()), made[..2]);
+    fn blobs_below_the_watermark_stay_in_flight() {
+        let (writes, made) =
+            (InFlightWrites::default(), [0, 1, 2].map(|count| DataId(Origin::default().id(count))));
+        writes.raise_watermark(made[1]);
+        writes.raise_watermark(made[0]);
+        assert_eq!(writes.filter(made.to_vec()), made[..2]);
     }
 }

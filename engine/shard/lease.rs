@@ -1,9 +1,9 @@
-//! What a home core keeps for someone else until they release it: space reserved for writing, and extents pinned for
-//! reading.
+//! Leases: guards for space reserved for writing and for extents pinned for reading. They are issued by the home core,
+//! the core that owns the segments of a partition.
 //!
-//! A lease may be dropped anywhere, on any core, by a client that left or with a message that got lost. Dropping it
-//! puts it on its home core's list of returns, which the home core settles before its next operation and once a second.
-//! So nothing leaks, and a release costs neither a message nor a wait.
+//! A lease may be dropped on any core, for example when a client disconnects or a message is lost. Dropping it pushes
+//! it onto its home core's return queue, which that core drains before its next operation and once a second. So nothing
+//! leaks, and a release costs neither a message nor a wait.
 
 use std::sync::Arc;
 
@@ -16,12 +16,12 @@ use crate::segment::{Location, Reservation};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Returned {
     /// Reserved space in which nothing was published.
-    Place(Reservation),
+    Space(Reservation),
     /// A pinned extent.
     Pin(Location),
 }
 
-/// The returns of one core.
+/// One core's queue of returned leases.
 pub(super) type Returns = Arc<SegQueue<Returned>>;
 
 /// Space reserved for one extent. Dropping it releases the space, unless the extent has been published.
@@ -39,7 +39,7 @@ impl ReservedSpace {
         ReservedSpace { core, at, returns: Some(returns.clone()) }
     }
 
-    /// The space holds a published extent now: there is nothing to return.
+    /// Consumes the lease without releasing the space, which now holds a published extent.
     pub(super) fn keep(mut self) {
         self.returns = None;
     }
@@ -48,21 +48,21 @@ impl ReservedSpace {
 impl Drop for ReservedSpace {
     fn drop(&mut self) {
         if let Some(returns) = self.returns.take() {
-            returns.push(Returned::Place(self.at));
+            returns.push(Returned::Space(self.at));
         }
     }
 }
 
-/// The parts of a shard that stay in place while it is read.
+/// Which parts of a shard are pinned while it is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
-    /// Its extents. A small blob's record may move, which its reader notices by the checksum and then locates it again.
+    /// Extents only. A small blob's record may move; its reader then sees a checksum mismatch and locates it again.
     Extents,
-    /// Its record too, even if the blob is deleted: for readers that read it late.
+    /// Extents and a small blob's record, even if the blob is deleted: for readers that read later.
     All,
 }
 
-/// The location of a shard. What its caller asked to [`Hold`] stays in place until this is dropped.
+/// The location of a shard. The parts selected by [`Hold`] stay pinned until this is dropped.
 #[derive(Debug)]
 pub struct LocatedShard {
     /// The core whose files hold the shard.
@@ -81,7 +81,7 @@ impl LocatedShard {
         LocatedShard { core, locations, returns: returns.cloned() }
     }
 
-    /// Where the framed bytes of the shard lie from `offset` on: in which location, and how far from its start.
+    /// Maps an offset in the shard's framed bytes to a location and an offset within that location.
     pub(crate) fn at(&self, mut offset: u64) -> Option<(Location, u64)> {
         for location in &self.locations {
             let length = u64::from(location.length);
@@ -93,8 +93,8 @@ impl LocatedShard {
         None
     }
 
-    /// Whether it stays in place while this lives.
-    pub fn is_held(&self) -> bool {
+    /// Whether this pins the shard.
+    pub fn is_pinned(&self) -> bool {
         self.returns.is_some()
     }
 }

@@ -1,4 +1,4 @@
-//! The operations on this core's own segments.
+//! Executes shard operations (store, reserve, publish, locate, delete) on this core's own segment files.
 
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -6,20 +6,20 @@ use std::time::Duration;
 use crossbeam::queue::SegQueue;
 
 use super::lease::{Returned, Returns};
-use super::{Answer, Hold, LocatedShard, Reply, Request, ReservedSpace, SmallBlob, WrittenExtent};
+use super::{Hold, LocatedShard, MeshResponse, Reply, Request, ReservedSpace, SmallBlob, WrittenExtent};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io;
 use crate::segment::{Class, Config, Location, PublishItem, Store};
 use crate::transport::mesh::Replier;
 
-/// How often dropped leases are settled when there is no other operation.
-const SETTLE_EVERY: Duration = Duration::from_secs(1);
+/// How often dropped leases are released on an idle core.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A peer may not overwrite a shard.
 pub(super) const ALREADY_STORED: Error = Error::Invalid("a shard with this data id is stored already");
 
-/// This core's segments as its peers see them. Cheap to clone.
+/// This core's segment store, in its role as the home core (owner) of some partitions. Cheap to clone.
 #[derive(Clone)]
 pub struct Home(Rc<Inner>);
 
@@ -30,10 +30,10 @@ struct Inner {
 }
 
 impl Inner {
-    fn settle(&self) {
+    fn release_leases(&self) {
         while let Some(returned) = self.returns.pop() {
             match returned {
-                Returned::Place(at) => {
+                Returned::Space(at) => {
                     crate::reach!("reservation-returned");
                     self.store.release(at);
                 }
@@ -43,19 +43,19 @@ impl Inner {
     }
 }
 
-async fn settle_periodically(inner: Weak<Inner>) {
+async fn release_periodically(inner: Weak<Inner>) {
     while let Some(inner) = inner.upgrade() {
-        inner.settle();
+        inner.release_leases();
         drop(inner);
-        io::sleep(SETTLE_EVERY).await;
+        io::sleep(RELEASE_INTERVAL).await;
     }
 }
 
 impl Home {
-    /// The home of core `core` over its open store.
+    /// Wraps the open store of core `core`.
     pub fn new(core: usize, store: Store) -> Home {
         let inner = Rc::new(Inner { core, store, returns: Returns::new(SegQueue::new()) });
-        io::spawn(settle_periodically(Rc::downgrade(&inner)));
+        io::spawn(release_periodically(Rc::downgrade(&inner)));
         Home(inner)
     }
 
@@ -67,26 +67,26 @@ impl Home {
         Ok(Home::new(config.core, Store::open(config).await?))
     }
 
-    /// Closes the segments: what is durable stays, and nothing more is accepted.
+    /// Closes the segments. Durable data is kept, and further operations are refused.
     pub async fn close(&self) {
         self.0.store.shutdown().await;
     }
 
-    /// The store below.
+    /// The underlying segment store.
     pub fn segments(&self) -> &Store {
         &self.0.store
     }
 
-    /// Takes back the dropped leases. This also happens automatically.
-    pub fn settle(&self) {
-        self.0.settle();
+    /// Releases the space and pins of dropped leases. This also happens automatically.
+    pub fn release_leases(&self) {
+        self.0.release_leases();
     }
 
     /// Executes a request. The reply is sent at once, or from a task if it takes time.
-    pub(super) fn serve(&self, request: Request, replier: Replier<Answer>) {
-        self.settle();
+    pub(super) fn serve(&self, request: Request, replier: Replier<MeshResponse>) {
+        self.release_leases();
         if let Request::Locate { data_id, shard, hold } = request {
-            return replier.send(Answer::Bytes(self.locate(data_id, shard, hold).map(Reply::Located)));
+            return replier.send(MeshResponse::Bytes(self.locate(data_id, shard, hold).map(Reply::Located)));
         }
         let home = self.clone();
         io::spawn(async move {
@@ -105,11 +105,11 @@ impl Home {
                     home.locate(data_id, shard, hold).map(Reply::Located)
                 }
             };
-            replier.send(Answer::Bytes(reply));
+            replier.send(MeshResponse::Bytes(reply));
         });
     }
 
-    /// Counts a writer that brings a blob, until it has its reply.
+    /// Registers an active writer with group commit, until the result is dropped.
     pub fn writer(&self) -> io::Writer {
         self.0.store.writer()
     }
@@ -121,29 +121,29 @@ impl Home {
 
     /// Reserves space for an extent of `bytes` framed bytes.
     pub async fn reserve(&self, bytes: u64) -> Result<ReservedSpace> {
-        self.settle();
+        self.release_leases();
         let at = self.0.store.reserve(bytes).await?;
         Ok(ReservedSpace::new(self.0.core, at, &self.0.returns))
     }
 
     /// Publishes the extents of one shard. They are durable on return.
     pub async fn publish(&self, extents: Vec<WrittenExtent>) -> Result<()> {
-        if extents.iter().any(|extent| extent.place.core != self.0.core) {
-            return Err(Error::Invalid("an extent of another core"));
+        if extents.iter().any(|extent| extent.space.core != self.0.core) {
+            return Err(Error::Invalid("cannot publish an extent of another core"));
         }
         let _writer = self.writer();
         let items: Vec<PublishItem> = extents
             .iter()
-            .map(|extent| PublishItem { blob: extent.header, at: extent.place.at, length: extent.length })
+            .map(|extent| PublishItem { blob: extent.header, at: extent.space.at, length: extent.length })
             .collect();
         let published = self.0.store.publish(&items).await;
         if published.is_ok() {
-            extents.into_iter().for_each(|extent| extent.place.keep());
+            extents.into_iter().for_each(|extent| extent.space.keep());
         }
         published
     }
 
-    /// Locates a shard. What `hold` names stays in place for as long as the result lives.
+    /// Locates a shard. The parts selected by `hold` stay pinned until the result is dropped.
     ///
     /// # Errors
     /// [`Error::NotFound`] if none of it is stored.
@@ -158,7 +158,7 @@ impl Home {
 
     /// Deletes blobs. The delete is durable on return.
     pub async fn delete(&self, data_ids: &[DataId]) -> Result<()> {
-        self.settle();
+        self.release_leases();
         self.0.store.delete(data_ids).await
     }
 }

@@ -1,11 +1,12 @@
-//! Operations on bytes at the home core of their partition, wherever it is.
+//! Stores, reads and deletes shards, on any core of this node or on another node. A blob is the bytes of one PUT or one
+//! part; a shard is one node's part of a blob.
 //!
-//! [`Home`] executes them on its core's segments; [`ByteStore`] routes them to the right core of this node. Requests
-//! and replies are plain data, so that they could also be sent to another node. The questions of the layers above travel
-//! the same way ([`ByteStore::ask`]).
+//! Each partition belongs to one core of a node, its home core. [`Home`] executes operations on that core's segments,
+//! and [`ByteStore`] routes them to it. Requests and replies are plain data, so that they could also be sent to another
+//! node. Higher layers send their own requests between cores the same way ([`ByteStore::request`]).
 //!
-//! Promises: an operation whose caller left is still executed, and what the caller would have received is returned to
-//! its home. Left to others: what the blocks hold ([`crate::frame`]) and which blobs are still wanted.
+//! Guarantees: an operation is executed even if its caller stops waiting, and any lease in its result is then released.
+//! Not handled here: the contents of blocks ([`crate::frame`]), and which blobs are still referenced.
 
 pub(crate) mod cache;
 mod client;
@@ -32,11 +33,11 @@ use std::rc::Rc;
 
 use cache::HotBlobs;
 pub use client::RemoteNode;
-pub use cluster_view::Fleet;
+pub use cluster_view::ClusterView;
 pub use durable::Durable;
 pub(crate) use durable::{all_durable, failure_of_shard, log_failed_shard};
-pub(crate) use in_flight::Hands;
-pub use in_flight::InHand;
+pub use in_flight::InFlightGuard;
+pub(crate) use in_flight::InFlightWrites;
 pub use lease::{Hold, LocatedShard, ReservedSpace};
 pub use local::Home;
 pub use node::Node;
@@ -53,27 +54,28 @@ use crate::erasure::{Layout, Position};
 pub use crate::error::Error;
 use crate::error::Result;
 use crate::format::BlobHeader;
-use crate::frame::{BlockPlace, block_len};
+use crate::frame::{BlockId, block_len};
 use crate::hash::HashService;
 use crate::ids::{DataId, Origin};
 use crate::io::{Permit, Semaphore, spawn};
 use crate::limits::{
-    BLOCK_BYTES, COPIES, PEER_OPERATIONS, PEER_OPERATIONS_PER_PAIR, SMALL_BLOB_BYTES, SMALL_COPIES,
+    BLOCK_BYTES, COPY_CONCURRENCY, PEER_OPERATIONS, PEER_OPERATIONS_PER_PAIR, SMALL_BLOB_BYTES,
+    SMALL_COPY_CONCURRENCY,
 };
 use crate::placement::layout::Nodes;
 use crate::placement::{Partition, Profile, home_core};
 use crate::segment::{Files, Location};
 pub use crate::transport::mesh::Lane;
-use crate::transport::mesh::{self, Depths, Mesh, MeshSeed, Replier};
+use crate::transport::mesh::{self, Depths, Mesh, MeshInit, Replier};
 
-/// The name and layout of a blob's bytes; stored with the object's metadata.
+/// The id and layout of a blob; stored with the object's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobRef {
     /// The blob.
     pub data_id: DataId,
     /// Its partition, which determines the home core.
     pub partition: Partition,
-    /// How it is coded.
+    /// Its numbers of data and parity shards.
     pub profile: Profile,
     /// Erasure codec; 0 if there is none.
     pub codec: u8,
@@ -82,22 +84,23 @@ pub struct BlobRef {
 }
 
 impl BlobRef {
-    /// The number of the shard that node number `place` of its nodes has. Each has a small blob whole.
-    pub(crate) fn shard_at(&self, place: u8) -> u8 {
-        if self.size <= SMALL_BLOB_BYTES as u64 { 0 } else { place }
+    /// Returns the shard stored by the node at `index` in the blob's node list: always 0 for the copies of a small
+    /// blob.
+    pub(crate) fn shard_at(&self, index: u8) -> u8 {
+        if self.size <= SMALL_BLOB_BYTES as u64 { 0 } else { index }
     }
 
-    /// Framed bytes of a run of blocks of a shard.
-    pub(crate) fn framed(&self, shard: u8, rows: &Range<u64>) -> usize {
+    /// Returns the framed length of a shard's blocks in these stripes, in bytes.
+    pub(crate) fn framed(&self, shard: u8, stripes: &Range<u64>) -> usize {
         let layout = Layout { profile: self.profile, size: self.size };
-        let last = layout.payload(Position { shard, row: rows.end - 1 });
-        (rows.end - rows.start - 1) as usize * BLOCK_BYTES + block_len(last)
+        let last = layout.payload(Position { shard, stripe: stripes.end - 1 });
+        (stripes.end - stripes.start - 1) as usize * BLOCK_BYTES + block_len(last)
     }
 
-    /// The place of block `block` of the payload, as its checksum has it.
-    pub(crate) fn place(&self, block: u64) -> BlockPlace {
-        let Position { shard, row } = Position::of_block(self.profile, block);
-        BlockPlace { data_id: self.data_id, shard, block: row as u32 }
+    /// Returns the position of payload block `block`, as covered by its checksum.
+    pub(crate) fn place(&self, block: u64) -> BlockId {
+        let Position { shard, stripe: row } = Position::of_block(self.profile, block);
+        BlockId { data_id: self.data_id, shard, block: row as u32 }
     }
 }
 
@@ -107,65 +110,65 @@ pub struct Placement {
     profile: Profile,
     /// One for each shard, in order.
     nodes: SmallVec<[Node; 1]>,
-    /// Their numbers. None if this node is the only one.
+    /// Their numbers. Empty if this node is the only one.
     numbers: Nodes,
-    /// Where the blob is noted while it is written.
-    hands: Option<Hands>,
+    /// Tracks the blob while it is written.
+    in_flight: Option<InFlightWrites>,
 }
 
 impl Placement {
-    /// A single shard on this node.
-    pub fn here(bytes: &ByteStore) -> Placement {
+    /// Places a single shard on this node.
+    pub fn local(bytes: &ByteStore) -> Placement {
         Placement {
             profile: Profile { k: 1, m: 0 },
-            nodes: SmallVec::from_iter([Node::Here(bytes.clone())]),
+            nodes: SmallVec::from_iter([Node::Local(bytes.clone())]),
             numbers: Nodes::new(),
-            hands: Some(bytes.0.hands.clone()),
+            in_flight: Some(bytes.0.in_flight.clone()),
         }
     }
 
-    /// A shard on each of these nodes.
+    /// Places one shard on each of these nodes.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the profile needs another number of them.
+    /// [`Error::Invalid`] if the profile needs a different number of nodes.
     pub fn over(profile: Profile, nodes: &[impl Clone + Into<Node>]) -> Result<Placement> {
         if profile.k == 0 || profile.shards() != nodes.len() {
-            return Err(Error::Invalid("a profile for another number of nodes"));
+            return Err(Error::Invalid("the profile does not match the number of nodes"));
         }
         let nodes = nodes.iter().cloned().map(Into::into).collect();
-        Ok(Placement { profile, nodes, numbers: Nodes::new(), hands: None })
+        Ok(Placement { profile, nodes, numbers: Nodes::new(), in_flight: None })
     }
 
-    /// A shard on each of these nodes, whose numbers are `numbers`, of a blob that a writer on this core brings.
+    /// Like [`Placement::over`], but also records the nodes' `numbers` and tracks the write on this core.
     ///
     /// # Errors
     /// Those of [`Placement::over`].
     pub fn numbered(
-        here: &ByteStore,
+        local: &ByteStore,
         profile: Profile,
         nodes: &[Node],
         numbers: &Nodes,
     ) -> Result<Placement> {
-        let hands = Some(here.0.hands.clone());
-        Ok(Placement { numbers: numbers.clone(), hands, ..Placement::over(profile, nodes)? })
+        let in_flight = Some(local.0.in_flight.clone());
+        Ok(Placement { numbers: numbers.clone(), in_flight, ..Placement::over(profile, nodes)? })
     }
 
-    /// Notes that the blob is being written, until the result is dropped. A node that is alone saves itself the trouble.
-    pub(crate) fn take_in_hand(&self, blob: DataId) -> Option<InHand> {
-        let hands = self.hands.as_ref()?;
+    /// Marks the blob as in flight until the guard is dropped. A single node only raises a watermark, which is cheaper.
+    pub(crate) fn track_in_flight(&self, blob: DataId) -> Option<InFlightGuard> {
+        let writes = self.in_flight.as_ref()?;
         if self.numbers.is_empty() {
-            hands.never_let_go(blob);
+            writes.raise_watermark(blob);
             return None;
         }
-        Some(hands.take(blob))
+        Some(writes.track(blob))
     }
 
-    /// The numbers of the nodes, in the order of the shards; none if this node is the only one.
+    /// The numbers of the nodes, in the order of the shards; empty if this node is the only one.
     pub fn numbers(&self) -> &[u16] {
         &self.numbers
     }
 
-    /// How the blob is coded.
+    /// The blob's numbers of data and parity shards.
     pub fn profile(&self) -> Profile {
         self.profile
     }
@@ -176,8 +179,8 @@ impl Placement {
     }
 
     /// Whether this node gets all of the blob.
-    pub fn is_here(&self, bytes: &ByteStore) -> bool {
-        matches!(&self.nodes[..], [only] if only.is_here(bytes))
+    pub fn is_local(&self, bytes: &ByteStore) -> bool {
+        matches!(&self.nodes[..], [only] if only.is_local(bytes))
     }
 }
 
@@ -191,7 +194,7 @@ pub struct SmallBlob {
 }
 
 impl SmallBlob {
-    /// The blob's name and layout.
+    /// The blob's id and layout.
     pub fn blob_ref(&self) -> BlobRef {
         let header = &self.header;
         BlobRef {
@@ -208,8 +211,8 @@ impl SmallBlob {
 #[derive(Debug)]
 pub struct WrittenExtent {
     /// The space that it was written to.
-    pub place: ReservedSpace,
-    /// What it holds.
+    pub space: ReservedSpace,
+    /// The header of its record.
     pub header: BlobHeader,
     /// Framed bytes.
     pub length: u32,
@@ -227,7 +230,7 @@ pub enum Request {
         /// Framed bytes.
         bytes: u64,
     },
-    /// Makes written extents of one shard durable and findable.
+    /// Syncs the written extents of one shard and adds them to the index.
     Publish(Vec<WrittenExtent>),
     /// Locates a shard and pins it.
     Locate {
@@ -253,91 +256,91 @@ pub enum Reply {
     Published,
     /// The location of the shard.
     Located(LocatedShard),
-    /// The blobs are gone.
+    /// The blobs are deleted.
     Deleted,
 }
 
-/// What one core asks another.
-pub enum Question {
+/// A request from one core to another.
+pub enum MeshRequest {
     /// An operation on bytes.
     Bytes(Request),
-    /// Which of these blobs its writers have in their hands.
-    InHand(Vec<DataId>),
-    /// Something that only the layer above knows.
+    /// Asks which of these blobs are in flight on the target core.
+    InFlight(Vec<DataId>),
+    /// An opaque request of a higher layer.
     Other(Box<dyn Any + Send>),
 }
 
-/// The answer to the [`Question`] of the same kind.
-pub enum Answer {
+/// The response to the [`MeshRequest`] of the same kind.
+pub enum MeshResponse {
     /// The result of the operation.
     Bytes(Result<Reply>),
-    /// Those that they have.
-    InHand(Vec<DataId>),
-    /// What the layer above says.
+    /// The blobs that are in flight.
+    InFlight(Vec<DataId>),
+    /// An opaque response of a higher layer.
     Other(Box<dyn Any + Send>),
 }
 
-/// Takes the answer to one question of the layer above.
-pub struct Asker(Replier<Answer>);
+/// Sends the response to one request of a higher layer.
+pub struct Responder(Replier<MeshResponse>);
 
-impl Asker {
-    /// Answers.
-    pub fn send(self, answer: impl Any + Send) {
-        self.0.send(Answer::Other(Box::new(answer)));
+impl Responder {
+    /// Sends the response.
+    pub fn send(self, response: impl Any + Send) {
+        self.0.send(MeshResponse::Other(Box::new(response)));
     }
 }
 
-/// One core's end of the mesh between the cores of a node, before its start.
-pub type Seed = MeshSeed<Question, Answer>;
+/// One core's endpoint of the mesh between the cores of a node, to be passed to [`ByteStore::start`].
+pub type ByteStoreInit = MeshInit<MeshRequest, MeshResponse>;
 
-/// The ends of a node's mesh, one per core.
-pub fn seeds(cores: usize) -> Vec<Seed> {
+/// Creates the endpoints of a node's mesh, one per core.
+pub fn mesh_inits(cores: usize) -> Vec<ByteStoreInit> {
     let (least, most) = PEER_OPERATIONS_PER_PAIR;
     mesh::mesh(cores, (PEER_OPERATIONS / cores.max(1)).clamp(least, most))
 }
 
-type Answerer = Box<dyn Fn(Box<dyn Any + Send>, Asker)>;
+type RequestHandler = Box<dyn Fn(Box<dyn Any + Send>, Responder)>;
 
 struct Inner {
     home: Home,
-    mesh: Mesh<Question, Answer>,
-    /// Answers the questions of the layer above, once it has started.
-    others: Rc<OnceCell<Answerer>>,
+    mesh: Mesh<MeshRequest, MeshResponse>,
+    /// Handles the requests of the higher layer, once that has started.
+    handler: Rc<OnceCell<RequestHandler>>,
     files: Rc<Files>,
     budget: Budget,
-    hands: Hands,
-    /// What other nodes hold here.
+    in_flight: InFlightWrites,
+    /// The shards pinned through this core.
     pins: PinTable,
-    /// The number of this process among those of the node, once it is known.
+    /// This node's incarnation (the number of its current start), once it is known.
     incarnation: Cell<Option<u32>>,
     copies: Semaphore,
     small_copies: Semaphore,
     hashes: HashService,
     corrupt_reads: Cell<u64>,
-    /// Whether the disk has left a read unanswered.
+    /// Whether a disk read has timed out.
     read_timed_out: Cell<bool>,
     /// Blobs that reads found damaged and could restore.
     damaged: RefCell<BTreeSet<DataId>>,
     hot: HotBlobs,
 }
 
-/// One core's access to all bytes of the node, and what its requests share: open files, the budget of buffer memory,
-/// the hashing service.
+/// One core's access to all shards on the node, and the resources that its requests share: open files, the budget of
+/// buffer memory, and the hashing service.
 #[derive(Clone)]
 pub struct ByteStore(Rc<Inner>);
 
 impl ByteStore {
-    /// Starts this core's end. `home` serves the requests of other cores.
-    pub fn start(seed: Seed, home: Home, files: Rc<Files>) -> ByteStore {
-        let (server, others) = (home.clone(), Rc::<OnceCell<Answerer>>::default());
-        let (answerer, hands) = (others.clone(), Hands::default());
-        let held = hands.clone();
-        let mesh = seed.start(move |question, replier| match question {
-            Question::Bytes(request) => server.serve(request, replier),
-            Question::InHand(blobs) => replier.send(Answer::InHand(held.among(blobs))),
-            Question::Other(question) => {
-                if let Some(answer) = answerer.get() {
-                    answer(question, Asker(replier));
+    /// Starts this core's mesh endpoint. `home` serves the requests of other cores.
+    pub fn start(init: ByteStoreInit, home: Home, files: Rc<Files>) -> ByteStore {
+        let (server, handler) = (home.clone(), Rc::<OnceCell<RequestHandler>>::default());
+        let (shared_handler, in_flight) = (handler.clone(), InFlightWrites::default());
+        let held = in_flight.clone();
+        let mesh = init.start(move |request, replier| match request {
+            MeshRequest::Bytes(request) => server.serve(request, replier),
+            MeshRequest::InFlight(blobs) => replier.send(MeshResponse::InFlight(held.filter(blobs))),
+            MeshRequest::Other(request) => {
+                if let Some(handle) = shared_handler.get() {
+                    handle(request, Responder(replier));
                 }
             }
         });
@@ -345,14 +348,14 @@ impl ByteStore {
         ByteStore(Rc::new(Inner {
             home,
             mesh,
-            others,
+            handler,
             files,
             budget: Budget::new(),
-            hands,
+            in_flight,
             pins: PinTable::default(),
             incarnation: Cell::default(),
-            copies: Semaphore::new(COPIES),
-            small_copies: Semaphore::new(SMALL_COPIES),
+            copies: Semaphore::new(COPY_CONCURRENCY),
+            small_copies: Semaphore::new(SMALL_COPY_CONCURRENCY),
             hashes: HashService::new(),
             corrupt_reads: Cell::new(0),
             read_timed_out: Cell::new(false),
@@ -376,26 +379,28 @@ impl ByteStore {
         self.0.mesh.cores()
     }
 
-    /// Lets `answer` answer the questions of type `Q` that other cores ask this one. Before that, they get none. It must
-    /// not own this store, which keeps it.
-    pub fn answer<Q: Any>(&self, answer: impl Fn(Q, Asker) + 'static) {
-        let answerer: Answerer = Box::new(move |question, asker| {
-            if let Ok(question) = question.downcast() {
-                answer(*question, asker);
+    /// Registers the handler for requests of type `Q` from other cores. Earlier requests get no response. The handler
+    /// must not own this store, which would form a reference cycle.
+    pub fn set_handler<Q: Any>(&self, response: impl Fn(Q, Responder) + 'static) {
+        let handler: RequestHandler = Box::new(move |request, responder| {
+            if let Ok(request) = request.downcast() {
+                response(*request, responder);
             }
         });
-        let first = self.0.others.set(answerer).is_ok();
-        debug_assert!(first, "one layer answers");
+        let first = self.0.handler.set(handler).is_ok();
+        debug_assert!(first, "the handler is already set");
     }
 
-    /// Asks another core a question of the layer above; `lane` says what may hold it up.
+    /// Sends a higher layer's request to another core. Requests wait only behind others in the same `lane`.
     ///
     /// # Errors
-    /// [`Error::Busy`] if the question was not sent; [`Error::Closed`] if that core has ended or not started, or its answer is
-    /// no `A`.
-    pub async fn ask<A: Any>(&self, core: usize, lane: Lane, question: impl Any + Send) -> Result<A> {
-        match self.0.mesh.call(core, lane, Question::Other(Box::new(question))).await? {
-            Answer::Other(answer) => answer.downcast().map(|answer| *answer).map_err(|_| Error::Closed),
+    /// [`Error::Busy`] if the request was not sent; [`Error::Closed`] if that core has stopped or not started, or its
+    /// response is not an `A`.
+    pub async fn request<A: Any>(&self, core: usize, lane: Lane, request: impl Any + Send) -> Result<A> {
+        match self.0.mesh.call(core, lane, MeshRequest::Other(Box::new(request))).await? {
+            MeshResponse::Other(response) => {
+                response.downcast().map(|response| *response).map_err(|_| Error::Closed)
+            }
             _ => Err(Error::Closed),
         }
     }
@@ -410,13 +415,13 @@ impl ByteStore {
         &self.0.hashes
     }
 
-    /// The payload of a blob, if it is small and read so often that it is in memory.
-    pub fn in_memory(&self, blob: DataId) -> Option<Rc<[u8]>> {
+    /// Returns the payload of a blob if it is in the cache of small blobs.
+    pub fn cached(&self, blob: DataId) -> Option<Rc<[u8]>> {
         self.0.hot.get(blob)
     }
 
-    /// Number of blobs that were read from memory.
-    pub fn memory_reads(&self) -> u64 {
+    /// Number of reads served from the cache of small blobs.
+    pub fn cache_hits(&self) -> u64 {
         self.0.hot.hits()
     }
 
@@ -424,16 +429,15 @@ impl ByteStore {
         self.0.hot.note_read(blob, payload);
     }
 
-    /// Waits for the turn of a copy of `bytes` bytes. Hold the permit while writing a blob from what is read of another
-    /// one.
-    pub async fn copy_turn(&self, bytes: u64) -> Permit {
+    /// Waits for a permit to copy `bytes` bytes. Hold it while writing one blob from the contents of another.
+    pub async fn copy_permit(&self, bytes: u64) -> Permit {
         let small = bytes <= SMALL_BLOB_BYTES as u64;
-        let turns = if small { &self.0.small_copies } else { &self.0.copies };
-        crate::reach!("copy-waits-for-its-turn", turns.available() == 0);
-        turns.acquire(1).await
+        let permits = if small { &self.0.small_copies } else { &self.0.copies };
+        crate::reach!("copy-waits-for-its-turn", permits.available() == 0);
+        permits.acquire(1).await
     }
 
-    /// This core's share of half of the disk's free space: what may be reserved before the disk is crowded, bytes.
+    /// Returns this core's share of half the free disk space, in bytes. Reserving more counts as disk pressure.
     pub(crate) fn disk_share(&self) -> usize {
         let share = self.0.home.segments().disk_free_bytes() / (2 * self.cores() as u64);
         usize::try_from(share).unwrap_or(usize::MAX)
@@ -454,7 +458,7 @@ impl ByteStore {
         &self.0.budget
     }
 
-    /// Operations that wait here or at other cores.
+    /// Returns the queue depths of this core's mesh endpoint.
     pub fn depths(&self) -> Depths {
         self.0.mesh.depths()
     }
@@ -470,7 +474,7 @@ impl ByteStore {
     /// Reserves space for an extent of `bytes` framed bytes.
     pub async fn reserve(&self, partition: Partition, bytes: u64) -> Result<ReservedSpace> {
         match self.call(partition, Request::Reserve { bytes }).await? {
-            Reply::Reserved(place) => Ok(place),
+            Reply::Reserved(space) => Ok(space),
             other => unexpected(&other),
         }
     }
@@ -511,38 +515,39 @@ impl ByteStore {
         }
     }
 
-    /// Notes that a blob is being brought to this core which its records do not name yet, until the result is dropped.
-    pub(crate) fn take_in_hand(&self, blob: DataId) -> InHand {
-        self.0.hands.take(blob)
+    /// Marks a blob as in flight until the guard is dropped: a shard is being stored here that no record references
+    /// yet.
+    pub(crate) fn track_in_flight(&self, blob: DataId) -> InFlightGuard {
+        self.0.in_flight.track(blob)
     }
 
-    /// The blobs that this core has in hand.
-    pub fn all_in_hand(&self) -> Vec<DataId> {
-        self.0.hands.all()
+    /// Returns the blobs that are individually tracked as in flight on this core.
+    pub fn all_in_flight(&self) -> Vec<DataId> {
+        self.0.in_flight.all()
     }
 
-    /// Notes the number of this process among those of the node, which the ids of its blobs name.
+    /// Sets this node's incarnation, which is part of the data id of each blob that it creates.
     pub fn set_incarnation(&self, incarnation: u32) {
         self.0.incarnation.set(Some(incarnation));
     }
 
-    /// Those of some blobs, which this process made, that a command may yet name: its writers have them in their hands.
+    /// Returns the subset of `blobs` that is in flight on any core, and that a command may therefore still commit.
     ///
     /// # Errors
-    /// [`Error::Busy`] if another process of this node made some of them. Its last commands may still be on their way, until
-    /// the group knows of its successor.
-    pub(crate) async fn in_hand(&self, blobs: Vec<DataId>) -> Result<Vec<DataId>> {
+    /// [`Error::Busy`] if another incarnation of this node created any of them. Its last commands may still be
+    /// committed until the Raft group learns of its successor.
+    pub(crate) async fn filter_in_flight(&self, blobs: Vec<DataId>) -> Result<Vec<DataId>> {
         let (mut held, mut by_core) = (Vec::new(), vec![Vec::new(); self.cores()]);
         for blob in blobs {
             let origin = Origin::of(blob.0).map(|(origin, _)| origin).unwrap_or_default();
             let is_mine = self.0.incarnation.get() == Some(origin.incarnation)
                 || crate::canary!("successor-speaks-for-its-predecessor");
             let of_core = by_core.get_mut(usize::from(origin.core)).filter(|_| is_mine);
-            of_core.ok_or(Error::Busy("another process made the blob"))?.push(blob);
+            of_core.ok_or(Error::Busy("another incarnation created the blob"))?.push(blob);
         }
         for (core, blobs) in by_core.into_iter().enumerate().filter(|(_, blobs)| !blobs.is_empty()) {
-            match self.0.mesh.call(core, Lane::Read, Question::InHand(blobs)).await {
-                Ok(Answer::InHand(found)) => held.extend(found),
+            match self.0.mesh.call(core, Lane::Read, MeshRequest::InFlight(blobs)).await {
+                Ok(MeshResponse::InFlight(found)) => held.extend(found),
                 _ => return Err(Error::Closed),
             }
         }
@@ -552,8 +557,8 @@ impl ByteStore {
     async fn call(&self, partition: Partition, request: Request) -> Result<Reply> {
         let core = self.core_of(partition);
         let lane = if matches!(request, Request::Locate { .. }) { Lane::Read } else { Lane::Write };
-        match self.0.mesh.call(core, lane, Question::Bytes(request)).await? {
-            Answer::Bytes(reply) => reply,
+        match self.0.mesh.call(core, lane, MeshRequest::Bytes(request)).await? {
+            MeshResponse::Bytes(reply) => reply,
             _ => Err(Error::Closed),
         }
     }
@@ -566,7 +571,7 @@ impl ByteStore {
 /// A reply of a different kind than the request: only another node of a later version could send it.
 fn unexpected<T>(reply: &Reply) -> Result<T> {
     debug_assert!(false, "unexpected {reply:?}");
-    Err(Error::Unsupported("a reply of another kind"))
+    Err(Error::Unsupported("an unexpected kind of reply"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Nodes that hold shards: this one and others. To write or to read a shard, the same calls serve for both.
+//! One interface for writing and reading a shard, whether it is on this node or on a remote node.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -16,106 +16,107 @@ use crate::format::BlobHeader;
 use crate::ids::DataId;
 use crate::limits::PIECE_BLOCKS;
 use crate::placement::Partition;
-use crate::transport::links::LATE_AT_MOST;
+use crate::transport::links::HEDGE_DELAY_MAX;
 
 /// A node that holds shards.
 #[derive(Clone)]
 pub enum Node {
-    /// This one.
-    Here(ByteStore),
-    /// Another one.
-    There(RemoteNode),
+    /// This node.
+    Local(ByteStore),
+    /// Another node.
+    Remote(RemoteNode),
 }
 
 impl From<ByteStore> for Node {
     fn from(bytes: ByteStore) -> Node {
-        Node::Here(bytes)
+        Node::Local(bytes)
     }
 }
 
 impl Node {
-    /// Whether this core's own store is meant.
-    pub(crate) fn is_here(&self, bytes: &ByteStore) -> bool {
-        matches!(self, Node::Here(here) if Rc::ptr_eq(&here.0, &bytes.0))
+    /// Whether this is the store `bytes` of the current core.
+    pub(crate) fn is_local(&self, bytes: &ByteStore) -> bool {
+        matches!(self, Node::Local(here) if Rc::ptr_eq(&here.0, &bytes.0))
     }
 
-    /// Orders nodes for reading, the best first: this one, peers by their latency, then those with a faulty disk or no link.
+    /// Returns a sort key for reads, lowest first: this node, peers by latency, then nodes with a faulty disk or no
+    /// link.
     pub(crate) fn read_rank(&self) -> (bool, Duration) {
         match self {
-            Node::Here(bytes) => (bytes.disk().fault().is_some(), Duration::ZERO),
-            Node::There(node) => (node.is_avoided(), node.read_patience()),
+            Node::Local(bytes) => (bytes.disk().fault().is_some(), Duration::ZERO),
+            Node::Remote(node) => (node.is_avoided(), node.hedge_delay()),
         }
     }
 
     /// Stores a small blob. It is durable on return.
     pub(crate) async fn store(&self, blob: SmallBlob) -> Result<()> {
         match self {
-            Node::Here(bytes) => bytes.store(blob).await.map(drop),
-            Node::There(node) => node.store(blob).await,
+            Node::Local(bytes) => bytes.store(blob).await.map(drop),
+            Node::Remote(node) => node.store(blob).await,
         }
     }
 
     /// Deletes blobs of one partition. The delete is durable on return.
     pub(crate) async fn delete(&self, partition: Partition, data_ids: Vec<DataId>) -> Result<()> {
         match self {
-            Node::Here(bytes) => bytes.wait_for_write(pin!(bytes.delete(partition, data_ids))).await?,
-            Node::There(node) => node.delete(partition, &data_ids).await,
+            Node::Local(bytes) => bytes.wait_for_write(pin!(bytes.delete(partition, data_ids))).await?,
+            Node::Remote(node) => node.delete(partition, &data_ids).await,
         }
     }
 }
 
-/// Writes one shard to a node. If it is dropped, nothing is left of the shard.
+/// Writes one shard to a node. Dropping it before it finishes discards the shard.
 pub(crate) enum ShardWriter {
-    Here(Box<LocalWriter>),
-    There(Box<RemoteWriter>),
+    Local(Box<LocalWriter>),
+    Remote(Box<RemoteWriter>),
 }
 
 impl ShardWriter {
-    /// A writer of shard `shard` at a node. `total` is the length of its blocks, if known in advance.
+    /// Creates a writer for shard `shard` on a node. `total` is the framed length of the shard, if known in advance.
     pub(crate) fn new(node: &Node, partition: Partition, shard: u8, total: Option<u64>) -> ShardWriter {
         match node {
-            Node::Here(bytes) => {
-                ShardWriter::Here(Box::new(LocalWriter::new(bytes, partition, shard, total)))
+            Node::Local(bytes) => {
+                ShardWriter::Local(Box::new(LocalWriter::new(bytes, partition, shard, total)))
             }
-            Node::There(node) => {
-                ShardWriter::There(Box::new(RemoteWriter::new(node, partition, shard, total)))
+            Node::Remote(node) => {
+                ShardWriter::Remote(Box::new(RemoteWriter::new(node, partition, shard, total)))
             }
         }
     }
 
     /// The writer, if the shard is written to this node.
-    pub(crate) fn here(&mut self) -> Option<&mut LocalWriter> {
+    pub(crate) fn as_local(&mut self) -> Option<&mut LocalWriter> {
         match self {
-            ShardWriter::Here(writer) => Some(writer),
-            ShardWriter::There(_) => None,
+            ShardWriter::Local(writer) => Some(writer),
+            ShardWriter::Remote(_) => None,
         }
     }
 
     /// Waits until another write may be started.
     pub(crate) async fn make_room(&mut self) -> Result<()> {
         match self {
-            ShardWriter::Here(writer) => writer.make_room().await,
-            ShardWriter::There(_) => Ok(()),
+            ShardWriter::Local(writer) => writer.make_room().await,
+            ShardWriter::Remote(_) => Ok(()),
         }
     }
 
     /// Releases the memory of blocks that were sent, because the client has stalled.
     pub(crate) fn park(&mut self) {
-        if let ShardWriter::There(writer) = self {
+        if let ShardWriter::Remote(writer) = self {
             writer.sending = None;
         }
     }
 
-    /// How many blocks one write may hold.
+    /// Returns the maximum number of blocks in the next write.
     pub(crate) fn room(&self) -> usize {
         match self {
-            ShardWriter::Here(writer) => writer.room(),
-            ShardWriter::There(_) => PIECE_BLOCKS,
+            ShardWriter::Local(writer) => writer.room(),
+            ShardWriter::Remote(_) => PIECE_BLOCKS,
         }
     }
 
-    /// Starts writing `len` bytes of blocks after what came before. If that needs a new extent here, it gets
-    /// `extent_bytes`, which are charged to `holder`.
+    /// Starts appending `len` bytes of blocks. If that needs a new local extent, `extent_bytes` are reserved for it and
+    /// charged to `holder`.
     pub(crate) async fn append(
         &mut self,
         holder: &Rc<Holder>,
@@ -124,106 +125,106 @@ impl ShardWriter {
         len: usize,
     ) -> Result<()> {
         match self {
-            ShardWriter::Here(writer) => writer.append(holder, extent_bytes, blocks, len).await,
-            ShardWriter::There(writer) => writer.append(blocks.buf, blocks.held, len).await,
+            ShardWriter::Local(writer) => writer.append(holder, extent_bytes, blocks, len).await,
+            ShardWriter::Remote(writer) => writer.append(blocks.buf, blocks.held, len).await,
         }
     }
 
     /// Waits for all writes in flight. Returns the last blocks if they are still to be hashed.
     pub(crate) async fn flush(&mut self) -> Result<Option<Blocks>> {
         match self {
-            ShardWriter::Here(writer) => writer.flush().await,
-            ShardWriter::There(_) => Ok(None),
+            ShardWriter::Local(writer) => writer.flush().await,
+            ShardWriter::Remote(_) => Ok(None),
         }
     }
 
-    /// Makes the shard durable and findable. All of it has been written.
+    /// Makes the shard durable and publishes it. All of its blocks must have been written.
     pub(crate) async fn finish(self, blob: BlobHeader) -> Result<()> {
         match self {
-            ShardWriter::Here(writer) => writer.finish(blob).await,
-            ShardWriter::There(writer) => writer.finish(blob).await,
+            ShardWriter::Local(writer) => writer.finish(blob).await,
+            ShardWriter::Remote(writer) => writer.finish(blob).await,
         }
     }
 }
 
-/// Reads one shard from a node. A clone shares what was located.
+/// Reads one shard from a node. A clone shares the located shard.
 #[derive(Clone)]
 pub(crate) enum ShardReader {
-    Here(LocalReader),
-    There(Rc<RemoteReader>),
+    Local(LocalReader),
+    Remote(Rc<RemoteReader>),
 }
 
 impl ShardReader {
-    /// A reader of the shard that node number `place` of the blob's nodes has. `located` is its location here, if known.
+    /// Creates a reader for the shard at `index` in the blob's node list. `located` is its local location, if known.
     pub(crate) fn new(
         node: &Node,
         blob: BlobRef,
-        place: u8,
+        index: u8,
         hold: Hold,
         located: Option<LocatedShard>,
     ) -> ShardReader {
         match node {
-            Node::Here(bytes) => ShardReader::Here(LocalReader::new(bytes, blob, place, hold, located)),
-            Node::There(node) => ShardReader::There(Rc::new(RemoteReader::new(node, blob, place))),
+            Node::Local(bytes) => ShardReader::Local(LocalReader::new(bytes, blob, index, hold, located)),
+            Node::Remote(node) => ShardReader::Remote(Rc::new(RemoteReader::new(node, blob, index))),
         }
     }
 
     /// Whether the shard is read only as a last resort: its node is down or has a faulty disk.
     pub(crate) fn is_avoided(&self) -> bool {
         match self {
-            ShardReader::Here(reader) => reader.is_avoided(),
-            ShardReader::There(reader) => reader.node.is_avoided(),
+            ShardReader::Local(reader) => reader.is_avoided(),
+            ShardReader::Remote(reader) => reader.node.is_avoided(),
         }
     }
 
-    /// After this time a read is late, so that another node should be asked as well.
-    pub(crate) fn patience(&self) -> Duration {
+    /// Returns how long to wait for a read before hedging it with a read from another node.
+    pub(crate) fn hedge_delay(&self) -> Duration {
         match self {
-            ShardReader::Here(_) => LATE_AT_MOST,
-            ShardReader::There(reader) => reader.node.read_patience().min(LATE_AT_MOST),
+            ShardReader::Local(_) => HEDGE_DELAY_MAX,
+            ShardReader::Remote(reader) => reader.node.hedge_delay().min(HEDGE_DELAY_MAX),
         }
     }
 
-    /// Finds the shard, and keeps its extents in place while this lives.
+    /// Locates the shard, and pins its extents until this reader is dropped.
     ///
     /// # Errors
     /// [`Error::NotFound`] if none of it is stored.
     pub(crate) async fn locate(&self) -> Result<()> {
         match self {
-            ShardReader::Here(reader) => reader.locate().await.map(drop),
-            // That takes a message, which the first read saves.
-            ShardReader::There(_) => Ok(()),
+            ShardReader::Local(reader) => reader.locate().await.map(drop),
+            // The first read locates it, which saves a round trip.
+            ShardReader::Remote(_) => Ok(()),
         }
     }
 
-    /// Keeps also a record in place while this lives: it is read late.
+    /// Pins the shard, including a small blob's record, so that it can be read later.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if it is gone already.
+    /// [`Error::NotFound`] if the shard is already deleted.
     pub(crate) async fn hold(&self) -> Result<()> {
         match self {
-            ShardReader::Here(reader) => reader.hold().await,
-            ShardReader::There(reader) => reader.hold().await,
+            ShardReader::Local(reader) => reader.hold().await,
+            ShardReader::Remote(reader) => reader.hold().await,
         }
     }
 
-    /// Whether the next read may succeed after one that ended with `error`: a small blob may have moved.
-    pub(crate) fn looks_again(&self, error: &Error) -> bool {
+    /// Whether to retry a read that failed with `error`: a small blob may have moved.
+    pub(crate) fn should_retry(&self, error: &Error) -> bool {
         match self {
-            ShardReader::Here(reader) => reader.looks_again(error),
-            ShardReader::There(reader) => reader.looks_again(error),
+            ShardReader::Local(reader) => reader.should_retry(error),
+            ShardReader::Remote(reader) => reader.should_retry(error),
         }
     }
 
-    /// Reads blocks that lie in one extent. Returns them and where the first one starts.
+    /// Reads blocks that lie in one extent. Returns them and the offset of the first block.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::Corrupt`] if the shard is shorter, [`Error::Io`], [`Error::Unreachable`].
-    pub(crate) async fn read(&self, rows: Range<u64>) -> Result<(Buf, usize)> {
+    pub(crate) async fn read(&self, stripes: Range<u64>) -> Result<(Buf, usize)> {
         match self {
-            ShardReader::Here(reader) => reader.read(rows).await,
+            ShardReader::Local(reader) => reader.read(stripes).await,
             // Boxed, so that its state does not enlarge every local read.
-            ShardReader::There(reader) => Ok((Box::pin(reader.read(rows)).await?, 0)),
+            ShardReader::Remote(reader) => Ok((Box::pin(reader.read(stripes)).await?, 0)),
         }
     }
 }

@@ -1,13 +1,14 @@
-//! Pinned shards stay readable when their blob is deleted, so that a download outlives its object.
+//! Pins shards so that they stay readable after their blob is deleted. A download can then outlive its object.
 //!
-//! A pin belongs to the core that reads: this one, or the one at the other end of its link. Reads find it by the shard's name.
+//! A pin is recorded on the core that reads the shard: this core, or the peer's core at the other end of the link.
+//! Reads look it up by [`ShardName`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{BlobRef, ByteStore, Fleet, Hold, LocatedShard, Node};
+use super::{BlobRef, ByteStore, ClusterView, Hold, LocatedShard, Node};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io::{now, spawn, timeout};
@@ -26,9 +27,9 @@ pub(super) struct ShardName {
 }
 
 impl ShardName {
-    /// The shard that the node at `place` of the blob's nodes holds.
-    pub(super) fn of(blob: &BlobRef, place: u8) -> ShardName {
-        ShardName { partition: blob.partition, data_id: blob.data_id, shard: blob.shard_at(place) }
+    /// Returns the name of the shard at `index` in the blob's node list.
+    pub(super) fn of(blob: &BlobRef, index: u8) -> ShardName {
+        ShardName { partition: blob.partition, data_id: blob.data_id, shard: blob.shard_at(index) }
     }
 }
 
@@ -56,7 +57,7 @@ impl Drop for LocalPins {
 }
 
 impl ByteStore {
-    /// The location of a shard, also if it is deleted but still pinned.
+    /// Locates a shard, even if it is deleted but still pinned.
     ///
     /// # Errors
     /// Those of [`ByteStore::locate`].
@@ -68,7 +69,7 @@ impl ByteStore {
         }
     }
 
-    /// Pins those of some shards that this node has.
+    /// Pins the named shards that this node has.
     ///
     /// # Errors
     /// [`Error::NotFound`] if it has none of them; those of [`ByteStore::locate`].
@@ -92,14 +93,14 @@ pub struct Pins(Rc<RefCell<Vec<NodePins>>>);
 
 type NodePins = (Option<LocalPins>, Option<Channel>);
 
-impl Fleet {
+impl ClusterView {
     /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with the numbers of its nodes. It takes one
     /// stream per node. A shard that cannot be pinned can still be read for as long as its blob exists.
     pub async fn pin(&self, blobs: &[(BlobRef, &[u32])]) -> Pins {
         let mut by_node: BTreeMap<u32, Vec<ShardName>> = BTreeMap::new();
         for (blob, holders) in blobs {
-            for (place, holder) in (0..=u8::MAX).zip(*holders) {
-                by_node.entry(*holder).or_default().push(ShardName::of(blob, place));
+            for (index, holder) in (0..=u8::MAX).zip(*holders) {
+                by_node.entry(*holder).or_default().push(ShardName::of(blob, index));
             }
         }
         let pins = Pins::default();
@@ -107,8 +108,8 @@ impl Fleet {
             let (node, pins) = (self.holders(&[number]).remove(0), Rc::downgrade(&pins.0));
             spawn(async move {
                 let pinned = match node {
-                    Node::Here(bytes) => bytes.pin(names).await.map(|pins| (Some(pins), None)),
-                    Node::There(node) => node.pin(&names).await.map(|channel| (None, Some(channel))),
+                    Node::Local(bytes) => bytes.pin(names).await.map(|pins| (Some(pins), None)),
+                    Node::Remote(node) => node.pin(&names).await.map(|channel| (None, Some(channel))),
                 };
                 match (pinned, pins.upgrade()) {
                     (Ok(pinned), Some(pins)) => pins.borrow_mut().push(pinned),

@@ -1,10 +1,9 @@
-//! Reading one shard of a blob from this node.
+//! Reads one shard of a blob from this node's disk.
 //!
-//! That it is found by its home core and read through this core's own file handles concerns only this file.
+//! The home core (the owner of the partition) locates the shard; the reading core then uses its own file handles.
 //!
-//! Promises: extents stay in place while they are read. A small blob's record may move meanwhile: whoever finds that a
-//! block is not what was written asks whether to [look again](LocalReader::looks_again). Left to others: checking the
-//! blocks.
+//! Guarantees: extents are pinned while they are read. A small blob's record may move during a read, so a caller that
+//! gets a corrupt block checks [`LocalReader::should_retry`]. The caller verifies the blocks.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -19,7 +18,7 @@ use crate::io::{align_down, align_up};
 use crate::limits::{BLOCK_BYTES, SMALL_BLOB_BYTES};
 use crate::segment::Location;
 
-/// Reads `len` framed bytes of a shard from `offset` on, which lie in one extent. Returns them and where the first one is.
+/// Reads `len` framed bytes of a shard at `offset`, all in one extent. Returns a buffer and their offset in it.
 pub(super) async fn read_located(
     bytes: &ByteStore,
     located: &LocatedShard,
@@ -45,7 +44,7 @@ pub(super) async fn read_located(
     Ok((buf, (start - from) as usize))
 }
 
-/// Reads one shard from this node. A clone shares what was located.
+/// Reads one shard from this node. A clone shares the located shard.
 #[derive(Clone)]
 pub(crate) struct LocalReader {
     node: ByteStore,
@@ -54,16 +53,16 @@ pub(crate) struct LocalReader {
     shard: u8,
     hold: Hold,
     located: RefCell<Option<Rc<LocatedShard>>>,
-    /// Where the record was not found though the index named it: it has moved meanwhile, or is rotten.
+    /// The indexed location at which the last read failed: the record has moved since, or is corrupt.
     not_found_at: Cell<Option<Location>>,
 }
 
 impl LocalReader {
-    /// A reader of the shard that node number `place` of the blob's nodes has. `located` is its location, if known.
+    /// Creates a reader for the shard at `index` in the blob's node list. `located` is its location, if known.
     pub(crate) fn new(
         node: &ByteStore,
         blob: BlobRef,
-        place: u8,
+        index: u8,
         hold: Hold,
         located: Option<LocatedShard>,
     ) -> LocalReader {
@@ -71,7 +70,7 @@ impl LocalReader {
         LocalReader {
             node: node.clone(),
             blob,
-            shard: blob.shard_at(place),
+            shard: blob.shard_at(index),
             hold,
             located,
             not_found_at: Cell::default(),
@@ -83,7 +82,7 @@ impl LocalReader {
         self.node.disk().fault().is_some()
     }
 
-    /// Finds the shard, and keeps its extents in place while this lives.
+    /// Locates the shard, and pins its extents until this reader is dropped.
     ///
     /// # Errors
     /// [`Error::NotFound`] if none of it is stored.
@@ -103,43 +102,42 @@ impl LocalReader {
         Ok(located)
     }
 
-    /// Makes this location that of the shard.
+    /// Overrides the shard's location.
     #[cfg(test)]
-    pub(crate) fn take_for(&self, located: LocatedShard) {
+    pub(crate) fn set_location(&self, located: LocatedShard) {
         self.located.replace(Some(Rc::new(located)));
     }
 
-    /// Keeps also a record in place while this lives: it is read late.
+    /// Pins the shard, including a small blob's record, so that it can be read later.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if it is gone already.
+    /// [`Error::NotFound`] if the shard is already deleted.
     pub(crate) async fn hold(&self) -> Result<()> {
-        let may_move = self.located.borrow().as_ref().is_none_or(|located| !located.is_held());
+        let may_move = self.located.borrow().as_ref().is_none_or(|located| !located.is_pinned());
         if may_move {
             self.locate_again(Hold::All).await?;
         }
         Ok(())
     }
 
-    /// Reads blocks that lie in one extent. Returns them and where the first one starts.
+    /// Reads blocks that lie in one extent. Returns them and the offset of the first block.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::Corrupt`] if the shard is shorter, [`Error::Io`].
-    pub(crate) async fn read(&self, rows: Range<u64>) -> Result<(Buf, usize)> {
+    pub(crate) async fn read(&self, stripes: Range<u64>) -> Result<(Buf, usize)> {
         let located = self.locate().await?;
         read_located(
             &self.node,
             &located,
-            rows.start * BLOCK_BYTES as u64,
-            self.blob.framed(self.shard, &rows),
+            stripes.start * BLOCK_BYTES as u64,
+            self.blob.framed(self.shard, &stripes),
         )
         .await
     }
 
-    /// Whether the next read may succeed, at another location, after one that ended with `error` or brought other bytes
-    /// than were written. The record of a small blob may have been rewritten elsewhere, and its segment reused, even more
-    /// than once while its reader waited for a client.
-    pub(crate) fn looks_again(&self, error: &Error) -> bool {
+    /// Whether to retry, at a new location, a read that failed with `error` or returned corrupt bytes. The record of a
+    /// small blob may have been moved and its segment reused, even several times while the reader waited for a client.
+    pub(crate) fn should_retry(&self, error: &Error) -> bool {
         let gone = match error {
             Error::Corrupt(_) | Error::NotFound => true,
             Error::Io { kind, .. } => *kind == std::io::ErrorKind::NotFound,
@@ -149,8 +147,8 @@ impl LocalReader {
             return false;
         }
         let Some(stale) = self.located.take() else { return false };
-        let place = stale.locations.first().copied();
-        if place.is_none() || place == self.not_found_at.get() {
+        let location = stale.locations.first().copied();
+        if location.is_none() || location == self.not_found_at.get() {
             self.located.replace(Some(stale));
             return false;
         }
@@ -158,7 +156,7 @@ impl LocalReader {
         // The file may be a different one by now, or removed and kept alive by the handle.
         let files = self.node.files();
         stale.locations.iter().for_each(|at| files.forget(stale.core, at.class, at.segment));
-        self.not_found_at.set(place);
+        self.not_found_at.set(location);
         true
     }
 }

@@ -1,16 +1,17 @@
-//! What other nodes ask of this one's shards, over a link.
+//! Server side of the shard protocol: defines its messages, and handles the requests that other nodes send over a link
+//! (a multiplexed connection).
 //!
-//! | question | answer |
+//! | request | response |
 //! |---|---|
-//! | store a small blob | it is durable |
-//! | write a shard: runs of blocks, then finish | it is durable |
-//! | pin shards | they stay in place until the channel is dropped |
+//! | store a small blob | done, once durable |
+//! | write a shard: runs of blocks, then finish | done, once durable |
+//! | pin shards | done; the pins last until the channel is dropped |
 //! | read some blocks of a shard | the blocks |
-//! | delete blobs | they are gone |
-//! | which of some blobs are in its writers' hands | those |
+//! | delete blobs | done, once deleted |
+//! | which of these blobs are in flight | their data ids |
 //!
-//! Promises: field numbers and the numbers of kinds are frozen; every field and length is checked before it is used; a stored
-//! shard is not overwritten. Left to others: whether the blocks are intact.
+//! Guarantees: field numbers and message kinds never change; every field and length is validated before use; a stored
+//! shard is not overwritten. Block checksums are not verified here.
 
 use super::local::ALREADY_STORED;
 use super::pin::ShardName;
@@ -31,32 +32,32 @@ use crate::limits::{
 use crate::placement::{PARTITIONS, Partition, Profile};
 use crate::transport::link::{Channel, Message};
 
-/// The longest error message of a peer that is passed on, characters.
+/// Maximum length of an error message accepted from a peer, in characters.
 const MESSAGE_CHARS: usize = 300;
 
-/// What a message is. Numbers are frozen.
+/// The kind of a shard protocol message, which determines its body. The numbers must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
-pub(super) enum Kind {
+pub(super) enum ShardOp {
     /// [`Blob`] and its blocks.
     Store = 128,
-    /// [`Write`]. [`Kind::Blocks`] and [`Kind::Finish`] follow.
+    /// [`Write`]. [`ShardOp::Blocks`] and [`ShardOp::Finish`] follow.
     Write = 129,
-    /// Blocks, in a question or an answer.
+    /// Blocks, in a request or a response.
     Blocks = 130,
     /// [`Blob`]: the shard is complete.
     Finish = 131,
     // 132 is reserved: it pinned one shard.
-    /// [`Rows`].
+    /// [`ReadBlocks`].
     Read = 133,
-    /// [`Named`].
+    /// [`BlobIds`].
     Delete = 134,
-    /// It is done.
+    /// Success, with no body.
     Done = 135,
     /// [`Failed`].
     Failed = 136,
-    /// [`Named`], in a question and in its answer.
-    InHand = 137,
+    /// [`BlobIds`], in both the request and the response.
+    InFlight = 137,
     /// [`Shards`].
     Pin = 138,
 }
@@ -89,14 +90,14 @@ pub(super) struct Write {
     pub(super) partition: u32,
     #[prost(uint32, tag = "2")]
     pub(super) shard: u32,
-    /// The length of its blocks, if it is known.
+    /// The framed length of the shard, if known.
     #[prost(uint64, optional, tag = "3")]
     pub(super) total: Option<u64>,
 }
 
-/// Blobs of one partition, or a shard of one.
+/// Identifies several blobs, or one shard of one blob.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(super) struct Named {
+pub(super) struct BlobIds {
     #[prost(uint32, tag = "1")]
     pub(super) partition: u32,
     #[prost(bytes = "vec", repeated, tag = "2")]
@@ -105,19 +106,19 @@ pub(super) struct Named {
     pub(super) shard: u32,
 }
 
-impl Named {
-    /// Some blobs, wherever they are.
-    pub(super) fn all(blobs: &[DataId]) -> Named {
-        Named { ids: blobs.iter().map(|id| id.0.to_vec()).collect(), ..Named::default() }
+impl BlobIds {
+    /// Identifies blobs in any partition.
+    pub(super) fn all(blobs: &[DataId]) -> BlobIds {
+        BlobIds { ids: blobs.iter().map(|id| id.0.to_vec()).collect(), ..BlobIds::default() }
     }
 
-    /// One shard.
-    pub(super) fn one(ShardName { partition, data_id, shard }: ShardName) -> Named {
-        Named { partition: partition.into(), ids: vec![data_id.0.to_vec()], shard: shard.into() }
+    /// Identifies one shard.
+    pub(super) fn one(ShardName { partition, data_id, shard }: ShardName) -> BlobIds {
+        BlobIds { partition: partition.into(), ids: vec![data_id.0.to_vec()], shard: shard.into() }
     }
 
     fn shard_name(&self) -> Result<ShardName> {
-        let [id] = &self.ids[..] else { return Err(MISFORMED) };
+        let [id] = &self.ids[..] else { return Err(MALFORMED) };
         Ok(ShardName {
             partition: partition_of(self.partition)?,
             data_id: data_id_of(id)?,
@@ -130,24 +131,24 @@ impl Named {
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Shards {
     #[prost(message, repeated, tag = "1")]
-    pub(super) shards: Vec<Named>,
+    pub(super) shards: Vec<BlobIds>,
 }
 
-/// Some blocks of a shard, which lie in one extent.
+/// A request to read consecutive blocks of a shard, all in one extent.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(super) struct Rows {
+pub(super) struct ReadBlocks {
     #[prost(message, optional, tag = "1")]
-    pub(super) shard: Option<Named>,
+    pub(super) shard: Option<BlobIds>,
     /// The first block.
     #[prost(uint64, tag = "2")]
     pub(super) start: u64,
-    /// The length of all.
+    /// The total framed length of the blocks.
     #[prost(uint64, tag = "3")]
     pub(super) bytes: u64,
     // Tag 4 is reserved: it held the number of a pin.
 }
 
-/// Why something was not done.
+/// An error response.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Failed {
     #[prost(enumeration = "Reason", tag = "1")]
@@ -156,7 +157,7 @@ pub(super) struct Failed {
     message: String,
 }
 
-/// Numbers are frozen.
+/// The error code of a [`Failed`] response. The numbers must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 enum Reason {
@@ -187,7 +188,7 @@ impl From<Failed> for Error {
         match failed.reason() {
             Reason::NotFound => Error::NotFound,
             Reason::Full => Error::Full,
-            Reason::Busy => Error::Busy("another node that the bytes go to is busy"),
+            Reason::Busy => Error::Busy("another node is busy"),
             Reason::Corrupt => Corrupt::Body.into(),
             Reason::Closed => Error::Unreachable,
             Reason::Other => {
@@ -200,7 +201,7 @@ impl From<Failed> for Error {
     }
 }
 
-/// The message of a blob's header. Which shard and which extent it is in follows from where it goes.
+/// Converts a blob header to its message. The receiver derives the shard and extent numbers from the request.
 pub(super) fn blob_message(header: &BlobHeader) -> Blob {
     Blob {
         data_id: header.data_id.0.to_vec(),
@@ -214,19 +215,19 @@ pub(super) fn blob_message(header: &BlobHeader) -> Blob {
     }
 }
 
-/// A message of this kind.
-pub(super) fn message(kind: Kind, body: &impl prost::Message, bulk: Buf) -> Message {
+/// Encodes a message of this kind.
+pub(super) fn message(kind: ShardOp, body: &impl prost::Message, bulk: Buf) -> Message {
     Message { kind: kind as u16, body: body.encode_to_vec(), bulk }
 }
 
-const MISFORMED: Error = Error::Invalid("a message that can't be read");
+const MALFORMED: Error = Error::Invalid("malformed shard protocol message");
 
 fn partition_of(number: u32) -> Result<Partition> {
-    Partition::try_from(number).ok().filter(|partition| *partition < PARTITIONS).ok_or(MISFORMED)
+    Partition::try_from(number).ok().filter(|partition| *partition < PARTITIONS).ok_or(MALFORMED)
 }
 
 fn data_id_of(id: &[u8]) -> Result<DataId> {
-    id.try_into().map(DataId).map_err(|_| MISFORMED)
+    id.try_into().map(DataId).map_err(|_| MALFORMED)
 }
 
 pub(super) fn data_ids_of(ids: &[Vec<u8>]) -> Result<Vec<DataId>> {
@@ -234,7 +235,7 @@ pub(super) fn data_ids_of(ids: &[Vec<u8>]) -> Result<Vec<DataId>> {
 }
 
 fn shard_of(number: u32) -> Result<u8> {
-    u8::try_from(number).map_err(|_| MISFORMED)
+    u8::try_from(number).map_err(|_| MALFORMED)
 }
 
 impl Blob {
@@ -263,46 +264,47 @@ impl Blob {
 }
 
 fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M> {
-    M::decode(body).map_err(|_| MISFORMED)
+    M::decode(body).map_err(|_| MALFORMED)
 }
 
-/// Answers what another node asks in a channel. Returns whether the answer has left: if not, the other node may not know
-/// what is stored here.
+/// Handles the request that another node sends on a channel. Returns whether the response was sent: if not, the other
+/// node may not know which shards are stored here.
 pub async fn serve(bytes: ByteStore, mut channel: Channel) -> bool {
-    let Ok(question) = channel.receive().await else { return true };
-    let kind = question.kind;
-    let answer = answer(&bytes, &mut channel, question).await;
-    if let Err(error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. })) = &answer {
+    let Ok(request) = channel.receive().await else { return true };
+    let kind = request.kind;
+    let result = handle(&bytes, &mut channel, request).await;
+    if let Err(error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. })) = &result {
         tracing::warn!(kind, %error, "a peer's shard request failed");
     }
-    let answer = answer.unwrap_or_else(|error| message(Kind::Failed, &Failed::from(error), Buf::empty()));
-    channel.finish(answer).await.is_ok()
+    let response =
+        result.unwrap_or_else(|error| message(ShardOp::Failed, &Failed::from(error), Buf::empty()));
+    channel.finish(response).await.is_ok()
 }
 
 fn done() -> Message {
-    message(Kind::Done, &(), Buf::empty())
+    message(ShardOp::Done, &(), Buf::empty())
 }
 
-async fn answer(bytes: &ByteStore, channel: &mut Channel, question: Message) -> Result<Message> {
-    let Message { kind, body, bulk } = question;
-    match Kind::try_from(i32::from(kind)) {
-        Ok(Kind::Store) => store(bytes, decode::<Blob>(&body)?.header()?, bulk).await.map(|()| done()),
-        Ok(Kind::Write) => write(bytes, channel, decode(&body)?).await.map(|()| done()),
-        Ok(Kind::Delete) => {
-            let Named { partition, ids, .. } = decode(&body)?;
+async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> Result<Message> {
+    let Message { kind, body, bulk } = request;
+    match ShardOp::try_from(i32::from(kind)) {
+        Ok(ShardOp::Store) => store(bytes, decode::<Blob>(&body)?.header()?, bulk).await.map(|()| done()),
+        Ok(ShardOp::Write) => write(bytes, channel, decode(&body)?).await.map(|()| done()),
+        Ok(ShardOp::Delete) => {
+            let BlobIds { partition, ids, .. } = decode(&body)?;
             bytes.delete(partition_of(partition)?, data_ids_of(&ids)?).await.map(|()| done())
         }
-        Ok(Kind::InHand) => {
-            let Named { ids, .. } = decode(&body)?;
-            let held = bytes.in_hand(data_ids_of(&ids)?).await?;
-            Ok(message(Kind::InHand, &Named::all(&held), Buf::empty()))
+        Ok(ShardOp::InFlight) => {
+            let BlobIds { ids, .. } = decode(&body)?;
+            let held = bytes.filter_in_flight(data_ids_of(&ids)?).await?;
+            Ok(message(ShardOp::InFlight, &BlobIds::all(&held), Buf::empty()))
         }
-        Ok(Kind::Pin) => {
+        Ok(ShardOp::Pin) => {
             let Shards { shards } = decode(&body)?;
             if shards.len() > LOCATED_PARTS {
-                return Err(MISFORMED);
+                return Err(MALFORMED);
             }
-            let _pins = bytes.pin(shards.iter().map(Named::shard_name).collect::<Result<_>>()?).await?;
+            let _pins = bytes.pin(shards.iter().map(BlobIds::shard_name).collect::<Result<_>>()?).await?;
             drop((shards, body));
             if channel.send(done()).await.is_ok() {
                 // Until the other node drops the channel.
@@ -310,25 +312,25 @@ async fn answer(bytes: &ByteStore, channel: &mut Channel, question: Message) -> 
             }
             Ok(done())
         }
-        Ok(Kind::Read) => {
-            let Rows { shard, start, bytes: len } = decode(&body)?;
+        Ok(ShardOp::Read) => {
+            let ReadBlocks { shard, start, bytes: len } = decode(&body)?;
             let len = usize::try_from(len)
                 .ok()
                 .filter(|len| (1..=LINK_BULK_BYTES).contains(len))
-                .ok_or(MISFORMED)?;
-            let located = bytes.locate_pinned(shard.ok_or(MISFORMED)?.shard_name()?, Hold::Extents).await?;
-            let offset = start.checked_mul(BLOCK_BYTES as u64).ok_or(MISFORMED)?;
+                .ok_or(MALFORMED)?;
+            let located = bytes.locate_pinned(shard.ok_or(MALFORMED)?.shard_name()?, Hold::Extents).await?;
+            let offset = start.checked_mul(BLOCK_BYTES as u64).ok_or(MALFORMED)?;
             let (mut blocks, from) = read_located(bytes, &located, offset, len).await?;
             // The record of a small blob may begin anywhere in a page.
             blocks.copy_within(from..from + len, 0);
             blocks.set_len(len);
-            Ok(message(Kind::Blocks, &(), blocks))
+            Ok(message(ShardOp::Blocks, &(), blocks))
         }
         _ => Err(Error::Unsupported("a request of a later version")),
     }
 }
 
-/// Stores the copy of a small blob.
+/// Stores one copy of a small blob.
 async fn store(bytes: &ByteStore, header: BlobHeader, framed: Buf) -> Result<()> {
     let size = header.payload_bytes;
     if header.k != 1
@@ -342,7 +344,7 @@ async fn store(bytes: &ByteStore, header: BlobHeader, framed: Buf) -> Result<()>
     bytes.call(header.partition, Request::StoreNew(SmallBlob { header, framed })).await.map(drop)
 }
 
-/// Writes a shard. If the other node drops the channel before it is complete, nothing is left of it.
+/// Writes a shard. If the other node drops the channel before the shard is complete, the shard is discarded.
 async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result<()> {
     let (partition, shard) = (partition_of(write.partition)?, shard_of(write.shard)?);
     bytes.check_disk()?;
@@ -351,7 +353,7 @@ async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result
     let mut received: u64 = 0;
     loop {
         let Message { kind, body, bulk } = channel.receive().await.map_err(|_| Error::Unreachable)?;
-        if kind == Kind::Blocks as u16 {
+        if kind == ShardOp::Blocks as u16 {
             let len = bulk.len();
             if !(1..=PIECE_BLOCKS * BLOCK_BYTES).contains(&len)
                 || !received.is_multiple_of(BLOCK_BYTES as u64)
@@ -368,7 +370,7 @@ async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result
                 writer.flush().await?;
             }
             received += len as u64;
-        } else if kind == Kind::Finish as u16 {
+        } else if kind == ShardOp::Finish as u16 {
             let header = decode::<Blob>(&body)?.header()?;
             if header.partition != partition
                 || shard >= header.k + header.m
@@ -382,7 +384,7 @@ async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result
             writer.flush().await?;
             return writer.finish(header).await;
         } else {
-            return Err(MISFORMED);
+            return Err(MALFORMED);
         }
     }
 }

@@ -2,12 +2,12 @@ use super::harness::{on_one_core, pattern};
 use super::*;
 use crate::blob::read::read_to_vec;
 use crate::error::Error;
-use crate::frame::{BlockPlace, close_block, framed_len};
+use crate::frame::{BlockId, close_block, framed_len};
 use crate::hash::Ranges;
 use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, PIECE_BLOCKS};
 
 #[test]
-fn what_a_caller_no_longer_waits_for_is_released() {
+fn a_cancelled_reservation_is_released() {
     on_one_core(|bytes| async move {
         for wait_ms in [0, 1, 2, 5, 20] {
             let reserve = bytes.reserve(5, EXTENT_BYTES);
@@ -18,12 +18,13 @@ fn what_a_caller_no_longer_waits_for_is_released() {
         let place = bytes.reserve(5, 4096).await.expect("reserved");
         drop(place);
         crate::io::sleep(std::time::Duration::from_millis(50)).await;
-        bytes.home().settle();
+        bytes.home().release_leases();
         assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
     });
 }
 
-/// A PUT of 400 MB ended two of three nodes: the pieces were cut where the extents of another node end.
+/// Regression: a PUT of 400 MB crashed two of three nodes, because pieces were split at another node's extent
+/// boundaries.
 #[test]
 fn a_piece_may_cross_the_end_of_an_extent() {
     on_one_core(|bytes| async move {
@@ -33,7 +34,7 @@ fn a_piece_may_cross_the_end_of_an_extent() {
         for (block, payload) in payload.chunks(BLOCK_PAYLOAD_BYTES).enumerate() {
             let area = &mut framed[block * BLOCK_BYTES..];
             area[..payload.len()].copy_from_slice(payload);
-            close_block(area, payload.len(), None, BlockPlace { data_id, shard: 0, block: block as u32 });
+            close_block(area, payload.len(), None, BlockId { data_id, shard: 0, block: block as u32 });
         }
         let mut writer = LocalWriter::new(&bytes, 5, 0, None);
         let (holder, piece) = (bytes.budget().holder(), PIECE_BLOCKS * BLOCK_BYTES);
@@ -63,22 +64,22 @@ fn a_piece_may_cross_the_end_of_an_extent() {
             .await
             .expect("stored");
         let blob = BlobRef { data_id, partition: 5, profile, codec: 0, size };
-        let found = read_to_vec(&bytes, &[Node::Here(bytes.clone())], blob, None, 0..size, usize::MAX).await;
+        let found = read_to_vec(&bytes, &[Node::Local(bytes.clone())], blob, None, 0..size, usize::MAX).await;
         assert!(found.expect("read") == payload);
     });
 }
 
 #[test]
-fn places_of_another_core_and_unknown_ones_are_not_published() {
+fn foreign_and_overfilled_reservations_are_not_published() {
     on_one_core(|bytes| async move {
         let mut place = bytes.reserve(5, 4096).await.expect("reserved");
         place.core = 3;
-        let extent = WrittenExtent { place, header: BlobHeader::default(), length: 40 };
+        let extent = WrittenExtent { space: place, header: BlobHeader::default(), length: 40 };
         assert!(matches!(bytes.publish(5, vec![extent]).await, Err(Error::Invalid(_))));
         let place = bytes.reserve(5, 4096).await.expect("reserved");
-        let extent = WrittenExtent { place, header: BlobHeader::default(), length: 5000 };
+        let extent = WrittenExtent { space: place, header: BlobHeader::default(), length: 5000 };
         assert!(matches!(bytes.publish(5, vec![extent]).await, Err(Error::Invalid(_))));
-        bytes.home().settle();
+        bytes.home().release_leases();
         assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
     });
 }
@@ -91,17 +92,17 @@ fn deleting_a_blob_that_is_not_stored_is_not_an_error() {
     });
 }
 
-/// The others took its answer for that of a writer that still had the blob, and never looked at it again.
+/// Regression: peers took its response to mean that the blob was still in flight, and never checked the blob again.
 #[test]
-fn a_process_does_not_speak_for_another_one_of_its_node() {
+fn an_incarnation_refuses_in_flight_queries_about_another() {
     on_one_core(|bytes| async move {
         bytes.set_incarnation(2);
         let id = |incarnation, count| DataId(Origin { node: 1, incarnation, core: 0 }.id(count));
-        let (held, let_go) = (id(2, 0), id(2, 1));
-        let _hand = bytes.take_in_hand(held);
-        assert_eq!(bytes.in_hand(vec![held, let_go]).await, Ok(vec![held]));
+        let (held, released) = (id(2, 0), id(2, 1));
+        let _guard = bytes.track_in_flight(held);
+        assert_eq!(bytes.filter_in_flight(vec![held, released]).await, Ok(vec![held]));
         for other in [1, 3] {
-            assert!(matches!(bytes.in_hand(vec![held, id(other, 0)]).await, Err(Error::Busy(_))));
+            assert!(matches!(bytes.filter_in_flight(vec![held, id(other, 0)]).await, Err(Error::Busy(_))));
         }
     });
 }

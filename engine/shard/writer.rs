@@ -1,17 +1,19 @@
-//! Writing one shard of a blob to this node.
+//! Writes one shard of a blob to this node's disk.
 //!
-//! A shard is appended in runs of whole blocks, several writes at a time, and then finished, which makes it durable and
-//! findable. That it lies in extents, which its home core reserves and publishes, concerns only this file.
+//! A shard is appended in runs of whole blocks, with several writes in flight, and then finished, which makes it
+//! durable and publishes it in the index. It is stored in extents (contiguous ranges of a segment file), which the home
+//! core of its partition reserves and publishes.
 //!
-//! Promises: a writer that is dropped leaves nothing behind. Its writes in flight end before their space is free again.
-//! Left to others: what the blocks hold, and how many shards must be durable ([`crate::placement::ack`]).
+//! Guarantees: a dropped writer leaves nothing behind, and its space is released only after its writes in flight have
+//! completed. Not handled here: the contents of blocks, and how many shards must be durable
+//! ([`crate::placement::ack`]).
 
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
 
 use super::{ByteStore, ReservedSpace, WrittenExtent};
-use crate::budget::{Held, Holder};
+use crate::budget::{BudgetPermit, Holder};
 use crate::buf::Buf;
 use crate::erasure::Layout;
 use crate::error::{Error, Result};
@@ -23,8 +25,8 @@ use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, MAX_EXTENTS, PIECE_BLOCKS,
 use crate::placement::{Partition, Profile};
 use crate::segment::Class;
 
-/// The node that sends the blocks breaks its word.
-const MORE_THAN_ANNOUNCED: Error = Error::Invalid("more bytes than announced");
+/// The sender exceeded the shard length that it declared.
+const EXCEEDS_DECLARED: Error = Error::Invalid("the shard exceeds its declared length");
 
 /// Writes one shard to this node.
 pub(crate) struct LocalWriter {
@@ -38,27 +40,27 @@ pub(crate) struct LocalWriter {
     writes: VecDeque<JoinHandle<std::io::Result<Option<Blocks>>>>,
 }
 
-/// Whole blocks on their way to a shard.
+/// A run of whole blocks to append to a shard.
 pub(crate) struct Blocks {
     /// The blocks, with room up to the next page.
     pub(crate) buf: Buf,
     /// The buffer's memory; `None` if it is not part of the budget.
-    pub(crate) held: Option<Held>,
-    /// The payload in them that is still to be hashed. If there is any, the writer returns the last of them.
+    pub(crate) held: Option<BudgetPermit>,
+    /// The payload ranges that are not yet hashed. If there are any, flushing returns the blocks of the last write.
     pub(crate) unhashed: Ranges,
 }
 
 struct Extent {
-    /// What is reserved and not yet written: nothing once the extent is full.
-    space: Held,
+    /// The reserved space that is not yet written; empty once the extent is full.
+    space: BudgetPermit,
     /// Shared with the writes in flight: the space is released when the last of them has ended.
-    place: Rc<ReservedSpace>,
+    lease: Rc<ReservedSpace>,
     file: Rc<File>,
     framed: u64,
 }
 
 impl LocalWriter {
-    /// A writer of shard `shard` at a node. `total` is the length of its blocks, if known in advance.
+    /// Creates a writer for shard `shard`. `total` is the framed length of the shard, if known in advance.
     pub(crate) fn new(node: &ByteStore, partition: Partition, shard: u8, total: Option<u64>) -> LocalWriter {
         let (extents, writes) = (Vec::new(), VecDeque::new());
         LocalWriter { node: node.clone(), partition, shard, total, extents, framed: 0, writes }
@@ -88,7 +90,7 @@ impl LocalWriter {
         Ok(last)
     }
 
-    /// How many blocks one write may hold.
+    /// Returns the maximum number of blocks in the next write.
     pub(crate) fn room(&self) -> usize {
         let left = self.extents.last().map_or(0, |extent| extent.space.bytes().div_ceil(BLOCK_BYTES));
         if left == 0 { PIECE_BLOCKS } else { left }
@@ -103,7 +105,7 @@ impl LocalWriter {
             return Err(Error::Invalid("the shard has too many extents"));
         }
         let left = match self.total {
-            Some(total) if total <= self.framed => return Err(MORE_THAN_ANNOUNCED),
+            Some(total) if total <= self.framed => return Err(EXCEEDS_DECLARED),
             Some(total) => total - self.framed,
             None => extent_bytes,
         };
@@ -115,11 +117,11 @@ impl LocalWriter {
             Ok::<_, Error>((place, file))
         };
         let (place, file) = self.node.wait_for_write(pin!(open)).await??;
-        self.extents.push(Extent { space, place: Rc::new(place), file, framed: 0 });
+        self.extents.push(Extent { space, lease: Rc::new(place), file, framed: 0 });
         Ok(())
     }
 
-    /// Writes pages of the next block before it is complete, from byte `from` of it on.
+    /// Writes some pages of the incomplete next block, starting at byte `from` of that block.
     pub(crate) async fn spill(
         &mut self,
         holder: &Rc<Holder>,
@@ -129,7 +131,7 @@ impl LocalWriter {
     ) -> Result<()> {
         self.open_extent(holder, extent_bytes).await?;
         let extent = self.extents.last().unwrap_or_else(|| unreachable!("opened above"));
-        let (file, place) = (extent.file.clone(), extent.place.clone());
+        let (file, place) = (extent.file.clone(), extent.lease.clone());
         let position = place.at.offset + extent.framed + from as u64;
         let write = io::spawn(async move {
             let result = file.write_at(pages, position).await;
@@ -142,13 +144,13 @@ impl LocalWriter {
     /// Reads the first `len` bytes of the next block, which were spilled.
     pub(crate) async fn read_spilled(&self, len: usize) -> Result<Buf> {
         let extent = self.extents.last().ok_or(Error::Invalid("nothing was spilled"))?;
-        let read = pin!(extent.file.read_at(extent.place.at.offset + extent.framed, len));
+        let read = pin!(extent.file.read_at(extent.lease.at.offset + extent.framed, len));
         let read = self.node.wait_for_read(read).await?;
         read.map_err(|error| Error::io("read an extent", &error))
     }
 
-    /// Starts writing `len` bytes of blocks after what came before: at most [`PIECE_BLOCKS`]. If that needs a new extent, it
-    /// gets `extent_bytes`, which are charged to `holder`.
+    /// Starts appending `len` bytes of blocks, at most [`PIECE_BLOCKS`] blocks. If that needs a new extent,
+    /// `extent_bytes` are reserved for it and charged to `holder`.
     pub(crate) async fn append(
         &mut self,
         holder: &Rc<Holder>,
@@ -159,7 +161,7 @@ impl LocalWriter {
         blocks.buf.set_len(len);
         let room = self.room() * BLOCK_BYTES;
         if len > room && !crate::canary!("piece-written-beyond-its-extent") {
-            // The writer of the blob knows where its own extents end, not those here.
+            // A remote sender does not know this node's extent boundaries.
             crate::reach!("piece-crosses-extents");
             let rest = blocks.buf.split_off(room);
             let first =
@@ -177,10 +179,10 @@ impl LocalWriter {
         self.open_extent(holder, extent_bytes).await?;
         let extent = self.extents.last_mut().unwrap_or_else(|| unreachable!("opened above"));
         buf.pad_to(ALIGNMENT);
-        if extent.framed + buf.len() as u64 > extent.place.at.length {
-            return Err(MORE_THAN_ANNOUNCED);
+        if extent.framed + buf.len() as u64 > extent.lease.at.length {
+            return Err(EXCEEDS_DECLARED);
         }
-        let (file, place) = (extent.file.clone(), extent.place.clone());
+        let (file, place) = (extent.file.clone(), extent.lease.clone());
         let position = place.at.offset + extent.framed;
         extent.framed += len as u64;
         extent.space.shrink(extent.space.bytes().saturating_sub(len));
@@ -196,7 +198,7 @@ impl LocalWriter {
         Ok(())
     }
 
-    /// Makes the shard durable and findable. All of it has been written.
+    /// Makes the shard durable and publishes it. All of its blocks must have been written.
     pub(crate) async fn finish(self, blob: BlobHeader) -> Result<()> {
         let count = self.extents.len();
         let profile = Profile { k: blob.k, m: blob.m };
@@ -218,8 +220,8 @@ impl LocalWriter {
                 payload_bytes: payload,
                 ..blob
             };
-            let place = Rc::try_unwrap(extent.place).map_err(|_| Error::Busy("a write is in flight"))?;
-            written.push(WrittenExtent { place, header, length: extent.framed as u32 });
+            let place = Rc::try_unwrap(extent.lease).map_err(|_| Error::Busy("a write is in flight"))?;
+            written.push(WrittenExtent { space: place, header, length: extent.framed as u32 });
         }
         // A blob of a few blocks leaves some shards empty.
         if written.is_empty() { Ok(()) } else { self.node.publish(self.partition, written).await }

@@ -1,8 +1,8 @@
-//! The links of this core to other nodes.
+//! Maintains this core's links (multiplexed connections) to other nodes: dials and redials them, and tracks their
+//! reachability and read latency.
 //!
-//! Promises: a node is dialled while its address is known and no link to it works; a link that it has dialled itself serves
-//! as well, so one side that knows the other's address is enough. Whether a node is reachable is known at any time, also
-//! while nobody asks it for anything.
+//! Guarantees: a node is dialled while its address is known and no link to it works. Inbound links are used too, so
+//! only one side needs to know the other's address. Reachability is always up to date, even without requests.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -16,18 +16,19 @@ use futures_lite::future::BoxedLocal;
 use super::link::{Channel, End, Link, Message, Traffic};
 use crate::io::{DiskFault, DiskSpace, Event, Instant, Stream, now, sleep, spawn};
 
-/// Connects to a node at an address. Both ends have proven who they are. It sets its own deadline, and reports its errors.
+/// Opens a mutually authenticated connection to a node at an address. It applies its own timeout and reports its
+/// errors.
 pub type Dial = Box<dyn Fn(u16, String) -> BoxedLocal<io::Result<Stream>>>;
-/// Gets the channels that other nodes open, each with the number of its node.
+/// Handles a channel that another node has opened, given that node's number.
 pub type Serve = Box<dyn Fn(u16, Channel)>;
 
-/// The least time between two attempts to dial a node.
+/// The minimum time between two attempts to dial a node.
 const DIAL_PAUSE: Duration = Duration::from_millis(250);
-/// Bounds of the time after which a read is late. Within the lower one, to ask another node gains little.
-const LATE_AT_LEAST: Duration = Duration::from_millis(20);
-pub(crate) const LATE_AT_MOST: Duration = Duration::from_secs(1);
+/// Bounds of the delay before a read is hedged. Hedging sooner than the lower bound gains little.
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
+pub(crate) const HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Another node as the links of this core know it.
+/// The status of another node, as seen by this core's links.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
     /// Its number.
@@ -38,29 +39,29 @@ pub struct Peer {
     pub disk_fault: Option<DiskFault>,
     /// How long the last answered ping took.
     pub round_trip: Option<Duration>,
-    /// Of all links to it since the start.
+    /// The total over all links to the node since the start.
     pub traffic: Traffic,
 }
 
-/// Measures a read, even one that is given up.
+/// Records the latency of a read when dropped, even if the read was cancelled.
 pub struct TimedRead {
-    neighbour: Option<Rc<Neighbour>>,
+    peer: Option<Rc<PeerLinks>>,
     began: Instant,
 }
 
 impl Drop for TimedRead {
     fn drop(&mut self) {
-        if let Some(neighbour) = &self.neighbour {
-            neighbour.late_after.set(late_after(neighbour.late_after.get(), self.began.elapsed()));
+        if let Some(peer) = &self.peer {
+            peer.hedge_delay.set(update_p95(peer.hedge_delay.get(), self.began.elapsed()));
         }
     }
 }
 
-/// An estimate of the time within which 95 of 100 reads end, after one more: it rises by a fifth of 0.95 or falls by a fifth of
-/// 0.05, so it comes to rest where one in twenty takes longer.
-fn late_after(known: Duration, took: Duration) -> Duration {
-    let changed = if took > known { known.mul_f64(1.19) } else { known.mul_f64(0.99) };
-    changed.clamp(LATE_AT_LEAST, LATE_AT_MOST)
+/// Updates an estimate of the 95th percentile of read latency with one sample. The estimate rises by 19% (0.95 / 5) or
+/// falls by 1% (0.05 / 5), so it converges where one read in twenty takes longer.
+fn update_p95(estimate: Duration, took: Duration) -> Duration {
+    let changed = if took > estimate { estimate.mul_f64(1.19) } else { estimate.mul_f64(0.99) };
+    changed.clamp(HEDGE_DELAY_MIN, HEDGE_DELAY_MAX)
 }
 
 struct Inner {
@@ -68,25 +69,25 @@ struct Inner {
     serve: Rc<Serve>,
     /// The disk whose state the links report.
     disk: OnceCell<Arc<DiskSpace>>,
-    nodes: RefCell<BTreeMap<u16, Rc<Neighbour>>>,
+    nodes: RefCell<BTreeMap<u16, Rc<PeerLinks>>>,
     changes: Rc<Cell<u64>>,
 }
 
 #[derive(Default)]
-struct Neighbour {
+struct PeerLinks {
     address: RefCell<String>,
-    /// Usually one. If both ends dial at the same time, each may use another one.
+    /// Usually one link. If both ends dial at the same time, each may use a different one.
     links: RefCell<Vec<Link>>,
-    /// Of the links that are broken.
+    /// The traffic of links that have broken.
     earlier: Cell<Traffic>,
-    /// The time after which a read is late.
-    late_after: Cell<Duration>,
+    /// The time after which a read is hedged.
+    hedge_delay: Cell<Duration>,
     changed: Event,
-    /// How often a link of this core was made or broke.
+    /// How often a link of this core was established or broke.
     changes: Rc<Cell<u64>>,
 }
 
-impl Neighbour {
+impl PeerLinks {
     fn link(&self) -> Option<Link> {
         let mut links = self.links.borrow_mut();
         links.retain(|link| {
@@ -117,7 +118,7 @@ impl Neighbour {
 pub struct Links(Rc<Inner>);
 
 impl Links {
-    /// No links yet.
+    /// Creates an empty set of links.
     pub fn new(dial: Dial, serve: Serve) -> Links {
         Links(Rc::new(Inner {
             dial,
@@ -128,68 +129,68 @@ impl Links {
         }))
     }
 
-    /// Links that lead nowhere, for a node that is alone.
+    /// Creates a set of links that cannot connect, for a single node.
     pub fn none() -> Links {
         let refused = || Box::pin(async { Err(io::ErrorKind::NotConnected.into()) });
         Links::new(Box::new(move |_, _| refused()), Box::new(|_, _| ()))
     }
 
-    fn neighbour(&self, node: u16) -> Rc<Neighbour> {
+    fn peer_entry(&self, node: u16) -> Rc<PeerLinks> {
         let mut nodes = self.0.nodes.borrow_mut();
         let known = nodes.entry(node).or_insert_with(|| {
             let changes = self.0.changes.clone();
-            let neighbour = Rc::new(Neighbour { changes, ..Neighbour::default() });
-            spawn(keep_linked(Rc::downgrade(&self.0), node, Rc::downgrade(&neighbour)));
-            neighbour
+            let peer = Rc::new(PeerLinks { changes, ..PeerLinks::default() });
+            spawn(keep_linked(Rc::downgrade(&self.0), node, Rc::downgrade(&peer)));
+            peer
         });
         known.clone()
     }
 
-    /// Records the address of a node, and links to it from now on.
-    pub fn locate(&self, node: u16, address: &str) {
-        let neighbour = self.neighbour(node);
-        if *neighbour.address.borrow() != address {
-            *neighbour.address.borrow_mut() = address.to_owned();
-            neighbour.changed.notify();
+    /// Sets the address of a node, and keeps a link to it from now on.
+    pub fn set_address(&self, node: u16, address: &str) {
+        let peer = self.peer_entry(node);
+        if *peer.address.borrow() != address {
+            *peer.address.borrow_mut() = address.to_owned();
+            peer.changed.notify();
         }
     }
 
     /// Closes the links to a node. The node is dialled again.
     pub fn close(&self, node: u16) {
-        if let Some(neighbour) = self.0.nodes.borrow().get(&node) {
-            neighbour.links.borrow().iter().for_each(Link::close);
+        if let Some(peer) = self.0.nodes.borrow().get(&node) {
+            peer.links.borrow().iter().for_each(Link::close);
         }
     }
 
     /// Closes the links to a node, and stops dialling it.
     pub fn forget(&self, node: u16) {
         self.close(node);
-        if let Some(neighbour) = self.0.nodes.borrow_mut().remove(&node) {
+        if let Some(peer) = self.0.nodes.borrow_mut().remove(&node) {
             self.note_change();
-            neighbour.changed.notify();
+            peer.changed.notify();
         }
     }
 
-    /// Uses a connection that a node has opened.
+    /// Starts a link on an established connection to a node.
     pub fn adopt(&self, node: u16, connection: Stream) {
         let serve = self.0.serve.clone();
         let link = Link::start(connection, move |channel| serve(node, channel));
         if let Some(disk) = self.0.disk.get() {
             link.report_disk(disk);
         }
-        let neighbour = self.neighbour(node);
+        let peer = self.peer_entry(node);
         self.note_change();
-        neighbour.links.borrow_mut().push(link);
-        neighbour.changed.notify();
+        peer.links.borrow_mut().push(link);
+        peer.changed.notify();
     }
 
     fn note_change(&self) {
         self.0.changes.set(self.0.changes.get() + 1);
     }
 
-    /// How often a link was made or broke, or its node was forgotten.
+    /// Returns how often a link was established or broke, or a node was forgotten.
     pub fn changes(&self) -> u64 {
-        self.0.nodes.borrow().values().for_each(|neighbour| drop(neighbour.link()));
+        self.0.nodes.borrow().values().for_each(|peer| drop(peer.link()));
         self.0.changes.get()
     }
 
@@ -198,16 +199,16 @@ impl Links {
         self.0.nodes.borrow().get(&node)?.link()
     }
 
-    /// The time after which a read from a node is later than 95 in 100; [`Duration::MAX`] if no link works.
-    pub fn read_patience(&self, node: u16) -> Duration {
+    /// Returns the hedge delay for a node, the 95th percentile of its read latency; [`Duration::MAX`] if no link works.
+    pub fn hedge_delay(&self, node: u16) -> Duration {
         let nodes = self.0.nodes.borrow();
-        let linked = nodes.get(&node).filter(|neighbour| neighbour.link().is_some());
-        linked.map_or(Duration::MAX, |neighbour| neighbour.late_after.get().max(LATE_AT_LEAST))
+        let linked = nodes.get(&node).filter(|peer| peer.link().is_some());
+        linked.map_or(Duration::MAX, |peer| peer.hedge_delay.get().max(HEDGE_DELAY_MIN))
     }
 
     /// Measures a read from a node for as long as the result lives.
     pub fn time_read(&self, node: u16) -> TimedRead {
-        TimedRead { neighbour: self.0.nodes.borrow().get(&node).cloned(), began: now() }
+        TimedRead { peer: self.0.nodes.borrow().get(&node).cloned(), began: now() }
     }
 
     /// Reports the state of this disk on all future links.
@@ -217,17 +218,17 @@ impl Links {
 
     /// The nodes that this core knows.
     pub fn peers(&self) -> Vec<Peer> {
-        self.0.nodes.borrow().iter().map(|(node, neighbour)| neighbour.describe(*node)).collect()
+        self.0.nodes.borrow().iter().map(|(node, peer)| peer.describe(*node)).collect()
     }
 
-    /// Sends a node a message and returns its answer.
+    /// Sends a request to a node and returns its response.
     ///
     /// # Errors
     /// [`io::ErrorKind::NotConnected`] if nothing was sent; [`io::ErrorKind::ConnectionAborted`] if the link broke before
-    /// the answer came, or there is none.
-    pub async fn ask(&self, node: u16, question: Message) -> io::Result<Message> {
+    /// the response came, or there is none.
+    pub async fn call(&self, node: u16, request: Message) -> io::Result<Message> {
         let link = self.link(node).ok_or(io::ErrorKind::NotConnected)?;
-        link.call(question).await.map_err(|end| match end {
+        link.call(request).await.map_err(|end| match end {
             End::Busy => io::Error::new(io::ErrorKind::NotConnected, end),
             _ => io::Error::new(io::ErrorKind::ConnectionAborted, end),
         })
@@ -235,10 +236,10 @@ impl Links {
 }
 
 /// Dials a node whenever no link to it works, for as long as it is not forgotten.
-async fn keep_linked(links: Weak<Inner>, node: u16, neighbour: Weak<Neighbour>) {
+async fn keep_linked(links: Weak<Inner>, node: u16, peer: Weak<PeerLinks>) {
     let mut dialled: Option<Instant> = None;
     loop {
-        let Some(known) = neighbour.upgrade() else { return };
+        let Some(known) = peer.upgrade() else { return };
         if let Some(link) = known.link() {
             drop(known);
             link.broken().await;
@@ -259,7 +260,7 @@ async fn keep_linked(links: Weak<Inner>, node: u16, neighbour: Weak<Neighbour>) 
         let Some(dialling) = links.upgrade().map(|links| (links.dial)(node, address)) else { return };
         drop(known);
         if let (Ok(connection), Some(links)) = (dialling.await, links.upgrade())
-            && neighbour.strong_count() > 0
+            && peer.strong_count() > 0
         {
             Links(links).adopt(node, connection);
         }

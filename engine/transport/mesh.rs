@@ -1,12 +1,11 @@
-//! Requests and replies between the cores of a node.
+//! The mesh: request/reply messaging between the cores of a node, over bounded mailboxes.
 //!
 //! Each core has two mailboxes, one for the requests sent to it and one for the replies to its own. A request takes one
 //! of the `capacity` permits that its core has for the target and its [`Lane`], and keeps it until the reply has arrived,
 //! even if the caller has stopped waiting. Both mailboxes hold as many messages as there are permits for them.
 //!
-//! Promises: nothing in flight ever waits for room, so two cores that flood each other cannot deadlock; every request
-//! gets a reply or [`Error::Closed`]; requests from one core to another arrive in order. Left to others: what is
-//! requested.
+//! Guarantees: a message in flight never waits for mailbox space, so two cores that flood each other cannot deadlock;
+//! every request gets a reply or [`Error::Closed`]; requests from one core to another arrive in order.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,12 +14,12 @@ use crate::error::{Error, Result};
 use crate::io::{self, OneshotSender, Permit, Receiver, Semaphore, Sender, mailboxes, oneshot};
 use crate::limits::QUEUE_TIMEOUT;
 
-/// Requests of one lane do not wait for those of the other.
+/// A class of requests with its own permits, so that requests in one lane do not wait for those in the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// Answered soon.
+    /// Requests that complete quickly.
     Read,
-    /// Waits for the disk, or for what is committed.
+    /// Requests that wait for the disk or for a commit.
     Write,
 }
 
@@ -38,8 +37,8 @@ struct Reply<R> {
     reply: Option<R>,
 }
 
-/// One core's end of a mesh. It is made before the executors start and then moved to its core.
-pub struct MeshSeed<Q, R> {
+/// One core's endpoint of a mesh before it starts. It is created before the executors and then moved to its core.
+pub struct MeshInit<Q, R> {
     core: usize,
     capacity: usize,
     to_cores: Vec<Sender<Call<Q>>>,
@@ -48,12 +47,12 @@ pub struct MeshSeed<Q, R> {
     replies: Receiver<Reply<R>>,
 }
 
-/// The ends of a mesh of `cores` cores. A core has at most `capacity` requests of each lane open at each
+/// Creates the endpoints of a mesh of `cores` cores. A core has at most `capacity` requests per lane in flight to each
 /// other core.
 ///
 /// # Panics
 /// If either is 0.
-pub fn mesh<Q: Send + 'static, R: Send + 'static>(cores: usize, capacity: usize) -> Vec<MeshSeed<Q, R>> {
+pub fn mesh<Q: Send + 'static, R: Send + 'static>(cores: usize, capacity: usize) -> Vec<MeshInit<Q, R>> {
     assert!(cores > 0 && capacity > 0);
     let room = LANES * capacity * cores.saturating_sub(1).max(1);
     let (to_cores, calls) = mailboxes(cores, room);
@@ -62,7 +61,7 @@ pub fn mesh<Q: Send + 'static, R: Send + 'static>(cores: usize, capacity: usize)
         .into_iter()
         .zip(replies)
         .enumerate()
-        .map(|(core, (calls, replies))| MeshSeed {
+        .map(|(core, (calls, replies))| MeshInit {
             core,
             capacity,
             to_cores: to_cores.clone(),
@@ -101,7 +100,7 @@ impl<R> OpenTable<R> {
     }
 }
 
-/// Not `FnMut`: a task that it spawns runs at once, and may send a request to this same core.
+/// Not `FnMut`: a task spawned by the handler runs immediately, and may re-enter it with a request to the same core.
 type Handler<Q, R> = Rc<dyn Fn(Q, Replier<R>)>;
 
 struct Shared<Q, R> {
@@ -123,16 +122,16 @@ impl<Q, R> Clone for Mesh<Q, R> {
     }
 }
 
-/// What waits at one core.
+/// The queue depths of one core.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Depths {
-    /// Requests of other cores that waited when this core last took one.
+    /// Requests from other cores that were queued when this core last received one.
     pub requests: usize,
     /// This core's requests without a reply yet, by target core.
     pub open: Vec<usize>,
 }
 
-impl<Q: Send + 'static, R: Send + 'static> MeshSeed<Q, R> {
+impl<Q: Send + 'static, R: Send + 'static> MeshInit<Q, R> {
     /// The core that this end is for.
     pub fn core(&self) -> usize {
         self.core
@@ -190,7 +189,7 @@ enum To<R> {
     Core { replies: Sender<Reply<R>>, slot: u32 },
 }
 
-/// Takes the reply to one request. If it is dropped without one, the caller gets [`Error::Closed`].
+/// Sends the reply to one request. If it is dropped without replying, the caller gets [`Error::Closed`].
 pub struct Replier<R>(Option<To<R>>);
 
 impl<R> Replier<R> {
@@ -203,7 +202,7 @@ impl<R> Replier<R> {
         match self.0.take() {
             Some(To::Caller(caller)) => caller.send(reply),
             Some(To::Core { replies, slot }) => {
-                // There is room for the reply to every open request; the calling core may be gone, though.
+                // There is room for the reply to every open request; the calling core may have stopped, though.
                 let _ = replies.try_send(Reply { slot, reply });
             }
             None => {}
@@ -258,14 +257,14 @@ impl<Q: Send + 'static, R: Send + 'static> Mesh<Q, R> {
         let slot = shared.open.borrow_mut().insert(Open { caller, _permit: permit });
         let call = Call { from: shared.core, slot, request };
         if shared.to_cores[core].try_send(call).is_err() {
-            // There is certainly room, so the receiver is gone.
+            // There is certainly room, so the receiver has stopped.
             shared.open.borrow_mut().remove(slot);
             return Err(Error::Closed);
         }
         Ok(())
     }
 
-    /// What waits here now.
+    /// Returns the current queue depths.
     pub fn depths(&self) -> Depths {
         let open = |lanes: &[Semaphore; LANES]| {
             lanes.iter().map(|permits| self.0.capacity - permits.available()).sum()

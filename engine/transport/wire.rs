@@ -1,6 +1,6 @@
-//! Messages between nodes.
+//! The framing of messages between nodes: a versioned, checksummed header followed by a body.
 //!
-//! | offset | bytes | what                                     |
+//! | offset | bytes | field                                    |
 //! |--------|-------|------------------------------------------|
 //! | 0      | 4     | magic `HMCP`                             |
 //! | 4      | 2     | version, little-endian                   |
@@ -9,8 +9,7 @@
 //! | 12     | 4     | CRC-32C of bytes 0..12 and of the body   |
 //! | 16     | …     | the body                                 |
 //!
-//! A message's head is checked before memory is allocated for its body. Left to others: what kinds there are, and what
-//! their bodies hold.
+//! The header is validated before memory is allocated for the body. Higher layers define the kinds and their bodies.
 
 use std::{fmt, io};
 
@@ -20,10 +19,10 @@ use crate::io::Stream;
 const MAGIC: [u8; 4] = *b"HMCP";
 /// The version of messages that this program sends and accepts.
 pub const VERSION: u16 = 1;
-/// Bytes of a message's head.
+/// Length of a message header, in bytes.
 pub const HEAD_BYTES: usize = 16;
 
-/// Why a message was not understood.
+/// Why a received message is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The magic is wrong: the peer speaks another protocol.
@@ -32,25 +31,25 @@ pub enum Fault {
     Version(u16),
     /// A kind that is not known, or not expected here.
     Kind(u16),
-    /// The body is longer than it may be.
+    /// The body exceeds the length limit.
     TooLong(u32),
     /// The checksum does not match.
     Checksum,
-    /// The body does not decode as what its kind says.
+    /// The body does not decode as the type for its kind.
     Body,
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Magic => out.write_str("it does not speak Hamster's cluster protocol"),
+            Self::Magic => out.write_str("the peer does not speak Hamster's cluster protocol"),
             Self::Version(version) => {
-                write!(out, "it speaks version {version} of the protocol, not {VERSION}")
+                write!(out, "the peer speaks protocol version {version}, not {VERSION}")
             }
-            Self::Kind(kind) => write!(out, "it sent a message of the unknown kind {kind}"),
-            Self::TooLong(length) => write!(out, "it sent a message of {length} bytes, more than allowed"),
-            Self::Checksum => out.write_str("a message was damaged on its way"),
-            Self::Body => out.write_str("a message could not be read"),
+            Self::Kind(kind) => write!(out, "the peer sent a message of unknown kind {kind}"),
+            Self::TooLong(length) => write!(out, "the peer's {length}-byte message exceeds the size limit"),
+            Self::Checksum => out.write_str("checksum mismatch in a received message"),
+            Self::Body => out.write_str("cannot decode the body of a received message"),
         }
     }
 }
@@ -63,21 +62,21 @@ impl From<Fault> for io::Error {
     }
 }
 
-/// A message's head. Everything but the checksum is checked, which needs the body.
+/// A validated message header. Only the checksum is not yet verified, because that needs the body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// What the body holds.
+    /// The message kind, which determines the type of the body.
     pub kind: u16,
-    /// Its length, within the limit.
+    /// The length of the body, within the limit.
     pub length: usize,
     bytes: [u8; HEAD_BYTES],
 }
 
 impl Head {
-    /// Decodes a head; `limit` bounds the body.
+    /// Decodes a header; `limit` bounds the body.
     ///
     /// # Errors
-    /// Why this is not the head of a message that may follow.
+    /// The [`Fault`] that makes the header invalid.
     pub fn decode(bytes: [u8; HEAD_BYTES], limit: usize) -> Result<Head, Fault> {
         if bytes[0..4] != MAGIC {
             return Err(Fault::Magic);
@@ -94,7 +93,7 @@ impl Head {
         Ok(Head { kind, length: length as usize, bytes })
     }
 
-    /// Checks the checksum of head and body.
+    /// Checks the checksum of header and body.
     ///
     /// # Errors
     /// [`Fault::Checksum`].
@@ -111,7 +110,7 @@ fn checksum(head: &[u8], body: &[u8]) -> u32 {
     crc.finish()
 }
 
-/// The kind of this number, among those of one protocol.
+/// Converts a kind number to a protocol's enum of kinds.
 ///
 /// # Errors
 /// [`Fault::Kind`].
@@ -119,11 +118,11 @@ pub fn kind<K: TryFrom<i32>>(number: u16) -> Result<K, Fault> {
     K::try_from(number.into()).map_err(|_| Fault::Kind(number))
 }
 
-/// A whole message. `body` appends its body, of at most 4 GiB.
+/// Encodes a whole message. `body` appends the body, of at most 4 GiB.
 pub fn encode(kind: u16, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut message = vec![0; HEAD_BYTES];
     body(&mut message);
-    let length = u32::try_from(message.len() - HEAD_BYTES).expect("our own messages are shorter");
+    let length = u32::try_from(message.len() - HEAD_BYTES).expect("a message body is shorter than 4 GiB");
     message[..4].copy_from_slice(&MAGIC);
     message[4..6].copy_from_slice(&VERSION.to_le_bytes());
     message[6..8].copy_from_slice(&kind.to_le_bytes());

@@ -1,9 +1,9 @@
-//! The thread that owns the metadata store and executes committed commands on it.
+//! The apply thread: owns the metadata store and executes committed commands on it.
 //!
-//! Promises: commands are executed in log order. A batch of them is written to the store in one write, together
-//! with the mark of what was applied. Only then are the cores told, in log order, and only after that is the batch
-//! reported as applied. Only this thread writes the store. Any failure ends the node: a store that is ahead of or
-//! behind what the cores were told could not be trusted.
+//! Commands are executed in log order. Each batch is stored in one write, together with the [`AppliedState`]. Only then
+//! are the changes sent to the cores' change feeds, in log order, and only after that is the batch reported as applied.
+//! Only this thread writes the store. Any failure is fatal: a store that is ahead of or behind the change feeds could
+//! not be trusted.
 
 use std::io;
 use std::sync::Arc;
@@ -20,36 +20,36 @@ use super::types::{Entry, LogId, Payload, StoredMembership};
 use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
 use crate::metadata::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::state::apply::{self, Change};
-use crate::state::command::{ChangeBlob, Kind};
+use crate::state::command::{ChangeBlob, CommandKind};
 use crate::state::key::{APPLIED, DIGEST};
 use crate::state::kv::{Batch, Kv, Reader};
 use crate::state::record::{Member, Record};
 use crate::state::{read, snapshot};
 
 /// Maximum number of batches queued for the thread; openraft hands over one at a time.
-const QUEUE: usize = if cfg!(sim) { 2 } else { 16 };
+const MAX_QUEUED_JOBS: usize = if cfg!(sim) { 2 } else { 16 };
 /// A write to the store that takes longer than this counts as a stall, microseconds.
 const STALL_US: u64 = 10_000;
-/// The layout of the rows, too. Version 1 had rows of its own for current versions.
+/// The version of the applied-state row, and of the row layout as a whole. Version 1 had separate rows for current
+/// object versions.
 const APPLIED_VERSION: u8 = 2;
-const OLD_LAYOUT: &str = "the metadata store was written by an earlier version, which this one does not read: copy the \
-                          objects from a node of that version to one of this";
+const OLD_LAYOUT: &str = "the metadata store was written by an earlier version, which this version cannot read: copy the \
+                          objects from a node of that version to a new node";
 
-/// Tells the node that it can't go on.
+/// The callback that reports a fatal error and stops the node.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// The mark of what the store holds.
+/// How far the log has been applied to the store.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Mark {
+pub struct AppliedState {
     /// The last entry that was applied.
     pub last: Option<LogId>,
     /// The last membership that was applied.
     pub membership: StoredMembership,
 }
 
-impl Mark {
-    /// Encodes the `s/applied` row: the version; two log ids, each behind a byte that says whether it is present;
-    /// the membership.
+impl AppliedState {
+    /// Encodes the `s/applied` row: the version; two log ids, each preceded by a presence byte; the membership.
     pub fn to_row(&self) -> Vec<u8> {
         let mut row = vec![APPLIED_VERSION];
         for id in [&self.last, self.membership.log_id()] {
@@ -63,8 +63,8 @@ impl Mark {
     /// Decodes a row.
     ///
     /// # Errors
-    /// The bytes are not a mark of this version.
-    pub fn from_row(row: &[u8]) -> crate::Result<Mark> {
+    /// The row is corrupt or has another version.
+    pub fn from_row(row: &[u8]) -> crate::Result<AppliedState> {
         let parse = || {
             let mut cursor = Cursor(row);
             if cursor.byte()? != APPLIED_VERSION {
@@ -78,29 +78,32 @@ impl Mark {
             }
             let membership = take_membership(&mut cursor)?;
             let [last, set_by] = ids;
-            cursor.0.is_empty().then(|| Mark { last, membership: StoredMembership::new(set_by, membership) })
+            cursor
+                .0
+                .is_empty()
+                .then(|| AppliedState { last, membership: StoredMembership::new(set_by, membership) })
         };
         if row.first() == Some(&1) {
             return Err(crate::Error::Refused(OLD_LAYOUT.to_owned()));
         }
-        parse().ok_or(crate::Error::Corrupt { what: "applied mark", why: "it does not parse" })
+        parse().ok_or(crate::Error::Corrupt { what: "applied state", why: "it does not parse" })
     }
 
-    /// The mark in a store.
+    /// Reads the applied state from a store; returns the default if there is none.
     ///
     /// # Errors
-    /// The store fails, or its mark is damaged.
-    pub fn read(reader: &(impl Reader + ?Sized)) -> crate::Result<Mark> {
-        reader.get(APPLIED)?.map_or(Ok(Mark::default()), |row| Mark::from_row(&row))
+    /// The store fails, or the row is corrupt.
+    pub fn read(reader: &(impl Reader + ?Sized)) -> crate::Result<AppliedState> {
+        reader.get(APPLIED)?.map_or(Ok(AppliedState::default()), |row| AppliedState::from_row(&row))
     }
 }
 
-/// What the thread has done since it started.
+/// Counters of the apply thread since it started.
 #[derive(Debug, Default)]
 pub struct ApplierStats {
     /// Batches written to the store.
     pub batches: AtomicU64,
-    /// Entries in them.
+    /// Entries in those batches.
     pub entries: AtomicU64,
     /// Entries of the largest batch.
     pub largest_batch: AtomicU64,
@@ -116,13 +119,13 @@ type Reply<T> = oneshot::Sender<crate::Result<T>>;
 
 enum Job {
     Apply(Vec<Entry>, Reply<()>),
-    Persist(Reply<Mark>),
-    Export(snapshot::Target, Reply<Mark>),
-    Install(snapshot::Source, Mark, Reply<Mark>),
+    Persist(Reply<AppliedState>),
+    Export(snapshot::Target, Reply<AppliedState>),
+    Install(snapshot::Source, AppliedState, Reply<AppliedState>),
     Clear(Reply<()>),
 }
 
-/// A handle to the thread, for the core that hosts the group.
+/// The Raft core's handle to the apply thread.
 #[derive(Clone)]
 pub struct ApplierHandle {
     jobs: Sender<Job>,
@@ -130,49 +133,49 @@ pub struct ApplierHandle {
 }
 
 impl ApplierHandle {
-    async fn ask<T>(&self, job: impl FnOnce(Reply<T>) -> Job) -> io::Result<T> {
-        let (reply, answer) = oneshot::channel();
+    async fn call<T>(&self, job: impl FnOnce(Reply<T>) -> Job) -> io::Result<T> {
+        let (reply, response) = oneshot::channel();
         let ended = || io::Error::other("the apply thread has ended");
         self.jobs.send(job(reply)).await.map_err(|_| ended())?;
-        answer.await.map_err(|_| ended())?.map_err(io::Error::other)
+        response.await.map_err(|_| ended())?.map_err(io::Error::other)
     }
 
-    /// Executes entries; returns once the store holds them and the cores have been told.
+    /// Applies entries; returns once they are in the store and in the cores' change feeds.
     pub async fn apply(&self, entries: Vec<Entry>) -> io::Result<()> {
-        self.ask(|reply| Job::Apply(entries, reply)).await
+        self.call(|reply| Job::Apply(entries, reply)).await
     }
 
-    /// Makes the store's contents durable, and returns their mark.
-    pub async fn persist(&self) -> io::Result<Mark> {
-        self.ask(Job::Persist).await
+    /// Makes the store durable, and returns the applied state that is now durable.
+    pub async fn persist(&self) -> io::Result<AppliedState> {
+        self.call(Job::Persist).await
     }
 
-    /// Writes all rows as of now, while entries go on being applied.
-    pub async fn export(&self, target: snapshot::Target) -> io::Result<Mark> {
-        self.ask(|reply| Job::Export(target, reply)).await
+    /// Writes a point-in-time copy of all rows to `target`, without blocking apply.
+    pub async fn export(&self, target: snapshot::Target) -> io::Result<AppliedState> {
+        self.call(|reply| Job::Export(target, reply)).await
     }
 
-    /// Replaces all rows by those of a snapshot that was taken at `mark`.
-    pub async fn install(&self, source: snapshot::Source, mark: Mark) -> io::Result<Mark> {
-        self.ask(|reply| Job::Install(source, mark, reply)).await
+    /// Replaces all rows with those of a snapshot that was taken at `state`.
+    pub async fn install(&self, source: snapshot::Source, state: AppliedState) -> io::Result<AppliedState> {
+        self.call(|reply| Job::Install(source, state, reply)).await
     }
 
     /// Deletes all rows.
     pub async fn clear(&self) -> io::Result<()> {
-        self.ask(Job::Clear).await
+        self.call(Job::Clear).await
     }
 
-    /// What the thread has done.
+    /// Returns the thread's counters.
     pub fn stats(&self) -> &ApplierStats {
         &self.stats
     }
 }
 
-/// Starts the thread of node `node` over a store. `feeds` has one mailbox per core. A batch that does not end
-/// counts as a hang of `disk`.
+/// Starts the apply thread of node `node`. `feeds` has one mailbox per core. A batch that never completes counts as a
+/// hang of `disk`.
 ///
 /// # Errors
-/// No thread can be started, or the store can't be read.
+/// The thread can't be started, or the store can't be read.
 pub fn start<K: Kv>(
     node: u16,
     kv: Arc<K>,
@@ -182,61 +185,61 @@ pub fn start<K: Kv>(
     on_fatal: OnFatal,
 ) -> crate::Result<(ApplierHandle, StoreContents)> {
     let found = StoreContents::of(&kv.snapshot())?;
-    let (jobs, queue) = mailbox(QUEUE);
+    let (jobs, queue) = mailbox(MAX_QUEUED_JOBS);
     let stats = Arc::new(ApplierStats::default());
-    let thread = Thread {
+    let thread = ApplyThread {
         node,
         kv,
         disk,
         feeds,
         progress,
-        mark: found.mark.clone(),
+        applied: found.applied.clone(),
         applier: apply::Applier::new(),
         stats: stats.clone(),
         nodes: 0,
-        narrow: 0,
+        degraded: 0,
     };
     spawn_worker("apply", move || thread.run(queue, on_fatal))
         .map_err(|error| crate::Error::Store(format!("can't start the apply thread: {error}")))?;
     Ok((ApplierHandle { jobs, stats }, found))
 }
 
-struct Thread<K> {
+struct ApplyThread<K> {
     node: u16,
     kv: Arc<K>,
     disk: Arc<DiskSpace>,
     feeds: Vec<Sender<Feed>>,
     progress: Arc<Progress>,
-    mark: Mark,
+    applied: AppliedState,
     applier: apply::Applier,
     stats: Arc<ApplierStats>,
     /// Number of members.
     nodes: usize,
-    /// Blobs of less than full width in the batch.
-    narrow: u64,
+    /// Number of degraded blobs in the current batch.
+    degraded: u64,
 }
 
-/// The members that count for the profile.
-fn members_left(members: &[Member]) -> usize {
+/// Counts the members that determine the erasure-coding profile.
+fn counted_members(members: &[Member]) -> usize {
     members.iter().filter(|member| member.record.is_counted()).count()
 }
 
-impl<K: Kv> Thread<K> {
+impl<K: Kv> ApplyThread<K> {
     async fn run(mut self, mut queue: Receiver<Job>, on_fatal: OnFatal) {
-        self.progress.apply(self.mark.last.map_or(0, |last| last.index));
-        if let Err(error) = self.tell_cluster().await {
+        self.progress.set_applied(self.applied.last.map_or(0, |last| last.index));
+        if let Err(error) = self.publish_cluster_state().await {
             return on_fatal(&error.to_string());
         }
         while let Some(job) = queue.recv().await {
             let failed = match job {
-                Job::Apply(entries, reply) => answer(self.apply(&entries).await, reply),
+                Job::Apply(entries, reply) => respond(self.apply(&entries).await, reply),
                 Job::Persist(reply) => self.persist(reply, &on_fatal),
                 Job::Export(target, reply) => {
                     self.export(target, reply);
                     None
                 }
-                Job::Install(source, mark, reply) => answer(self.install(source, &mark).await, reply),
-                Job::Clear(reply) => answer(self.clear(), reply),
+                Job::Install(source, state, reply) => respond(self.install(source, &state).await, reply),
+                Job::Clear(reply) => respond(self.clear(), reply),
             };
             if let Some(error) = failed {
                 on_fatal(&error.to_string());
@@ -245,13 +248,13 @@ impl<K: Kv> Thread<K> {
         }
     }
 
-    /// Tells every core which members there are, and how the cluster encrypts. Later it learns of changes only.
-    async fn tell_cluster(&mut self) -> crate::Result<()> {
+    /// Sends every core the current members and encryption settings. After this, cores receive only changes.
+    async fn publish_cluster_state(&mut self) -> crate::Result<()> {
         let rows = self.kv.snapshot();
         let (members, encryption) = (Arc::new(read::members(&rows)?), read::encryption(&rows)?);
         self.progress.digests.load(&rows)?;
         drop(rows);
-        self.nodes = members_left(&members);
+        self.nodes = counted_members(&members);
         for feed in &self.feeds {
             let _ = feed.send(Feed::Members(members.clone())).await;
             let _ = feed.send(Feed::Encryption(encryption)).await;
@@ -259,18 +262,19 @@ impl<K: Kv> Thread<K> {
         Ok(())
     }
 
-    /// Persists on a separate thread so that apply goes on. What apply writes meanwhile may just become durable
-    /// early.
-    fn persist(&self, reply: Reply<Mark>, on_fatal: &OnFatal) -> Option<crate::Error> {
-        let (kv, mark, on_fatal) = (self.kv.clone(), self.mark.clone(), on_fatal.clone());
+    /// Persists the store on a separate thread, so that apply continues. Concurrent writes may become durable early,
+    /// which is harmless.
+    fn persist(&self, reply: Reply<AppliedState>, on_fatal: &OnFatal) -> Option<crate::Error> {
+        let (kv, state, on_fatal) = (self.kv.clone(), self.applied.clone(), on_fatal.clone());
         let persist = async move || {
             preemption_point().await;
             let skipped = engine::canary!("snapshot-without-persist");
             let persisted = if skipped { Ok(()) } else { kv.persist() };
             preemption_point().await;
             let late = engine::canary!("mark-read-after-the-sync");
-            let mark = persisted.and_then(|()| if late { Mark::read(&kv.snapshot()) } else { Ok(mark) });
-            if let Some(error) = answer(mark, reply) {
+            let state =
+                persisted.and_then(|()| if late { AppliedState::read(&kv.snapshot()) } else { Ok(state) });
+            if let Some(error) = respond(state, reply) {
                 on_fatal(&error.to_string());
             }
         };
@@ -278,8 +282,8 @@ impl<K: Kv> Thread<K> {
         started.err().map(|error| crate::Error::Store(format!("can't start the persist thread: {error}")))
     }
 
-    /// Writes out all rows on a separate thread. A failure harms nobody else, since the target is not the store.
-    fn export(&self, target: snapshot::Target, reply: Reply<Mark>) {
+    /// Exports all rows on a separate thread. A failure is not fatal, since it does not affect the store.
+    fn export(&self, target: snapshot::Target, reply: Reply<AppliedState>) {
         let rows = self.kv.snapshot();
         let export = async move || drop(reply.send(snapshot::export(&rows, target)));
         if let Err(error) = spawn_worker("export", export) {
@@ -294,8 +298,8 @@ impl<K: Kv> Thread<K> {
         let cores = self.feeds.len();
         let mut updates: Vec<Applied> = (0..cores).map(|_| Applied::default()).collect();
         let mut batch = self.execute(entries, &mut updates)?;
-        self.mark.last = Some(last.log_id);
-        batch.put(APPLIED, self.mark.to_row());
+        self.applied.last = Some(last.log_id);
+        batch.put(APPLIED, self.applied.to_row());
         if let Some(digest) = self.progress.digests.latest() {
             batch.put(DIGEST, digest.to_row());
         }
@@ -312,23 +316,23 @@ impl<K: Kv> Thread<K> {
         let writing = now();
         self.kv.write(batch)?;
         drop(uses_disk);
-        self.progress.add_narrow(std::mem::take(&mut self.narrow));
+        self.progress.add_degraded(std::mem::take(&mut self.degraded));
         preemption_point().await;
         if late {
             announce();
         }
-        self.count(entries.len(), writing.elapsed().as_micros(), started.elapsed().as_micros());
+        self.record_stats(entries.len(), writing.elapsed().as_micros(), started.elapsed().as_micros());
         // Core 0 comes last: it also waits for the reply to this batch, and so is woken once for both.
         for (mut update, feed) in updates.into_iter().zip(&self.feeds).rev() {
             if update.is_empty() {
                 continue;
             }
             update.index = last.log_id.index;
-            // A core that has ended needs no update. A full mailbox holds up apply, and with it all proposers.
+            // A core that has stopped needs no update. A full mailbox blocks apply, and with it all proposers.
             let _ = feed.send(Feed::Applied(update)).await;
             preemption_point().await;
         }
-        self.progress.apply(last.log_id.index);
+        self.progress.set_applied(last.log_id.index);
         Ok(())
     }
 
@@ -340,7 +344,7 @@ impl<K: Kv> Thread<K> {
             let proposal = match &entry.payload {
                 Payload::Blank => continue,
                 Payload::Membership(membership) => {
-                    self.mark.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
+                    self.applied.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
                     continue;
                 }
                 Payload::Normal(proposal) => proposal,
@@ -353,20 +357,20 @@ impl<K: Kv> Thread<K> {
             for command in commands {
                 let id = command.command_id;
                 let partition = command.kind.as_ref().and_then(partition_of).unwrap_or_default();
-                self.narrow +=
-                    u64::from(command.kind.as_ref().is_some_and(|kind| kind.is_narrow(self.nodes)));
-                if let Some(Kind::ChangeBlob(ChangeBlob { old, new, .. })) = &command.kind
+                self.degraded +=
+                    u64::from(command.kind.as_ref().is_some_and(|kind| kind.adds_degraded_blob(self.nodes)));
+                if let Some(CommandKind::ChangeBlob(ChangeBlob { old, new, .. })) = &command.kind
                     && old.data_id == new.data_id
                     && old.is_held_by(self.node)
                     && !new.is_held_by(self.node)
                 {
-                    // The sweep that this starts waits until the command is applied.
-                    self.progress.note_moved_away();
+                    // The orphan garbage collection that this triggers waits until the command is applied.
+                    self.progress.record_relocation();
                 }
                 let Some(outcome) = session.apply(command, &mut changes)? else { continue };
                 changes.retain(|change| {
                     if let Change::Members(members) = change {
-                        self.nodes = members_left(members);
+                        self.nodes = counted_members(members);
                     }
                     !matches!(change, Change::Reclaim(released) if !released.blob.is_held_by(self.node))
                 });
@@ -382,7 +386,7 @@ impl<K: Kv> Thread<K> {
         Ok(session.finish())
     }
 
-    fn count(&self, entries: usize, write_us: u128, all_us: u128) {
+    fn record_stats(&self, entries: usize, write_us: u128, all_us: u128) {
         let (entries, write_us) = (entries as u64, u64::try_from(write_us).unwrap_or(u64::MAX));
         let stats = &self.stats;
         stats.batches.fetch_add(1, Ordering::Relaxed);
@@ -398,18 +402,22 @@ impl<K: Kv> Thread<K> {
     fn clear(&mut self) -> crate::Result<()> {
         self.kv.replace(&mut std::iter::empty())?;
         self.applier.reset();
-        self.mark = Mark::default();
+        self.applied = AppliedState::default();
         self.progress.digests.load(&self.kv.snapshot())
     }
 
-    async fn install(&mut self, source: snapshot::Source, expected: &Mark) -> crate::Result<Mark> {
-        let index = |mark: &Mark| mark.last.map_or(0, |id| id.index);
-        self.mark = snapshot::install(&*self.kv, source, |mark| {
+    async fn install(
+        &mut self,
+        source: snapshot::Source,
+        expected: &AppliedState,
+    ) -> crate::Result<AppliedState> {
+        let index = |state: &AppliedState| state.last.map_or(0, |id| id.index);
+        self.applied = snapshot::install(&*self.kv, source, |mark| {
             if mark != expected {
-                // The log would go on somewhere else than the rows end.
+                // The log would resume at a different entry from the last one applied to the rows.
                 return Err(crate::Error::Corrupt {
                     what: "snapshot",
-                    why: "its rows are of another moment",
+                    why: "its rows do not match the announced applied state",
                 });
             }
             (0..self.feeds.len()).for_each(|core| self.progress.announce(core, index(mark)));
@@ -417,38 +425,38 @@ impl<K: Kv> Thread<K> {
         })?;
         self.applier.reset();
         for feed in self.feeds.iter().rev() {
-            let _ = feed.send(Feed::Installed(index(&self.mark))).await;
+            let _ = feed.send(Feed::Installed(index(&self.applied))).await;
         }
-        self.tell_cluster().await?;
-        self.progress.add_narrow(1);
-        self.progress.note_moved_away();
-        self.progress.apply(index(&self.mark));
-        Ok(self.mark.clone())
+        self.publish_cluster_state().await?;
+        self.progress.add_degraded(1);
+        self.progress.record_relocation();
+        self.progress.set_applied(index(&self.applied));
+        Ok(self.applied.clone())
     }
 }
 
-/// Executes entries on a store as the thread does, one by one, for the checks of a simulated node.
+/// Applies entries to a store one by one, as the apply thread does. Used by tests and the simulator's checks.
 ///
 /// # Errors
 /// The store can't be read.
 #[cfg(any(sim, test))]
 pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
-    let mark = Mark::read(&kv.snapshot())?;
-    // The only core has ended, so nobody is told.
+    let applied = AppliedState::read(&kv.snapshot())?;
+    // The receiver is dropped, so updates are discarded.
     let (feeds, progress) = (vec![mailbox(1).0], Arc::new(Progress::new(1)));
     let (applier, stats) = (apply::Applier::new(), Arc::default());
     progress.digests.load(&kv.snapshot())?;
-    let mut thread = Thread {
+    let mut thread = ApplyThread {
         node: 0,
         kv,
         disk: DiskSpace::new(""),
         feeds,
         progress,
-        mark,
+        applied,
         applier,
         stats,
         nodes: 0,
-        narrow: 0,
+        degraded: 0,
     };
     for entry in entries {
         thread.apply(std::slice::from_ref(entry)).await?;
@@ -457,7 +465,7 @@ pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
 }
 
 /// Replies to a job; returns the error, if there was one.
-fn answer<T>(result: crate::Result<T>, reply: Reply<T>) -> Option<crate::Error> {
+fn respond<T>(result: crate::Result<T>, reply: Reply<T>) -> Option<crate::Error> {
     let failed = result.as_ref().err().cloned();
     let _ = reply.send(result);
     failed

@@ -1,7 +1,8 @@
-//! Detects a replica that has applied other entries than the leader.
+//! Detects a replica whose applied entries have diverged from the leader's.
 //!
-//! Every replica keeps a running hash of the stamped entries that it applies. The leader puts its latest hash into each stamp,
-//! and apply compares it before it executes the entry. Every start commits an entry, so a diverged replica stops at every start.
+//! Every replica keeps a running hash of the stamped entries that it applies. The leader puts its latest hash into each
+//! entry's stamp, and apply compares it before it executes the entry. Every node start commits an entry, so a diverged
+//! replica stops at every start.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +16,7 @@ use crate::state::{key, read};
 use crate::{Error, Result};
 
 /// Number of hashes kept. A stamp with an older hash is not compared.
-const KEPT: usize = 1024;
+const MAX_DIGESTS: usize = 1024;
 
 /// The latest hashes of this replica, oldest first. The apply thread writes them, and the Raft core reads them.
 #[derive(Debug, Default)]
@@ -26,19 +27,19 @@ impl Digests {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Continues from the hash in a store.
+    /// Resumes from the hash saved in the store.
     pub fn load(&self, rows: &impl Reader) -> Result<()> {
         let stored = read::record::<DigestRecord>(rows, key::DIGEST)?;
         *self.lock() = stored.into_iter().collect();
         Ok(())
     }
 
-    /// The hash of all entries so far.
+    /// Returns the hash of all entries applied so far.
     pub fn latest(&self) -> Option<DigestRecord> {
         self.lock().back().copied()
     }
 
-    /// Adds the entry at `index`, whose stamp has the hash `leader`.
+    /// Hashes the entry at `index`. `leader` is the hash in its stamp.
     ///
     /// # Errors
     /// [`Error::Refused`] if this replica has diverged from the leader.
@@ -51,7 +52,7 @@ impl Digests {
             return Err(Error::stale(&diverged(leader.index)));
         }
         let before = digests.back().map_or(0, |last| last.hash);
-        if digests.len() == KEPT {
+        if digests.len() == MAX_DIGESTS {
             digests.pop_front();
         }
         digests.push_back(DigestRecord { index, hash: mix64(mix64(before ^ index) ^ checksum) });
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_that_applied_another_entry_long_ago_is_refused() {
+    fn a_replica_that_diverged_long_ago_is_refused() {
         let replica = |first: &[u8]| {
             let digests = Digests::default();
             digests.add(1, first, None).unwrap();

@@ -1,13 +1,15 @@
-//! The incarnations that ran on a data directory, and whether the directory is a copy.
+//! Records the incarnations (node starts) that ran on a data directory, to detect a directory that was emptied or
+//! copied.
 //!
-//! Each process draws a nonce, records it here, and then commits it. A directory that lacks the nonce which the cluster knows
-//! was emptied or is an older copy: its log may lack entries that this node acknowledged, and votes that it cast.
+//! Each incarnation draws a nonce, records it in the history file, and then commits it through Raft. A directory that
+//! lacks a committed nonce was emptied or is an older copy: its log may lack entries that this node acknowledged, and
+//! votes that it cast.
 //!
-//! The file records its own identity, which a copy does not share. Every write makes a new file, so a copy that is written back
-//! over the directory is noticed too, if the file was written since the copy was made.
+//! The file stores its own file system identity, which a copy does not share. Every write creates a new file, so a copy
+//! that is written back over the directory is detected too, provided that the file was written after the copy was made.
 //!
-//! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), a [`History`] as protobuf, zeros. Version 1 had a
-//! count and that many nonces in the place of length and message. Numbers are little-endian.
+//! The file is one page: magic (8 bytes), CRC-32C of the rest (4), length (4), a [`History`] as protobuf, zeros.
+//! Version 1 had a count and that many nonces instead of length and message. Numbers are little-endian.
 
 use std::io;
 use std::path::Path;
@@ -19,7 +21,7 @@ use prost::Message;
 
 use crate::state::record::Bytes16;
 
-const NAME: &str = "processes";
+const FILE_NAME: &str = "processes";
 /// The first bytes of the file; the last digit is the version of the format.
 const MAGIC: &[u8; 8] = b"HAMPROC2";
 const MAGIC_1: &[u8; 8] = b"HAMPROC1";
@@ -31,7 +33,7 @@ const MAX_STARTS: usize = 128;
 struct Start {
     #[prost(fixed64, tag = "1")]
     nonce: u64,
-    /// 0 unless the process saw its start committed.
+    /// 0 until this node has seen the start committed.
     #[prost(uint32, tag = "2")]
     incarnation: u32,
 }
@@ -54,12 +56,12 @@ pub struct History {
 }
 
 impl History {
-    /// Reads the history in a folder; `None` if the file does not exist.
+    /// Reads the history file in `dir`; returns `None` if it does not exist.
     ///
     /// # Errors
     /// The file can't be read, or is damaged.
-    pub fn read(folder: &Path) -> io::Result<Option<History>> {
-        let path = folder.join(NAME);
+    pub fn read(dir: &Path) -> io::Result<Option<History>> {
+        let path = dir.join(FILE_NAME);
         if !file_exists(&path) {
             return Ok(None);
         }
@@ -70,25 +72,25 @@ impl History {
         Ok(Some(history))
     }
 
-    /// Replaces the file. It is durable on return.
+    /// Replaces the history file atomically and durably.
     ///
     /// # Errors
-    /// The disk's.
-    pub async fn write(mut self, folder: &Path) -> io::Result<()> {
-        let (draft, path) = (folder.join(NAME).with_extension("tmp"), folder.join(NAME));
-        let file = File::create(&draft).await?;
-        self.file = Some(file_identity(&draft)?.to_be_bytes().into());
+    /// An I/O error.
+    pub async fn write(mut self, dir: &Path) -> io::Result<()> {
+        let (temp, path) = (dir.join(FILE_NAME).with_extension("tmp"), dir.join(FILE_NAME));
+        let file = File::create(&temp).await?;
+        self.file = Some(file_identity(&temp)?.to_be_bytes().into());
         let message = self.encode_to_vec();
         let mut bytes = Buf::with_capacity(ALIGNMENT);
-        bytes.extend_from_slice(&page(MAGIC, message.len(), &message));
+        bytes.extend_from_slice(&encode_page(MAGIC, message.len(), &message));
         file.write_at(bytes, 0).await?;
         file.sync_data().await?;
         file.close().await?;
-        rename(&draft, &path).await?;
-        sync_dir(folder).await
+        rename(&temp, &path).await?;
+        sync_dir(dir).await
     }
 
-    /// The nonces of all recorded starts.
+    /// Returns the nonces of all recorded starts.
     pub fn nonces(&self) -> Vec<u64> {
         self.starts.iter().map(|start| start.nonce).collect()
     }
@@ -104,7 +106,7 @@ impl History {
         }
     }
 
-    /// Whether this committed start ran on another directory. A start before all recorded ones proves nothing.
+    /// Returns whether this committed start ran on another directory. False for a start older than all recorded starts.
     pub fn lacks(&self, nonce: u64, incarnation: u32) -> bool {
         let committed = self.starts.iter().map(|start| start.incarnation).filter(|number| *number > 0);
         let oldest = match committed.min() {
@@ -122,9 +124,9 @@ pub fn ran_elsewhere(incarnation: u32) -> String {
     format!("incarnation {incarnation} of this node did not run on it, so it was emptied or is an older copy")
 }
 
-fn page(magic: &[u8; 8], length: usize, body: &[u8]) -> Vec<u8> {
+fn encode_page(magic: &[u8; 8], length: usize, body: &[u8]) -> Vec<u8> {
     let mut rest = [&(length as u32).to_le_bytes(), body].concat();
-    assert!(rest.len() <= ALIGNMENT - 12, "the history fits a page");
+    assert!(rest.len() <= ALIGNMENT - 12, "the incarnation history must fit in one page");
     rest.resize(ALIGNMENT - 12, 0);
     [&magic[..], &crc32c(&rest).to_le_bytes(), &rest].concat()
 }
@@ -159,20 +161,20 @@ mod tests {
     }
 
     #[test]
-    fn a_page_keeps_the_processes_and_a_damaged_one_is_noticed() {
+    fn a_page_round_trips_and_corruption_is_detected() {
         for count in [0, 1, 500] {
             let message = history(count).encode_to_vec();
-            let mut page = page(MAGIC, message.len(), &message);
+            let mut page = encode_page(MAGIC, message.len(), &message);
             assert_eq!((page.len(), parse(&page)), (ALIGNMENT, Some(history(count))));
             page[20] ^= 1;
             assert_eq!(parse(&page), None);
         }
         assert_eq!(hex::encode(history(1).encode_to_vec()), "0a0b09e9030000000000001001");
-        assert_eq!(parse(&page(MAGIC_1, 1, &7u64.to_le_bytes())).unwrap().nonces(), [7]);
+        assert_eq!(parse(&encode_page(MAGIC_1, 1, &7u64.to_le_bytes())).unwrap().nonces(), [7]);
     }
 
     #[test]
-    fn a_start_on_another_directory_is_noticed() {
+    fn a_start_on_another_directory_is_detected() {
         assert!(history(0).lacks(1001, 1), "emptied");
         assert!(history(2).lacks(1003, 3), "an older copy");
         assert!(history(5).lacks(7, 3), "an older copy that was restarted alone");

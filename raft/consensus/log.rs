@@ -13,7 +13,7 @@ use super::wal::Wal;
 /// Maximum number of entries that one read for replication returns; the next read gets the rest.
 const MAX_READ_ENTRIES: u64 = if cfg!(sim) { 16 } else { 4096 };
 
-/// The log as openraft reads and writes it.
+/// Implements openraft's log storage traits on a [`Wal`].
 #[derive(Clone)]
 pub struct LogStore(Wal);
 

@@ -1,4 +1,4 @@
-//! Raft: the log, the replication of commands, and membership. Only this module names openraft.
+//! Raft consensus: the log, replication of commands, and membership. Only this module uses openraft directly.
 
 pub(crate) mod applier;
 pub(crate) mod digest;

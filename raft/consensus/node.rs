@@ -1,8 +1,8 @@
-//! Assembles a node's part in the Raft group: log, store, apply thread, reader threads, proposer.
+//! Assembles and starts this node's Raft member: log, store, apply thread, reader threads, proposer.
 //!
-//! [`assemble`] makes what the cores share before the executors start. [`NodeSeed::start`] then runs on core 0, and
-//! [`MetadataSeed::start`] on every core. When a core gets a command's outcome, the command is applied and durable
-//! in the log of a quorum.
+//! [`assemble`] creates the shared state before the executors start. [`NodeInit::start`] then runs on core 0 (the Raft
+//! core), and [`MetadataInit::start`] on every core. When a core gets a command's outcome, the command is applied and
+//! durable in the log of a quorum.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -23,20 +23,21 @@ use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 
 use super::applier::{self, ApplierHandle, OnFatal};
 use super::group::{
-    Answers, Fate, Fence, LEADER_PAUSE, Line, Monitor, Network, Outbox, Peers, Shared, Unavailable, tend,
+    Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, RaftHandle, RpcHandler,
+    Shared, Unavailable, maintain_membership,
 };
 use super::log::LogStore;
 use super::proposal::Proposal;
 use super::proposer::{self, ProposalCounts};
-use super::reconcile::{self, LogContents, Start, StoreContents};
+use super::reconcile::{self, LogContents, StartAction, StoreContents};
 use super::role::Role;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::wal::{Wal, WalConfig, WalStats};
 use crate::metadata::feed::{Feed, Progress};
 use crate::metadata::reads::{self, Readers};
-use crate::metadata::{Metadata, MetadataSeed, Process, Submission};
-use crate::state::command::{Command, Kind, StartProcess};
+use crate::metadata::{LocalIncarnation, Metadata, MetadataInit, Submission};
+use crate::state::command::{Command, CommandKind, StartIncarnation};
 use crate::state::kv::Kv;
 use crate::state::record::{MemberRecord, SigningRecord};
 use crate::state::{key, read};
@@ -48,21 +49,22 @@ const FEED_MAILBOX: usize = if cfg!(sim) { 4 } else { 256 };
 const SUBMIT_MAILBOX: usize = 8192;
 /// A snapshot is taken early once more segments than this are in use.
 const MAX_SEGMENTS: usize = 4;
-/// Interval between looks at what can be purged.
+/// Interval between checks for log entries that can be purged.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
-/// The least time between two early snapshots.
+/// Minimum time between two early snapshots.
 const EARLY_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
-/// A copy of the only voter's directory waits this long before it serves: members that joined after the copy may dial it.
+/// A copy of the only voter's directory waits this long before it serves, so that members that joined after the copy
+/// can connect.
 const COPY_DELAY: Duration = Duration::from_secs(3);
 
-/// How a node takes part in its group.
+/// This node's Raft configuration.
 #[derive(Clone)]
 pub struct GroupConfig {
     /// This node's id in the group; 1 for the founder.
     pub node_id: u64,
-    /// Whether the node may found the group: only between `init` and the node's first complete start.
+    /// Whether the node may found (bootstrap) the group: only between `init` and its first complete start.
     pub founds: bool,
-    /// What the node says of itself to others.
+    /// The member record that this node publishes at each start.
     pub member: MemberRecord,
     /// The group's name in log messages.
     pub cluster_name: String,
@@ -74,12 +76,12 @@ pub struct GroupConfig {
     pub cores: usize,
     /// Bytes of version records that all cores together cache.
     pub row_cache_bytes: usize,
-    /// Called from any thread when the node must stop: report the line and end the process.
+    /// Called from any thread on a fatal error; must report the message and end the process.
     pub on_fatal: OnFatal,
 }
 
 impl GroupConfig {
-    /// The usual settings: the log in `directory`, a snapshot every 50,000 entries, 64 MiB of cached rows.
+    /// Returns the defaults: the log in `directory`, a snapshot every 50,000 entries, 64 MiB of cached rows.
     pub fn new(
         node_id: u64,
         directory: PathBuf,
@@ -101,36 +103,36 @@ impl GroupConfig {
     }
 }
 
-/// The Raft core's part, not yet started.
-pub struct NodeSeed {
+/// The state from which the Raft core starts the [`Node`].
+pub struct NodeInit {
     config: GroupConfig,
     applier: ApplierHandle,
     store: StoreContents,
     submissions: Receiver<Submission>,
     feeds: Vec<Sender<Feed>>,
     progress: Arc<Progress>,
-    process: Arc<Process>,
+    process: Arc<LocalIncarnation>,
     writers: Writers,
     readers: Readers,
-    /// The group has no other members, and never had since this process started.
+    /// The group has had no other member since this process started.
     alone: Arc<AtomicBool>,
 }
 
-/// Starts the threads over a store and makes the parts of all cores.
+/// Starts the apply and reader threads, and returns the start-up state of the Raft core and of every core.
 ///
-/// The group feeds every core while it starts, so start the cores' parts too before you wait for it.
+/// Apply sends to every core's change feed during start-up, so start each [`MetadataInit`] before waiting for the node.
 ///
 /// # Errors
-/// No thread can be started, or the store can't be read.
-pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeSeed, Vec<MetadataSeed>)> {
-    // What the last process left in the store may not be on disk yet, and the log may be purged up to it.
+/// A thread can't be started, or the store can't be read.
+pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec<MetadataInit>)> {
+    // The previous process may have left unsynced writes in the store, and the log may be purged up to them.
     kv.persist()?;
     let (feeds, receivers) = mailboxes(config.cores, FEED_MAILBOX);
     let progress = Arc::new(Progress::new(config.cores));
     let (submit, submissions) = mailbox(SUBMIT_MAILBOX);
     let node =
-        u16::try_from(config.node_id).map_err(|_| Error::Refused("a node has no such id".to_owned()))?;
-    let process = Arc::new(Process { node, nonce: random_u64().max(1), incarnation: OnceLock::new() });
+        u16::try_from(config.node_id).map_err(|_| Error::Refused("the node id exceeds 65535".to_owned()))?;
+    let process = Arc::new(LocalIncarnation { node, nonce: random_u64().max(1), number: OnceLock::new() });
     let (disk, on_fatal) = (config.wal.disk.clone(), config.on_fatal.clone());
     let (applier, store) = applier::start(node, kv.clone(), disk, feeds.clone(), progress.clone(), on_fatal)?;
     let readers = reads::start(kv)?;
@@ -138,20 +140,20 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeSeed, Vec
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers
         .into_iter()
-        .map(|feed| MetadataSeed {
+        .map(|feed| MetadataInit {
             feed,
             submit: submit.clone(),
             readers: readers.clone(),
             progress: progress.clone(),
-            process: process.clone(),
+            incarnation: process.clone(),
             alone: alone.clone(),
             writers: writers.clone(),
             cache_bytes: config.row_cache_bytes / config.cores,
         })
         .collect();
-    let seed =
-        NodeSeed { config, applier, store, submissions, feeds, progress, process, writers, readers, alone };
-    Ok((seed, cores))
+    let init =
+        NodeInit { config, applier, store, submissions, feeds, progress, process, writers, readers, alone };
+    Ok((init, cores))
 }
 
 pub(crate) type Group = Raft<TypeConfig, StateMachine>;
@@ -161,7 +163,7 @@ pub(crate) type Group = Raft<TypeConfig, StateMachine>;
 pub struct Node(Rc<Inner>);
 
 struct Inner {
-    line: Line,
+    raft: RaftHandle,
     monitor: Rc<Monitor>,
     readers: Readers,
     wal: Wal,
@@ -169,7 +171,7 @@ struct Inner {
     proposals: Rc<Cell<ProposalCounts>>,
 }
 
-/// What a node sees of its group, and what it has done for it.
+/// This node's view of the Raft group, and its counters.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
     /// The current term.
@@ -182,7 +184,7 @@ pub struct Stats {
     pub unavailable: Option<Unavailable>,
     /// How far this node's clock is ahead of the cluster's time, milliseconds; negative if it is behind.
     pub clock_skew_ms: i64,
-    /// The same, but not 0 where two clocks disagree and no third decides.
+    /// Like `clock_skew_ms`, but also non-zero when two clocks disagree and no third breaks the tie.
     pub possible_clock_skew_ms: i64,
     /// How far the clock of each reachable member is ahead of this node's, milliseconds.
     pub clock_offsets_ms: BTreeMap<u64, i64>,
@@ -224,32 +226,31 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
     let settings = Config {
         cluster_name: config.cluster_name.clone(),
         heartbeat_interval: 150,
-        // A leader that restarts does not know which of its last entries are committed, and openraft lets it answer reads
-        // without them. A new term begins with an entry that reads wait for.
+        // A restarted leader does not know which of its last entries are committed, and openraft would let it serve
+        // reads without them. A new term begins with an entry that reads wait for.
         enable_leader_restore: Some(engine::canary!("restarted-leader-leads-on")),
-        // A member that was cut off deposes nobody when it returns.
+        // Pre-vote keeps a partitioned member from deposing the leader when it reconnects.
         enable_pre_vote: Some(true),
         // A follower whose log went backwards stops at the handshake. If it does not, it must not stop the leader.
         allow_log_reversion: Some(true),
         election_timeout_min: 600,
         election_timeout_max: 1000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
-        // `bound_log` decides what is purged. Two that decide could contradict each other, which openraft does not expect.
+        // Only `compact_log` purges: a second policy could contradict it, which openraft does not expect.
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     };
     settings.validate().map(Arc::new).map_err(|error| Error::Store(error.to_string()))
 }
 
-/// The founder's number.
+/// The id of the node that founds the group.
 const FOUNDER: u64 = 1;
 
-impl NodeSeed {
-    /// Opens the log. If neither log nor store exists, `may_found` must agree.
+impl NodeInit {
+    /// Opens the log and starts Raft. If neither log nor store exists, fails unless `may_found` succeeds.
     ///
     /// # Errors
-    /// The log is damaged, the directory is unusable, or log and store do not match; the message is one line that
-    /// says what to do.
+    /// The log is damaged, the directory is unusable, or log and store do not match. The message gives the next step.
     pub async fn open(
         mut self,
         may_found: impl Future<Output = Result<()>>,
@@ -264,86 +265,86 @@ impl NodeSeed {
         let contents = log_contents(&wal, &self.store);
         let start = reconcile::decide(&contents, &self.store, self.config.node_id)?;
         match start {
-            Start::New => may_found.await?,
-            Start::Cleared => self.applier.clear().await.map_err(fatal)?,
-            Start::Apply => {}
+            StartAction::New => may_found.await?,
+            StartAction::ClearStore => self.applier.clear().await.map_err(fatal)?,
+            StartAction::Apply => {}
         }
         if engine::canary!("emptied-founder-founds-again") {
             self.config.founds = self.config.node_id == FOUNDER;
         }
-        if start == Start::New && self.config.node_id == FOUNDER && !self.config.founds {
+        if start == StartAction::New && self.config.node_id == FOUNDER && !self.config.founds {
             return Err(Error::stale(
                 "it has the founder's identity but no Raft log, and a cluster is founded only once, in the directory where \
-                 `hamster init` ran (if that one never served, run `hamster init` on an empty directory)",
+                 `hamster init` ran (if that node never served, run `hamster init` on an empty directory)",
             ));
         }
-        let machine = StateMachine::new(self.applier.clone(), self.store.mark.clone());
-        let (id, folder) = (self.config.node_id, self.config.wal.directory.clone());
-        let outbox = Outbox::new(self.applier.clone(), folder.clone());
+        let machine = StateMachine::new(self.applier.clone(), self.store.applied.clone());
+        let (id, dir) = (self.config.node_id, self.config.wal.directory.clone());
+        let outbox = Outbox::new(self.applier.clone(), dir.clone());
         let shared = Rc::new(Shared {
             peers,
             alone: self.alone.clone(),
             progress: self.progress.clone(),
-            fence: Fence::open(folder.clone(), self.config.on_fatal.clone())?,
+            fence: Fence::open(dir.clone(), self.config.on_fatal.clone())?,
             clocks: Default::default(),
         });
         let network = Network { shared: shared.clone(), outbox };
         let group = Raft::new(id, raft_config(&self.config)?, network, LogStore::new(wal.clone()), machine)
             .await
             .map_err(|error| Error::Store(format!("raft: {error}")))?;
-        let line = Line { id, group, shared };
-        spawn(end_with_group(line.clone(), self.config.on_fatal.clone()));
-        let is_initialized = line.group.is_initialized().await.map_err(|error| failed(&error))?;
+        let raft = RaftHandle { id, group, shared };
+        spawn(exit_on_raft_failure(raft.clone(), self.config.on_fatal.clone()));
+        let is_initialized = raft.group.is_initialized().await.map_err(|error| raft_error(&error))?;
         if self.config.founds && !is_initialized {
-            found(&line, &self.config.member.address).await?;
+            found_group(&raft, &self.config.member.address).await?;
         }
         // The only voter need not wait for an election timeout.
-        if is_initialized && line.is_only_voter() {
-            line.group.trigger().elect(false).await.map_err(|error| failed(&error))?;
+        if is_initialized && raft.is_only_voter() {
+            raft.group.trigger().elect(false).await.map_err(|error| raft_error(&error))?;
         }
-        let monitor = Monitor::start(line.clone(), wal.clone(), self.config.wal.disk.clone());
+        let monitor = Monitor::start(raft.clone(), wal.clone(), self.config.wal.disk.clone());
         let (applier, readers) = (self.applier.clone(), self.readers.clone());
-        let answers = Answers::new(line.clone(), monitor.clone(), readers.clone(), folder);
-        let node = Node(Rc::new(Inner { line, monitor, readers, wal, applier, proposals: Rc::default() }));
-        Ok(Starting { seed: self, node, answers })
+        let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir);
+        let node = Node(Rc::new(Inner { raft, monitor, readers, wal, applier, proposals: Rc::default() }));
+        Ok(Starting { init: self, node, handler })
     }
 
     /// Founds or opens a group of one member, and starts it.
     ///
     /// # Errors
-    /// Those of [`NodeSeed::open`] and [`Starting::join`].
+    /// See [`NodeInit::open`] and [`Starting::join`].
     pub async fn start(mut self, may_found: impl Future<Output = Result<()>>) -> Result<Node> {
         self.config.founds = true;
-        self.open(may_found, Rc::new(Nobody)).await?.join().await
+        self.open(may_found, Rc::new(NoPeers)).await?.join().await
     }
 }
 
-fn failed(error: &dyn std::fmt::Display) -> Error {
+fn raft_error(error: &dyn std::fmt::Display) -> Error {
     Error::Store(format!("raft: {error}"))
 }
 
 /// Founds a group whose only voter is this node.
-async fn found(Line { id, group, .. }: &Line, address: &str) -> Result<()> {
+async fn found_group(RaftHandle { id, group, .. }: &RaftHandle, address: &str) -> Result<()> {
     let members = BTreeMap::from([(*id, BasicNode { addr: address.to_owned() })]);
-    group.initialize(members).await.map_err(|error| failed(&error))
+    group.initialize(members).await.map_err(|error| raft_error(&error))
 }
 
 /// Ends the process if openraft fails.
-async fn end_with_group(line: Line, on_fatal: OnFatal) {
-    while line.is_running() {
+async fn exit_on_raft_failure(raft: RaftHandle, on_fatal: OnFatal) {
+    while raft.is_running() {
         sleep(PURGE_INTERVAL).await;
     }
-    let state = line.group.metrics().borrow_watched().running_state.clone();
+    let state = raft.group.metrics().borrow_watched().running_state.clone();
     if let Some(error) = state.err().filter(|error| !matches!(error, Fatal::Stopped)) {
-        on_fatal(&failed(&error).to_string());
+        on_fatal(&raft_error(&error).to_string());
     }
 }
 
-/// There are no other members.
-pub(crate) struct Nobody;
+/// The [`Peers`] of a single-node group.
+pub(crate) struct NoPeers;
 
-impl Peers for Nobody {
-    fn ask(&self, _: u64, _: Message) -> BoxedLocal<std::io::Result<Message>> {
+impl Peers for NoPeers {
+    fn call(&self, _: u64, _: Message) -> BoxedLocal<std::io::Result<Message>> {
         Box::pin(async { Err(std::io::ErrorKind::NotConnected.into()) })
     }
 
@@ -352,43 +353,43 @@ impl Peers for Nobody {
     }
 }
 
-/// The Raft core's part, which takes part in the group but proposes nothing yet.
+/// A node that takes part in Raft but does not propose commands yet.
 pub struct Starting {
-    seed: NodeSeed,
+    init: NodeInit,
     node: Node,
-    answers: Answers,
+    handler: RpcHandler,
 }
 
 impl Starting {
-    /// What answers the other members. They are to be answered from now on.
-    pub fn answers(&self) -> Answers {
-        self.answers.clone()
+    /// Returns the handler for requests from other members. The caller must serve them from now on.
+    pub fn rpc_handler(&self) -> RpcHandler {
+        self.handler.clone()
     }
 
-    /// The node, for its statistics and for stopping it.
+    /// Returns the node, for reading its statistics and stopping it.
     pub fn node(&self) -> Node {
         self.node.clone()
     }
 
-    /// Returns once this node has applied everything that was acknowledged before, and every core has seen it. Waits for a
-    /// quorum without a deadline: drop the future to give up.
+    /// Waits until this node has applied all previously acknowledged commands and every core has seen them, then starts
+    /// the proposer. Waits for a quorum without a deadline: drop the future to cancel.
     ///
     /// # Errors
-    /// The group has ended, or another process of this node has started.
+    /// Raft has stopped, or another incarnation of this node has started.
     pub async fn join(self) -> Result<Node> {
-        let Starting { seed, node, .. } = self;
-        let line = &node.0.line;
-        if !seed.config.founds && !line.shared.fence.is_confirmed() && line.is_only_voter() {
+        let Starting { init, node, .. } = self;
+        let raft = &node.0.raft;
+        if !init.config.founds && !raft.shared.fence.is_confirmed() && raft.is_only_voter() {
             sleep(COPY_DELAY).await;
         }
-        node.begin_process(&seed).await?;
-        // A core that is still behind would answer with a row that a later entry of the log replaced.
-        seed.progress.wait().await;
-        let pacer = Pacer::new(seed.writers, seed.config.cores);
+        node.commit_incarnation(&init).await?;
+        // A core that is still behind would serve a row that a later log entry replaced.
+        init.progress.wait().await;
+        let pacer = Pacer::new(init.writers, init.config.cores);
         let counts = node.0.proposals.clone();
-        spawn(proposer::run(line.clone(), seed.submissions, pacer, seed.feeds, counts));
-        spawn(tend(line.clone(), seed.readers));
-        spawn(bound_log(node.clone(), seed.config.snapshot_every));
+        spawn(proposer::run(raft.clone(), init.submissions, pacer, init.feeds, counts));
+        spawn(maintain_membership(raft.clone(), init.readers));
+        spawn(compact_log(node.clone(), init.config.snapshot_every));
         Ok(node)
     }
 }
@@ -398,7 +399,7 @@ fn log_contents(wal: &Wal, store: &StoreContents) -> LogContents {
         voted: wal.vote().is_some(),
         purged: wal.purged(),
         last: wal.last(),
-        at_mark: store.mark.last.and_then(|applied| wal.id_at(applied.index)),
+        at_applied: store.applied.last.and_then(|applied| wal.id_at(applied.index)),
     }
 }
 
@@ -408,43 +409,50 @@ impl Node {
         &self.0.applier
     }
 
-    /// Waits for a leader, and until this node has applied all entries that are committed then.
-    async fn catch_up(&self) -> Result<()> {
-        let Inner { line, monitor, .. } = &*self.0;
+    /// Waits for a leader, obtains a read index, and waits until this node has applied the log up to it.
+    async fn read_barrier(&self) -> Result<()> {
+        let Inner { raft, monitor, .. } = &*self.0;
         loop {
-            line.group.metrics().borrow_watched().running_state.clone().map_err(|error| failed(&error))?;
-            let may_ask = line.leader().is_some() && (line.shared.fence.is_open() || line.is_only_voter());
-            if may_ask && let Some(index) = monitor.test_quorum().await {
-                line.shared.progress.wait_for(index).await;
+            raft.group
+                .metrics()
+                .borrow_watched()
+                .running_state
+                .clone()
+                .map_err(|error| raft_error(&error))?;
+            let may_read = raft.leader().is_some() && (raft.shared.fence.is_open() || raft.is_only_voter());
+            if may_read && let Some(index) = monitor.test_quorum().await {
+                raft.shared.progress.wait_for(index).await;
                 return Ok(());
             }
-            sleep(LEADER_PAUSE).await;
+            sleep(LEADER_RETRY_PAUSE).await;
         }
     }
 
-    /// Commits the start of this process. From then on, apply ignores what earlier ones of this node proposed.
-    async fn begin_process(&self, NodeSeed { process, readers, config, .. }: &NodeSeed) -> Result<()> {
-        let (line, node, nonce) = (&self.0.line, process.node, process.nonce);
-        let fence = &line.shared.fence;
-        self.catch_up().await?;
+    /// Commits a new incarnation of this node. From then on, apply ignores proposals of its earlier incarnations.
+    async fn commit_incarnation(&self, NodeInit { process, readers, config, .. }: &NodeInit) -> Result<()> {
+        let (raft, node, nonce) = (&self.0.raft, process.node, process.nonce);
+        let fence = &raft.shared.fence;
+        self.read_barrier().await?;
         let (known, member) = (fence.record_start(nonce).await?, Some(config.member.clone()));
-        let start = StartProcess { node: node.into(), nonce, member, known, remembers: true };
-        let proposal = Proposal::of(unix_ms(), vec![Command::new([0; 16], Kind::StartProcess(start))]);
-        while line.propose(proposal.clone()).await != Fate::Committed && line.is_running() {
-            sleep(LEADER_PAUSE).await;
+        let start =
+            StartIncarnation { node: node.into(), nonce, member, known_nonces: known, check_known: true };
+        let proposal =
+            Proposal::of(unix_ms(), vec![Command::new([0; 16], CommandKind::StartIncarnation(start))]);
+        while raft.propose(proposal.clone()).await != ProposalResult::Committed && raft.is_running() {
+            sleep(LEADER_RETRY_PAUSE).await;
         }
-        self.catch_up().await?;
-        let latest = readers.read(move |view| read::process(view, node)).await?.1.unwrap_or_default();
+        self.read_barrier().await?;
+        let latest = readers.read(move |view| read::incarnation(view, node)).await?.1.unwrap_or_default();
         if latest.nonce != nonce {
             return Err(fence.mark_stale(&super::incarnation::ran_elsewhere(latest.incarnation)).await);
         }
-        process.incarnation.get_or_init(|| latest.incarnation);
+        process.number.get_or_init(|| latest.incarnation);
         // A follower applies entries before they are durable in its own log.
-        self.0.wal.flush().await.map_err(|error| failed(&error))?;
+        self.0.wal.flush().await.map_err(|error| raft_error(&error))?;
         fence.confirm(nonce, latest.incarnation).await
     }
 
-    /// The cluster's root credential and region, as far as this node has applied the log; `None` if no node has served S3.
+    /// Returns the cluster's root credential and region from the local store; `None` if no node has served S3.
     ///
     /// # Errors
     /// The store can't be read.
@@ -452,20 +460,20 @@ impl Node {
         Ok(self.0.readers.read(|view| read::record(view, key::SIGNING)).await?.1)
     }
 
-    /// Lets the reads of all cores ask the group's leader, through the Raft core's part of the metadata.
+    /// Lets reads on all cores obtain a read index from the leader. `metadata` must be that of the Raft core.
     pub fn serve_reads(&self, metadata: &Metadata) {
-        metadata.ask_leader_by(self.0.line.clone());
+        metadata.set_read_index_source(self.0.raft.clone());
     }
 
-    /// What the node sees and has done.
+    /// Returns the current Raft state and counters.
     pub fn stats(&self) -> Stats {
-        let metrics = self.0.line.group.metrics().borrow_watched().clone();
+        let metrics = self.0.raft.group.metrics().borrow_watched().clone();
         let index = |id: Option<super::types::LogId>| id.map_or(0, |id| id.index);
         let applier = self.0.applier.stats();
         let proposals = self.0.proposals.get();
         let unavailable = self.0.monitor.unavailable();
         let has_quorum = matches!(unavailable, None | Some(Unavailable::Behind));
-        let time = self.0.line.time();
+        let time = self.0.raft.time();
         Stats {
             unavailable,
             clock_skew_ms: time.skew_ms,
@@ -500,20 +508,20 @@ impl Node {
         }
     }
 
-    /// Whether this node leads the group, as far as it knows.
-    pub fn leads(&self) -> bool {
-        self.0.line.group.metrics().borrow_watched().state == ServerState::Leader
+    /// Returns whether this node believes that it is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.0.raft.group.metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Makes the store durable, so that the log up to there can be purged.
+    /// Triggers a snapshot, which makes the store durable so that the applied log can be purged.
     ///
     /// # Errors
-    /// The group has ended.
+    /// Raft has stopped.
     pub async fn snapshot(&self) -> Result<()> {
-        self.0.line.group.trigger().snapshot().await.map_err(|error| Error::Store(error.to_string()))
+        self.0.raft.group.trigger().snapshot().await.map_err(|error| Error::Store(error.to_string()))
     }
 
-    /// Writes all rows of the metadata as of now, as one checked stream.
+    /// Writes a point-in-time copy of all metadata rows as one checksummed stream.
     ///
     /// # Errors
     /// The store can't be read, or the target can't be written.
@@ -521,27 +529,27 @@ impl Node {
         self.0.applier.export(target).await.map(drop).map_err(|error| Error::Store(error.to_string()))
     }
 
-    /// Stops the group's loop and closes the log; what was not acknowledged may be lost.
+    /// Stops Raft and closes the log. Unacknowledged commands may be lost.
     ///
     /// # Errors
     /// The log fails to close.
     pub async fn stop(&self) -> Result<()> {
         let failed = |error: &dyn std::fmt::Display| Error::Store(error.to_string());
-        self.0.line.group.shutdown().await.map_err(|error| failed(&error))?;
+        self.0.raft.group.shutdown().await.map_err(|error| failed(&error))?;
         self.0.wal.clone().close().await.map_err(|error| failed(&error))
     }
 }
 
-/// Removes what a snapshot holds from the log, but for its end, from which a member that was away for a moment catches up. When
-/// large entries have filled the log, takes a snapshot early and keeps nothing before it.
-async fn bound_log(node: Node, kept_entries: u64) {
-    let group = &node.0.line.group;
+/// Purges entries that a snapshot covers, except the last `kept_entries`, from which a briefly down member catches up.
+/// When large entries have filled the log, takes a snapshot early and purges all entries before it.
+async fn compact_log(node: Node, kept_entries: u64) {
+    let group = &node.0.raft.group;
     let (mut last_early, mut purged) = (now(), 0);
     while group.metrics().borrow_watched().running_state.is_ok() {
         sleep(PURGE_INTERVAL).await;
         let log = node.0.wal.stats();
-        // On a full disk, the log can go on only in segments that a snapshot frees.
-        let is_long = log.segments > MAX_SEGMENTS || log.starved;
+        // On a full disk, the log can continue only in segments that a snapshot frees.
+        let is_long = log.segments > MAX_SEGMENTS || log.disk_full;
         if is_long && last_early.elapsed() >= EARLY_SNAPSHOT_INTERVAL {
             engine::reach!("early-snapshot");
             last_early = now();

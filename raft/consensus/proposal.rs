@@ -1,10 +1,10 @@
-//! What an entry of the log carries: commands that reached the Raft core together, and the leader's time.
+//! The payload of a Raft log entry: a batch of commands and the leader's [`Stamp`] (cluster time, proposer, digest).
 //!
-//! Promise: an entry is encoded as one version byte (2) and a protobuf message whose field numbers are frozen. An entry
-//! of version 1 is one command. The commands of an entry are executed in its order, and none without the others.
+//! An entry is encoded as one version byte (2) and a protobuf message whose field numbers are frozen. A version 1 entry
+//! holds a single command. The commands of an entry are applied in order, and either all or none of them.
 //!
-//! Each entry names a generation of formats: a node that does not know it stops before it. So no node applies a
-//! command, or writes a record, whose fields it does not know.
+//! Each entry names its generation (the version of the command and record formats). A node stops before an entry of an
+//! unknown generation, so it never applies a command, or writes a record, with fields that it does not know.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,15 +16,15 @@ use crate::state::command::{Command, MAX_COMMAND_BYTES};
 use crate::state::record::DigestRecord;
 use crate::{Error, Result};
 
-/// The maximum length of what an entry holds besides commands: the version, the time, the generation and the stamp.
+/// The maximum overhead of an entry besides its commands: version, time, generation and stamp.
 pub const FRAME_BYTES: usize = 80;
 /// The maximum length of an encoded entry: the longest command and its frame.
 pub const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + 8 + FRAME_BYTES;
 const VERSION: u8 = 2;
-/// An entry of this version is one command.
-const SINGLE: u8 = 1;
-/// The latest generation of commands and records that this program knows. 2 adds several nodes, 3 settings
-/// of buckets, locks and tags, 4 stamps and joining members.
+/// The version of entries that hold a single command.
+const VERSION_SINGLE_COMMAND: u8 = 1;
+/// The latest generation of commands and records that this program knows. 2 adds multi-node clusters; 3 bucket
+/// settings, locks and tags; 4 stamps and joining members.
 const GENERATION: u32 = 4;
 
 /// The encoded commands of an entry. Clones share them.
@@ -41,10 +41,10 @@ struct Inner {
 /// The decoded form of an entry.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Commands {
-    /// The time at the node that proposed them, milliseconds since 1970. It counts only if there is no stamp.
+    /// The proposing node's time, milliseconds since 1970. Used only if there is no stamp.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
-    /// The generation of formats that they need.
+    /// The format generation that the commands require.
     #[prost(uint32, tag = "2")]
     generation: u32,
     /// The commands, in order.
@@ -55,13 +55,13 @@ pub struct Commands {
     pub stamp: Option<Stamp>,
 }
 
-/// The facts that the leader adds to an entry. Times are milliseconds since 1970.
+/// The fields that the leader adds to an entry. Times are milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Stamp {
     /// The cluster's time: the median of the voters' clocks.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
-    /// A time that a quorum of the voters' clocks has passed. Retentions end by this time.
+    /// A time that a quorum of the voters' clocks has passed. Object Lock retentions expire against this time.
     #[prost(uint64, tag = "2")]
     pub passed_ms: u64,
     /// The member that proposed the commands; 0 if unknown.
@@ -73,17 +73,17 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// The stamp of a single clock.
+    /// Creates a stamp from a single clock reading.
     pub fn at(unix_ms: u64) -> Stamp {
         Stamp { at_ms: unix_ms, passed_ms: unix_ms, ..Stamp::default() }
     }
 }
 
 impl Proposal {
-    /// The bytes that a command adds to an entry.
+    /// Returns the number of bytes that a command adds to an entry.
     ///
     /// # Errors
-    /// It is longer than a command may be.
+    /// [`Error::TooLarge`] if the command exceeds [`MAX_COMMAND_BYTES`].
     pub fn bytes_of(command: &Command) -> Result<usize> {
         let bytes = command.encoded_len();
         if bytes > MAX_COMMAND_BYTES {
@@ -92,18 +92,18 @@ impl Proposal {
         Ok(1 + prost::length_delimiter_len(bytes) + bytes)
     }
 
-    /// Commands that this node proposes at `at_ms`, milliseconds since 1970. What they add to an entry must add up to at
-    /// most [`MAX_ENTRY_BYTES`] less [`FRAME_BYTES`].
+    /// Encodes commands that this node proposes at `at_ms`, milliseconds since 1970. Their [`Proposal::bytes_of`] must
+    /// total at most [`MAX_ENTRY_BYTES`] minus [`FRAME_BYTES`].
     pub fn of(at_ms: u64, commands: Vec<Command>) -> Proposal {
         let message = Commands { at_ms, generation: GENERATION, commands, stamp: None };
         let mut bytes = Vec::with_capacity(1 + message.encoded_len());
         bytes.push(VERSION);
         message.encode_raw(&mut bytes);
-        debug_assert!(bytes.len() <= MAX_ENTRY_BYTES, "an entry of {} bytes", bytes.len());
+        debug_assert!(bytes.len() <= MAX_ENTRY_BYTES, "entry size {} exceeds the limit", bytes.len());
         Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(Some(message)) }))
     }
 
-    /// The entry for the leader's log. `self` must come from [`Proposal::of`].
+    /// Returns a copy with the leader's stamp added. `self` must come from [`Proposal::of`].
     pub(crate) fn stamped(&self, stamp: Stamp) -> Proposal {
         let stamp = Some(stamp);
         // Concatenated protobuf messages decode as one.
@@ -132,7 +132,7 @@ impl Proposal {
         self.0.decoded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An entry as the log or a peer holds it.
+    /// Wraps an encoded entry from the log or from a peer.
     pub fn from_bytes(bytes: Vec<u8>) -> Proposal {
         Proposal(Arc::new(Inner { bytes, decoded: Mutex::new(None) }))
     }
@@ -142,10 +142,10 @@ impl Proposal {
         &self.0.bytes
     }
 
-    /// The commands. Apply takes them once, and gets the decoded ones if this node has them.
+    /// Takes the cached decoded commands, or decodes them if none are cached.
     ///
     /// # Errors
-    /// This program can't read the entry.
+    /// The entry is corrupt, or needs a later version of this program.
     pub fn take_commands(&self) -> Result<Commands> {
         let kept = self.decoded().take();
         kept.map_or_else(|| decode(&self.0.bytes), Ok)
@@ -155,11 +155,11 @@ impl Proposal {
 fn decode(entry: &[u8]) -> Result<Commands> {
     const WHAT: &str = "log entry";
     if entry.len() > MAX_ENTRY_BYTES {
-        return Err(corrupt(WHAT, "longer than any entry"));
+        return Err(corrupt(WHAT, "exceeds the maximum entry size"));
     }
     let commands = match entry.split_first() {
         Some((&VERSION, message)) => Commands::decode(message),
-        Some((&SINGLE, message)) => Command::decode(message).map(|command| Commands {
+        Some((&VERSION_SINGLE_COMMAND, message)) => Command::decode(message).map(|command| Commands {
             at_ms: command.at_ms,
             generation: GENERATION,
             commands: vec![command],

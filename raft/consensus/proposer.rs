@@ -1,4 +1,4 @@
-//! Gathers the commands of all cores into entries of the log, and sees each entry through.
+//! Batches the commands of all cores into Raft log entries, and retries each entry until it is committed or refused.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use engine::io::{
 };
 use futures_lite::future::BoxedLocal;
 
-use super::group::{Fate, Line};
+use super::group::{ProposalResult, RaftHandle};
 use super::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
 use crate::metadata::Submission;
 use crate::metadata::feed::Feed;
@@ -17,31 +17,31 @@ use crate::state::record::Bytes16;
 
 /// Maximum number of commands in one entry.
 const ENTRY_COMMANDS: usize = if cfg!(sim) { 4 } else { 1024 };
-/// Maximum number of commands handed to openraft and not answered yet.
+/// Maximum number of proposed commands whose result is pending.
 const MAX_IN_FLIGHT: usize = 16_384;
-/// Maximum number of entries that may be committed in another order than proposed: apply remembers only so many gaps.
+/// Maximum number of entries in flight. They may commit out of order, and apply tracks a limited number of gaps.
 const MAX_ENTRIES_IN_FLIGHT: usize = if cfg!(sim) { 6 } else { 48 };
 /// Commands are refused once the group has had no leader for this long.
-const PATIENCE: Duration = Duration::from_secs(5);
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// What was proposed since the node started.
+/// Proposal counters since the node started.
 #[derive(Clone, Copy, Default)]
 pub struct ProposalCounts {
-    /// Entries.
+    /// Entries proposed.
     pub entries: u64,
-    /// Commands in them.
+    /// Commands in those entries.
     pub commands: u64,
     /// Commands that were refused.
     pub refused: u64,
 }
 
-/// The commands of one entry, each with the core that waits for its outcome.
+/// The command ids of one entry, each with the core that waits for its outcome.
 type Waiting = Vec<(usize, Bytes16)>;
 
-/// Proposes what the cores submit, as many commands at a time as have gathered.
+/// Proposes the commands that the cores submit, in batches, until the node stops.
 pub async fn run(
-    line: Line,
+    raft: RaftHandle,
     mut submissions: Receiver<Submission>,
     pacer: Pacer,
     feeds: Vec<Sender<Feed>>,
@@ -56,7 +56,7 @@ pub async fn run(
             return;
         }
         pacer.started();
-        let rest = gathered.split_off(fitting(&gathered));
+        let rest = gathered.split_off(count_fitting(&gathered));
         let gathered = std::mem::replace(&mut gathered, rest);
         let permits = (in_flight.acquire(gathered.len()).await, entries_in_flight.acquire(1).await);
         let waiting: Waiting = gathered.iter().map(|next| (next.core, next.command.command_id)).collect();
@@ -67,12 +67,12 @@ pub async fn run(
             commands: commands + waiting.len() as u64,
             refused,
         });
-        // If this node leads, this keeps the order of submission: the entry is in openraft's queue.
-        let fate = line.begin(proposal.clone()).await;
-        let (line, feeds, counts) = (line.clone(), feeds.clone(), counts.clone());
+        // On the leader this preserves submission order: the entry is in openraft's queue on return.
+        let result = raft.begin_proposal(proposal.clone()).await;
+        let (raft, feeds, counts) = (raft.clone(), feeds.clone(), counts.clone());
         spawn(async move {
             let _permits = permits;
-            if !settle(&line, proposal, fate).await {
+            if !propose_until_resolved(&raft, proposal, result).await {
                 let ProposalCounts { entries, commands, refused } = counts.get();
                 counts.set(ProposalCounts { entries, commands, refused: refused + waiting.len() as u64 });
                 refuse(waiting, &feeds).await;
@@ -82,12 +82,12 @@ pub async fn run(
     }
 }
 
-/// Waits for a command, and then for as many as make a batch. There is none if the node is stopping.
+/// Waits for a command, then briefly for a full batch. Leaves `gathered` empty if the node is stopping.
 async fn gather(gathered: &mut Vec<Submission>, submissions: &mut Receiver<Submission>, pacer: &Pacer) {
     if gathered.is_empty() {
         gathered.extend(submissions.recv().await);
     }
-    let wanted = pacer.wanted().min(ENTRY_COMMANDS);
+    let wanted = pacer.target_records().min(ENTRY_COMMANDS);
     let more = async {
         while gathered.len() < wanted
             && let Some(next) = submissions.recv().await
@@ -95,7 +95,7 @@ async fn gather(gathered: &mut Vec<Submission>, submissions: &mut Receiver<Submi
             gathered.push(next);
         }
     };
-    let _ = timeout(pacer.patience(), more).await;
+    let _ = timeout(pacer.time_left(), more).await;
     while gathered.len() < ENTRY_COMMANDS
         && let Some(next) = submissions.try_recv()
     {
@@ -103,8 +103,8 @@ async fn gather(gathered: &mut Vec<Submission>, submissions: &mut Receiver<Submi
     }
 }
 
-/// How many of these commands, from the first on, fit one entry.
-fn fitting(gathered: &[Submission]) -> usize {
+/// Returns how many of the leading commands fit into one entry.
+fn count_fitting(gathered: &[Submission]) -> usize {
     let mut bytes = FRAME_BYTES;
     let fits = |next: &&Submission| {
         bytes += next.bytes;
@@ -113,32 +113,36 @@ fn fitting(gathered: &[Submission]) -> usize {
     gathered.iter().take_while(fits).count()
 }
 
-/// Sees an entry through: proposes it until it is committed, or until it is certain that no leader took it in time. Only
-/// then false: apply reports the outcomes of the commands of an entry that was taken.
-async fn settle(line: &Line, proposal: Proposal, mut fate: BoxedLocal<Fate>) -> bool {
+/// Proposes an entry until it is committed. Returns false only if no leader accepted it within the timeout; otherwise
+/// apply reports the outcomes of its commands.
+async fn propose_until_resolved(
+    raft: &RaftHandle,
+    proposal: Proposal,
+    mut result: BoxedLocal<ProposalResult>,
+) -> bool {
     let started = now();
-    let mut perhaps_taken = false;
+    let mut maybe_accepted = false;
     loop {
-        match fate.await {
-            Fate::Committed => {
-                // Answers get lost. Then the same commands are proposed again.
+        match result.await {
+            ProposalResult::Committed => {
+                // Simulate a lost response, after which the same commands are proposed again.
                 if cfg!(sim) && random_u64().is_multiple_of(16) {
-                    let _ = line.propose(proposal).await;
+                    let _ = raft.propose(proposal).await;
                 }
                 return true;
             }
-            Fate::Unknown => perhaps_taken = true,
-            Fate::NotTaken => engine::reach!("proposal-not-taken"),
+            ProposalResult::Unknown => maybe_accepted = true,
+            ProposalResult::NotAccepted => engine::reach!("proposal-not-taken"),
         }
-        if !line.is_running() {
+        if !raft.is_running() {
             return true;
         }
-        if !perhaps_taken && started.elapsed() > PATIENCE {
+        if !maybe_accepted && started.elapsed() > NO_LEADER_TIMEOUT {
             return false;
         }
         sleep(RETRY_PAUSE).await;
-        let (line, proposal) = (line.clone(), proposal.clone());
-        fate = Box::pin(async move { line.propose(proposal).await });
+        let (raft, proposal) = (raft.clone(), proposal.clone());
+        result = Box::pin(async move { raft.propose(proposal).await });
     }
 }
 

@@ -1,41 +1,41 @@
-//! Decides whether a node's log and its metadata store can go on together, as a table of cases. Pure.
+//! Checks at start-up that the Raft log and the metadata store are consistent, and decides how to recover. Pure.
 //!
-//! An entry is applied only once it is durable in the log, and the log is purged only up to what was persisted in
-//! the store. A killed process leaves the store whole; a crash of the machine loses a suffix of what was not
-//! persisted. So after a crash, the store's mark is no later than the end of the log and no earlier than its purge.
-//! Anything else is two copies of different times or nodes, and going on would lose acknowledged writes or bring
-//! back deleted data.
+//! An entry is applied only once it is durable in the log, and the log is purged only up to the entry persisted in the
+//! store. A killed process leaves the store complete; a machine crash loses a suffix of the unpersisted writes. So
+//! after a crash, the store's last applied entry (A below) lies between the log's purge point and its end. In any other
+//! state, log and store come from different times or nodes, and starting would lose acknowledged writes or bring back
+//! deleted data.
 //!
-//! |     | the log                                 | the store                  | meaning                                                | action                                       |
-//! |-----|-----------------------------------------|----------------------------|--------------------------------------------------------|----------------------------------------------|
-//! | T1  | nothing                                 | nothing                    | a new node, or one killed before it founded its group  | found after `init`, else join or refuse      |
-//! | T2  | nothing                                 | a mark                     | the log is gone                                        | refuse                                       |
-//! | T3  | nothing                                 | rows, no mark              | the log is gone                                        | refuse                                       |
-//! | T4  | only the founding entry                 | nothing                    | a crash while the group was founded                    | apply it, lead                               |
-//! | T5  | from entry 0                            | nothing                    | a crash before anything was persisted                  | apply all of it                              |
-//! | T6  | from entry 0                            | rows, no mark              | a replacement of all rows was interrupted              | delete the rows, apply all of the log        |
-//! | T7  | only a vote                             | rows, no mark              | the same, on a member new to its group                 | delete the rows, wait for the leader         |
-//! | T8  | purged                                  | nothing                    | the store is gone                                      | refuse                                       |
-//! | T9  | purged                                  | rows, no mark              | a replacement was interrupted, its source is gone      | refuse                                       |
-//! | T10 | purged beyond the mark                  | a mark                     | an older copy of the store                             | refuse                                       |
-//! | T11 | purged up to the mark                   | a mark                     | a crash after a snapshot and its purge                 | apply the rest                               |
-//! | T12 | reaching back beyond the mark           | a mark                     | a crash between a snapshot and its purge, or any other | apply the rest                               |
-//! | T13 | ending at the mark                      | a mark                     | everything was applied                                 | go on                                        |
-//! | T14 | another entry at the mark               | a mark                     | log and store of two nodes, or of two lives of one     | refuse                                       |
-//! | T15 | ending before the mark, one member      | a mark                     | an older copy of the log                               | refuse                                       |
-//! | T16 | ending before the mark, several members | a mark                     | a snapshot was installed, the log not yet truncated    | go on from the snapshot                      |
-//! | T17 | any                                     | a mark that does not parse | damage                                                 | refuse                                       |
+//! |     | log                            | store            | meaning                                                | action                                  |
+//! |-----|--------------------------------|------------------|--------------------------------------------------------|-----------------------------------------|
+//! | T1  | empty                          | empty            | a new node, or one killed before it founded its group  | found after `init`, else join or refuse |
+//! | T2  | empty                          | has A            | the log is missing                                     | refuse                                  |
+//! | T3  | empty                          | rows, no A       | the log is missing                                     | refuse                                  |
+//! | T4  | only the founding entry        | empty            | a crash while the group was founded                    | apply it, lead                          |
+//! | T5  | starts at entry 0              | empty            | a crash before anything was persisted                  | apply the whole log                     |
+//! | T6  | starts at entry 0              | rows, no A       | a replacement of all rows was interrupted              | delete the rows, apply the whole log    |
+//! | T7  | only a vote                    | rows, no A       | the same, on a newly joined member                     | delete the rows, wait for the leader    |
+//! | T8  | purged                         | empty            | the store is missing                                   | refuse                                  |
+//! | T9  | purged                         | rows, no A       | a replacement was interrupted, its source is lost      | refuse                                  |
+//! | T10 | purged beyond A                | has A            | an older copy of the store                             | refuse                                  |
+//! | T11 | purged up to A                 | has A            | a crash after a snapshot and its purge                 | apply the rest                          |
+//! | T12 | starts at or before A          | has A            | a crash between a snapshot and its purge, or any other | apply the rest                          |
+//! | T13 | ends at A                      | has A            | everything was applied                                 | continue                                |
+//! | T14 | a different entry at A         | has A            | log and store of different nodes or histories          | refuse                                  |
+//! | T15 | ends before A, one member      | has A            | an older copy of the log                               | refuse                                  |
+//! | T16 | ends before A, several members | has A            | a snapshot was installed, the log not yet truncated    | continue from the snapshot              |
+//! | T17 | any                            | A does not parse | corruption                                             | refuse                                  |
 //!
 //! The table for the log itself is in `wal/recovery.rs`.
 
 use std::ops::ControlFlow;
 
-use super::applier::Mark;
+use super::applier::AppliedState;
 use super::types::LogId;
 use crate::state::kv::Reader;
 use crate::{Error, Result};
 
-/// What the log holds.
+/// A summary of the log at start-up.
 #[derive(Clone, Debug, Default)]
 pub struct LogContents {
     /// A vote was saved.
@@ -44,50 +44,50 @@ pub struct LogContents {
     pub purged: Option<LogId>,
     /// The last entry, purged or not.
     pub last: Option<LogId>,
-    /// The entry at the index of the store's mark, purged or not.
-    pub at_mark: Option<LogId>,
+    /// The entry at the store's last applied index, purged or not.
+    pub at_applied: Option<LogId>,
 }
 
-/// What the store holds.
+/// A summary of the store at start-up.
 #[derive(Clone, Debug, Default)]
 pub struct StoreContents {
-    /// Its mark, or an empty one.
-    pub mark: Mark,
-    /// It holds rows but no mark.
-    pub strays: bool,
+    /// The applied state; the default if the store has none.
+    pub applied: AppliedState,
+    /// The store has rows but no applied state.
+    pub stray_rows: bool,
 }
 
 impl StoreContents {
-    /// Looks at what a store holds.
+    /// Reads the summary from a store.
     ///
     /// # Errors
-    /// The store fails, or its mark does not parse.
+    /// The store fails, or its applied state does not parse.
     pub fn of(reader: &impl Reader) -> Result<StoreContents> {
-        let mark = Mark::read(reader).map_err(|error| match error {
+        let applied = AppliedState::read(reader).map_err(|error| match error {
             Error::Corrupt { what, why } => {
                 refused(format!("the {what} of the metadata store is damaged ({why})"))
             }
             other => other,
         })?;
-        let mut strays = false;
-        if mark.last.is_none() {
+        let mut stray_rows = false;
+        if applied.last.is_none() {
             reader.scan(&[0], &[0xff], &mut |_, _| {
-                strays = true;
+                stray_rows = true;
                 Ok(ControlFlow::Break(()))
             })?;
         }
-        Ok(StoreContents { mark, strays })
+        Ok(StoreContents { applied, stray_rows })
     }
 }
 
-/// What to do at the start.
+/// The action to take at start-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
-    /// There was never anything here: the group may be founded.
+pub enum StartAction {
+    /// Log and store are both empty: the group may be founded.
     New,
     /// Delete all rows of the store first.
-    Cleared,
-    /// Apply what the log has beyond the mark.
+    ClearStore,
+    /// Apply the log entries after the last applied entry.
     Apply,
 }
 
@@ -98,57 +98,57 @@ fn refused(why: String) -> Error {
 /// Decides by the table at the head of this file. `id` is this node's id in the group.
 ///
 /// # Errors
-/// [`Error::Refused`], which says what to do.
-pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start> {
-    let log_is_gone = !log.voted && log.last.is_none();
-    let Some(applied) = store.mark.last else {
+/// [`Error::Refused`], with the operator's next step.
+pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<StartAction> {
+    let log_is_missing = !log.voted && log.last.is_none();
+    let Some(applied) = store.applied.last else {
         return match log.purged {
             Some(purged) => Err(refused(format!(
                 "the metadata store is empty or half replaced, but the log begins after entry {}",
                 purged.index
             ))),
-            None if log_is_gone && store.strays => {
-                Err(refused("the metadata store has rows, but the log is gone".to_owned()))
+            None if log_is_missing && store.stray_rows => {
+                Err(refused("the metadata store has rows, but the log is missing".to_owned()))
             }
-            None if log_is_gone => {
+            None if log_is_missing => {
                 engine::reach!("start-founds-the-group");
-                Ok(Start::New)
+                Ok(StartAction::New)
             }
-            None if store.strays => Ok(Start::Cleared),
+            None if store.stray_rows => Ok(StartAction::ClearStore),
             None => {
                 engine::reach!("start-applies-all-of-the-log");
-                Ok(Start::Apply)
+                Ok(StartAction::Apply)
             }
         };
     };
     let at = applied.index;
-    if log_is_gone {
-        return Err(refused(format!("the metadata store ends at entry {at}, but the log is gone")));
+    if log_is_missing {
+        return Err(refused(format!("the metadata store ends at entry {at}, but the log is missing")));
     }
     if let Some(purged) = log.purged.filter(|purged| purged.index > at) {
         return Err(refused(format!(
-            "the metadata store ends at entry {at}, but the log begins after {}",
+            "the metadata store ends at entry {at}, but the log begins after entry {}",
             purged.index
         )));
     }
     let end = log.last.map(|last| last.index);
     if end < Some(at) {
-        let alone = store.mark.membership.membership().voter_ids().eq([id]);
+        let alone = store.applied.membership.membership().voter_ids().eq([id]);
         return if alone {
             engine::reach!("log-ends-before-the-store");
-            let end = end.map_or("nowhere".to_owned(), |end| format!("at {end}"));
+            let end = end.map_or("before its first entry".to_owned(), |end| format!("at entry {end}"));
             Err(refused(format!("the metadata store ends at entry {at}, but the log ends {end}")))
         } else {
-            Ok(Start::Apply)
+            Ok(StartAction::Apply)
         };
     }
-    if log.at_mark != Some(applied) {
-        return Err(refused(format!("entry {at} of the metadata store and of the log are not the same")));
+    if log.at_applied != Some(applied) {
+        return Err(refused(format!("the metadata store and the log differ at entry {at}")));
     }
     engine::reach!("start-with-the-log-purged-to-the-mark", log.purged == Some(applied));
     engine::reach!("start-with-all-of-the-log-applied", end == Some(at));
     engine::reach!("start-applies-the-rest-of-the-log", end > Some(at));
-    Ok(Start::Apply)
+    Ok(StartAction::Apply)
 }
 
 #[cfg(test)]

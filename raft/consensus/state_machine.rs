@@ -10,19 +10,19 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
-use super::applier::{ApplierHandle, Mark};
+use super::applier::{AppliedState, ApplierHandle};
 use super::types::{LogId, StoredMembership, TypeConfig};
 use crate::state::snapshot::Source;
 
-/// What a snapshot carries.
+/// The contents of a snapshot.
 pub struct SnapshotData {
-    /// The rows, if they come from another node. This node's own rows are in its store, and are written out when
-    /// they are sent.
+    /// The rows, if received from another node. A local snapshot is the store itself, which is exported only when it is
+    /// sent.
     rows: Option<Source>,
 }
 
 impl SnapshotData {
-    /// Rows that another node has sent.
+    /// Wraps rows received from another node.
     pub fn received(rows: Source) -> SnapshotData {
         SnapshotData { rows: Some(rows) }
     }
@@ -32,28 +32,28 @@ impl SnapshotData {
 #[derive(Clone)]
 pub struct StateMachine {
     applier: ApplierHandle,
-    /// What was applied, as far as this core knows.
-    applied: Rc<RefCell<Mark>>,
-    /// What is durable in the store.
-    persisted: Rc<RefCell<Mark>>,
+    /// The applied state, as last reported to this core.
+    applied: Rc<RefCell<AppliedState>>,
+    /// The applied state that is durable in the store.
+    persisted: Rc<RefCell<AppliedState>>,
 }
 
 impl StateMachine {
-    /// Starts from a store that durably holds what `mark` says.
-    pub fn new(applier: ApplierHandle, mark: Mark) -> StateMachine {
-        let persisted = Rc::new(RefCell::new(mark.clone()));
-        StateMachine { applier, applied: Rc::new(RefCell::new(mark)), persisted }
+    /// Creates the state machine for a store in which `state` is durable.
+    pub fn new(applier: ApplierHandle, state: AppliedState) -> StateMachine {
+        let persisted = Rc::new(RefCell::new(state.clone()));
+        StateMachine { applier, applied: Rc::new(RefCell::new(state)), persisted }
     }
 
-    async fn persist(&self) -> io::Result<Mark> {
-        let mark = self.applier.persist().await?;
-        self.persisted.replace(mark.clone());
-        Ok(mark)
+    async fn persist(&self) -> io::Result<AppliedState> {
+        let state = self.applier.persist().await?;
+        self.persisted.replace(state.clone());
+        Ok(state)
     }
 }
 
-fn in_store(mark: Mark) -> SnapshotOf<TypeConfig, SnapshotData> {
-    let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: mark.last, last_membership: mark.membership };
+fn local_snapshot(state: AppliedState) -> SnapshotOf<TypeConfig, SnapshotData> {
+    let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: state.last, last_membership: state.membership };
     SnapshotOf::<TypeConfig, SnapshotData> { meta, snapshot: SnapshotData { rows: None } }
 }
 
@@ -62,7 +62,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
         engine::reach!("snapshot");
-        Ok(in_store(self.persist().await?))
+        Ok(local_snapshot(self.persist().await?))
     }
 }
 
@@ -71,8 +71,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = StateMachine;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let mark = self.applied.borrow();
-        Ok((mark.last, mark.membership.clone()))
+        let state = self.applied.borrow();
+        Ok((state.last, state.membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -95,10 +95,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         });
         self.applier.apply(batch).await?;
         {
-            let mut mark = self.applied.borrow_mut();
-            mark.last = Some(last);
+            let mut state = self.applied.borrow_mut();
+            state.last = Some(last);
             if let Some(membership) = membership {
-                mark.membership = membership;
+                state.membership = membership;
             }
         }
         for responder in responders {
@@ -117,15 +117,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: SnapshotData,
     ) -> io::Result<()> {
         let Some(source) = snapshot.rows else { return Ok(()) };
-        let mark = Mark { last: meta.last_log_id, membership: meta.last_membership.clone() };
-        let mark = self.applier.install(source, mark).await?;
-        self.applied.replace(mark.clone());
-        self.persisted.replace(mark);
+        let state = AppliedState { last: meta.last_log_id, membership: meta.last_membership.clone() };
+        let state = self.applier.install(source, state).await?;
+        self.applied.replace(state.clone());
+        self.persisted.replace(state);
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotData>>> {
-        let mark = self.persisted.borrow().clone();
-        Ok(mark.last.is_some().then(|| in_store(mark)))
+        let state = self.persisted.borrow().clone();
+        Ok(state.last.is_some().then(|| local_snapshot(state)))
     }
 }

@@ -1,11 +1,11 @@
-//! The types of the Raft group. openraft's names stay in this crate.
+//! openraft's type configuration, and aliases for the types derived from it. These types stay inside this crate.
 
 use openraft::vote::RaftLeaderId;
 
 use super::proposal::Proposal;
 
 openraft::declare_raft_types!(
-    /// openraft's configuration of types.
+    /// The type parameters of openraft.
     pub TypeConfig:
         D = Proposal,
         R = (),
@@ -21,20 +21,20 @@ openraft::declare_raft_types!(
 
 /// Identifies a log entry: its leader's term and node, and its index.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
-/// A leader: its term and its node.
+/// Identifies a leader by its term and node.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 /// A vote.
 pub type Vote = openraft::impls::Vote<LeaderId>;
 /// A log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
-/// What an entry carries.
+/// The payload of a log entry: blank, a proposal, or a membership.
 pub type Payload = openraft::EntryPayload<Proposal, u64, openraft::BasicNode>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, openraft::BasicNode>;
 /// Voters and learners, and the entry that set them.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 
-/// The id of the entry at `index` that the leader of `term` on `node` wrote.
+/// Returns the id of the entry at `index`, written by leader `node` in `term`.
 pub fn log_id(term: u64, node: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: node }, index)
 }

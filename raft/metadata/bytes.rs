@@ -1,5 +1,5 @@
-//! Operations that need metadata and bytes on a home core: storing and committing a small blob, and resolving and
-//! locating an object. Each takes one message.
+//! Operations that combine metadata with blob storage: storing and committing a small blob, and resolving an object and
+//! locating its blob. Each needs a single message to the key's home core (the core that owns the key's partition).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,52 +10,52 @@ use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::home_core;
 use engine::shard::{Durable, Hold, Home, LocatedShard, Placement, SmallBlob};
 
-use super::{Metadata, OUTCOME_PATIENCE, Reply, Request};
-use crate::state::command::{Kind, Outcome, Selector};
+use super::{Metadata, OUTCOME_TIMEOUT, Reply, Request};
+use crate::state::command::{CommandKind, Outcome, Selector};
 use crate::state::record::{BlobRecord, VersionRecord};
 use crate::{Error, Result};
 
-/// A version, and where its bytes are.
+/// A version and the location of its blob.
 #[derive(Debug, Default)]
 pub struct Resolved {
-    /// The version, possibly a delete marker; `None` if nothing of that name is stored.
+    /// The version, possibly a delete marker; `None` if it does not exist.
     pub version: Option<Arc<VersionRecord>>,
-    /// The location of its only blob, if that lies on the key's home core and was requested.
+    /// The location of the version's only blob, if the blob is stored on the key's home core and was requested.
     pub located: Option<LocatedShard>,
 }
 
 impl Metadata {
-    /// Commits the command that refers to a blob, as [`Metadata::commit`] does.
+    /// Commits a command that references a stored blob, as [`Metadata::commit`] does.
     ///
     /// # Errors
-    /// Those of [`Metadata::commit`]. If the command was not proposed, the blob is deleted again.
-    pub async fn commit_durable(&self, blob: Durable, kind: Kind) -> Result<Outcome> {
+    /// As for [`Metadata::commit`]. If the command was not proposed, the blob is deleted.
+    pub async fn commit_durable(&self, blob: Durable, kind: CommandKind) -> Result<Outcome> {
         if blob.nodes().is_empty() {
-            return commit_kept(blob, self.commit(kind)).await;
+            return await_commit(blob, self.commit(kind)).await;
         }
         // Until the outcome is known, other nodes keep their shards, even if the caller stops waiting.
         let (metadata, (sender, outcome)) = (self.clone(), oneshot());
         spawn(async move {
-            let outcome = metadata.see_through(kind);
-            sender.send(commit_kept(blob, outcome).await);
+            let outcome = metadata.propose_until_resolved(kind);
+            sender.send(await_commit(blob, outcome).await);
         });
-        let outcome = timeout(OUTCOME_PATIENCE, outcome).await;
+        let outcome = timeout(OUTCOME_TIMEOUT, outcome).await;
         outcome.unwrap_or(Ok(Err(Error::OutcomeUnknown))).unwrap_or(Err(Error::OutcomeUnknown))
     }
 
-    /// Stores a small blob, then commits the command that refers to it. If this node gets all of the blob, and one core
-    /// is home to both, that core does it all.
+    /// Stores a small blob, then commits the command that references it. If the blob is placed entirely on this node,
+    /// and the blob and the command have the same home core, both steps run on that core.
     ///
     /// # Errors
-    /// Those of both steps. If the command was not proposed, the blob is deleted again.
+    /// Either step fails. If the command was not proposed, the blob is deleted.
     pub async fn store_and_commit(
         &self,
         placement: Placement,
         blob: SmallBlob,
-        mut kind: Kind,
+        mut kind: CommandKind,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
-        if !placement.is_here(&self.0.bytes) || home_core(blob.header.partition, self.0.cores) != home {
+        if !placement.is_local(&self.0.bytes) || home_core(blob.header.partition, self.0.cores) != home {
             let stored = self.0.bytes.wait_for_write(pin!(placement.store(blob))).await;
             let durable = stored.flatten().map_err(Error::Bytes)?;
             kind.set_holders(durable.nodes());
@@ -64,51 +64,52 @@ impl Metadata {
         if home == self.0.core {
             return self.store_and_commit_here(blob, kind).await;
         }
-        match self.ask(home, Request::StoreAndCommit(Box::new((blob, kind)))).await {
+        match self.call(home, Request::StoreAndCommit(Box::new((blob, kind)))).await {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
     }
 
-    pub(super) async fn store_and_commit_here(&self, blob: SmallBlob, kind: Kind) -> Result<Outcome> {
+    pub(super) async fn store_and_commit_here(&self, blob: SmallBlob, kind: CommandKind) -> Result<Outcome> {
         let data_id = blob.header.data_id;
         let _writers = (self.home().writer(), self.0.writers.enter());
         let stored = self.0.bytes.wait_for_write(pin!(self.home().store(&blob))).await;
-        stored.inspect_err(|_| self.home().segments().note_leftovers()).flatten().map_err(Error::Bytes)?;
-        let outcome = self.propose(kind, Some(OUTCOME_PATIENCE)).await;
+        stored.inspect_err(|_| self.home().segments().note_orphans()).flatten().map_err(Error::Bytes)?;
+        let outcome = self.propose(kind, Some(OUTCOME_TIMEOUT)).await;
         if is_not_proposed(&outcome) {
             let deleted = self.0.bytes.wait_for_write(pin!(self.home().delete(&[data_id]))).await;
             if let Err(error) = deleted.flatten() {
-                tracing::warn!(blob = %data_id, %error, "cannot delete an uncommitted blob; the next start will");
-                self.home().segments().note_leftovers();
+                tracing::warn!(blob = %data_id, %error, "cannot delete an uncommitted blob; the next start deletes it");
+                self.home().segments().note_orphans();
             }
         }
         outcome
     }
 
-    /// The version that a request names, and the location of its blob if that lies on the same core as its row.
+    /// Returns the selected version, with the location of its blob if the blob is stored on the key's home core.
     ///
     /// # Errors
-    /// Those of [`Metadata::resolve`].
+    /// As for [`Metadata::resolve`].
     pub async fn resolve_located(&self, bucket: &str, key: &str, selector: Selector) -> Result<Resolved> {
-        self.catch_up().await?;
+        self.read_barrier().await?;
         let home = self.home_of(bucket, key);
         if home == self.0.core {
             let version = self.resolve_here(bucket, key, &selector).await?;
-            return Ok(self.located(version));
+            return Ok(self.with_location(version));
         }
         let request = Request::ResolveLocated { bucket: bucket.to_owned(), key: key.to_owned(), selector };
-        match self.ask(home, request).await {
+        match self.call(home, request).await {
             Some(Reply::Resolved(resolved)) => resolved,
             _ => Err(Error::Unavailable("the key's core has ended")),
         }
     }
 
-    /// Adds the location of a version's only blob, if it lies on this core.
-    pub(super) fn located(&self, version: Option<Arc<VersionRecord>>) -> Resolved {
+    /// Adds the location of a version's only blob, if the blob is stored on this core.
+    pub(super) fn with_location(&self, version: Option<Arc<VersionRecord>>) -> Resolved {
         let located = version.as_deref().and_then(|version| match version.blobs.as_slice() {
             [blob]
-                if self.has_all_of(blob) && home_core(blob.partition as u16, self.0.cores) == self.0.core =>
+                if self.is_fully_local(blob)
+                    && home_core(blob.partition as u16, self.0.cores) == self.0.core =>
             {
                 self.home().locate(DataId(blob.data_id.to_bytes()), 0, Hold::Extents).ok()
             }
@@ -117,9 +118,9 @@ impl Metadata {
         Resolved { version, located }
     }
 
-    /// Whether this node can send a blob without asking others.
-    fn has_all_of(&self, blob: &BlobRecord) -> bool {
-        let node = self.0.process.node;
+    /// Whether this node can serve a blob without reading from other nodes.
+    fn is_fully_local(&self, blob: &BlobRecord) -> bool {
+        let node = self.0.incarnation.node;
         blob.holders() == [u32::from(node)] || blob.size <= SMALL_BLOB_BYTES as u64 && blob.is_held_by(node)
     }
 
@@ -128,20 +129,20 @@ impl Metadata {
     }
 }
 
-/// Awaits the outcome of the command that names a blob.
-async fn commit_kept(mut blob: Durable, outcome: impl Future<Output = Result<Outcome>>) -> Result<Outcome> {
-    // From here on a record may name it, even if the caller stops waiting.
+/// Awaits the outcome of the command that references a blob. Discards the blob if the command was not proposed.
+async fn await_commit(mut blob: Durable, outcome: impl Future<Output = Result<Outcome>>) -> Result<Outcome> {
+    // From here on a record may reference the blob, even if the caller stops waiting.
     blob.keep();
     let outcome = outcome.await;
     if is_not_proposed(&outcome) {
         blob.discard().await;
     } else if outcome == Err(Error::OutcomeUnknown) {
-        blob.lose_track();
+        blob.mark_outcome_unknown();
     }
     outcome
 }
 
-/// Whether a command was not proposed, so that nothing will ever refer to its blob.
+/// Whether a command was not proposed, so that no record will ever reference its blob.
 fn is_not_proposed(outcome: &Result<Outcome>) -> bool {
     let forgets = engine::canary!("unknown-outcome-taken-for-none");
     let not_proposed = matches!(outcome, Err(error) if forgets || matches!(error, Error::Unavailable(_)));

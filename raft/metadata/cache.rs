@@ -1,35 +1,35 @@
-//! A cache that apply's updates keep current: values by key, including absent ones.
+//! A per-core cache of metadata rows, including absent ones, kept current by the change feed.
 //!
-//! Each value has the log index up to which it is known to hold. An update of a lower index is stale: the value was
-//! read from a newer state of the store, and includes the update. Updates with the same index were applied
-//! together, and the last of them is what the store then holds. While a read is in flight, updates of its key are
-//! kept for it, and the later of the two wins.
+//! Each entry records the log index at which its value is known to be valid. An update with a lower index is stale: the
+//! cached value was read from a newer state of the store, which includes the update. Updates with the same index were
+//! applied in one batch, and the last of them wins. While a store read is in flight, the latest update of its key is
+//! retained; when the read ends, the newer of the two values wins.
 
 use std::sync::Arc;
 
 use engine::FixedState;
-use engine::recent::Recent;
+use engine::recent::LruCache;
 use hashbrown::HashMap;
 
-/// What is known of a key, and the log index up to which it is known to hold.
-type Known<V> = (Option<Arc<V>>, u64);
+/// A key's value (`None` if absent), and the log index at which it is known to be valid.
+type CacheEntry<V> = (Option<Arc<V>>, u64);
 
-struct Reading<V> {
+struct InFlightRead<V> {
     readers: usize,
     update: Option<(u64, Option<Arc<V>>)>,
 }
 
-/// The cache.
+/// A size-bounded cache whose entries are versioned by log index.
 pub struct Cache<V> {
-    known: Recent<Known<V>>,
-    reading: HashMap<Box<[u8]>, Reading<V>, FixedState>,
+    entries: LruCache<CacheEntry<V>>,
+    in_flight: HashMap<Box<[u8]>, InFlightRead<V>, FixedState>,
     weigh: fn(&V) -> usize,
-    /// No update will correct a value that holds up to a lower index.
+    /// Log index of the last installed snapshot. Older values are not cached, because no update would correct them.
     epoch: u64,
     stats: CacheStats,
 }
 
-/// What a cache has done.
+/// Cache counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CacheStats {
     /// Lookups that found the key.
@@ -41,20 +41,20 @@ pub struct CacheStats {
 }
 
 impl<V> Cache<V> {
-    /// A cache of at most `bytes`; `weigh` returns how many a value takes.
+    /// Creates a cache of at most `bytes`. `weigh` returns the size of a value in bytes.
     pub fn new(bytes: usize, weigh: fn(&V) -> usize) -> Cache<V> {
         Cache {
-            known: Recent::new(bytes),
-            reading: HashMap::default(),
+            entries: LruCache::new(bytes),
+            in_flight: HashMap::default(),
             weigh,
             epoch: 0,
             stats: CacheStats::default(),
         }
     }
 
-    /// What is known of a key: `None` if nothing, `Some(None)` if that it has no value.
+    /// Looks up a key. Returns `None` on a miss, and `Some(None)` if the key is known to be absent.
     pub fn get(&mut self, key: &[u8]) -> Option<Option<Arc<V>>> {
-        let found = self.known.get(key);
+        let found = self.entries.get(key);
         match found {
             Some(_) => self.stats.hits += 1,
             None => self.stats.misses += 1,
@@ -62,31 +62,30 @@ impl<V> Cache<V> {
         found.map(|(value, _)| value)
     }
 
-    /// Stores a value that holds up to log index `index`, unless the cached one holds up to a higher index. With
-    /// `over`, also replaces one of the same index.
-    fn store(&mut self, key: &[u8], value: Option<Arc<V>>, index: u64, over: bool) {
+    /// Stores a value that is valid at log index `index`, unless the cached entry has a higher index. An entry with the
+    /// same index is replaced only if `overwrite` is set.
+    fn store(&mut self, key: &[u8], value: Option<Arc<V>>, index: u64, overwrite: bool) {
         if index < self.epoch {
             return;
         }
         let bytes = value.as_ref().map_or(0, |value| (self.weigh)(value));
-        self.known.insert(key, (value, index), bytes, |(_, present)| {
-            let newer = *present < index || over && *present == index;
+        self.entries.insert(key, (value, index), bytes, |(_, present)| {
+            let newer = *present < index || overwrite && *present == index;
             engine::reach!("stale-row-not-cached", !newer);
             newer
         });
     }
 
-    /// Forgets everything: the store has the rows of a snapshot that holds all entries up to log index `index`, and there
-    /// were no updates for them.
+    /// Clears the cache after a snapshot up to log index `index` was installed, because a snapshot produces no updates.
     pub fn begin_epoch(&mut self, index: u64) {
-        self.known.clear();
+        self.entries.clear();
         self.epoch = index;
     }
 
-    /// Takes an update of log index `index`.
+    /// Applies an update from log index `index`.
     pub fn update(&mut self, key: &[u8], value: Option<Arc<V>>, index: u64) {
-        if !self.reading.is_empty()
-            && let Some(reading) = self.reading.get_mut(key)
+        if !self.in_flight.is_empty()
+            && let Some(reading) = self.in_flight.get_mut(key)
         {
             reading.update = Some((index, value.clone()));
         }
@@ -96,23 +95,23 @@ impl<V> Cache<V> {
         self.store(key, value, index, !engine::canary!("stale-row-kept"));
     }
 
-    /// Notes that a read of a key begins. Call it before the read is sent.
+    /// Registers a store read of a key. Call it before the read is sent.
     pub fn begin_read(&mut self, key: &[u8]) {
-        match self.reading.get_mut(key) {
+        match self.in_flight.get_mut(key) {
             Some(reading) => reading.readers += 1,
-            None => drop(self.reading.insert(key.into(), Reading { readers: 1, update: None })),
+            None => drop(self.in_flight.insert(key.into(), InFlightRead { readers: 1, update: None })),
         }
     }
 
-    /// Ends a read. `found` is the index of the state that was read, and the value in it; `None` if the read
-    /// failed. Returns the value that holds now.
+    /// Ends a read and returns the key's current value. `found` is the log index of the state that was read and the
+    /// value in it, or `None` if the read failed.
     pub fn end_read(&mut self, key: &[u8], found: Option<(u64, Option<Arc<V>>)>) -> Option<Arc<V>> {
-        let update = match self.reading.get_mut(key) {
+        let update = match self.in_flight.get_mut(key) {
             Some(reading) if reading.readers > 1 => {
                 reading.readers -= 1;
                 reading.update.clone()
             }
-            _ => self.reading.remove(key).and_then(|reading| reading.update),
+            _ => self.in_flight.remove(key).and_then(|reading| reading.update),
         };
         let (index, value) = found?;
         if let Some((updated, value)) = update
@@ -125,9 +124,9 @@ impl<V> Cache<V> {
         value
     }
 
-    /// What the cache has done.
+    /// Returns the counters.
     pub fn stats(&self) -> CacheStats {
-        CacheStats { entries: self.known.len(), ..self.stats }
+        CacheStats { entries: self.entries.len(), ..self.stats }
     }
 }
 
@@ -161,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_epoch_forgets_what_was_known_and_keeps_nothing_older() {
+    fn a_new_epoch_clears_the_cache_and_rejects_older_values() {
         let mut cache = cache();
         cache.update(b"a", Some(Arc::new(1)), 5);
         cache.begin_read(b"b");
@@ -184,6 +183,6 @@ mod tests {
         assert_eq!(cache.end_read(b"a", Some((7, Some(Arc::new(2))))), None);
         assert_eq!(cache.end_read(b"a", Some((9, Some(Arc::new(3))))), Some(Arc::new(3)));
         assert_eq!(cache.get(b"a"), Some(Some(Arc::new(3))));
-        assert!(cache.reading.is_empty());
+        assert!(cache.in_flight.is_empty());
     }
 }

@@ -1,47 +1,48 @@
-//! DeleteBucket, whose emptiness check runs outside apply: an emptied bucket may hold millions of tombstones.
+//! Implements DeleteBucket. The emptiness check runs outside apply, because an emptied bucket may hold millions of
+//! tombstones.
 //!
-//! The proposer commits a fence in the bucket's record, scans the bucket, and names the fence in its delete command. Any
+//! The proposer commits a fence in the bucket's record, scans the bucket, and includes it in its delete command. Any
 //! new version or upload clears the fence, and apply then refuses the delete. A fence blocks nothing, so a proposer that
 //! crashes leaves nothing to clean up.
 
 use super::{ListQuery, Metadata};
 use crate::Result;
-use crate::state::command::{AbortUpload, ChangeBucket, DeleteBucket, Kind, Outcome, Setting};
+use crate::state::command::{AbortUpload, ChangeBucket, CommandKind, DeleteBucket, Outcome, Setting};
 use crate::state::list::Listed;
 
-/// How often the check is repeated when concurrent writes clear the fence.
+/// Maximum number of attempts when concurrent writes clear the fence.
 const ATTEMPTS: usize = 4;
-/// Maximum number of uploads that the delete command names. Further ones are aborted before it.
+/// Maximum number of uploads listed in the delete command. Any others are aborted beforehand.
 const MAX_UPLOADS: usize = 256;
 
 impl Metadata {
     /// Deletes a bucket that has no versions, with its open uploads.
     ///
     /// # Errors
-    /// Those of [`Metadata::commit`], or the store can't be read.
+    /// As for [`Metadata::commit`], or the store can't be read.
     pub async fn delete_bucket(&self, name: &str) -> Result<Outcome> {
         for _ in 0..ATTEMPTS {
             match self.try_delete_bucket(name).await? {
-                Outcome::Overtaken => {}
+                Outcome::Superseded => {}
                 outcome => return Ok(outcome),
             }
         }
-        Ok(Outcome::Overtaken)
+        Ok(Outcome::Superseded)
     }
 
     async fn try_delete_bucket(&self, name: &str) -> Result<Outcome> {
         let setting = Some(Setting::DeleteFence(self.new_data_id().0.into()));
-        match self.commit(Kind::ChangeBucket(ChangeBucket { name: name.to_owned(), setting })).await? {
+        match self.commit(CommandKind::ChangeBucket(ChangeBucket { name: name.to_owned(), setting })).await? {
             Outcome::Done => {}
             refused => return Ok(refused),
         }
-        // Concurrent deletes share the fence of the first.
+        // Concurrent deletes share the first one's fence.
         let Some(bucket) = self.bucket(name).await? else { return Ok(Outcome::NoSuchBucket) };
         let query = |max| ListQuery { bucket: name.to_owned(), max, ..ListQuery::default() };
         if !self.list_versions(query(1), None).await?.entries.is_empty() {
             return Ok(Outcome::BucketNotEmpty);
         }
-        let fence @ Some(_) = bucket.delete_fence else { return Ok(Outcome::Overtaken) };
+        let fence @ Some(_) = bucket.delete_fence else { return Ok(Outcome::Superseded) };
         let (mut marker, mut after) = (String::new(), None);
         loop {
             let page = self.list_uploads(ListQuery { marker, ..query(MAX_UPLOADS) }, after).await?;
@@ -53,13 +54,13 @@ impl Metadata {
             });
             let Some(next) = page.next else {
                 let delete = DeleteBucket { name: name.to_owned(), fence, uploads: uploads.collect() };
-                return self.commit(Kind::DeleteBucket(delete)).await;
+                return self.commit(CommandKind::DeleteBucket(delete)).await;
             };
             for upload in uploads {
                 if self.known_bucket(name).await?.is_none_or(|bucket| bucket.delete_fence != fence) {
-                    return Ok(Outcome::Overtaken);
+                    return Ok(Outcome::Superseded);
                 }
-                self.commit(Kind::AbortUpload(upload)).await?;
+                self.commit(CommandKind::AbortUpload(upload)).await?;
             }
             (marker, after) = next;
         }

@@ -1,4 +1,7 @@
-//! What apply reports to the cores, and which core is the home of a command.
+//! The change feed, which carries applied changes and command outcomes from the apply thread to each core, in log
+//! order.
+//!
+//! Also tracks each core's position in the feed, and maps a command to the partition that determines its home core.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,11 +12,11 @@ use engine::placement::{PARTITIONS, Partition, home_core, partition_of_key};
 
 use crate::consensus::digest::Digests;
 use crate::state::apply::Change;
-use crate::state::command::{Kind, Outcome};
+use crate::state::command::{CommandKind, Outcome};
 use crate::state::record::{Bytes16, EncryptionRecord, Member, Released};
 
-/// The first interval between checks of the cores' progress, and the longest: an update takes some 50 µs, a core that is
-/// still opening its segments perhaps minutes.
+/// The initial and maximum interval for polling the cores' progress. An update takes about 50 µs, but a core that is
+/// still opening its segments may take minutes.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_micros(50), Duration::from_millis(1));
 
 /// A message from apply to one core, in log order.
@@ -21,18 +24,18 @@ const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_micros(50), Durati
 pub enum Feed {
     /// Commands were applied.
     Applied(Applied),
-    /// The store now has the rows of a snapshot, which holds all entries up to this log index. Whatever a core knew may
-    /// be out of date, and the outcomes of commands among these entries will never come.
+    /// A snapshot up to this log index was installed. The core's caches may be stale, and no outcomes will be delivered
+    /// for the commands that the snapshot covers.
     Installed(u64),
-    /// The cluster's members as of now.
+    /// The current members of the cluster.
     Members(Arc<Vec<Member>>),
-    /// How the cluster encrypts as of now; `None` if it does not.
+    /// The cluster's current encryption settings; `None` if encryption is off.
     Encryption(Option<EncryptionRecord>),
     /// These proposals were refused before they entered the log.
     Refused(Vec<Bytes16>),
 }
 
-/// What a batch of commands changed in one core's partitions.
+/// The changes that a batch of commands made in one core's partitions.
 #[derive(Debug, Default)]
 pub struct Applied {
     /// The last log index of the batch: the store holds all changes up to it.
@@ -50,63 +53,63 @@ impl Applied {
     }
 }
 
-/// How far each core has followed the log, and how far it will. A reader of the store waits on it until every core
-/// knows at least as much as the reader saw.
+/// Tracks, for each core, the last log index sent to it and the last one that it has processed. After a store read, the
+/// reader waits until every core has processed all changes that the read could have seen.
 #[derive(Debug)]
 pub struct Progress {
     cores: Vec<CoreProgress>,
-    /// The last index that the store holds, once the cores were told.
+    /// The last applied index. Set after the updates were sent to the cores.
     applied: AtomicU64,
-    /// How many commands have brought blobs of less than full width.
-    narrow: AtomicU64,
-    /// How often repair may have given one of this node's shards to another node.
-    moved_away: AtomicU64,
+    /// Number of commands that have added a degraded blob.
+    degraded: AtomicU64,
+    /// Number of times that repair may have relocated one of this node's shards to another node.
+    relocations: AtomicU64,
     /// The hashes of the applied entries.
     pub digests: Digests,
 }
 
 #[derive(Debug, Default)]
 struct CoreProgress {
-    /// The last index with an update for this core, set before the store shows it.
+    /// The last index with an update for this core. Set before the update is visible in the store.
     announced: AtomicU64,
     /// The last index whose update the core has processed.
     seen: AtomicU64,
 }
 
 impl Progress {
-    /// For `cores` cores that have seen nothing yet.
+    /// Creates a tracker for `cores` cores, all at index 0.
     pub fn new(cores: usize) -> Progress {
         let cores = (0..cores).map(|_| CoreProgress::default()).collect();
-        let (applied, narrow, moved_away, digests) = Default::default();
-        Progress { cores, applied, narrow, moved_away, digests }
+        let (applied, degraded, relocations, digests) = Default::default();
+        Progress { cores, applied, degraded, relocations, digests }
     }
 
-    /// Records that the store may name another node for a shard that this node holds.
-    pub fn note_moved_away(&self) {
-        self.moved_away.fetch_add(1, Ordering::Release);
+    /// Records that a shard on this node may have been reassigned to another node.
+    pub fn record_relocation(&self) {
+        self.relocations.fetch_add(1, Ordering::Release);
     }
 
-    /// How often that happened since the start.
-    pub fn moved_away(&self) -> u64 {
-        self.moved_away.load(Ordering::Acquire)
+    /// Returns the number of possible shard relocations since start-up.
+    pub fn relocations(&self) -> u64 {
+        self.relocations.load(Ordering::Acquire)
     }
 
-    /// Records that the store holds so many more blobs that may have less than full width.
-    pub fn add_narrow(&self, blobs: u64) {
-        self.narrow.fetch_add(blobs, Ordering::Release);
+    /// Adds `blobs` to the count of possibly degraded blobs.
+    pub fn add_degraded(&self, blobs: u64) {
+        self.degraded.fetch_add(blobs, Ordering::Release);
     }
 
-    /// How many there were since the start, whatever became of them.
-    pub fn narrow(&self) -> u64 {
-        self.narrow.load(Ordering::Acquire)
+    /// Returns the number of possibly degraded blobs since start-up, including those since repaired or deleted.
+    pub fn degraded(&self) -> u64 {
+        self.degraded.load(Ordering::Acquire)
     }
 
-    /// Records that the store holds all entries up to `index`, and that the cores were told.
-    pub fn apply(&self, index: u64) {
+    /// Records that all entries up to `index` are applied, and that their updates were sent to the cores.
+    pub fn set_applied(&self, index: u64) {
         self.applied.store(index, Ordering::Release);
     }
 
-    /// The last index that the store holds.
+    /// Returns the last applied index.
     pub fn applied(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
     }
@@ -126,11 +129,12 @@ impl Progress {
     }
 
     /// Records that a core has processed its updates up to `index`.
-    pub fn saw(&self, core: usize, index: u64) {
+    pub fn set_seen(&self, core: usize, index: u64) {
         self.cores[core].seen.store(index, Ordering::Release);
     }
 
-    /// Waits until every core has seen all news announced so far. What was read from the store before may be used then.
+    /// Waits until every core has processed all updates announced so far. The result of an earlier store read may be
+    /// used afterwards.
     pub async fn wait(&self) {
         let announced = self.announced();
         let (mut interval, longest) = CHECK_INTERVALS;
@@ -140,7 +144,7 @@ impl Progress {
         }
     }
 
-    /// What each core must have seen before the result of a store read that has just ended may be used.
+    /// Returns the index that each core must reach before the result of a completed store read may be used.
     pub fn announced(&self) -> smallvec::SmallVec<[u64; 16]> {
         self.cores.iter().map(|core| core.announced.load(Ordering::Acquire)).collect()
     }
@@ -151,29 +155,30 @@ impl Progress {
     }
 }
 
-/// The partition whose home core proposes a command: the partition of its key; for a command about a bucket, that of the
-/// empty key in it. Any core may propose the others.
-pub fn partition_of(kind: &Kind) -> Option<Partition> {
+/// Returns the partition whose home core must propose a command: the partition of its key or, for a bucket command, of
+/// the empty key in that bucket. Returns `None` if any core may propose the command.
+pub fn partition_of(kind: &CommandKind) -> Option<Partition> {
     let of = |bucket: &str, key: &str| Some(partition_of_key(bucket, key.as_bytes()));
     match kind {
-        Kind::CreateBucket(command) => of(&command.name, ""),
-        Kind::DeleteBucket(command) => of(&command.name, ""),
-        Kind::ChangeBucket(command) => of(&command.name, ""),
-        Kind::PutVersion(command) => of(&command.bucket, &command.key),
-        Kind::DeleteVersion(command) => of(&command.bucket, &command.key),
-        Kind::ChangeVersion(command) => of(&command.bucket, &command.key),
-        Kind::CreateUpload(command) => of(&command.upload.bucket, &command.upload.key),
-        Kind::PutPart(command) => of(&command.bucket, &command.key),
-        Kind::AbortUpload(command) => of(&command.bucket, &command.key),
-        Kind::CompleteUpload(command) => of(&command.bucket, &command.key),
-        Kind::ChangeBlob(command) => of(&command.bucket, &command.key),
-        Kind::ChangeKeys(command) => of(&command.bucket, &command.key),
-        Kind::Reclaimed(_) | Kind::StartProcess(_) | Kind::TellTime(_) => None,
-        Kind::Join(_) | Kind::ChangeMember(_) | Kind::ChangeEncryption(_) => None,
+        CommandKind::CreateBucket(command) => of(&command.name, ""),
+        CommandKind::DeleteBucket(command) => of(&command.name, ""),
+        CommandKind::ChangeBucket(command) => of(&command.name, ""),
+        CommandKind::PutVersion(command) => of(&command.bucket, &command.key),
+        CommandKind::DeleteVersion(command) => of(&command.bucket, &command.key),
+        CommandKind::ChangeVersion(command) => of(&command.bucket, &command.key),
+        CommandKind::CreateUpload(command) => of(&command.upload.bucket, &command.upload.key),
+        CommandKind::PutPart(command) => of(&command.bucket, &command.key),
+        CommandKind::AbortUpload(command) => of(&command.bucket, &command.key),
+        CommandKind::CompleteUpload(command) => of(&command.bucket, &command.key),
+        CommandKind::ChangeBlob(command) => of(&command.bucket, &command.key),
+        CommandKind::RewrapKeys(command) => of(&command.bucket, &command.key),
+        CommandKind::Reclaimed(_) | CommandKind::StartIncarnation(_) | CommandKind::Noop(_) => None,
+        CommandKind::Join(_) | CommandKind::ChangeMember(_) | CommandKind::ChangeEncryption(_) => None,
     }
 }
 
-/// Adds what one command changed to the cores' updates. `home` is the home core of the only key that it may have changed.
+/// Routes one command's changes to the per-core updates. `home` is the home core of the command's key; a command
+/// changes at most one key.
 pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change>) {
     let cores = updates.len();
     for change in changes.drain(..) {

@@ -1,4 +1,5 @@
-//! What a home core does for its keys: propose, wait, resolve, and follow apply's feed.
+//! The work of a key's home core (the core that owns the key's partition): proposing commands and awaiting their
+//! outcomes, resolving versions through the cache, and consuming the change feed.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -9,16 +10,16 @@ use engine::io::{Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed}
 use engine::limits::QUEUE_TIMEOUT;
 
 use super::feed::{Applied, Feed};
-use super::{Metadata, OUTCOME_PATIENCE, PendingCommand, Submission};
+use super::{Metadata, OUTCOME_TIMEOUT, PendingCommand, Submission};
 use crate::consensus::proposal::Proposal;
 use crate::state::apply::Change;
-use crate::state::command::{Command, Kind, Outcome, Selector};
+use crate::state::command::{Command, CommandKind, Outcome, Selector};
 use crate::state::key::Name;
 use crate::state::read;
 use crate::state::record::{Bytes16, VersionRecord, Versioning};
 use crate::{Error, Result};
 
-const QUEUE_FULL: Error = Error::Unavailable("too many commands are waiting");
+const QUEUE_FULL: Error = Error::Unavailable("too many commands are pending");
 
 thread_local! {
     /// Cache keys are built here, so that a lookup allocates nothing.
@@ -26,7 +27,7 @@ thread_local! {
 }
 
 /// Calls `with` with the cache key of an object.
-fn keyed<T>(bucket: &str, key: &str, with: impl FnOnce(&[u8]) -> T) -> T {
+fn with_cache_key<T>(bucket: &str, key: &str, with: impl FnOnce(&[u8]) -> T) -> T {
     SCRATCH.with(|scratch| {
         let mut bytes = scratch.borrow_mut();
         bytes.clear();
@@ -46,36 +47,41 @@ impl Metadata {
     ///
     /// # Panics
     /// In debug builds, if this core is not the command's home: the outcome would go to another core.
-    pub async fn commit_here(&self, kind: Kind) -> Result<Outcome> {
+    pub async fn commit_here(&self, kind: CommandKind) -> Result<Outcome> {
         let _writer = self.0.writers.enter();
-        self.propose(kind, Some(OUTCOME_PATIENCE)).await
+        self.propose(kind, Some(OUTCOME_TIMEOUT)).await
     }
 
-    /// Like [`Metadata::see_through`], for a command whose home is this core.
-    pub(super) async fn see_through_here(&self, kind: Kind) -> Result<Outcome> {
+    /// Like [`Metadata::propose_until_resolved`], for a command whose home is this core.
+    pub(super) async fn propose_until_resolved_here(&self, kind: CommandKind) -> Result<Outcome> {
         let _writer = self.0.writers.enter();
         self.propose(kind, None).await
     }
 
-    /// Proposes a command for a writer that is counted already. Without patience, the outcome is awaited until it is known.
-    pub(super) async fn propose(&self, kind: Kind, patience: Option<Duration>) -> Result<Outcome> {
+    /// Proposes a command and waits for its outcome, indefinitely if `time_limit` is `None`. The caller must already
+    /// have entered `writers`.
+    pub(super) async fn propose(&self, kind: CommandKind, time_limit: Option<Duration>) -> Result<Outcome> {
         debug_assert_eq!(
             self.home_of_command(&kind),
             self.0.core,
             "commands are committed on their home core"
         );
-        let is_for_all = matches!(
+        let affects_all_cores = matches!(
             kind,
-            Kind::CreateBucket(_) | Kind::DeleteBucket(_) | Kind::ChangeBucket(_) | Kind::ChangeEncryption(_)
+            CommandKind::CreateBucket(_)
+                | CommandKind::DeleteBucket(_)
+                | CommandKind::ChangeBucket(_)
+                | CommandKind::ChangeEncryption(_)
         );
-        let _room = self.0.room.acquire_within(1, QUEUE_TIMEOUT).await.ok_or(QUEUE_FULL)?;
+        let _permit = self.0.pending_permits.acquire_within(1, QUEUE_TIMEOUT).await.ok_or(QUEUE_FULL)?;
         let number = self.0.next_command.get();
         let command = Command::new(self.origin().id(number), kind);
         let command_id = command.command_id;
         let bytes = Proposal::bytes_of(&command)?;
         self.0.next_command.set(number + 1);
         let (sender, outcome) = oneshot();
-        let pending = PendingCommand { outcome: sender, deadline: patience.map(|patience| now() + patience) };
+        let pending =
+            PendingCommand { outcome: sender, deadline: time_limit.map(|time_left| now() + time_left) };
         self.0.pending.borrow_mut().insert(command_id, pending);
         let submission = Submission { command: Box::new(command), bytes, core: self.0.core };
         if let Err(submission) = self.0.submit.try_send(submission) {
@@ -86,16 +92,17 @@ impl Metadata {
             }
         }
         let outcome = outcome.await.unwrap_or(Err(Error::OutcomeUnknown))?;
-        if is_for_all {
-            // Each core answers from its own memory. A bucket that exists already may be as new as one created here.
-            Box::pin(self.seen_by_all()).await.map_err(|_| Error::OutcomeUnknown)?;
+        if affects_all_cores {
+            // Each core serves buckets and encryption settings from its own cache, so wait for all cores. Wait after a
+            // refusal too: a bucket that already exists may have been created a moment ago.
+            Box::pin(self.wait_for_cores()).await.map_err(|_| Error::OutcomeUnknown)?;
         }
         Ok(outcome)
     }
 
-    /// The version that a request names, if it is in memory.
+    /// Returns the selected version if it is cached.
     pub(super) fn cached(&self, name: Name<'_>, selector: &Selector) -> Option<Arc<VersionRecord>> {
-        let known = keyed(name.bucket(), name.key(), |key| self.0.rows.borrow_mut().get(key))??;
+        let known = with_cache_key(name.bucket(), name.key(), |key| self.0.rows.borrow_mut().get(key))??;
         let named = match selector {
             Selector::Current(_) => true,
             Selector::Null(_) => known.null_version,
@@ -104,10 +111,11 @@ impl Metadata {
         named.then_some(known)
     }
 
-    /// The version that a request names, for a key whose home is this core. The core that was asked has caught up.
+    /// Returns the selected version of a key whose home is this core. The requesting core must have passed the read
+    /// barrier.
     ///
     /// # Errors
-    /// No key can have this name, or the store can't be read.
+    /// The bucket name or key is invalid, or the store can't be read.
     pub async fn resolve_here(
         &self,
         bucket: &str,
@@ -121,7 +129,7 @@ impl Metadata {
             }
             // No current object. If the bucket ever kept versions, a delete marker may hide some.
             let keeps_versions = self
-                .bucket_seen(bucket)
+                .local_bucket(bucket)
                 .await?
                 .is_some_and(|bucket| bucket.versioning() != Versioning::Unversioned);
             if !keeps_versions {
@@ -133,20 +141,20 @@ impl Metadata {
         let (bucket, key, selector) = (bucket.to_owned(), key.to_owned(), selector.clone());
         let read =
             move |view: &super::reads::View<'_>| read::version(view, Name::new(&bucket, &key)?, &selector);
-        Ok(self.read_seen(read).await?.1.map(Arc::new))
+        Ok(self.read_local(read).await?.1.map(Arc::new))
     }
 
     async fn current(&self, name: Name<'_>) -> Result<Option<Arc<VersionRecord>>> {
         let (bucket, key) = (name.bucket(), name.key());
-        if let Some(known) = keyed(bucket, key, |key| self.0.rows.borrow_mut().get(key)) {
+        if let Some(known) = with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().get(key)) {
             return Ok(known);
         }
-        keyed(bucket, key, |key| self.0.rows.borrow_mut().begin_read(key));
+        with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().begin_read(key));
         let (owned_bucket, owned_key) = (bucket.to_owned(), key.to_owned());
         let read =
             move |view: &super::reads::View<'_>| read::current(view, Name::new(&owned_bucket, &owned_key)?);
         let found = self.0.readers.read(read).await;
-        keyed(bucket, key, |key| {
+        with_cache_key(bucket, key, |key| {
             let mut rows = self.0.rows.borrow_mut();
             match found {
                 Ok((index, version)) => Ok(rows.end_read(key, Some((index, version.map(Arc::new))))),
@@ -158,12 +166,12 @@ impl Metadata {
         })
     }
 
-    /// Follows apply's feed for as long as the node lives.
-    pub(super) async fn follow(self, mut feed: Receiver<Feed>) {
+    /// Consumes the change feed until the node stops.
+    pub(super) async fn consume_feed(self, mut feed: Receiver<Feed>) {
         while let Some(message) = feed.recv().await {
             match message {
-                Feed::Applied(applied) => self.applied(applied),
-                Feed::Installed(index) => self.installed(index),
+                Feed::Applied(applied) => self.on_applied(applied),
+                Feed::Installed(index) => self.on_snapshot_installed(index),
                 Feed::Members(members) => self.set_members(members),
                 Feed::Encryption(encryption) => self.0.encryption.set(encryption),
                 Feed::Refused(ids) => {
@@ -179,7 +187,7 @@ impl Metadata {
         }
     }
 
-    fn applied(&self, applied: Applied) {
+    fn on_applied(&self, applied: Applied) {
         let index = applied.index;
         for change in applied.changes {
             match change {
@@ -187,7 +195,7 @@ impl Metadata {
                     self.0.buckets.borrow_mut().update(name.as_bytes(), record, index);
                 }
                 Change::Key { bucket, key, current } => {
-                    keyed(&bucket, &key, |key| self.0.rows.borrow_mut().update(key, current, index));
+                    with_cache_key(&bucket, &key, |key| self.0.rows.borrow_mut().update(key, current, index));
                 }
                 Change::Reclaim(record) => self.0.reclaim.push(record),
                 Change::Members(members) => self.set_members(members),
@@ -195,9 +203,9 @@ impl Metadata {
                 Change::Upload { .. } => {}
             }
         }
-        self.0.seen.set(index);
-        self.0.progress.saw(self.0.core, index);
-        // Only now: whoever gets the outcome must find the change in memory.
+        self.0.seen_index.set(index);
+        self.0.progress.set_seen(self.0.core, index);
+        // Deliver outcomes last: a caller that receives an outcome must find the change in the cache.
         let mut pending = self.0.pending.borrow_mut();
         for (mut id, outcome) in applied.outcomes {
             if engine::canary!("outcome-of-another-command")
@@ -211,25 +219,26 @@ impl Metadata {
         }
     }
 
-    /// Forgets what the rows of a snapshot may contradict.
-    fn installed(&self, index: u64) {
+    /// Invalidates the in-memory state after a snapshot was installed.
+    fn on_snapshot_installed(&self, index: u64) {
         self.0.rows.borrow_mut().begin_epoch(index);
         self.0.buckets.borrow_mut().begin_epoch(index);
         self.0.reclaim.refill();
-        self.0.seen.set(index);
-        self.0.progress.saw(self.0.core, index);
+        self.0.seen_index.set(index);
+        self.0.progress.set_seen(self.0.core, index);
         self.expire(|pending| pending.deadline.is_some());
         if !self.0.pending.borrow().is_empty() {
-            spawn(self.clone().tell_of_lost_outcomes());
+            spawn(self.clone().fail_lost_commands());
         }
     }
 
-    /// Tells those whose commands were executed by others, as a snapshot shows, that the outcome will never come.
-    async fn tell_of_lost_outcomes(self) {
-        let node = self.0.process.node;
-        let process = loop {
-            // The outcomes of everything that was executed here have come once this returns.
-            match self.read_store(move |view| read::process(view, node)).await {
+    /// Fails the pending commands that an installed snapshot covers with [`Error::OutcomeLost`]: other nodes executed
+    /// them, so no outcome will arrive.
+    async fn fail_lost_commands(self) {
+        let node = self.0.incarnation.node;
+        let incarnation = loop {
+            // Once this returns, the outcomes of all commands executed on this node have been delivered.
+            match self.read_store(move |view| read::incarnation(view, node)).await {
                 Ok((_, process)) => break process.unwrap_or_default(),
                 Err(error) => {
                     tracing::warn!(%error, "cannot resolve pending commands after a snapshot; retrying");
@@ -238,7 +247,7 @@ impl Metadata {
             }
         };
         let is_lost = |id: &Bytes16, _: &mut PendingCommand| {
-            Origin::of(id.to_bytes()).is_some_and(|(origin, number)| process.has_executed(origin, number))
+            Origin::of(id.to_bytes()).is_some_and(|(origin, number)| incarnation.has_executed(origin, number))
         };
         let lost: Vec<PendingCommand> =
             self.0.pending.borrow_mut().extract_if(is_lost).map(|(_, pending)| pending).collect();
@@ -248,7 +257,7 @@ impl Metadata {
         }
     }
 
-    /// Reports an unknown outcome to those who have waited too long.
+    /// Periodically fails the pending commands whose deadline has passed.
     pub(super) async fn expire_pending(self) {
         loop {
             sleep(Duration::from_secs(1)).await;
@@ -260,11 +269,11 @@ impl Metadata {
         }
     }
 
-    /// Reports an unknown outcome to some who wait.
-    fn expire(&self, whom: impl Fn(&PendingCommand) -> bool) {
+    /// Fails the pending commands that match `predicate` with [`Error::OutcomeUnknown`].
+    fn expire(&self, predicate: impl Fn(&PendingCommand) -> bool) {
         let expired: Vec<PendingCommand> = {
             let mut pending = self.0.pending.borrow_mut();
-            pending.extract_if(|_, pending| whom(pending)).map(|(_, pending)| pending).collect()
+            pending.extract_if(|_, pending| predicate(pending)).map(|(_, pending)| pending).collect()
         };
         for pending in expired {
             engine::reach!("outcome-unknown");

@@ -1,4 +1,5 @@
-//! Listings, which reader threads read from the store.
+//! Async listings of objects, versions, uploads, parts and buckets. Each passes the read barrier, then scans the store
+//! on a reader thread.
 
 use super::Metadata;
 use crate::Result;
@@ -6,16 +7,16 @@ use crate::state::key::Name;
 use crate::state::list::{self, Cursor, ListedObject, ListedVersion, Page, PartsPage, Query, VersionMarker};
 use crate::state::record::{BucketRecord, Bytes16, UploadRecord};
 
-/// What a listing of a bucket's keys asks for; see [`Query`].
+/// The parameters of a listing of a bucket's keys; an owned [`Query`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListQuery {
     /// The bucket.
     pub bucket: String,
-    /// Keys must start with it.
+    /// Only keys with this prefix are listed.
     pub prefix: String,
-    /// Groups keys.
+    /// Groups keys into common prefixes.
     pub delimiter: Option<String>,
-    /// Only keys or common prefixes after it.
+    /// Only keys and common prefixes after this marker are listed.
     pub marker: String,
     /// Maximum number of entries on a page.
     pub max: usize,
@@ -29,7 +30,7 @@ impl ListQuery {
 }
 
 impl Metadata {
-    /// Current objects; see [`list::objects`].
+    /// Lists current objects; see [`list::objects`].
     ///
     /// # Errors
     /// The store can't be read.
@@ -38,7 +39,7 @@ impl Metadata {
         self.scan_store(move |view| list::objects(view, &query.bucket, query.borrowed(), &mut cursor)).await
     }
 
-    /// Versions; see [`list::versions`].
+    /// Lists versions; see [`list::versions`].
     ///
     /// # Errors
     /// The store can't be read.
@@ -54,7 +55,7 @@ impl Metadata {
         .await
     }
 
-    /// Uploads in progress; see [`list::uploads`].
+    /// Lists uploads in progress; see [`list::uploads`].
     ///
     /// # Errors
     /// The store can't be read.
@@ -68,10 +69,10 @@ impl Metadata {
             .await
     }
 
-    /// Parts of an upload after number `after`; `None` if there is no such upload; see [`list::parts`].
+    /// Lists an upload's parts after number `after`; `None` if there is no such upload. See [`list::parts`].
     ///
     /// # Errors
-    /// No key can have this name, or the store can't be read.
+    /// The bucket name or key is invalid, or the store can't be read.
     pub async fn list_parts(
         &self,
         bucket: &str,
@@ -87,7 +88,7 @@ impl Metadata {
         .await
     }
 
-    /// Buckets whose names start with `prefix`, after `marker`, and whether there are more; see
+    /// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more; see
     /// [`list::buckets`].
     ///
     /// # Errors

@@ -1,11 +1,13 @@
-//! The metadata, as each core sees it.
+//! The per-core interface to the replicated metadata: commits commands through Raft and serves linearizable reads.
 //!
-//! Promises: every read sees everything that was acknowledged before it began. A command is answered once it is
-//! durable, applied, and seen by its home core. A key's current object is read from the home core's memory where
-//! possible, which only apply's feed changes; everything else is read from the store by threads. In a group of one,
-//! every acknowledgement has passed through this node, so reads need no index from a leader.
+//! Each key has a home core: the core that owns its partition, proposes its commands and caches its current object.
 //!
-//! Bounded: commands that wait for their outcome, cached rows and buckets, blobs that wait for reclaim.
+//! Guarantees: every read sees all writes that were acknowledged before it began. A command returns once it is durable,
+//! applied, and seen by its home core. A key's current object is served from the home core's cache where possible,
+//! which the change feed keeps current; reader threads read everything else from the store. In a single-node group,
+//! every acknowledgement has passed through this node, so reads need no read index.
+//!
+//! Pending commands, cached rows and buckets, and the in-memory reclaim queue are all bounded.
 
 mod bytes;
 pub mod cache;
@@ -30,15 +32,15 @@ use engine::FixedState;
 use engine::ids::{DataId, Origin};
 use engine::io::{Instant, OneshotSender, Receiver, Semaphore, Sender, Writers, spawn, timeout};
 use engine::placement::{home_core, partition_of_key};
-use engine::shard::{Asker, ByteStore, Lane, SmallBlob};
+use engine::shard::{ByteStore, Lane, Responder, SmallBlob};
 use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
 pub use listing::ListQuery;
 use reads::Readers;
-pub use reclaim::{BlobPlace, Reclaimer};
+pub use reclaim::{BlobUsage, Reclaimer};
 
 use crate::state::apply::Applier;
-use crate::state::command::{Command, Join, Kind, Outcome, Selector};
+use crate::state::command::{Command, CommandKind, Join, Outcome, Selector};
 use crate::state::key::Name;
 use crate::state::read;
 use crate::state::read::UploadState;
@@ -47,21 +49,21 @@ use crate::state::record::{
 };
 use crate::{Error, Result};
 
-/// Maximum number of commands of one core that wait for their outcome.
+/// Maximum number of pending commands per core.
 const MAX_PENDING: usize = 8192;
-/// A command without an outcome is given up after this long; it may still be executed.
-const OUTCOME_PATIENCE: Duration = Duration::from_secs(if cfg!(sim) { 1 } else { 30 });
-/// A core that has not followed the feed for this long is stuck.
-const FEED_PATIENCE: Duration = Duration::from_secs(5);
+/// How long to wait for a command's outcome. The command may still be executed after the timeout.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 1 } else { 30 });
+/// How long a read waits for this node and its cores to catch up with the change feed.
+const FEED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Memory for the buckets that each core caches, bytes.
 const BUCKET_CACHE_BYTES: usize = 4 << 20;
 
-/// A command on its way to the Raft core.
+/// A command sent to the core that runs Raft.
 #[derive(Debug)]
 pub struct Submission {
     /// The command.
     pub command: Box<Command>,
-    /// The bytes that it adds to an entry.
+    /// The command's encoded size in a log entry, bytes.
     pub bytes: usize,
     /// The core that waits for its outcome.
     pub core: usize,
@@ -69,10 +71,10 @@ pub struct Submission {
 
 /// A request from one core to another.
 pub(crate) enum Request {
-    Commit(Box<Kind>),
-    SeeThrough(Box<Kind>),
+    Commit(Box<CommandKind>),
+    ProposeUntilResolved(Box<CommandKind>),
     Resolve { bucket: String, key: String, selector: Selector },
-    StoreAndCommit(Box<(SmallBlob, Kind)>),
+    StoreAndCommit(Box<(SmallBlob, CommandKind)>),
     ResolveLocated { bucket: String, key: String, selector: Selector },
     ReadIndex,
 }
@@ -85,32 +87,32 @@ pub(crate) enum Reply {
     Index(Result<u64>),
 }
 
-/// One core's part, made before the executors start.
-pub struct MetadataSeed {
+/// The inputs for one core's [`Metadata`], created before the executors start.
+pub struct MetadataInit {
     pub(crate) feed: Receiver<Feed>,
     pub(crate) submit: Sender<Submission>,
     pub(crate) readers: Readers,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) process: Arc<Process>,
+    pub(crate) incarnation: Arc<LocalIncarnation>,
     pub(crate) writers: Writers,
     pub(crate) cache_bytes: usize,
     pub(crate) alone: Arc<AtomicBool>,
 }
 
-/// What names this process in the ids that it makes.
+/// Identifies this incarnation (one start of this node) in the ids that it generates.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub(crate) struct LocalIncarnation {
     /// The node's number.
     pub(crate) node: u16,
-    /// Drawn at the start, never 0.
+    /// Chosen randomly at start-up; never 0.
     pub(crate) nonce: u64,
-    /// Known once the group has committed it.
-    pub(crate) incarnation: OnceLock<u32>,
+    /// The incarnation number. Set once the Raft group has committed it.
+    pub(crate) number: OnceLock<u32>,
 }
 
 struct PendingCommand {
     outcome: OneshotSender<Result<Outcome>>,
-    /// When whoever waits is told that the outcome is not known yet; `None` if they wait until it is.
+    /// When the command fails with [`Error::OutcomeUnknown`]; `None` to wait indefinitely.
     deadline: Option<Instant>,
 }
 
@@ -127,20 +129,20 @@ struct Inner {
     rows: RefCell<Cache<VersionRecord>>,
     buckets: RefCell<Cache<BucketRecord>>,
     pending: RefCell<HashMap<Bytes16, PendingCommand, FixedState>>,
-    room: Semaphore,
-    seen: Cell<u64>,
-    process: Arc<Process>,
+    pending_permits: Semaphore,
+    seen_index: Cell<u64>,
+    incarnation: Arc<LocalIncarnation>,
     /// The numbers of this core's next command and next blob.
     next_command: Cell<u64>,
     next_blob: Cell<u64>,
     reclaim: reclaim::Queue,
     members: RefCell<Arc<Vec<Member>>>,
-    /// Told of the members at each change.
+    /// Called whenever the members change.
     members_watcher: OnceCell<MembersWatcher>,
     encryption: Cell<Option<EncryptionRecord>>,
-    /// No other node commits anything, so this one knows it all.
+    /// Set while no other node can commit, so that reads need no read index.
     alone: Arc<AtomicBool>,
-    waiting: read_index::Waiting,
+    read_index_queue: read_index::ReadIndexQueue,
 }
 
 type MembersWatcher = Box<dyn Fn(&[Member])>;
@@ -149,12 +151,12 @@ type MembersWatcher = Box<dyn Fn(&[Member])>;
 #[derive(Clone)]
 pub struct Metadata(Rc<Inner>);
 
-/// What a core's part has done.
+/// One core's metadata statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MetadataStats {
-    /// Current objects in memory.
+    /// The cache of current objects.
     pub rows: CacheStats,
-    /// Buckets in memory.
+    /// The bucket cache.
     pub buckets: CacheStats,
     /// Commands that wait for their outcome.
     pub pending: usize,
@@ -166,8 +168,8 @@ pub struct MetadataStats {
     pub seen_index: u64,
 }
 
-impl MetadataSeed {
-    /// Starts the part on its core, over the core's part of the byte store.
+impl MetadataInit {
+    /// Starts the metadata tasks on the current core, using that core's byte store.
     pub fn start(self, bytes: &ByteStore) -> Metadata {
         let inner = Inner {
             core: bytes.core(),
@@ -182,9 +184,9 @@ impl MetadataSeed {
                 size_of::<BucketRecord>() + prost::Message::encoded_len(bucket)
             })),
             pending: RefCell::default(),
-            room: Semaphore::new(MAX_PENDING),
-            seen: Cell::new(0),
-            process: self.process,
+            pending_permits: Semaphore::new(MAX_PENDING),
+            seen_index: Cell::new(0),
+            incarnation: self.incarnation,
             next_command: Cell::new(0),
             next_blob: Cell::new(0),
             reclaim: reclaim::Queue::default(),
@@ -192,16 +194,16 @@ impl MetadataSeed {
             members_watcher: OnceCell::new(),
             encryption: Cell::default(),
             alone: self.alone,
-            waiting: read_index::Waiting::default(),
+            read_index_queue: read_index::ReadIndexQueue::default(),
         };
         let metadata = Metadata(Rc::new(inner));
         let part = Rc::downgrade(&metadata.0);
-        bytes.answer(move |request, asker| {
+        bytes.set_handler(move |request, responder| {
             if let Some(part) = part.upgrade() {
-                Metadata(part).answer(request, asker);
+                Metadata(part).handle_request(request, responder);
             }
         });
-        spawn(metadata.clone().follow(self.feed));
+        spawn(metadata.clone().consume_feed(self.feed));
         spawn(metadata.clone().expire_pending());
         metadata
     }
@@ -218,13 +220,13 @@ impl Metadata {
         home_core(partition_of_key(bucket, key.as_bytes()), self.0.cores)
     }
 
-    /// Asks another core; `None` if it has ended, or has no room for a read.
-    async fn ask(&self, core: usize, request: Request) -> Option<Reply> {
+    /// Sends a request to another core. Returns `None` if that core has stopped, or is too busy to accept a read.
+    async fn call(&self, core: usize, request: Request) -> Option<Reply> {
         let lane = match request {
             Request::Resolve { .. } | Request::ResolveLocated { .. } | Request::ReadIndex => Lane::Read,
-            Request::Commit(_) | Request::SeeThrough(_) | Request::StoreAndCommit(_) => Lane::Write,
+            Request::Commit(_) | Request::ProposeUntilResolved(_) | Request::StoreAndCommit(_) => Lane::Write,
         };
-        match self.0.bytes.ask(core, lane, request).await {
+        match self.0.bytes.request(core, lane, request).await {
             Err(engine::Error::Busy(why)) if lane == Lane::Write => {
                 Some(Reply::Outcome(Err(Error::Unavailable(why))))
             }
@@ -232,58 +234,58 @@ impl Metadata {
         }
     }
 
-    /// Starts what another core requests of this one.
-    fn answer(&self, request: Request, asker: Asker) {
+    /// Starts handling a request from another core.
+    fn handle_request(&self, request: Request, responder: Responder) {
         let metadata = self.clone();
         match request {
             Request::Commit(kind) => drop(spawn(async move {
-                asker.send(Reply::Outcome(metadata.commit_here(*kind).await));
+                responder.send(Reply::Outcome(metadata.commit_here(*kind).await));
             })),
-            Request::SeeThrough(kind) => drop(spawn(async move {
-                asker.send(Reply::Outcome(metadata.see_through_here(*kind).await));
+            Request::ProposeUntilResolved(kind) => drop(spawn(async move {
+                responder.send(Reply::Outcome(metadata.propose_until_resolved_here(*kind).await));
             })),
             Request::StoreAndCommit(both) => drop(spawn(async move {
                 let (blob, kind) = *both;
-                asker.send(Reply::Outcome(metadata.store_and_commit_here(blob, kind).await));
+                responder.send(Reply::Outcome(metadata.store_and_commit_here(blob, kind).await));
             })),
             Request::ReadIndex => drop(spawn(async move {
-                asker.send(Reply::Index(metadata.read_index().await));
+                responder.send(Reply::Index(metadata.read_index().await));
             })),
             Request::ResolveLocated { bucket, key, selector } => {
                 if let Some(hit) =
                     Name::new(&bucket, &key).ok().and_then(|name| metadata.cached(name, &selector))
                 {
-                    return asker.send(Reply::Resolved(Ok(metadata.located(Some(hit)))));
+                    return responder.send(Reply::Resolved(Ok(metadata.with_location(Some(hit)))));
                 }
                 spawn(async move {
                     let version = metadata.resolve_here(&bucket, &key, &selector).await;
-                    asker.send(Reply::Resolved(version.map(|version| metadata.located(version))));
+                    responder.send(Reply::Resolved(version.map(|version| metadata.with_location(version))));
                 });
             }
             Request::Resolve { bucket, key, selector } => {
                 if let Some(hit) =
                     Name::new(&bucket, &key).ok().and_then(|name| metadata.cached(name, &selector))
                 {
-                    return asker.send(Reply::Version(Ok(Some(hit))));
+                    return responder.send(Reply::Version(Ok(Some(hit))));
                 }
                 spawn(async move {
-                    asker.send(Reply::Version(metadata.resolve_here(&bucket, &key, &selector).await));
+                    responder.send(Reply::Version(metadata.resolve_here(&bucket, &key, &selector).await));
                 });
             }
         }
     }
 
-    /// What this core's ids name.
+    /// Returns the node, incarnation and core that this core's ids encode.
     ///
     /// # Panics
-    /// If the node has not started: an id of a process without a number would be given out again by the next one.
+    /// If the node has not started: without an incarnation number, the next incarnation could reuse an id.
     fn origin(&self) -> Origin {
-        let Process { node, incarnation, .. } = &*self.0.process;
-        let incarnation = *incarnation.get().expect("ids are made once the node has started");
+        let LocalIncarnation { node, number: incarnation, .. } = &*self.0.incarnation;
+        let incarnation = *incarnation.get().expect("ids are generated only after the node has started");
         Origin { node: *node, incarnation, core: u16::try_from(self.0.core).unwrap_or_default() }
     }
 
-    /// The number of this process among those of the node.
+    /// Returns the number of this incarnation of the node.
     ///
     /// # Panics
     /// If the node has not started.
@@ -291,12 +293,12 @@ impl Metadata {
         self.origin().incarnation
     }
 
-    /// A random number that identifies this process to its peers.
+    /// Returns the random number that identifies this incarnation to its peers.
     pub fn nonce(&self) -> u64 {
-        self.0.process.nonce
+        self.0.incarnation.nonce
     }
 
-    /// An id for a new blob that this node writes.
+    /// Generates an id for a new blob that this node writes.
     ///
     /// # Panics
     /// If the node has not started.
@@ -311,12 +313,12 @@ impl Metadata {
     /// # Errors
     /// [`Error::Unavailable`]: nothing was done. [`Error::OutcomeUnknown`]: the command may have been executed, or
     /// may still be.
-    pub async fn commit(&self, kind: Kind) -> Result<Outcome> {
+    pub async fn commit(&self, kind: CommandKind) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         if home == self.0.core {
             return self.commit_here(kind).await;
         }
-        match self.ask(home, Request::Commit(Box::new(kind))).await {
+        match self.call(home, Request::Commit(Box::new(kind))).await {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
@@ -325,35 +327,36 @@ impl Metadata {
     /// Like [`Metadata::commit`], but waits for as long as the command may still be executed.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: nothing was done, nor ever will be. [`Error::OutcomeLost`]: the command was executed.
-    /// [`Error::OutcomeUnknown`]: this process is ending.
-    pub async fn see_through(&self, kind: Kind) -> Result<Outcome> {
+    /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeLost`]: the command was executed.
+    /// [`Error::OutcomeUnknown`]: the node is stopping.
+    pub async fn propose_until_resolved(&self, kind: CommandKind) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         if home == self.0.core {
-            return self.see_through_here(kind).await;
+            return self.propose_until_resolved_here(kind).await;
         }
-        match self.ask(home, Request::SeeThrough(Box::new(kind))).await {
+        match self.call(home, Request::ProposeUntilResolved(Box::new(kind))).await {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
     }
 
-    /// The cluster's members, including those that were removed, as far as this core knows.
+    /// Returns this core's view of the cluster's members, including removed members.
     pub fn members(&self) -> Arc<Vec<Member>> {
         self.0.members.borrow().clone()
     }
 
-    /// How the cluster encrypts, as far as this core knows; `None` if it does not. Apply refuses what is not encrypted like
-    /// that.
+    /// Returns this core's view of the cluster's encryption settings; `None` if encryption is off. Apply refuses new
+    /// blobs that do not match the settings.
     pub fn encryption(&self) -> Option<EncryptionRecord> {
         self.0.encryption.get()
     }
 
-    /// Tells `watcher` of the members now and at each change. It must not own this metadata, which keeps it.
+    /// Calls `watcher` with the members now and after each change. The watcher must not own this `Metadata`, which
+    /// would create a reference cycle.
     pub fn watch_members(&self, watcher: impl Fn(&[Member]) + 'static) {
         watcher(&self.members());
         let first = self.0.members_watcher.set(Box::new(watcher)).is_ok();
-        debug_assert!(first, "one watcher");
+        debug_assert!(first, "a members watcher is already set");
     }
 
     fn set_members(&self, members: Arc<Vec<Member>>) {
@@ -363,13 +366,13 @@ impl Metadata {
         self.0.members.replace(members);
     }
 
-    /// The number of each node's latest process, as of now. No command of an earlier one will ever be executed, nor any of a
-    /// node that is missing here.
+    /// Returns each node's latest incarnation number. No command from an earlier incarnation, or from a node that is
+    /// missing from the result, will ever be executed.
     ///
     /// # Errors
-    /// This node can't find out.
-    pub async fn processes(&self) -> Result<BTreeMap<u16, u32>> {
-        let read = |view: &reads::View<'_>| Ok(Some((read::processes(view)?, read::members(view)?)));
+    /// The read barrier fails, or the store can't be read.
+    pub async fn incarnations(&self) -> Result<BTreeMap<u16, u32>> {
+        let read = |view: &reads::View<'_>| Ok(Some((read::incarnations(view)?, read::members(view)?)));
         let (mut processes, members) = self.scan_store(read).await?;
         let removed = members.iter().filter(|member| member.record.state() == MemberState::Removed);
         removed.for_each(|member| {
@@ -378,66 +381,68 @@ impl Metadata {
         Ok(processes)
     }
 
-    /// The outcome that a join would have now. Changes nothing.
+    /// Returns the outcome that a join would have now, without changing anything.
     ///
     /// # Errors
-    /// No leader answers, or the store can't be read.
+    /// No leader responds, or the store can't be read.
     pub async fn preview_join(&self, join: Join) -> Result<Option<Outcome>> {
-        let command = Command::new([0; 16], Kind::Join(join));
+        let command = Command::new([0; 16], CommandKind::Join(join));
         let preview =
             move |view: &reads::View<'_>| Applier::new().begin(view).apply(command, &mut Vec::new());
         Ok(self.read_store(preview).await?.1)
     }
 
-    /// How many blobs of less than full width this node has heard of since its start, whatever became of them.
-    pub fn narrow_blobs(&self) -> u64 {
-        self.0.progress.narrow()
+    /// Returns the number of degraded blobs that this node has seen since start-up, including those since repaired or
+    /// deleted.
+    pub fn degraded_blobs(&self) -> u64 {
+        self.0.progress.degraded()
     }
 
-    /// Changes when repair may have rebuilt a shard of this node elsewhere, which leaves an orphan here.
-    pub fn shards_moved_away(&self) -> u64 {
-        self.0.progress.moved_away()
+    /// Returns a counter that increases when repair may have rebuilt one of this node's shards elsewhere, leaving an
+    /// orphan here.
+    pub fn shard_relocations(&self) -> u64 {
+        self.0.progress.relocations()
     }
 
-    /// The core on which a command must be committed: this one, if any may do it.
-    pub fn home_of_command(&self, kind: &Kind) -> usize {
+    /// Returns the core that must commit a command, or the current core if any core may.
+    pub fn home_of_command(&self, kind: &CommandKind) -> usize {
         partition_of(kind).map_or(self.0.core, |partition| home_core(partition, self.0.cores))
     }
 
-    /// The version that a request names, possibly a delete marker; for [`Selector::Current`] the newest.
+    /// Returns the selected version, possibly a delete marker. [`Selector::Current`] selects the newest version.
     ///
     /// # Errors
-    /// No key can have this name, or the store can't be read.
+    /// The bucket name or key is invalid, or the store can't be read.
     pub async fn resolve(
         &self,
         bucket: &str,
         key: &str,
         selector: Selector,
     ) -> Result<Option<Arc<VersionRecord>>> {
-        self.catch_up().await?;
+        self.read_barrier().await?;
         let home = self.home_of(bucket, key);
         if home == self.0.core {
             return self.resolve_here(bucket, key, &selector).await;
         }
         let request = Request::Resolve { bucket: bucket.to_owned(), key: key.to_owned(), selector };
-        match self.ask(home, request).await {
+        match self.call(home, request).await {
             Some(Reply::Version(version)) => version,
             _ => Err(Error::Unavailable("the key's core has ended")),
         }
     }
 
-    /// A bucket; every core keeps those in memory that it was asked for. That one is absent is read from the store each
-    /// time: another core may have seen its creation already, and let a client write to it.
+    /// Returns a bucket, which each core caches. A cached absence is not trusted and is read from the store again:
+    /// another core may already have seen the bucket's creation and let a client write to it.
     ///
     /// # Errors
     /// The store can't be read.
     pub async fn bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
-        self.catch_up().await?;
-        self.bucket_seen(name).await
+        self.read_barrier().await?;
+        self.local_bucket(name).await
     }
 
-    /// Like [`Metadata::bucket`], but one that another node has just deleted may still be there: for writers, whose
-    /// command is refused then.
+    /// Like [`Metadata::bucket`], but skips the read barrier on a cache hit, so it may return a bucket that another
+    /// node has just deleted. This suits writers, because apply then refuses their command.
     ///
     /// # Errors
     /// The store can't be read.
@@ -452,8 +457,8 @@ impl Metadata {
         self.0.buckets.borrow_mut().get(name.as_bytes()).flatten()
     }
 
-    /// A bucket as far as this node has seen the log.
-    async fn bucket_seen(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
+    /// Returns a bucket from this node's applied state, without a read barrier.
+    async fn local_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
         if let Some(known) = self.cached_bucket(name) {
             return Ok(Some(known));
         }
@@ -462,7 +467,7 @@ impl Metadata {
         }
         self.0.buckets.borrow_mut().begin_read(name.as_bytes());
         let owned = name.to_owned();
-        let found = self.read_seen(move |view| read::bucket(view, &owned)).await;
+        let found = self.read_local(move |view| read::bucket(view, &owned)).await;
         let mut buckets = self.0.buckets.borrow_mut();
         match found {
             Ok((index, record)) => Ok(buckets.end_read(name.as_bytes(), Some((index, record.map(Arc::new))))),
@@ -473,29 +478,29 @@ impl Metadata {
         }
     }
 
-    /// Reads the store, which holds everything that was acknowledged anywhere before this call.
+    /// Reads the store after a read barrier, so the read sees every write acknowledged before this call.
     pub(crate) async fn read_store<T: Send + 'static>(
         &self,
         read: impl FnOnce(&reads::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
-        self.catch_up().await?;
-        self.read_seen(read).await
+        self.read_barrier().await?;
+        self.read_local(read).await
     }
 
     /// Like [`Metadata::read_store`] for a scan; see [`Readers::scan`].
     async fn scan_store<T: Send + 'static>(
         &self,
-        turn: impl FnMut(&reads::View<'_>) -> Result<Option<T>> + Send + 'static,
+        chunk: impl FnMut(&reads::View<'_>) -> Result<Option<T>> + Send + 'static,
     ) -> Result<T> {
-        self.catch_up().await?;
-        let found = self.0.readers.scan(turn).await?;
+        self.read_barrier().await?;
+        let found = self.0.readers.scan(chunk).await?;
         self.publish(found).await
     }
 
-    /// Reads the store as far as this node has seen the log, then waits until every core knows at least as much as was
-    /// read. Otherwise a version seen here could be missing in the next answer, from a core that apply's update has not
-    /// reached yet.
-    async fn read_seen<T: Send + 'static>(
+    /// Reads this node's applied state without a read barrier, then waits until every core has caught up with that
+    /// state. Otherwise a version returned here could be missing from the next response, served by a core that lags
+    /// behind the change feed.
+    async fn read_local<T: Send + 'static>(
         &self,
         read: impl FnOnce(&reads::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
@@ -503,38 +508,38 @@ impl Metadata {
         self.publish(found).await
     }
 
-    /// Returns the result of a read once every core knows at least as much.
+    /// Returns the result of a store read once every core has caught up with it.
     async fn publish<T>(&self, found: T) -> Result<T> {
         if !engine::canary!("reads-do-not-wait") {
-            self.seen_by_all().await?;
+            self.wait_for_cores().await?;
         }
         Ok(found)
     }
 
-    /// Waits until every core has seen all news that was announced before.
-    async fn seen_by_all(&self) -> Result<()> {
+    /// Waits until every core has processed all updates announced so far.
+    async fn wait_for_cores(&self) -> Result<()> {
         let progress = &self.0.progress;
         engine::reach!("read-waits-for-a-late-core", !progress.reached(&progress.announced()));
-        timeout(FEED_PATIENCE, progress.wait()).await.map_err(|_| {
+        timeout(FEED_TIMEOUT, progress.wait()).await.map_err(|_| {
             engine::reach!("a-core-is-behind");
-            Error::Unavailable("a core is behind")
+            Error::Unavailable("a core lags behind the change feed")
         })
     }
 
-    /// An upload in progress.
+    /// Returns an upload in progress.
     ///
     /// # Errors
-    /// No key can have this name, or the store can't be read.
+    /// The bucket name or key is invalid, or the store can't be read.
     pub async fn upload(&self, bucket: &str, key: &str, id: Bytes16) -> Result<Option<Arc<UploadRecord>>> {
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
         let found = self.read_store(move |view| read::upload(view, Name::new(&bucket, &key)?, id)).await?;
         Ok(found.1.map(Arc::new))
     }
 
-    /// What became of an upload; see [`read::upload_state`].
+    /// Returns the state of an upload; see [`read::upload_state`].
     ///
     /// # Errors
-    /// No key can have this name, or the store can't be read.
+    /// The bucket name or key is invalid, or the store can't be read.
     pub async fn upload_state(&self, bucket: &str, key: &str, id: Bytes16) -> Result<Option<UploadState>> {
         if let Some(upload) = self.upload(bucket, key, id).await? {
             return Ok(Some(UploadState::Open(Arc::unwrap_or_clone(upload))));
@@ -543,7 +548,7 @@ impl Metadata {
         self.scan_store(move |view| read::upload_state(view, Name::new(&bucket, &key)?, id).map(Some)).await
     }
 
-    /// What this part has done.
+    /// Returns this core's statistics.
     pub fn stats(&self) -> MetadataStats {
         MetadataStats {
             rows: self.0.rows.borrow().stats(),
@@ -551,7 +556,7 @@ impl Metadata {
             pending: self.0.pending.borrow().len(),
             reclaim_queue: self.0.reclaim.len(),
             reads_waiting: self.0.readers.depth(),
-            seen_index: self.0.seen.get(),
+            seen_index: self.0.seen_index.get(),
         }
     }
 }

@@ -1,39 +1,39 @@
-//! What a node must have seen of the log before a read may answer.
+//! The read barrier that makes reads linearizable, using Raft's read index.
 //!
-//! A read sees everything that was acknowledged before it began, at whatever node. So it first learns from the leader up
-//! to which entry the log is committed, and waits until this node has executed that much and its cores know. One question
-//! serves all reads that wait for the next answer. Only a node that never had others in its group knows it all by itself.
+//! A read must see every write that any node acknowledged before the read began. It therefore obtains the commit index
+//! from the leader, and waits until this node has applied that index and all cores have processed the changes. Waiting
+//! reads share one request to the leader. Only a node whose group has never had other members skips the barrier.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::atomic::Ordering;
 
 use engine::io::{OneshotSender, oneshot, spawn, timeout};
 
-use super::{FEED_PATIENCE, Metadata, Reply, Request};
-use crate::consensus::group::Line;
+use super::{FEED_TIMEOUT, Metadata, Reply, Request};
+use crate::consensus::group::RaftHandle;
 use crate::{Error, Result};
 
-/// The reads of a core that wait for an answer.
+/// One core's reads that are waiting for a read index.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(super) struct ReadIndexQueue {
     reads: RefCell<Vec<OneshotSender<Result<u64>>>>,
-    asking: Cell<bool>,
-    /// On the Raft core, once the group has started.
-    line: OnceCell<Line>,
+    in_flight: Cell<bool>,
+    /// The connection to the leader. Set only on the Raft core, once the group has started.
+    line: OnceCell<RaftHandle>,
 }
 
 impl Metadata {
-    /// Makes this core the one that asks the leader for all others.
-    pub(crate) fn ask_leader_by(&self, line: Line) {
-        let first = self.0.waiting.line.set(line).is_ok();
-        debug_assert!(first, "one group");
+    /// Makes this core request read indexes from the leader on behalf of all cores.
+    pub(crate) fn set_read_index_source(&self, line: RaftHandle) {
+        let first = self.0.read_index_queue.line.set(line).is_ok();
+        debug_assert!(first, "the read index source is already set");
     }
 
-    /// Waits until this node knows everything that was acknowledged anywhere before this call.
+    /// Waits until this node has applied every write that any node acknowledged before this call.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if no leader answers in time, or this node is far behind.
-    pub async fn catch_up(&self) -> Result<()> {
+    /// [`Error::Unavailable`] if no leader responds in time, or this node is far behind.
+    pub async fn read_barrier(&self) -> Result<()> {
         if self.0.alone.load(Ordering::Acquire) || engine::canary!("follower-reads-at-once") {
             return Ok(());
         }
@@ -45,34 +45,35 @@ impl Metadata {
                 self.0.progress.wait().await;
             }
         };
-        timeout(FEED_PATIENCE, caught_up).await.map_err(|_| {
+        timeout(FEED_TIMEOUT, caught_up).await.map_err(|_| {
             engine::reach!("read-gives-up-on-the-log");
-            Error::Unavailable("the node is behind")
+            Error::Unavailable("this node lags behind the Raft log")
         })
     }
 
-    /// The index up to which a read that begins now must see the log.
+    /// Returns the log index that must be applied before a read that begins now may proceed.
     pub(super) async fn read_index(&self) -> Result<u64> {
         let (sender, index) = oneshot();
-        self.0.waiting.reads.borrow_mut().push(sender);
-        if !self.0.waiting.asking.replace(true) {
-            spawn(self.clone().ask_for_all());
+        self.0.read_index_queue.reads.borrow_mut().push(sender);
+        if !self.0.read_index_queue.in_flight.replace(true) {
+            spawn(self.clone().fetch_read_indexes());
         }
         index.await.unwrap_or(Err(Error::Unavailable("the node is stopping")))
     }
 
-    /// Asks as long as reads wait. Those that come while a question is under way need the answer to the next one.
-    async fn ask_for_all(self) {
-        let waiting = &self.0.waiting;
+    /// Requests read indexes until no reads are waiting. Reads that arrive while a request is in flight must wait for
+    /// the next request.
+    async fn fetch_read_indexes(self) {
+        let waiting = &self.0.read_index_queue;
         loop {
             let reads = waiting.reads.take();
             if reads.is_empty() {
-                waiting.asking.set(false);
+                waiting.in_flight.set(false);
                 return;
             }
             let index = match waiting.line.get() {
                 Some(line) => line.read_index().await,
-                None => match self.ask(0, Request::ReadIndex).await {
+                None => match self.call(0, Request::ReadIndex).await {
                     Some(Reply::Index(index)) => index,
                     _ => Err(Error::Unavailable("the node is stopping")),
                 },

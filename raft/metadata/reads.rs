@@ -1,8 +1,8 @@
-//! Reads of the store: requests from the cores, which threads that may block answer.
+//! Thread pools that run blocking reads of the metadata store on behalf of the cores.
 //!
-//! Point reads, the scans of clients and the scans of background jobs each have their own queue and threads, so none of
-//! them waits behind another kind. A long scan goes to the back of its queue after each [`crate::state::kv::Turn`].
-//! A read, or a turn, fails with [`Error::Unavailable`] after [`DISK_TIMEOUT`].
+//! Point reads, client scans and background scans each have their own queue and threads, so no class waits behind
+//! another. A long scan runs in chunks of one [`crate::state::kv::ScanBudget`] each, and goes to the back of its queue
+//! after each chunk. A read or a chunk fails with [`Error::Unavailable`] after [`DISK_TIMEOUT`].
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use engine::io::{preemption_point, spawn_worker, timeout};
 use engine::limits::DISK_TIMEOUT;
 use tokio::sync::oneshot;
 
-use crate::consensus::applier::Mark;
+use crate::consensus::applier::AppliedState;
 use crate::state::kv::{Kv, Reader, Slice, Visit};
 use crate::{Error, Result};
 
-/// Maximum number of reads in each queue; further ones wait for room.
+/// Maximum number of reads in each queue; further reads wait for space.
 const QUEUE: usize = if cfg!(sim) { 4 } else { 1024 };
 
 /// A consistent view of a store of any kind.
@@ -36,7 +36,7 @@ type Snapshot = Box<dyn Reader + Send>;
 /// A read, which is given a snapshot taken when it leaves the queue.
 type Job = Box<dyn FnOnce(Snapshot) + Send>;
 
-/// The reader threads, seen from a core.
+/// A core's handle to the reader threads.
 #[derive(Clone)]
 pub struct Readers {
     point: Pool,
@@ -57,57 +57,58 @@ pub fn start<K: Kv>(kv: Arc<K>) -> Result<Readers> {
 }
 
 impl Readers {
-    /// Runs a read of a few rows on a view taken after this call. Also returns the log index up to which the view goes.
+    /// Runs a point read on a view taken after this call. Also returns the view's last applied log index.
     ///
     /// # Errors
-    /// What `read` failed with, or the threads have ended.
+    /// `read` fails, or the threads have stopped.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
         let indexed = move |snapshot: Snapshot| {
             let view = View(&*snapshot);
-            Ok((Mark::read(&view)?.last.map_or(0, |id| id.index), read(&view)?))
+            Ok((AppliedState::read(&view)?.last.map_or(0, |id| id.index), read(&view)?))
         };
         self.point.run(indexed).await
     }
 
-    /// Runs the turns of a client's scan until one returns a value. All turns see the same view, taken after this call.
+    /// Runs a client's scan by calling `chunk` until it returns a value. All calls see the same view, taken after this
+    /// call.
     ///
     /// # Errors
-    /// What a turn failed with, or the threads have ended.
+    /// `chunk` fails, or the threads have stopped.
     pub async fn scan<T: Send + 'static>(
         &self,
-        mut turn: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
+        mut chunk: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
     ) -> Result<T> {
         let mut held: Option<Snapshot> = None;
         loop {
             let next = move |fresh| {
                 let snapshot = held.unwrap_or(fresh);
-                Ok(match turn(&View(&*snapshot))? {
+                Ok(match chunk(&View(&*snapshot))? {
                     Some(found) => ControlFlow::Break(found),
-                    None => ControlFlow::Continue((turn, Some(snapshot))),
+                    None => ControlFlow::Continue((chunk, Some(snapshot))),
                 })
             };
-            (turn, held) = match self.scans.run(next).await? {
+            (chunk, held) = match self.scans.run(next).await? {
                 ControlFlow::Break(found) => return Ok(found),
                 ControlFlow::Continue(paused) => paused,
             };
         }
     }
 
-    /// Runs one turn of a background job's scan on a view taken after this call.
+    /// Runs one chunk of a background job's scan on a view taken after this call.
     ///
     /// # Errors
-    /// What `turn` failed with, or the thread has ended.
+    /// `chunk` fails, or the thread has stopped.
     pub async fn background<T: Send + 'static>(
         &self,
-        turn: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
+        chunk: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.background.run(move |snapshot| turn(&View(&*snapshot))).await
+        self.background.run(move |snapshot| chunk(&View(&*snapshot))).await
     }
 
-    /// Reads that are waiting now.
+    /// Returns the number of queued reads.
     pub fn depth(&self) -> usize {
         self.point.0.len() + self.scans.0.len() + self.background.0.len()
     }
@@ -128,8 +129,9 @@ impl Pool {
                     job(Box::new(kv.snapshot()));
                 }
             };
-            spawn_worker(&format!("{name}-{number}"), run)
-                .map_err(|error| Error::Store(format!("can't start a reader thread: {error}")))?;
+            spawn_worker(&format!("{name}-{number}"), run).map_err(|error| {
+                Error::Store(format!("cannot start reader thread {name}-{number}: {error}"))
+            })?;
         }
         Ok(Pool(jobs))
     }
@@ -138,18 +140,18 @@ impl Pool {
         &self,
         read: impl FnOnce(Snapshot) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let job: Job = Box::new(move |snapshot| {
             if let Err(Err(error)) = reply.send(read(snapshot)) {
                 tracing::warn!(%error, "a metadata read failed after its request was cancelled");
             }
         });
         let stopping = Error::Unavailable("the node is stopping");
-        let answered = async {
+        let completed = async {
             self.0.send_async(job).await.map_err(|_| stopping.clone())?;
-            answer.await.map_err(|_| stopping)?
+            response.await.map_err(|_| stopping)?
         };
-        timeout(DISK_TIMEOUT, answered).await.unwrap_or_else(|_| {
+        timeout(DISK_TIMEOUT, completed).await.unwrap_or_else(|_| {
             tracing::error!("a read of the metadata store took over {DISK_TIMEOUT:?}: check the disk");
             Err(Error::Unavailable("the metadata store does not respond"))
         })

@@ -1,7 +1,8 @@
-//! Blobs that nothing refers to any more: handed to a [`Reclaimer`] that deletes their bytes, then forgotten.
+//! Reclaims the space of unreferenced blobs: a [`Reclaimer`] deletes their shards, then a command removes them from the
+//! reclaim queue in the store.
 //!
-//! A blob stays in the store's queue until its deletion is reported, so a blob that a crash leaves behind is found
-//! at the next start. Also here: the places of all blobs that the metadata know, for the sweep that looks for others.
+//! A blob stays in that queue until its deletion is committed, so reclaim resumes after a crash. This module also scans
+//! all referenced blobs for background jobs such as orphan garbage collection.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -15,7 +16,7 @@ use engine::placement::home_core;
 
 use super::Metadata;
 use crate::Result;
-use crate::state::command::{Kind, Reclaimed};
+use crate::state::command::{CommandKind, Reclaimed};
 use crate::state::key::{RowKey, TAG_BLOB_LIST, TAG_UPLOAD, TAG_VERSION, decode};
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -23,30 +24,30 @@ use crate::state::record::{
     BlobListRecord, BlobRecord, Bytes16, PartRecord, Record, Released, ReleasedBlob, VersionRecord,
 };
 
-/// Maximum number of blobs that one command forgets.
+/// Maximum number of blobs in one `Reclaimed` command.
 const BATCH: usize = if cfg!(sim) { 7 } else { 1000 };
-/// How long blobs wait for others to fill a batch.
-const GATHER: Duration = Duration::from_secs(1);
+/// How long to wait for a batch to fill.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of blobs queued in memory; those beyond it are found by reading the store's queue again.
 const MAX_QUEUED: usize = if cfg!(any(sim, test)) { 8 } else { 100_000 };
 /// Pause after a failure.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Deletes blobs of this core's partitions; returns those whose bytes are gone.
+/// Deletes blobs in this core's partitions, and returns the ids of the blobs that it deleted.
 pub type Reclaimer = Box<dyn Fn(Vec<ReleasedBlob>) -> Pin<Box<dyn Future<Output = Vec<Bytes16>>>>>;
 
-/// A blob that something refers to: its id and its partition.
+/// A blob that the metadata references: its id, partition and live size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlobPlace {
+pub struct BlobUsage {
     /// The blob.
     pub data_id: Bytes16,
-    /// The partition it lies in.
+    /// The blob's partition.
     pub partition: u16,
     /// Bytes of payload that are still needed: 0 if the blob waits to be reclaimed.
     pub needed_bytes: u64,
 }
 
-/// Blobs that wait on one core.
+/// One core's in-memory reclaim queue.
 #[derive(Default)]
 pub struct Queue {
     blobs: RefCell<VecDeque<Released>>,
@@ -72,16 +73,16 @@ impl Queue {
         self.blobs.borrow().len()
     }
 
-    /// Starts again with what the store's queue holds.
+    /// Clears the in-memory queue and schedules a reload from the store.
     pub(super) fn refill(&self) {
         self.blobs.borrow_mut().clear();
         self.more_in_store.set(true);
         self.arrived.notify();
     }
 
-    /// Waits for a blob, then for a batch of them, but no longer than [`GATHER`]. Ends early if the store's queue has to
+    /// Waits for a first blob, then up to [`BATCH_DELAY`] for a full batch. Returns early if the store's queue has to
     /// be read again.
-    async fn gather(&self) {
+    async fn wait_for_batch(&self) {
         while self.len() == 0 && !self.more_in_store.get() {
             self.arrived.wait().await;
         }
@@ -90,12 +91,12 @@ impl Queue {
                 self.arrived.wait().await;
             }
         };
-        let _ = timeout(GATHER, full).await;
+        let _ = timeout(BATCH_DELAY, full).await;
     }
 }
 
 impl Metadata {
-    /// Starts deleting this core's blobs that nothing refers to, beginning with those that earlier runs left.
+    /// Starts deleting this core's unreferenced blobs, beginning with those left by earlier incarnations.
     pub fn start_reclaim(&self, reclaimer: Reclaimer) {
         spawn(self.clone().reclaim_loop(reclaimer));
     }
@@ -104,14 +105,14 @@ impl Metadata {
         self.0.reclaim.more_in_store.set(true);
         loop {
             if self.0.reclaim.more_in_store.replace(false)
-                && let Err(error) = self.reclaim_left(&reclaimer).await
+                && let Err(error) = self.reclaim_backlog(&reclaimer).await
             {
                 tracing::warn!(%error, "cannot process the stored reclaim queue; retrying");
                 self.0.reclaim.more_in_store.set(true);
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
-            self.0.reclaim.gather().await;
+            self.0.reclaim.wait_for_batch().await;
             let batch: Vec<Released> = {
                 let mut blobs = self.0.reclaim.blobs.borrow_mut();
                 let count = blobs.len().min(BATCH);
@@ -122,18 +123,18 @@ impl Metadata {
             {
                 tracing::warn!(%error, "cannot reclaim the space of deleted blobs; retrying");
                 self.0.reclaim.more_in_store.set(true);
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
 
-    /// The next blobs in the store's queue, after those of a row.
+    /// Reads the next batch from the store's queue, starting after the row `after`.
     async fn queued_in_store(&self, after: Option<Bytes16>) -> Result<(Vec<Released>, Option<Bytes16>)> {
         self.0.readers.background(move |view| read::reclaim_queue(view, after, BATCH)).await
     }
 
-    /// Reclaims what the store's queue holds for this core.
-    async fn reclaim_left(&self, reclaimer: &Reclaimer) -> Result<()> {
+    /// Reclaims all of this core's blobs in the store's queue.
+    async fn reclaim_backlog(&self, reclaimer: &Reclaimer) -> Result<()> {
         let mut after = None;
         loop {
             let (found, next) = self.queued_in_store(after).await?;
@@ -147,10 +148,10 @@ impl Metadata {
         }
     }
 
-    /// Deletes the bytes of a batch and forgets it. A core that apply's news has not reached yet may still resolve a
-    /// version with these bytes, so this waits for all cores first.
+    /// Deletes a batch of blobs and removes them from the store's queue. Waits for all cores first, because a core that
+    /// lags behind the change feed may still resolve a version that references these blobs.
     async fn reclaim(&self, batch: Vec<Released>, reclaimer: &Reclaimer) -> Result<()> {
-        self.seen_by_all().await?;
+        self.wait_for_cores().await?;
         let requested = batch.len();
         let mut rows: Vec<Bytes16> = batch.iter().map(|released| released.row).collect();
         rows.sort_unstable();
@@ -158,33 +159,33 @@ impl Metadata {
         let data_ids = reclaimer(batch.into_iter().map(|released| released.blob).collect()).await;
         let all_gone = data_ids.len() == requested;
         if !data_ids.is_empty() {
-            let node = self.0.process.node.into();
-            self.commit_here(Kind::Reclaimed(Reclaimed { data_ids, rows, node })).await?;
+            let node = self.0.incarnation.node.into();
+            self.commit_here(CommandKind::Reclaimed(Reclaimed { data_ids, rows, node })).await?;
         }
         engine::reach!("blobs-not-reclaimed", !all_gone);
-        // The others stay in the store's queue, and are taken from there later.
+        // Blobs that were not deleted stay in the store's queue and are retried later.
         if all_gone { Ok(()) } else { Err(crate::Error::Unavailable("blobs could not be deleted")) }
     }
 
     /// Whether this core may hold shards of a released blob.
     fn is_mine(&self, blob: &ReleasedBlob) -> bool {
         let is_home = |partition| home_core(partition, self.0.cores) == self.0.core;
-        blob.is_held_by(self.0.process.node) && u16::try_from(blob.partition).is_ok_and(is_home)
+        blob.is_held_by(self.0.incarnation.node) && u16::try_from(blob.partition).is_ok_and(is_home)
     }
 
-    /// Visits all blobs that parts and versions name, a few hundred at a time, each with the key of the row that names it.
+    /// Visits all blobs that parts and versions reference, a few hundred at a time, each with the key of its row.
     ///
-    /// A blob that existed when this began and still does is visited, also if it moves from a part to a version, or if its
-    /// version becomes the newest. A newer one may be missed.
+    /// A blob that exists throughout the scan is visited, even if it moves from a part to a version or its version
+    /// becomes the newest. A blob created during the scan may be missed.
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn all_blobs(&self, mut visit: impl AsyncFnMut(Vec<NamedBlob>)) -> Result<()> {
+    pub async fn all_blobs(&self, mut visit: impl AsyncFnMut(Vec<ReferencedBlob>)) -> Result<()> {
         const _: () = assert!(TAG_UPLOAD < TAG_VERSION && TAG_VERSION < TAG_BLOB_LIST);
         let mut start = vec![if engine::canary!("live-parts-swept") { TAG_VERSION } else { TAG_UPLOAD }];
         loop {
             let from = start.clone();
-            let (blobs, next) = self.0.readers.background(move |view| named_blobs(view, &from)).await?;
+            let (blobs, next) = self.0.readers.background(move |view| referenced_blobs(view, &from)).await?;
             if !blobs.is_empty() {
                 visit(blobs).await;
             }
@@ -195,33 +196,33 @@ impl Metadata {
         }
     }
 
-    /// Visits the blobs of which this node holds shards: those that are named, and then those that wait to be reclaimed.
+    /// Visits the blobs that have shards on this node: first the referenced blobs, then those queued for reclaim.
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn all_blob_refs(&self, mut visit: impl AsyncFnMut(Vec<BlobPlace>)) -> Result<()> {
-        let node = self.0.process.node;
-        let named = async |blobs: Vec<NamedBlob>| {
+    pub async fn all_blob_refs(&self, mut visit: impl AsyncFnMut(Vec<BlobUsage>)) -> Result<()> {
+        let node = self.0.incarnation.node;
+        let named = async |blobs: Vec<ReferencedBlob>| {
             let here = blobs.iter().filter(|(_, blob)| blob.is_held_by(node));
-            visit(here.map(|(_, blob)| place(blob.data_id, blob.partition, blob.size)).collect()).await;
+            visit(here.map(|(_, blob)| usage(blob.data_id, blob.partition, blob.size)).collect()).await;
         };
         self.all_blobs(named).await?;
         let mut after = None;
         loop {
             let (queued, next) = self.queued_in_store(after).await?;
             let here = queued.iter().filter(|released| released.blob.is_held_by(node));
-            visit(here.map(|Released { blob, .. }| place(blob.data_id, blob.partition, 0)).collect()).await;
+            visit(here.map(|Released { blob, .. }| usage(blob.data_id, blob.partition, 0)).collect()).await;
             let Some(row) = next else { return Ok(()) };
             after = Some(row);
         }
     }
 }
 
-/// A blob, and the key of the row that names it.
-pub type NamedBlob = (Vec<u8>, BlobRecord);
+/// The key of a row, and a blob that the row references.
+pub type ReferencedBlob = (Vec<u8>, BlobRecord);
 
-/// The blobs in some rows from `start` on, and where to continue.
-fn named_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<NamedBlob>, Option<Vec<u8>>)> {
+/// Returns the blobs in one batch of rows from `start` on, and the key at which to continue.
+fn referenced_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
     let mut blobs = Vec::new();
     let mut add = |row: &[u8], found: Vec<BlobRecord>| {
         blobs.extend(found.into_iter().map(|blob| (row.to_vec(), blob)));
@@ -229,7 +230,7 @@ fn named_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<NamedBlob>, Op
     };
     let seen_last = start.split_last().map(|(_, last)| decode(last));
     if let Some(Ok(RowKey::Newest(name) | RowKey::Version(name, _))) = seen_last {
-        // This key's newest version may be one that was older, in a row from `start` on, when the last scan ended.
+        // Since the previous batch, an older version in a row not yet scanned may have become this key's newest.
         add(&name.newest(), read::newest_row(reader, name)?.unwrap_or_default().blobs);
     }
     let (mut rows, mut next) = (0, None);
@@ -252,8 +253,8 @@ fn named_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<NamedBlob>, Op
     Ok((blobs, next))
 }
 
-fn place(data_id: Bytes16, partition: u32, needed_bytes: u64) -> BlobPlace {
-    BlobPlace { data_id, partition: u16::try_from(partition).unwrap_or(0), needed_bytes }
+fn usage(data_id: Bytes16, partition: u32, needed_bytes: u64) -> BlobUsage {
+    BlobUsage { data_id, partition: u16::try_from(partition).unwrap_or(0), needed_bytes }
 }
 
 #[cfg(test)]
@@ -267,11 +268,12 @@ mod tests {
         let (kv, mut batch) = (MemoryKv::new(), Batch::default());
         (0..=BATCH).for_each(|key| batch.delete(Name::new("b", &key.to_string()).expect("a name").newest()));
         kv.write(batch).expect("writes");
-        let next = named_blobs(&kv.snapshot(), &[TAG_UPLOAD]).expect("reads").1.expect("pauses");
-        assert_eq!(named_blobs(&kv.snapshot(), &next), Ok((Vec::new(), None)));
+        let next = referenced_blobs(&kv.snapshot(), &[TAG_UPLOAD]).expect("reads").1.expect("pauses");
+        assert_eq!(referenced_blobs(&kv.snapshot(), &next), Ok((Vec::new(), None)));
     }
 
-    /// The sweep deletes what it does not see. Here the newest version was deleted while it paused.
+    /// Orphan garbage collection deletes blobs that the scan misses. Here the newest version is deleted between
+    /// batches.
     #[test]
     fn a_version_that_became_the_newest_is_still_seen() {
         let name = Name::new("b", "k").expect("a name");
@@ -286,7 +288,8 @@ mod tests {
         let kv = MemoryKv::new();
         kv.write(batch).expect("writes");
         for seen_last in [name.newest(), name.version(id(3))] {
-            let (blobs, next) = named_blobs(&kv.snapshot(), &[&seen_last[..], &[0]].concat()).expect("reads");
+            let (blobs, next) =
+                referenced_blobs(&kv.snapshot(), &[&seen_last[..], &[0]].concat()).expect("reads");
             assert_eq!(blobs.iter().map(|(_, blob)| blob.data_id).collect::<Vec<_>>(), [id(2), id(1)]);
             assert_eq!(next, None);
         }

@@ -1,4 +1,4 @@
-//! A whole node over the memory store: log on disk, group, apply thread, cores.
+//! Tests of a complete single node over the in-memory store: on-disk log, Raft group, apply thread and cores.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -10,9 +10,9 @@ use engine::shard::Home;
 mod install;
 
 use super::*;
-use crate::consensus::node::{GroupConfig, Node, NodeSeed, assemble};
+use crate::consensus::node::{GroupConfig, Node, NodeInit, assemble};
 use crate::state::apply::Change;
-use crate::state::command::{CreateBucket, DeleteBucket, DeleteVersion, Kind, PutVersion};
+use crate::state::command::{CommandKind, CreateBucket, DeleteBucket, DeleteVersion, PutVersion};
 use crate::state::kv::MemoryKv;
 use crate::state::record::{BlobRecord, VersionKind};
 
@@ -37,7 +37,7 @@ fn id(number: u64) -> Bytes16 {
     Bytes16::from(bytes)
 }
 
-fn put(key: &str, number: u64) -> Kind {
+fn put(key: &str, number: u64) -> CommandKind {
     let blob = BlobRecord { data_id: id(number), size: 5, partition: 7, k: 1, ..BlobRecord::default() };
     let version = VersionRecord {
         version_id: id(number),
@@ -47,7 +47,7 @@ fn put(key: &str, number: u64) -> Kind {
         blobs: vec![blob],
         ..VersionRecord::default()
     };
-    Kind::PutVersion(Box::new(PutVersion {
+    CommandKind::PutVersion(Box::new(PutVersion {
         bucket: "b".to_owned(),
         key: key.to_owned(),
         version,
@@ -55,15 +55,15 @@ fn put(key: &str, number: u64) -> Kind {
     }))
 }
 
-fn create_bucket() -> Kind {
-    Kind::CreateBucket(CreateBucket {
+fn create_bucket() -> CommandKind {
+    CommandKind::CreateBucket(CreateBucket {
         name: "b".to_owned(),
         owner: "o".to_owned(),
         ..CreateBucket::default()
     })
 }
 
-/// A key whose home is this core.
+/// Returns a key whose home is `core`.
 fn key_of(core: usize) -> String {
     let home = |key: &String| home_core(partition_of_key("b", key.as_bytes()), CORES);
     (0..).map(|n| format!("k{n}")).find(|key| home(key) == core).expect("a key")
@@ -84,7 +84,7 @@ fn on_a_node<F>(
     on_a_node_with_late_cores(directory, kv, |_| Duration::ZERO, test);
 }
 
-/// The same with cores that get apply's news late.
+/// Like [`on_a_node`], but delays each core's change feed by `late(core)`.
 fn on_a_node_with_late_cores<F>(
     directory: &Path,
     kv: Arc<MemoryKv>,
@@ -94,8 +94,8 @@ fn on_a_node_with_late_cores<F>(
     F: Future<Output = ()> + 'static,
 {
     let (node, cores) = assemble(config(directory), kv).expect("assembles");
-    let seeds = cores.into_iter().zip(engine::shard::seeds(CORES)).map(Some).collect();
-    type Seeds = (Option<NodeSeed>, Vec<Option<(MetadataSeed, engine::shard::Seed)>>);
+    let seeds = cores.into_iter().zip(engine::shard::mesh_inits(CORES)).map(Some).collect();
+    type Seeds = (Option<NodeInit>, Vec<Option<(MetadataInit, engine::shard::ByteStoreInit)>>);
     let shared: Arc<Mutex<Seeds>> = Arc::new(Mutex::new((Some(node), seeds)));
     let home = directory.to_owned();
     run_executors(CORES, move |core| {
@@ -120,7 +120,7 @@ fn on_a_node_with_late_cores<F>(
     .expect("no core fails");
 }
 
-/// A feed whose messages come later.
+/// Delays each message of a feed.
 fn delayed(mut feed: Receiver<Feed>, by: Duration) -> Receiver<Feed> {
     if by.is_zero() {
         return feed;
@@ -139,18 +139,18 @@ fn temporary() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory")
 }
 
-/// Lets the cores meet: returns on each core once all have called it. A core that failed never does.
-async fn meet(count: &std::sync::atomic::AtomicUsize, target: usize) {
+/// A barrier: returns on each core once all cores have reached it. Panics after a timeout if a core has failed.
+async fn barrier(count: &std::sync::atomic::AtomicUsize, target: usize) {
     count.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
     let deadline = now() + Duration::from_secs(60);
     while count.load(std::sync::atomic::Ordering::SeqCst) < target {
-        assert!(now() < deadline, "another core is missing");
+        assert!(now() < deadline, "another core did not reach the barrier");
         engine::io::sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// Two writes of one key that were applied together had the same index, and the later one was taken for stale. The
-/// row in memory was then one of a version that had already been replaced.
+/// Regression: two writes of one key applied in one batch had the same index, and the later one was treated as stale.
+/// The cache then held a version that had already been replaced.
 #[test]
 fn the_last_of_several_writes_applied_together_is_read() {
     let directory = temporary();
@@ -159,18 +159,18 @@ fn the_last_of_several_writes_applied_together_is_read() {
         let done = done.clone();
         async move {
             if let Some(node) = node {
-                overwrite_at_once(core, &metadata).await;
+                overwrite_concurrently(core, &metadata).await;
                 let stats = node.stats();
                 assert!(stats.commands > stats.proposals, "writes were applied together: {stats:?}");
             }
-            meet(&done, 2).await;
+            barrier(&done, 2).await;
         }
     });
 }
 
-/// Writes a key of this core from several writers at once, again and again, and checks each time that a read
-/// returns what the store holds.
-async fn overwrite_at_once(core: usize, metadata: &Metadata) {
+/// Repeatedly overwrites one of this core's keys from concurrent writers, and checks after each round that a read
+/// matches the store.
+async fn overwrite_concurrently(core: usize, metadata: &Metadata) {
     metadata.commit(create_bucket()).await.expect("commits");
     let key = key_of(core);
     for round in 1..50 {
@@ -192,7 +192,7 @@ async fn overwrite_at_once(core: usize, metadata: &Metadata) {
 }
 
 #[test]
-fn all_cores_read_at_once_what_one_core_writes() {
+fn a_write_is_immediately_visible_on_all_cores() {
     let directory = temporary();
     let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
@@ -200,9 +200,9 @@ fn all_cores_read_at_once_what_one_core_writes() {
         async move {
             if core == 0 {
                 assert_eq!(metadata.bucket("b").await.expect("reads"), None);
-                meet(&at, 2).await;
+                barrier(&at, 2).await;
                 assert_eq!(metadata.commit(create_bucket()).await.expect("commits"), Outcome::Done);
-                meet(&at, 4).await;
+                barrier(&at, 4).await;
                 for number in 10..110 {
                     let key = format!("k{}", number % 20);
                     let outcome = metadata.commit(put(&key, number)).await.expect("commits");
@@ -211,14 +211,14 @@ fn all_cores_read_at_once_what_one_core_writes() {
                         metadata.resolve("b", &key, current()).await.expect("reads").expect("is there");
                     assert_eq!(found.version_id, id(number));
                 }
-                meet(&at, 6).await;
+                barrier(&at, 6).await;
             } else {
                 // The bucket's absence is cached, and must not outlast the command.
                 assert_eq!(metadata.bucket("b").await.expect("reads"), None);
-                meet(&at, 2).await;
-                meet(&at, 4).await;
+                barrier(&at, 2).await;
+                barrier(&at, 4).await;
                 assert!(metadata.bucket("b").await.expect("reads").is_some());
-                meet(&at, 6).await;
+                barrier(&at, 6).await;
                 let query = ListQuery { bucket: "b".to_owned(), max: 1000, ..ListQuery::default() };
                 assert_eq!(metadata.list_objects(query).await.expect("lists").entries.len(), 20);
                 for number in 0..20 {
@@ -231,7 +231,7 @@ fn all_cores_read_at_once_what_one_core_writes() {
                 }
                 assert_eq!(metadata.resolve("b", "absent", current()).await.expect("reads"), None);
             }
-            meet(&at, 8).await;
+            barrier(&at, 8).await;
             if let Some(node) = node {
                 let stats = node.stats();
                 assert_eq!((stats.state, stats.leader), (crate::Role::Leader, Some(1)));
@@ -275,11 +275,11 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
         let (write, done) = (write, done.clone());
         async move {
             write(core, node, metadata).await;
-            meet(&done, 2).await;
+            barrier(&done, 2).await;
         }
     };
     on_a_node(directory.path(), kv.clone(), both);
-    // Half of what was not persisted is left, or nothing: the log has the rest.
+    // The store keeps half of its unpersisted batches, or none; the log has the rest.
     for keep in [kv.unpersisted() / 2, 0] {
         let done = Arc::new(std::sync::atomic::AtomicUsize::new(0));
         let read = move |core, node: Option<Node>, metadata: Metadata| {
@@ -292,7 +292,7 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
                         assert_eq!(found.map(|found| found.version_id), Some(id(number)), "{key}");
                     }
                 }
-                meet(&done, 2).await;
+                barrier(&done, 2).await;
                 if let Some(node) = node {
                     node.stop().await.expect("stops");
                 }
@@ -303,7 +303,7 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
 }
 
 #[test]
-fn released_blobs_are_reclaimed_and_forgotten() {
+fn released_blobs_are_reclaimed_and_dequeued() {
     let directory = temporary();
     let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
@@ -322,8 +322,8 @@ fn released_blobs_are_reclaimed_and_forgotten() {
                 metadata.commit(put("k", 11)).await.expect("commits");
                 let mut known = Vec::new();
                 metadata.all_blob_refs(async |blobs| known.extend(blobs)).await.expect("reads");
-                // The replaced one may still wait to be reclaimed.
-                assert_eq!(known[0], BlobPlace { data_id: id(11), partition: 7, needed_bytes: 5 });
+                // The replaced blob may still wait to be reclaimed.
+                assert_eq!(known[0], BlobUsage { data_id: id(11), partition: 7, needed_bytes: 5 });
             } else {
                 // Partition 7 belongs to core 1.
                 while deleted.borrow().is_empty() {
@@ -342,15 +342,15 @@ fn released_blobs_are_reclaimed_and_forgotten() {
                     engine::io::sleep(Duration::from_millis(1)).await;
                 }
             }
-            meet(&at, 2).await;
+            barrier(&at, 2).await;
             drop(node);
         }
     });
 }
 
-/// The queue in memory is too short for them, and the store's has been read past their place.
+/// The blobs overflow the in-memory queue, and the scan of the store's queue has already passed their rows.
 #[test]
-fn blobs_released_while_the_store_s_queue_is_worked_off_are_reclaimed_too() {
+fn blobs_released_during_a_backlog_scan_are_reclaimed_too() {
     const MORE: u64 = 30;
     let directory = temporary();
     let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
@@ -362,7 +362,7 @@ fn blobs_released_while_the_store_s_queue_is_worked_off_are_reclaimed_too() {
                 metadata.commit(put("k", 100)).await.expect("commits");
                 metadata.commit(put("k", 101)).await.expect("commits");
             }
-            meet(&at, 2).await;
+            barrier(&at, 2).await;
             // Partition 7 belongs to core 1.
             if core == 1 {
                 let (calls, writer) = (Cell::new(0), metadata.clone());
@@ -393,19 +393,19 @@ fn blobs_released_while_the_store_s_queue_is_worked_off_are_reclaimed_too() {
                 };
                 engine::io::timeout(Duration::from_secs(20), all).await.expect("all are reclaimed");
             }
-            meet(&at, 4).await;
+            barrier(&at, 4).await;
             drop(node);
         }
     });
 }
 
-/// The core of a blob was told that nothing refers to it and deleted its bytes while the core of its key, which was told
-/// later, still resolved the version: a GET was answered 500.
+/// Regression: the blob's home core deleted a released blob while the key's home core, which lagged behind the change
+/// feed, still resolved the version. A GET returned 500.
 #[test]
 fn a_blob_is_reclaimed_once_every_core_knows() {
     let directory = temporary();
     let at = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-    // Longer than blobs wait for others.
+    // Longer than `BATCH_DELAY`.
     let late = |core| Duration::from_millis(if core == 0 { 1200 } else { 0 });
     on_a_node_with_late_cores(
         directory.path(),
@@ -414,17 +414,17 @@ fn a_blob_is_reclaimed_once_every_core_knows() {
         move |core, node, metadata| {
             let at = at.clone();
             async move {
-                let (reclaimed, asker) = (Rc::new(Cell::new(0)), metadata.clone());
+                let (reclaimed, responder) = (Rc::new(Cell::new(0)), metadata.clone());
                 let count = reclaimed.clone();
                 metadata.start_reclaim(Box::new(move |records| {
-                    let (count, metadata) = (count.clone(), asker.clone());
+                    let (count, metadata) = (count.clone(), responder.clone());
                     Box::pin(async move {
                         let ids: Vec<Bytes16> = records.iter().map(|record| record.data_id).collect();
                         let shown = metadata.resolve("b", &key_of(0), current()).await.expect("reads");
                         let shown = shown.map(|version| version.version_id);
                         assert!(
                             shown.is_none_or(|id| !ids.contains(&id)),
-                            "a blob of a version that is still shown"
+                            "reclaimed a blob of a version that is still visible"
                         );
                         count.set(count.get() + ids.len());
                         ids
@@ -441,14 +441,14 @@ fn a_blob_is_reclaimed_once_every_core_knows() {
                         engine::io::sleep(Duration::from_millis(1)).await;
                     }
                 }
-                meet(&at, 2).await;
+                barrier(&at, 2).await;
                 drop(node);
             }
         },
     );
 }
 
-/// A client that has seen a bucket may use it at once, whichever core serves it.
+/// A client that has seen a bucket may use it immediately, whichever core serves it.
 #[test]
 fn a_bucket_that_one_core_shows_exists_on_all() {
     let directory = temporary();
@@ -462,7 +462,7 @@ fn a_bucket_that_one_core_shows_exists_on_all() {
             let at = at.clone();
             async move {
                 assert_eq!(metadata.bucket("b").await.expect("reads"), None);
-                meet(&at, 2).await;
+                barrier(&at, 2).await;
                 if core == 0 {
                     let (metadata, command) = (metadata.clone(), create_bucket());
                     drop(spawn(async move { metadata.commit(command).await.expect("commits") }));
@@ -470,17 +470,17 @@ fn a_bucket_that_one_core_shows_exists_on_all() {
                 while core == 0 && metadata.bucket("b").await.expect("reads").is_none() {
                     engine::io::sleep(Duration::from_millis(1)).await;
                 }
-                meet(&at, 4).await;
+                barrier(&at, 4).await;
                 assert!(metadata.bucket("b").await.expect("reads").is_some());
-                meet(&at, 6).await;
+                barrier(&at, 6).await;
                 drop(node);
             }
         },
     );
 }
 
-/// After a crash of the machine a core served while apply's news of the log was still on its way to it: from a row that
-/// a later entry, acknowledged before the crash, had replaced.
+/// Regression: after a machine crash, a core served reads before it had processed the replayed log. It returned a row
+/// that a later entry, acknowledged before the crash, had replaced.
 #[test]
 fn a_restarted_node_serves_once_every_core_has_seen_the_log() {
     const WRITES: u64 = 300;
@@ -497,7 +497,7 @@ fn a_restarted_node_serves_once_every_core_has_seen_the_log() {
                 }
                 node.stop().await.expect("stops");
             }
-            meet(&done, 2).await;
+            barrier(&done, 2).await;
         }
     });
     let late = |core| Duration::from_millis(if core == 1 { 100 } else { 0 });
@@ -512,7 +512,7 @@ fn a_restarted_node_serves_once_every_core_has_seen_the_log() {
                     metadata.resolve("b", &key_of(1), current()).await.expect("reads").expect("is there");
                 assert_eq!(shown.version_id, id(9 + WRITES));
             }
-            meet(&done, 2).await;
+            barrier(&done, 2).await;
         }
     });
 }
@@ -531,7 +531,7 @@ fn refusals_of_a_command_are_outcomes_and_a_bad_name_is_an_error() {
                 assert_eq!(again, Outcome::BucketAlreadyExists { same_owner: true });
                 metadata.commit(put("k", 10)).await.expect("commits");
                 let delete = DeleteBucket { name: "b".to_owned(), ..Default::default() };
-                let delete = || Kind::DeleteBucket(delete.clone());
+                let delete = || CommandKind::DeleteBucket(delete.clone());
                 assert_eq!(metadata.commit(delete()).await.expect("commits"), Outcome::BucketNotEmpty);
                 let delete_object = DeleteVersion {
                     bucket: "b".to_owned(),
@@ -540,12 +540,12 @@ fn refusals_of_a_command_are_outcomes_and_a_bad_name_is_an_error() {
                     marker_version_id: id(20),
                     ..DeleteVersion::default()
                 };
-                metadata.commit(Kind::DeleteVersion(delete_object)).await.expect("commits");
+                metadata.commit(CommandKind::DeleteVersion(delete_object)).await.expect("commits");
                 assert_eq!(metadata.resolve("b", "k", current()).await.expect("reads"), None);
                 assert_eq!(metadata.commit(delete()).await.expect("commits"), Outcome::Done);
                 assert!(matches!(metadata.resolve("b", "", current()).await, Err(Error::InvalidName(_))));
             }
-            meet(&at, 2).await;
+            barrier(&at, 2).await;
             drop(node);
         }
     });

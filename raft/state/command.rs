@@ -1,11 +1,11 @@
-//! Commands: what the log carries and apply executes.
+//! The commands that the Raft log carries and that apply executes.
 //!
-//! Promise: a command and its entry hold everything that its execution depends on besides the store: its time and every
-//! id. It is a protobuf message whose field numbers and kind tags are frozen; a [`Proposal`](crate::consensus::proposal::Proposal)
-//! holds it. A node that does not know its kind stops before it: without the command, its rows would differ from those
-//! of others.
+//! Apart from the store, a command's execution depends only on the command and its log entry, which supply the time and
+//! all ids. A command is a protobuf message with frozen field numbers and kind tags, wrapped in a
+//! [`Proposal`](crate::consensus::proposal::Proposal). A node stops at a command of an unknown kind, because skipping
+//! it would make the replicas diverge.
 //!
-//! A command may be proposed several times, for example if the leader went away before it answered. Apply executes it
+//! A command may be proposed several times, for example if the leader failed before it responded. Apply executes it
 //! once.
 
 use engine::placement::Profile;
@@ -22,21 +22,24 @@ pub const MAX_COMMAND_BYTES: usize = 1024 * 1024;
 /// A command, as a log entry carries it.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Command {
-    /// Names the command and its [`Origin`](engine::ids::Origin), which waits for the outcome.
+    /// Identifies the command and its [`Origin`](engine::ids::Origin), which waits for the outcome.
     #[prost(message, required, tag = "1")]
     pub command_id: Bytes16,
-    /// Only in an entry of a single command, which has no time of its own: milliseconds since 1970.
+    /// Milliseconds since 1970. Set only in a single-command entry, which has no timestamp of its own.
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
-    // Tag 3 is reserved: it told that the command had been proposed before.
-    /// What to do; `None` if the decoder does not know the kind.
-    #[prost(oneof = "Kind", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33")]
-    pub kind: Option<Kind>,
+    // Tag 3 is reserved: it marked a command that had been proposed before.
+    /// The operation; `None` if the decoder does not know the kind.
+    #[prost(
+        oneof = "CommandKind",
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33"
+    )]
+    pub kind: Option<CommandKind>,
 }
 
-/// What a command does. Tags are frozen.
+/// The operation of a command, with its outcome on success. Tags are frozen.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
-pub enum Kind {
+pub enum CommandKind {
     /// Creates a bucket: [`Outcome::Done`].
     #[prost(message, tag = "16")]
     CreateBucket(CreateBucket),
@@ -61,36 +64,36 @@ pub enum Kind {
     /// Assembles an object from an upload's parts: [`Outcome::Written`].
     #[prost(message, boxed, tag = "23")]
     CompleteUpload(Box<CompleteUpload>),
-    /// Forgets blobs whose bytes are gone: [`Outcome::Done`].
+    /// Removes deleted blobs from the reclaim queue: [`Outcome::Done`].
     #[prost(message, tag = "24")]
     Reclaimed(Reclaimed),
     /// Begins a node's next incarnation: [`Outcome::Done`].
     #[prost(message, tag = "25")]
-    StartProcess(StartProcess),
+    StartIncarnation(StartIncarnation),
     /// Adds a node to the cluster: [`Outcome::Joined`].
     #[prost(message, tag = "26")]
     Join(Join),
-    /// Notes where repair has put a blob: [`Outcome::Done`].
+    /// Updates a blob's record after repair: [`Outcome::Done`].
     #[prost(message, tag = "27")]
     ChangeBlob(ChangeBlob),
-    /// Changes what a member does in the cluster: [`Outcome::Done`].
+    /// Changes a member's state: [`Outcome::Done`].
     #[prost(message, tag = "28")]
     ChangeMember(ChangeMember),
     /// Changes a setting of a bucket: [`Outcome::Done`].
     #[prost(message, tag = "29")]
     ChangeBucket(ChangeBucket),
-    /// Changes what a version has besides its bytes: [`Outcome::Written`].
+    /// Changes a version's retention, legal hold or tags: [`Outcome::Written`].
     #[prost(message, tag = "30")]
     ChangeVersion(ChangeVersion),
-    /// Does nothing; logs of earlier versions contain it: [`Outcome::Done`].
+    /// Does nothing; logs of earlier releases contain it: [`Outcome::Done`].
     #[prost(message, tag = "31")]
-    TellTime(TellTime),
-    /// Changes how the cluster encrypts: [`Outcome::Done`].
+    Noop(Noop),
+    /// Changes the cluster's encryption settings: [`Outcome::Done`].
     #[prost(message, tag = "32")]
     ChangeEncryption(ChangeEncryption),
-    /// Replaces keys of blobs: [`Outcome::Done`].
+    /// Replaces wrapped data keys during key rotation: [`Outcome::Done`].
     #[prost(message, tag = "33")]
-    ChangeKeys(ChangeKeys),
+    RewrapKeys(RewrapKeys),
 }
 
 /// Creates a bucket.
@@ -102,7 +105,7 @@ pub struct CreateBucket {
     /// The owner's id.
     #[prost(string, tag = "2")]
     pub owner: String,
-    /// It has Object Lock, and thus versioning.
+    /// Enables Object Lock, and thus versioning.
     #[prost(bool, tag = "3")]
     pub object_lock: bool,
     /// Its tags.
@@ -116,11 +119,11 @@ pub struct DeleteBucket {
     /// Its name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The bucket's delete fence when its proposer found it empty. Only log entries of earlier releases have none; for
-    /// them, apply scans the bucket.
+    /// The bucket's delete fence when the proposer found the bucket empty. `None` only in log entries of earlier
+    /// releases, for which apply scans the bucket.
     #[prost(message, optional, tag = "2")]
     pub fence: Option<Bytes16>,
-    /// The uploads that the proposer found, which end with the bucket.
+    /// The uploads that the proposer found, which are aborted with the bucket.
     #[prost(message, repeated, tag = "3")]
     pub uploads: Vec<AbortUpload>,
 }
@@ -131,7 +134,7 @@ pub struct ChangeBucket {
     /// Its name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The setting, as it is from now on.
+    /// The new value of the setting.
     #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6")]
     pub setting: Option<Setting>,
 }
@@ -139,10 +142,10 @@ pub struct ChangeBucket {
 /// A setting of a bucket.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Setting {
-    /// Whether it keeps replaced versions. Once it has, it can't go back to [`Versioning::Unversioned`].
+    /// The versioning state. A bucket cannot return to [`Versioning::Unversioned`].
     #[prost(enumeration = "Versioning", tag = "2")]
     Versioning(i32),
-    /// Its Object Lock. Only a bucket with versioning can get one.
+    /// The Object Lock configuration. Requires versioning.
     #[prost(message, tag = "3")]
     ObjectLock(BucketLock),
     /// Its tags.
@@ -151,12 +154,12 @@ pub enum Setting {
     /// Whether a client has configured its default encryption.
     #[prost(bool, tag = "5")]
     EncryptionConfigured(bool),
-    /// Its delete fence, a unique id, unless it has one already.
+    /// The delete fence, a unique id. Ignored if the bucket already has a fence.
     #[prost(message, tag = "6")]
     DeleteFence(Bytes16),
 }
 
-/// What must be true of a version for a command to be executed. ETags have no quotes.
+/// The conditions that a version must meet for a command to be executed. ETags have no quotes.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Precondition {
     /// `If-Match: *`: there is an object.
@@ -171,17 +174,17 @@ pub struct Precondition {
     /// `If-None-Match`: its ETag is none of these.
     #[prost(string, repeated, tag = "4")]
     pub if_none_match: Vec<String>,
-    /// The version id of the key's object when the request or its upload began; all zeros if there was no object. If it is
-    /// given, the key must still hold the same.
+    /// The version id of the key's object when the request or its upload began; all zeros if there was no object. If
+    /// set, the key's current object must be unchanged.
     #[prost(message, optional, tag = "5")]
     pub base_version: Option<Bytes16>,
-    /// The client already knows the id of the new version, so a [`PutVersion`] must not get another one.
+    /// The client already knows the id of the new version, so a [`PutVersion`] must not be given a different id.
     #[prost(bool, tag = "6")]
     pub keeps_version_id: bool,
 }
 
 impl Precondition {
-    /// The [`Precondition::base_version`] of a key with this current object.
+    /// Returns the [`Precondition::base_version`] of a key with this current object.
     pub fn base_version_of(object: Option<&VersionRecord>) -> Bytes16 {
         object.map(|object| object.version_id).unwrap_or_default()
     }
@@ -204,13 +207,13 @@ pub struct PutVersion {
     pub precondition: Option<Precondition>,
 }
 
-/// Which version a delete is about.
+/// Selects a version of a key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum Selector {
-    /// No version id was given (the value means nothing).
+    /// No version id was given (the value is ignored).
     #[prost(bool, tag = "3")]
     Current(bool),
-    /// `versionId=null` (the value means nothing).
+    /// `versionId=null` (the value is ignored).
     #[prost(bool, tag = "4")]
     Null(bool),
     /// A version id.
@@ -238,7 +241,7 @@ pub struct DeleteVersion {
     #[prost(message, optional, tag = "7")]
     pub precondition: Option<Precondition>,
     // Tag 8 is reserved: it was the owner's id, always empty.
-    /// Its sender may delete versions despite a retention in governance mode, and wants to.
+    /// The sender requested, and is permitted, to bypass a retention in governance mode.
     #[prost(bool, tag = "9")]
     pub bypasses_governance: bool,
 }
@@ -255,7 +258,7 @@ pub struct ChangeVersion {
     /// Which version.
     #[prost(oneof = "Selector", tags = "3, 4, 5")]
     pub selector: Option<Selector>,
-    /// What changes.
+    /// The change.
     #[prost(oneof = "VersionChange", tags = "6, 7, 8")]
     pub change: Option<VersionChange>,
 }
@@ -274,20 +277,20 @@ pub enum VersionChange {
     Tags(Tags),
 }
 
-/// Gives a version another retention.
+/// Replaces a version's retention.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeRetention {
-    /// The new one; `None` to remove it.
+    /// The new retention; `None` to remove it.
     #[prost(message, optional, tag = "1")]
     pub retention: Option<Retention>,
-    /// Its sender may change a retention in governance mode in any way, and wants to.
+    /// The sender requested, and is permitted, to bypass a retention in governance mode.
     #[prost(bool, tag = "2")]
     pub bypasses_governance: bool,
 }
 
-/// A command of earlier versions without effect.
+/// A command without effect, found in logs of earlier releases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct TellTime {}
+pub struct Noop {}
 
 /// Starts an upload.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -371,7 +374,7 @@ pub struct CompleteUpload {
     pub expected_size: Option<u64>,
 }
 
-/// Forgets blobs whose bytes are gone.
+/// Reports that a node has deleted its shards of blobs in the reclaim queue.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Reclaimed {
     /// The blobs.
@@ -380,35 +383,36 @@ pub struct Reclaimed {
     /// The ids of the `g/` rows that hold them.
     #[prost(message, repeated, tag = "2")]
     pub rows: Vec<Bytes16>,
-    /// The node whose bytes are gone; 0 for the founder.
+    /// The node that deleted its shards; 0 for the founding node.
     #[prost(uint32, tag = "3")]
     pub node: u32,
 }
 
-/// Begins a node's next incarnation. Apply ignores what earlier ones proposed from then on.
+/// Begins a node's next incarnation. From then on, apply ignores commands from its earlier incarnations.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct StartProcess {
+pub struct StartIncarnation {
     /// The node's number.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Drawn by the process, so that the command counts once, and another process finds out.
+    /// Chosen randomly by the incarnation. Makes this command idempotent, and distinguishes incarnations.
     #[prost(fixed64, tag = "2")]
     pub nonce: u64,
-    /// What the node says of itself.
+    /// The member record that the node reports.
     #[prost(message, optional, tag = "3")]
     pub member: Option<MemberRecord>,
-    /// The processes that its data directory remembers, if `remembers`. Earlier versions remembered none.
+    /// The nonces of the incarnations recorded in the data directory, if `check_known` is set. Earlier releases
+    /// recorded none.
     #[prost(fixed64, repeated, tag = "4")]
-    pub known: Vec<u64>,
-    /// The node's latest process must be a known one.
+    pub known_nonces: Vec<u64>,
+    /// Refuse the command unless the node's latest incarnation is in `known_nonces`.
     #[prost(bool, tag = "5")]
-    pub remembers: bool,
+    pub check_known: bool,
 }
 
 /// Adds a node to the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Join {
-    /// The token that allows it, once.
+    /// The id of the single-use join token.
     #[prost(message, required, tag = "1")]
     pub token_id: Bytes16,
     /// When the token expires, milliseconds since 1970.
@@ -417,15 +421,15 @@ pub struct Join {
     /// The node.
     #[prost(message, optional, tag = "3")]
     pub member: Option<MemberRecord>,
-    /// The id of the member that is gone for good, and whose place the node takes.
+    /// The id of the permanently lost member that the node replaces.
     #[prost(message, optional, tag = "4")]
     pub replaces: Option<Bytes16>,
-    /// The public key of the member that signed the token. Empty in logs of earlier versions.
+    /// The public key of the member that signed the token. Empty in logs of earlier releases.
     #[prost(bytes = "vec", tag = "5")]
     pub issuer: Vec<u8>,
 }
 
-/// Replaces a blob in the record that names it, if that is still there.
+/// Replaces a blob record in the row that references it, if the record is unchanged.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeBlob {
     /// The bucket.
@@ -434,52 +438,52 @@ pub struct ChangeBlob {
     /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The key of the row that names the blob: of a version, of its blobs, or of a part.
+    /// The key of the row that references the blob: a version, blob list or part row.
     #[prost(bytes = "vec", tag = "3")]
     pub row: Vec<u8>,
-    /// The blob as it is recorded.
+    /// The expected blob record.
     #[prost(message, required, tag = "4")]
     pub old: BlobRecord,
-    /// The same blob at other nodes, or another one with the same bytes.
+    /// The same blob on other nodes, or a re-encoded blob with the same content.
     #[prost(message, required, tag = "5")]
     pub new: BlobRecord,
 }
 
-/// Changes the state of a member if it still is the expected one.
+/// Changes a member's state if it still has the expected state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeMember {
     /// Its number.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Its state so far.
+    /// The expected state.
     #[prost(enumeration = "MemberState", tag = "2")]
     pub from: i32,
-    /// Its state from now on.
+    /// The new state.
     #[prost(enumeration = "MemberState", tag = "3")]
     pub to: i32,
 }
 
-/// Changes how the cluster encrypts if it still is as expected.
+/// Changes the cluster's encryption settings if they still have the expected value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeEncryption {
-    /// How it was; `None` if it did not encrypt.
+    /// The expected settings; `None` if encryption was off.
     #[prost(message, optional, tag = "1")]
     pub from: Option<EncryptionRecord>,
-    /// How it is from now on.
+    /// The new settings.
     #[prost(message, required, tag = "2")]
     pub to: EncryptionRecord,
 }
 
-/// Replaces the keys of blobs that a retiring master key encrypts, in the record that names the blobs.
+/// Replaces the data keys in one row that are wrapped by the retiring master key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct ChangeKeys {
+pub struct RewrapKeys {
     /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
     /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The key of the row that names the blobs.
+    /// The key of the row that references the blobs.
     #[prost(bytes = "vec", tag = "3")]
     pub row: Vec<u8>,
     /// The fingerprint of the retiring master key.
@@ -487,12 +491,12 @@ pub struct ChangeKeys {
     pub retiring: u64,
     /// The new keys.
     #[prost(message, repeated, tag = "5")]
-    pub keys: Vec<NewKey>,
+    pub keys: Vec<RewrappedKey>,
 }
 
-/// The same key of a blob, encrypted by another master key.
+/// A blob's data key, wrapped by the new master key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct NewKey {
+pub struct RewrappedKey {
     /// The blob.
     #[prost(message, required, tag = "1")]
     pub data_id: Bytes16,
@@ -501,12 +505,12 @@ pub struct NewKey {
     pub key: WrappedKey,
 }
 
-impl Kind {
-    /// Names the nodes that hold the only blob that the command brings.
+impl CommandKind {
+    /// Sets the nodes that hold the command's only new blob.
     pub(crate) fn set_holders(&mut self, nodes: &[u16]) {
         let blob = match self {
-            Kind::PutVersion(put) => put.version.blobs.first_mut(),
-            Kind::PutPart(put) => Some(&mut put.part.blob),
+            CommandKind::PutVersion(put) => put.version.blobs.first_mut(),
+            CommandKind::PutPart(put) => Some(&mut put.part.blob),
             _ => None,
         };
         if let Some(blob) = blob {
@@ -514,12 +518,12 @@ impl Kind {
         }
     }
 
-    /// Whether the command brings a blob that has less than full width in a cluster of so many nodes.
-    pub(crate) fn is_narrow(&self, nodes: usize) -> bool {
+    /// Whether the command adds a blob that is degraded in a cluster of `nodes` nodes.
+    pub(crate) fn adds_degraded_blob(&self, nodes: usize) -> bool {
         let blob = match self {
-            Kind::PutVersion(put) => put.version.blobs.first(),
-            Kind::PutPart(put) => Some(&put.part.blob),
-            Kind::ChangeBlob(change) => Some(&change.new),
+            CommandKind::PutVersion(put) => put.version.blobs.first(),
+            CommandKind::PutPart(put) => Some(&put.part.blob),
+            CommandKind::ChangeBlob(change) => Some(&change.new),
             _ => None,
         };
         blob.is_some_and(|blob| {
@@ -530,18 +534,18 @@ impl Kind {
 }
 
 impl Command {
-    /// Whether this version can execute the command. A command that it cannot execute stops apply.
+    /// Whether this release can execute the command. A command that it cannot execute stops apply.
     pub fn is_known(&self) -> bool {
         match &self.kind {
-            Some(Kind::DeleteVersion(delete)) => delete.selector.is_some(),
-            Some(Kind::ChangeBucket(change)) => change.setting.is_some(),
-            Some(Kind::ChangeVersion(change)) => change.selector.is_some() && change.change.is_some(),
+            Some(CommandKind::DeleteVersion(delete)) => delete.selector.is_some(),
+            Some(CommandKind::ChangeBucket(change)) => change.setting.is_some(),
+            Some(CommandKind::ChangeVersion(change)) => change.selector.is_some() && change.change.is_some(),
             kind => kind.is_some(),
         }
     }
 
-    /// A command in an entry that has a time.
-    pub fn new(command_id: impl Into<Bytes16>, kind: Kind) -> Self {
+    /// Creates a command that takes its time from its log entry.
+    pub fn new(command_id: impl Into<Bytes16>, kind: CommandKind) -> Self {
         Self { command_id: command_id.into(), at_ms: 0, kind: Some(kind) }
     }
 }

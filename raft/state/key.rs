@@ -1,4 +1,5 @@
-//! Row keys: one tag byte, then components.
+//! Encodes and decodes the row keys of the metadata store. A row key is one tag byte followed by its components;
+//! comments write "`v/` row" for a row with tag `v`.
 //!
 //! | row | key |
 //! |---|---|
@@ -13,9 +14,9 @@
 //! | credential | `k` access key |
 //! | blobs to reclaim | `g` data id of the first (16) |
 //!
-//! Promise: rows of one kind sort in the order in which S3 lists them: by bucket, then by the key's UTF-8 bytes,
-//! then versions newest first, uploads oldest first, parts by number. This holds because no component may contain a
-//! NUL, which a [`Name`] guarantees.
+//! Rows of one kind sort in the order in which S3 lists them: by bucket, then by the key's UTF-8 bytes, then versions
+//! newest first, uploads oldest first, parts by number. This holds because no component may contain a NUL, which a
+//! [`Name`] guarantees.
 
 use super::record::Bytes16;
 use crate::{Error, Result};
@@ -35,7 +36,7 @@ pub const TAG_BUCKET: u8 = b'b';
 pub const TAG_VERSION: u8 = b'v';
 /// Tag of rows that list the blobs of a version.
 pub const TAG_BLOB_LIST: u8 = b'w';
-/// Tag of rows that name a null version.
+/// Tag of rows that point to a null version.
 pub const TAG_NULL: u8 = b'n';
 /// Tag of upload and part rows.
 pub const TAG_UPLOAD: u8 = b'u';
@@ -44,22 +45,22 @@ pub const TAG_CREDENTIAL: u8 = b'k';
 /// Tag of reclaim rows.
 pub const TAG_RECLAIM: u8 = b'g';
 
-/// The row in which the state machine records what it has applied, in an encoding of its own.
+/// The row of the state machine's applied state, which has its own encoding.
 pub const APPLIED: &[u8] = b"sapplied";
 /// The row of the running hash of applied entries.
 pub const DIGEST: &[u8] = b"sdigest";
 /// The row of the cluster's root credential and region.
 pub const SIGNING: &[u8] = b"ssigning";
-/// The row that says how the cluster encrypts.
+/// The row of the cluster's encryption settings.
 pub const ENCRYPTION: &[u8] = b"sencryption";
 
 /// Refuses a bucket name that can't be part of a row key.
 pub fn check_bucket(bucket: &str) -> Result<()> {
     match bucket.len() {
-        0 => Err(Error::InvalidName("the bucket's name is empty")),
+        0 => Err(Error::InvalidName("the bucket name is empty")),
         1..=MAX_BUCKET_BYTES if !bucket.as_bytes().contains(&0) => Ok(()),
-        1..=MAX_BUCKET_BYTES => Err(Error::InvalidName("the bucket's name holds a NUL")),
-        _ => Err(Error::InvalidName("the bucket's name is too long")),
+        1..=MAX_BUCKET_BYTES => Err(Error::InvalidName("the bucket name contains a NUL")),
+        _ => Err(Error::InvalidName("the bucket name is longer than 255 bytes")),
     }
 }
 
@@ -71,13 +72,13 @@ pub struct Name<'a> {
 }
 
 impl<'a> Name<'a> {
-    /// Checks both.
+    /// Validates the bucket name and the key.
     pub fn new(bucket: &'a str, key: &'a str) -> Result<Self> {
         check_bucket(bucket)?;
         match key.len() {
             0 => Err(Error::InvalidName("the key is empty")),
             1..=MAX_KEY_BYTES if !key.as_bytes().contains(&0) => Ok(Self { bucket, key }),
-            1..=MAX_KEY_BYTES => Err(Error::InvalidName("the key holds a NUL")),
+            1..=MAX_KEY_BYTES => Err(Error::InvalidName("the key contains a NUL")),
             _ => Err(Error::InvalidName("the key is longer than 1024 bytes")),
         }
     }
@@ -94,12 +95,12 @@ impl<'a> Name<'a> {
 
     /// The `n/` row.
     pub fn null(self) -> Vec<u8> {
-        self.head(TAG_NULL, 0)
+        self.prefix(TAG_NULL, 0)
     }
 
-    /// The `v/` row of the newest version, which is also the prefix of those of the older ones.
+    /// The `v/` row of the newest version, which is also the prefix of the older versions' rows.
     pub fn newest(self) -> Vec<u8> {
-        self.head(TAG_VERSION, 16)
+        self.prefix(TAG_VERSION, 16)
     }
 
     /// The `v/` row of an older version.
@@ -111,14 +112,14 @@ impl<'a> Name<'a> {
 
     /// The `w/` row of a version.
     pub fn blob_list(self, id: Bytes16) -> Vec<u8> {
-        let mut row = self.head(TAG_BLOB_LIST, 16);
+        let mut row = self.prefix(TAG_BLOB_LIST, 16);
         row.extend_from_slice(&id.to_bytes());
         row
     }
 
     /// The prefix of the rows of the key's uploads and of their parts.
     pub fn uploads(self) -> Vec<u8> {
-        self.head(TAG_UPLOAD, 18)
+        self.prefix(TAG_UPLOAD, 18)
     }
 
     /// The `u/` row of one upload, which is also the prefix of its parts' rows.
@@ -135,7 +136,7 @@ impl<'a> Name<'a> {
         row
     }
 
-    fn head(self, tag: u8, spare: usize) -> Vec<u8> {
+    fn prefix(self, tag: u8, spare: usize) -> Vec<u8> {
         let mut row = Vec::with_capacity(3 + self.bucket.len() + self.key.len() + spare);
         row.push(tag);
         row.extend_from_slice(self.bucket.as_bytes());
@@ -169,12 +170,12 @@ pub fn reclaim(data_id: Bytes16) -> Vec<u8> {
     row
 }
 
-/// The prefix of the rows of processes.
-pub const PROCESSES: &[u8] = b"sprocess";
+/// The prefix of the incarnation rows.
+pub const INCARNATIONS: &[u8] = b"sprocess";
 
-/// The row of a node's process.
-pub fn process(node: u16) -> Vec<u8> {
-    [PROCESSES, &node.to_be_bytes()].concat()
+/// The row of a node's latest incarnation.
+pub fn incarnation(node: u16) -> Vec<u8> {
+    [INCARNATIONS, &node.to_be_bytes()].concat()
 }
 
 /// The prefix of the rows of members.
@@ -233,13 +234,13 @@ pub enum RowKey<'a> {
     Part(Name<'a>, Bytes16, u16),
     /// `k/`: an access key.
     Credential(&'a [u8]),
-    /// `g/`: the first of some blobs.
+    /// `g/`: blobs to reclaim, keyed by the data id of the first.
     Reclaim(Bytes16),
 }
 
 /// Decodes a row key.
 pub fn decode(row: &[u8]) -> Result<RowKey<'_>> {
-    parse(row).ok_or(Error::Corrupt { what: "row key", why: "not the key of any row" })
+    parse(row).ok_or(Error::Corrupt { what: "row key", why: "unknown tag or malformed components" })
 }
 
 fn parse(row: &[u8]) -> Option<RowKey<'_>> {

@@ -1,27 +1,26 @@
-//! Listings: pages of objects, versions, uploads, parts and buckets, over one consistent view.
+//! Paginated listings of objects, versions, uploads, parts and buckets, over one consistent view of the store.
 //!
-//! Promise: order, markers and delimiters are S3's (AWS, "ListObjectsV2", "ListObjectVersions",
-//! "ListMultipartUploads"):
+//! Order, markers and delimiters follow S3 (AWS, "ListObjectsV2", "ListObjectVersions", "ListMultipartUploads"):
 //! - Keys sort by their UTF-8 bytes. Markers are exclusive.
 //! - Keys that share the text between the prefix and the end of the next delimiter form one common prefix, which
 //!   counts as one entry of the page.
-//! - A marker equal to a common prefix, or inside it, has passed all of it.
-//! - A page says that it is truncated only if at least one more entry exists.
+//! - A marker equal to a common prefix, or inside it, skips the whole common prefix.
+//! - A page is marked as truncated only if at least one more entry exists.
 //!
-//! After the first few, a seek skips the rows behind a common prefix that is already listed.
+//! Within a common prefix that is already listed, the scan steps over the first few rows and seeks past the rest.
 //!
-//! Any number of delete markers and tombstones may lie between two entries. A function that takes a [`Cursor`] therefore
-//! works for one [`Turn`], and returns `None` if it must be called again with the same view and arguments.
+//! Any number of delete markers and tombstones may lie between two entries. A function that takes a [`Cursor`]
+//! therefore scans one chunk, limited by a [`ScanBudget`], and returns `None` if it must be called again with the same
+//! view and arguments.
 //!
-//! Absent here: encoding-type, continuation tokens and their secrecy, limits of max-keys. The protocol handles
-//! them.
+//! The S3 layer handles encoding-type, continuation tokens and their secrecy, and the limits of max-keys.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use super::command::Selector;
 use super::key::{self, Name};
-use super::kv::{Reader, Turn};
+use super::kv::{Reader, ScanBudget};
 use super::read;
 use super::record::{BucketRecord, Bytes16, PartRecord, Record, UploadRecord, VersionRecord};
 use crate::Result;
@@ -30,12 +29,12 @@ use crate::error::corrupt;
 /// Rows to step over one by one before a seek: a seek costs as much as reading about twenty rows.
 const STEPS_BEFORE_SEEK: usize = if cfg!(sim) { 2 } else { 16 };
 
-/// What every listing of a bucket's keys asks for.
+/// The parameters of a listing of a bucket's keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Query<'a> {
-    /// Keys must start with it.
+    /// Only keys with this prefix are listed.
     pub prefix: &'a str,
-    /// Groups keys; `None` or empty: no groups.
+    /// Groups keys into common prefixes, unless it is `None` or empty.
     pub delimiter: Option<&'a str>,
     /// Only keys (or common prefixes) after this one; empty: from the start.
     pub marker: &'a str,
@@ -77,7 +76,7 @@ pub struct ListedVersion {
     pub key: String,
     /// The version, possibly a delete marker, without its blobs if there are several.
     pub version: VersionRecord,
-    /// It is the key's newest.
+    /// Whether this is the key's newest version.
     pub is_latest: bool,
 }
 
@@ -90,26 +89,26 @@ pub enum VersionMarker {
     Null,
 }
 
-/// An unfinished page, between two turns.
+/// The state of an unfinished page between two chunks of a scan.
 pub struct Cursor<T> {
     entries: Vec<T>,
-    /// The row at which the next turn starts.
+    /// The row at which the next chunk starts.
     resume: Option<Vec<u8>>,
-    /// The length of each turn.
-    turn: Turn,
+    /// The budget of each chunk.
+    budget: ScanBudget,
 }
 
 impl<T> Default for Cursor<T> {
     fn default() -> Self {
-        Self { entries: Vec::new(), resume: None, turn: Turn::default() }
+        Self { entries: Vec::new(), resume: None, budget: ScanBudget::default() }
     }
 }
 
-/// Runs all turns of a listing, for callers that share their thread with no other reads.
-pub fn all_turns<T, P>(mut turn: impl FnMut(&mut Cursor<T>) -> Result<Option<P>>) -> Result<P> {
+/// Runs all chunks of a listing without yielding, for callers that share their thread with no other reads.
+pub fn run_to_end<T, P>(mut chunk: impl FnMut(&mut Cursor<T>) -> Result<Option<P>>) -> Result<P> {
     let mut cursor = Cursor::default();
     loop {
-        if let Some(page) = turn(&mut cursor)? {
+        if let Some(page) = chunk(&mut cursor)? {
             return Ok(page);
         }
     }
@@ -131,26 +130,26 @@ pub struct PartsPage {
     pub next: Option<u32>,
 }
 
-/// Current objects of a bucket. The next marker is the last entry's key or common prefix.
+/// Lists the current objects of a bucket. The next marker is the last entry's key or common prefix.
 pub fn objects(
     reader: &impl Reader,
     bucket: &str,
     query: Query<'_>,
     cursor: &mut Cursor<Listed<ListedObject>>,
 ) -> Result<Option<Page<ListedObject, String>>> {
-    let walk = Walk { tag: key::TAG_VERSION, bucket, query };
-    let page = walk.run(reader, cursor, walk.after_marker(), |key, older, value| {
+    let scan = BucketScan { tag: key::TAG_VERSION, bucket, query };
+    let page = scan.run(reader, cursor, scan.after_marker(), |key, older, value| {
         if !older.is_empty() {
-            return Ok(Step::Skip { same_tail: 0 });
+            return Ok(RowAction::Skip { same_tail: 0 });
         }
         let mut version = VersionRecord::from_row(value)?;
         if version.is_delete_marker() {
-            return Ok(Step::Skip { same_tail: 0 });
+            return Ok(RowAction::Skip { same_tail: 0 });
         }
         if engine::canary!("class-not-listed") {
             version.storage_class = None;
         }
-        Ok(Step::Take(ListedObject { key: key.to_owned(), version }))
+        Ok(RowAction::Take(ListedObject { key: key.to_owned(), version }))
     })?;
     let Some((entries, truncated)) = page else { return Ok(None) };
     let next = entries.last().filter(|_| truncated).map(|last| match last {
@@ -160,8 +159,8 @@ pub fn objects(
     Ok(Some(Page { entries, next }))
 }
 
-/// Versions of a bucket by key, those of one key newest first. With `version` the page starts inside
-/// `query.marker`'s list.
+/// Lists a bucket's versions by key, newest first within a key. If `version` is set, the page starts inside the version
+/// list of `query.marker`.
 pub fn versions(
     reader: &impl Reader,
     bucket: &str,
@@ -169,21 +168,22 @@ pub fn versions(
     version: Option<VersionMarker>,
     cursor: &mut Cursor<Listed<ListedVersion>>,
 ) -> Result<Option<VersionsPage>> {
-    let walk = Walk { tag: key::TAG_VERSION, bucket, query };
+    let scan = BucketScan { tag: key::TAG_VERSION, bucket, query };
     let start = match (version, Name::new(bucket, query.marker)) {
         (Some(marker), Ok(name)) => after_version(reader, name, marker)?,
-        _ => walk.after_marker(),
+        _ => scan.after_marker(),
     };
     let mut ends_inside_key = false;
-    let page = walk.run(reader, cursor, start, |key, older, value| {
+    let page = scan.run(reader, cursor, start, |key, older, value| {
         ends_inside_key = !older.is_empty();
         let version = VersionRecord::from_row(value)?;
-        Ok(Step::Take(ListedVersion { key: key.to_owned(), version, is_latest: older.is_empty() }))
+        Ok(RowAction::Take(ListedVersion { key: key.to_owned(), version, is_latest: older.is_empty() }))
     })?;
     let Some((entries, truncated)) = page else { return Ok(None) };
     let next = entries.last().filter(|_| truncated).map(|last| match last {
         Listed::Row(ListedVersion { key, version, is_latest }) => {
-            // Among other versions, `null` would lose its position when it is deleted or replaced. Its id does not.
+            // If the key has other versions, a `null` marker loses its position when that version is deleted or
+            // replaced. An id does not.
             let is_lone_null = version.null_version && *is_latest && !ends_inside_key;
             (
                 key.clone(),
@@ -195,7 +195,7 @@ pub fn versions(
     Ok(Some(Page { entries, next }))
 }
 
-/// The first row after that of a version.
+/// Returns the row key at which to resume after a version marker.
 fn after_version(reader: &impl Reader, name: Name<'_>, marker: VersionMarker) -> Result<Vec<u8>> {
     let id = match marker {
         VersionMarker::Id(id) => Some(id),
@@ -205,7 +205,7 @@ fn after_version(reader: &impl Reader, name: Name<'_>, marker: VersionMarker) ->
     };
     let newest = read::newest_row(reader, name)?;
     Ok(match id {
-        // If newer ones were deleted since, the newest may be one that was not listed yet.
+        // If versions were deleted since the previous page, the newest may be a version that was not listed yet.
         Some(id) if newest.is_some_and(|newest| newest.version_id >= id) => {
             key::prefix_end(&name.version(id))
         }
@@ -214,8 +214,8 @@ fn after_version(reader: &impl Reader, name: Name<'_>, marker: VersionMarker) ->
     })
 }
 
-/// Uploads in progress of a bucket by key, those of one key oldest first. With `upload` the page starts inside
-/// `query.marker`'s uploads.
+/// Lists a bucket's uploads in progress by key, oldest first within a key. If `upload` is set, the page starts inside
+/// the uploads of `query.marker`.
 pub fn uploads(
     reader: &impl Reader,
     bucket: &str,
@@ -223,16 +223,16 @@ pub fn uploads(
     upload: Option<Bytes16>,
     cursor: &mut Cursor<Listed<UploadRecord>>,
 ) -> Result<Option<UploadsPage>> {
-    let walk = Walk { tag: key::TAG_UPLOAD, bucket, query };
+    let scan = BucketScan { tag: key::TAG_UPLOAD, bucket, query };
     let upload = upload.filter(|_| !engine::canary!("other-uploads-of-a-key-skipped"));
     let start = match (upload, Name::new(bucket, query.marker)) {
         (Some(id), Ok(name)) => key::prefix_end(&name.upload(id)),
-        _ => walk.after_marker(),
+        _ => scan.after_marker(),
     };
-    let page = walk.run(reader, cursor, start, |_, tail, value| match tail.len() {
-        16 => Ok(Step::Take(UploadRecord::from_row(value)?)),
-        // Its parts; there may be ten thousand.
-        18 => Ok(Step::Skip { same_tail: 16 }),
+    let page = scan.run(reader, cursor, start, |_, tail, value| match tail.len() {
+        16 => Ok(RowAction::Take(UploadRecord::from_row(value)?)),
+        // Skip the upload's parts; there may be ten thousand.
+        18 => Ok(RowAction::Skip { same_tail: 16 }),
         _ => Err(corrupt("row key", "not the key of an upload or a part")),
     })?;
     let Some((entries, truncated)) = page else { return Ok(None) };
@@ -243,7 +243,7 @@ pub fn uploads(
     Ok(Some(Page { entries, next }))
 }
 
-/// Parts of an upload after number `after`; `None` if there is no such upload.
+/// Lists an upload's parts after number `after`; `None` if there is no such upload.
 pub fn parts(
     reader: &impl Reader,
     name: Name<'_>,
@@ -272,7 +272,7 @@ pub fn parts(
     Ok(Some(page))
 }
 
-/// Buckets by name, if the name starts with `prefix` and sorts after `marker`, and whether there are more.
+/// Lists the buckets after `marker` whose names start with `prefix`, and returns whether there are more.
 pub fn buckets(
     reader: &impl Reader,
     prefix: &str,
@@ -280,7 +280,7 @@ pub fn buckets(
     max: usize,
     cursor: &mut Cursor<BucketRecord>,
 ) -> Result<Option<(Vec<BucketRecord>, bool)>> {
-    let (found, mut turn) = (&mut cursor.entries, cursor.turn);
+    let (found, mut budget) = (&mut cursor.entries, cursor.budget);
     let mut truncated = false;
     let mut first = vec![key::TAG_BUCKET];
     first.extend_from_slice(prefix.as_bytes());
@@ -291,7 +291,7 @@ pub fn buckets(
     };
     if max > 0 && !prefix.contains('\0') {
         let start = cursor.resume.take().unwrap_or_else(|| start.max(first.clone()));
-        cursor.resume = turn.scan(reader, &start, &key::prefix_end(&first), &mut |_, value| {
+        cursor.resume = budget.scan(reader, &start, &key::prefix_end(&first), &mut |_, value| {
             if found.len() == max {
                 truncated = true;
                 return Ok(ControlFlow::Break(()));
@@ -304,22 +304,22 @@ pub fn buckets(
 }
 
 /// What to do with a row.
-enum Step<T> {
-    /// It is an entry.
+enum RowAction<T> {
+    /// List the row as an entry.
     Take(T),
-    /// It is not an entry, and neither are the rows with the same key and the same first bytes of the tail.
+    /// Skip the row, and all rows that share its object key and the first `same_tail` bytes after that key.
     Skip { same_tail: usize },
 }
 
-/// A walk over a bucket's rows of one tag.
-struct Walk<'a> {
+/// A scan of a bucket's rows that have one tag.
+struct BucketScan<'a> {
     tag: u8,
     bucket: &'a str,
     query: Query<'a>,
 }
 
-impl Walk<'_> {
-    /// The first row after those of the marker.
+impl BucketScan<'_> {
+    /// Returns the first row key after the marker's rows.
     fn after_marker(&self) -> Vec<u8> {
         // No key contains a NUL, so the keys after `a\0b` are the keys after `a`.
         let marker = self.query.marker.split('\0').next().unwrap_or_default();
@@ -331,17 +331,17 @@ impl Walk<'_> {
         start
     }
 
-    /// The page from row `start` on, and whether there is more. `on_row` gets an object key, the rest of its row's
-    /// key, and the row's value.
+    /// Returns the page that begins at row `start`, and whether it is truncated. `on_row` receives the object key, the
+    /// rest of the row key, and the row's value.
     fn run<T>(
         &self,
         reader: &impl Reader,
         cursor: &mut Cursor<Listed<T>>,
         start: Vec<u8>,
-        mut on_row: impl FnMut(&str, &[u8], &[u8]) -> Result<Step<T>>,
+        mut on_row: impl FnMut(&str, &[u8], &[u8]) -> Result<RowAction<T>>,
     ) -> Result<Option<(Vec<Listed<T>>, bool)>> {
         let Query { prefix, delimiter, marker, max } = self.query;
-        let (entries, mut turn) = (&mut cursor.entries, cursor.turn);
+        let (entries, mut budget) = (&mut cursor.entries, cursor.budget);
         if max == 0 || prefix.contains('\0') || key::check_bucket(self.bucket).is_err() {
             return Ok(Some((Vec::new(), false)));
         }
@@ -373,17 +373,17 @@ impl Walk<'_> {
                 from = Some(key::prefix_end(group));
                 ControlFlow::Break(())
             };
-            cursor.resume = turn.scan(reader, &start, &end, &mut |row, value| {
-                let (key, tail) =
-                    key::component(&row[head..]).ok_or(corrupt("row key", "its key is not text"))?;
+            cursor.resume = budget.scan(reader, &start, &end, &mut |row, value| {
+                let (key, tail) = key::component(&row[head..])
+                    .ok_or(corrupt("row key", "the object key is not NUL-terminated UTF-8"))?;
                 let group = group_of(key);
                 if let Some(len) = group.filter(|len| common == key[..*len]) {
                     return Ok(skip(&row[..head + len]));
                 }
                 let entry = match (on_row(key, tail, value)?, group) {
-                    (Step::Take(_), Some(len)) => Listed::CommonPrefix(key[..len].to_owned()),
-                    (Step::Take(entry), None) => Listed::Row(entry),
-                    (Step::Skip { same_tail }, _) => {
+                    (RowAction::Take(_), Some(len)) => Listed::CommonPrefix(key[..len].to_owned()),
+                    (RowAction::Take(entry), None) => Listed::Row(entry),
+                    (RowAction::Skip { same_tail }, _) => {
                         return Ok(skip(&row[..head + key.len() + 1 + same_tail]));
                     }
                 };

@@ -1,4 +1,4 @@
-//! The results of commands.
+//! The results of applied commands: success, or the reason for a refusal.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ pub enum Outcome {
     Done,
     /// The version was written.
     Written {
-        /// As it is stored.
+        /// The version as stored.
         version: Arc<VersionRecord>,
     },
     /// The delete was executed, even if there was nothing to delete.
@@ -22,7 +22,7 @@ pub enum Outcome {
         null_version: bool,
         /// That version is a delete marker.
         delete_marker: bool,
-        /// There was something to delete or to hide.
+        /// An object or version existed, and was deleted or hidden by a delete marker.
         existed: bool,
     },
     /// Refused: the bucket does not exist.
@@ -34,13 +34,13 @@ pub enum Outcome {
     },
     /// Refused: the bucket holds versions.
     BucketNotEmpty,
-    /// Refused: Object Lock needs versioning, and the bucket would have only one of them.
+    /// Refused: the bucket would have Object Lock without versioning enabled.
     LockNeedsVersioning,
     /// Refused: the bucket has no Object Lock.
     NoObjectLock,
     /// Refused: a retention or a legal hold protects the version.
     ObjectLocked,
-    /// Refused: the blob is not encrypted as new ones have to be since a moment ago.
+    /// Refused: the blob does not meet the cluster's encryption settings, which changed during the write.
     NotEncrypted,
     /// Refused: a precondition requires an object, and there is none.
     NoSuchKey,
@@ -49,7 +49,7 @@ pub enum Outcome {
     /// Refused: a precondition holds, but another request has written or deleted the object since this one began.
     Conflict,
     /// Refused: a concurrent write has invalidated the delete fence or the version id of the command. Try again.
-    Overtaken,
+    Superseded,
     /// Refused: the upload was completed or aborted, or never existed.
     NoSuchUpload,
     /// Refused: this part was not uploaded, or its ETag or checksum differs. 0: the list is empty.
@@ -81,7 +81,7 @@ pub enum Outcome {
     JoinRefused(JoinRefusal),
     /// Refused: the bucket name or the key can't be part of a row key.
     InvalidKey,
-    /// Refused: the record in the command contradicts itself.
+    /// Refused: the record in the command is inconsistent.
     InvalidRecord,
 }
 
@@ -100,8 +100,8 @@ pub enum JoinRefusal {
     NameTaken,
     /// The node was a member and has been removed.
     Removed,
-    /// All numbers are taken.
+    /// All member numbers are taken.
     Full,
-    /// The member that it should replace is none.
-    ReplacesNobody,
+    /// The node to replace is not a member.
+    ReplacesNonMember,
 }

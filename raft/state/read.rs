@@ -1,4 +1,4 @@
-//! Point reads of the metadata, over one consistent view.
+//! Typed reads of metadata records from one consistent view of the store: point reads and short scans.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -7,22 +7,22 @@ use super::command::Selector;
 use super::key::{self, Name, RowKey};
 use super::kv::Reader;
 use super::record::{
-    BlobListRecord, BucketRecord, Bytes16, EncryptionRecord, Member, MemberRecord, NullRecord, ProcessRecord,
-    ReclaimRecord, Record, Released, UploadRecord, VersionRecord,
+    BlobListRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, MemberRecord,
+    NullRecord, ReclaimRecord, Record, Released, UploadRecord, VersionRecord,
 };
 use crate::Result;
 use crate::error::corrupt;
 
-/// Maximum number of a key's versions to search for the one that a repeated Complete made; it bounds the work of
-/// one command. A bucket that does not keep versions has just one per key.
-const MAX_VERSIONS_OF_REPEAT: usize = 1000;
+/// Maximum number of a key's versions that a repeated Complete searches for its earlier result. This bounds the work of
+/// one command. An unversioned bucket has only one version per key.
+const MAX_VERSIONS_SEARCHED: usize = 1000;
 
-/// The record in a row.
+/// Reads and decodes one row.
 pub(crate) fn record<T: Record>(reader: &impl Reader, row: &[u8]) -> Result<Option<T>> {
     reader.get(row)?.map(|value| T::from_row(&value)).transpose()
 }
 
-/// A bucket; `None` for a name that no bucket can have.
+/// Reads a bucket; `None` if it does not exist or the name is invalid.
 pub fn bucket(reader: &impl Reader, name: &str) -> Result<Option<BucketRecord>> {
     let Ok(row) = key::bucket(name) else { return Ok(None) };
     record(reader, &row)
@@ -33,12 +33,12 @@ pub fn current(reader: &impl Reader, name: Name<'_>) -> Result<Option<VersionRec
     Ok(version(reader, name, &Selector::Current(true))?.filter(|version| !version.is_delete_marker()))
 }
 
-/// The version that a request names, which may be a delete marker. [`Selector::Current`] gives the newest.
+/// Reads the selected version, which may be a delete marker. [`Selector::Current`] selects the newest.
 pub fn version(reader: &impl Reader, name: Name<'_>, selector: &Selector) -> Result<Option<VersionRecord>> {
     version_row(reader, name, selector)?.map(|version| with_blobs(reader, name, version)).transpose()
 }
 
-/// [`version`] as its row has it, without blobs that are apart.
+/// Like [`version`], but does not load a separate blob list.
 pub(crate) fn version_row(
     reader: &impl Reader,
     name: Name<'_>,
@@ -51,7 +51,7 @@ pub(crate) fn version_row(
             older_null_row(reader, name)
         }
         Selector::Null(_) => Ok(newest),
-        // The null version has an id too, by which clients cannot address it.
+        // The null version has an id too, but clients cannot address it by that id.
         Selector::Id(id) => {
             let found = match newest.filter(|newest| newest.version_id == id) {
                 Some(newest) => Some(newest),
@@ -88,23 +88,23 @@ pub(crate) fn next_older_row(
     Ok(next)
 }
 
-/// The row of the null version below newer ones: it was written while its bucket kept none.
+/// Reads the null version of a key that also has newer versions. It was written while versioning was not enabled.
 pub(crate) fn older_null_row(reader: &impl Reader, name: Name<'_>) -> Result<Option<VersionRecord>> {
     let Some(NullRecord { version_id }) = record(reader, &name.null())? else { return Ok(None) };
     let version = record(reader, &name.version(version_id))?;
     version.ok_or(corrupt("null-version record", "its version is missing")).map(Some)
 }
 
-/// A version with its blobs, from its row.
+/// Loads a version's separate blob list, if it has one.
 pub(crate) fn with_blobs(
     reader: &impl Reader,
     name: Name<'_>,
     mut version: VersionRecord,
 ) -> Result<VersionRecord> {
-    if version.blobs_apart {
+    if version.has_blob_list {
         let list: Option<BlobListRecord> = record(reader, &name.blob_list(version.version_id))?;
-        version.blobs = list.ok_or(corrupt("version record", "its blobs are missing"))?.blobs;
-        version.blobs_apart = false;
+        version.blobs = list.ok_or(corrupt("version record", "its blob list is missing"))?.blobs;
+        version.has_blob_list = false;
     }
     Ok(version)
 }
@@ -114,25 +114,25 @@ pub fn upload(reader: &impl Reader, name: Name<'_>, upload_id: Bytes16) -> Resul
     record(reader, &name.upload(upload_id))
 }
 
-/// What became of an upload.
+/// The state of a multipart upload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UploadState {
     /// It is in progress.
     Open(UploadRecord),
-    /// It was completed, and this version made of it is still there.
+    /// It was completed, and the resulting version still exists.
     Completed(VersionRecord),
 }
 
-/// What became of an upload; `None` if nothing is known of it (any more).
+/// Returns the state of an upload; `None` if neither the upload nor its resulting version is found.
 pub fn upload_state(reader: &impl Reader, name: Name<'_>, upload_id: Bytes16) -> Result<Option<UploadState>> {
     Ok(match upload(reader, name, upload_id)? {
         Some(upload) => Some(UploadState::Open(upload)),
-        None => made_by_upload(reader, name, upload_id)?.map(UploadState::Completed),
+        None => completed_version(reader, name, upload_id)?.map(UploadState::Completed),
     })
 }
 
-/// The version that was completed from this upload, if it is among the newest of its key.
-pub fn made_by_upload(
+/// Returns the version completed from this upload, if it is among the key's most recent versions.
+pub fn completed_version(
     reader: &impl Reader,
     name: Name<'_>,
     upload_id: Bytes16,
@@ -141,7 +141,7 @@ pub fn made_by_upload(
         return Ok(None);
     }
     let mut next = newest_row(reader, name)?;
-    for _ in 0..MAX_VERSIONS_OF_REPEAT {
+    for _ in 0..MAX_VERSIONS_SEARCHED {
         let Some(version) = next else { break };
         if version.upload_id == Some(upload_id) {
             return with_blobs(reader, name, VersionRecord { newer: None, ..version }).map(Some);
@@ -151,45 +151,45 @@ pub fn made_by_upload(
     Ok(None)
 }
 
-/// The latest process of a node that started.
-pub fn process(reader: &impl Reader, node: u16) -> Result<Option<ProcessRecord>> {
-    record(reader, &key::process(node))
+/// Reads a node's latest incarnation; `None` if the node has never started.
+pub fn incarnation(reader: &impl Reader, node: u16) -> Result<Option<IncarnationRecord>> {
+    record(reader, &key::incarnation(node))
 }
 
-/// The number of each node's latest process, by the node's number.
-pub fn processes(reader: &impl Reader) -> Result<BTreeMap<u16, u32>> {
+/// Returns each node's latest incarnation number, by node number.
+pub fn incarnations(reader: &impl Reader) -> Result<BTreeMap<u16, u32>> {
     let mut out = BTreeMap::new();
-    reader.scan(key::PROCESSES, &key::prefix_end(key::PROCESSES), &mut |row, value| {
-        out.insert(numbered(row, key::PROCESSES)?, ProcessRecord::from_row(value)?.incarnation);
+    reader.scan(key::INCARNATIONS, &key::prefix_end(key::INCARNATIONS), &mut |row, value| {
+        out.insert(node_number(row, key::INCARNATIONS)?, IncarnationRecord::from_row(value)?.incarnation);
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(out)
 }
 
-/// The number in a row's key, after this prefix.
-fn numbered(row: &[u8], prefix: &[u8]) -> Result<u16> {
+/// Parses the node number that follows `prefix` in a row key.
+fn node_number(row: &[u8], prefix: &[u8]) -> Result<u16> {
     let number = row[prefix.len()..].try_into().map(u16::from_be_bytes);
-    number.map_err(|_| corrupt("numbered record", "its key has another length"))
+    number.map_err(|_| corrupt("row key", "the node number is not two bytes long"))
 }
 
 /// The cluster's members by number, including those that were removed.
 pub fn members(reader: &impl Reader) -> Result<Vec<Member>> {
     let mut out = Vec::new();
     reader.scan(key::MEMBERS, &key::prefix_end(key::MEMBERS), &mut |row, value| {
-        let number = numbered(row, key::MEMBERS)?;
+        let number = node_number(row, key::MEMBERS)?;
         out.push(Member { number, record: MemberRecord::from_row(value)? });
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(out)
 }
 
-/// How the cluster encrypts; `None` if it does not.
+/// Reads the cluster's encryption settings; `None` if encryption is off.
 pub fn encryption(reader: &impl Reader) -> Result<Option<EncryptionRecord>> {
     record(reader, key::ENCRYPTION)
 }
 
-/// Blobs to reclaim, of whole rows after that with the id `after`, until `max` blobs and tombstones were read. Also
-/// returns the next `after`, unless the queue has ended.
+/// Reads whole rows of the reclaim queue, starting after the row `after`, until `max` blobs and tombstones were read.
+/// Also returns the next `after`, unless the queue has ended.
 pub fn reclaim_queue(
     reader: &impl Reader,
     after: Option<Bytes16>,

@@ -1,10 +1,10 @@
-//! Snapshots: all rows of the store as one stream of bytes, and back.
+//! Exports all rows of the store as a snapshot stream, and verifies and installs such streams.
 //!
-//! The store itself is the snapshot that lets the log be purged: building one makes the store durable and records
-//! what it holds, at a cost that does not grow with the number of rows. The stream is written only to bring up a
-//! follower from nothing.
+//! For log compaction, the store itself serves as the Raft snapshot: taking a snapshot persists the store and records
+//! its applied state, at a cost that does not grow with the number of rows. A stream is written only to initialise a
+//! follower from scratch.
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 4 | magic `HWSN` |
 //! | 4 | version, 1, little-endian like all numbers here |
@@ -12,9 +12,9 @@
 //! | | key, value; keys ascend |
 //! | 4, 4 | `u32::MAX` twice: no more rows |
 //! | 8 | number of rows |
-//! | 4 | CRC-32C over all before |
+//! | 4 | CRC-32C of all preceding bytes |
 //!
-//! The mark of what was applied is one of the rows. A stream is checked as a whole before any of its rows is used.
+//! The applied state is one of the rows. The whole stream is verified before any of its rows is used.
 
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
@@ -23,12 +23,12 @@ use engine::hash::Crc32c;
 
 use super::key::APPLIED;
 use super::kv::{Kv, Reader};
-use crate::consensus::applier::Mark;
+use crate::consensus::applier::AppliedState;
 use crate::{Error, Result};
 
-/// Where a stream of rows goes.
+/// The destination of a snapshot stream.
 pub type Target = Box<dyn Write + Send>;
-/// Where a stream of rows comes from; read twice.
+/// The source of a snapshot stream. It is read twice: to verify it, then to install it.
 pub type Source = Box<dyn Stream>;
 
 /// A stream that can be read again from its start.
@@ -41,13 +41,13 @@ const MAX_FIELD_BYTES: usize = 8 << 20;
 /// All keys lie in the range from the first of these (inclusive) to the second (exclusive).
 const FIRST_KEY: &[u8] = &[0];
 const END_OF_KEYS: &[u8] = &[0xff];
-const WHAT: &str = "snapshot";
+const NAME: &str = "snapshot";
 
 fn corrupt(why: &'static str) -> Error {
-    Error::Corrupt { what: WHAT, why }
+    Error::Corrupt { what: NAME, why }
 }
 
-fn failed(error: &std::io::Error) -> Error {
+fn io_error(error: &std::io::Error) -> Error {
     Error::Store(format!("snapshot: {error}"))
 }
 
@@ -59,7 +59,7 @@ struct Writer {
 impl Writer {
     fn put(&mut self, bytes: &[u8]) -> Result<()> {
         self.crc.update(bytes);
-        self.target.write_all(bytes).map_err(|error| failed(&error))
+        self.target.write_all(bytes).map_err(|error| io_error(&error))
     }
 
     fn put_len(&mut self, len: usize) -> Result<()> {
@@ -68,11 +68,11 @@ impl Writer {
     }
 }
 
-/// Writes all rows that `reader` sees; returns their mark.
+/// Writes all rows that `reader` sees, and returns their applied state.
 ///
 /// # Errors
 /// The store can't be read, or the target can't be written.
-pub fn export(reader: &impl Reader, target: Target) -> Result<Mark> {
+pub fn export(reader: &impl Reader, target: Target) -> Result<AppliedState> {
     let mut writer = Writer { target: std::io::BufWriter::new(target), crc: Crc32c::new() };
     writer.put(MAGIC)?;
     let mut rows = 0_u64;
@@ -88,38 +88,42 @@ pub fn export(reader: &impl Reader, target: Target) -> Result<Mark> {
     writer.put(&rows.to_le_bytes())?;
     let crc = writer.crc.finish();
     writer.put(&crc.to_le_bytes())?;
-    writer.target.flush().map_err(|error| failed(&error))?;
-    Mark::read(reader)
+    writer.target.flush().map_err(|error| io_error(&error))?;
+    AppliedState::read(reader)
 }
 
-/// Replaces all rows of a store with those of a stream, and returns their mark, if `accept` agrees with it. It is called
-/// before anything changes.
+/// Replaces all rows of a store with those of a stream, and returns their applied state. `accept` is called with that
+/// state before anything changes, and may reject it.
 ///
 /// # Errors
 /// The stream is damaged or not accepted (then nothing was changed), or the store fails.
-pub fn install<K: Kv>(kv: &K, mut source: Source, accept: impl FnOnce(&Mark) -> Result<()>) -> Result<Mark> {
+pub fn install<K: Kv>(
+    kv: &K,
+    mut source: Source,
+    accept: impl FnOnce(&AppliedState) -> Result<()>,
+) -> Result<AppliedState> {
     let mark = verify(&mut source)?;
     accept(&mark)?;
     kv.replace(&mut Rows::start(&mut source)?)?;
     Ok(mark)
 }
 
-/// Reads a whole stream, and returns its mark. Blocks.
+/// Verifies a whole stream, and returns its applied state. Blocks.
 ///
 /// # Errors
 /// The stream is damaged.
-pub fn verify(source: &mut Source) -> Result<Mark> {
-    let mut mark = Mark::default();
+pub fn verify(source: &mut Source) -> Result<AppliedState> {
+    let mut mark = AppliedState::default();
     for row in Rows::start(source)? {
         let (key, value) = row?;
         if key == APPLIED {
-            mark = Mark::from_row(&value)?;
+            mark = AppliedState::from_row(&value)?;
         }
     }
     Ok(mark)
 }
 
-/// The rows of a stream, with their order and its end checked.
+/// An iterator over a stream's rows, which validates their order and the trailer.
 struct Rows<'a> {
     source: std::io::BufReader<&'a mut Source>,
     crc: Crc32c,
@@ -130,7 +134,7 @@ struct Rows<'a> {
 
 impl<'a> Rows<'a> {
     fn start(source: &'a mut Source) -> Result<Rows<'a>> {
-        source.seek(SeekFrom::Start(0)).map_err(|error| failed(&error))?;
+        source.seek(SeekFrom::Start(0)).map_err(|error| io_error(&error))?;
         let mut rows = Rows {
             source: std::io::BufReader::new(source),
             crc: Crc32c::new(),
@@ -139,15 +143,15 @@ impl<'a> Rows<'a> {
             ended: false,
         };
         if rows.bytes::<8>()? != *MAGIC {
-            return Err(corrupt("it does not start like a snapshot of this version"));
+            return Err(corrupt("wrong magic number or unsupported version"));
         }
         Ok(rows)
     }
 
     fn fill(&mut self, bytes: &mut [u8]) -> Result<()> {
         self.source.read_exact(bytes).map_err(|error| match error.kind() {
-            std::io::ErrorKind::UnexpectedEof => corrupt("it is cut short"),
-            _ => failed(&error),
+            std::io::ErrorKind::UnexpectedEof => corrupt("the stream is truncated"),
+            _ => io_error(&error),
         })?;
         self.crc.update(bytes);
         Ok(())
@@ -172,15 +176,15 @@ impl<'a> Rows<'a> {
             let count = u64::from_le_bytes(self.bytes()?);
             let crc = self.crc.finish();
             if u32::from_le_bytes(self.bytes()?) != crc || count != self.count {
-                return Err(corrupt("its checksum is wrong"));
+                return Err(corrupt("checksum or row count mismatch"));
             }
             return Ok(None);
         }
         self.count += 1;
         let (key, value) = (self.field(key)?, self.field(value)?);
-        // Only such rows are exported. Any other would be stored and never seen, or would hide another row.
+        // Export writes only ascending keys in this range. Any other row would be invisible or would hide another.
         if !(FIRST_KEY..END_OF_KEYS).contains(&&key[..]) || key <= self.last_key {
-            return Err(corrupt("its keys do not ascend"));
+            return Err(corrupt("keys are out of order or range"));
         }
         if value.is_empty() {
             return Err(corrupt("a row has no value"));
@@ -250,13 +254,15 @@ mod tests {
 
     #[test]
     fn a_stream_carries_rows_unchanged_and_replaces_the_old_ones() {
-        let mark =
-            Mark { last: Some(crate::consensus::types::log_id(1, 1, 9)), membership: Default::default() };
+        let mark = AppliedState {
+            last: Some(crate::consensus::types::log_id(1, 1, 9)),
+            membership: Default::default(),
+        };
         let from =
             store(&[(b"cb\0k\0", b"1"), (b"vb\0k\0", b"2"), (crate::state::key::APPLIED, &mark.to_row())]);
         let to = store(&[(b"bold\0", b"x"), (b"cb\0k\0", b"old")]);
         let bytes = exported(&from);
-        let accept = |found: &Mark| {
+        let accept = |found: &AppliedState| {
             assert_eq!(*found, mark);
             assert_eq!(rows(&to).len(), 2, "nothing has changed yet");
             Ok(())
@@ -264,7 +270,7 @@ mod tests {
         let installed = install(&to, Box::new(std::io::Cursor::new(bytes)), accept).expect("installs");
         assert_eq!(installed, mark);
         assert_eq!(rows(&to), rows(&from));
-        assert_eq!(Mark::read(&to.snapshot()).expect("reads"), mark);
+        assert_eq!(AppliedState::read(&to.snapshot()).expect("reads"), mark);
     }
 
     #[test]
@@ -284,7 +290,7 @@ mod tests {
         assert_eq!(rows(&to), before);
     }
 
-    /// A stream with a correct checksum was installed even if its keys were out of order, repeated, or outside the
+    /// Regression: a stream with a correct checksum was installed with keys out of order, repeated, or outside the
     /// exported range. It left rows that no later stream would hold, and fewer rows than it announced. Found by the
     /// fuzz target `snapshot`.
     #[test]
@@ -307,12 +313,12 @@ mod tests {
         let before = rows(&to);
         let install = |keys: &[&[u8]]| install(&to, Box::new(std::io::Cursor::new(stream(keys))), |_| Ok(()));
         for keys in [&[&b"b"[..], b"a"][..], &[b"a", b"a"], &[b""], &[b"\xff"]] {
-            assert_eq!(install(keys), Err(corrupt("its keys do not ascend")), "{keys:?}");
+            assert_eq!(install(keys), Err(corrupt("keys are out of order or range")), "{keys:?}");
             assert_eq!(rows(&to), before);
         }
-        assert!(install(&[APPLIED]).is_err(), "its mark does not parse");
+        assert!(install(&[APPLIED]).is_err(), "its applied state does not parse");
         assert_eq!(rows(&to), before);
-        assert_eq!(install(&[b"a", b"ab", b"b"]), Ok(Mark::default()));
+        assert_eq!(install(&[b"a", b"ab", b"b"]), Ok(AppliedState::default()));
     }
 
     #[test]

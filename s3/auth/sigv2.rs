@@ -1,10 +1,10 @@
-//! Presigned URLs of Signature Version 2, which boto3 and aws CLI 1.x still create by default in us-east-1.
+//! Verifies Signature Version 2 presigned URLs, which boto3 and aws CLI 1.x still create by default in us-east-1.
 //!
-//! Only in the query: [`super::sigv4`] refuses a version 2 header. Source: AWS, "Signing and authenticating REST
-//! requests" (version 2), "Query string request authentication alternative".
+//! Only query authentication is supported: [`super::sigv4`] rejects a version 2 Authorization header. Source: AWS,
+//! "Signing and authenticating REST requests" (version 2), "Query string request authentication alternative".
 //!
-//! The signature covers the method, the path, `x-amz-*` headers and a fixed list of parameters. A parameter that is not
-//! on the list and would select another operation is refused, so that the holder of a URL cannot add it.
+//! The signature covers the method, the path, `x-amz-*` headers and a fixed list of parameters. An unlisted parameter
+//! that would select another operation is rejected, so that the holder of a URL cannot add it.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use sha1::Sha1;
 use smallvec::SmallVec;
 use subtle::ConstantTimeEq;
 
-use super::sigv4::keys::Table;
+use super::sigv4::keys::CredentialTable;
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::uri;
@@ -56,12 +56,12 @@ const SIGNED_PARAMETERS: [&str; 33] = [
     "website",
 ];
 
-/// Verifies a presigned URL; returns the access key. `host_bucket` is the bucket if the host names it: version 2 signs
-/// the path as if it began with the bucket.
+/// Verifies a presigned URL and returns its access key. `host_bucket` is the bucket of a virtual-hosted request:
+/// version 2 signs the path as if it began with the bucket.
 pub fn verify(
     head: &RequestHead,
     host_bucket: Option<&str>,
-    known: &Table,
+    credentials: &CredentialTable,
     now_s: u64,
 ) -> Result<Arc<str>, S3Error> {
     let query = head.query();
@@ -90,7 +90,7 @@ pub fn verify(
             .with(format!("Version 2 does not sign the parameter {name}: use a version 4 URL.")));
     }
     let (access_key, secret) =
-        known.get(&id).ok_or_else(|| Code::InvalidAccessKeyId.field("AWSAccessKeyId", id.as_ref()))?;
+        credentials.get(&id).ok_or_else(|| Code::InvalidAccessKeyId.field("AWSAccessKeyId", id.as_ref()))?;
     let signed = crate::request::checksum::base64_decode(signature.as_bytes()).unwrap_or_default();
     let text = string_to_sign(head, host_bucket, expires_text.as_bytes())?;
     let mut mac = Hmac::<Sha1>::new_from_slice(secret.expose())
@@ -104,7 +104,7 @@ pub fn verify(
     }
 }
 
-/// Method, Content-MD5, Content-Type, Expires, `x-amz-*` headers, resource.
+/// Builds the string to sign: method, Content-MD5, Content-Type, Expires, `x-amz-*` headers, resource.
 fn string_to_sign(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8]) -> Result<Vec<u8>, S3Error> {
     let mut out = Vec::with_capacity(256);
     let header = |name| head.header(name).unwrap_or_default();
@@ -121,7 +121,7 @@ fn string_to_sign(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8])
     let mut last: &[u8] = b"";
     for (name, value) in &amz {
         if name.as_slice() == last {
-            // Replaces the line feed: this value continues that line.
+            // A repeated header continues the previous line: replace its line feed with a comma.
             out.pop();
             out.push(b',');
         } else {

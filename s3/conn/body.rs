@@ -1,11 +1,11 @@
-//! The body of a request: read from the wire and decoded, in the order of arrival.
+//! Reads a request body from the connection ([`Wire`]) and decodes its framing, as a stream.
 //!
 //! There are two layers of framing, either of which may be absent: that of HTTP (a length, or chunked) and that of AWS
 //! (aws-chunked, signed or not, with or without trailers). Unless HTTP's chunks frame it, content goes from the socket
 //! straight into the buffer of the caller, within the chunks of aws-chunked too. A client that asked for `100 Continue`
 //! gets it before the first byte is awaited.
 
-use super::wire::{Moved, Wire};
+use super::wire::{Transfer, Wire};
 use crate::auth::sigv4::PayloadMode;
 use crate::auth::sigv4::chunks::{AwsChunked, Coding};
 use crate::error::{Code, S3Error, S3Result};
@@ -17,12 +17,12 @@ use crate::limits::DISCARD_BYTES;
 
 /// The result of reading a body.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Piece {
+pub(crate) enum BodyEvent {
     /// This many bytes were written to the buffer of the caller.
     Data(usize),
-    /// The client sends nothing and memory is short: the caller must give back buffers and wait for [`Body::ready`].
+    /// The client is stalled and memory is low: the caller must release its buffers and wait for [`Body::ready`].
     Shrink,
-    /// A signed chunk ended: the caller must pass its SHA-256 to [`Body::verify_chunk`], sooner or later.
+    /// A signed chunk ended: the caller must pass its SHA-256 to [`Body::verify_chunk`], now or later.
     ChunkEnd,
     /// The body is complete.
     End,
@@ -34,34 +34,35 @@ enum Framing {
     Chunked(ChunkedDecoder),
 }
 
-/// What remains of a body, on the wire or yet to be sent, once its request has been handled.
+/// The part of a body that is still unread after its request has been handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rest {
+pub(crate) enum UnreadBody {
     /// This many bytes, which may be read and dropped.
     Bytes(u64),
     /// An unknown number of bytes, or the client did not send them in time.
     Unknown,
-    /// The client waits for permission to send them.
-    HeldBack,
+    /// The client is waiting for `100 Continue` and has not sent the body.
+    AwaitingContinue,
 }
 
-impl Rest {
-    /// Whether the connection can be reused. If the client still waits for a 100, it would take the next reply for it.
-    pub(crate) fn can_be_dropped(self) -> bool {
-        matches!(self, Rest::Bytes(left) if left <= DISCARD_BYTES)
+impl UnreadBody {
+    /// Whether the rest can be read and discarded so that the connection can be reused. A client that still waits for a
+    /// 100 would mistake the next reply for it.
+    pub(crate) fn can_discard(self) -> bool {
+        matches!(self, UnreadBody::Bytes(left) if left <= DISCARD_BYTES)
     }
 
-    /// The rest of a body that was not touched.
-    pub(crate) fn of_unread(head: &RequestHead) -> Rest {
+    /// Returns the state of a body of which nothing has been read.
+    pub(crate) fn from_head(head: &RequestHead) -> UnreadBody {
         match (head.expect_continue(), head.is_chunked()) {
-            (true, _) => Rest::HeldBack,
-            (false, true) => Rest::Unknown,
-            (false, false) => Rest::Bytes(head.content_length().unwrap_or(0)),
+            (true, _) => UnreadBody::AwaitingContinue,
+            (false, true) => UnreadBody::Unknown,
+            (false, false) => UnreadBody::Bytes(head.content_length().unwrap_or(0)),
         }
     }
 }
 
-/// What is at the front of the buffer of the wire.
+/// The result of [`Body::fill_front`].
 enum Front {
     Content,
     End,
@@ -72,19 +73,19 @@ enum Front {
 pub(crate) struct Body<'a> {
     wire: &'a mut Wire,
     framing: Framing,
-    /// The bytes at the front of the buffer of the wire that HTTP's framing says are content.
+    /// How many bytes at the front of the input buffer are content, according to HTTP's framing.
     front: usize,
     aws: Option<Box<AwsChunked>>,
     expects_continue: bool,
-    announced: Option<u64>,
+    declared_length: Option<u64>,
     ended: bool,
-    /// The client disconnected, was too slow, or had to free memory: no more arrives.
-    lost: bool,
+    /// No more bytes will arrive: the client disconnected or timed out, or the request was aborted to free memory.
+    failed: bool,
 }
 
 impl<'a> Body<'a> {
-    /// Creates the body that follows `head`, and says how its content must still be checked: [`PayloadMode::Unsigned`]
-    /// if the framing does that.
+    /// Creates the body that follows `head`. Also returns how the caller must verify the content:
+    /// [`PayloadMode::Unsigned`] if the aws-chunked decoder verifies it.
     ///
     /// # Errors
     /// If aws-chunked comes without a decoded length, or lengths contradict each other.
@@ -99,7 +100,7 @@ impl<'a> Body<'a> {
             Framing::Length(head.content_length().unwrap_or(0))
         };
         let length = if head.is_chunked() { None } else { Some(head.content_length().unwrap_or(0)) };
-        let (aws, announced, mode) = match Coding::of(mode, head)? {
+        let (aws, declared_length, mode) = match Coding::of(mode, head)? {
             Coding::AwsChunked(decoder) => {
                 let length = decoder.decoded_length();
                 (Some(decoder), Some(length), PayloadMode::Unsigned)
@@ -108,43 +109,52 @@ impl<'a> Body<'a> {
         };
         let expects_continue = head.expect_continue();
         Ok((
-            Body { wire, framing, front: 0, aws, expects_continue, announced, ended: false, lost: false },
+            Body {
+                wire,
+                framing,
+                front: 0,
+                aws,
+                expects_continue,
+                declared_length,
+                ended: false,
+                failed: false,
+            },
             mode,
         ))
     }
 
-    /// The length of the content in bytes, if the client announced it.
-    pub(crate) fn announced(&self) -> Option<u64> {
-        self.announced
+    /// The length of the content in bytes, if the client declared it.
+    pub(crate) fn declared_length(&self) -> Option<u64> {
+        self.declared_length
     }
 
-    /// The connection it arrives on, for a keepalive in the other direction.
+    /// Returns the connection, for sending keepalives.
     pub(crate) fn wire(&mut self) -> &mut Wire {
         self.wire
     }
 
-    /// What remains of the body.
-    pub(crate) fn rest(&self) -> Rest {
+    /// Returns the part of the body that is still unread.
+    pub(crate) fn unread(&self) -> UnreadBody {
         match &self.framing {
-            _ if self.lost => Rest::Unknown,
-            _ if self.expects_continue => Rest::HeldBack,
-            Framing::Length(left) if engine::canary!("buffered-rest-forgotten") => Rest::Bytes(*left),
-            Framing::Length(left) => Rest::Bytes(*left + self.front as u64),
-            Framing::Chunked(decoder) if self.front == 0 && decoder.is_done() => Rest::Bytes(0),
-            Framing::Chunked(_) => Rest::Unknown,
+            _ if self.failed => UnreadBody::Unknown,
+            _ if self.expects_continue => UnreadBody::AwaitingContinue,
+            Framing::Length(left) if engine::canary!("buffered-rest-forgotten") => UnreadBody::Bytes(*left),
+            Framing::Length(left) => UnreadBody::Bytes(*left + self.front as u64),
+            Framing::Chunked(decoder) if self.front == 0 && decoder.is_done() => UnreadBody::Bytes(0),
+            Framing::Chunked(_) => UnreadBody::Unknown,
         }
     }
 
-    /// Tells the client to send its body, if it waits for that.
+    /// Sends `100 Continue` if the client is waiting for it.
     pub(crate) async fn send_continue(&mut self) -> S3Result<()> {
         if std::mem::take(&mut self.expects_continue) {
             let sent = self.wire.write_all(CONTINUE).await;
-            sent.map_err(|error| self.lost(&error))?;
+            sent.map_err(|error| self.fail(&error))?;
         }
         Ok(())
     }
 
-    /// Waits until the client may have sent something, so that no buffer is taken before that.
+    /// Waits until the socket is readable, so that the caller allocates no buffer before data arrives.
     pub(crate) async fn ready(&mut self) -> S3Result<()> {
         let complete = match &self.framing {
             Framing::Length(left) => *left == 0,
@@ -155,69 +165,70 @@ impl<'a> Body<'a> {
         }
         self.send_continue().await?;
         let ready = self.wire.readable().await;
-        ready.map_err(|error| self.lost(&error))
+        ready.map_err(|error| self.fail(&error))
     }
 
     /// Reads content into `dst`, which must not be empty.
-    pub(crate) async fn read(&mut self, dst: &mut [u8]) -> S3Result<Piece> {
+    pub(crate) async fn read(&mut self, dst: &mut [u8]) -> S3Result<BodyEvent> {
         if self.ended {
-            return Ok(Piece::End);
+            return Ok(BodyEvent::End);
         }
         self.send_continue().await?;
         if self.aws.is_some() {
             return self.read_aws(dst).await;
         }
-        if let Some(piece) = self.read_through(dst, u64::MAX).await? {
+        if let Some(piece) = self.read_direct(dst, u64::MAX).await? {
             return Ok(piece);
         }
         match self.fill_front().await? {
             Front::Content => {}
-            Front::Shrink => return Ok(Piece::Shrink),
+            Front::Shrink => return Ok(BodyEvent::Shrink),
             Front::End => {
                 self.ended = true;
-                return Ok(Piece::End);
+                return Ok(BodyEvent::End);
             }
         }
         let count = self.front.min(dst.len());
         dst[..count].copy_from_slice(&self.wire.buffered()[..count]);
         self.take_front(count);
-        Ok(Piece::Data(count))
+        Ok(BodyEvent::Data(count))
     }
 
-    /// Reads at most `most` bytes of content from the socket straight into `dst`, if they come next.
-    async fn read_through(&mut self, dst: &mut [u8], most: u64) -> S3Result<Option<Piece>> {
+    /// Reads at most `max` bytes from the socket straight into `dst`. Returns `None` unless the body has a
+    /// Content-Length, bytes remain and the input buffer is empty.
+    async fn read_direct(&mut self, dst: &mut [u8], max: u64) -> S3Result<Option<BodyEvent>> {
         let Framing::Length(left @ 1..) = &mut self.framing else { return Ok(None) };
         if self.front > 0 || !self.wire.buffered().is_empty() {
             return Ok(None);
         }
-        let room = usize::try_from(most.min(*left)).unwrap_or(usize::MAX).min(dst.len());
+        let room = usize::try_from(max.min(*left)).unwrap_or(usize::MAX).min(dst.len());
         match self.wire.read(&mut dst[..room]).await {
-            Ok(Moved::Shrink) => Ok(Some(Piece::Shrink)),
-            Ok(Moved::Bytes(0)) => Err(self.lost(&std::io::ErrorKind::UnexpectedEof.into())),
-            Ok(Moved::Bytes(count)) => {
+            Ok(Transfer::Shrink) => Ok(Some(BodyEvent::Shrink)),
+            Ok(Transfer::Bytes(0)) => Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into())),
+            Ok(Transfer::Bytes(count)) => {
                 *left -= count as u64;
-                Ok(Some(Piece::Data(count)))
+                Ok(Some(BodyEvent::Data(count)))
             }
-            Err(error) => Err(self.lost(&error)),
+            Err(error) => Err(self.fail(&error)),
         }
     }
 
-    async fn read_aws(&mut self, dst: &mut [u8]) -> S3Result<Piece> {
+    async fn read_aws(&mut self, dst: &mut [u8]) -> S3Result<BodyEvent> {
         if let Some(left @ 1..) = self.aws.as_ref().map(|decoder| decoder.content_left())
-            && let Some(piece) = self.read_through(dst, left).await?
+            && let Some(piece) = self.read_direct(dst, left).await?
         {
-            if let (Some(decoder), Piece::Data(count)) = (self.aws.as_mut(), &piece) {
-                decoder.passed(*count as u64);
+            if let (Some(decoder), BodyEvent::Data(count)) = (self.aws.as_mut(), &piece) {
+                decoder.skip_content(*count as u64);
             }
             return Ok(piece);
         }
         loop {
             let more = match self.fill_front().await? {
-                Front::Shrink => return Ok(Piece::Shrink),
+                Front::Shrink => return Ok(BodyEvent::Shrink),
                 Front::Content => true,
                 Front::End => false,
             };
-            let Some(decoder) = self.aws.as_mut() else { return Ok(Piece::End) };
+            let Some(decoder) = self.aws.as_mut() else { return Ok(BodyEvent::End) };
             let input = &self.wire.buffered()[..self.front];
             let step = decoder.feed(input, dst.len())?;
             let used = step.consumed(self.front);
@@ -226,11 +237,11 @@ impl<'a> Body<'a> {
                     let count = range.len();
                     dst[..count].copy_from_slice(&input[range]);
                     self.take_front(used);
-                    return Ok(Piece::Data(count));
+                    return Ok(BodyEvent::Data(count));
                 }
                 Step::ChunkEnd(_) => {
                     self.take_front(used);
-                    return Ok(Piece::ChunkEnd);
+                    return Ok(BodyEvent::ChunkEnd);
                 }
                 Step::Done(_) => {
                     self.take_front(used);
@@ -252,13 +263,13 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Ends the body: anything that its decoder still expects will never come.
-    fn end_aws(&mut self) -> S3Result<Piece> {
+    /// Ends an aws-chunked body; fails if the decoder expects more input.
+    fn end_aws(&mut self) -> S3Result<BodyEvent> {
         if let Some(decoder) = &mut self.aws {
             decoder.finish()?;
         }
         self.ended = true;
-        Ok(Piece::End)
+        Ok(BodyEvent::End)
     }
 
     /// Whether each chunk is signed, so that its SHA-256 is needed.
@@ -271,7 +282,8 @@ impl<'a> Body<'a> {
         self.aws.as_mut().map_or(Ok(()), |decoder| decoder.verify_chunk(sha256))
     }
 
-    /// Verifies what the framing says about the content once the body is complete. The content must not be used before.
+    /// Completes the aws-chunked verification at the end of the body. The content must not be used before this
+    /// succeeds.
     pub(crate) fn verify_end(&mut self) -> S3Result<()> {
         self.aws.as_mut().map_or(Ok(()), |decoder| decoder.verify_end())
     }
@@ -281,10 +293,9 @@ impl<'a> Body<'a> {
         self.aws.iter().flat_map(|decoder| decoder.trailers())
     }
 
-    /// Ensures that there is content at the front of the buffer of the wire, unless the body ends or memory must be
-    /// given back.
+    /// Ensures that content is at the front of the input buffer, unless the body ends or memory must be released.
     async fn fill_front(&mut self) -> S3Result<Front> {
-        // What follows is read straight into its place.
+        // Buffer only the chunk header: the chunk's content is read straight into the caller's buffer.
         let only_header = self.aws.is_some() && matches!(self.framing, Framing::Length(_));
         while self.front == 0 {
             let buffered = self.wire.buffered().len();
@@ -316,11 +327,11 @@ impl<'a> Body<'a> {
                 break;
             }
             match self.wire.fill_body(only_header).await {
-                Ok(Moved::Shrink) => return Ok(Front::Shrink),
-                Ok(Moved::Bytes(0)) if engine::canary!("hang-up-ends-the-body") => return Ok(Front::End),
-                Ok(Moved::Bytes(0)) => return Err(self.lost(&std::io::ErrorKind::UnexpectedEof.into())),
-                Ok(Moved::Bytes(_)) => {}
-                Err(error) => return Err(self.lost(&error)),
+                Ok(Transfer::Shrink) => return Ok(Front::Shrink),
+                Ok(Transfer::Bytes(0)) if engine::canary!("hang-up-ends-the-body") => return Ok(Front::End),
+                Ok(Transfer::Bytes(0)) => return Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into())),
+                Ok(Transfer::Bytes(_)) => {}
+                Err(error) => return Err(self.fail(&error)),
             }
         }
         Ok(Front::Content)
@@ -331,15 +342,16 @@ impl<'a> Body<'a> {
         self.wire.consume(count);
     }
 
-    /// Notes that no more of the body will arrive. The client is told why, if possible.
-    fn lost(&mut self, error: &std::io::Error) -> S3Error {
-        self.lost = true;
-        wait_failed(error).unwrap_or(Code::IncompleteBody).into()
+    /// Marks the body as failed and returns the error to report to the client.
+    fn fail(&mut self, error: &std::io::Error) -> S3Error {
+        self.failed = true;
+        abort_code(error).unwrap_or(Code::IncompleteBody).into()
     }
 }
 
-/// The error code for a wait that this server ended; `None` if the client disconnected.
-pub(crate) fn wait_failed(error: &std::io::Error) -> Option<Code> {
+/// Returns the error code if the server aborted the I/O (timeout or memory pressure); `None` if the client
+/// disconnected.
+pub(crate) fn abort_code(error: &std::io::Error) -> Option<Code> {
     engine::reach!("client-too-slow", error.kind() == std::io::ErrorKind::TimedOut);
     engine::reach!("client-ended-for-memory", error.kind() == std::io::ErrorKind::ResourceBusy);
     match error.kind() {

@@ -1,5 +1,5 @@
-//! Replies that begin before their work is done, so that a client that would otherwise wait a minute for the first byte
-//! does not repeat a request that is still running.
+//! Early replies for slow copies: the reply begins before the work is done and its result is deferred, so that the
+//! client does not time out and retry a request that is still running.
 //!
 //! AWS, "CopyObject" and "UploadPartCopy": the reply begins with 200, white space follows as
 //! a keepalive while the work goes on, and then comes the document, or an `<Error>` for which the client must check.
@@ -16,24 +16,24 @@ use super::wire::Wire;
 use crate::error::{Code, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
-use crate::limits::{DEFERRED_AFTER, WHITE_SPACE_INTERVAL};
+use crate::limits::{DEFERRED_AFTER, KEEPALIVE_INTERVAL};
 use crate::service::{RequestId, Service};
 use crate::xml::write::DECLARATION;
 
-/// How far a reply has got.
+/// The progress of an early reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// It does not begin before the work is done.
+    /// The reply must not begin before the work is done.
     Never,
-    /// It may begin early.
+    /// The reply may begin early.
     Waiting,
-    /// Its head and the declaration of its document have been sent.
+    /// The response head and the XML declaration have been sent.
     Begun,
-    /// The client has disconnected; the work goes on all the same.
+    /// The client has disconnected; the work continues.
     Lost(Sent),
 }
 
-/// The reply to one request, while its work goes on.
+/// The state of one request's early reply, while its handler runs.
 pub(crate) struct Deferral {
     service: Rc<Service>,
     request_id: RequestId,
@@ -68,7 +68,7 @@ impl Deferral {
         true
     }
 
-    /// Keeps a reply that has not begun from beginning early.
+    /// Prevents the reply from beginning early, unless it has already begun.
     pub(crate) fn forbid(&mut self) {
         if !self.has_begun() {
             self.state = State::Never;
@@ -81,10 +81,10 @@ impl Deferral {
     }
 
     /// The time until the next keepalive; `None` if the client gets none.
-    pub(crate) fn due(&self) -> Option<Duration> {
+    pub(crate) fn next_keepalive(&self) -> Option<Duration> {
         match self.state {
             State::Waiting => Some(self.since + DEFERRED_AFTER - io::now()),
-            State::Begun => Some(WHITE_SPACE_INTERVAL),
+            State::Begun => Some(KEEPALIVE_INTERVAL),
             State::Never | State::Lost(_) => None,
         }
     }
@@ -98,9 +98,9 @@ impl Deferral {
                 self.state = State::Lost(Sent::Lost);
                 return;
             }
-            self.close |= !body.rest().can_be_dropped() || self.service.draining();
-            // A demand to end that came with the last bytes of the body is too late.
-            body.wire().holder().start();
+            self.close |= !body.unread().can_discard() || self.service.draining();
+            // Ignore an abort for memory pressure that arrived with the last bytes of the body.
+            body.wire().holder().reset_stall();
             self.write_head(&self.service.date(), &mut out);
             self.write_piece(DECLARATION, &mut out);
         } else {
@@ -135,7 +135,7 @@ impl Deferral {
         }
     }
 
-    /// Ends a reply that has begun.
+    /// Completes a reply that began early, or returns `result` unsent if the reply has not begun.
     pub(crate) async fn finish(
         self,
         result: S3Result<Reply>,
@@ -185,11 +185,12 @@ impl Deferral {
     }
 }
 
-/// What became of a reply when its work was done.
+/// The result of [`Deferral::finish`].
 pub(crate) enum Completion {
-    /// It did not begin early: the result is still to be sent.
+    /// The reply did not begin early: the caller must send the result.
     NotBegun(S3Result<Reply>),
-    /// It began early and has ended, with this error in its document; `close`: the connection must be closed.
+    /// The reply began early and has ended. `error` is the error in its document; `close` means that the connection
+    /// must be closed.
     Ended { sent: Sent, error: Option<Code>, close: bool },
 }
 

@@ -8,7 +8,7 @@ pub(crate) mod object_stream;
 pub(crate) mod reply;
 pub(crate) mod wire;
 
-pub(crate) use body::{Body, Piece};
+pub(crate) use body::{Body, BodyEvent};
 pub(crate) use deferral::Deferral;
 pub(crate) use object_stream::ObjectStream;
 pub(crate) use reply::{Reply, ReplyBody};

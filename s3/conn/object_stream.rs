@@ -1,11 +1,12 @@
-//! A range of an object as it is sent: blob after blob, slice after slice, each one verified.
+//! Streams a byte range of an object, for downloads and copies. An object consists of blobs (one per PUT or part),
+//! which are read in order, in verified slices.
 //!
-//! Memory is held for the current slice and its read-ahead, and for nothing while the client takes nothing
-//! ([`ObjectStream::release`]).
+//! The stream holds memory only for the current slice and its read-ahead, and can release that while the client is
+//! stalled ([`ObjectStream::release`]).
 //!
-//! Blobs are located ahead of the read and held in place, but never more than a window of [`LOCATED_PARTS`]. So an
-//! object of no more parts is read to its end even if it is replaced meanwhile. A part of a longer one may be reclaimed
-//! before the window reaches it: then the read ends with an error.
+//! A sliding window of at most [`LOCATED_PARTS`] blobs is located and pinned ahead of the read. An object that fits the
+//! window is therefore read to its end even if it is replaced meanwhile. A part of a longer object may be reclaimed
+//! before the window reaches it; the read then fails.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,27 +14,27 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::blob::read::{BlobReader, locate};
-use engine::budget::{Class, Held, Holder};
+use engine::budget::{BudgetPermit, Class, Holder};
 use engine::io::spawn;
 use engine::limits::LOCATED_PARTS;
-use engine::shard::{self, ByteStore, Fleet, Hold, LocatedShard, Pins};
+use engine::shard::{self, ByteStore, ClusterView, Hold, LocatedShard, Pins};
 use raft::state::record::{BlobRecord, Bytes16, VersionRecord};
 
 use crate::error::{Code, S3Error, S3Result};
-use crate::request::encryption::Opener;
+use crate::request::encryption::KeyResolver;
 
 /// How many blobs of one object are located at the same time.
-const LOCATED_AT_ONCE: usize = if cfg!(sim) { 1 } else { 32 };
+const LOCATE_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 32 };
 
-/// The window: [`LOCATED_PARTS`]. Unit tests have fewer parts.
+/// The window size in blobs: [`LOCATED_PARTS`], but smaller in unit tests.
 const WINDOW: usize = if cfg!(test) { 40 } else { LOCATED_PARTS };
 
-/// Bytes `offset .. offset + length` of a version.
+/// A stream over a byte range of an object version.
 pub(crate) struct ObjectStream {
     bytes: ByteStore,
-    fleet: Fleet,
+    cluster: ClusterView,
     holder: Rc<Holder>,
-    opener: Opener,
+    key_resolver: KeyResolver,
     version: Arc<VersionRecord>,
     /// The next blob to open.
     next_blob: usize,
@@ -41,33 +42,33 @@ pub(crate) struct ObjectStream {
     offset: u64,
     /// Bytes of blobs not yet opened.
     left: u64,
-    /// The locations of the next blobs, if this node has all of them.
+    /// The locations of the next blobs; `None` for a blob that is not stored entirely on this node.
     located: VecDeque<Option<LocatedShard>>,
-    /// Holds the shards of the other blobs of the window. Each entry has the index behind its last blob.
+    /// Pins the shards of the window's other blobs. Each entry has the index one past its last blob.
     pins: VecDeque<(usize, Pins)>,
-    /// The blobs of the range that are still to be located. An only blob is located by its reader.
+    /// The blobs of the range that are still to be located. A single-blob object is located by its reader.
     unlocated: Range<usize>,
-    /// The memory for the locations of many blobs.
-    held: Option<Held>,
+    /// The memory charged for the window, if the range has many blobs.
+    held: Option<BudgetPermit>,
     /// The current blob, and the number of its bytes still to send.
     reader: Option<(BlobReader, u64)>,
 }
 
-/// The version whose bytes had been reclaimed when they were to be read, if any.
+/// The id of the version that the previous attempt to open found reclaimed, if any.
 #[derive(Default)]
 pub(crate) struct Reclaimed(Option<Bytes16>);
 
 impl ObjectStream {
-    /// Opens a range, which lies within the version, and loads its first slice. `located` is the location of the only
-    /// blob, if known. `None` means that the version was replaced and its bytes were reclaimed since it was resolved;
-    /// the caller must resolve the key again, and what it finds is just as good an answer.
+    /// Opens a range, which must lie within the version, and loads its first slice. `located` is the location of a
+    /// single-blob object, if known. Returns `None` if the version was replaced and reclaimed since it was resolved;
+    /// the caller must resolve the key again, and may serve the new result.
     ///
-    /// The blobs of the window stay in place until they have been read, even if the version is replaced.
+    /// The blobs of the window stay pinned until they have been read, even if the version is replaced.
     ///
     /// # Errors
     /// If the bytes cannot be read, or if those of the same version were already `reclaimed` in the previous attempt.
     pub(crate) async fn open(
-        (bytes, fleet, opener): (&ByteStore, &Fleet, Opener),
+        (bytes, cluster, key_resolver): (&ByteStore, &ClusterView, KeyResolver),
         holder: &Rc<Holder>,
         reclaimed: &mut Reclaimed,
         version: Arc<VersionRecord>,
@@ -83,12 +84,12 @@ impl ObjectStream {
         }
         let left = range.end - range.start;
         let located = located.into_iter().map(Some).collect();
-        let (bytes, fleet, holder) = (bytes.clone(), fleet.clone(), holder.clone());
+        let (bytes, cluster, holder) = (bytes.clone(), cluster.clone(), holder.clone());
         let mut stream = ObjectStream {
             bytes,
-            fleet,
+            cluster,
             holder,
-            opener,
+            key_resolver,
             version,
             next_blob,
             offset,
@@ -135,7 +136,7 @@ impl ObjectStream {
         let first = if engine::canary!("window-from-the-start") { 0 } else { self.next_blob };
         self.unlocated = first..first + count;
         let window = count.min(WINDOW);
-        if count > LOCATED_AT_ONCE {
+        if count > LOCATE_CONCURRENCY {
             let bytes =
                 self.version.blobs.len() * size_of::<BlobRecord>() + window * size_of::<LocatedShard>();
             self.held = Some(self.holder.acquire(Class::Large, bytes).await?);
@@ -144,27 +145,28 @@ impl ObjectStream {
         Ok(())
     }
 
-    /// Locates and holds the next blobs, a few at a time, until the window is full.
+    /// Locates and pins the next blobs, a few at a time, until the window is full.
     async fn fill_window(&mut self) -> Result<(), Unreadable> {
         let added =
             self.unlocated.start..self.unlocated.end.min(self.unlocated.start + WINDOW - self.located.len());
-        // The reader of a range's only blob holds it by itself.
+        // If the range has a single blob, its reader pins it.
         if self.unlocated.len() + self.located.len() > 1 {
-            let spread =
-                self.version.blobs[added.clone()].iter().filter(|blob| !self.fleet.is_here(blob.holders()));
-            let spread =
-                spread.map(|blob| Ok((to_engine(blob)?, blob.holders()))).collect::<S3Result<Vec<_>>>()?;
-            if !spread.is_empty() {
-                self.pins.push_back((added.end, Box::pin(self.fleet.pin(&spread)).await));
+            let remote = self.version.blobs[added.clone()]
+                .iter()
+                .filter(|blob| !self.cluster.is_local(blob.holders()));
+            let remote =
+                remote.map(|blob| Ok((blob_ref(blob)?, blob.holders()))).collect::<S3Result<Vec<_>>>()?;
+            if !remote.is_empty() {
+                self.pins.push_back((added.end, Box::pin(self.cluster.pin(&remote)).await));
             }
         }
         while self.located.len() < WINDOW && !self.unlocated.is_empty() {
             let room = WINDOW - self.located.len();
-            let next = self.unlocated.clone().take(LOCATED_AT_ONCE.min(room));
+            let next = self.unlocated.clone().take(LOCATE_CONCURRENCY.min(room));
             let find = |index| {
                 let record: &BlobRecord = &self.version.blobs[index];
-                let (bytes, blob) = (self.bytes.clone(), to_engine(record)?);
-                let is_here = self.fleet.is_here(record.holders());
+                let (bytes, blob) = (self.bytes.clone(), blob_ref(record)?);
+                let is_here = self.cluster.is_local(record.holders());
                 Ok(spawn(async move {
                     if is_here { locate(&bytes, &blob, Hold::All).await.map(Some) } else { Ok(None) }
                 }))
@@ -190,7 +192,7 @@ impl ObjectStream {
         }
         let Some((reader, _)) = &mut self.reader else { return Ok(&[]) };
         let slice = reader.fill().await?;
-        if slice.is_empty() { Err(short()) } else { Ok(slice) }
+        if slice.is_empty() { Err(record_mismatch()) } else { Ok(slice) }
     }
 
     /// Whether memory is held for the next slice.
@@ -198,7 +200,7 @@ impl ObjectStream {
         self.reader.as_ref().is_some_and(|(reader, _)| reader.holds_next())
     }
 
-    /// Marks the first `count` bytes of the slice as taken.
+    /// Marks the first `count` bytes of the slice as consumed.
     pub(crate) fn consume(&mut self, count: usize) {
         if let Some((reader, left)) = &mut self.reader {
             reader.consume(count);
@@ -206,15 +208,15 @@ impl ObjectStream {
         }
     }
 
-    /// Gives all buffers back; bytes that were not consumed will be read again.
+    /// Releases all buffers; bytes that were not consumed will be read again.
     pub(crate) async fn release(&mut self) {
         if let Some((reader, _)) = &mut self.reader {
             reader.release().await;
         }
     }
 
-    /// Frees the last buffer and returns the hold on its memory.
-    pub(crate) fn into_held(self) -> Option<Held> {
+    /// Frees the last buffer and returns its memory reservation.
+    pub(crate) fn into_held(self) -> Option<BudgetPermit> {
         self.reader.and_then(|(reader, _)| reader.into_held())
     }
 
@@ -223,24 +225,24 @@ impl ObjectStream {
         if self.left == 0 {
             return Ok(false);
         }
-        // The previous blob is let go first: with the current one, no more than a window is held.
+        // Release the previous blob first, so that at most a window is pinned, including the current blob.
         self.reader = None;
         self.pins.retain(|(end, _)| *end > self.next_blob);
         if self.located.len() <= WINDOW / 2 {
             self.fill_window().await?;
         }
-        let blob = self.version.blobs.get(self.next_blob).ok_or_else(short)?;
+        let blob = self.version.blobs.get(self.next_blob).ok_or_else(record_mismatch)?;
         let length = (blob.size - self.offset).min(self.left);
         let range = self.offset..self.offset + length;
         let mut reader = BlobReader::new(
             &self.bytes,
-            &self.fleet.holders(blob.holders()),
+            &self.cluster.holders(blob.holders()),
             &self.holder,
-            to_engine(blob)?,
+            blob_ref(blob)?,
             self.located.pop_front().flatten(),
             range,
         );
-        if let Some(key) = self.opener.key_of(blob)? {
+        if let Some(key) = self.key_resolver.data_key(blob)? {
             reader = reader.decrypt(key);
         }
         self.reader = Some((reader, length));
@@ -282,13 +284,13 @@ impl From<Unreadable> for S3Error {
     }
 }
 
-fn short() -> S3Error {
+fn record_mismatch() -> S3Error {
     Code::InternalError.with("The object's record and its bytes do not match.")
 }
 
-/// The reference to a blob in the form that the byte store takes.
-fn to_engine(blob: &BlobRecord) -> S3Result<shard::BlobRef> {
-    blob.to_ref().ok_or_else(short)
+/// Converts a blob record to the byte store's reference type.
+fn blob_ref(blob: &BlobRecord) -> S3Result<shard::BlobRef> {
+    blob.to_ref().ok_or_else(record_mismatch)
 }
 
 #[cfg(test)]

@@ -1,14 +1,15 @@
-//! The reply of a handler, and how it is sent: the head and a small body in one write, a large body slice by slice.
+//! The HTTP response that a handler returns, and the code that sends it: the head and a small body in one write, a
+//! large body slice by slice.
 
 use std::ops::Range;
 use std::rc::Rc;
 
-use engine::budget::{Class, Held, Holder};
+use engine::budget::{BudgetPermit, Class, Holder};
 use engine::limits::{FREE_INPUT_BYTES, SMALL_BLOB_BYTES};
 
 use super::ObjectStream;
-use super::body::wait_failed;
-use super::wire::{Moved, Wire};
+use super::body::abort_code;
+use super::wire::{Transfer, Wire};
 use crate::error::{Code, S3Error};
 use crate::http::response::ResponseHead;
 use crate::service::{RequestId, Service};
@@ -16,8 +17,8 @@ use crate::service::{RequestId, Service};
 /// Bodies up to this size are sent in one write with their head.
 const ONE_WRITE_BYTES: usize = 64 << 10;
 
-/// A longer document is accounted for while its client takes it. The memory of its connection is enough for others.
-const FREE_BYTES: usize = if cfg!(sim) { 1 << 10 } else { FREE_INPUT_BYTES };
+/// A larger body is charged to the memory budget while it is sent. Smaller bodies fit the connection's own allowance.
+const UNCHARGED_BYTES: usize = if cfg!(sim) { 1 << 10 } else { FREE_INPUT_BYTES };
 
 /// Room for the header lines of a typical reply.
 const HEADERS_BYTES: usize = 512;
@@ -34,7 +35,7 @@ pub(crate) enum ReplyBody {
     Object(u64, Box<ObjectStream>),
 }
 
-/// A reply.
+/// An HTTP response: status, headers and body.
 pub(crate) struct Reply {
     pub(crate) status: u16,
     /// Header lines beyond the common ones, each ended by CR LF.
@@ -42,16 +43,16 @@ pub(crate) struct Reply {
     pub(crate) body: ReplyBody,
 }
 
-/// How a reply was sent.
+/// The result of sending a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sent {
-    /// Completely.
-    Whole,
+    /// The reply was sent completely.
+    Complete,
     /// The connection is lost.
     Lost,
-    /// Not completely, since the object turned out to be unreadable half way or the client took it too slowly. The
-    /// connection must end, so that the client does not take what it has for the whole.
-    BrokenOff(Code),
+    /// The server aborted the reply, because the object became unreadable or the client read too slowly. The connection
+    /// must be closed, so that the client does not mistake the partial body for the whole.
+    Aborted(Code),
 }
 
 impl Reply {
@@ -69,7 +70,7 @@ impl Reply {
         reply
     }
 
-    /// Adds header lines.
+    /// Returns a writer that appends header lines.
     pub(crate) fn lines(&mut self) -> ResponseHead<'_> {
         ResponseHead::lines(&mut self.headers)
     }
@@ -132,7 +133,7 @@ impl Reply {
         let sent = match self.body {
             ReplyBody::Empty => wire.write_all(out).await,
             ReplyBody::Bytes(bytes) => {
-                let _held = hold(wire.holder(), bytes.len())?;
+                let _held = charge_memory(wire.holder(), bytes.len())?;
                 if bytes.len() <= ONE_WRITE_BYTES {
                     out.extend_from_slice(&bytes);
                     drop(bytes);
@@ -145,10 +146,10 @@ impl Reply {
                 }
             }
             ReplyBody::Memory(payload, range) => {
-                // The memory is that of `out`.
+                // This accounts for the copy in `out`.
                 let length = range.len();
                 let _held = match length {
-                    0..=FREE_BYTES => None,
+                    0..=UNCHARGED_BYTES => None,
                     _ => Some(wire.holder().acquire(Class::Small, length).await?),
                 };
                 out.extend_from_slice(&payload[range]);
@@ -162,14 +163,13 @@ impl Reply {
 
 impl Sent {
     pub(crate) fn of(written: std::io::Result<()>) -> Sent {
-        written.map_or_else(|error| wait_failed(&error).map_or(Sent::Lost, Sent::BrokenOff), |()| Sent::Whole)
+        written.map_or_else(|error| abort_code(&error).map_or(Sent::Lost, Sent::Aborted), |()| Sent::Complete)
     }
 }
 
-/// Acquires memory for a document that waits for its client to take it; for a short one the connection's own memory is
-/// enough.
-fn hold(holder: &Rc<Holder>, bytes: usize) -> Result<Option<Held>, S3Error> {
-    if bytes <= FREE_BYTES {
+/// Charges a body of `bytes` to the memory budget while it is sent. Small bodies are not charged.
+fn charge_memory(holder: &Rc<Holder>, bytes: usize) -> Result<Option<BudgetPermit>, S3Error> {
+    if bytes <= UNCHARGED_BYTES {
         return Ok(None);
     }
     let class = if bytes <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large };
@@ -177,8 +177,8 @@ fn hold(holder: &Rc<Holder>, bytes: usize) -> Result<Option<Held>, S3Error> {
     holder.try_acquire(class, bytes).map(Some).ok_or_else(busy)
 }
 
-/// Sends an object as its client takes it. When memory is short and the client takes nothing, buffers are given back,
-/// and their bytes are read again once the socket has room.
+/// Streams an object to the client. If memory is low and the client is stalled, releases the buffers and reads their
+/// bytes again once the socket is writable.
 async fn send_object(
     wire: &mut Wire,
     out: &mut Vec<u8>,
@@ -191,7 +191,7 @@ async fn send_object(
             out.extend_from_slice(slice);
             stream.consume(count);
         }
-        // The buffer it was read into is free, but still accounted for: `out` is as large.
+        // Keep the read buffer's reservation: it now covers the copy in `out`.
         let _held = stream.into_held();
         return Ok(Sent::of(wire.write_all(out).await));
     }
@@ -200,22 +200,22 @@ async fn send_object(
         return Ok(Sent::of(Err(error)));
     }
     while stream.left() > 0 {
-        // Memory is taken only once the socket has room for its contents.
-        let room = if stream.holds_next() { Ok(Moved::Bytes(0)) } else { wire.writable().await };
+        // Acquire memory for the next slice only once the socket is writable.
+        let room = if stream.holds_next() { Ok(Transfer::Bytes(0)) } else { wire.writable().await };
         let moved = match room {
-            Ok(Moved::Bytes(_)) => match stream.fill().await {
+            Ok(Transfer::Bytes(_)) => match stream.fill().await {
                 Ok(slice) => wire.write(slice).await,
                 Err(error) => {
                     engine::reach!("download-broken-off");
                     tracing::warn!(%error, "a download was cut off because its object cannot be read");
-                    return Ok(Sent::BrokenOff(error.code()));
+                    return Ok(Sent::Aborted(error.code()));
                 }
             },
             waited => waited,
         };
         match moved {
-            Ok(Moved::Bytes(count)) => stream.consume(count),
-            Ok(Moved::Shrink) => {
+            Ok(Transfer::Bytes(count)) => stream.consume(count),
+            Ok(Transfer::Shrink) => {
                 engine::reach!("download-released");
                 stream.release().await;
             }

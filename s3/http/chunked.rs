@@ -1,15 +1,15 @@
-//! The decoder for `Transfer-Encoding: chunked` (RFC 9112, 7.1), incremental and strict.
+//! A strict, incremental decoder for `Transfer-Encoding: chunked` (RFC 9112, 7.1).
 //!
-//! Content is never copied: the decoder says which bytes of its input are content. Lines end with CR LF, sizes are 1 to
-//! 15 digits and nothing else, and extensions and trailers are skipped up to a limit. Anything else is refused: two
-//! parsers that disagree on the end of a body are how requests get smuggled.
+//! Content is never copied: the decoder returns ranges of its input. Lines end with CR LF, sizes are 1 to 15 hex digits
+//! and nothing else, and extensions and trailers are skipped up to a limit. Anything else is rejected, since two
+//! parsers that disagree on the end of a body allow request smuggling.
 
 use super::{Line, LineBuffer, Step};
 use crate::error::{Code, S3Error};
 
 /// The longest chunk header, including its extension.
 const LINE_BYTES_MAX: usize = 1024;
-/// The most bytes of extensions and trailers of one body together.
+/// The maximum total size of one body's extensions and trailers, in bytes.
 const EXTRA_BYTES_MAX: usize = 16 * 1024;
 
 /// The state of one chunked body.
@@ -61,10 +61,10 @@ impl ChunkedDecoder {
                 }
                 State::Size | State::DataEnd | State::Trailers => {
                     let max = if self.state == State::Trailers { EXTRA_BYTES_MAX } else { LINE_BYTES_MAX };
-                    let unclear = || malformed("a line is too long or has no CR LF");
-                    let line = match self.line.take(rest, max).map_err(|_| unclear())? {
+                    let bad_line = || malformed("a line is too long or has no CR LF");
+                    let line = match self.line.take(rest, max).map_err(|_| bad_line())? {
                         None => return Ok(Step::NeedMore),
-                        Some(Line { bare_lf: true, .. }) => return Err(unclear()),
+                        Some(Line { bare_lf: true, .. }) => return Err(bad_line()),
                         Some(Line { text, used, .. }) => {
                             at += used;
                             text

@@ -1,13 +1,13 @@
-//! Parses and validates request heads.
+//! Parses and validates the head of an HTTP/1.1 request: the request line and the headers.
 //!
-//! The parser looks for a head in the received bytes. Once its end has arrived, it copies the head into the
-//! [`RequestHead`] (a memcpy of some 600 bytes) and records the positions of its parts, so that the head outlives the
-//! receive buffer without an allocation per header. A connection reuses the memory of a head for the next one.
+//! Once the whole head has arrived, the parser copies it into the [`RequestHead`] (a memcpy of some 600 bytes) and
+//! records the positions of its parts, so that the head outlives the receive buffer without an allocation per header. A
+//! connection reuses this memory for its next request.
 //!
-//! It refuses everything that two HTTP parsers could understand differently, so that nothing can be smuggled past a
-//! proxy: bare CR or LF, folded headers, a space before the colon, more than one Content-Length, Content-Length
-//! together with Transfer-Encoding, any transfer coding except `chunked`, more than one Host, a Host other than that of
-//! the target (the signature covers one of them, and the other could name the bucket).
+//! To prevent request smuggling, it rejects everything that two HTTP parsers could read differently: bare CR or LF,
+//! folded headers, a space before the colon, more than one Content-Length, Content-Length together with
+//! Transfer-Encoding, any transfer coding except `chunked`, more than one Host, and a Host that differs from the host
+//! in the request target (the signature covers only the header, and the target could name another bucket).
 
 use std::mem::MaybeUninit;
 use std::ops::Range;
@@ -17,9 +17,9 @@ use smallvec::SmallVec;
 use super::uri::{self, Query};
 use crate::error::{Code, S3Error};
 
-/// The longest head, request line and headers, in bytes.
+/// The maximum size of a head (request line and headers), in bytes.
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
-/// Memory beyond this is not kept for the next head.
+/// A buffer larger than this is freed rather than reused for the next head.
 const KEEP_BYTES: usize = 8 * 1024;
 /// The maximum number of headers.
 pub const HEADERS_MAX: usize = 100;
@@ -35,7 +35,7 @@ pub enum Method {
     Post,
     Delete,
     Options,
-    /// Any other method; S3 has no more.
+    /// Any other method; S3 uses none.
     Other,
 }
 
@@ -84,10 +84,10 @@ pub struct RequestHead {
     path: Span,
     query: Span,
     headers: SmallVec<[(Span, Span); 24]>,
-    /// How many headers were really sent; the rest come from a presigned query.
+    /// The number of headers sent as header lines; the rest come from a presigned query.
     sent: usize,
-    /// The [`mark`]s of all header names: most lookups are for headers that are absent.
-    marks: u64,
+    /// A one-word Bloom filter of the header names (see [`name_bit`]): most lookups are for absent headers.
+    name_filter: u64,
     http_1_0: bool,
     content_length: Option<u64>,
     chunked: bool,
@@ -96,8 +96,8 @@ pub struct RequestHead {
     host: Option<Span>,
 }
 
-/// One bit of 64, chosen by a header name's length and last byte, ignoring case.
-fn mark(name: &[u8]) -> u64 {
+/// Hashes a header name to one of 64 bits by its length and last byte, ignoring case.
+fn name_bit(name: &[u8]) -> u64 {
     let last = name.last().map_or(0, |byte| usize::from(byte | 0x20));
     1 << ((name.len() + 31 * last) % 64)
 }
@@ -112,7 +112,7 @@ impl RequestHead {
         RequestHead::default()
     }
 
-    /// Whether it is HTTP/1.0.
+    /// Whether the request is HTTP/1.0.
     pub fn is_http_1_0(&self) -> bool {
         self.http_1_0
     }
@@ -124,11 +124,11 @@ impl RequestHead {
         }
     }
 
-    /// Parses the head at the start of `input`, which contains everything received since the last one. Returns the
+    /// Parses the head at the start of `input`, which contains everything received since the last request. Returns the
     /// number of bytes consumed, or `None` if more are needed: then call again with the same bytes followed by more
     /// (bytes already searched are not searched again). After an error the connection must be closed.
     pub fn parse(&mut self, input: &[u8]) -> Result<Option<usize>, S3Error> {
-        // Empty lines before a request line are ignored (RFC 9112, 2.2): a few, not a stream of them.
+        // Up to four empty lines before the request line are ignored (RFC 9112, 2.2).
         let lead = 2 * input.chunks_exact(2).take(4).take_while(|pair| *pair == b"\r\n").count();
         let begun = &input[lead..];
         // A lone CR may be the first half of another empty line.
@@ -161,7 +161,7 @@ impl RequestHead {
         while let Some(found) = memchr::memchr(b'\n', &window[at..]) {
             let lf = at + found;
             if lf == 0 || window[lf - 1] != b'\r' {
-                return Err(bad("A line of the head ends without CR."));
+                return Err(bad("A request line or header ends in LF without CR."));
             }
             let known = if engine::canary!("end-of-head-missed") { self.scanned } else { 0 };
             if lf >= known + 3 && window[lf - 3] == b'\r' && window[lf - 2] == b'\n' {
@@ -179,18 +179,18 @@ impl RequestHead {
         self.headers.clear();
         self.authority = None;
         let whole = self.bytes.as_slice();
-        let mut space = [const { MaybeUninit::<httparse::Header<'_>>::uninit() }; HEADERS_MAX];
+        let mut slots = [const { MaybeUninit::<httparse::Header<'_>>::uninit() }; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut []);
-        match request.parse_with_uninit_headers(whole, &mut space) {
+        match request.parse_with_uninit_headers(whole, &mut slots) {
             Ok(httparse::Status::Complete(_)) => {}
-            Ok(httparse::Status::Partial) => return Err(bad("The head is incomplete.")),
+            Ok(httparse::Status::Partial) => return Err(bad("The request head is incomplete.")),
             Err(httparse::Error::TooManyHeaders) => {
                 return Err(
                     Code::RequestHeaderSectionTooLarge.field("MaxHeadersAllowed", HEADERS_MAX.to_string())
                 );
             }
             Err(httparse::Error::Version) => return Err(Code::HttpVersionNotSupported.into()),
-            Err(error) => return Err(bad(&format!("The head is malformed: {error}."))),
+            Err(error) => return Err(bad(&format!("The request head is malformed: {error}."))),
         }
         let method = request.method.unwrap_or_default();
         self.method = Method::parse(method);
@@ -209,13 +209,13 @@ impl RequestHead {
         self.query = Span::of(whole, query);
         self.interpret()?;
         self.sent = self.headers.len();
-        self.adopt_presigned()
+        self.add_query_headers()
     }
 
-    /// Adopts the headers that the signer of a presigned URL put into its query. They count as if they had been sent,
-    /// since the user of the URL cannot leave them out (AWS, "Authenticating Requests: Using Query Parameters"; "Query
+    /// Adds the headers that the signer of a presigned URL put into its query. They are treated like ordinary headers,
+    /// since the user of the URL cannot omit them (AWS, "Authenticating Requests: Using Query Parameters"; "Query
     /// string request authentication alternative" for version 2).
-    fn adopt_presigned(&mut self) -> Result<(), S3Error> {
+    fn add_query_headers(&mut self) -> Result<(), S3Error> {
         let Some(scheme) = Presigned::of(self.query()) else { return Ok(()) };
         let mut adopted: SmallVec<[(Vec<u8>, Vec<u8>); 4]> = SmallVec::new();
         for (name, value) in self.query().pairs() {
@@ -233,7 +233,7 @@ impl RequestHead {
                 Some(sent) if sent == value.trim_ascii() => continue,
                 Some(_) => {
                     return Err(Code::InvalidArgument
-                        .with("A header is in the query and among the headers, with different values.")
+                        .with("A header has different values in the query and in the request headers.")
                         .field("ArgumentName", text));
                 }
                 None => {}
@@ -243,7 +243,7 @@ impl RequestHead {
                     Code::RequestHeaderSectionTooLarge.field("MaxHeadersAllowed", HEADERS_MAX.to_string())
                 );
             }
-            self.marks |= mark(&name);
+            self.name_filter |= name_bit(&name);
             let (name, value) = (self.append(&name), self.append(value.trim_ascii()));
             self.headers.push((name, value));
         }
@@ -263,11 +263,11 @@ impl RequestHead {
         self.keep_alive = !self.http_1_0;
         self.expect_continue = false;
         self.host = None;
-        self.marks = 0;
+        self.name_filter = 0;
         for &(name, value) in &self.headers {
             let text = &self.bytes[value.range()];
             let name = &self.bytes[name.range()];
-            self.marks |= mark(name);
+            self.name_filter |= name_bit(name);
             if name.eq_ignore_ascii_case(b"content-length") {
                 if self.content_length.is_some() {
                     return Err(bad("There is more than one Content-Length."));
@@ -304,7 +304,7 @@ impl RequestHead {
         if let (Some(authority), Some(host)) = (self.authority, self.host)
             && !self.bytes[authority.range()].eq_ignore_ascii_case(&self.bytes[host.range()])
         {
-            return Err(bad("The Host header is not the host of the request target."));
+            return Err(bad("The Host header does not match the host of the request target."));
         }
         Ok(())
     }
@@ -329,8 +329,8 @@ impl RequestHead {
         Query::new(&self.bytes[self.query.range()])
     }
 
-    /// The host that the request is for, with its port: that of the Host header, which equals that of an absolute
-    /// target; for an HTTP/1.0 request without the header, that of the target.
+    /// The request's host and port, from the Host header (which must match an absolute target) or, for an HTTP/1.0
+    /// request without that header, from the target.
     pub fn host(&self) -> &[u8] {
         self.host.or(self.authority).map_or(&[][..], |span| &self.bytes[span.range()])
     }
@@ -350,13 +350,13 @@ impl RequestHead {
         self.values(name.as_bytes(), &self.headers)
     }
 
-    /// All values of a header that were really sent, without those from a presigned query.
+    /// All values of a header, excluding those from a presigned query.
     pub fn sent_header_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.values(name.as_bytes(), &self.headers[..self.sent])
     }
 
     fn values<'a>(&'a self, name: &[u8], among: &'a [(Span, Span)]) -> impl Iterator<Item = &'a [u8]> {
-        let some = if self.marks & mark(name) == 0 { &[] } else { among };
+        let some = if self.name_filter & name_bit(name) == 0 { &[] } else { among };
         let equal = move |n: &[u8]| n.eq_ignore_ascii_case(name);
         some.iter().filter(move |(n, _)| equal(&self.bytes[n.range()])).map(|(_, v)| &self.bytes[v.range()])
     }
@@ -366,7 +366,7 @@ impl RequestHead {
         self.headers.iter().map(|(name, value)| (&self.bytes[name.range()], &self.bytes[value.range()]))
     }
 
-    /// All headers that were really sent, without those from a presigned query.
+    /// All headers, excluding those from a presigned query.
     pub fn sent_headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.headers().take(self.sent)
     }
@@ -457,7 +457,7 @@ fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
     Ok((authority, &rest[..at], rest.get(at + 1..).unwrap_or(&rest[rest.len()..])))
 }
 
-/// Digits only, and few enough not to overflow.
+/// Parses 1 to 18 decimal digits, which cannot overflow.
 fn decimal(text: &[u8]) -> Option<u64> {
     if text.is_empty() || text.len() > 18 {
         return None;

@@ -1,4 +1,5 @@
-//! HTTP/1.1 (RFC 9112) without I/O: parses request heads, writes response heads, decodes chunked bodies.
+//! HTTP/1.1 (RFC 9112) without I/O: parses request heads, writes response heads and decodes chunked bodies. Also covers
+//! URIs, dates, encoded header values and the PROXY protocol.
 
 pub mod chunked;
 pub mod head;
@@ -17,7 +18,7 @@ use std::ops::Range;
 pub enum Step {
     /// These bytes of the input are content; everything up to the end of the range is consumed.
     Data(Range<usize>),
-    /// A signed chunk ended: verify it before the next call (aws-chunked with signatures only).
+    /// A signed chunk ended, and the caller must verify it (aws-chunked with signatures only).
     ChunkEnd(usize),
     /// All of the input is consumed, and more is needed.
     NeedMore,
@@ -80,7 +81,7 @@ impl LineBuffer {
 pub(crate) struct Line<'a> {
     /// Without its line ending.
     pub(crate) text: &'a [u8],
-    /// It ends in LF alone, which almost every caller has to refuse.
+    /// The line ends in LF without CR, which almost every caller must reject.
     pub(crate) bare_lf: bool,
     /// Bytes of the input that were consumed, including the line ending.
     pub(crate) used: usize,

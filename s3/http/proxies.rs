@@ -1,9 +1,9 @@
-//! Trusted proxies: which ones may state the address of a client, and what is believed of it.
+//! Trusted proxies: determines the client's address when a request arrives through reverse proxies.
 //!
-//! A proxy states the address of its own peer, by the PROXY protocol ([`super::proxy_header`]) or by the last entry
-//! of `X-Forwarded-For`. It is believed only if its own address is in one of the configured networks. The client is
-//! therefore the first address, counted from here, that belongs to no trusted proxy, and whatever a stranger wrote
-//! about itself is never read.
+//! A proxy reports the address of its own peer, through the PROXY protocol ([`super::proxy_header`]) or as the last
+//! entry of `X-Forwarded-For`. The report is accepted only if the proxy's own address is in a configured network. The
+//! client is therefore the first address, counting outwards from this server, that is not a trusted proxy. Entries
+//! written by an untrusted peer are never read.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::limits::PROXY_HOPS_MAX;
 
-/// A network: an address and the number of its leading bits that count.
+/// A network in CIDR notation: an address and a prefix length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cidr {
     network: IpAddr,
@@ -28,7 +28,7 @@ impl Cidr {
     }
 }
 
-/// An address with only its leading bits kept; `None` if it has fewer bits.
+/// Clears all but the first `prefix` bits of an address; `None` if `prefix` is longer than the address.
 fn masked(address: IpAddr, prefix: u8) -> Option<IpAddr> {
     let zeros = |bits: u32| bits.checked_sub(u32::from(prefix));
     Some(match address {
@@ -43,7 +43,7 @@ impl FromStr for Cidr {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Cidr, String> {
-        let form = "a network is an address and a number of bits, such as 10.0.0.0/8 or 2001:db8::/32";
+        let form = "expected a network in CIDR notation, such as 10.0.0.0/8 or 2001:db8::/32";
         let (address, bits) =
             text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
         let address: IpAddr = address.parse().map_err(|_| form.to_owned())?;
@@ -63,11 +63,12 @@ impl FromStr for Cidr {
             false => (address, network, prefix),
         };
         if prefix == 0 {
-            return Err("with /0 every client could choose its own address: name the network of the proxies"
-                .to_owned());
+            return Err(
+                "/0 would let every client spoof its address: give the network of the proxies".to_owned()
+            );
         }
         if network != address {
-            return Err(format!("{address} has bits beyond the first {prefix}: give {network}/{prefix}"));
+            return Err(format!("{address} has host bits set for /{prefix}: use {network}/{prefix}"));
         }
         Ok(Cidr { network, prefix })
     }
@@ -79,35 +80,35 @@ impl fmt::Display for Cidr {
     }
 }
 
-/// The networks of the proxies that are trusted; by default there are none.
+/// The networks of the trusted proxies; empty by default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Proxies(Vec<Cidr>);
+pub struct TrustedProxies(Vec<Cidr>);
 
-impl Proxies {
+impl TrustedProxies {
     /// Trusts the proxies of these networks.
-    pub fn new(networks: Vec<Cidr>) -> Proxies {
-        Proxies(networks)
+    pub fn new(networks: Vec<Cidr>) -> TrustedProxies {
+        TrustedProxies(networks)
     }
 
     /// Whether an address is that of a trusted proxy.
-    pub fn trust(&self, address: IpAddr) -> bool {
+    pub fn is_trusted(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| network.contains(address))
     }
 
-    /// The client behind `peer`, according to the values of the `X-Forwarded-For` headers of a request, in order. Its
-    /// port is 0 if the header does not name one.
+    /// Returns the client behind `peer`, given the request's `X-Forwarded-For` values in order. The port is 0 if the
+    /// header gives none.
     pub fn client<'a>(&self, peer: SocketAddr, forwarded: impl Iterator<Item = &'a [u8]>) -> SocketAddr {
         let mut client = peer;
-        if !self.trust(peer.ip()) {
+        if !self.is_trusted(peer.ip()) {
             return client;
         }
         let values: SmallVec<[&[u8]; 4]> = forwarded.collect();
         let entries = values.iter().rev().flat_map(|value| value.rsplit(|byte| *byte == b','));
         for entry in entries.take(PROXY_HOPS_MAX) {
-            if !self.trust(client.ip()) {
+            if !self.is_trusted(client.ip()) {
                 break;
             }
-            // A proxy that does not know the address of its peer is itself the last known address.
+            // An entry that is not an address (such as `unknown`) leaves the proxy that wrote it as the client.
             let Some(address) = forwarded_address(entry) else { break };
             client = address;
         }
@@ -133,11 +134,11 @@ mod tests {
 
     use super::*;
 
-    fn proxies(networks: &[&str]) -> Proxies {
-        Proxies::new(networks.iter().map(|network| network.parse().unwrap()).collect())
+    fn proxies(networks: &[&str]) -> TrustedProxies {
+        TrustedProxies::new(networks.iter().map(|network| network.parse().unwrap()).collect())
     }
 
-    fn client(proxies: &Proxies, peer: &str, forwarded: &[&str]) -> String {
+    fn client(proxies: &TrustedProxies, peer: &str, forwarded: &[&str]) -> String {
         let peer = SocketAddr::new(peer.parse().unwrap(), 4000);
         proxies.client(peer, forwarded.iter().map(|value| value.as_bytes())).to_string()
     }
@@ -180,10 +181,10 @@ mod tests {
     #[test]
     fn an_ipv4_peer_of_a_dual_stack_listener_belongs_to_its_ipv4_network() {
         let proxies = proxies(&["10.0.0.0/8"]);
-        assert!(proxies.trust("::ffff:10.1.2.3".parse().unwrap()));
+        assert!(proxies.is_trusted("::ffff:10.1.2.3".parse().unwrap()));
         assert!(
-            !proxies.trust("::ffff:11.1.2.3".parse().unwrap())
-                && !proxies.trust("::10.1.2.3".parse().unwrap())
+            !proxies.is_trusted("::ffff:11.1.2.3".parse().unwrap())
+                && !proxies.is_trusted("::10.1.2.3".parse().unwrap())
         );
     }
 
@@ -195,7 +196,7 @@ mod tests {
             ("10.0.0.1", &["203.0.113.9:77"], "203.0.113.9:77"),
             ("10.0.0.1", &["2001:db8::1"], "[2001:db8::1]:0"),
             ("10.0.0.1", &["[2001:db8::1]:5"], "[2001:db8::1]:5"),
-            // Each proxy appends its own peer; a stranger may have written whatever comes before its own address.
+            // Each proxy appends its own peer; an untrusted client may have forged any entry before its own address.
             ("10.0.0.1", &["198.51.100.1, 203.0.113.9, 10.0.0.2"], "203.0.113.9:0"),
             ("10.0.0.1", &["198.51.100.1", "203.0.113.9", "fd00::1"], "203.0.113.9:0"),
             ("10.0.0.1", &["10.0.0.3,10.0.0.2"], "10.0.0.3:0"),
@@ -217,7 +218,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn strangers_cannot_choose_their_address(peer in any::<u32>(), forwarded in ".{0,60}") {
+        fn untrusted_peers_cannot_spoof_their_address(peer in any::<u32>(), forwarded in ".{0,60}") {
             let peer = std::net::Ipv4Addr::from(peer | 0x8000_0000).to_string();
             prop_assert_eq!(client(&proxies(&["10.0.0.0/8"]), &peer, &[&forwarded]), format!("{peer}:4000"));
         }

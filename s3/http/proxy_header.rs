@@ -1,46 +1,46 @@
-//! The PROXY protocol (HAProxy, "The PROXY protocol, versions 1 & 2"), in which a proxy states the address of its
-//! client before anything else is sent.
+//! Parses the PROXY protocol header (HAProxy, "The PROXY protocol, versions 1 & 2"), which a proxy sends at the start
+//! of a connection to report its client's address.
 //!
-//! Parsing is strict: a header that does not follow the specification exactly ends the connection, since its writer may
-//! mean another client than the one that would be parsed. Its length is limited to [`PREAMBLE_BYTES_MAX`]. The caller
-//! decides whether a peer may send one.
+//! Parsing is strict: a header that does not follow the specification exactly closes the connection, since it could
+//! otherwise yield a different client than the proxy meant. Its length is limited to [`PROXY_HEADER_BYTES_MAX`]. The
+//! caller decides whether a peer may send a header.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use engine::hash::{Checksum, ChecksumAlgorithm};
 
-use crate::limits::PREAMBLE_BYTES_MAX;
+use crate::limits::PROXY_HEADER_BYTES_MAX;
 
-/// What a connection begins with.
+/// The result of looking for a PROXY header in the first bytes of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Preamble {
-    /// It may be the start of a header: more bytes are needed.
+pub enum ProxyHeader {
+    /// The bytes may be the start of a header; more are needed.
     Partial,
-    /// It is not a header: these are the client's own bytes.
+    /// There is no header: the bytes are the client's own.
     Absent,
-    /// A header with its length in bytes and the client that it names: `None` if the proxy speaks for itself, or for a
-    /// client without an internet address.
-    Header(usize, Option<SocketAddr>),
+    /// A complete header: its length in bytes, and the client's address. The address is `None` for the proxy's own
+    /// connections (health checks) and for clients without an IP address.
+    Complete(usize, Option<SocketAddr>),
 }
 
-/// It begins like a header but is malformed.
+/// The bytes begin with a PROXY signature but are not a valid header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Malformed;
 
 const SIGNATURE_1: &[u8] = b"PROXY ";
 const SIGNATURE_2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-/// The longest line of version 1, including its end.
+/// The maximum length of a version 1 line, including CR LF.
 const LINE_BYTES_MAX: usize = 107;
-/// Version 2 up to the addresses: signature, version and command, family and transport, length.
+/// The length of version 2's fixed part: signature, version and command, family and transport, length.
 const FIXED_BYTES: usize = 16;
-/// The extension that holds a CRC-32C of the header.
+/// The type of the extension (TLV) that holds a CRC-32C of the header.
 const CHECKSUM: u8 = 0x03;
 
 /// Parses the header at the start of `bytes`.
 ///
 /// # Errors
 /// If it is malformed or too long.
-pub fn parse(bytes: &[u8]) -> Result<Preamble, Malformed> {
+pub fn parse(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     let begins = |signature: &[u8]| {
         let common = signature.len().min(bytes.len());
         bytes[..common] == signature[..common]
@@ -48,15 +48,15 @@ pub fn parse(bytes: &[u8]) -> Result<Preamble, Malformed> {
     match (begins(SIGNATURE_1), begins(SIGNATURE_2)) {
         (true, _) if bytes.len() >= SIGNATURE_1.len() => parse_line(bytes),
         (_, true) if bytes.len() >= SIGNATURE_2.len() => parse_binary(bytes),
-        (false, false) => Ok(Preamble::Absent),
-        _ => Ok(Preamble::Partial),
+        (false, false) => Ok(ProxyHeader::Absent),
+        _ => Ok(ProxyHeader::Partial),
     }
 }
 
-/// `PROXY TCP4 192.0.2.1 192.0.2.2 50000 443\r\n`
-fn parse_line(bytes: &[u8]) -> Result<Preamble, Malformed> {
+/// Parses a version 1 header, such as `PROXY TCP4 192.0.2.1 192.0.2.2 50000 443\r\n`.
+fn parse_line(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     let Some(end) = memchr::memchr(b'\n', &bytes[..bytes.len().min(LINE_BYTES_MAX)]) else {
-        return if bytes.len() < LINE_BYTES_MAX { Ok(Preamble::Partial) } else { Err(Malformed) };
+        return if bytes.len() < LINE_BYTES_MAX { Ok(ProxyHeader::Partial) } else { Err(Malformed) };
     };
     let line = bytes[SIGNATURE_1.len()..end].strip_suffix(b"\r").ok_or(Malformed)?;
     let line = std::str::from_utf8(line).map_err(|_| Malformed)?;
@@ -67,15 +67,19 @@ fn parse_line(bytes: &[u8]) -> Result<Preamble, Malformed> {
     let client = match words[..] {
         // The rest must be ignored.
         ["UNKNOWN", ..] => None,
-        ["TCP4", from, to, from_port, to_port] => Some(ends::<Ipv4Addr>([from, to], [from_port, to_port])?),
-        ["TCP6", from, to, from_port, to_port] => Some(ends::<Ipv6Addr>([from, to], [from_port, to_port])?),
+        ["TCP4", from, to, from_port, to_port] => {
+            Some(parse_endpoints::<Ipv4Addr>([from, to], [from_port, to_port])?)
+        }
+        ["TCP6", from, to, from_port, to_port] => {
+            Some(parse_endpoints::<Ipv6Addr>([from, to], [from_port, to_port])?)
+        }
         _ => return Err(Malformed),
     };
-    Ok(Preamble::Header(end + 1, client))
+    Ok(ProxyHeader::Complete(end + 1, client))
 }
 
-/// The client of a connection, if both of its ends are well-formed.
-fn ends<A: std::str::FromStr + Into<IpAddr>>(
+/// Validates both endpoints of a connection and returns the source, which is the client.
+fn parse_endpoints<A: std::str::FromStr + Into<IpAddr>>(
     addresses: [&str; 2],
     ports: [&str; 2],
 ) -> Result<SocketAddr, Malformed> {
@@ -90,11 +94,13 @@ fn ends<A: std::str::FromStr + Into<IpAddr>>(
     Ok(SocketAddr::new(client, client_port))
 }
 
-fn parse_binary(bytes: &[u8]) -> Result<Preamble, Malformed> {
-    let Some((fixed, rest)) = bytes.split_first_chunk::<FIXED_BYTES>() else { return Ok(Preamble::Partial) };
+fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
+    let Some((fixed, rest)) = bytes.split_first_chunk::<FIXED_BYTES>() else {
+        return Ok(ProxyHeader::Partial);
+    };
     let [.., command, family, high, low] = *fixed;
     let length = usize::from(u16::from_be_bytes([high, low]));
-    if !matches!(command, 0x20 | 0x21) || FIXED_BYTES + length > PREAMBLE_BYTES_MAX {
+    if !matches!(command, 0x20 | 0x21) || FIXED_BYTES + length > PROXY_HEADER_BYTES_MAX {
         return Err(Malformed);
     }
     let address_bytes = match (command, family) {
@@ -106,10 +112,10 @@ fn parse_binary(bytes: &[u8]) -> Result<Preamble, Malformed> {
         // A datagram carries no request.
         _ => return Err(Malformed),
     };
-    let Some(rest) = rest.get(..length) else { return Ok(Preamble::Partial) };
+    let Some(rest) = rest.get(..length) else { return Ok(ProxyHeader::Partial) };
     let header = &bytes[..FIXED_BYTES + length];
     if command == 0x20 {
-        return Ok(Preamble::Header(header.len(), None));
+        return Ok(ProxyHeader::Complete(header.len(), None));
     }
     let (addresses, extensions) = rest.split_at_checked(address_bytes).ok_or(Malformed)?;
     check_extensions(header, extensions)?;
@@ -119,11 +125,11 @@ fn parse_binary(bytes: &[u8]) -> Result<Preamble, Malformed> {
         0x21 => addresses.first_chunk().map(|ip: &[u8; 16]| SocketAddr::from((*ip, port(32)))),
         _ => None,
     };
-    Ok(Preamble::Header(header.len(), client))
+    Ok(ProxyHeader::Complete(header.len(), client))
 }
 
-/// Checks that the extensions fill their space exactly, and that a checksum among them is right. It is computed with
-/// zeros in its own place.
+/// Checks that the extensions fill their space exactly, and verifies the checksum, if any. The checksum is computed
+/// with its own field zeroed.
 fn check_extensions(header: &[u8], mut extensions: &[u8]) -> Result<(), Malformed> {
     while let [kind, high, low, rest @ ..] = extensions {
         let length = usize::from(u16::from_be_bytes([*high, *low]));

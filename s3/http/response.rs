@@ -1,4 +1,4 @@
-//! Response heads, written directly into a buffer that is reused for each response.
+//! Writes HTTP response heads (status line and headers) directly into a buffer that is reused for each response.
 
 use crate::xml::write::push_u64;
 
@@ -28,8 +28,8 @@ impl DateCache {
 /// The interim response that tells a client to send its body.
 pub const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
-/// A response head under construction at the end of a buffer. A value cannot end its line: control characters in it
-/// become spaces, so nothing that one client stored can be read as a header by another.
+/// A response head under construction at the end of a buffer. Control characters in values become spaces, which
+/// prevents header injection through stored metadata.
 #[derive(Debug)]
 pub struct ResponseHead<'a> {
     out: &'a mut Vec<u8>,

@@ -1,15 +1,15 @@
-//! Encoded words (RFC 2047), in which S3 sends metadata values that are not ASCII.
+//! Encodes and decodes RFC 2047 encoded words (`=?UTF-8?B?...?=`), which S3 uses for non-ASCII metadata values.
 
 use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// The most bytes in one word: 45 bytes become 60 of base64, and with `=?UTF-8?B?` and `?=` 72 of the 75 allowed.
+/// The maximum input per word: 45 bytes become 60 of base64, and with `=?UTF-8?B?` and `?=` 72 of the 75 allowed.
 const WORD_BYTES_MAX: usize = 45;
 
-/// A value in a form fit for a header: unchanged if it is printable ASCII that no reader takes for encoded words, else
-/// as encoded words in base64.
+/// Encodes a value for a header. Printable ASCII that cannot be mistaken for encoded words is unchanged; anything else
+/// becomes base64 encoded words.
 pub fn encode(value: &str) -> Cow<'_, str> {
     if value.bytes().all(|b| matches!(b, b' '..=b'~' | b'\t'))
         && (!value.contains("=?") || decode(value) == value)
@@ -79,7 +79,7 @@ fn split_word(text: &str) -> Option<(String, usize)> {
     }
     let bytes = match encoding {
         "B" | "b" => STANDARD.decode(body).ok()?,
-        "Q" | "q" => quoted(body.as_bytes())?,
+        "Q" | "q" => decode_q(body.as_bytes())?,
         _ => return None,
     };
     // A charset may be followed by '*' and a language (RFC 2231).
@@ -94,7 +94,7 @@ fn split_word(text: &str) -> Option<(String, usize)> {
     Some((decoded, text.len() - rest.len() + end + 2))
 }
 
-fn quoted(body: &[u8]) -> Option<Vec<u8>> {
+fn decode_q(body: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(body.len());
     let mut at = 0;
     while at < body.len() {
@@ -142,7 +142,7 @@ mod tests {
     fn values_that_are_not_ascii_are_encoded() {
         assert_eq!(encode("a b~"), "a b~");
         assert_eq!(encode("ü"), "=?UTF-8?B?w7w=?=");
-        // These very characters, not the word that they look like.
+        // Text that looks like an encoded word is itself encoded, so that it is read back literally.
         assert_eq!(encode("=?UTF-8?B?w7w=?="), "=?UTF-8?B?PT9VVEYtOD9CP3c3dz0/PQ==?=");
         assert_eq!(encode("=?x"), "=?x");
         assert_eq!(encode("a\r\nb"), "=?UTF-8?B?YQ0KYg==?=");

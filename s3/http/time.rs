@@ -1,6 +1,6 @@
-//! The date formats of HTTP and S3: RFC 9110's IMF-fixdate (and the two obsolete formats, for parsing only), ISO 8601
-//! with milliseconds, and the basic format of `x-amz-date`. The arithmetic is our own, since a list page prints 1,000
-//! dates.
+//! Formats and parses the dates of HTTP and S3: RFC 9110's IMF-fixdate (and the two obsolete formats, for parsing
+//! only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`. The calendar arithmetic is hand-written for
+//! speed, since a list page prints 1,000 dates.
 
 const DAYS: [&[u8; 3]; 7] = [b"Thu", b"Fri", b"Sat", b"Sun", b"Mon", b"Tue", b"Wed"];
 const MONTHS: [&[u8; 3]; 12] =
@@ -63,16 +63,16 @@ fn unix(year: u32, month: u32, day: u32, (hour, minute, second): (u32, u32, u32)
     Some(u64::from(days) * 86_400 + u64::from(hour * 3_600 + minute * 60 + second.min(59)))
 }
 
-fn two(number: u32) -> [u8; 2] {
+fn two_digits(number: u32) -> [u8; 2] {
     [b'0' + (number / 10 % 10) as u8, b'0' + (number % 10) as u8]
 }
 
 /// Fills in a template: each `(offset, number)` as two digits, the year as four.
 fn fill(template: &mut [u8], year_at: usize, year: u32, twos: [(usize, u32); 5]) {
-    template[year_at..year_at + 2].copy_from_slice(&two(year / 100));
-    template[year_at + 2..year_at + 4].copy_from_slice(&two(year % 100));
+    template[year_at..year_at + 2].copy_from_slice(&two_digits(year / 100));
+    template[year_at + 2..year_at + 4].copy_from_slice(&two_digits(year % 100));
     for (at, number) in twos {
-        template[at..at + 2].copy_from_slice(&two(number));
+        template[at..at + 2].copy_from_slice(&two_digits(number));
     }
 }
 
@@ -98,7 +98,7 @@ pub fn iso8601_ms(unix_ms: u64) -> [u8; 24] {
     fill(&mut out, 0, c.year, [(5, c.month), (8, c.day), (11, c.hour), (14, c.minute), (17, c.second)]);
     let ms = (unix_ms % 1000) as u32;
     out[20] = b'0' + (ms / 100) as u8;
-    out[21..23].copy_from_slice(&two(ms % 100));
+    out[21..23].copy_from_slice(&two_digits(ms % 100));
     out
 }
 
@@ -122,7 +122,7 @@ fn number(text: &[u8]) -> Option<u32> {
     text.iter().try_fold(0u32, |n, b| b.is_ascii_digit().then(|| n * 10 + u32::from(b - b'0')))
 }
 
-fn clock(text: &[u8]) -> Option<(u32, u32, u32)> {
+fn parse_time_of_day(text: &[u8]) -> Option<(u32, u32, u32)> {
     match text {
         [a, b, b':', c, d, b':', e, f] => Some((number(&[*a, *b])?, number(&[*c, *d])?, number(&[*e, *f])?)),
         _ => None,
@@ -155,7 +155,7 @@ pub fn parse_http_date(text: &[u8]) -> Option<u64> {
     let utc = |zone: &[u8]| matches!(zone, b"GMT" | b"UTC" | b"+0000" | b"-0000" | b"Z");
     match *words.as_slice() {
         [_, d, m, y, t, zone] if utc(zone) && y.len() == 4 => {
-            unix(number(y)?, month(m)?, number(d)?, clock(t)?)
+            unix(number(y)?, month(m)?, number(d)?, parse_time_of_day(t)?)
         }
         // RFC 850: Sunday, 06-Nov-94 08:49:37 GMT
         [_, date, t, zone] if utc(zone) => {
@@ -169,10 +169,10 @@ pub fn parse_http_date(text: &[u8]) -> Option<u64> {
             } else {
                 y
             };
-            unix(year, month(m)?, number(d)?, clock(t)?)
+            unix(year, month(m)?, number(d)?, parse_time_of_day(t)?)
         }
         // asctime: Sun Nov  6 08:49:37 1994
-        [_, m, d, t, y] if y.len() == 4 => unix(number(y)?, month(m)?, number(d)?, clock(t)?),
+        [_, m, d, t, y] if y.len() == 4 => unix(number(y)?, month(m)?, number(d)?, parse_time_of_day(t)?),
         _ => None,
     }
 }
@@ -182,8 +182,12 @@ pub fn parse_iso8601_ms(text: &[u8]) -> Option<u64> {
     if text.len() < 20 || text[4] != b'-' || text[7] != b'-' || text[10] != b'T' {
         return None;
     }
-    let unix_s =
-        unix(number(&text[..4])?, number(&text[5..7])?, number(&text[8..10])?, clock(&text[11..19])?)?;
+    let unix_s = unix(
+        number(&text[..4])?,
+        number(&text[5..7])?,
+        number(&text[8..10])?,
+        parse_time_of_day(&text[11..19])?,
+    )?;
     let (fraction, zone) = text[19..].split_at(text[19..].iter().position(|byte| b"Z+-".contains(byte))?);
     let unix_s = unix_s.checked_add_signed(-zone_offset_s(zone)?).filter(|unix_s| *unix_s <= LAST_SECOND)?;
     let ms = match fraction {

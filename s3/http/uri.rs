@@ -1,5 +1,5 @@
-//! Percent-encoding as S3 and Signature Version 4 use it. A URI is treated as bytes: it is not normalised, and decoded
-//! exactly once.
+//! Percent-encoding and query strings, as S3 and Signature Version 4 use them. A URI is treated as bytes: it is not
+//! normalised, and is decoded exactly once.
 
 use std::borrow::Cow;
 
@@ -7,17 +7,17 @@ use crate::error::{Code, S3Error};
 
 /// The set of bytes that encoding leaves as they are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Set {
+pub enum EncodeSet {
     /// RFC 3986's unreserved characters: for query names and values in a canonical request.
     Unreserved,
-    /// Those and `/`: for the canonical URI.
+    /// The unreserved characters and `/`: for the canonical URI.
     Path,
     /// The characters that AWS leaves unencoded in a list with `encoding-type=url`: the unreserved ones without `~`,
     /// plus `/` and `*`. A space becomes `%20`, since not every decoder accepts `+` for a space.
     ListEncoding,
 }
 
-impl Set {
+impl EncodeSet {
     const fn table(self) -> &'static [bool; 256] {
         const fn build(extra: &[u8]) -> [bool; 256] {
             let mut table = [false; 256];
@@ -42,9 +42,9 @@ impl Set {
             table
         };
         match self {
-            Set::Unreserved => &UNRESERVED,
-            Set::Path => &PATH,
-            Set::ListEncoding => &LIST,
+            EncodeSet::Unreserved => &UNRESERVED,
+            EncodeSet::Path => &PATH,
+            EncodeSet::ListEncoding => &LIST,
         }
     }
 }
@@ -61,7 +61,7 @@ fn push(byte: u8, table: &[bool; 256], out: &mut Vec<u8>) {
 }
 
 /// Appends `bytes`, percent-encoded with upper-case digits.
-pub fn encode_into(bytes: &[u8], set: Set, out: &mut Vec<u8>) {
+pub fn encode_into(bytes: &[u8], set: EncodeSet, out: &mut Vec<u8>) {
     let table = set.table();
     for &byte in bytes {
         push(byte, table, out);
@@ -70,15 +70,15 @@ pub fn encode_into(bytes: &[u8], set: Set, out: &mut Vec<u8>) {
 
 /// Appends `raw`, decoded and encoded again, so that it comes out in canonical form however the client wrote it.
 /// `plus_is_space` is for queries. A `%` that starts no escape stands for itself.
-pub fn recode_into(raw: &[u8], set: Set, plus_is_space: bool, out: &mut Vec<u8>) {
+pub fn recode_into(raw: &[u8], set: EncodeSet, plus_is_space: bool, out: &mut Vec<u8>) {
     let table = set.table();
     let mut at = 0;
     loop {
         // Most bytes are unchanged.
         let rest = &raw[at..];
-        let stay = rest.iter().position(|byte| !table[usize::from(*byte)]).unwrap_or(rest.len());
-        out.extend_from_slice(&rest[..stay]);
-        at += stay;
+        let unchanged = rest.iter().position(|byte| !table[usize::from(*byte)]).unwrap_or(rest.len());
+        out.extend_from_slice(&rest[..unchanged]);
+        at += unchanged;
         if at == raw.len() {
             return;
         }
@@ -136,8 +136,8 @@ pub fn decode_str(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, str>, S3Err
     }
 }
 
-/// A query string, parsed in place. Names and values are decoded on access. Of several parameters with the same name
-/// the first counts.
+/// A query string, parsed in place. Names and values are decoded on access. If a name is repeated, the first value is
+/// used.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Query<'a> {
     raw: &'a [u8],
@@ -192,7 +192,7 @@ pub fn name_is(raw: &[u8], name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn recoded(raw: &str, set: Set, plus: bool) -> String {
+    fn recoded(raw: &str, set: EncodeSet, plus: bool) -> String {
         let mut out = Vec::new();
         recode_into(raw.as_bytes(), set, plus, &mut out);
         String::from_utf8(out).unwrap()
@@ -200,9 +200,9 @@ mod tests {
 
     #[test]
     fn a_path_is_encoded_once_no_matter_how_it_was_sent() {
-        assert_eq!(recoded("/a%2fb/(x)+%7e%20y", Set::Path, false), "/a/b/%28x%29%2B~%20y");
-        assert_eq!(recoded("100%", Set::Path, false), "100%25");
-        assert_eq!(recoded("a+b/c", Set::Unreserved, true), "a%20b%2Fc");
+        assert_eq!(recoded("/a%2fb/(x)+%7e%20y", EncodeSet::Path, false), "/a/b/%28x%29%2B~%20y");
+        assert_eq!(recoded("100%", EncodeSet::Path, false), "100%25");
+        assert_eq!(recoded("a+b/c", EncodeSet::Unreserved, true), "a%20b%2Fc");
     }
 
     #[test]
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn lists_are_percent_encoded_including_spaces() {
         let mut out = Vec::new();
-        encode_into("a b/c+d*ü~".as_bytes(), Set::ListEncoding, &mut out);
+        encode_into("a b/c+d*ü~".as_bytes(), EncodeSet::ListEncoding, &mut out);
         assert_eq!(String::from_utf8(out).unwrap(), "a%20b/c%2Bd*%C3%BC%7E");
     }
 }

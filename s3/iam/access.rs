@@ -1,8 +1,9 @@
-//! Who sent a request, and what they may do.
+//! Access control: the principal (the sender of a request), the resource, and the authorisation check.
 //!
 //! The root credential may do everything; an anonymous caller may do nothing that needs permission. Users, policies and
-//! public buckets will be decided here. [`authorise`] is called once for each request before its body is read, and
-//! again for every other resource that the request touches: the source of a copy, each object of a DeleteObjects.
+//! public buckets are not implemented yet and belong here. [`authorise`] is called once for each request before its
+//! body is read, and again for every other resource that the request touches: the source of a copy, each object of a
+//! DeleteObjects.
 
 use std::sync::Arc;
 
@@ -28,17 +29,17 @@ impl Principal {
     }
 }
 
-/// What an action applies to: nothing (the service), a bucket, or an object.
+/// The target of an action: the service (both fields `None`), a bucket, or an object.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Resource<'a> {
     /// The bucket.
     pub bucket: Option<&'a BucketName>,
-    /// The key in it.
+    /// The object key within the bucket.
     pub key: Option<&'a ObjectKey>,
 }
 
-/// Refuses an action that the principal may not take. `action` is one of AWS's names (`s3:GetObject`), or empty where
-/// no permission is needed.
+/// Checks that the principal may perform `action`: an IAM action name (`s3:GetObject`), or empty if no permission is
+/// needed.
 ///
 /// # Errors
 /// [`Code::AccessDenied`].

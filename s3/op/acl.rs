@@ -1,5 +1,5 @@
-//! Access control lists and ownership, as AWS answers for buckets without lists (AWS, "Controlling ownership of objects and
-//! disabling ACLs for your bucket").
+//! The ACL and object ownership operations. They behave as AWS does for buckets with ACLs disabled (AWS, "Controlling
+//! ownership of objects and disabling ACLs for your bucket").
 
 use super::get_object::existing_object;
 use super::{Exchange, OWNER, document};
@@ -7,42 +7,42 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml::acl as xml;
 
-/// The bucket or the object that the request names must exist.
-async fn exists(ex: &Exchange<'_, '_>) -> S3Result<()> {
+/// Checks that the request's bucket or object exists.
+async fn check_exists(ex: &Exchange<'_, '_>) -> S3Result<()> {
     if ex.route.key.is_some() {
         return existing_object(ex).await.map(drop);
     }
     ex.existing_bucket().await.map(drop)
 }
 
-/// Answers GetBucketAcl and GetObjectAcl.
+/// Handles GetBucketAcl and GetObjectAcl.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    exists(ex).await?;
+    check_exists(ex).await?;
     Ok(Reply::xml(|out| xml::owner_has_full_control(OWNER, out)))
 }
 
-/// Answers PutBucketAcl and PutObjectAcl: only the owner's full control, which changes nothing, can be set. A header that
-/// asks for more has been refused already.
+/// Handles PutBucketAcl and PutObjectAcl. Accepts only full control for the owner, which changes nothing. `dispatch`
+/// has already rejected headers that grant more.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
-    exists(ex).await?;
-    let is_named = ex.head.header("x-amz-acl").is_some();
-    if is_named || xml::is_full_control_of(OWNER, &document).await? {
+    check_exists(ex).await?;
+    let has_canned_acl = ex.head.header("x-amz-acl").is_some();
+    if has_canned_acl || xml::is_full_control_of(OWNER, &document).await? {
         return Ok(Reply::empty(200));
     }
     Err(Code::AccessControlListNotSupported.into())
 }
 
-/// Answers GetBucketOwnershipControls.
+/// Handles GetBucketOwnershipControls.
 pub(super) async fn get_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    exists(ex).await?;
+    check_exists(ex).await?;
     Ok(Reply::xml(xml::bucket_owner_enforced))
 }
 
-/// Answers PutBucketOwnershipControls: objects belong to the bucket's owner, and this can't be changed.
+/// Handles PutBucketOwnershipControls: objects belong to the bucket's owner, and this can't be changed.
 pub(super) async fn put_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
-    exists(ex).await?;
+    check_exists(ex).await?;
     match xml::parse_ownership(&document).await?.as_str() {
         "BucketOwnerEnforced" => Ok(Reply::empty(200)),
         "BucketOwnerPreferred" | "ObjectWriter" => {

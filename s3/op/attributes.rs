@@ -1,6 +1,6 @@
-//! GetObjectAttributes (AWS, "GetObjectAttributes"): what the record of an object says, without its bytes and headers.
+//! GetObjectAttributes (AWS, "GetObjectAttributes"): returns an object's ETag, checksum, parts, storage class and size.
 
-use super::get_object::{Found, existing_object};
+use super::get_object::{FoundObject, existing_object};
 use super::{Exchange, headers};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
@@ -10,15 +10,15 @@ use crate::request::checksum::split_composite;
 use crate::request::encryption;
 use crate::xml::object::{Attributes, attributes};
 
-/// Answers GetObjectAttributes.
+/// Handles GetObjectAttributes.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let wanted = Attributes {
         marker: number(ex.head, "x-amz-part-number-marker")?.unwrap_or(0),
         max_parts: number(ex.head, "x-amz-max-parts")?.unwrap_or(LIST_KEYS_MAX).min(LIST_KEYS_MAX),
         ..parse_names(ex.head)?
     };
-    let client_key = ex.client_key(&encryption::OF_OBJECT)?;
-    let Found { version, version_id, .. } = existing_object(ex).await?;
+    let client_key = ex.client_key(&encryption::OBJECT_KEY_HEADERS)?;
+    let FoundObject { version, version_id, .. } = existing_object(ex).await?;
     encryption::check_client_key(&version, client_key.as_ref())?;
     let mut checksum = headers::checksum_of(&version);
     if let Some(checksum) = &mut checksum {

@@ -1,5 +1,5 @@
 //! Requests that browsers send without a signature: CORS preflights (AWS, "Configuring CORS"; WHATWG, "Fetch", 3.2) and
-//! upload forms (AWS, "POST Object"). Hamster supports neither yet, and refuses them before it checks who sent them.
+//! upload forms (AWS, "POST Object"). Hamster supports neither yet, and rejects them without authorisation.
 
 use super::Exchange;
 use crate::conn::Reply;

@@ -1,6 +1,6 @@
-//! The operations on buckets themselves, and ListBuckets.
+//! ListBuckets, CreateBucket, HeadBucket, DeleteBucket and GetBucketLocation.
 
-use raft::state::command::{CreateBucket, Kind};
+use raft::state::command::{CommandKind, CreateBucket};
 
 use super::listing::{limit, read_token, write_token};
 use super::{Exchange, OWNER, document, no_such_bucket, outcome};
@@ -8,10 +8,10 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml;
 
-/// The most buckets on one page (AWS, "ListBuckets").
+/// The maximum number of buckets per page (AWS, "ListBuckets").
 const PAGE_MAX: u32 = 10_000;
 
-/// Answers ListBuckets (AWS, "ListBuckets").
+/// Handles ListBuckets (AWS, "ListBuckets").
 pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let query = ex.head.query();
     let max = limit(&query, "max-buckets", PAGE_MAX)?;
@@ -23,8 +23,8 @@ pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     // AWS documents an empty token here, but not for objects.
     let token = query.get("continuation-token")?.filter(|token| !token.is_empty());
     let marker = token.map(|token| read_token(&token)).transpose()?;
-    let here = ex.service.region();
-    let (buckets, more) = if region.as_deref().is_some_and(|region| region != here) {
+    let own_region = ex.service.region();
+    let (buckets, more) = if region.as_deref().is_some_and(|region| region != own_region) {
         (Vec::new(), false)
     } else {
         let metadata = &ex.service.metadata;
@@ -38,16 +38,16 @@ pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let next = buckets.last().filter(|_| more).map(|bucket| write_token(&bucket.name));
     Ok(Reply::xml(|out| {
-        xml::list::buckets(OWNER, prefix.as_deref(), &here, &buckets, next.as_deref(), out);
+        xml::list::buckets(OWNER, prefix.as_deref(), &own_region, &buckets, next.as_deref(), out);
     }))
 }
 
-/// Answers CreateBucket (AWS, "CreateBucket").
+/// Handles CreateBucket (AWS, "CreateBucket").
 pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
-    let here = ex.service.region();
+    let own_region = ex.service.region();
     let (region, tags) = xml::request::create_bucket(&document).await?;
-    if let Some(region) = region.filter(|region| *region != here) {
+    if let Some(region) = region.filter(|region| *region != own_region) {
         return Err(Code::IllegalLocationConstraintException.with(format!(
             "The {region} location constraint is incompatible for the region specific endpoint this request was sent to."
         )));
@@ -56,14 +56,15 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let location = format!("/{name}");
     let locks = ex.head.header("x-amz-bucket-object-lock-enabled");
     let object_lock = locks.is_some_and(|value| value.eq_ignore_ascii_case(b"true"));
-    let asks_for_settings = object_lock || tags.is_some();
+    let has_settings = object_lock || tags.is_some();
     let owner = OWNER.id.to_owned();
-    match ex.commit(Kind::CreateBucket(CreateBucket { name, owner, object_lock, tags })).await {
-        // In us-east-1 it is no error to create a bucket that one already owns (AWS, "CreateBucket"), unless it would lack
-        // what was asked for.
+    match ex.commit(CommandKind::CreateBucket(CreateBucket { name, owner, object_lock, tags })).await {
+        // In us-east-1, creating a bucket that the caller already owns succeeds (AWS, "CreateBucket"), unless the
+        // request has settings, which would not be applied.
         Err(error)
-            if error.code() == Code::BucketAlreadyOwnedByYou && here == "us-east-1" && !asks_for_settings => {
-        }
+            if error.code() == Code::BucketAlreadyOwnedByYou
+                && own_region == "us-east-1"
+                && !has_settings => {}
         created => drop(created?),
     }
     let mut reply = Reply::empty(200);
@@ -71,7 +72,7 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Answers HeadBucket (AWS, "HeadBucket").
+/// Handles HeadBucket (AWS, "HeadBucket").
 pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.existing_bucket().await?;
     let mut reply = Reply::empty(200);
@@ -82,17 +83,17 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Answers DeleteBucket (AWS, "DeleteBucket").
+/// Handles DeleteBucket (AWS, "DeleteBucket").
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
-    match outcome::accepted(ex.service.metadata.delete_bucket(&name).await?) {
+    match outcome::to_result(ex.service.metadata.delete_bucket(&name).await?) {
         Ok(_) => Ok(Reply::empty(204)),
         Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
         Err(error) => Err(error),
     }
 }
 
-/// Answers GetBucketLocation (AWS, "GetBucketLocation").
+/// Handles GetBucketLocation (AWS, "GetBucketLocation").
 pub(super) async fn location(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.existing_bucket().await?;
     let region = ex.service.region();

@@ -1,10 +1,10 @@
 //! CompleteMultipartUpload (AWS, "CompleteMultipartUpload").
 //!
-//! A client that lost the response repeats the request and must get the same response. The upload no longer exists
-//! then, so whatever depends on it is checked here only while it is open. Apply compares the rest.
+//! The operation is idempotent: a client that retries after a lost response gets the same response. By then the upload
+//! record is deleted, so checks that need it run here only while the upload is open. The state machine checks the rest.
 
 use engine::hash::{self, ChecksumAlgorithm};
-use raft::state::command::{CompleteUpload, CompletedPart, Kind, Outcome};
+use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome};
 use raft::state::read::UploadState;
 use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
 
@@ -19,15 +19,15 @@ use crate::request::encryption;
 use crate::xml;
 use crate::xml::request::{self, CompletePart};
 
-/// Answers CompleteMultipartUpload.
+/// Handles CompleteMultipartUpload.
 pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let upload_id = upload_id(ex).await?;
-    let mut precondition = headers::precondition_for_apply(ex);
+    let mut precondition = headers::parse_precondition(ex);
     let kind = checksum::checksum_type_from_head(ex.head)?;
     let value = object_checksum(ex)?;
     let expected_size = object_size(ex)?;
-    // Some clients say here again that the object is to be encrypted.
-    let client_key = ex.client_key_of_new()?;
+    // Some clients repeat the encryption headers here.
+    let client_key = ex.new_object_key()?;
     let parts = request::complete(&read_document(ex).await?).await?;
     let spec = match ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id).await? {
         Some(UploadState::Open(upload)) => {
@@ -62,13 +62,14 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         bucket: bucket.clone(),
         key: key.clone(),
         upload_id,
-        parts: parts.iter().map(|part| completed(part, spec)).collect::<S3Result<_>>()?,
+        parts: parts.iter().map(|part| to_completed_part(part, spec)).collect::<S3Result<_>>()?,
         version_id: ex.service.new_id(ex.now_ms).into(),
         precondition,
         expected_checksum: value.map(|(value, kind)| Checksum::new(&value, kind.unwrap_or(spec.kind()))),
         expected_size,
     };
-    let Outcome::Written { version } = commit(ex, Kind::CompleteUpload(Box::new(command))).await? else {
+    let Outcome::Written { version } = commit(ex, CommandKind::CompleteUpload(Box::new(command))).await?
+    else {
         return Err(Code::InternalError.into());
     };
     let location = location(ex, &bucket, &key);
@@ -80,14 +81,14 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     });
     let mut lines = reply.lines();
     headers::write_version_id(&mut lines, &version);
-    encryption::write_headers_of(&version, client_key.as_ref(), &mut lines);
+    encryption::write_version_headers(&version, client_key.as_ref(), &mut lines);
     Ok(reply)
 }
 
 /// Reads the body. Its checksum headers describe the object; only Content-MD5 describes the body.
 async fn read_document(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     let content_md5 = ex.head.header("content-md5").map(checksum::parse_content_md5).transpose()?;
-    document::read_as(ex, &DeclaredDigests { content_md5, ..DeclaredDigests::default() }).await
+    document::read_with_digests(ex, &DeclaredDigests { content_md5, ..DeclaredDigests::default() }).await
 }
 
 /// Checks the part list of an upload that was created with a checksum: its numbers have no gaps, and for a composite
@@ -114,9 +115,9 @@ fn check_parts(parts: &[CompletePart], algorithm: ChecksumAlgorithm, kind: Check
     Ok(())
 }
 
-/// A part in the form that apply compares. A checksum of another algorithm than that of the upload is dropped: it says
-/// nothing about what is stored.
-fn completed(part: &CompletePart, spec: ChecksumSpec) -> S3Result<CompletedPart> {
+/// Converts a listed part to the form that the state machine compares. Drops a checksum whose algorithm differs from
+/// the upload's, since no such value is stored.
+fn to_completed_part(part: &CompletePart, spec: ChecksumSpec) -> S3Result<CompletedPart> {
     let checksum = part.checksum.filter(|checksum| Some(checksum.algorithm()) == spec.algorithm());
     Ok(CompletedPart {
         number: part.number.into(),
@@ -129,7 +130,7 @@ fn invalid_part(part: &CompletePart) -> S3Error {
     Code::InvalidPart.field("PartNumber", u32::from(part.number).to_string())
 }
 
-/// The object's URL, in the style in which the client addressed it.
+/// Returns the object's URL in the request's addressing style (path or virtual host).
 fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String {
     let scheme = if ex.service.tls().is_some() { "https" } else { "http" };
     let mut url = format!("{scheme}://{}/", String::from_utf8_lossy(ex.head.host())).into_bytes();
@@ -137,7 +138,7 @@ fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String {
         url.extend_from_slice(bucket.as_bytes());
         url.push(b'/');
     }
-    uri::encode_into(key.as_bytes(), uri::Set::Path, &mut url);
+    uri::encode_into(key.as_bytes(), uri::EncodeSet::Path, &mut url);
     String::from_utf8_lossy(&url).into_owned()
 }
 
@@ -157,7 +158,7 @@ fn object_checksum(ex: &Exchange<'_, '_>) -> S3Result<Option<(hash::Checksum, Op
         let (value, parts) = checksum::split_composite(text);
         let kind = parts.map(|_| ChecksumType::Composite);
         if found.replace((checksum::parse(algorithm, value.as_bytes())?, kind)).is_some() {
-            return Err(checksum::one_checksum());
+            return Err(checksum::multiple_checksums_error());
         }
     }
     Ok(found)

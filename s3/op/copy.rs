@@ -21,35 +21,35 @@ use crate::error::{Code, S3Result};
 use crate::http::response::ResponseHead;
 use crate::request::condition::Conditions;
 use crate::request::copy_source::CopySource;
-use crate::request::encryption::{self, ClientKey, Opener};
+use crate::request::encryption::{self, ClientKey, KeyResolver};
 use crate::request::meta::{self, MetadataDirective};
 use crate::request::range::ByteRange;
 use crate::request::{checksum, tags};
 use crate::{limits, xml};
 
-/// How far the time in a reserved version id lies ahead, so that writes during the copy get lower ids.
+/// How far in the future the timestamp of a reserved version id lies, so that writes during the copy get lower ids.
 const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
 
-/// Answers CopyObject.
+/// Handles CopyObject.
 pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let directive = meta::metadata_directive(ex.head)?;
     let storage_class = meta::storage_class(ex.head)?;
     let requested =
         ex.head.header_str("x-amz-checksum-algorithm").map(checksum::parse_algorithm).transpose()?;
     let new_tags = tags::for_copy(ex.head)?;
-    let client_key = ex.client_key_of_new()?;
+    let client_key = ex.new_object_key()?;
     let mut precondition = headers::write_precondition(ex).await?;
     let bucket = ex.bucket_record().await?;
-    let lock = ex.lock_of_new().await?;
+    let lock = ex.new_object_lock().await?;
     let source_name = CopySource::from_head(ex.head)?;
     let onto_itself = source_name.bucket.as_str() == ex.bucket()? && source_name.key.as_str() == ex.key()?;
-    let is_encrypted_anew = client_key.is_some()
-        || encryption::is_wanted(ex.head)
+    let reencrypts = client_key.is_some()
+        || encryption::is_requested(ex.head)
         || bucket.encryption_configured
-        || ex.client_key(&encryption::OF_SOURCE)?.is_some();
+        || ex.client_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
     let changes = directive == MetadataDirective::Replace
         || ex.head.header("x-amz-storage-class").is_some()
-        || is_encrypted_anew;
+        || reencrypts;
     if onto_itself && !changes && source_name.version_id.is_none() {
         return Err(Code::InvalidRequest.with(
             "This copy request is illegal because it is trying to copy an object to itself without changing the \
@@ -87,7 +87,7 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             version_id = reserved;
             precondition.get_or_insert_default().keeps_version_id = true;
         }
-        // Apply decides the id, so the reply waits for the commit.
+        // The state machine decides the id, so the reply waits for the commit.
         Some(_) => ex.deferral.forbid(),
         None => {}
     }
@@ -99,13 +99,13 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Reply::xml(|out| xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out));
     let mut lines = reply.lines();
     headers::write_version_id(&mut lines, &version);
-    encryption::write_headers_of(&version, client_key.as_ref(), &mut lines);
+    encryption::write_version_headers(&version, client_key.as_ref(), &mut lines);
     write_source_id(&mut lines, source_id.as_deref());
     Ok(reply)
 }
 
-/// The version id of a copy whose reply begins before its commit. The ids of a key ascend, so it must still be the highest
-/// at the commit; only another slow copy to the same key can overtake it.
+/// Reserves a version id for a copy whose reply begins before its commit. The ids of a key ascend, so this id must
+/// still be the highest at the commit; only another slow copy to the same key can overtake it.
 async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     /// The bits of a UUIDv7 below its time in milliseconds.
     const RANDOM_BITS: u32 = 80;
@@ -123,7 +123,7 @@ fn early_headers(ex: &Exchange<'_, '_>, version_id: Option<Bytes16>, key: Option
     if let Some(id) = version_id {
         lines.header("x-amz-version-id", id.to_hex());
     }
-    encryption::write_headers_of_upload(ex.service.master_key().is_some(), key, &mut lines);
+    encryption::write_upload_headers(ex.service.master_key().is_some(), key, &mut lines);
     out
 }
 
@@ -133,13 +133,13 @@ fn write_source_id(lines: &mut ResponseHead<'_>, id: Option<&str>) {
     }
 }
 
-/// Answers UploadPartCopy.
+/// Handles UploadPartCopy.
 pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let number = part_number(ex)?;
     let id = upload_id(ex).await?;
     let source_name = CopySource::from_head(ex.head)?;
     let range = ex.head.header("x-amz-copy-source-range").map(ByteRange::parse_copy_source).transpose()?;
-    let client_key = ex.client_key(&encryption::OF_OBJECT)?;
+    let client_key = ex.client_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.client_key, client_key.as_ref())?;
     let early = early_headers(ex, None, client_key.as_ref());
@@ -171,7 +171,7 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Resolves the version to copy, and checks its client's key and the conditions on it.
+/// Resolves the source version, and checks its SSE-C key and the `x-amz-copy-source-if-*` conditions.
 async fn find_source(
     ex: &Exchange<'_, '_>,
     name: &CopySource,
@@ -204,12 +204,11 @@ async fn find_source(
 /// The source of a copy.
 struct Source {
     version: Arc<VersionRecord>,
-    /// The version id that the client is told.
+    /// The version id reported to the client.
     id: Option<String>,
     stream: ObjectStream,
     size: u64,
-    /// Limits the number of copies: each holds buffers for both of its sides, so too many at once could wait for one
-    /// another forever.
+    /// Limits concurrent copies: each holds read buffers while it waits for write buffers, so too many could deadlock.
     _permit: Permit,
 }
 
@@ -223,16 +222,17 @@ impl Source {
         range: impl Fn(&VersionRecord) -> S3Result<Range<u64>>,
     ) -> S3Result<Source> {
         let bytes = &ex.service.bytes;
-        let key = ex.client_key(&encryption::OF_SOURCE)?;
-        let (mut reclaimed, mut turn, mut chosen) = (Reclaimed::default(), None, None);
+        let key = ex.client_key(&encryption::SOURCE_KEY_HEADERS)?;
+        let (mut reclaimed, mut acquired, mut chosen) = (Reclaimed::default(), None, None);
         loop {
-            // A source that is refused or missing does not wait for a permit. After a wait it may be another version.
+            // Resolve first, so that an invalid or missing source fails without waiting for a permit. After a wait, the
+            // key may resolve to another version.
             let version = match chosen.take() {
                 Some(version) => version,
                 None => find_source(ex, name, key.as_ref()).await?,
             };
             let range = range(&version)?;
-            let id = headers::id_for_readers(ex, name.bucket.as_str(), &version).await?;
+            let id = headers::reported_version_id(ex, name.bucket.as_str(), &version).await?;
             let mut lines = early.to_vec();
             write_source_id(&mut ResponseHead::lines(&mut lines), id.as_deref());
             if !ex.deferral.allow(lines) {
@@ -240,20 +240,20 @@ impl Source {
             }
             let size = range.end - range.start;
             let small = size <= SMALL_BLOB_BYTES as u64;
-            let Some((_, permit)) = turn.take().filter(|(of_small, _)| *of_small == small) else {
+            let Some((_, permit)) = acquired.take().filter(|(for_small, _)| *for_small == small) else {
                 let permit =
-                    pin!(engine::io::timeout(crate::limits::COPY_QUEUE_TIMEOUT, bytes.copy_turn(size)));
+                    pin!(engine::io::timeout(crate::limits::COPY_QUEUE_TIMEOUT, bytes.copy_permit(size)));
                 let permit = ex.with_keepalive(permit).await;
-                turn = Some((
+                acquired = Some((
                     small,
                     permit.map_err(|_| Code::SlowDown.with("Too many copies are in progress."))?,
                 ));
-                // A reply that has begun has named the version.
+                // An early reply has already sent the source's version id, so keep that version.
                 chosen = (ex.deferral.has_begun() && !version.null_version).then_some(version);
                 continue;
             };
             let opened = ObjectStream::open(
-                (bytes, &ex.service.fleet, Opener::new(&ex.service.keys, key.as_ref())),
+                (bytes, &ex.service.cluster, KeyResolver::new(&ex.service.keys, key.as_ref())),
                 ex.holder,
                 &mut reclaimed,
                 version.clone(),
@@ -275,7 +275,7 @@ impl Source {
         client_key: Option<&ClientKey>,
     ) -> S3Result<Received> {
         let plan = Plan { md5: true, checksum: Some(checksum), ..Plan::default() };
-        let (mut writer, key) = receive::writer(ex, partition, Some(self.size), plan, client_key)?;
+        let (mut writer, key) = receive::new_writer(ex, partition, Some(self.size), plan, client_key)?;
         let copy = async move {
             while self.stream.left() > 0 {
                 let slice = self.stream.fill().await?;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use engine::io::{self, Semaphore};
-use raft::state::command::{DeleteVersion, Kind, Outcome, Precondition, Selector};
+use raft::state::command::{CommandKind, DeleteVersion, Outcome, Precondition, Selector};
 use raft::state::record::public_id;
 
 use super::get_object::{parse_version_id, version_selector};
@@ -18,19 +18,19 @@ use crate::service::Service;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
 
-/// How many deletes of one DeleteObjects request run at once: enough to share group commits.
-const IN_FLIGHT: usize = if cfg!(sim) { 2 } else { 128 };
+/// The number of concurrent deletes per DeleteObjects request: enough to share group commits.
+const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };
 
-/// Answers DeleteObject.
+/// Handles DeleteObject.
 pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bypasses_governance = bypasses_governance(ex).await?;
     let selector = version_selector(ex.head.query())?;
     let names_version = selector.is_some();
-    if names_version && headers::precondition_for_apply(ex).is_some() {
+    if names_version && headers::parse_precondition(ex).is_some() {
         return Err(conditional_delete_of_version().field("Header", "If-Match"));
     }
     let precondition = headers::write_precondition(ex).await?;
-    let delete = Kind::DeleteVersion(DeleteVersion {
+    let delete = CommandKind::DeleteVersion(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),
         key: ex.key()?.to_owned(),
         selector: Some(selector.unwrap_or(Selector::Current(true))),
@@ -40,12 +40,12 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     });
     let mut reply = Reply::empty(204);
     if let Outcome::Deleted { version_id, null_version, delete_marker, .. } =
-        outcome::accepted(ex.service.metadata.commit(delete).await?)?
+        outcome::to_result(ex.service.metadata.commit(delete).await?)?
     {
         if delete_marker {
             reply.lines().header("x-amz-delete-marker", "true");
         }
-        // The only version of a key is deleted without a word about versions.
+        // A plain delete in an unversioned bucket reports no version id.
         if let Some(id) = version_id.filter(|_| names_version || delete_marker) {
             reply.lines().header("x-amz-version-id", public_id(id, null_version));
         }
@@ -53,8 +53,8 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// AWS evaluates the condition of a delete on the current object only ("How to perform conditional deletes"), and refuses
-/// one beside a version id.
+/// Returns the error for a conditional delete with a version id. AWS rejects it too: it evaluates conditions only on
+/// the current object ("How to perform conditional deletes").
 fn conditional_delete_of_version() -> S3Error {
     Code::NotImplemented.with("Conditional deletes of a version by its id are not implemented.")
 }
@@ -71,12 +71,12 @@ async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
 }
 
 /// One object of a DeleteObjects request, and its result.
-struct Row {
+struct KeyResult {
     object: DeleteObject,
     result: S3Result<Option<String>>,
 }
 
-/// Answers DeleteObjects.
+/// Handles DeleteObjects.
 pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bypasses_governance = bypasses_governance(ex).await?;
     let declared = DeclaredDigests::from_head(ex.head)?;
@@ -84,11 +84,11 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         // A body damaged in transit could delete objects other than the intended ones.
         return Err(Code::InvalidRequest.with("Missing required header for this request: Content-MD5"));
     }
-    let document = document::read_as(ex, &declared).await?;
+    let document = document::read_with_digests(ex, &declared).await?;
     let request = request::delete(&document).await?;
-    ex.bucket_to_change().await?;
+    ex.bucket_for_write().await?;
     let bucket = ex.route.bucket.clone().ok_or(Code::InvalidBucketName)?;
-    let permits = Semaphore::new(IN_FLIGHT);
+    let permits = Semaphore::new(DELETE_CONCURRENCY);
     let mut tasks = Vec::with_capacity(request.objects.len());
     for object in request.objects {
         let permit = permits.acquire(1).await;
@@ -104,14 +104,14 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
                 tracing::error!(%error, "DeleteObjects cannot delete a key");
             }
             drop(permit);
-            Row { object, result }
+            KeyResult { object, result }
         }));
     }
-    let mut rows = Vec::with_capacity(tasks.len());
+    let mut results = Vec::with_capacity(tasks.len());
     for task in tasks {
-        rows.push(task.await.ok_or(Code::InternalError)?);
+        results.push(task.await.ok_or(Code::InternalError)?);
     }
-    let answers = rows.iter().map(|Row { object, result }| match result {
+    let entries = results.iter().map(|KeyResult { object, result }| match result {
         Ok(marker) => Deleted::Done {
             key: &object.key,
             version_id: object.version_id.as_deref(),
@@ -119,11 +119,11 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         },
         Err(error) => Deleted::Failed { key: &object.key, version_id: object.version_id.as_deref(), error },
     });
-    Ok(Reply::xml(|out| deleted(request.quiet, answers, out)))
+    Ok(Reply::xml(|out| deleted(request.quiet, entries, out)))
 }
 
-/// Deletes one object of a list by a command that lacks its name; returns the id of the delete marker that replaced it, if
-/// any.
+/// Deletes one object of a DeleteObjects request. `delete` is a template without bucket, key, selector or precondition.
+/// Returns the id of the delete marker, if any.
 async fn delete_listed(
     service: &Service,
     principal: &Principal,
@@ -151,8 +151,8 @@ async fn delete_listed(
     let (name, key) = (bucket.into_string(), key.into_string());
     let delete =
         DeleteVersion { bucket: name.clone(), key, selector: Some(selector), precondition, ..delete };
-    let delete = Kind::DeleteVersion(delete);
-    match outcome::accepted(service.metadata.commit(delete).await.map_err(S3Error::from)?) {
+    let delete = CommandKind::DeleteVersion(delete);
+    match outcome::to_result(service.metadata.commit(delete).await.map_err(S3Error::from)?) {
         Ok(Outcome::Deleted { version_id: Some(id), delete_marker: true, null_version, .. }) => {
             Ok(Some(public_id(id, null_version)))
         }

@@ -1,8 +1,8 @@
 //! The default encryption of a bucket (AWS, "GetBucketEncryption", "PutBucketEncryption", "DeleteBucketEncryption").
 //!
-//! As at AWS, every new object is encrypted once the cluster encrypts, and a bucket has no say in it. So these operations tell
-//! what is the case, and agree to nothing else. The bucket only remembers that it was configured, since an object may then
-//! be copied onto itself.
+//! As at AWS, once cluster encryption is enabled every new object is encrypted, and a bucket cannot opt out. These
+//! operations therefore report the cluster's setting and reject any other. A bucket only records that encryption was
+//! configured, because an object may then be copied onto itself.
 
 use raft::state::command::Setting;
 
@@ -11,7 +11,7 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml::encryption as xml;
 
-/// Answers GetBucketEncryption.
+/// Handles GetBucketEncryption.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.existing_bucket().await?;
     match ex.service.master_key() {
@@ -20,7 +20,7 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
 }
 
-/// Answers PutBucketEncryption.
+/// Handles PutBucketEncryption.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
     xml::check_default(&document).await?;
@@ -28,11 +28,11 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match ex.service.master_key() {
         Some(_) => ex.change_bucket(Setting::EncryptionConfigured(true), 200).await,
         None => Err(Code::NotImplemented
-            .with("The cluster does not encrypt. Its operator can run `hamster encrypt`.")),
+            .with("Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.")),
     }
 }
 
-/// Answers DeleteBucketEncryption, after which the default applies: the same.
+/// Handles DeleteBucketEncryption. New objects are encrypted exactly as before.
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.change_bucket(Setting::EncryptionConfigured(false), 204).await
 }

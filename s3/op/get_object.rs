@@ -18,31 +18,31 @@ use crate::http::response::ResponseHead;
 use crate::http::time::http_date_string;
 use crate::http::uri::Query;
 use crate::request::condition::{Conditions, if_range_holds};
-use crate::request::encryption::{self, ClientKey, Opener};
+use crate::request::encryption::{self, ClientKey, KeyResolver};
 use crate::request::meta::{self, Overrides};
 use crate::request::part_number::PartNumber;
-use crate::request::range::{ByteRange, Extent};
+use crate::request::range::{ByteRange, ResolvedRange};
 use crate::request::{checksum, object_lock};
 
-/// Answers GetObject.
+/// Handles GetObject.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let read = Read::parse(ex)?;
+    let read = ReadRequest::parse(ex)?;
     let mut reclaimed = Reclaimed::default();
     loop {
         let found = find(ex, &read.version, true).await?;
         let selection = read.select(&found)?;
-        let mut reply = read.describe(&found, &selection);
+        let mut reply = read.reply_head(&found, &selection);
         if selection.length == 0 {
             return Ok(reply);
         }
         let range = selection.offset..selection.offset + selection.length;
         let bytes = &ex.service.bytes;
-        if let Some(payload) = in_memory(bytes, &found.version) {
+        if let Some(payload) = cached_payload(bytes, &found.version) {
             reply.body = ReplyBody::Memory(payload, selection.offset as usize..range.end as usize);
             return Ok(reply);
         }
         let opened = ObjectStream::open(
-            (bytes, &ex.service.fleet, Opener::new(&ex.service.keys, read.client_key.as_ref())),
+            (bytes, &ex.service.cluster, KeyResolver::new(&ex.service.keys, read.client_key.as_ref())),
             ex.holder,
             &mut reclaimed,
             found.version,
@@ -56,45 +56,49 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
 }
 
-/// All bytes of a version, if they are in memory.
-fn in_memory(bytes: &ByteStore, version: &VersionRecord) -> Option<Rc<[u8]>> {
+/// Returns all bytes of a version if they are in the blob cache.
+fn cached_payload(bytes: &ByteStore, version: &VersionRecord) -> Option<Rc<[u8]>> {
     match version.blobs.as_slice() {
         [blob] if version.size <= HOT_BLOB_BYTES as u64 => bytes
-            .in_memory(DataId(blob.data_id.to_bytes()))
+            .cached(DataId(blob.data_id.to_bytes()))
             .filter(|payload| payload.len() as u64 == version.size),
         _ => None,
     }
 }
 
-/// Answers HeadObject: like GetObject, but without the body.
+/// Handles HeadObject: like GetObject, but without the body.
 pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let read = Read::parse(ex)?;
+    let read = ReadRequest::parse(ex)?;
     let found = find(ex, &read.version, false).await?;
     let selection = read.select(&found)?;
-    let mut reply = read.describe(&found, &selection);
+    let mut reply = read.reply_head(&found, &selection);
     reply.lines().number("Content-Length", selection.length);
     Ok(reply)
 }
 
-/// An object that a request names.
-pub(super) struct Found {
+/// The object version that a request resolved to.
+pub(super) struct FoundObject {
     pub(super) version: Arc<VersionRecord>,
-    /// The id that readers are told.
+    /// The version id reported to the client.
     pub(super) version_id: Option<String>,
-    /// Where its bytes are, if that was requested and is known.
+    /// The location of the object's data, if requested and known.
     located: Option<LocatedShard>,
 }
 
-/// The version that the request names, which must exist.
-pub(super) async fn existing_object(ex: &Exchange<'_, '_>) -> S3Result<Found> {
+/// Resolves the version that the request addresses; fails if it does not exist.
+pub(super) async fn existing_object(ex: &Exchange<'_, '_>) -> S3Result<FoundObject> {
     find(ex, &version_selector(ex.head.query())?, false).await
 }
 
-async fn find(ex: &Exchange<'_, '_>, version: &Option<Selector>, with_bytes: bool) -> S3Result<Found> {
+async fn find(
+    ex: &Exchange<'_, '_>,
+    version: &Option<Selector>,
+    with_location: bool,
+) -> S3Result<FoundObject> {
     let (bucket, key) = (ex.bucket()?, ex.key()?);
     let selector = version.clone().unwrap_or(Selector::Current(true));
     let metadata = &ex.service.metadata;
-    let Resolved { version: found, located } = if with_bytes {
+    let Resolved { version: found, located } = if with_location {
         metadata.resolve_located(bucket, key, selector).await?
     } else {
         Resolved { version: metadata.resolve(bucket, key, selector).await?, located: None }
@@ -104,11 +108,11 @@ async fn find(ex: &Exchange<'_, '_>, version: &Option<Selector>, with_bytes: boo
             use crate::operation::Operation::{DeleteObjectTagging, GetObjectTagging, PutObjectTagging};
             let is_tagging =
                 matches!(ex.route.operation, GetObjectTagging | PutObjectTagging | DeleteObjectTagging);
-            Err(deleted(key, &marker, version.is_some() || is_tagging))
+            Err(delete_marker_error(key, &marker, version.is_some() || is_tagging))
         }
         Some(version) => {
-            let version_id = headers::id_for_readers(ex, bucket, &version).await?;
-            Ok(Found { version, version_id, located })
+            let version_id = headers::reported_version_id(ex, bucket, &version).await?;
+            Ok(FoundObject { version, version_id, located })
         }
         None if metadata.bucket(bucket).await?.is_none() => Err(no_such_bucket(bucket)),
         None if version.is_some() => Err(Code::NoSuchVersion.field("Key", key)),
@@ -117,7 +121,7 @@ async fn find(ex: &Exchange<'_, '_>, version: &Option<Selector>, with_bytes: boo
 }
 
 /// The error for a read that finds a delete marker (AWS, "Working with delete markers").
-fn deleted(key: &str, marker: &VersionRecord, addresses_marker: bool) -> S3Error {
+fn delete_marker_error(key: &str, marker: &VersionRecord, addresses_marker: bool) -> S3Error {
     let error = match addresses_marker {
         true => S3Error::from(Code::MethodNotAllowed)
             .header("Allow", "DELETE")
@@ -146,7 +150,7 @@ pub(super) fn parse_version_id(text: &str) -> S3Result<Selector> {
 }
 
 /// The parameters of a GET or HEAD. All of them are parsed, and refused if invalid, before the key is looked up.
-struct Read<'h> {
+struct ReadRequest<'h> {
     head: &'h RequestHead,
     version: Option<Selector>,
     part: Option<PartNumber>,
@@ -166,8 +170,8 @@ struct Selection {
     part: Option<u32>,
 }
 
-impl<'h> Read<'h> {
-    fn parse(ex: &Exchange<'h, '_>) -> S3Result<Read<'h>> {
+impl<'h> ReadRequest<'h> {
+    fn parse(ex: &Exchange<'h, '_>) -> S3Result<ReadRequest<'h>> {
         let head = ex.head;
         let query = head.query();
         let part = query.get("partNumber")?.map(|text| PartNumber::parse(&text)).transpose()?;
@@ -178,7 +182,7 @@ impl<'h> Read<'h> {
                 Code::InvalidRequest.with("Cannot specify both Range header and partNumber query parameter")
             );
         }
-        Ok(Read {
+        Ok(ReadRequest {
             head,
             version: version_selector(query)?,
             part,
@@ -186,12 +190,12 @@ impl<'h> Read<'h> {
             range: range.filter(|_| ranges.next().is_none()).and_then(ByteRange::parse),
             conditions: Conditions::from_head(head),
             overrides: Overrides::from_query(query)?,
-            client_key: ex.client_key(&encryption::OF_OBJECT)?,
+            client_key: ex.client_key(&encryption::OBJECT_KEY_HEADERS)?,
         })
     }
 
     /// Checks the client's key and the conditions, then selects the requested bytes.
-    fn select(&self, found: &Found) -> S3Result<Selection> {
+    fn select(&self, found: &FoundObject) -> S3Result<Selection> {
         let version = &*found.version;
         encryption::check_client_key(version, self.client_key.as_ref())?;
         if self.conditions != Conditions::default() {
@@ -209,15 +213,15 @@ impl<'h> Read<'h> {
         match self.range.filter(holds) {
             None => Ok(Selection { offset: 0, length: version.size, partial: false, part: None }),
             Some(range) => {
-                let Extent { start, length } = range.resolve(version.size)?;
+                let ResolvedRange { start, length } = range.resolve(version.size)?;
                 Ok(Selection { offset: start, length, partial: true, part: None })
             }
         }
     }
 
-    /// Adds to a 304 those headers of the corresponding 200 that caches use (RFC 9110, 15.4.5). Vary is none of them: no
-    /// reply depends on headers that caches would have to compare.
-    fn not_modified(&self, error: S3Error, found: &Found) -> S3Error {
+    /// Adds to a 304 the headers of the corresponding 200 that caches use (RFC 9110, 15.4.5). Vary is omitted: no reply
+    /// depends on headers that caches would have to compare.
+    fn not_modified(&self, error: S3Error, found: &FoundObject) -> S3Error {
         let version = &found.version;
         let mut error = error
             .header("ETag", format!("\"{}\"", version.etag()))
@@ -235,8 +239,8 @@ impl<'h> Read<'h> {
         error
     }
 
-    /// The status and headers for an object.
-    fn describe(&self, found: &Found, selection: &Selection) -> Reply {
+    /// Builds the reply's status and headers, without a body.
+    fn reply_head(&self, found: &FoundObject, selection: &Selection) -> Reply {
         let version = &*found.version;
         // A 206 must state its range, and an empty range cannot be expressed.
         let partial = selection.partial && selection.length > 0;
@@ -266,13 +270,13 @@ impl<'h> Read<'h> {
         if let Some(tags) = &version.tags {
             lines.number("x-amz-tagging-count", tags.all.len() as u64);
         }
-        encryption::write_headers_of(version, self.client_key.as_ref(), &mut lines);
+        encryption::write_version_headers(version, self.client_key.as_ref(), &mut lines);
         write_checksum(&mut lines, self.head, version, selection);
         reply
     }
 }
 
-/// The bytes of the part that was uploaded with this number. An object from a single PUT is its own part 1.
+/// Selects the bytes of the part with this number. An object from a single PUT is its own part 1.
 fn select_part(version: &VersionRecord, number: u32) -> S3Result<Selection> {
     if version.part_count == 0 && number == 1 {
         return Ok(Selection { offset: 0, length: version.size, partial: true, part: None });

@@ -1,4 +1,4 @@
-//! Translates between the headers of requests and responses and stored records.
+//! Helpers that handlers share to convert between HTTP headers and metadata: version ids, preconditions and checksums.
 
 use engine::hash::Checksum;
 use raft::state::command::Precondition;
@@ -11,42 +11,42 @@ use crate::request::checksum;
 use crate::request::condition::Conditions;
 use crate::xml;
 
-/// The version id that a reader is told: `null` for what was written while its bucket kept no versions, and none if
-/// the bucket never kept any.
-pub(super) async fn id_for_readers(
+/// Returns the version id to report on a read: `null` for a version written while versioning was not enabled, and
+/// `None` if the bucket was never versioned.
+pub(super) async fn reported_version_id(
     ex: &Exchange<'_, '_>,
     bucket: &str,
     version: &VersionRecord,
 ) -> S3Result<Option<String>> {
-    let is_told = !version.null_version
+    let is_reported = !version.null_version
         || ex
             .service
             .metadata
             .known_bucket(bucket)
             .await?
             .is_some_and(|bucket| bucket.versioning() != Versioning::Unversioned);
-    Ok(is_told.then(|| version.public_id()))
+    Ok(is_reported.then(|| version.public_id()))
 }
 
-/// Writes the id of a version that the request has made. As at AWS, a writer is not told `null`.
+/// Writes the id of a version that the request created. As at AWS, `null` is omitted.
 pub(super) fn write_version_id(lines: &mut ResponseHead<'_>, version: &VersionRecord) {
     if !version.null_version {
         lines.header("x-amz-version-id", version.version_id.to_hex());
     }
 }
 
-/// The precondition of a write on the current object. It is checked here, so that no body is received in vain, and
-/// again by apply, whose result is decisive.
+/// Parses and checks the precondition of a write against the current object. This early check avoids receiving a body
+/// that would be rejected; the state machine checks again and decides.
 pub(super) async fn write_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option<Precondition>> {
-    let Some(precondition) = precondition_for_apply(ex) else { return Ok(None) };
+    let Some(precondition) = parse_precondition(ex) else { return Ok(None) };
     let current = ex.current_object().await?;
     Conditions::from_head(ex.head).check_write(current.as_deref().map(VersionRecord::etag).as_deref())?;
     let base_version = Some(Precondition::base_version_of(current.as_deref()));
     Ok(Some(Precondition { base_version, ..precondition }))
 }
 
-/// The precondition of a write on the current object, if only apply checks it.
-pub(super) fn precondition_for_apply(ex: &Exchange<'_, '_>) -> Option<Precondition> {
+/// Parses the precondition of a write without checking it; the state machine checks it.
+pub(super) fn parse_precondition(ex: &Exchange<'_, '_>) -> Option<Precondition> {
     let conditions = Conditions::from_head(ex.head);
     let (required, forbidden) = (conditions.required_tags(), conditions.forbidden_tags());
     let is_any = |tags: Option<&[String]>| tags.is_some_and(<[String]>::is_empty);
@@ -68,7 +68,7 @@ pub(super) fn checksum_of(version: &VersionRecord) -> Option<xml::Checksum> {
     Some(xml::Checksum { algorithm: value.algorithm(), text, kind })
 }
 
-/// Writes the checksum of what the client sent.
+/// Writes the checksum header for an uploaded body.
 pub(super) fn write_checksum(lines: &mut ResponseHead<'_>, value: &Checksum) {
     lines.header(checksum::header(value.algorithm()), checksum::base64_encode(value.as_bytes()));
 }

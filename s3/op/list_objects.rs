@@ -8,10 +8,10 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml::list;
 
-/// Answers ListObjects.
+/// Handles ListObjects.
 pub(super) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let query = ex.head.query();
-    let request = ListRequest::read(&query, "max-keys")?;
+    let request = ListRequest::parse(&query, "max-keys")?;
     let marker = query.get("marker")?.unwrap_or_default();
     let bucket = ex.existing_bucket().await?;
     let page = ex.service.metadata.list_objects(request.query(bucket, &marker)).await?;
@@ -19,10 +19,10 @@ pub(super) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(Reply::xml(|out| list::objects_v1(request.echo(bucket), &marker, &page, OWNER, out)))
 }
 
-/// Answers ListObjectsV2.
+/// Handles ListObjectsV2.
 pub(super) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let query = ex.head.query();
-    let request = ListRequest::read(&query, "max-keys")?;
+    let request = ListRequest::parse(&query, "max-keys")?;
     let start_after = query.get("start-after")?.filter(|key| !key.is_empty());
     let token = query.get("continuation-token")?;
     let owner = match query.get("fetch-owner")?.as_deref() {

@@ -11,10 +11,10 @@ use crate::limits::LIST_KEYS_MAX;
 use crate::request::encryption;
 use crate::xml::multipart;
 
-/// Answers ListMultipartUploads.
+/// Handles ListMultipartUploads.
 pub(super) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let query = ex.head.query();
-    let request = ListRequest::read(&query, "max-uploads")?;
+    let request = ListRequest::parse(&query, "max-uploads")?;
     let key_marker = query.get("key-marker")?.unwrap_or_default();
     // Without a key marker, an upload id marker is ignored, as AWS documents.
     let id_marker = query.get("upload-id-marker")?.filter(|id| !id.is_empty() && !key_marker.is_empty());
@@ -31,11 +31,11 @@ pub(super) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(Reply::xml(|out| multipart::uploads(request.echo(bucket), markers, &page, OWNER, out)))
 }
 
-/// Answers ListParts.
+/// Handles ListParts.
 pub(super) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let query = ex.head.query();
     let id = upload_id(ex).await?;
-    let client_key = ex.client_key(&encryption::OF_OBJECT)?;
+    let client_key = ex.client_key(&encryption::OBJECT_KEY_HEADERS)?;
     let max = limit(&query, "max-parts", LIST_KEYS_MAX)?;
     let url = url_encoding(&query)?;
     let marker = match query.get("part-number-marker")?.as_deref() {

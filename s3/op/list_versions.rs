@@ -11,10 +11,10 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml::list;
 
-/// Answers ListObjectVersions.
+/// Handles ListObjectVersions.
 pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let query = ex.head.query();
-    let request = ListRequest::read(&query, "max-keys")?;
+    let request = ListRequest::parse(&query, "max-keys")?;
     let key_marker = query.get("key-marker")?.unwrap_or_default();
     let version_marker = query.get("version-id-marker")?.filter(|id| !id.is_empty());
     if version_marker.is_some() && key_marker.is_empty() {

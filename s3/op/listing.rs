@@ -1,4 +1,4 @@
-//! The request parameters that all lists have in common.
+//! Parses the query parameters and continuation tokens that the list operations share.
 
 use std::borrow::Cow;
 
@@ -19,8 +19,8 @@ pub(super) struct ListRequest<'a> {
 }
 
 impl<'a> ListRequest<'a> {
-    /// Parses the parameters. `max` is the name of the one that limits a page.
-    pub(super) fn read(query: &Query<'a>, max: &str) -> S3Result<ListRequest<'a>> {
+    /// Parses the parameters. `max` is the name of the page size parameter.
+    pub(super) fn parse(query: &Query<'a>, max: &str) -> S3Result<ListRequest<'a>> {
         Ok(ListRequest {
             prefix: query.get("prefix")?.unwrap_or_default(),
             delimiter: query.get("delimiter")?.filter(|delimiter| !delimiter.is_empty()),
@@ -40,8 +40,7 @@ impl<'a> ListRequest<'a> {
         }
     }
 
-    /// Refuses a page whose end cannot be communicated to the client: XML cannot hold the marker of the next page, and
-    /// any other marker would skip keys.
+    /// Rejects a page whose next marker has characters that XML cannot represent. Any other marker would skip keys.
     pub(super) fn check_next_marker(&self, next: Option<&str>) -> S3Result<()> {
         match next {
             Some(next) if !self.url && !next.chars().all(is_xml_char) => Err(Code::InvalidArgument
@@ -64,10 +63,10 @@ impl<'a> ListRequest<'a> {
 }
 
 /// Parses the `max-…` parameter of a list: a number, capped at the maximum page size.
-pub(super) fn limit(query: &Query<'_>, name: &str, most: u32) -> S3Result<u32> {
-    let Some(text) = query.get(name)?.filter(|text| !text.is_empty()) else { return Ok(most) };
+pub(super) fn limit(query: &Query<'_>, name: &str, page_max: u32) -> S3Result<u32> {
+    let Some(text) = query.get(name)?.filter(|text| !text.is_empty()) else { return Ok(page_max) };
     match text.parse::<i64>() {
-        Ok(number) if (0..=i64::from(i32::MAX)).contains(&number) => Ok((number as u32).min(most)),
+        Ok(number) if (0..=i64::from(i32::MAX)).contains(&number) => Ok((number as u32).min(page_max)),
         _ => Err(Code::InvalidArgument
             .with(format!("Argument {name} must be an integer between 0 and 2147483647"))
             .field("ArgumentName", name)

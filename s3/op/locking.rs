@@ -1,5 +1,5 @@
-//! The operations of Object Lock (AWS, "PutObjectLockConfiguration", "PutObjectRetention", "PutObjectLegalHold" and those that
-//! read what these set). Apply enforces what they set.
+//! The Object Lock operations (AWS, "PutObjectLockConfiguration", "PutObjectRetention", "PutObjectLegalHold" and their
+//! Get counterparts). The metadata state machine enforces the locks.
 
 use raft::state::command::{ChangeRetention, Setting, VersionChange};
 use raft::state::record::ObjectLock;
@@ -9,10 +9,10 @@ use super::{Exchange, document};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::iam::access::{self, Resource};
-use crate::request::object_lock::{check_until, missing};
+use crate::request::object_lock::{check_until, not_enabled};
 use crate::xml::object_lock as xml;
 
-/// Answers GetObjectLockConfiguration.
+/// Handles GetObjectLockConfiguration.
 pub(super) async fn get_configuration(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     match ex.bucket_record().await?.object_lock {
         Some(lock) => Ok(Reply::xml(|out| xml::write_configuration(&lock, out))),
@@ -20,7 +20,7 @@ pub(super) async fn get_configuration(ex: &mut Exchange<'_, '_>) -> S3Result<Rep
     }
 }
 
-/// Answers PutObjectLockConfiguration.
+/// Handles PutObjectLockConfiguration.
 pub(super) async fn put_configuration(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
     let lock = xml::parse_configuration(&document).await?;
@@ -31,18 +31,18 @@ pub(super) async fn put_configuration(ex: &mut Exchange<'_, '_>) -> S3Result<Rep
 async fn lock(ex: &Exchange<'_, '_>) -> S3Result<ObjectLock> {
     let found = existing_object(ex).await?;
     if ex.bucket_record().await?.object_lock.is_none() {
-        return Err(missing());
+        return Err(not_enabled());
     }
     Ok(found.version.lock.unwrap_or_default())
 }
 
-/// Answers GetObjectRetention.
+/// Handles GetObjectRetention.
 pub(super) async fn get_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let retention = lock(ex).await?.retention.ok_or(Code::NoSuchObjectLockConfiguration)?;
     Ok(Reply::xml(|out| xml::write_retention(&retention, out)))
 }
 
-/// Answers PutObjectRetention.
+/// Handles PutObjectRetention.
 pub(super) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
     let retention = xml::parse_retention(&document).await?;
@@ -54,13 +54,13 @@ pub(super) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     ex.change_version(VersionChange::Retention(change), 200).await
 }
 
-/// Answers GetObjectLegalHold.
+/// Handles GetObjectLegalHold.
 pub(super) async fn get_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let on = lock(ex).await?.legal_hold.ok_or(Code::NoSuchObjectLockConfiguration)?;
     Ok(Reply::xml(|out| xml::write_legal_hold(on, out)))
 }
 
-/// Answers PutObjectLegalHold.
+/// Handles PutObjectLegalHold.
 pub(super) async fn put_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
     let on = xml::parse_legal_hold(&document).await?;

@@ -1,4 +1,4 @@
-//! The S3 operations, one file per group. A handler runs straight down: parse, check, act, respond.
+//! The handlers of the S3 operations, one file per group. Each handler parses, validates, executes and builds a reply.
 //!
 //! A handler is given an [`Exchange`]: a request whose signature has been verified and whose bucket and key are
 //! well-formed. [`crate::server`] sends the reply that it returns.
@@ -37,7 +37,9 @@ use std::task::Poll;
 use engine::budget::Holder;
 use engine::io;
 use engine::placement::{self, Partition};
-use raft::state::command::{ChangeBucket, ChangeVersion, Kind, Outcome, Selector, Setting, VersionChange};
+use raft::state::command::{
+    ChangeBucket, ChangeVersion, CommandKind, Outcome, Selector, Setting, VersionChange,
+};
 use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
 
 use crate::auth::sigv4::PayloadMode;
@@ -54,7 +56,7 @@ use crate::route::Route;
 use crate::service::Service;
 use crate::xml::Owner;
 
-/// A request while its handler runs.
+/// The context of one request, passed to its handler.
 pub(crate) struct Exchange<'r, 'w> {
     pub(crate) service: &'r Rc<Service>,
     pub(crate) head: &'r RequestHead,
@@ -62,7 +64,7 @@ pub(crate) struct Exchange<'r, 'w> {
     pub(crate) route: Route,
     pub(crate) now_ms: u64,
     pub(crate) payload: PayloadMode,
-    /// The holder of the memory that it takes.
+    /// The connection's handle to the memory budget.
     pub(crate) holder: &'r Rc<Holder>,
     pub(crate) deferral: &'r mut Deferral,
     pub(crate) body: &'r mut Body<'w>,
@@ -83,21 +85,21 @@ impl Exchange<'_, '_> {
         access::authorise(&self.principal, action, resource)
     }
 
-    /// The bucket of the request, which must exist.
+    /// Returns the name of the request's bucket; fails if the bucket does not exist.
     async fn existing_bucket(&self) -> S3Result<&str> {
         self.bucket_record().await?;
         self.bucket()
     }
 
-    /// The settings of the request's bucket, which must exist.
+    /// Returns the record of the request's bucket; fails if the bucket does not exist.
     async fn bucket_record(&self) -> S3Result<Arc<BucketRecord>> {
         let name = self.bucket()?;
         self.service.metadata.bucket(name).await?.ok_or_else(|| no_such_bucket(name))
     }
 
-    /// The same for a request that ends in a command: that is refused if another node has just deleted the bucket, so the
-    /// leader need not be asked before.
-    async fn bucket_to_change(&self) -> S3Result<&str> {
+    /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command: the command fails if
+    /// another node has just deleted the bucket, so no read barrier is needed.
+    async fn bucket_for_write(&self) -> S3Result<&str> {
         let name = self.bucket()?;
         self.service.metadata.known_bucket(name).await?.map(|_| name).ok_or_else(|| no_such_bucket(name))
     }
@@ -112,32 +114,32 @@ impl Exchange<'_, '_> {
         Ok(newest.filter(|version| !version.is_delete_marker()))
     }
 
-    /// The key that the client sends in these headers, if it does.
+    /// Parses the SSE-C key in `headers`, if the request has one.
     fn client_key(&self, headers: &KeyHeaders) -> S3Result<Option<ClientKey>> {
-        ClientKey::from_head(self.head, headers, self.service.takes_client_keys())
+        ClientKey::from_head(self.head, headers, self.service.allows_sse_c())
     }
 
-    /// The key that the client sends for its new object, if it does. What else the request says of encryption is fine.
-    fn client_key_of_new(&self) -> S3Result<Option<ClientKey>> {
-        let key = self.client_key(&sse::OF_OBJECT)?;
-        sse::check_wanted(self.head, key.is_some(), self.service.master_key().is_some())?;
+    /// Parses the SSE-C key for a new object, if any, and validates the request's other encryption headers.
+    fn new_object_key(&self) -> S3Result<Option<ClientKey>> {
+        let key = self.client_key(&sse::OBJECT_KEY_HEADERS)?;
+        sse::check_requested(self.head, key.is_some(), self.service.master_key().is_some())?;
         Ok(key)
     }
 
-    /// The lock that the request gives to a new object, which only a bucket with Object Lock can have.
-    async fn lock_of_new(&self) -> S3Result<Option<ObjectLock>> {
+    /// Parses the Object Lock headers for a new object; fails if they are present and the bucket has no Object Lock.
+    async fn new_object_lock(&self) -> S3Result<Option<ObjectLock>> {
         let lock = object_lock::from_head(self.head, self.now_ms)?;
         if lock.is_some() && self.bucket_record().await?.object_lock.is_none() {
-            return Err(object_lock::missing());
+            return Err(object_lock::not_enabled());
         }
         Ok(lock)
     }
 
-    /// Changes a setting of the request's bucket, and answers with this status.
+    /// Changes a setting of the request's bucket, and replies with `status`.
     async fn change_bucket(&self, setting: Setting, status: u16) -> S3Result<Reply> {
         let name = self.bucket()?.to_owned();
         match self
-            .commit(Kind::ChangeBucket(ChangeBucket { name: name.clone(), setting: Some(setting) }))
+            .commit(CommandKind::ChangeBucket(ChangeBucket { name: name.clone(), setting: Some(setting) }))
             .await
         {
             Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
@@ -145,37 +147,37 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Changes the version that the request names, and answers with this status.
+    /// Changes the version that the request names, and replies with `status`.
     async fn change_version(&self, change: VersionChange, status: u16) -> S3Result<Reply> {
-        // Of what is missing, this knows more than apply says.
+        // This lookup gives a more specific not-found error than the state machine does.
         get_object::existing_object(self).await?;
         let selector = get_object::version_selector(self.head.query())?.unwrap_or(Selector::Current(true));
         let (bucket, key) = (self.bucket()?.to_owned(), self.key()?.to_owned());
         let change = ChangeVersion { bucket, key, selector: Some(selector), change: Some(change) };
-        // By then, another version may be the current one.
-        let Outcome::Written { version } = self.commit(Kind::ChangeVersion(change)).await? else {
+        // Another version may have become current by the time of the commit.
+        let Outcome::Written { version } = self.commit(CommandKind::ChangeVersion(change)).await? else {
             return Err(Code::InternalError.into());
         };
         let mut reply = Reply::empty(status);
-        if let Some(id) = &headers::id_for_readers(self, self.bucket()?, &version).await? {
+        if let Some(id) = &headers::reported_version_id(self, self.bucket()?, &version).await? {
             reply.lines().header("x-amz-version-id", id);
         }
         Ok(reply)
     }
 
     /// Commits a command and returns its outcome, or an error if it was refused.
-    async fn commit(&self, kind: Kind) -> S3Result<Outcome> {
-        outcome::accepted(self.service.metadata.commit(kind).await?)
+    async fn commit(&self, kind: CommandKind) -> S3Result<Outcome> {
+        outcome::to_result(self.service.metadata.commit(kind).await?)
     }
 
     /// Waits for work that may take a long time. Meanwhile the client of a copy is sent keepalives.
     /// The caller pins the work, so that its state, several KiB for a PUT, is not moved.
     async fn with_keepalive<T>(&mut self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
-        while let Some(due) = self.deferral.due() {
+        while let Some(due) = self.deferral.next_keepalive() {
             if let Ok(done) = io::timeout(due, work.as_mut()).await {
                 return done;
             }
-            if let Some(done) = meanwhile(work.as_mut(), self.deferral.send_keepalive(self.body)).await {
+            if let Some(done) = poll_alongside(work.as_mut(), self.deferral.send_keepalive(self.body)).await {
                 return done;
             }
         }
@@ -187,8 +189,8 @@ impl Exchange<'_, '_> {
     }
 }
 
-/// Runs `keepalive` to its end and `work` beside it; the output of `work`, if it ended too.
-async fn meanwhile<T>(
+/// Runs `keepalive` to completion while polling `work`. Returns the output of `work` if it completed too.
+async fn poll_alongside<T>(
     mut work: Pin<&mut impl Future<Output = T>>,
     keepalive: impl Future<Output = ()>,
 ) -> Option<T> {
@@ -222,8 +224,8 @@ fn no_such_bucket(name: &str) -> S3Error {
 macro_rules! dispatch {
     ($($name:ident $target:ident $method:ident $selectors:tt $action:literal $class:ident $features:tt
        $module:ident::$handler:ident;)+) => {
-        /// The state of an operation is a few KiB. A future is copied by each one that it becomes part of, so this one
-        /// is kept apart.
+        /// Calls the operation's handler. Its future is boxed: it is a few KiB, and every enclosing future would copy
+        /// it.
         async fn handle(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             match ex.route.operation {
                 $(Operation::$name => Box::pin($module::$handler(ex)).await,)+
@@ -233,7 +235,7 @@ macro_rules! dispatch {
 }
 operations!(dispatch);
 
-/// Answers one request.
+/// Rejects headers of unsupported features, then runs the request's handler.
 pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let operation = ex.route.operation;
     meta::refuse_unsupported(ex.head, operation.row().features, OWNER).map_err(|error| {
@@ -253,9 +255,9 @@ mod tests {
 
     use super::*;
 
-    /// A copy stood still, with its buffers and its turn, while its client did not read the keepalive.
+    /// Regression: a copy stalled, holding its buffers and its permit, while its client did not read the keepalive.
     #[test]
-    fn work_goes_on_while_a_keepalive_waits_for_the_client() {
+    fn work_continues_while_a_keepalive_waits_for_the_client() {
         let ended = io::Event::new();
         let mut work = pin!(async {
             io::yield_now().await;
@@ -263,7 +265,8 @@ mod tests {
             7
         });
         let keepalive = async { ended.wait().await };
-        let done = io::block_on(io::timeout(Duration::from_secs(10), meanwhile(work.as_mut(), keepalive)));
+        let done =
+            io::block_on(io::timeout(Duration::from_secs(10), poll_alongside(work.as_mut(), keepalive)));
         assert_eq!(done.unwrap(), Ok(Some(7)));
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use engine::placement::{self, Partition};
-use raft::state::command::{AbortUpload, CreateUpload, Kind, Outcome, Precondition};
+use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Outcome, Precondition};
 use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
 
 use super::{Exchange, headers, receive};
@@ -15,15 +15,15 @@ use crate::request::part_number::PartNumber;
 use crate::request::{checksum, meta, tags};
 use crate::xml;
 
-/// Answers CreateMultipartUpload.
+/// Handles CreateMultipartUpload.
 pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let requested = checksum::multipart_from_head(ex.head)?;
     let headers = meta::stored_headers(ex.head)?;
     let storage_class = meta::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
-    let client_key = ex.client_key_of_new()?;
+    let client_key = ex.new_object_key()?;
     let current = ex.current_object().await?;
-    let lock = ex.lock_of_new().await?;
+    let lock = ex.new_object_lock().await?;
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
     let upload_id = Bytes16::from(ex.service.new_id(ex.now_ms));
     let upload = UploadRecord {
@@ -39,11 +39,11 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         client_key: client_key.as_ref().map(ClientKey::fingerprint),
         base_version: Some(Precondition::base_version_of(current.as_deref())),
     };
-    ex.commit(Kind::CreateUpload(Box::new(CreateUpload { upload }))).await?;
+    ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))).await?;
     let mut reply = Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));
     let mut lines = reply.lines();
     let encrypts = ex.service.master_key().is_some();
-    encryption::write_headers_of_upload(encrypts, client_key.as_ref(), &mut lines);
+    encryption::write_upload_headers(encrypts, client_key.as_ref(), &mut lines);
     if let Some((algorithm, kind)) = requested.and_then(ChecksumSpec::known) {
         lines
             .header("x-amz-checksum-algorithm", checksum::name(algorithm))
@@ -75,7 +75,7 @@ fn no_such_upload(ex: &Exchange<'_, '_>) -> S3Error {
 }
 
 /// Commits a command on the upload of the request. A refusal names the missing bucket or upload.
-pub(super) async fn commit(ex: &mut Exchange<'_, '_>, kind: Kind) -> S3Result<Outcome> {
+pub(super) async fn commit(ex: &mut Exchange<'_, '_>, kind: CommandKind) -> S3Result<Outcome> {
     ex.commit(kind).await.map_err(|error| match error.code() {
         Code::NoSuchUpload => no_such_upload(ex),
         _ => error,
@@ -100,11 +100,11 @@ pub(super) fn part_partition(ex: &Exchange<'_, '_>, number: PartNumber) -> S3Res
     Ok(placement::partition_of_part(ex.bucket()?, ex.key()?.as_bytes(), number.get()))
 }
 
-/// Answers UploadPart.
+/// Handles UploadPart.
 pub(super) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let number = part_number(ex)?;
     let id = upload_id(ex).await?;
-    let client_key = ex.client_key(&encryption::OF_OBJECT)?;
+    let client_key = ex.client_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.client_key, client_key.as_ref())?;
     let requested = upload.checksum.and_then(|spec| spec.algorithm());
@@ -133,10 +133,10 @@ pub(super) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Answers AbortMultipartUpload.
+/// Handles AbortMultipartUpload.
 pub(super) async fn abort(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let id = upload_id(ex).await?;
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
-    commit(ex, Kind::AbortUpload(AbortUpload { bucket, key, upload_id: id })).await?;
+    commit(ex, CommandKind::AbortUpload(AbortUpload { bucket, key, upload_id: id })).await?;
     Ok(Reply::empty(204))
 }

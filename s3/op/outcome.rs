@@ -1,12 +1,12 @@
-//! Translates outcomes and failures of the lower layers to S3 errors: one table for outcomes, one for failures.
+//! Maps the outcomes of Raft commands, and the errors of the `raft` and `engine` crates, to S3 errors.
 
 use raft::state::command::Outcome;
 
 use crate::error::{Code, S3Error, S3Result};
 use crate::request::object_lock;
 
-/// Turns the outcome of a refused command into an error.
-pub(super) fn accepted(outcome: Outcome) -> S3Result<Outcome> {
+/// Returns the outcome of a successful command, or the S3 error for a rejected command.
+pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
     let refusal = match outcome {
         Outcome::Done | Outcome::Written { .. } | Outcome::Deleted { .. } => return Ok(outcome),
         Outcome::NoSuchBucket => Code::NoSuchBucket.into(),
@@ -15,14 +15,14 @@ pub(super) fn accepted(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::BucketNotEmpty => Code::BucketNotEmpty.into(),
         Outcome::LockNeedsVersioning => Code::InvalidBucketState
             .with("Object Lock needs versioning: enable versioning first, and don't suspend it afterwards."),
-        Outcome::NoObjectLock => object_lock::missing(),
+        Outcome::NoObjectLock => object_lock::not_enabled(),
         Outcome::ObjectLocked => {
             Code::AccessDenied.with("Access Denied because object protected by object lock.")
         }
         Outcome::NoSuchKey => Code::NoSuchKey.into(),
         Outcome::PreconditionFailed => Code::PreconditionFailed.into(),
         Outcome::Conflict => Code::ConditionalRequestConflict.into(),
-        Outcome::Overtaken => {
+        Outcome::Superseded => {
             Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
         }
         Outcome::NoSuchUpload => Code::NoSuchUpload.into(),
@@ -41,7 +41,7 @@ pub(super) fn accepted(outcome: Outcome) -> S3Result<Outcome> {
             Code::InvalidRequest.with("x-amz-mp-object-size is not the sum of the parts' sizes.")
         }
         Outcome::InvalidKey => Code::InvalidURI.into(),
-        // No request of S3 leads to the others.
+        // No S3 request produces these outcomes.
         Outcome::InvalidRecord | Outcome::Joined { .. } | Outcome::JoinRefused(_) => {
             Code::InternalError.into()
         }
@@ -97,7 +97,7 @@ mod tests {
             (Outcome::NoObjectLock, Code::InvalidRequest, 400),
             (Outcome::ObjectLocked, Code::AccessDenied, 403),
             (Outcome::NotEncrypted, Code::SlowDown, 503),
-            (Outcome::Overtaken, Code::SlowDown, 503),
+            (Outcome::Superseded, Code::SlowDown, 503),
             (Outcome::NoSuchKey, Code::NoSuchKey, 404),
             (Outcome::PreconditionFailed, Code::PreconditionFailed, 412),
             (Outcome::Conflict, Code::ConditionalRequestConflict, 409),
@@ -113,10 +113,10 @@ mod tests {
         ];
         for (outcome, code, status) in cases {
             let name = format!("{outcome:?}");
-            let error = accepted(outcome).expect_err(&name);
+            let error = to_result(outcome).expect_err(&name);
             assert_eq!((error.code(), error.status()), (code, status), "{name}");
         }
-        assert!(accepted(Outcome::Done).is_ok());
+        assert!(to_result(Outcome::Done).is_ok());
     }
 
     #[test]

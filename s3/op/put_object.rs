@@ -6,15 +6,15 @@ use crate::conn::Reply;
 use crate::error::S3Result;
 use crate::request::{checksum, encryption, meta, tags};
 
-/// Answers PutObject.
+/// Handles PutObject.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let headers = Some(meta::stored_headers(ex.head)?);
     let storage_class = meta::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
-    let client_key = ex.client_key_of_new()?;
+    let client_key = ex.new_object_key()?;
     let precondition = headers::write_precondition(ex).await?;
-    ex.bucket_to_change().await?;
-    let lock = ex.lock_of_new().await?;
+    ex.bucket_for_write().await?;
+    let lock = ex.new_object_lock().await?;
     let partition = ex.partition()?;
     let received = receive::receive(ex, partition, checksum::DEFAULT, client_key.as_ref()).await?;
     let checksum = received.checksum();
@@ -26,7 +26,7 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut lines = reply.lines();
     lines.etag(&version.etag());
     headers::write_version_id(&mut lines, &version);
-    encryption::write_headers_of(&version, client_key.as_ref(), &mut lines);
+    encryption::write_version_headers(&version, client_key.as_ref(), &mut lines);
     if let Some(checksum) = &checksum {
         headers::write_checksum(&mut lines, checksum);
         lines.header("x-amz-checksum-type", "FULL_OBJECT");

@@ -1,4 +1,5 @@
-//! Receives a body into its blob and verifies it against everything that the client declared about it.
+//! Streams an upload's body into a new blob (the bytes of one PUT or one part), verifies the signatures and checksums
+//! that the client declared, and commits the blob as an object or a part.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use engine::blob::write::{BlobWriter, Finished};
 use engine::hash::{self, ChecksumAlgorithm, ChecksumState, Digests, Plan};
 use engine::io;
 use engine::placement::Partition;
-use raft::state::command::{Kind, Outcome, Precondition, PutPart, PutVersion};
+use raft::state::command::{CommandKind, Outcome, Precondition, PutPart, PutVersion};
 use raft::state::record::{
     BlobRecord, Bytes16, Checksum, ChecksumType, ObjectHeaders, ObjectLock, PartRecord, Tags, VersionKind,
     VersionRecord, WrappedKey,
@@ -14,23 +15,23 @@ use raft::state::record::{
 
 use super::Exchange;
 use crate::auth::sigv4::PayloadMode;
-use crate::conn::Piece;
+use crate::conn::BodyEvent;
 use crate::error::{Code, S3Error, S3Result};
 use crate::limits;
 use crate::operation::Operation;
 use crate::request::checksum::{self, DeclaredDigests};
-use crate::request::encryption::{ClientKey, new_blob_key, rewrap};
+use crate::request::encryption::{ClientKey, new_data_key, rewrap};
 use crate::request::part_number::PartNumber;
 
 /// A blob whose bytes have all arrived.
 pub(super) struct Received {
     blob: BlobRecord,
-    /// The checksum among them is computed with the algorithm of the client, of the upload, or the default.
+    /// The digests of the body. The checksum uses the client's algorithm, the upload's, or the default.
     digests: Digests,
     finished: Finished,
 }
 
-/// What a new object has besides its bytes, and its precondition on the current one.
+/// The metadata of a new object, and the write's precondition on the current object.
 pub(super) struct NewObject {
     pub(super) version_id: Bytes16,
     pub(super) headers: Option<ObjectHeaders>,
@@ -53,7 +54,7 @@ pub(super) async fn receive(
     if !ex.head.is_chunked() && ex.head.content_length().is_none() {
         return Err(Code::MissingContentLength.into());
     }
-    let size = ex.body.announced();
+    let size = ex.body.declared_length();
     if size.is_some_and(|size| size > limits::OBJECT_PUT_BYTES_MAX) {
         return Err(too_large());
     }
@@ -63,7 +64,7 @@ pub(super) async fn receive(
         chunks: ex.body.has_signed_chunks(),
         checksum: Some(declared.algorithm().unwrap_or(default)),
     };
-    let (mut writer, key) = writer(ex, partition, size, plan, client_key)?;
+    let (mut writer, key) = new_writer(ex, partition, size, plan, client_key)?;
     let needs_both = ex.route.operation == Operation::UploadPart && plan.checksum != Some(default);
     let mut second = needs_both.then(|| Box::new(ChecksumState::new(default)));
     fill(ex, &mut writer, second.as_deref_mut()).await?;
@@ -72,7 +73,7 @@ pub(super) async fn receive(
     if let Some(second) = second {
         received.blob.checksum = second.finish().as_bytes().to_vec();
     }
-    if let Err(error) = check(ex, &declared, &received.digests) {
+    if let Err(error) = verify_body(ex, &declared, &received.digests) {
         if let Finished::Stored(durable) = received.finished {
             durable.discard().await;
         }
@@ -81,9 +82,9 @@ pub(super) async fn receive(
     Ok(received)
 }
 
-/// Creates a writer for a new blob. Also returns its key, if the blob will be encrypted: with the client's key, or as the
-/// cluster does.
-pub(super) fn writer(
+/// Creates a writer for a new blob. Also returns the wrapped data key if the blob is encrypted, by SSE-C or by cluster
+/// encryption.
+pub(super) fn new_writer(
     ex: &Exchange<'_, '_>,
     partition: Partition,
     size: Option<u64>,
@@ -92,18 +93,18 @@ pub(super) fn writer(
 ) -> S3Result<(Box<BlobWriter>, Option<Box<WrappedKey>>)> {
     let data_id = ex.service.metadata.new_data_id();
     let master = ex.service.master_key();
-    let (sealer, key) = new_blob_key(&ex.service.keys, master, client_key, data_id)?.unzip();
+    let (encryptor, key) = new_data_key(&ex.service.keys, master, client_key, data_id)?.unzip();
     let mut writer = BlobWriter::new(
         &ex.service.bytes,
-        ex.service.fleet.place(partition)?,
+        ex.service.cluster.place(partition)?,
         ex.holder,
         partition,
         data_id,
         size,
         plan,
     )?;
-    if let Some(sealer) = sealer {
-        writer.encrypt(sealer);
+    if let Some(encryptor) = encryptor {
+        writer.encrypt(encryptor);
     }
     Ok((writer, key))
 }
@@ -122,10 +123,10 @@ async fn fill(
         let full = space.is_empty();
         let target = if full { &mut overflow[..] } else { space };
         match ex.body.read(target).await? {
-            Piece::Data(_) if full => {
-                return Err(Code::InvalidRequest.with("The body is longer than announced."));
+            BodyEvent::Data(_) if full => {
+                return Err(Code::InvalidRequest.with("The body is longer than its declared length."));
             }
-            Piece::Data(count) => {
+            BodyEvent::Data(count) => {
                 if let Some(checksum) = &mut checksum {
                     checksum.update(&target[..count]);
                 }
@@ -134,9 +135,9 @@ async fn fill(
                     return Err(too_large());
                 }
             }
-            Piece::Shrink => Box::pin(writer.park()).await?,
-            Piece::ChunkEnd => writer.end_chunk().await,
-            Piece::End => return Ok(()),
+            BodyEvent::Shrink => Box::pin(writer.park()).await?,
+            BodyEvent::ChunkEnd => writer.end_chunk().await,
+            BodyEvent::End => return Ok(()),
         }
         while let Some(chunk) = writer.next_chunk() {
             ex.body.verify_chunk(&chunk)?;
@@ -148,8 +149,8 @@ fn too_large() -> S3Error {
     Code::EntityTooLarge.field("MaxSizeAllowed", limits::OBJECT_PUT_BYTES_MAX.to_string())
 }
 
-/// Verifies what was received against what was declared. `digests` include the chunks that are not yet verified.
-pub(super) fn check(
+/// Verifies the body against its declared signatures and checksums. `digests` includes the chunks not yet verified.
+pub(super) fn verify_body(
     ex: &mut Exchange<'_, '_>,
     declared: &DeclaredDigests,
     digests: &Digests,
@@ -192,19 +193,19 @@ pub(super) fn check(
 }
 
 impl Received {
-    /// Finishes a writer that computes the MD5 among others. `key` is that of the blob.
+    /// Finishes a writer whose digests include the MD5. `key` is the blob's wrapped data key.
     pub(super) async fn finish(writer: Box<BlobWriter>, key: Option<Box<WrappedKey>>) -> S3Result<Received> {
         let size = writer.received();
         let (finished, digests) = writer.finish().await?;
-        let place = finished.blob_ref();
+        let blob_ref = finished.blob_ref();
         let nodes = finished.nodes().iter().map(|node| u32::from(*node)).collect();
         let blob = BlobRecord {
-            data_id: place.data_id.0.into(),
+            data_id: blob_ref.data_id.0.into(),
             size,
-            partition: u32::from(place.partition),
-            k: u32::from(place.profile.k),
-            m: u32::from(place.profile.m),
-            codec: u32::from(place.codec),
+            partition: u32::from(blob_ref.partition),
+            k: u32::from(blob_ref.profile.k),
+            m: u32::from(blob_ref.profile.m),
+            codec: u32::from(blob_ref.codec),
             part_number: 0,
             md5: digests.md5.map(Bytes16::from),
             checksum: digests.checksum.map(|value| value.as_bytes().to_vec()).unwrap_or_default(),
@@ -222,8 +223,8 @@ impl Received {
         Ok(())
     }
 
-    /// Keeps up with the cluster, which may have begun to use another master key while the body arrived.
-    fn renew_key(&mut self, ex: &Exchange<'_, '_>) {
+    /// Rewraps the data key if the cluster changed its master key while the body was arriving.
+    fn rewrap_key(&mut self, ex: &Exchange<'_, '_>) {
         if let Some(master) = ex.service.master_key() {
             rewrap(&ex.service.keys, master, &mut self.blob);
         }
@@ -239,14 +240,14 @@ impl Received {
         self.blob.md5.unwrap_or_default()
     }
 
-    /// Makes the blob the object of the request's key. Returns the version as written.
+    /// Commits the blob as a new version of the request's key. Returns the version as written.
     pub(super) async fn put_version(
         mut self,
         ex: &mut Exchange<'_, '_>,
         new: NewObject,
     ) -> S3Result<Arc<VersionRecord>> {
         let NewObject { version_id, headers, storage_class, lock, tags, precondition } = new;
-        self.renew_key(ex);
+        self.rewrap_key(ex);
         // An empty object needs a blob for its key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();
         let version = VersionRecord {
@@ -263,21 +264,21 @@ impl Received {
             ..VersionRecord::default()
         };
         let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
-        let put = Kind::PutVersion(Box::new(PutVersion { bucket, key, version, precondition }));
+        let put = CommandKind::PutVersion(Box::new(PutVersion { bucket, key, version, precondition }));
         match commit(ex, self.finished, put).await? {
             Outcome::Written { version } => Ok(version),
             _ => Err(Code::InternalError.into()),
         }
     }
 
-    /// Makes the blob a part of an upload. Returns the part as written.
+    /// Commits the blob as a part of an upload. Returns the part as written.
     pub(super) async fn put_part(
         mut self,
         ex: &mut Exchange<'_, '_>,
         upload_id: Bytes16,
         number: PartNumber,
     ) -> S3Result<PartRecord> {
-        self.renew_key(ex);
+        self.rewrap_key(ex);
         let md5 = self.md5();
         let blob = BlobRecord { part_number: number.into(), ..self.blob };
         let part = PartRecord {
@@ -290,14 +291,14 @@ impl Received {
         };
         let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
         let put = PutPart { bucket, key, upload_id, part: part.clone() };
-        commit(ex, self.finished, Kind::PutPart(Box::new(put))).await?;
+        commit(ex, self.finished, CommandKind::PutPart(Box::new(put))).await?;
         Ok(part)
     }
 }
 
 /// Commits a finished blob with the command that refers to it; the bytes of a small blob travel with the command.
 /// Returns the outcome, or an error if the command was refused.
-async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: Kind) -> S3Result<Outcome> {
+async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: CommandKind) -> S3Result<Outcome> {
     let metadata = &ex.service.metadata;
     let mut work = Box::pin(async {
         match finished {
@@ -311,10 +312,10 @@ async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: Kind) -> S3
     });
     let outcome = ex.with_keepalive(work.as_mut()).await;
     if outcome.is_err() {
-        // Perhaps nothing refers to the blob, and nothing ever will.
-        ex.service.bytes.home().segments().note_leftovers();
+        // The blob may now be an orphan: flag the store for orphan garbage collection.
+        ex.service.bytes.home().segments().note_orphans();
     }
-    super::outcome::accepted(outcome?)
+    super::outcome::to_result(outcome?)
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
-//! The tags of objects and buckets (AWS, "PutObjectTagging", "PutBucketTagging" and those beside them).
+//! The object and bucket tagging operations (AWS, "PutObjectTagging", "PutBucketTagging" and their Get and Delete
+//! counterparts).
 
 use raft::state::command::{Setting, VersionChange};
 use raft::state::record::{Tag, Tags};
 
-use super::get_object::{Found, existing_object};
+use super::get_object::{FoundObject, existing_object};
 use super::{Exchange, document};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
@@ -14,9 +15,9 @@ fn all(tags: Option<&Tags>) -> &[Tag] {
     tags.map_or(&[], |tags| &tags.all)
 }
 
-/// Answers GetObjectTagging.
+/// Handles GetObjectTagging.
 pub(super) async fn get_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let Found { version, version_id, .. } = existing_object(ex).await?;
+    let FoundObject { version, version_id, .. } = existing_object(ex).await?;
     let mut reply = Reply::xml(|out| xml::tags::write(all(version.tags.as_ref()), out));
     if let Some(id) = &version_id {
         reply.lines().header("x-amz-version-id", id);
@@ -24,19 +25,19 @@ pub(super) async fn get_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     Ok(reply)
 }
 
-/// Answers PutObjectTagging.
+/// Handles PutObjectTagging.
 pub(super) async fn put_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
     let tags = xml::tags::parse(&document, OBJECT_TAGS_MAX).await?;
     ex.change_version(VersionChange::Tags(tags), 200).await
 }
 
-/// Answers DeleteObjectTagging.
+/// Handles DeleteObjectTagging.
 pub(super) async fn delete_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.change_version(VersionChange::Tags(Tags::default()), 204).await
 }
 
-/// Answers GetBucketTagging.
+/// Handles GetBucketTagging.
 pub(super) async fn get_of_bucket(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket_record().await?;
     match all(bucket.tags.as_ref()) {
@@ -45,14 +46,14 @@ pub(super) async fn get_of_bucket(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     }
 }
 
-/// Answers PutBucketTagging.
+/// Handles PutBucketTagging.
 pub(super) async fn put_of_bucket(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
     let tags = xml::tags::parse(&document, BUCKET_TAGS_MAX).await?;
     ex.change_bucket(Setting::Tags(tags), 204).await
 }
 
-/// Answers DeleteBucketTagging.
+/// Handles DeleteBucketTagging.
 pub(super) async fn delete_of_bucket(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.change_bucket(Setting::Tags(Tags::default()), 204).await
 }

@@ -1,6 +1,5 @@
-//! The operations that read a setting that cannot be made here. They answer as AWS does for a bucket or an object
-//! without the setting: with an empty document or a specific error. Many clients query these before they do anything
-//! else.
+//! The Get and List operations for settings that Hamster does not support. They respond as AWS does when the setting is
+//! absent: with an empty document or a specific error. Many clients query these before they do anything else.
 //!
 //! Source: AWS, "Amazon S3 API Reference", the pages of the operations, and "List of Error Codes".
 
@@ -11,8 +10,8 @@ use crate::error::{Code, S3Result};
 use crate::operation::Operation;
 use crate::xml::unconfigured as xml;
 
-/// Answers an operation that reads a setting. The bucket or object to which the setting belongs must exist.
-pub(super) async fn answer(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+/// Handles an operation that reads a setting. The bucket or object to which the setting belongs must exist.
+pub(super) async fn response(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if ex.route.key.is_some() {
         existing_object(ex).await?;
     } else {

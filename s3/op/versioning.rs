@@ -8,13 +8,13 @@ use crate::conn::Reply;
 use crate::error::S3Result;
 use crate::xml;
 
-/// Answers GetBucketVersioning.
+/// Handles GetBucketVersioning.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let state = ex.bucket_record().await?.versioning();
     Ok(Reply::xml(|out| xml::bucket::versioning(state, out)))
 }
 
-/// Answers PutBucketVersioning.
+/// Handles PutBucketVersioning.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = document::read(ex).await?;
     let enabled = xml::request::versioning(&document).await?;

@@ -1,5 +1,5 @@
-//! The checksums of S3: those of [`ChecksumAlgorithm`], sent as header or trailer, and Content-MD5 (AWS,
-//! "Checking object integrity").
+//! Parses and formats S3 checksums: `x-amz-checksum-*` headers and trailers ([`ChecksumAlgorithm`]), and Content-MD5
+//! (AWS, "Checking object integrity").
 //!
 //! Values are sent as base64 of the big-endian bytes. A multipart object has either a *composite* value, which is the
 //! hash of the parts' values followed by `-N`, or a *full-object* value, which only CRCs allow: they can be combined
@@ -13,7 +13,7 @@ use raft::state::record::{ChecksumSpec, ChecksumType};
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 
-/// The algorithm used where the client names none, as at AWS; see [`ChecksumSpec::DEFAULT`].
+/// The algorithm used if the client specifies none, as at AWS; see [`ChecksumSpec::DEFAULT`].
 pub const DEFAULT: ChecksumAlgorithm = ChecksumAlgorithm::Crc64Nvme;
 
 /// An algorithm's name in `x-amz-checksum-algorithm`, the header or trailer that carries its value, and the XML element
@@ -48,12 +48,12 @@ pub fn element(algorithm: ChecksumAlgorithm) -> &'static str {
     spellings(algorithm)[2]
 }
 
-/// The algorithm whose values this XML element holds.
+/// Returns the algorithm for an XML element name.
 pub fn algorithm_of_element(name: &str) -> Option<ChecksumAlgorithm> {
     ChecksumAlgorithm::ALL.into_iter().find(|&algorithm| element(algorithm) == name)
 }
 
-/// AWS's name for what a checksum covers.
+/// Returns AWS's name for a checksum type.
 pub fn type_name(kind: ChecksumType) -> &'static str {
     match kind {
         ChecksumType::Composite => "COMPOSITE",
@@ -61,7 +61,7 @@ pub fn type_name(kind: ChecksumType) -> &'static str {
     }
 }
 
-/// The algorithm of this name, ignoring case.
+/// Looks up an algorithm by name, ignoring case.
 fn algorithm_named(text: &str) -> Option<ChecksumAlgorithm> {
     ChecksumAlgorithm::ALL.into_iter().find(|&algorithm| name(algorithm).eq_ignore_ascii_case(text))
 }
@@ -73,7 +73,7 @@ pub fn parse(algorithm: ChecksumAlgorithm, text: &[u8]) -> Result<Checksum, S3Er
     })
 }
 
-/// A value in the form that clients read: base64, followed by the number of parts if it is composite.
+/// Formats a checksum for clients: base64, followed by the number of parts if it is composite.
 pub fn text(value: &Checksum, kind: ChecksumType, parts: u32) -> String {
     let base64 = base64_encode(value.as_bytes());
     match kind {
@@ -92,7 +92,7 @@ pub fn split_composite(text: &str) -> (&str, Option<u32>) {
     }
 }
 
-/// What a request's headers say about the digests of its body.
+/// The digests that a request's headers declare for its body.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DeclaredDigests {
     /// The MD5 that the body must have.
@@ -119,7 +119,7 @@ impl DeclaredDigests {
                 continue;
             }
             if value.replace(parse(algorithm_of_suffix(kind)?, text)?).is_some() {
-                return Err(one_checksum());
+                return Err(multiple_checksums_error());
             }
         }
         let mut trailer = None;
@@ -128,7 +128,7 @@ impl DeclaredDigests {
             let Some(kind) = checksum_suffix(name) else { continue };
             let algorithm = algorithm_of_suffix(kind)?;
             if value.is_some() || trailer.replace(algorithm).is_some() {
-                return Err(one_checksum());
+                return Err(multiple_checksums_error());
             }
         }
         let declared = DeclaredDigests { content_md5, value, trailer };
@@ -157,8 +157,8 @@ impl DeclaredDigests {
     }
 }
 
-/// The error for a second checksum.
-pub fn one_checksum() -> S3Error {
+/// Returns the error for a request with more than one checksum.
+pub fn multiple_checksums_error() -> S3Error {
     Code::InvalidRequest
         .with("Expecting a single x-amz-checksum- header. Multiple checksum types are not allowed.")
 }
@@ -202,7 +202,7 @@ pub fn multipart_from_head(head: &RequestHead) -> Result<Option<ChecksumSpec>, S
         _ => ChecksumType::Composite,
     });
     let spec = ChecksumSpec::new(algorithm, kind);
-    if !spec.exists() {
+    if !spec.is_supported() {
         return Err(Code::InvalidRequest.with(format!(
             "The {} checksum type cannot be used with the {} checksum algorithm.",
             type_name(kind),

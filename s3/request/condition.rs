@@ -1,5 +1,5 @@
-//! Conditional requests: If-Match, If-None-Match, If-Modified-Since, If-Unmodified-Since and their `x-amz-copy-source-`
-//! counterparts, in the precedence of RFC 9110, 13.2.2, which AWS follows; and If-Range.
+//! Evaluates conditional requests: If-Match, If-None-Match, If-Modified-Since, If-Unmodified-Since, their
+//! `x-amz-copy-source-` counterparts, and If-Range. Precedence follows RFC 9110, 13.2.2, as at AWS.
 //!
 //! Entity tags take precedence over dates: with If-Match, If-Unmodified-Since is ignored; with If-None-Match,
 //! If-Modified-Since is ignored.
@@ -13,51 +13,51 @@ use crate::http::time;
 /// The conditions of one request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Conditions {
-    if_match: Option<Tags>,
-    if_none_match: Option<Tags>,
+    if_match: Option<EntityTags>,
+    if_none_match: Option<EntityTags>,
     if_modified_since: Option<u64>,
     if_unmodified_since: Option<u64>,
 }
 
-/// The tags that a condition names.
+/// The entity tags (ETags) listed in a condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Tags {
+enum EntityTags {
     Any,
-    These(Vec<String>),
+    List(Vec<String>),
 }
 
-impl Tags {
+impl EntityTags {
     /// Reads a header, whose list may span several lines (RFC 9110, 5.3). S3's tags contain no commas, and S3 accepts
     /// them with or without quotes.
-    fn read(head: &RequestHead, name: &str, comparison: Comparison) -> Option<Tags> {
+    fn read(head: &RequestHead, name: &str, comparison: Comparison) -> Option<EntityTags> {
         let mut lines = head.header_all(name).map(String::from_utf8_lossy);
         let mut list = lines.next()?;
         for line in lines {
             list = Cow::Owned(format!("{list},{line}"));
         }
         if list.trim() == "*" {
-            return Some(Tags::Any);
+            return Some(EntityTags::Any);
         }
         let tag = |tag: &str| match (tag.trim(), comparison) {
             (tag, Comparison::Weak) => unquoted(tag.strip_prefix("W/").unwrap_or(tag)),
             // A weak tag keeps its prefix, so it equals none of our tags.
             (tag, Comparison::Strong) => unquoted(tag),
         };
-        Some(Tags::These(list.split(',').map(tag).collect()))
+        Some(EntityTags::List(list.split(',').map(tag).collect()))
     }
 
-    fn names(&self, etag: &str) -> bool {
+    fn matches(&self, etag: &str) -> bool {
         match self {
-            Tags::Any => true,
-            Tags::These(tags) => tags.iter().any(|tag| tag == etag),
+            EntityTags::Any => true,
+            EntityTags::List(tags) => tags.iter().any(|tag| tag == etag),
         }
     }
 
-    /// Empty for any.
+    /// Returns the listed tags; empty for `*`.
     fn list(&self) -> &[String] {
         match self {
-            Tags::Any => &[],
-            Tags::These(tags) => tags,
+            EntityTags::Any => &[],
+            EntityTags::List(tags) => tags,
         }
     }
 }
@@ -75,9 +75,9 @@ fn unquoted(tag: &str) -> String {
     tag.trim_matches('"').to_owned()
 }
 
-/// Whether to honour the request's range. Without If-Range it is honoured; with it, only if If-Range names the object's
-/// current tag (without quotes) or the second of its last modification (RFC 9110, 13.1.5). Weak tags, and anything that
-/// is neither a tag nor a date, never hold: the client then gets the whole object.
+/// Returns whether to honour the request's range: true if If-Range is absent, or matches the object's current ETag
+/// (`etag`, without quotes) or its modification time to the second (RFC 9110, 13.1.5). Weak tags and malformed values
+/// never match: the client then gets the whole object.
 pub fn if_range_holds(head: &RequestHead, etag: &str, modified_ms: u64) -> bool {
     let mut lines = head.header_all("if-range");
     let Some(validator) = lines.next() else { return true };
@@ -97,12 +97,15 @@ fn failed(condition: &'static str) -> S3Error {
 impl Conditions {
     /// The conditions on the object that a request reads or writes.
     pub fn from_head(head: &RequestHead) -> Conditions {
-        Conditions::named(head, ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since"])
+        Conditions::from_headers(
+            head,
+            ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since"],
+        )
     }
 
     /// The conditions on the source of a copy.
     pub fn from_copy_source(head: &RequestHead) -> Conditions {
-        Conditions::named(
+        Conditions::from_headers(
             head,
             [
                 "x-amz-copy-source-if-match",
@@ -113,12 +116,15 @@ impl Conditions {
         )
     }
 
-    fn named(head: &RequestHead, [matches, none_match, modified, unmodified]: [&str; 4]) -> Conditions {
+    fn from_headers(
+        head: &RequestHead,
+        [matches, none_match, modified, unmodified]: [&str; 4],
+    ) -> Conditions {
         // An invalid date is ignored (RFC 9110, 13.1.3).
         let date = |name| head.header(name).and_then(time::parse_http_date);
         Conditions {
-            if_match: Tags::read(head, matches, Comparison::Strong),
-            if_none_match: Tags::read(head, none_match, Comparison::Weak),
+            if_match: EntityTags::read(head, matches, Comparison::Strong),
+            if_none_match: EntityTags::read(head, none_match, Comparison::Weak),
             if_modified_since: date(modified),
             if_unmodified_since: date(unmodified),
         }
@@ -130,7 +136,7 @@ impl Conditions {
         self.check(etag, modified_ms / 1000, true)
     }
 
-    /// Checks the source of a copy: PreconditionFailed whichever condition does not hold.
+    /// Checks the source of a copy. Any failed condition gives PreconditionFailed, never NotModified.
     pub fn check_copy_source(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
         self.check(etag, modified_ms / 1000, false)
     }
@@ -138,12 +144,12 @@ impl Conditions {
     fn check(&self, etag: &str, modified_s: u64, read: bool) -> Result<(), S3Error> {
         let unchanged = |condition| if read { S3Error::from(Code::NotModified) } else { failed(condition) };
         match (&self.if_match, self.if_unmodified_since) {
-            (Some(tags), _) if !tags.names(etag) => return Err(failed("If-Match")),
+            (Some(tags), _) if !tags.matches(etag) => return Err(failed("If-Match")),
             (None, Some(since)) if modified_s > since => return Err(failed("If-Unmodified-Since")),
             _ => {}
         }
         match (&self.if_none_match, self.if_modified_since) {
-            (Some(tags), _) if tags.names(etag) => Err(unchanged("If-None-Match")),
+            (Some(tags), _) if tags.matches(etag) => Err(unchanged("If-None-Match")),
             (tags, Some(since))
                 if modified_s <= since && (tags.is_none() || engine::canary!("date-counts-beside-a-tag")) =>
             {
@@ -157,21 +163,23 @@ impl Conditions {
     /// tag of the current version, `None` if there is no object. Dates do not apply.
     pub fn check_write(&self, current: Option<&str>) -> Result<(), S3Error> {
         match (&self.if_match, &self.if_none_match, current) {
-            (_, Some(tags), Some(etag)) if tags.names(etag) => Err(failed("If-None-Match")),
+            (_, Some(tags), Some(etag)) if tags.matches(etag) => Err(failed("If-None-Match")),
             (Some(_), _, None) => Err(Code::NoSuchKey.into()),
-            (Some(tags), _, Some(etag)) if !tags.names(etag) => Err(failed("If-Match")),
+            (Some(tags), _, Some(etag)) if !tags.matches(etag) => Err(failed("If-Match")),
             _ => Ok(()),
         }
     }
 
-    /// The tags of which the current object must have one. `*` gives an empty list: any object will do.
+    /// Returns the If-Match tags, one of which the current object must have. `*` gives an empty list: any object
+    /// matches.
     pub fn required_tags(&self) -> Option<&[String]> {
-        self.if_match.as_ref().map(Tags::list)
+        self.if_match.as_ref().map(EntityTags::list)
     }
 
-    /// The tags of which the current object may have none. `*` gives an empty list: there may be no object.
+    /// Returns the If-None-Match tags, which the current object must not have. `*` gives an empty list: the object must
+    /// not exist.
     pub fn forbidden_tags(&self) -> Option<&[String]> {
-        self.if_none_match.as_ref().map(Tags::list)
+        self.if_none_match.as_ref().map(EntityTags::list)
     }
 }
 
@@ -215,8 +223,8 @@ mod tests {
         }
     }
 
-    /// Only the first line counted: a cache that held the object under the tag on the second line was sent all of it
-    /// again.
+    /// Regression test: only the first header line was read, so a cache whose tag was on the second line was sent the
+    /// whole object again.
     #[test]
     fn a_list_of_tags_may_be_spread_over_several_lines() {
         assert_eq!(read("If-None-Match: \"x\"\r\nIf-None-Match: \"abc\"\r\n"), 304);
@@ -226,7 +234,7 @@ mod tests {
         assert!(Conditions::from_copy_source(&twice).check_copy_source("abc", 0).is_ok());
     }
 
-    /// If-Match compares strongly (RFC 9110, 13.1.1), but the prefix of a weak tag was skipped.
+    /// Regression test: If-Match compares strongly (RFC 9110, 13.1.1), but the prefix of a weak tag was skipped.
     #[test]
     fn a_weak_tag_matches_only_for_if_none_match() {
         assert_eq!(read("If-Match: W/\"abc\"\r\n"), 412);
@@ -234,7 +242,7 @@ mod tests {
         assert_eq!(read("If-None-Match: W/\"x\", W/\"abc\"\r\n"), 304);
     }
 
-    /// If-Range was ignored: a download that was resumed after the object had changed got the end of a different
+    /// Regression test: If-Range was ignored, so a download resumed after an overwrite got the end of a different
     /// object.
     #[test]
     fn if_range_holds_only_for_the_current_object() {
@@ -278,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_may_require_absence_or_a_tag_or_another() {
+    fn writes_honour_if_match_and_if_none_match() {
         let write = |headers: &str, current| conditions(headers).check_write(current).map_err(|e| e.code());
         assert_eq!(write("If-None-Match: *\r\n", None), Ok(()));
         assert_eq!(write("If-None-Match: *\r\n", Some("abc")), Err(Code::PreconditionFailed));

@@ -1,4 +1,4 @@
-//! `x-amz-copy-source`: the object that CopyObject and UploadPartCopy read.
+//! Parses `x-amz-copy-source`, which names the object that CopyObject and UploadPartCopy read.
 
 use super::name::{BucketName, ObjectKey};
 use crate::error::{Code, S3Error};
@@ -20,12 +20,12 @@ impl CopySource {
     pub fn from_head(head: &RequestHead) -> Result<CopySource, S3Error> {
         let invalid = |why: &str| Code::InvalidArgument.with(why).field("ArgumentName", "x-amz-copy-source");
         let source =
-            head.header("x-amz-copy-source").ok_or_else(|| invalid("There is no x-amz-copy-source."))?;
+            head.header("x-amz-copy-source").ok_or_else(|| invalid("x-amz-copy-source is missing."))?;
         if source.starts_with(b"arn:") {
             return Err(Code::NotImplemented.with("Copy sources by access point are not implemented."));
         }
-        // The query of an encoded source begins at its last '?', since one in the key is encoded as %3F. A source that
-        // is not encoded may contain others before it.
+        // In an encoded source the query begins at the last '?', since a '?' in the key is encoded as %3F. An unencoded
+        // key may itself contain '?'.
         let (path, query) = match memchr::memmem::rfind(source, b"?versionId=") {
             Some(at) => (&source[..at], &source[at + 1..]),
             None => (source, &source[..0]),

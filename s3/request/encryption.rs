@@ -1,12 +1,13 @@
-//! Server-side encryption: its headers, and the keys of objects (AWS, "Protecting data with encryption", "Using server-side
-//! encryption with customer-provided keys").
+//! Server-side encryption (SSE-S3 and SSE-C): parses and writes its headers, and creates and unwraps data keys (AWS,
+//! "Protecting data with encryption", "Using server-side encryption with customer-provided keys").
 //!
-//! An object is encrypted with the cluster's master key, or with a key that its client sends with each request (SSE-C) and
-//! that the cluster does not keep.
+//! Each blob (the bytes of one PUT or one part) is encrypted with its own data key. The data key is wrapped either with
+//! the cluster's master key, or with a key that the client sends with each request (SSE-C) and that the cluster never
+//! stores.
 
 use std::sync::Arc;
 
-use engine::crypto::{BlobKey, KEY_BYTES, KeyRing, Sealer, WrappingKey};
+use engine::crypto::{DataKey, Encryptor, KEY_BYTES, KeyRing, WrappingKey};
 use engine::ids::DataId;
 use md5::{Digest, Md5};
 use raft::state::record::{BlobRecord, UploadRecord, VersionRecord, WrappedKey};
@@ -19,43 +20,44 @@ use crate::http::response::ResponseHead;
 
 /// The header that names the method of encryption.
 const METHOD: &str = "x-amz-server-side-encryption";
-/// The only method.
+/// The only supported method.
 const AES256: &str = "AES256";
 
-/// The headers of a client's key.
+/// The names of the three headers that carry an SSE-C key.
 pub struct KeyHeaders {
     algorithm: &'static str,
     key: &'static str,
     md5: &'static str,
 }
 
-/// The key of the object that a request is about.
-pub const OF_OBJECT: KeyHeaders = KeyHeaders {
+/// The SSE-C headers for the request's target object.
+pub const OBJECT_KEY_HEADERS: KeyHeaders = KeyHeaders {
     algorithm: "x-amz-server-side-encryption-customer-algorithm",
     key: "x-amz-server-side-encryption-customer-key",
     md5: "x-amz-server-side-encryption-customer-key-MD5",
 };
 
-/// The key of the object that is copied.
-pub const OF_SOURCE: KeyHeaders = KeyHeaders {
+/// The SSE-C headers for the source of a copy.
+pub const SOURCE_KEY_HEADERS: KeyHeaders = KeyHeaders {
     algorithm: "x-amz-copy-source-server-side-encryption-customer-algorithm",
     key: "x-amz-copy-source-server-side-encryption-customer-key",
     md5: "x-amz-copy-source-server-side-encryption-customer-key-MD5",
 };
 
-/// A key that came with a request.
+/// A customer-provided (SSE-C) key, sent with a request.
 pub struct ClientKey {
     key: WrappingKey,
-    /// The MD5 of the key as the client sent it, which replies repeat.
+    /// The key's MD5 in base64, which responses echo.
     md5: String,
 }
 
 impl ClientKey {
-    /// The key in a request's headers, if there is one. It must not travel in plain text.
+    /// Parses the key from a request's headers, if present. Rejects it unless `key_allowed` is set, because a key must
+    /// not be sent over an insecure connection.
     pub fn from_head(
         head: &RequestHead,
         names: &KeyHeaders,
-        may_travel: bool,
+        key_allowed: bool,
     ) -> S3Result<Option<ClientKey>> {
         let sent = [names.algorithm, names.key, names.md5].map(|name| head.header(name));
         if sent == [None; 3] {
@@ -73,7 +75,7 @@ impl ClientKey {
         if algorithm != AES256.as_bytes() {
             return Err(Code::InvalidEncryptionAlgorithmError.into());
         }
-        if !may_travel {
+        if !key_allowed {
             return Err(Code::InvalidRequest.with(
                 "Requests specifying Server Side Encryption with Customer provided keys must be made over a secure connection.",
             ));
@@ -89,19 +91,19 @@ impl ClientKey {
         Ok(Some(ClientKey { key: WrappingKey::new(&key), md5: checksum::base64_encode(&md5) }))
     }
 
-    /// The ETag of a body with this MD5. Listings show it without the key, so it must not help to guess the body. It
-    /// differs between objects, but a part that is sent twice gets the same one.
+    /// Derives the ETag of a body with this MD5. Listings show the ETag without the key, so it must not help to guess
+    /// the body. It differs between objects, but a part that is uploaded twice gets the same ETag.
     pub fn etag(&self, bucket: &str, key: &str, md5: [u8; 16]) -> [u8; 16] {
         self.key.etag(&[&md5[..], bucket.as_bytes(), &[0], key.as_bytes()].concat())
     }
 
-    /// Tells it from other keys.
+    /// Returns the fingerprint that identifies this key.
     pub fn fingerprint(&self) -> u64 {
         self.key.fingerprint()
     }
 }
 
-/// Decodes a key in base64, without leaving copies of it.
+/// Decodes a base64 key without leaving copies of it in memory.
 fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     use base64::Engine;
     let mut bytes = Zeroizing::new([0; KEY_BYTES + 4]);
@@ -109,8 +111,8 @@ fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     (length == KEY_BYTES).then(|| Zeroizing::new(*bytes.first_chunk().unwrap_or(&[0; KEY_BYTES])))
 }
 
-/// Checks which encryption a request asks for its new object. `encrypts`: the cluster encrypts.
-pub fn check_wanted(head: &RequestHead, has_client_key: bool, encrypts: bool) -> S3Result<()> {
+/// Validates the encryption requested for a new object. `encrypts` is whether the cluster has encryption enabled.
+pub fn check_requested(head: &RequestHead, has_client_key: bool, encrypts: bool) -> S3Result<()> {
     let invalid = |why: &str| Err(Code::InvalidArgument.with(why).field("ArgumentName", METHOD));
     match head.header(METHOD) {
         Some(_) if has_client_key => invalid(
@@ -118,7 +120,7 @@ pub fn check_wanted(head: &RequestHead, has_client_key: bool, encrypts: bool) ->
         ),
         Some(b"aws:kms" | b"aws:kms:dsse") => {
             Err(Code::NotImplemented
-                .with("Keys of a key management service are not implemented: use AES256."))
+                .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256."))
         }
         None | Some(b"AES256") if has_kms_headers(head) => invalid(
             "Server Side Encryption with AWS KMS managed key requires HTTP header x-amz-server-side-encryption : aws:kms",
@@ -126,7 +128,7 @@ pub fn check_wanted(head: &RequestHead, has_client_key: bool, encrypts: bool) ->
         None => Ok(()),
         Some(b"AES256") if encrypts => Ok(()),
         Some(b"AES256") => Err(Code::NotImplemented
-            .with("The cluster does not encrypt. Its operator can run `hamster encrypt`.")),
+            .with("Encryption is not enabled on this cluster. An operator can run `hamster encrypt`.")),
         Some(_) => invalid("The encryption method specified is not supported"),
     }
 }
@@ -138,18 +140,18 @@ fn has_kms_headers(head: &RequestHead) -> bool {
 }
 
 /// Whether a request names a method of encryption.
-pub fn is_wanted(head: &RequestHead) -> bool {
+pub fn is_requested(head: &RequestHead) -> bool {
     head.header(METHOD).is_some()
 }
 
-/// The key of an object's first part; `None` if some part is not encrypted. That is so if its upload had begun before the cluster
-/// encrypted.
+/// Returns the wrapped key of an object's first part, or `None` if any part is unencrypted, as happens when the upload
+/// began before encryption was enabled.
 fn key_of(version: &VersionRecord) -> Option<&WrappedKey> {
     let is_encrypted = version.blobs.iter().all(|blob| blob.key.is_some());
     version.blobs.first()?.key.as_deref().filter(|_| is_encrypted)
 }
 
-/// Checks that a request brings the key that its object needs, and no other.
+/// Checks that a request supplies the object's SSE-C key, or no key if the object does not use SSE-C.
 pub fn check_client_key(version: &VersionRecord, sent: Option<&ClientKey>) -> S3Result<()> {
     match (key_of(version).filter(|key| key.by_client), sent) {
         (None, None) => Ok(()),
@@ -165,7 +167,8 @@ pub fn check_client_key(version: &VersionRecord, sent: Option<&ClientKey>) -> S3
     }
 }
 
-/// Checks that a request brings the key with which its upload began: `needed` is its fingerprint.
+/// Checks that a request supplies the SSE-C key with which its multipart upload began; `needed` is that key's
+/// fingerprint.
 pub fn check_upload_key(needed: Option<u64>, sent: Option<&ClientKey>) -> S3Result<()> {
     match (needed, sent.map(ClientKey::fingerprint)) {
         (needed, sent) if needed == sent => Ok(()),
@@ -187,7 +190,7 @@ pub fn check_upload_key_if_needed(upload: &UploadRecord, sent: Option<&ClientKey
     }
 }
 
-/// Writes how a new or a stored object is encrypted. `key` is that of one of its blobs.
+/// Writes the encryption headers for a new or stored object. `key` is the wrapped key of one of its blobs.
 pub fn write_headers(key: Option<&WrappedKey>, sent: Option<&ClientKey>, response: &mut ResponseHead<'_>) {
     match (key, sent) {
         (Some(key), _) if !key.by_client => drop(response.header(METHOD, AES256)),
@@ -197,12 +200,17 @@ pub fn write_headers(key: Option<&WrappedKey>, sent: Option<&ClientKey>, respons
 }
 
 /// [`write_headers`] for a version.
-pub fn write_headers_of(version: &VersionRecord, sent: Option<&ClientKey>, response: &mut ResponseHead<'_>) {
+pub fn write_version_headers(
+    version: &VersionRecord,
+    sent: Option<&ClientKey>,
+    response: &mut ResponseHead<'_>,
+) {
     write_headers(key_of(version), sent, response);
 }
 
-/// Writes how a copy or the parts of a new upload will be encrypted. `encrypts`: the cluster encrypts.
-pub fn write_headers_of_upload(encrypts: bool, sent: Option<&ClientKey>, response: &mut ResponseHead<'_>) {
+/// Writes the encryption headers for a copy or a new multipart upload. `encrypts` is whether the cluster has encryption
+/// enabled.
+pub fn write_upload_headers(encrypts: bool, sent: Option<&ClientKey>, response: &mut ResponseHead<'_>) {
     match sent {
         Some(sent) => write_client_key(sent, response),
         None if encrypts => drop(response.header(METHOD, AES256)),
@@ -211,36 +219,36 @@ pub fn write_headers_of_upload(encrypts: bool, sent: Option<&ClientKey>, respons
 }
 
 fn write_client_key(sent: &ClientKey, response: &mut ResponseHead<'_>) {
-    response.header(OF_OBJECT.algorithm, AES256).header(OF_OBJECT.md5, &sent.md5);
+    response.header(OBJECT_KEY_HEADERS.algorithm, AES256).header(OBJECT_KEY_HEADERS.md5, &sent.md5);
 }
 
-/// Draws a key for a new blob, and encrypts it: with the client's key, or the master key with this fingerprint. `None` if
-/// there is neither.
-pub fn new_blob_key(
+/// Generates a data key for a new blob and wraps it with the client's key, or else with the master key whose
+/// fingerprint is `master`. Returns `None` if there is neither.
+pub fn new_data_key(
     ring: &KeyRing,
     master: Option<u64>,
     client: Option<&ClientKey>,
     blob: DataId,
-) -> S3Result<Option<(Sealer, Box<WrappedKey>)>> {
+) -> S3Result<Option<(Encryptor, Box<WrappedKey>)>> {
     let wrapping = match (client, master) {
         (Some(client), _) => &client.key,
         (None, Some(master)) => master_key(ring, master)?,
         (None, None) => return Ok(None),
     };
-    let (sealer, bytes) = wrapping.new_blob_key(blob);
+    let (encryptor, bytes) = wrapping.new_data_key(blob);
     let (bytes, by, by_client) = (bytes.to_vec(), wrapping.fingerprint(), client.is_some());
-    Ok(Some((sealer, Box::new(WrappedKey { bytes, by, by_client, encrypted_as: None }))))
+    Ok(Some((encryptor, Box::new(WrappedKey { bytes, by, by_client, encrypted_as: None }))))
 }
 
 fn master_key(ring: &KeyRing, fingerprint: u64) -> S3Result<&WrappingKey> {
     ring.get(fingerprint).ok_or_else(|| {
         Code::ServiceUnavailable.with(format!(
-            "This node does not have the master key {fingerprint:016x}. Its operator has to start it with that key."
+            "This node does not have the master key {fingerprint:016x}. An operator must restart it with that key."
         ))
     })
 }
 
-/// Encrypts a blob's key with another master key, if another one encrypts it and both are known.
+/// Rewraps a blob's data key with `master`, if a different master key wraps it and both keys are in the ring.
 pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
     let id = blob.encrypted_as();
     let Some(key) = blob.key.as_mut().filter(|key| key.master().is_some_and(|by| by != master)) else {
@@ -253,27 +261,29 @@ pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
     }
 }
 
-/// Finds the keys of the blobs of one object.
-pub struct Opener {
+/// Unwraps the data keys of one object's blobs.
+pub struct KeyResolver {
     ring: Arc<KeyRing>,
     client: Option<WrappingKey>,
 }
 
-impl Opener {
-    /// For the requests of a client that has sent this key.
-    pub fn new(ring: &Arc<KeyRing>, client: Option<&ClientKey>) -> Opener {
-        Opener { ring: ring.clone(), client: client.map(|client| client.key.clone()) }
+impl KeyResolver {
+    /// Creates a resolver for the master keys in `ring` and the request's SSE-C key, if any.
+    pub fn new(ring: &Arc<KeyRing>, client: Option<&ClientKey>) -> KeyResolver {
+        KeyResolver { ring: ring.clone(), client: client.map(|client| client.key.clone()) }
     }
 
-    /// The key of a blob; `None` if it is not encrypted.
-    pub fn key_of(&self, blob: &BlobRecord) -> S3Result<Option<BlobKey>> {
+    /// Returns a blob's data key, or `None` if the blob is not encrypted.
+    pub fn data_key(&self, blob: &BlobRecord) -> S3Result<Option<DataKey>> {
         let Some(key) = &blob.key else { return Ok(None) };
         let wrapping = match (key.by_client, &self.client) {
             (true, client) => client.as_ref().ok_or_else(|| S3Error::from(Code::AccessDenied))?,
             (false, _) => master_key(&self.ring, key.by)?,
         };
-        let opened = wrapping.unwrap(blob.encrypted_as(), &key.bytes);
-        opened.map(Some).ok_or_else(|| Code::InternalError.with("The key in the object's record is damaged."))
+        let unwrapped = wrapping.unwrap(blob.encrypted_as(), &key.bytes);
+        unwrapped
+            .map(Some)
+            .ok_or_else(|| Code::InternalError.with("The object's stored data key is corrupt."))
     }
 }
 

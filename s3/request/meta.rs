@@ -1,5 +1,5 @@
-//! The headers of a request that concern an object: those that are stored and returned, user metadata, and those that
-//! Hamster refuses because it would have to act on them.
+//! Object metadata headers: parses and writes the system headers and user metadata that are stored with an object, and
+//! rejects headers that request an unsupported feature.
 //!
 //! User metadata is stored as UTF-8. Values that are not ASCII are sent as RFC 2047 encoded words, in both directions
 //! (AWS, "Working with object metadata").
@@ -16,16 +16,16 @@ use crate::http::uri::Query;
 use crate::operation::Feature;
 use crate::xml::Owner;
 
-/// The limit on user metadata, bytes: names (without prefix) and values.
+/// The limit on user metadata, in bytes: names (without prefix) and values.
 pub const USER_METADATA_BYTES_MAX: usize = 2048;
-/// The limit on the other stored headers together, bytes.
+/// The limit on the other stored headers together, in bytes.
 pub const STORED_HEADERS_BYTES_MAX: usize = 8192;
 /// The type with which an object without a Content-Type is served, as at AWS.
 pub const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
 
 const USER_PREFIX: &str = "x-amz-meta-";
 
-/// The headers of a request that are stored with its object; MetadataTooLarge above the limits.
+/// Extracts the headers to store with an object. Fails with MetadataTooLarge above the limits.
 pub fn stored_headers(head: &RequestHead) -> Result<ObjectHeaders, S3Error> {
     let text =
         |name| head.header(name).filter(|value| !value.is_empty()).map(|value| to_text(value).into_owned());
@@ -53,7 +53,7 @@ pub fn stored_headers(head: &RequestHead) -> Result<ObjectHeaders, S3Error> {
     Ok(stored)
 }
 
-/// The stored headers except user metadata, as they are sent: an override of the request replaces the stored value.
+/// Returns the stored headers except user metadata, with the request's `response-*` overrides applied.
 pub fn system_headers<'a>(
     stored: &'a ObjectHeaders,
     overrides: &'a Overrides<'_>,
@@ -71,7 +71,7 @@ pub fn system_headers<'a>(
     sent.filter_map(|((name, stored), over)| Some((name, over.as_deref().or(stored)?)))
 }
 
-/// Writes the stored headers to a response; an override of the request replaces the stored value.
+/// Writes the stored headers to a response, with the request's `response-*` overrides applied.
 pub fn write_headers(stored: &ObjectHeaders, overrides: &Overrides<'_>, response: &mut ResponseHead<'_>) {
     for (name, value) in system_headers(stored, overrides) {
         response.header(name, value);
@@ -89,7 +89,7 @@ pub struct Overrides<'a> {
 }
 
 impl<'a> Overrides<'a> {
-    /// Parses them from the query.
+    /// Parses the overrides from the query.
     pub fn from_query(query: Query<'a>) -> Result<Overrides<'a>, S3Error> {
         if query.raw().is_empty() {
             return Ok(Overrides::default());
@@ -120,8 +120,7 @@ fn to_text(value: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// The codings as they were sent, without `aws-chunked`, which says how the request was framed and not what the object
-/// contains.
+/// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and not the object.
 fn content_encoding(head: &RequestHead) -> Option<String> {
     let lines: Vec<Cow<'_, str>> = head.header_all("content-encoding").map(to_text).collect();
     if engine::canary!("coding-lost-with-its-frame") && lines.iter().any(|line| line.contains("aws-chunked"))
@@ -134,7 +133,7 @@ fn content_encoding(head: &RequestHead) -> Option<String> {
     Some(kept.join(",").trim().to_owned()).filter(|kept| !kept.is_empty())
 }
 
-/// Entries of the same name are joined, in the order of their first appearance.
+/// Collects the `x-amz-meta-*` headers in order of first appearance. Values with the same name are joined by commas.
 fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
     let mut user: Vec<UserMetadata> = Vec::new();
     for (name, value) in head.headers() {
@@ -182,7 +181,7 @@ pub fn metadata_directive(head: &RequestHead) -> Result<MetadataDirective, S3Err
     }
 }
 
-/// The storage classes of AWS's general purpose buckets. All are stored alike; an object keeps the name.
+/// The storage classes of AWS's general purpose buckets. The class is recorded but does not affect storage.
 const STORAGE_CLASSES: [&str; 8] = [
     "STANDARD",
     "STANDARD_IA",
@@ -207,13 +206,13 @@ pub fn storage_class(head: &RequestHead) -> Result<Option<String>, S3Error> {
     Ok(named.filter(|name| *name != STORAGE_CLASSES[0]).map(str::to_owned))
 }
 
-/// Refuses a request whose headers ask for a feature that its operation does not support. `features` lists those that
-/// it does; `owner` is the one owner of everything. Must be called for every operation.
+/// Rejects a request whose headers ask for a feature that its operation does not support. `features` lists the
+/// supported features; `owner` is the single owner of all buckets. Must be called for every operation.
 pub fn refuse_unsupported(head: &RequestHead, features: &[Feature], owner: Owner<'_>) -> Result<(), S3Error> {
     for (name, value) in head.headers() {
         let Some(rest) = strip_prefix(name, "x-amz-") else { continue };
-        let mut space = [0u8; 64];
-        let Some(lower) = space.get_mut(..rest.len()) else { continue };
+        let mut buffer = [0u8; 64];
+        let Some(lower) = buffer.get_mut(..rest.len()) else { continue };
         lower.copy_from_slice(rest);
         lower.make_ascii_lowercase();
         check(lower, value, features, owner)?;
@@ -269,7 +268,7 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         _ if name.starts_with(b"server-side-encryption-customer-")
             || name.starts_with(b"copy-source-server-side-encryption-") =>
         {
-            require(Feature::ClientKey, "Keys of clients are")
+            require(Feature::ClientKey, "Customer-provided keys (SSE-C) are")
         }
         _ if name.starts_with(b"server-side-encryption") && !features.contains(&Feature::Encryption) => {
             Err(Code::InvalidArgument
@@ -280,8 +279,8 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
     }
 }
 
-/// Compares an expected owner with the actual one: an account id of twelve digits; the canonical user id is accepted
-/// too.
+/// Checks an expected bucket owner against the actual owner. Accepts the twelve-digit account id or the canonical user
+/// id.
 fn expected_owner(expected: &[u8], owner: Owner<'_>) -> Result<(), S3Error> {
     let is_account = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
     match expected {

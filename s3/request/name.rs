@@ -1,4 +1,4 @@
-//! The names of buckets and objects, validated once at the edge: code that holds one need not check it again.
+//! Bucket names and object keys as validated types. They are checked once, when parsed, and need no later check.
 
 use crate::error::{Code, S3Error};
 
@@ -72,8 +72,8 @@ impl ObjectKey {
         if memchr::memchr(0, key.as_bytes()).is_some() {
             return Err(Code::InvalidArgument.with("A key must not contain a NUL byte."));
         }
-        if climbs(key) {
-            return Err(Code::InvalidURI.with("The key's '..' climbs above the root."));
+        if escapes_root(key) {
+            return Err(Code::InvalidURI.with("A '..' segment in the key escapes the root."));
         }
         Ok(())
     }
@@ -89,9 +89,9 @@ impl ObjectKey {
     }
 }
 
-/// Whether the key, read as a path, climbs above its root. AWS refuses such keys, since clients that map keys to files
-/// would write outside their folder.
-fn climbs(key: &str) -> bool {
+/// Whether the key, read as a path, escapes its root through `..`. AWS rejects such keys, since clients that map keys
+/// to files would write outside their directory.
+fn escapes_root(key: &str) -> bool {
     if memchr::memmem::find(key.as_bytes(), b"..").is_none() {
         return false;
     }

@@ -1,4 +1,4 @@
-//! Object Lock in the headers of requests and responses (AWS, "PutObject", "GetObject").
+//! Parses and writes the Object Lock headers: retention and legal hold (AWS, "PutObject", "GetObject").
 
 use raft::state::record::{LockMode, ObjectLock, Retention};
 
@@ -19,7 +19,7 @@ pub fn mode_name(mode: LockMode) -> &'static str {
     }
 }
 
-/// The mode that has this name.
+/// Parses a mode's S3 name.
 pub fn mode_named(name: &[u8]) -> Option<LockMode> {
     [LockMode::Governance, LockMode::Compliance].into_iter().find(|mode| mode_name(*mode).as_bytes() == name)
 }
@@ -29,12 +29,12 @@ pub fn hold_name(on: bool) -> &'static str {
     if on { "ON" } else { "OFF" }
 }
 
-/// The refusal of what only buckets with Object Lock have.
-pub fn missing() -> S3Error {
+/// Returns the error for using Object Lock on a bucket that does not have it enabled.
+pub fn not_enabled() -> S3Error {
     Code::InvalidRequest.with("Bucket is missing Object Lock Configuration")
 }
 
-/// Refuses a retention that has ended.
+/// Rejects a retain-until date that is not in the future.
 pub fn check_until(until_ms: u64, now_ms: u64) -> Result<(), S3Error> {
     if until_ms > now_ms {
         return Ok(());
@@ -42,7 +42,7 @@ pub fn check_until(until_ms: u64, now_ms: u64) -> Result<(), S3Error> {
     Err(Code::InvalidArgument.with("The retain until date must be in the future!"))
 }
 
-/// The lock that a request gives to the object that it creates.
+/// Parses the retention and legal hold that a request sets on a new object.
 pub fn from_head(head: &RequestHead, now_ms: u64) -> Result<Option<ObjectLock>, S3Error> {
     let invalid = |why: &str, name: &'static str| Code::InvalidArgument.with(why).field("ArgumentName", name);
     let retention = match (head.header(MODE), head.header(UNTIL)) {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retention_has_a_mode_and_a_time_that_is_yet_to_come() {
+    fn a_retention_needs_a_mode_and_a_future_date() {
         let until = |text: &str| format!("{UNTIL}: {text}\r\n");
         let mode = |text: &str| format!("{MODE}: {text}\r\n");
         let retention = Some(Retention { mode: LockMode::Compliance.into(), until_ms: 2_000_500 });

@@ -1,4 +1,5 @@
-//! Part numbers, validated once at the edge: code that holds one need not check it again.
+//! The part number of a multipart upload as a validated type. It is checked once, when parsed, and needs no later
+//! check.
 
 use crate::error::{Code, S3Error};
 use crate::limits::PART_NUMBER_MAX;
@@ -8,19 +9,19 @@ use crate::limits::PART_NUMBER_MAX;
 pub struct PartNumber(u16);
 
 impl PartNumber {
-    /// Parses a number, as in a query; InvalidArgument if it is not one.
+    /// Parses a part number from a query parameter. Fails with InvalidArgument if it is malformed or out of range.
     pub fn parse(text: &str) -> Result<PartNumber, S3Error> {
-        text.parse().ok().and_then(PartNumber::new).ok_or_else(|| PartNumber::refusal(text))
+        text.parse().ok().and_then(PartNumber::new).ok_or_else(|| PartNumber::invalid(text))
     }
 
-    /// The number, if it is a valid one.
+    /// Returns `None` if `number` is out of range.
     pub fn new(number: i64) -> Option<PartNumber> {
         let number = u16::try_from(number).ok()?;
         (1..=PART_NUMBER_MAX).contains(&u32::from(number)).then_some(PartNumber(number))
     }
 
-    /// The refusal of an invalid number.
-    pub fn refusal(text: &str) -> S3Error {
+    /// Returns the error for an invalid part number.
+    pub fn invalid(text: &str) -> S3Error {
         Code::InvalidArgument
             .with("Part number must be an integer between 1 and 10000, inclusive")
             .field("ArgumentName", "partNumber")

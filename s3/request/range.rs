@@ -1,4 +1,4 @@
-//! The Range header (RFC 9110, 14.2), as S3 interprets it.
+//! Parses the Range header (RFC 9110, 14.2) as S3 interprets it, and resolves it against an object's size.
 
 use crate::error::{Code, S3Error};
 
@@ -15,7 +15,7 @@ pub enum ByteRange {
 
 /// A range of bytes of an object; empty only if the object is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Extent {
+pub struct ResolvedRange {
     /// The first byte.
     pub start: u64,
     /// The number of bytes.
@@ -44,7 +44,7 @@ impl ByteRange {
     /// The bytes that the range selects in an object of `size` bytes; InvalidRange if there are none. For an empty
     /// object, a suffix range selects the whole, empty object (RFC 9110, 14.1.2), so that clients can read a footer
     /// without knowing the size.
-    pub fn resolve(self, size: u64) -> Result<Extent, S3Error> {
+    pub fn resolve(self, size: u64) -> Result<ResolvedRange, S3Error> {
         let (start, end) = match self {
             ByteRange::From(first) => (first, size),
             ByteRange::FromTo(first, last) => (first, last.saturating_add(1).min(size)),
@@ -56,7 +56,7 @@ impl ByteRange {
                 .field("ActualObjectSize", size.to_string())
                 .header("Content-Range", format!("bytes */{size}")));
         }
-        Ok(Extent { start, length: end - start })
+        Ok(ResolvedRange { start, length: end - start })
     }
 
     /// Parses `x-amz-copy-source-range`, which is stricter: it allows only `bytes=first-last`, and only within the
@@ -74,7 +74,7 @@ impl ByteRange {
     }
 
     /// The bytes that the range selects in the source of a copy, which must contain all of them.
-    pub fn resolve_copy_source(self, size: u64) -> Result<Extent, S3Error> {
+    pub fn resolve_copy_source(self, size: u64) -> Result<ResolvedRange, S3Error> {
         match self {
             ByteRange::FromTo(_, last) if last < size => self.resolve(size),
             _ => Err(Code::InvalidArgument
@@ -84,7 +84,7 @@ impl ByteRange {
     }
 }
 
-/// Digits only. A number too large for u64 becomes the largest one, which is past the end of any object anyway.
+/// Parses a string of digits. Saturates at `u64::MAX`, which is past the end of any object anyway.
 fn number(text: &str) -> Option<u64> {
     if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) {
         return None;
@@ -128,8 +128,8 @@ mod tests {
         }
     }
 
-    /// A suffix range of an empty object was refused, where AWS answers 200 with an empty body. Readers of file formats
-    /// with a footer failed on empty files.
+    /// Regression test: a suffix range of an empty object was rejected, where AWS returns 200 with an empty body.
+    /// Readers of file formats with a footer failed on empty files.
     #[test]
     fn a_suffix_range_of_an_empty_object_selects_the_object() {
         assert_eq!(resolve("bytes=-5", 0), Some(Ok((0, 0))));
@@ -176,7 +176,7 @@ mod tests {
     fn the_range_of_a_copy_must_lie_within_its_source() {
         let resolve =
             |header: &str| ByteRange::parse_copy_source(header.as_bytes())?.resolve_copy_source(100);
-        assert_eq!(resolve("bytes=0-99").unwrap(), Extent { start: 0, length: 100 });
+        assert_eq!(resolve("bytes=0-99").unwrap(), ResolvedRange { start: 0, length: 100 });
         for header in ["bytes=0-100", "bytes=5-", "bytes=-5", "0-5", "bytes=0-1,3-4"] {
             assert_eq!(resolve(header).unwrap_err().code(), Code::InvalidArgument, "{header}");
         }

@@ -1,4 +1,5 @@
-//! Tags: their limits, and the header that gives them to a new object (AWS, "Categorizing your storage using tags").
+//! Validates object and bucket tags, and parses the `x-amz-tagging` header (AWS, "Categorizing your storage using
+//! tags").
 
 use raft::state::record::{Tag, Tags};
 
@@ -6,21 +7,21 @@ use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::uri;
 
-/// The most tags of an object.
+/// The maximum number of tags on an object.
 pub const OBJECT_TAGS_MAX: usize = 10;
-/// The most tags of a bucket.
+/// The maximum number of tags on a bucket.
 pub const BUCKET_TAGS_MAX: usize = 50;
 const KEY_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
 
-/// Sorts tags by their keys and checks them against the rules of AWS; there may be `max`.
+/// Sorts tags by key and validates them against AWS's rules, allowing at most `max` tags.
 pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
     tags.all.sort_by(|a, b| a.key.cmp(&b.key));
     if tags.all.len() > max {
         let what = if max == OBJECT_TAGS_MAX { "Object" } else { "Bucket" };
         return Err(Code::BadRequest.with(format!("{what} tags cannot be greater than {max}")));
     }
-    for (place, Tag { key, value }) in tags.all.iter().enumerate() {
+    for (index, Tag { key, value }) in tags.all.iter().enumerate() {
         let is_allowed =
             |text: &str| text.chars().all(|c| c.is_alphanumeric() || c == ' ' || "_.:/=+-@".contains(c));
         let why = if key.is_empty() || key.chars().count() > KEY_CHARS_MAX || !is_allowed(key) {
@@ -29,7 +30,7 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
             "The TagValue you have provided is invalid"
         } else if key.starts_with("aws:") {
             "System tags cannot be added/updated by requester"
-        } else if place > 0 && tags.all[place - 1].key == *key {
+        } else if index > 0 && tags.all[index - 1].key == *key {
             "Cannot provide multiple Tags with the same key"
         } else {
             continue;
@@ -39,7 +40,7 @@ pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
     Ok(tags)
 }
 
-/// The tags that `x-amz-tagging` gives to a new object, encoded like a query.
+/// Parses the tags of a new object from `x-amz-tagging`, which is encoded like a query string.
 pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
     let Some(text) = head.header("x-amz-tagging") else { return Ok(None) };
     let invalid = || {
@@ -63,7 +64,7 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
     Ok(Some(check(tags, OBJECT_TAGS_MAX)?).filter(|tags| !tags.all.is_empty()))
 }
 
-/// The tags that a copy gets; `None` if it gets those of its source.
+/// Returns the tags for the target of a copy; `None` if it inherits the source's tags.
 pub fn for_copy(head: &RequestHead) -> Result<Option<Option<Tags>>, S3Error> {
     match head.header("x-amz-tagging-directive") {
         None | Some(b"COPY") => Ok(None),

@@ -10,11 +10,11 @@ use std::time::Duration;
 use engine::io::{self, Listener, Stream, timeout};
 use futures_lite::future;
 
-use super::{connection, probe};
+use super::{probe, serve_connection};
 use crate::limits;
 use crate::service::Service;
 use crate::service::balancer::{Assigned, Destination, Inbox};
-use crate::service::deadline::Slot;
+use crate::service::deadline::Deadline;
 
 /// The pause after a failure to accept (for example, when no descriptors are left).
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
@@ -31,10 +31,10 @@ pub fn serve(service: &Rc<Service>, listeners: Vec<Listener>, inbox: Inbox) {
 
 async fn accept(service: Rc<Service>, listener: Listener) {
     while let Some(accepted) = unless_draining(&service, listener.accept_unbound()).await {
-        match accepted.map(|connection| service.spread.place(connection)) {
-            Ok(Destination::Here(assigned)) => admit(&service, assigned),
-            Ok(Destination::Elsewhere) => {}
-            Ok(Destination::Nowhere) => {
+        match accepted.map(|connection| service.balancer.assign(connection)) {
+            Ok(Destination::Local(assigned)) => admit(&service, assigned),
+            Ok(Destination::OtherCore) => {}
+            Ok(Destination::Refused) => {
                 let refused = &service.counters.connections_refused;
                 refused.set(refused.get() + 1);
             }
@@ -56,8 +56,8 @@ async fn receive(service: Rc<Service>, mut inbox: Inbox) {
     }
 }
 
-/// The output of `next`; `None` once the core drains, even if both happen at once: the drain waits only for the
-/// connections that it finds.
+/// Returns the output of `next`, or `None` once the core is draining. Draining wins a tie, because the drain waits only
+/// for connections that are already counted.
 async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) -> Option<T> {
     let drained = async {
         service.drain_begun().await;
@@ -67,25 +67,30 @@ async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) ->
     future::or(next, drained).await
 }
 
-fn admit(service: &Rc<Service>, Assigned { connection: accepted, seat }: Assigned) {
+fn admit(service: &Rc<Service>, Assigned { connection: accepted, permit: seat }: Assigned) {
     let counters = &service.counters;
     counters.connections.set(counters.connections.get() + 1);
     let service = service.clone();
     io::spawn(async move {
-        let slot = service.deadlines.register(limits::IDLE_TIMEOUT, seat);
-        if let Some((stream, peer)) = begin(&service, accepted.into_stream(), &slot).await {
-            connection(service.clone(), stream, peer, slot).await;
+        let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, seat);
+        if let Some((stream, peer)) = handshake(&service, accepted.into_stream(), &deadline).await {
+            serve_connection(service.clone(), stream, peer, deadline).await;
         }
         let counters = &service.counters;
         counters.connections.set(counters.connections.get() - 1);
     });
 }
 
-/// The steps before the first request: who the client is, and the TLS handshake. `None` if the connection has ended.
-async fn begin(service: &Service, mut stream: Stream, slot: &Slot) -> Option<(Stream, Option<SocketAddr>)> {
+/// Reads the PROXY header and performs the TLS handshake, if configured. Returns the stream and the client's address,
+/// or `None` if the connection failed.
+async fn handshake(
+    service: &Service,
+    mut stream: Stream,
+    deadline: &Deadline,
+) -> Option<(Stream, Option<SocketAddr>)> {
     let mut peer = stream.peer_addr().ok();
     if let Some(proxy) = peer.filter(|peer| service.trusts(*peer)) {
-        peer = Some(probe::client_behind(&mut stream, slot, proxy).await?);
+        peer = Some(probe::read_proxy_header(&mut stream, deadline, proxy).await?);
     }
     if let Some(config) = service.tls() {
         stream = timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config)).await.ok()?.ok()?;
@@ -98,7 +103,8 @@ mod tests {
     use super::*;
     use crate::test_support::on_a_node;
 
-    /// It was served although the drain had found no connection: its upload was cut off, and its blob left over.
+    /// Regression: such a connection was served although the drain had not counted it, so its upload was cut off and
+    /// its blob orphaned.
     #[test]
     fn a_connection_that_arrives_as_the_drain_begins_is_not_accepted() {
         on_a_node(async |service, _| {

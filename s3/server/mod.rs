@@ -1,8 +1,9 @@
-//! One connection on one core: reads requests and sends replies, one after the other.
+//! The HTTP/1.1 server of the S3 port. Each connection runs a loop that reads a request, authenticates it, calls its
+//! handler in [`crate::op`] and sends the reply.
 //!
-//! Promises: every request is answered exactly once or its connection is closed; a refusal before the body was
-//! requested closes the connection; memory per connection is limited whatever the client sends. A connection stays on
-//! the core to which it was assigned before its first byte. [`crate::op`] decides what a request means.
+//! Guarantees: every request is answered exactly once or its connection is closed; a rejection before `100 Continue`
+//! was sent closes the connection; memory per connection is bounded whatever the client sends. A connection stays on
+//! the core to which it was assigned before its first byte.
 
 mod accept;
 mod probe;
@@ -19,7 +20,7 @@ use engine::FixedState;
 use engine::budget::Account;
 use engine::io::{self, Stream};
 
-use crate::conn::body::{Body, Rest, wait_failed};
+use crate::conn::body::{Body, UnreadBody, abort_code};
 use crate::conn::deferral::{Completion, Deferral};
 use crate::conn::reply::{Reply, ReplyBody, Sent};
 use crate::conn::wire::Wire;
@@ -30,46 +31,53 @@ use crate::limits;
 use crate::op::{self, Exchange};
 use crate::request::name::{BucketName, ObjectKey};
 use crate::route::Route;
-use crate::service::deadline::Slot;
-use crate::service::{Finished, RequestId, Service};
+use crate::service::deadline::Deadline;
+use crate::service::{RequestId, RequestRecord, Service};
 
-/// What follows a reply.
+/// The connection's next step after a reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Next {
-    /// The next request of this connection.
+    /// Read the next request.
     Request,
-    /// The connection ends; what the client still sends is read for a moment.
+    /// Close the connection, after briefly reading any remaining input (lingering close).
     Close,
     /// The connection is lost.
     Lost,
 }
 
 /// The result of waiting for a head.
-enum Arrival {
+enum HeadResult {
     Head,
-    /// The client has sent nothing for as long as was asked for.
-    Quiet,
+    /// The client sent nothing within the timeout.
+    Idle,
     /// The client has disconnected.
     Lost,
-    /// The client sent something other than a head, sent it too slowly, or used memory that others wait for.
+    /// The head was malformed or too slow, or was aborted because of memory pressure.
     Refused(S3Error),
 }
 
-/// Bytes of answers that a connection keeps room for between two requests.
+/// The maximum capacity of the output buffer that a connection keeps between two requests, bytes.
 const KEEP_OUT_BYTES: usize = 8 << 10;
 
 /// Serves one connection to its end.
-async fn connection(service: Rc<Service>, stream: Stream, peer: Option<SocketAddr>, slot: Rc<Slot>) {
+async fn serve_connection(
+    service: Rc<Service>,
+    stream: Stream,
+    peer: Option<SocketAddr>,
+    deadline: Rc<Deadline>,
+) {
     let holder = service.bytes.budget().holder();
-    let mut wire = Wire::new(stream, slot, holder, limits::STALL);
+    let mut wire = Wire::new(stream, deadline, holder, limits::STALL_TIMEOUT);
     let mut head = RequestHead::new();
     let mut out = Vec::new();
     loop {
         let next = match receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await {
-            // The state of a request while it is served is some KiB, which an idle connection does not keep.
-            Arrival::Head => Box::pin(exchanges(&service, &mut wire, &mut head, peer, &mut out)).await,
-            Arrival::Quiet | Arrival::Lost => Next::Lost,
-            Arrival::Refused(error) => refuse_head(&service, &mut wire, peer, &error, &mut out).await,
+            // Boxed, so that an idle connection does not keep the request future, which is several KiB.
+            HeadResult::Head => {
+                Box::pin(serve_requests(&service, &mut wire, &mut head, peer, &mut out)).await
+            }
+            HeadResult::Idle | HeadResult::Lost => Next::Lost,
+            HeadResult::Refused(error) => refuse_head(&service, &mut wire, peer, &error, &mut out).await,
         };
         match next {
             Next::Request if !service.draining() => {}
@@ -82,8 +90,8 @@ async fn connection(service: Rc<Service>, stream: Stream, peer: Option<SocketAdd
     }
 }
 
-/// Serves a request, and those that follow it closely.
-async fn exchanges(
+/// Serves requests until the connection closes or is idle for [`limits::KEEP_STATE`].
+async fn serve_requests(
     service: &Rc<Service>,
     wire: &mut Wire,
     head: &mut RequestHead,
@@ -91,39 +99,39 @@ async fn exchanges(
     out: &mut Vec<u8>,
 ) -> Next {
     loop {
-        match exchange(service, wire, head, peer, out).await {
+        match serve_request(service, wire, head, peer, out).await {
             Next::Request if !service.draining() => {}
             next => return next,
         }
         match receive_head(wire, head, limits::KEEP_STATE).await {
-            Arrival::Head => {}
-            Arrival::Quiet if !service.draining() => return Next::Request,
-            Arrival::Quiet | Arrival::Lost => return Next::Lost,
-            Arrival::Refused(error) => return refuse_head(service, wire, peer, &error, out).await,
+            HeadResult::Head => {}
+            HeadResult::Idle if !service.draining() => return Next::Request,
+            HeadResult::Idle | HeadResult::Lost => return Next::Lost,
+            HeadResult::Refused(error) => return refuse_head(service, wire, peer, &error, out).await,
         }
     }
 }
 
-/// Waits for a head, which has to begin within `patience`, and parses it.
-async fn receive_head(wire: &mut Wire, head: &mut RequestHead, patience: Duration) -> Arrival {
+/// Waits for a head, which has to begin within `timeout`, and parses it.
+async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration) -> HeadResult {
     engine::reach!("request-behind-another", !wire.buffered().is_empty());
     let mut begun = false;
     loop {
         if wire.buffered().is_empty() {
             head.trim();
             wire.end_request();
-            wire.begin_idle(patience);
+            wire.begin_idle(timeout);
         } else {
             if !begun {
-                wire.holder().start();
+                wire.holder().reset_stall();
                 wire.end_idle();
             }
             match head.parse(wire.buffered()) {
                 Ok(Some(used)) => {
                     wire.consume(used);
                     return match wire.begin(used) {
-                        Ok(()) => Arrival::Head,
-                        Err(_) => Arrival::Refused(Code::SlowDown.into()),
+                        Ok(()) => HeadResult::Head,
+                        Err(_) => HeadResult::Refused(Code::SlowDown.into()),
                     };
                 }
                 Ok(None) => {
@@ -134,33 +142,33 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, patience: Duratio
                         wire.extend(limits::HEAD_TIMEOUT);
                     }
                 }
-                Err(error) => return Arrival::Refused(error),
+                Err(error) => return HeadResult::Refused(error),
             }
         }
         match wire.fill().await {
-            Ok(0) => return Arrival::Lost,
+            Ok(0) => return HeadResult::Lost,
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::TimedOut && wire.buffered().is_empty() => {
-                return Arrival::Quiet;
+                return HeadResult::Idle;
             }
-            // A client that is refused at once comes back at once. This one gets its answer when it has sent its head.
+            // Read the whole head before rejecting it: a client that is rejected immediately retries immediately.
             Err(error) if error.kind() == ErrorKind::ResourceBusy && !wire.buffered().is_empty() => {
                 return match wire.skip_head().await {
-                    Err(error) if error.kind() == ErrorKind::UnexpectedEof => Arrival::Lost,
-                    _ => Arrival::Refused(Code::SlowDown.into()),
+                    Err(error) if error.kind() == ErrorKind::UnexpectedEof => HeadResult::Lost,
+                    _ => HeadResult::Refused(Code::SlowDown.into()),
                 };
             }
             Err(error) => {
-                return match wait_failed(&error).filter(|_| !wire.buffered().is_empty()) {
-                    Some(code) => Arrival::Refused(code.into()),
-                    None => Arrival::Lost,
+                return match abort_code(&error).filter(|_| !wire.buffered().is_empty()) {
+                    Some(code) => HeadResult::Refused(code.into()),
+                    None => HeadResult::Lost,
                 };
             }
         }
     }
 }
 
-/// Answers input that is not a request; the connection cannot be trusted any more.
+/// Sends the error for a head that could not be received or parsed. The connection cannot be reused.
 async fn refuse_head(
     service: &Service,
     wire: &mut Wire,
@@ -176,8 +184,8 @@ async fn refuse_head(
     if let ReplyBody::Bytes(body) = &reply.body {
         out.extend_from_slice(body);
     }
-    let unparsed = Finished::unparsed(error.status(), &request_id);
-    service.finished(&Finished { peer, error: Some(error.code()), ..unparsed });
+    let unparsed = RequestRecord::unparsed(error.status(), &request_id);
+    service.record_request(&RequestRecord { peer, error: Some(error.code()), ..unparsed });
     match wire.write_all(out).await {
         Ok(()) => Next::Close,
         Err(_) => Next::Lost,
@@ -185,7 +193,7 @@ async fn refuse_head(
 }
 
 /// Serves one request.
-async fn exchange(
+async fn serve_request(
     service: &Rc<Service>,
     wire: &mut Wire,
     head: &RequestHead,
@@ -193,59 +201,60 @@ async fn exchange(
     out: &mut Vec<u8>,
 ) -> Next {
     if let Some(probe) = service.probe(head) {
-        return probe::answer(service, wire, head, probe, out).await;
+        return probe::respond(service, wire, head, probe, out).await;
     }
     let peer = peer.map(|peer| service.client(peer, head));
     let started = io::now();
     let _request = io::begin_request();
     let request_id = service.next_request_id();
     let (bytes_in, bytes_out) = (wire.bytes_in, wire.bytes_out);
-    let mut record = Finished::begin(head, peer, &request_id);
-    let mut rest = Rest::of_unread(head);
+    let mut record = RequestRecord::begin(head, peer, &request_id);
+    let mut rest = UnreadBody::from_head(head);
     let mut deferral = Deferral::new(service, head, &request_id);
     let result = handle(service, wire, head, &mut record, &mut rest, &mut deferral).await;
-    // A demand to end that came with the last bytes of the body is too late: the reply to what is done must be sent.
-    wire.holder().start();
+    // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is done, so its reply
+    // must be sent.
+    wire.holder().reset_stall();
     let (sent, close) = match deferral.finish(result, head.path(), wire).await {
         Completion::Ended { sent, error, close } => {
             (record.status, record.error) = (200, error);
             (sent, close)
         }
         Completion::NotBegun(result) => {
-            let close = !head.keep_alive() || !rest.can_be_dropped() || service.draining();
-            let answer = Answer { service, head, request_id: &request_id, close };
-            (answer.send(result, wire, out, &mut record).await, close)
+            let close = !head.keep_alive() || !rest.can_discard() || service.draining();
+            let sender = ReplySender { service, head, request_id: &request_id, close };
+            (sender.send(result, wire, out, &mut record).await, close)
         }
     };
-    // Nobody accounts for it from here on.
+    // The buffer is no longer charged to the memory budget, so free it if it is large.
     if out.capacity() > KEEP_OUT_BYTES {
         *out = Vec::new();
     }
-    if let Sent::BrokenOff(code) = sent {
+    if let Sent::Aborted(code) = sent {
         record.error = Some(code);
     }
     record.duration = started.elapsed();
     record.bytes_in = wire.bytes_in - bytes_in;
     record.bytes_out = wire.bytes_out - bytes_out;
-    service.finished(&record);
+    service.record_request(&record);
     match (sent, rest) {
-        (Sent::Lost | Sent::BrokenOff(_), _) => Next::Lost,
-        (Sent::Whole, _) if close => Next::Close,
+        (Sent::Lost | Sent::Aborted(_), _) => Next::Lost,
+        (Sent::Complete, _) if close => Next::Close,
         // The reply does not wait for an unwanted body.
-        (Sent::Whole, Rest::Bytes(left)) if wire.discard(left).await.is_ok() => Next::Request,
-        (Sent::Whole, _) => Next::Lost,
+        (Sent::Complete, UnreadBody::Bytes(left)) if wire.discard(left).await.is_ok() => Next::Request,
+        (Sent::Complete, _) => Next::Lost,
     }
 }
 
-/// Adds the region to a refusal whose client may need it: one that signed for another region, or one that sent a HEAD,
-/// which is how clients look up the region of a bucket and whose reply has no body that could name it.
+/// Adds `x-amz-bucket-region` to an error if the client signed for another region or sent a HEAD. Clients look up a
+/// bucket's region with HEAD, whose reply has no body that could name it.
 fn with_region(error: S3Error, head: &RequestHead, service: &Service) -> S3Error {
     let wrong_region = error.field_value("Region").is_some();
     let refused_head = head.method() == Method::Head && error.status() >= 400;
     if wrong_region || refused_head { error.header("x-amz-bucket-region", service.region()) } else { error }
 }
 
-/// Returns the route if the sender is allowed to take it. A stranger is not told what is wrong with the request.
+/// Returns the route if the principal is authorised for it. Routing errors are hidden from unauthorised clients.
 fn authorised(principal: &Principal, route: S3Result<Route>) -> S3Result<Route> {
     let (action, resource) = match &route {
         Ok(route) => {
@@ -263,8 +272,8 @@ async fn handle(
     service: &Rc<Service>,
     wire: &mut Wire,
     head: &RequestHead,
-    record: &mut Finished<'_>,
-    rest: &mut Rest,
+    record: &mut RequestRecord<'_>,
+    rest: &mut UnreadBody,
     deferral: &mut Deferral,
 ) -> S3Result<Reply> {
     let route = service.route(head);
@@ -291,12 +300,11 @@ async fn handle(
         // An accepted request gets its 100 even if its body was not read, for example because it is empty.
         result = Err(error);
     }
-    *rest = body.rest();
+    *rest = body.unread();
     result
 }
 
-/// The account to which the memory of a request is charged. An IPv6 address counts by the 64 bits that are assigned to
-/// a site.
+/// Returns the account to which a request's memory is charged. IPv6 addresses are grouped by their /64 prefix.
 fn account(access_key: Option<&Arc<str>>, peer: Option<SocketAddr>) -> Account {
     let address = match peer.map(|peer| peer.ip().to_canonical()) {
         None => 0,
@@ -306,22 +314,22 @@ fn account(access_key: Option<&Arc<str>>, peer: Option<SocketAddr>) -> Account {
     Account { credential: FixedState.hash_one(access_key), address }
 }
 
-/// The part that all replies to one request have in common.
-struct Answer<'a> {
+/// Sends the reply to one request.
+struct ReplySender<'a> {
     service: &'a Service,
     head: &'a RequestHead,
     request_id: &'a RequestId,
     close: bool,
 }
 
-impl Answer<'_> {
+impl ReplySender<'_> {
     /// Sends the reply of a handler, or the error if the handler, or reading the first byte of its object, failed.
     async fn send(
         &self,
         result: S3Result<Reply>,
         wire: &mut Wire,
         out: &mut Vec<u8>,
-        record: &mut Finished<'_>,
+        record: &mut RequestRecord<'_>,
     ) -> Sent {
         let mut next = result;
         loop {

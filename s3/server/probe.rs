@@ -1,4 +1,4 @@
-//! What the connection handles by itself: health checks, and the PROXY header that names the client behind a proxy.
+//! Handles the non-S3 traffic on the S3 port: health checks, and the PROXY header that names the client behind a proxy.
 
 use std::net::SocketAddr;
 
@@ -8,14 +8,14 @@ use super::Next;
 use crate::conn::reply::{Reply, ReplyBody, Sent};
 use crate::conn::wire::Wire;
 use crate::http::head::{Method, RequestHead};
-use crate::http::proxy_header::{self, Preamble};
+use crate::http::proxy_header::{self, ProxyHeader};
 use crate::limits;
 use crate::service::Service;
-use crate::service::deadline::Slot;
+use crate::service::deadline::Deadline;
 use crate::service::health::Probe;
 
 /// Answers a health check. It is not an S3 request: it is neither counted nor logged.
-pub(super) async fn answer(
+pub(super) async fn respond(
     service: &Service,
     wire: &mut Wire,
     head: &RequestHead,
@@ -37,31 +37,35 @@ pub(super) async fn answer(
         reply.body = ReplyBody::Empty;
     }
     match reply.send(wire, out).await {
-        Ok(Sent::Whole) if close => Next::Close,
-        Ok(Sent::Whole) => Next::Request,
+        Ok(Sent::Complete) if close => Next::Close,
+        Ok(Sent::Complete) => Next::Request,
         _ => Next::Lost,
     }
 }
 
 /// Reads the PROXY header that may precede everything else on a connection from a trusted proxy. Returns the client, or
 /// the proxy itself if the header names none; `None` if the header is malformed or late, or the proxy disconnects.
-pub(super) async fn client_behind(stream: &mut Stream, slot: &Slot, proxy: SocketAddr) -> Option<SocketAddr> {
-    let mut bytes = vec![0; limits::PREAMBLE_BYTES_MAX];
+pub(super) async fn read_proxy_header(
+    stream: &mut Stream,
+    deadline: &Deadline,
+    proxy: SocketAddr,
+) -> Option<SocketAddr> {
+    let mut bytes = vec![0; limits::PROXY_HEADER_BYTES_MAX];
     let mut filled = 0;
     // A proxy may connect before it has a request, but once a header has begun it must be complete soon.
-    slot.set_idle(true);
+    deadline.set_idle(true);
     loop {
         let free = &mut bytes[filled..];
-        let count = slot.guard(|cx| stream.poll_read(cx, free)).await.ok().filter(|count| *count > 0)?;
+        let count = deadline.guard(|cx| stream.poll_read(cx, free)).await.ok().filter(|count| *count > 0)?;
         if filled == 0 {
-            slot.set_idle(false);
-            slot.extend(limits::PREAMBLE_TIMEOUT);
+            deadline.set_idle(false);
+            deadline.extend(limits::PROXY_HEADER_TIMEOUT);
         }
         filled += count;
         let (length, client) = match proxy_header::parse(&bytes[..filled]).ok()? {
-            Preamble::Partial => continue,
-            Preamble::Absent => (0, None),
-            Preamble::Header(length, client) => (length, client),
+            ProxyHeader::Partial => continue,
+            ProxyHeader::Absent => (0, None),
+            ProxyHeader::Complete(length, client) => (length, client),
         };
         stream.unread(&bytes[length..filled]);
         return Some(client.unwrap_or(proxy));

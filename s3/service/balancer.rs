@@ -1,9 +1,8 @@
-//! Assigns each connection to the core with the least load.
+//! Balances client connections across cores: assigns each new connection to the least loaded core.
 //!
 //! The kernel spreads connections over the listeners of one address by a hash, so four connections may all land on one
-//! core. The core that accepts a connection therefore picks the core with the fewest active connections, among equals
-//! the one with the fewest connections, among those itself, and hands the connection over before its first byte is
-//! read.
+//! core. The accepting core therefore picks the core with the fewest active connections, breaks ties by total
+//! connections and then in its own favour, and hands the connection over before its first byte is read.
 //!
 //! A connection is *active* as soon as it is assigned. It becomes inactive once it has waited between two requests for
 //! a while (`deadline` checks every second), and its next request makes it active again. So a burst is spread evenly
@@ -32,20 +31,23 @@ struct Load {
 struct Loads {
     cores: Box<[Load]>,
     connections_max: usize,
-    choice: Mutex<()>,
+    assign_lock: Mutex<()>,
 }
 
 impl Loads {
-    /// Takes a seat on the core that `choose` picks, given the current loads.
-    fn seat(self: &Arc<Self>, choose: impl FnOnce(&[(usize, usize)]) -> Option<usize>) -> Option<Seat> {
-        let _choice = self.choice.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Counts a new connection on the core that `choose` picks from the current loads.
+    fn acquire(
+        self: &Arc<Self>,
+        choose: impl FnOnce(&[(usize, usize)]) -> Option<usize>,
+    ) -> Option<ConnectionPermit> {
+        let _guard = self.assign_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let now =
             |load: &Load| (load.active.load(Ordering::Relaxed), load.connections.load(Ordering::Relaxed));
         let loads: Vec<_> = self.cores.iter().map(now).collect();
         let core = choose(&loads)?;
         self.cores[core].active.fetch_add(1, Ordering::Relaxed);
         self.cores[core].connections.fetch_add(1, Ordering::Relaxed);
-        Some(Seat { loads: self.clone(), core, active: Cell::new(true) })
+        Some(ConnectionPermit { loads: self.clone(), core, active: Cell::new(true) })
     }
 }
 
@@ -56,14 +58,14 @@ fn choose(loads: &[(usize, usize)], own: usize, connections_max: usize) -> Optio
     with_room.min_by_key(|core| (loads[*core], *core != own))
 }
 
-/// A connection's place among those of its core, given up on drop.
-pub(crate) struct Seat {
+/// Counts one connection towards its core's load until it is dropped.
+pub(crate) struct ConnectionPermit {
     loads: Arc<Loads>,
     core: usize,
     active: Cell<bool>,
 }
 
-impl Seat {
+impl ConnectionPermit {
     /// Marks the connection as active or inactive.
     pub(crate) fn set_active(&self, active: bool) {
         match (self.active.replace(active), active) {
@@ -78,31 +80,31 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.set_active(false);
         self.load().connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A connection with its seat, on its way to its core.
+/// A connection that has been assigned to a core, with its permit.
 pub(crate) struct Assigned {
     pub(crate) connection: Accepted,
-    pub(crate) seat: Seat,
+    pub(crate) permit: ConnectionPermit,
 }
 
-/// Where a connection went.
+/// The result of assigning a connection.
 pub(crate) enum Destination {
-    /// This core is to serve it.
-    Here(Assigned),
-    /// Another core has it.
-    Elsewhere,
+    /// This core must serve the connection.
+    Local(Assigned),
+    /// The connection was handed to another core.
+    OtherCore,
     /// Every core is full: the connection is closed.
-    Nowhere,
+    Refused,
 }
 
-/// One core's part in distributing connections.
-pub struct Spread {
+/// One core's handle to the connection balancer.
+pub struct Balancer {
     core: usize,
     loads: Arc<Loads>,
     inboxes: Arc<[Sender<Assigned>]>,
@@ -111,39 +113,40 @@ pub struct Spread {
 /// The connections that other cores hand to a core.
 pub struct Inbox(pub(crate) Receiver<Assigned>);
 
-impl Spread {
-    /// Creates the parts of all `cores`, each of which holds at most `connections_max` connections.
-    pub fn over(cores: usize, connections_max: usize) -> Vec<(Spread, Inbox)> {
+impl Balancer {
+    /// Creates a balancer and an inbox for each of `cores` cores. Each core holds at most `connections_max`
+    /// connections.
+    pub fn for_cores(cores: usize, connections_max: usize) -> Vec<(Balancer, Inbox)> {
         let loads = Loads {
             cores: (0..cores).map(|_| Load::default()).collect(),
             connections_max,
-            choice: Mutex::new(()),
+            assign_lock: Mutex::new(()),
         };
         let loads = Arc::new(loads);
         let (senders, receivers) = mailboxes(cores, HANDED_CONNECTIONS);
         let inboxes: Arc<[_]> = senders.into();
         let share = |(core, receiver)| {
-            (Spread { core, loads: loads.clone(), inboxes: inboxes.clone() }, Inbox(receiver))
+            (Balancer { core, loads: loads.clone(), inboxes: inboxes.clone() }, Inbox(receiver))
         };
         receivers.into_iter().enumerate().map(share).collect()
     }
 
     /// Finds a core for a connection that this core accepted.
-    pub(crate) fn place(&self, connection: Accepted) -> Destination {
-        let most = self.loads.connections_max;
-        let Some(seat) = self.loads.seat(|loads| choose(loads, self.core, most)) else {
-            return Destination::Nowhere;
+    pub(crate) fn assign(&self, connection: Accepted) -> Destination {
+        let max = self.loads.connections_max;
+        let Some(permit) = self.loads.acquire(|loads| choose(loads, self.core, max)) else {
+            return Destination::Refused;
         };
-        if seat.core == self.core {
-            return Destination::Here(Assigned { connection, seat });
+        if permit.core == self.core {
+            return Destination::Local(Assigned { connection, permit });
         }
-        let Err(refused) = self.inboxes[seat.core].try_send(Assigned { connection, seat }) else {
-            return Destination::Elsewhere;
+        let Err(refused) = self.inboxes[permit.core].try_send(Assigned { connection, permit }) else {
+            return Destination::OtherCore;
         };
-        // That core is far behind in taking connections, or is stopping: this one serves it, if it has room.
-        let own = self.loads.seat(|loads| (loads[self.core].1 < most).then_some(self.core));
-        own.map_or(Destination::Nowhere, |seat| {
-            Destination::Here(Assigned { connection: refused.connection, seat })
+        // The chosen core's inbox is full or closed: serve the connection here if this core has room.
+        let own = self.loads.acquire(|loads| (loads[self.core].1 < max).then_some(self.core));
+        own.map_or(Destination::Refused, |permit| {
+            Destination::Local(Assigned { connection: refused.connection, permit })
         })
     }
 }
@@ -155,7 +158,7 @@ mod tests {
     use super::*;
 
     fn loads(cores: usize, connections_max: usize) -> Arc<Loads> {
-        Spread::over(cores, connections_max)[0].0.loads.clone()
+        Balancer::for_cores(cores, connections_max)[0].0.loads.clone()
     }
 
     fn connections(loads: &Loads) -> Vec<usize> {
@@ -165,8 +168,12 @@ mod tests {
     #[test]
     fn the_core_with_the_fewest_active_connections_gets_the_next_one() {
         assert_eq!(choose(&[(3, 3), (2, 900), (4, 4)], 0, 1000), Some(1));
-        assert_eq!(choose(&[(0, 900), (0, 2), (0, 3)], 0, 1000), Some(1), "then the one with fewest of all");
-        assert_eq!(choose(&[(1, 1), (1, 1), (1, 1)], 2, 1000), Some(2), "then the one that accepted it");
+        assert_eq!(
+            choose(&[(0, 900), (0, 2), (0, 3)], 0, 1000),
+            Some(1),
+            "ties go to the fewest connections"
+        );
+        assert_eq!(choose(&[(1, 1), (1, 1), (1, 1)], 2, 1000), Some(2), "then to the accepting core");
     }
 
     #[test]
@@ -178,9 +185,9 @@ mod tests {
     #[test]
     fn a_burst_on_one_listener_is_spread_evenly_before_any_of_it_has_sent_a_byte() {
         let loads = loads(4, 1000);
-        let seats: Vec<_> = (0..42).map(|_| loads.seat(|now| choose(now, 1, 1000)).unwrap()).collect();
+        let permits: Vec<_> = (0..42).map(|_| loads.acquire(|now| choose(now, 1, 1000)).unwrap()).collect();
         assert_eq!(connections(&loads), [11, 11, 10, 10]);
-        drop(seats);
+        drop(permits);
         assert_eq!(connections(&loads), [0; 4]);
     }
 
@@ -189,26 +196,26 @@ mod tests {
         let loads = loads(4, 1000);
         let accept = |own: usize| {
             let loads = loads.clone();
-            move || (0..100).map(|_| loads.seat(|now| choose(now, own, 1000)).unwrap()).collect::<Vec<_>>()
+            move || (0..100).map(|_| loads.acquire(|now| choose(now, own, 1000)).unwrap()).collect::<Vec<_>>()
         };
         std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4).map(|own| scope.spawn(accept(own))).collect();
-            let seats: Vec<_> = threads.into_iter().map(|thread| thread.join().unwrap()).collect();
+            let permits: Vec<_> = threads.into_iter().map(|thread| thread.join().unwrap()).collect();
             assert_eq!(connections(&loads), [100; 4]);
-            drop(seats);
+            drop(permits);
         });
     }
 
     #[test]
     fn inactive_connections_do_not_keep_new_ones_away() {
         let loads = loads(2, 1000);
-        let idle: Vec<_> = (0..10).map(|_| loads.seat(|_| Some(0)).unwrap()).collect();
-        let busy: Vec<_> = (0..4).map(|_| loads.seat(|_| Some(1)).unwrap()).collect();
-        assert_eq!(loads.seat(|now| choose(now, 0, 1000)).unwrap().core, 1);
-        idle.iter().for_each(|seat| seat.set_active(false));
-        assert_eq!(loads.seat(|now| choose(now, 1, 1000)).unwrap().core, 0);
-        idle.iter().for_each(|seat| seat.set_active(true));
-        assert_eq!(loads.seat(|now| choose(now, 1, 1000)).unwrap().core, 1);
+        let idle: Vec<_> = (0..10).map(|_| loads.acquire(|_| Some(0)).unwrap()).collect();
+        let busy: Vec<_> = (0..4).map(|_| loads.acquire(|_| Some(1)).unwrap()).collect();
+        assert_eq!(loads.acquire(|now| choose(now, 0, 1000)).unwrap().core, 1);
+        idle.iter().for_each(|permit| permit.set_active(false));
+        assert_eq!(loads.acquire(|now| choose(now, 1, 1000)).unwrap().core, 0);
+        idle.iter().for_each(|permit| permit.set_active(true));
+        assert_eq!(loads.acquire(|now| choose(now, 1, 1000)).unwrap().core, 1);
         drop((idle, busy));
         assert_eq!(loads.cores[0].active.load(Ordering::Relaxed), 0);
     }
@@ -218,11 +225,11 @@ mod tests {
         fn the_choice_has_room_and_no_core_with_room_has_less_load(
             loads in prop::collection::vec((0_usize..5, 0_usize..8), 1..9),
             own in 0_usize..9,
-            most in 1_usize..9,
+            max in 1_usize..9,
         ) {
             let own = own % loads.len();
-            let room = |core: &usize| loads[*core].1 < most;
-            match choose(&loads, own, most) {
+            let room = |core: &usize| loads[*core].1 < max;
+            match choose(&loads, own, max) {
                 None => prop_assert!(!(0..loads.len()).any(|core| room(&core))),
                 Some(core) => {
                     prop_assert!(room(&core));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use hdrhistogram::Histogram;
 
 pub use crate::operation::Class;
-use crate::service::Finished;
+use crate::service::RequestRecord;
 
 /// The longest latency that the histograms distinguish, µs.
 const LATENCY_MAX_US: u64 = 600_000_000;
@@ -15,7 +15,7 @@ const LATENCY_MAX_US: u64 = 600_000_000;
 pub struct Counters {
     /// Open connections.
     pub connections: Cell<usize>,
-    /// Connections closed at once because the core had too many.
+    /// Connections closed on accept because every core was full.
     pub connections_refused: Cell<u64>,
     /// Bytes received and sent on S3 connections.
     pub bytes_in: Cell<u64>,
@@ -44,7 +44,7 @@ impl Default for Counters {
 }
 
 impl Counters {
-    pub(crate) fn count(&self, record: &Finished<'_>) {
+    pub(crate) fn count(&self, record: &RequestRecord<'_>) {
         let operation = record.operation.map_or("Unknown", |operation| operation.name());
         *self.requests.borrow_mut().entry((operation, record.status)).or_default() += 1;
         self.bytes_in.set(self.bytes_in.get() + record.bytes_in);

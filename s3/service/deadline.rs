@@ -1,8 +1,8 @@
-//! Timeouts of connections, without a timer per read.
+//! Connection timeouts, without a timer per read or write.
 //!
-//! Each connection has a slot with the instant at which it times out. One task per core checks all slots every second
-//! and wakes the expired ones, so a request pays for two stores and no timer. A connection that was late may continue
-//! with a new deadline, so that the client can still be told about the timeout.
+//! Each connection has a [`Deadline`]. One task per core checks all deadlines every second and wakes the expired
+//! connections, so a request costs two stores and no timer. A connection that timed out may set a new deadline, so that
+//! it can still send the timeout error to its client.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -13,39 +13,39 @@ use std::time::Duration;
 
 use engine::io::{self as eio, Instant};
 
-use super::balancer::Seat;
+use super::balancer::ConnectionPermit;
 
 /// How often deadlines are checked: a timeout is late by at most this much.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether a connection's time is up.
+/// Whether and why a deadline has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expiry {
-    /// It has time left.
-    Not,
-    /// It waited too long.
-    Late,
+    /// The deadline has not expired.
+    Pending,
+    /// The connection waited past its deadline.
+    TimedOut,
     /// The node is stopping.
     Stopped,
 }
 
 /// The deadline of one connection.
-pub(crate) struct Slot {
-    deadline: Cell<Instant>,
+pub(crate) struct Deadline {
+    expires_at: Cell<Instant>,
     expiry: Cell<Expiry>,
     idle: Cell<bool>,
-    /// It was idle at the last check, too.
+    /// The connection was idle at the previous check, too.
     was_idle: Cell<bool>,
-    seat: Seat,
+    permit: ConnectionPermit,
     waker: RefCell<Option<Waker>>,
 }
 
-impl Slot {
+impl Deadline {
     /// Moves the deadline to `after` from now.
     pub(crate) fn extend(&self, after: Duration) {
-        self.deadline.set(eio::now() + after);
-        if self.expiry.get() == Expiry::Late {
-            self.expiry.set(Expiry::Not);
+        self.expires_at.set(eio::now() + after);
+        if self.expiry.get() == Expiry::TimedOut {
+            self.expiry.set(Expiry::Pending);
         }
     }
 
@@ -54,18 +54,18 @@ impl Slot {
         self.idle.set(idle);
         if !idle {
             self.was_idle.set(false);
-            self.seat.set_active(true);
+            self.permit.set_active(true);
         }
     }
 
     /// Expires the connection if its deadline has passed, and marks it inactive if it is idle for the second check in a
     /// row.
     fn check(&self, now: Instant) {
-        if self.deadline.get() <= now && self.waker.borrow().is_some() {
-            self.expire(Expiry::Late);
+        if self.expires_at.get() <= now && self.waker.borrow().is_some() {
+            self.expire(Expiry::TimedOut);
         }
         if self.idle.get() && self.was_idle.replace(true) {
-            self.seat.set_active(false);
+            self.permit.set_active(false);
         }
     }
 
@@ -82,11 +82,11 @@ impl Slot {
         mut io: impl FnMut(&mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> io::Result<T> {
         poll_fn(|cx| {
-            if self.expiry.get() != Expiry::Not {
+            if self.expiry.get() != Expiry::Pending {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             let result = io(cx);
-            // Only a connection that is waiting can be late: a handler may take its time.
+            // Only a connection that waits for I/O can time out: a handler may run for any time.
             *self.waker.borrow_mut() = result.is_pending().then(|| cx.waker().clone());
             result
         })
@@ -94,19 +94,19 @@ impl Slot {
     }
 }
 
-/// All connections of a core.
+/// The deadlines of all connections of a core.
 #[derive(Clone, Default)]
-pub(crate) struct Deadlines(Rc<RefCell<Vec<Weak<Slot>>>>);
+pub(crate) struct Deadlines(Rc<RefCell<Vec<Weak<Deadline>>>>);
 
 impl Deadlines {
-    /// Creates the slot of a new connection.
-    pub(crate) fn register(&self, after: Duration, seat: Seat) -> Rc<Slot> {
-        let slot = Rc::new(Slot {
-            deadline: Cell::new(eio::now() + after),
-            expiry: Cell::new(Expiry::Not),
+    /// Creates the deadline of a new connection.
+    pub(crate) fn register(&self, after: Duration, permit: ConnectionPermit) -> Rc<Deadline> {
+        let slot = Rc::new(Deadline {
+            expires_at: Cell::new(eio::now() + after),
+            expiry: Cell::new(Expiry::Pending),
             idle: Cell::new(false),
             was_idle: Cell::new(false),
-            seat,
+            permit,
             waker: RefCell::new(None),
         });
         self.0.borrow_mut().push(Rc::downgrade(&slot));
@@ -118,7 +118,7 @@ impl Deadlines {
         let slots = Rc::downgrade(&self.0);
         eio::spawn(async move {
             loop {
-                eio::sleep(SWEEP_INTERVAL).await;
+                eio::sleep(CHECK_INTERVAL).await;
                 let Some(slots) = slots.upgrade() else { return };
                 let now = eio::now();
                 slots.borrow_mut().retain(|slot| match slot.upgrade() {
@@ -135,7 +135,7 @@ impl Deadlines {
     /// Expires the connections that are waiting between two requests.
     pub(crate) fn expire_idle(&self) {
         for slot in self.0.borrow().iter().filter_map(Weak::upgrade).filter(|slot| slot.idle.get()) {
-            slot.expire(Expiry::Late);
+            slot.expire(Expiry::TimedOut);
         }
     }
 

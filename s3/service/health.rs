@@ -14,12 +14,12 @@ const PATH_BYTES_MAX: usize = 128;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthPath(String);
 
-/// What a health check asks for.
+/// The type of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
-    /// Whether the process answers.
+    /// Liveness: whether the process responds.
     Live,
-    /// Whether requests should be sent to it.
+    /// Readiness: whether requests should be sent to this node.
     Ready,
 }
 
@@ -36,7 +36,7 @@ impl HealthPath {
             Some(rest) if path.len() <= PATH_BYTES_MAX && rest.split('/').all(fits) => {
                 Ok(HealthPath(path.to_owned()))
             }
-            _ => Err("the path begins with '/' and has letters, digits and -._~ between its slashes, such as /-/health"
+            _ => Err("the path must start with '/' and have only letters, digits and -._~ between slashes, e.g. /-/health"
                 .to_owned()),
         }
     }

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-pub use balancer::{Inbox, Spread};
+pub use balancer::{Balancer, Inbox};
 use counters::Counters;
 use deadline::Deadlines;
 use engine::crypto::KeyRing;
 use engine::ids::IdGenerator;
 use engine::io::{self, Event};
-use engine::shard::{ByteStore, Fleet};
+use engine::shard::{ByteStore, ClusterView};
 use health::{HealthPath, Probe};
 use raft::Metadata;
 
@@ -27,7 +27,7 @@ use crate::auth::sigv4::keys::Credentials;
 use crate::auth::sigv4::{Verified, Verifier};
 use crate::error::{Code, S3Result};
 use crate::http::head::RequestHead;
-use crate::http::proxies::Proxies;
+use crate::http::proxies::TrustedProxies;
 use crate::http::response::DateCache;
 use crate::operation::Operation;
 use crate::route::{Route, bucket_of_host};
@@ -35,12 +35,12 @@ use crate::route::{Route, bucket_of_host};
 /// Returns the current TLS configuration of a core; `None` if the port is plain.
 pub type TlsSource = Box<dyn Fn() -> Option<Arc<rustls::ServerConfig>>>;
 /// Receives each finished request, for the access log.
-pub type LogSink = Box<dyn Fn(&Finished<'_>)>;
+pub type LogSink = Box<dyn Fn(&RequestRecord<'_>)>;
 
-/// Tells whether the node is ready for requests.
+/// Returns whether the node is ready for requests.
 pub type Readiness = Box<dyn Fn() -> bool>;
 
-/// How a node serves S3: validated once, the same for all of its cores.
+/// A node's S3 settings, validated once and shared by all cores.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     /// The region that requests must be signed for.
@@ -48,24 +48,24 @@ pub struct Settings {
     /// Domains whose subdomains name buckets.
     pub domains: Vec<String>,
     /// The proxies that are trusted to state the address of a client.
-    pub proxies: Proxies,
+    pub proxies: TrustedProxies,
     /// The path of the health checks, if they are enabled.
     pub health: Option<HealthPath>,
-    /// Clients may send keys of their own over connections that are not encrypted.
+    /// Whether SSE-C keys are accepted over connections without TLS.
     pub sse_c_without_tls: bool,
 }
 
-/// Everything that the service of one core is built from.
+/// The inputs of [`Service::new`].
 pub struct ServiceConfig {
     /// See [`Settings`].
     pub settings: Arc<Settings>,
     /// This core's number.
     pub core: usize,
-    /// When the process started, milliseconds since 1970: the core makes no id older than this.
+    /// When the process started, milliseconds since 1970: the core generates no id older than this.
     pub started_ms: u64,
-    /// This core's part in distributing connections.
-    pub spread: Spread,
-    /// Who may sign requests.
+    /// This core's handle to the connection balancer.
+    pub balancer: Balancer,
+    /// The credentials that may sign requests.
     pub credentials: Credentials,
     /// The master keys that this node has.
     pub keys: Arc<KeyRing>,
@@ -75,7 +75,8 @@ pub struct ServiceConfig {
     pub log: LogSink,
     /// See [`Readiness`].
     pub ready: Readiness,
-    /// Set while `credentials` lacks the cluster's root credential. Requests are then refused: theirs may have been revoked.
+    /// Set while `credentials` lacks the cluster's root credential. Requests are then refused, because the credential
+    /// that signed them may have been revoked.
     pub has_wrong_credential: Arc<AtomicBool>,
 }
 
@@ -83,17 +84,17 @@ pub struct ServiceConfig {
 pub struct Service {
     pub(crate) metadata: Metadata,
     pub(crate) bytes: ByteStore,
-    /// The nodes that hold shards.
-    pub(crate) fleet: Fleet,
+    /// This core's view of the nodes that store shards.
+    pub(crate) cluster: ClusterView,
     /// The master keys that this node has.
     pub(crate) keys: Arc<KeyRing>,
     pub(crate) deadlines: Deadlines,
-    /// What this core has served.
+    /// This core's request and connection counters.
     pub counters: Counters,
     ids: RefCell<IdGenerator>,
     verifier: RefCell<Verifier>,
     settings: Arc<Settings>,
-    pub(crate) spread: Spread,
+    pub(crate) balancer: Balancer,
     dates: RefCell<DateCache>,
     request_prefix: u64,
     requests: Cell<u64>,
@@ -108,20 +109,25 @@ pub struct Service {
 
 impl Service {
     /// Creates a service on top of a core's handles to metadata and bytes.
-    pub fn new(config: ServiceConfig, metadata: Metadata, bytes: ByteStore, fleet: Fleet) -> Rc<Service> {
+    pub fn new(
+        config: ServiceConfig,
+        metadata: Metadata,
+        bytes: ByteStore,
+        cluster: ClusterView,
+    ) -> Rc<Service> {
         let mut ids = IdGenerator::new();
         ids.next(config.started_ms, 0);
         Rc::new(Service {
             metadata,
             bytes,
-            fleet,
+            cluster,
             keys: config.keys,
             deadlines: Deadlines::default(),
             counters: Counters::default(),
             ids: RefCell::new(ids),
             verifier: RefCell::new(Verifier::new(&config.settings.region, config.credentials)),
             settings: config.settings,
-            spread: config.spread,
+            balancer: config.balancer,
             dates: RefCell::default(),
             // Within a process, ids differ by core and count; between processes, by the random part.
             request_prefix: (io::random_u64() << 8 | config.core as u64) << 32,
@@ -136,8 +142,8 @@ impl Service {
         })
     }
 
-    /// Accepts no more connections, closes each one after its current request, and waits until all are closed or
-    /// `limit` has passed; then it cuts off the rest. Returns whether there was no rest.
+    /// Stops accepting, closes each connection after its current request, and waits until all are closed or `limit` has
+    /// passed; then aborts the rest. Returns whether all closed in time.
     pub async fn drain(&self, limit: Duration) -> bool {
         self.draining.set(true);
         self.drain.notify();
@@ -151,12 +157,12 @@ impl Service {
         self.counters.connections.get() == 0
     }
 
-    /// While the node starts, the service answers health checks, and refuses S3 requests with 503.
+    /// Sets whether the node is starting. While it is, health checks are answered and S3 requests get 503.
     pub fn set_starting(&self, starting: bool) {
         self.starting.set(starting);
     }
 
-    /// Why the node takes no S3 request now.
+    /// Returns the reason why the node currently refuses S3 requests, if it does.
     pub(crate) fn refusal(&self) -> Option<&'static str> {
         if self.starting.get() {
             return Some("The node is starting. Try again.");
@@ -171,7 +177,7 @@ impl Service {
 
     pub(crate) async fn drain_begun(&self) {
         self.drain.wait().await;
-        // One of those that wait takes the notification: it is for all of them.
+        // A notification wakes only one waiter, so pass it on to the next.
         self.drain.notify();
     }
 
@@ -179,8 +185,8 @@ impl Service {
         (self.tls)()
     }
 
-    /// Whether clients may send keys of their own here.
-    pub(crate) fn takes_client_keys(&self) -> bool {
+    /// Whether SSE-C keys are accepted on this port.
+    pub(crate) fn allows_sse_c(&self) -> bool {
         self.settings.sse_c_without_tls || self.tls().is_some()
     }
 
@@ -201,7 +207,7 @@ impl Service {
 
     /// Whether a peer is a proxy that is trusted to state the address of its client.
     pub(crate) fn trusts(&self, peer: SocketAddr) -> bool {
-        self.settings.proxies.trust(peer.ip())
+        self.settings.proxies.is_trusted(peer.ip())
     }
 
     /// The client of a request that arrived from `peer`.
@@ -237,7 +243,7 @@ impl Service {
         RequestId::new(self.request_prefix.wrapping_add(count & 0xffff_ffff))
     }
 
-    pub(crate) fn finished(&self, record: &Finished<'_>) {
+    pub(crate) fn record_request(&self, record: &RequestRecord<'_>) {
         self.counters.count(record);
         (self.log)(record);
     }
@@ -264,12 +270,12 @@ impl RequestId {
 
 /// One finished request, for the counters and the access log.
 #[derive(Debug)]
-pub struct Finished<'a> {
-    /// Its id, as sent in `x-amz-request-id`.
+pub struct RequestRecord<'a> {
+    /// The request id, as sent in `x-amz-request-id`.
     pub request_id: RequestId,
-    /// Its head; `None` if no head could be parsed.
+    /// The request head; `None` if no head could be parsed.
     pub head: Option<&'a RequestHead>,
-    /// Who sent it.
+    /// The client's address.
     pub peer: Option<SocketAddr>,
     /// The access key whose signature was valid.
     pub access_key: Option<Arc<str>>,
@@ -279,7 +285,7 @@ pub struct Finished<'a> {
     pub bucket: Option<String>,
     /// The key, if the request names one.
     pub key: Option<String>,
-    /// The error it ended with.
+    /// The error code, if the request failed.
     pub error: Option<Code>,
     /// HTTP status of the response.
     pub status: u16,
@@ -291,17 +297,17 @@ pub struct Finished<'a> {
     pub bytes_out: u64,
 }
 
-impl<'a> Finished<'a> {
+impl<'a> RequestRecord<'a> {
     pub(crate) fn begin(
         head: &'a RequestHead,
         peer: Option<SocketAddr>,
         request_id: &RequestId,
-    ) -> Finished<'a> {
-        Finished { head: Some(head), peer, ..Finished::unparsed(0, request_id) }
+    ) -> RequestRecord<'a> {
+        RequestRecord { head: Some(head), peer, ..RequestRecord::unparsed(0, request_id) }
     }
 
-    pub(crate) fn unparsed(status: u16, request_id: &RequestId) -> Finished<'a> {
-        Finished {
+    pub(crate) fn unparsed(status: u16, request_id: &RequestId) -> RequestRecord<'a> {
+        RequestRecord {
             request_id: *request_id,
             head: None,
             peer: None,
@@ -325,14 +331,14 @@ mod tests {
     use super::*;
     use crate::test_support::on_a_node;
 
-    /// The first to wake took the notification: other listeners of the core went on listening.
+    /// Regression: the first waiter consumed the notification, so the core's other listeners kept accepting.
     #[test]
-    fn all_that_wait_for_the_drain_are_told() {
+    fn the_drain_wakes_all_waiters() {
         on_a_node(async |service, _| {
             let both = zip(service.drain_begun(), service.drain_begun());
-            let told = io::timeout(Duration::from_secs(10), both);
-            let (told, _) = zip(told, service.drain(Duration::ZERO)).await;
-            assert!(told.is_ok());
+            let woken = io::timeout(Duration::from_secs(10), both);
+            let (woken, _) = zip(woken, service.drain(Duration::ZERO)).await;
+            assert!(woken.is_ok());
         });
     }
 }

@@ -1,9 +1,9 @@
-//! Access control lists and ownership. Buckets have no lists (`BucketOwnerEnforced`): the owner's full control is the only
-//! one that clients read, and the only one that they may set.
+//! The XML documents for access control lists (ACLs) and object ownership. ACLs are disabled (`BucketOwnerEnforced`):
+//! the only ACL that clients can read or set gives the owner full control.
 
 use super::Owner;
 use super::parse::{Elements, malformed};
-use super::request::{once, sized};
+use super::request::{bounded_parser, set_once};
 use super::write::Xml;
 use crate::error::S3Error;
 use crate::limits::SETTING_XML_BYTES_MAX;
@@ -18,9 +18,9 @@ pub fn bucket_owner_enforced(out: &mut Vec<u8>) {
     xml.close("OwnershipControls");
 }
 
-/// Parses `OwnershipControls`: the ownership of objects that it asks for.
+/// Parses `OwnershipControls` and returns its `ObjectOwnership` value.
 pub async fn parse_ownership(document: &[u8]) -> Result<String, S3Error> {
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("OwnershipControls").await?;
     let mut ownership = None;
     while let Some(name) = elements.child().await? {
@@ -29,7 +29,7 @@ pub async fn parse_ownership(document: &[u8]) -> Result<String, S3Error> {
         }
         while let Some(name) = elements.child().await? {
             match name.as_str() {
-                "ObjectOwnership" => once(&mut ownership, elements.text().await?.trim().to_owned())?,
+                "ObjectOwnership" => set_once(&mut ownership, elements.text().await?.trim().to_owned())?,
                 _ => return Err(malformed()),
             }
         }
@@ -55,9 +55,9 @@ pub fn owner_has_full_control(owner: Owner<'_>, out: &mut Vec<u8>) {
     xml.close("AccessControlPolicy");
 }
 
-/// Parses `AccessControlPolicy`: whether it gives full control to `owner`, and nothing to anybody else.
+/// Parses `AccessControlPolicy` and returns whether its only grant gives `owner` full control.
 pub async fn is_full_control_of(owner: Owner<'_>, document: &[u8]) -> Result<bool, S3Error> {
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("AccessControlPolicy").await?;
     let mut grants = Vec::new();
     while let Some(name) = elements.child().await? {
@@ -82,7 +82,7 @@ pub async fn is_full_control_of(owner: Owner<'_>, document: &[u8]) -> Result<boo
     Ok(matches!(&grants[..], [(grantee, permission)] if grantee == owner.id && permission == "FULL_CONTROL"))
 }
 
-/// The id of the grantee, empty if it is named in another way, and the permission.
+/// Parses a `Grant` into the grantee's id (empty if the grantee is identified another way) and the permission.
 async fn grant(elements: &mut Elements<'_>) -> Result<(String, String), S3Error> {
     let (mut id, mut permission) = (String::new(), None);
     while let Some(name) = elements.child().await? {
@@ -95,7 +95,7 @@ async fn grant(elements: &mut Elements<'_>) -> Result<(String, String), S3Error>
                     }
                 }
             }
-            "Permission" => once(&mut permission, elements.text().await?.trim().to_owned())?,
+            "Permission" => set_once(&mut permission, elements.text().await?.trim().to_owned())?,
             _ => return Err(malformed()),
         }
     }
@@ -111,7 +111,7 @@ mod tests {
     const ME: Owner<'static> = Owner { id: "me", account_id: "1" };
 
     #[test]
-    fn the_list_that_clients_read_is_the_one_that_they_may_set() {
+    fn only_the_owners_full_control_acl_is_accepted() {
         let mut list = Vec::new();
         owner_has_full_control(ME, &mut list);
         assert_eq!(block_on(is_full_control_of(ME, &list)), Ok(true));

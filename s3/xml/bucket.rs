@@ -1,4 +1,4 @@
-//! The settings of a bucket, as responses show them.
+//! Writes the XML response of GetBucketVersioning.
 
 use raft::state::record::Versioning;
 

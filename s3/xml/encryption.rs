@@ -1,12 +1,13 @@
-//! ServerSideEncryptionConfiguration, the only one that a bucket can have (AWS, "PutBucketEncryption").
+//! Writes and validates `ServerSideEncryptionConfiguration` (AWS, "PutBucketEncryption"). The only supported
+//! configuration is SSE-S3 (`AES256`).
 
 use super::parse::{Elements, malformed};
-use super::request::{boolean, once, sized};
+use super::request::{boolean, bounded_parser, set_once};
 use super::write::Xml;
 use crate::error::{Code, S3Error};
 use crate::limits::SETTING_XML_BYTES_MAX;
 
-/// Appends the configuration by which new objects are encrypted with the cluster's key.
+/// Appends the default configuration: new objects are encrypted with SSE-S3.
 pub fn write_default(out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("ServerSideEncryptionConfiguration");
@@ -19,14 +20,14 @@ pub fn write_default(out: &mut Vec<u8>) {
     xml.close("ServerSideEncryptionConfiguration");
 }
 
-/// Refuses a configuration that asks for anything else.
+/// Rejects any configuration other than the default.
 pub async fn check_default(document: &[u8]) -> Result<(), S3Error> {
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("ServerSideEncryptionConfiguration").await?;
     let mut rule = None;
     while let Some(name) = elements.child().await? {
         match name.as_str() {
-            "Rule" => once(&mut rule, check_rule(&mut elements).await?)?,
+            "Rule" => set_once(&mut rule, check_rule(&mut elements).await?)?,
             _ => return Err(malformed()),
         }
     }
@@ -42,7 +43,7 @@ async fn check_rule(elements: &mut Elements<'_>) -> Result<(), S3Error> {
                 while let Some(name) = elements.child().await? {
                     let text = elements.text().await?;
                     match name.as_str() {
-                        "SSEAlgorithm" => once(&mut algorithm, text.trim().to_owned())?,
+                        "SSEAlgorithm" => set_once(&mut algorithm, text.trim().to_owned())?,
                         "KMSMasterKeyID" => has_key_id = true,
                         _ => return Err(malformed()),
                     }
@@ -51,12 +52,14 @@ async fn check_rule(elements: &mut Elements<'_>) -> Result<(), S3Error> {
                     return Err(malformed());
                 }
             }
-            // It only matters with a key management service.
+            // Only relevant to SSE-KMS.
             "BucketKeyEnabled" => drop(boolean(&elements.text().await?)?),
             "BlockedEncryptionTypes" => {
                 while elements.child().await?.is_some() {
                     if elements.text().await?.trim() != "NONE" {
-                        return Err(Code::NotImplemented.with("Keys of clients can't be blocked by bucket."));
+                        return Err(
+                            Code::NotImplemented.with("Blocking SSE-C per bucket is not implemented.")
+                        );
                     }
                 }
             }
@@ -70,7 +73,7 @@ async fn check_rule(elements: &mut Elements<'_>) -> Result<(), S3Error> {
         None | Some("AES256") => Ok(()),
         Some("aws:kms" | "aws:kms:dsse") => {
             Err(Code::NotImplemented
-                .with("Keys of a key management service are not implemented: use AES256."))
+                .with("Encryption with KMS keys (SSE-KMS) is not implemented: use AES256."))
         }
         Some(_) => Err(malformed()),
     }

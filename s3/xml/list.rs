@@ -1,4 +1,4 @@
-//! The responses of ListBuckets, GetBucketLocation, ListObjects, ListObjectsV2 and ListObjectVersions.
+//! Writes the XML responses of ListBuckets, GetBucketLocation, ListObjects, ListObjectsV2 and ListObjectVersions.
 //!
 //! Each function takes the request parameters that the response echoes, and the page.
 
@@ -49,7 +49,7 @@ pub struct ListEcho<'a> {
     pub bucket: &'a str,
     pub prefix: &'a str,
     pub delimiter: Option<&'a str>,
-    /// The most entries of a page.
+    /// The maximum number of entries per page.
     pub max: u32,
     /// `encoding-type=url` was requested.
     pub url: bool,
@@ -188,7 +188,7 @@ pub fn versions(
         xml.boolean("IsLatest", *is_latest);
         xml.time("LastModified", version.modified_ms);
         if !version.is_delete_marker() {
-            write_bytes(version, xml);
+            write_content_fields(version, xml);
         }
         owner.write("Owner", xml);
         xml.close(element);
@@ -196,8 +196,8 @@ pub fn versions(
     xml.close("ListVersionsResult");
 }
 
-/// Writes the fields that describe a version's bytes.
-fn write_bytes(version: &VersionRecord, xml: &mut Xml<'_>) {
+/// Writes a version's ETag, checksum algorithm, size and storage class.
+fn write_content_fields(version: &VersionRecord, xml: &mut Xml<'_>) {
     xml.etag(&version.etag());
     write_spec(version.checksum.as_ref().map(raft::state::record::Checksum::spec), xml);
     xml.number("Size", version.size);

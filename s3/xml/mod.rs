@@ -1,6 +1,8 @@
-//! XML documents: [`mod@write`] is the writer, [`bucket`], [`list`], [`multipart`], [`object`] and [`unconfigured`] are
-//! the responses, [`parse`] is the reader and [`request`] the documents that clients send. [`acl`], [`encryption`],
-//! [`object_lock`] and [`tags`] have both.
+//! The XML documents of S3 requests and responses.
+//!
+//! [`mod@write`] is the writer; [`bucket`], [`list`], [`multipart`], [`object`] and [`unconfigured`] write responses.
+//! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`encryption`], [`object_lock`] and [`tags`] do
+//! both.
 
 use engine::hash::ChecksumAlgorithm;
 use raft::state::record::{ChecksumSpec, ChecksumType};
@@ -20,13 +22,13 @@ pub mod tags;
 pub mod unconfigured;
 pub mod write;
 
-/// The owner of everything, as responses name it.
+/// The single owner of all buckets and objects, as shown in responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner<'a> {
     /// The canonical user id.
     pub id: &'a str,
-    /// The account id, twelve digits: what requests name as the expected owner. Responses show it as the display name,
-    /// since S3 has no other place for it.
+    /// The twelve-digit account id, which requests give as the expected bucket owner. Responses show it as the display
+    /// name, since S3 has no other field for it.
     pub account_id: &'a str,
 }
 
@@ -46,7 +48,7 @@ pub struct Checksum {
     pub algorithm: ChecksumAlgorithm,
     /// Base64, followed by `-N` if the value is composite.
     pub text: String,
-    /// What it covers.
+    /// Composite or full-object.
     pub kind: ChecksumType,
 }
 

@@ -1,4 +1,4 @@
-//! The responses of the multipart operations.
+//! Writes the XML responses of the multipart upload operations.
 
 use engine::hash::{self, ChecksumAlgorithm};
 use raft::state::list::{Page, PartsPage};

@@ -1,4 +1,4 @@
-//! The responses of CopyObject, GetObjectAttributes and DeleteObjects.
+//! Writes the XML responses of CopyObject, GetObjectAttributes and DeleteObjects.
 
 use raft::state::record::VersionRecord;
 
@@ -30,7 +30,7 @@ pub struct Attributes {
     pub size: bool,
     /// Only parts with higher numbers are listed.
     pub marker: u32,
-    /// The most parts listed.
+    /// The maximum number of parts to list.
     pub max_parts: u32,
 }
 

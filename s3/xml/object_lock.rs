@@ -1,28 +1,28 @@
-//! The documents of Object Lock: `ObjectLockConfiguration`, `Retention` and `LegalHold`.
+//! Parses and writes the XML documents of Object Lock: `ObjectLockConfiguration`, `Retention` and `LegalHold`.
 
 use raft::state::record::{BucketLock, DefaultRetention, Retention};
 
 use super::parse::{Elements, malformed};
-use super::request::{once, sized};
+use super::request::{bounded_parser, set_once};
 use super::write::Xml;
 use crate::error::{Code, S3Error};
 use crate::http::time::parse_iso8601_ms;
 use crate::limits::SETTING_XML_BYTES_MAX;
 use crate::request::object_lock::{hold_name, mode_name, mode_named};
 
-/// The longest default retention, days and years (AWS, "Configuring S3 Object Lock").
+/// The longest default retention, in days and in years (AWS, "Configuring S3 Object Lock").
 const DAYS_MAX: i64 = 36_500;
 const YEARS_MAX: i64 = 100;
 
 /// Parses `ObjectLockConfiguration`.
 pub async fn parse_configuration(document: &[u8]) -> Result<BucketLock, S3Error> {
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("ObjectLockConfiguration").await?;
     let (mut enabled, mut rule) = (None, None);
     while let Some(name) = elements.child().await? {
         match name.as_str() {
-            "ObjectLockEnabled" => once(&mut enabled, elements.text().await?)?,
-            "Rule" => once(&mut rule, parse_rule(&mut elements).await?)?,
+            "ObjectLockEnabled" => set_once(&mut enabled, elements.text().await?)?,
+            "Rule" => set_once(&mut rule, parse_rule(&mut elements).await?)?,
             _ => return Err(malformed()),
         }
     }
@@ -37,7 +37,7 @@ async fn parse_rule(elements: &mut Elements<'_>) -> Result<DefaultRetention, S3E
     let mut found = None;
     while let Some(name) = elements.child().await? {
         match name.as_str() {
-            "DefaultRetention" => once(&mut found, parse_default(elements).await?)?,
+            "DefaultRetention" => set_once(&mut found, parse_default(elements).await?)?,
             _ => return Err(malformed()),
         }
     }
@@ -50,9 +50,9 @@ async fn parse_default(elements: &mut Elements<'_>) -> Result<DefaultRetention, 
         let text = elements.text().await?;
         let text = text.trim();
         match name.as_str() {
-            "Mode" => once(&mut mode, mode_named(text.as_bytes()).ok_or_else(malformed)?)?,
-            "Days" => once(&mut days, period("Days", text, DAYS_MAX)?)?,
-            "Years" => once(&mut years, period("Years", text, YEARS_MAX)?)?,
+            "Mode" => set_once(&mut mode, mode_named(text.as_bytes()).ok_or_else(malformed)?)?,
+            "Days" => set_once(&mut days, period("Days", text, DAYS_MAX)?)?,
+            "Years" => set_once(&mut years, period("Years", text, YEARS_MAX)?)?,
             _ => return Err(malformed()),
         }
     }
@@ -96,15 +96,15 @@ pub fn write_configuration(lock: &BucketLock, out: &mut Vec<u8>) {
 
 /// Parses `Retention`; an empty one removes an object's retention.
 pub async fn parse_retention(document: &[u8]) -> Result<Option<Retention>, S3Error> {
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("Retention").await?;
     let (mut mode, mut until_ms) = (None, None);
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         let text = text.trim().as_bytes();
         match name.as_str() {
-            "Mode" => once(&mut mode, mode_named(text).ok_or_else(malformed)?)?,
-            "RetainUntilDate" => once(&mut until_ms, parse_iso8601_ms(text).ok_or_else(malformed)?)?,
+            "Mode" => set_once(&mut mode, mode_named(text).ok_or_else(malformed)?)?,
+            "RetainUntilDate" => set_once(&mut until_ms, parse_iso8601_ms(text).ok_or_else(malformed)?)?,
             _ => return Err(malformed()),
         }
     }
@@ -127,13 +127,13 @@ pub fn write_retention(retention: &Retention, out: &mut Vec<u8>) {
 
 /// Parses `LegalHold`: whether it is on.
 pub async fn parse_legal_hold(document: &[u8]) -> Result<bool, S3Error> {
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("LegalHold").await?;
     let mut on = None;
     while let Some(name) = elements.child().await? {
         match (name.as_str(), elements.text().await?.trim()) {
-            ("Status", "ON") => once(&mut on, true)?,
-            ("Status", "OFF") => once(&mut on, false)?,
+            ("Status", "ON") => set_once(&mut on, true)?,
+            ("Status", "OFF") => set_once(&mut on, false)?,
             _ => return Err(malformed()),
         }
     }
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_needs_a_mode_and_one_length() {
+    fn a_rule_needs_a_mode_and_one_period() {
         let refused = |rule: &str| {
             let document = format!(
                 "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\

@@ -1,9 +1,9 @@
-//! The reader for the documents that clients send: a pull parser whose events are validated.
+//! A validating pull parser for XML request bodies.
 //!
-//! It never recurses: a document of a million nested elements is refused at depth 8, not when the stack overflows. It
-//! refuses document types and thus entities: only the five predefined ones and numeric references are resolved. A
-//! character that XML 1.0 forbids, literal or as a reference, and anything else that is malformed is MalformedXML.
-//! Prefixes and namespaces are ignored. A long document does not keep its core from other tasks.
+//! It never recurses and rejects nesting deeper than 8, so no document can overflow the stack. It rejects DOCTYPE
+//! declarations and thus custom entities: only the five predefined entities and numeric references are resolved.
+//! Characters that XML 1.0 forbids, literal or as references, and any other malformed input give MalformedXML. Prefixes
+//! and namespaces are ignored. It yields regularly, so that a long document does not starve the core's other tasks.
 
 use engine::io;
 use quick_xml::Reader;
@@ -15,13 +15,13 @@ use crate::error::{Code, S3Error};
 /// The deepest nesting allowed; S3's documents need at most 4.
 const DEPTH_MAX: usize = 8;
 
-/// Events that are read before other tasks may run. They take up to 0.2 ms, a document of 10,000 parts 10 to 50 ms.
-const EVENTS_AT_ONCE: usize = 1000;
+/// The number of events parsed between yields. They take up to 0.2 ms; a document of 10,000 parts takes 10 to 50 ms.
+const EVENTS_PER_YIELD: usize = 1000;
 
 /// The next event in a document.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Node {
-    /// An element begins, by its local name.
+    /// An element begins; holds its local name.
     Open(String),
     /// The innermost element ends; this is its text, including surrounding white space.
     Close(String),
@@ -29,14 +29,14 @@ pub enum Node {
     End,
 }
 
-/// A document being read.
+/// A pull parser over one document.
 #[derive(Debug)]
 pub struct Elements<'a> {
     reader: Reader<&'a [u8]>,
     /// Events read so far.
     events: usize,
     depth: usize,
-    rooted: bool,
+    seen_root: bool,
     text: String,
     /// The last element was an empty-element tag, whose end is still to be reported.
     pending_close: bool,
@@ -53,7 +53,14 @@ impl<'a> Elements<'a> {
         let document = document.strip_prefix(b"\xef\xbb\xbf").unwrap_or(document);
         let text = std::str::from_utf8(document).map_err(|_| malformed())?;
         let reader = Reader::from_str(text);
-        Ok(Elements { reader, events: 0, depth: 0, rooted: false, text: String::new(), pending_close: false })
+        Ok(Elements {
+            reader,
+            events: 0,
+            depth: 0,
+            seen_root: false,
+            text: String::new(),
+            pending_close: false,
+        })
     }
 
     /// Returns the next event.
@@ -63,7 +70,7 @@ impl<'a> Elements<'a> {
         }
         loop {
             self.events += 1;
-            if self.events.is_multiple_of(EVENTS_AT_ONCE) {
+            if self.events.is_multiple_of(EVENTS_PER_YIELD) {
                 io::yield_now().await;
             }
             match self.reader.read_event().map_err(|_| malformed())? {
@@ -92,7 +99,7 @@ impl<'a> Elements<'a> {
                 }
                 Event::DocType(_) => return Err(malformed()),
                 Event::Comment(_) | Event::PI(_) | Event::Decl(_) => {}
-                Event::Eof if self.depth == 0 && self.rooted => return Ok(Node::End),
+                Event::Eof if self.depth == 0 && self.seen_root => return Ok(Node::End),
                 Event::Eof => return Err(malformed()),
             }
         }
@@ -100,12 +107,12 @@ impl<'a> Elements<'a> {
 
     fn open(&mut self, name: String) -> Result<Node, S3Error> {
         // Text between the children of an element must be white space; a child has its own text.
-        if !self.text.trim().is_empty() || self.depth == DEPTH_MAX || (self.depth == 0 && self.rooted) {
+        if !self.text.trim().is_empty() || self.depth == DEPTH_MAX || (self.depth == 0 && self.seen_root) {
             return Err(malformed());
         }
         self.text.clear();
         self.depth += 1;
-        self.rooted = true;
+        self.seen_root = true;
         Ok(Node::Open(name))
     }
 
@@ -130,7 +137,7 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// The name of the next child of the open element; `None` where the element ends.
+    /// Opens the next child of the current element and returns its name; `None` at the element's end.
     pub async fn child(&mut self) -> Result<Option<String>, S3Error> {
         match self.node().await? {
             Node::Open(name) => Ok(Some(name)),

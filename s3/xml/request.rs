@@ -1,8 +1,7 @@
-//! The documents that clients send: CreateBucketConfiguration, VersioningConfiguration, Delete and
-//! CompleteMultipartUpload.
+//! Parses XML request bodies: CreateBucketConfiguration, VersioningConfiguration, Delete and CompleteMultipartUpload.
 //!
-//! Each has a limit in bytes (the caller reads no more of the body) and in rows. Content that S3 allows and Hamster
-//! does not support is NotImplemented; content that S3 does not allow is MalformedXML. Nothing is skipped.
+//! Each has a limit in bytes (the caller reads no more of the body) and in entries. Content that S3 allows and Hamster
+//! does not support is NotImplemented; content that S3 does not allow is MalformedXML. No element is silently ignored.
 
 use engine::hash::Checksum;
 use raft::state::record::Tags;
@@ -16,16 +15,16 @@ use crate::request::name::ObjectKey;
 use crate::request::part_number::PartNumber;
 use crate::request::{checksum, tags};
 
-pub(super) fn sized(document: &[u8], max: usize) -> Result<Elements<'_>, S3Error> {
+pub(super) fn bounded_parser(document: &[u8], max: usize) -> Result<Elements<'_>, S3Error> {
     if document.len() > max {
         return Err(Code::MaxMessageLengthExceeded.field("MaxMessageLengthBytes", max.to_string()));
     }
     Elements::new(document)
 }
 
-/// Sets a value that was not set before.
-pub(super) fn once<T>(place: &mut Option<T>, value: T) -> Result<(), S3Error> {
-    match place.replace(value) {
+/// Stores `value` in `slot`. A repeated element makes the document malformed.
+pub(super) fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), S3Error> {
+    match slot.replace(value) {
         None => Ok(()),
         Some(_) => Err(malformed()),
     }
@@ -36,16 +35,16 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
     if document.is_empty() {
         return Ok((None, None));
     }
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("CreateBucketConfiguration").await?;
     let (mut location, mut tags) = (None, None);
     while let Some(name) = elements.child().await? {
         match name.as_str() {
-            "LocationConstraint" => once(&mut location, elements.text().await?.trim().to_owned())?,
+            "LocationConstraint" => set_once(&mut location, elements.text().await?.trim().to_owned())?,
             "Location" | "Bucket" => {
                 return Err(Code::NotImplemented.with("Directory buckets are not implemented."));
             }
-            "Tags" => once(&mut tags, super::tags::parse_set(&mut elements).await?)?,
+            "Tags" => set_once(&mut tags, super::tags::parse_set(&mut elements).await?)?,
             _ => return Err(malformed()),
         }
     }
@@ -55,18 +54,18 @@ pub async fn create_bucket(document: &[u8]) -> Result<(Option<String>, Option<Ta
     Ok((location.filter(|location| !location.is_empty()), tags))
 }
 
-/// Parses VersioningConfiguration: whether versioning is enabled, and not suspended.
+/// Parses VersioningConfiguration. Returns true for `Enabled` and false for `Suspended`.
 pub async fn versioning(document: &[u8]) -> Result<bool, S3Error> {
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("VersioningConfiguration").await?;
     let (mut enabled, mut mfa_delete) = (None, None);
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match (name.as_str(), text.trim()) {
-            ("Status", "Enabled") => once(&mut enabled, true)?,
-            ("Status", "Suspended") => once(&mut enabled, false)?,
-            ("MfaDelete", "Enabled") => once(&mut mfa_delete, true)?,
-            ("MfaDelete", "Disabled") => once(&mut mfa_delete, false)?,
+            ("Status", "Enabled") => set_once(&mut enabled, true)?,
+            ("Status", "Suspended") => set_once(&mut enabled, false)?,
+            ("MfaDelete", "Enabled") => set_once(&mut mfa_delete, true)?,
+            ("MfaDelete", "Disabled") => set_once(&mut mfa_delete, false)?,
             _ => return Err(malformed()),
         }
     }
@@ -93,11 +92,11 @@ pub struct Delete {
 /// One object of a [`Delete`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteObject {
-    /// The key as sent: an invalid key fails on its own, without the others.
+    /// The key as sent, not yet validated: an invalid key fails only its own entry.
     pub key: String,
     /// The version id; may be `null`.
     pub version_id: Option<String>,
-    /// Delete only if the current tag (without quotes) is this, or `*`.
+    /// Delete only if the current ETag (without quotes) equals this; `*` matches any.
     pub etag: Option<String>,
     /// Delete only if the size is this.
     pub size: Option<u64>,
@@ -114,12 +113,12 @@ impl DeleteObject {
 
 /// Parses Delete.
 pub async fn delete(document: &[u8]) -> Result<Delete, S3Error> {
-    let mut elements = sized(document, DELETE_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, DELETE_XML_BYTES_MAX)?;
     elements.root("Delete").await?;
     let (mut objects, mut quiet) = (Vec::new(), None);
     while let Some(name) = elements.child().await? {
         match name.as_str() {
-            "Quiet" => once(&mut quiet, boolean(&elements.text().await?)?)?,
+            "Quiet" => set_once(&mut quiet, boolean(&elements.text().await?)?)?,
             "Object" if objects.len() < DELETE_OBJECTS_MAX => {
                 objects.push(delete_object(&mut elements).await?)
             }
@@ -138,12 +137,12 @@ async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Er
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {
-            "Key" if engine::canary!("key-trimmed") => once(&mut key, text.trim().to_owned())?,
-            "Key" => once(&mut key, text)?,
-            "VersionId" => once(&mut version_id, text.trim().to_owned())?,
-            "ETag" => once(&mut etag, unquoted(&text))?,
-            "Size" => once(&mut size, text.trim().parse().map_err(|_| malformed())?)?,
-            "LastModifiedTime" => once(&mut modified_s, date(text.trim()).ok_or_else(malformed)?)?,
+            "Key" if engine::canary!("key-trimmed") => set_once(&mut key, text.trim().to_owned())?,
+            "Key" => set_once(&mut key, text)?,
+            "VersionId" => set_once(&mut version_id, text.trim().to_owned())?,
+            "ETag" => set_once(&mut etag, unquoted(&text))?,
+            "Size" => set_once(&mut size, text.trim().parse().map_err(|_| malformed())?)?,
+            "LastModifiedTime" => set_once(&mut modified_s, date(text.trim()).ok_or_else(malformed)?)?,
             _ => return Err(malformed()),
         }
     }
@@ -154,17 +153,17 @@ async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Er
 /// One part of a CompleteMultipartUpload request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CompletePart {
-    /// Its number.
+    /// The part number.
     pub number: PartNumber,
-    /// Without quotes.
+    /// The part's ETag, without quotes.
     pub etag: String,
-    /// The checksum that the client gives for it.
+    /// The part's checksum, if the client gave one.
     pub checksum: Option<Checksum>,
 }
 
 /// Parses CompleteMultipartUpload; the parts must be in ascending order of their numbers.
 pub async fn complete(document: &[u8]) -> Result<Vec<CompletePart>, S3Error> {
-    let mut elements = sized(document, XML_BODY_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, XML_BODY_BYTES_MAX)?;
     elements.root("CompleteMultipartUpload").await?;
     let mut parts: Vec<CompletePart> = Vec::new();
     while let Some(name) = elements.child().await? {
@@ -188,13 +187,13 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {
-            "PartNumber" => once(&mut number, part_number(text.trim())?)?,
-            "ETag" => once(&mut etag, unquoted(&text))?,
+            "PartNumber" => set_once(&mut number, part_number(text.trim())?)?,
+            "ETag" => set_once(&mut etag, unquoted(&text))?,
             name => {
                 let algorithm = checksum::algorithm_of_element(name).ok_or_else(malformed)?;
                 // Some clients write an element for every algorithm that they know, empty if they have no value.
                 if !text.trim().is_empty() {
-                    once(&mut found, checksum::parse(algorithm, text.trim().as_bytes())?)?;
+                    set_once(&mut found, checksum::parse(algorithm, text.trim().as_bytes())?)?;
                 }
             }
         }
@@ -209,7 +208,7 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
 /// A number out of range is an invalid argument; anything that is not a number makes the document malformed.
 fn part_number(text: &str) -> Result<PartNumber, S3Error> {
     let number = text.parse().map_err(|_| malformed())?;
-    PartNumber::new(number).ok_or_else(|| PartNumber::refusal(text))
+    PartNumber::new(number).ok_or_else(|| PartNumber::invalid(text))
 }
 
 pub(super) fn boolean(text: &str) -> Result<bool, S3Error> {

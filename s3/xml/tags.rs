@@ -1,22 +1,22 @@
-//! `Tagging`: the tags of an object or a bucket.
+//! Parses and writes `Tagging`, the XML document that holds the tags of an object or a bucket.
 
 use raft::state::record::{Tag, Tags};
 
 use super::parse::{Elements, malformed};
-use super::request::{once, sized};
+use super::request::{bounded_parser, set_once};
 use super::write::Xml;
 use crate::error::S3Error;
 use crate::limits::SETTING_XML_BYTES_MAX;
 use crate::request::tags;
 
-/// Parses `Tagging`, of which there may be `max` tags.
+/// Parses and validates `Tagging`, allowing at most `max` tags.
 pub async fn parse(document: &[u8], max: usize) -> Result<Tags, S3Error> {
-    let mut elements = sized(document, SETTING_XML_BYTES_MAX)?;
+    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
     elements.root("Tagging").await?;
     let mut set = None;
     while let Some(name) = elements.child().await? {
         match name.as_str() {
-            "TagSet" => once(&mut set, parse_set(&mut elements).await?)?,
+            "TagSet" => set_once(&mut set, parse_set(&mut elements).await?)?,
             _ => return Err(malformed()),
         }
     }
@@ -24,7 +24,7 @@ pub async fn parse(document: &[u8], max: usize) -> Result<Tags, S3Error> {
     tags::check(set.ok_or_else(malformed)?, max)
 }
 
-/// Parses the children of the open element.
+/// Parses the `Tag` children of the open element.
 pub(super) async fn parse_set(elements: &mut Elements<'_>) -> Result<Tags, S3Error> {
     let mut set = Tags::default();
     while let Some(name) = elements.child().await? {
@@ -34,8 +34,8 @@ pub(super) async fn parse_set(elements: &mut Elements<'_>) -> Result<Tags, S3Err
         let (mut key, mut value) = (None, None);
         while let Some(name) = elements.child().await? {
             match name.as_str() {
-                "Key" => once(&mut key, elements.text().await?)?,
-                "Value" => once(&mut value, elements.text().await?)?,
+                "Key" => set_once(&mut key, elements.text().await?)?,
+                "Value" => set_once(&mut value, elements.text().await?)?,
                 _ => return Err(malformed()),
             }
         }

@@ -1,4 +1,4 @@
-//! Golden texts of the responses: clients parse their elements in this order.
+//! Golden tests of the XML responses. Clients depend on the order of the elements.
 
 use engine::hash;
 use raft::state::list::{Listed, ListedObject, ListedVersion, Page, PartsPage, VersionMarker};

@@ -1,4 +1,4 @@
-//! The responses that say that nothing is configured.
+//! Writes the default XML responses for bucket features that are not configured.
 
 use super::write::Xml;
 

@@ -1,12 +1,12 @@
-//! A writer for the small, flat documents of S3 responses.
+//! A minimal XML writer for the small, flat documents of S3 responses.
 //!
 //! It appends to the caller's buffer and allocates nothing else: a list page of 1,000 keys has 10,000 elements, and
 //! building events for a general-purpose writer costs more than writing the bytes. Element names are our own and
 //! trusted; text is escaped.
 //!
-//! Promise: whatever text it is given, the document is well-formed XML 1.0. Characters that XML 1.0 forbids, even as
-//! numeric references, are written as U+FFFD. (AWS writes the references, and parsers then refuse the whole document,
-//! including the code of an error.) Lists with `encoding-type=url` show such keys unchanged.
+//! Guarantee: the document is well-formed XML 1.0 for any text. Characters that XML 1.0 forbids, even as numeric
+//! references, are written as U+FFFD. (AWS writes the references, and parsers then reject the whole document, including
+//! an error's code.) Lists with `encoding-type=url` preserve such keys.
 
 /// The namespace of S3's documents.
 pub const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
@@ -86,7 +86,11 @@ impl<'a> Xml<'a> {
     pub fn key(&mut self, name: &str, key: &str, url: bool) {
         self.open(name);
         if url {
-            crate::http::uri::encode_into(key.as_bytes(), crate::http::uri::Set::ListEncoding, self.out);
+            crate::http::uri::encode_into(
+                key.as_bytes(),
+                crate::http::uri::EncodeSet::ListEncoding,
+                self.out,
+            );
         } else {
             escape(key, self.out);
         }
@@ -126,7 +130,7 @@ pub fn is_xml_char(character: char) -> bool {
     matches!(character, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
-/// Appends text, with the characters escaped that have a meaning in XML, and U+FFFD for those that it forbids.
+/// Appends text with XML's special characters escaped and its forbidden characters replaced by U+FFFD.
 pub fn escape(text: &str, out: &mut Vec<u8>) {
     let bytes = text.as_bytes();
     let mut clean = 0;
@@ -170,9 +174,8 @@ mod tests {
         assert_eq!(escaped("\r\u{7f}\u{85}\u{feff}\u{ffdf}"), "&#13;\u{7f}\u{85}\u{feff}\u{ffdf}");
     }
 
-    /// Control characters were written as numeric references, which XML 1.0 forbids as it does the characters
-    /// themselves: parsers refused the documents, and boto3 could not read the code of an error that repeated such a
-    /// key.
+    /// Regression test: control characters were written as numeric references, which XML 1.0 also forbids. Parsers
+    /// rejected the documents, and boto3 could not read the code of an error that echoed such a key.
     #[test]
     fn characters_that_xml_forbids_become_the_replacement_character() {
         assert_eq!(escaped("\0\u{1}\u{b}\u{1f}."), "\u{fffd}\u{fffd}\u{fffd}\u{fffd}.");

@@ -133,12 +133,12 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::cluster::Kind;
+    use crate::cluster::RpcKind;
 
     #[test]
     fn no_two_messages_of_the_cluster_port_share_a_kind() {
         let kinds: BTreeSet<u16> = KINDS.iter().flat_map(|kind| [*kind, kind + 1]).collect();
         assert_eq!(kinds.len(), 2 * KINDS.len());
-        assert!(kinds.into_iter().all(|kind| wire::kind::<Kind>(kind).is_err()));
+        assert!(kinds.into_iter().all(|kind| wire::kind::<RpcKind>(kind).is_err()));
     }
 }

@@ -1,21 +1,21 @@
 //! The handler of `hamster encrypt` and `hamster rotate-key`. [`crate::jobs::key_rotation`] completes a rotation.
 
-use raft::state::command::{ChangeEncryption, Kind, Outcome};
+use raft::state::command::{ChangeEncryption, CommandKind, Outcome};
 use raft::state::record::EncryptionRecord;
 
 use super::Admin;
 use super::api::EncryptionRequest;
 use super::status::{self, Encryption, MemberState};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::config::master_keys::shown;
+use crate::config::master_keys::format_fingerprint;
 
 /// Turns encryption on, or starts a rotation to the next master key. Repeating either changes nothing.
 pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResult<Encryption> {
     admin.wait_for_start().await?;
-    admin.metadata.catch_up().await?;
+    admin.metadata.read_barrier().await?;
     let from = admin.metadata.encryption();
     let held: Vec<u64> = admin.keys.fingerprints().collect();
-    let report = |record| Ok(Encryption::of(record, 0));
+    let report = |record| Ok(Encryption::new(record, 0));
     let (master, needed) = match (request.rotate, from, held.as_slice()) {
         (false, Some(record), _) => return report(record),
         (true, Some(record @ EncryptionRecord { retiring: Some(_), .. }), _) => return report(record),
@@ -34,7 +34,7 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
     };
     check_members(admin, &needed).await?;
     let to = EncryptionRecord { master, retiring: from.map(|record| record.master) };
-    match admin.metadata.commit(Kind::ChangeEncryption(ChangeEncryption { from, to })).await? {
+    match admin.metadata.commit(CommandKind::ChangeEncryption(ChangeEncryption { from, to })).await? {
         Outcome::Done => report(to),
         _ => Err(refuse("another command changed the encryption settings meanwhile: see `hamster status`")),
     }
@@ -45,7 +45,7 @@ async fn check_members(admin: &Admin, needed: &[u64]) -> RpcResult<()> {
     if let Some(missing) = needed.iter().find(|key| admin.keys.get(**key).is_none()) {
         return Err(refuse(format!(
             "this node does not have the master key {}: restart it with that key",
-            shown(*missing)
+            format_fingerprint(*missing)
         )));
     }
     let own = u32::from(admin.peers.number());
@@ -59,10 +59,12 @@ async fn check_members(admin: &Admin, needed: &[u64]) -> RpcResult<()> {
                 "cannot check the master keys of {name}, because it is down: start it and try again"
             )));
         };
-        if let Some(missing) = needed.iter().find(|key| !status.master_keys.contains(&shown(**key))) {
+        if let Some(missing) =
+            needed.iter().find(|key| !status.master_keys.contains(&format_fingerprint(**key)))
+        {
             return Err(refuse(format!(
                 "{name} does not have the master key {}: start it with the same keys as this node",
-                shown(*missing)
+                format_fingerprint(*missing)
             )));
         }
     }

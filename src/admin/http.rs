@@ -1,12 +1,12 @@
 //! The admin port: metrics and health over plain HTTP/1.1, one request per connection.
 //!
-//! | path            | answer                                                             |
+//! | path            | response                                                           |
 //! |-----------------|--------------------------------------------------------------------|
 //! | `/metrics`      | Prometheus text                                                    |
-//! | `/health/live`  | 200 while the process answers                                      |
-//! | `/health/ready` | 200 when the node serves, else 503 with what it waits for          |
+//! | `/health/live`  | 200 while the process responds                                     |
+//! | `/health/ready` | 200 when the node serves, else 503 with the reasons                |
 //!
-//! It knows no users and changes nothing, so it listens on loopback unless told otherwise.
+//! The port is read-only and has no authentication, so it listens on loopback by default.
 
 use std::io;
 use std::sync::Arc;
@@ -15,44 +15,44 @@ use std::time::Duration;
 use engine::io::{Listener, Stream, timeout};
 
 use crate::net::accept::accept;
-use crate::telemetry::metrics::{self, Board};
+use crate::telemetry::metrics::{self, StatsRegistry};
 
-/// The maximum length of a head.
+/// The maximum length of a request head.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 const HEADERS_MAX: usize = 64;
-/// Deadline by which a request must have arrived and its answer be sent.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for receiving a request and sending its response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves the admin port on this core, forever.
-pub async fn serve_admin(listener: Listener, board: Arc<Board>) {
+pub async fn serve_admin(listener: Listener, registry: Arc<StatsRegistry>) {
     let serve = |stream, slot| {
-        let board = Arc::clone(&board);
+        let registry = Arc::clone(&registry);
         async move {
-            // A client that leaves or is slow ends its own connection and nothing else.
-            let _ = timeout(EXCHANGE_TIMEOUT, converse(stream, &board)).await;
+            // An I/O error or a timeout affects only this client's connection.
+            let _ = timeout(REQUEST_TIMEOUT, serve_connection(stream, &registry)).await;
             drop(slot);
         }
     };
     accept("admin", listener, serve).await;
 }
 
-async fn converse(mut stream: Stream, board: &Board) -> io::Result<()> {
+async fn serve_connection(mut stream: Stream, registry: &StatsRegistry) -> io::Result<()> {
     let mut head = Vec::with_capacity(1024);
     let reply = loop {
         match parse(&head) {
-            Parsed::Request { method, path } => break answer(&method, &path, board),
+            Parsed::Request { method, path } => break respond(&method, &path, registry),
             Parsed::Partial if head.len() < HEAD_BYTES_MAX => {}
             Parsed::Partial => {
-                break Reply::line("431 Request Header Fields Too Large", "the head is too long");
+                break Reply::line("431 Request Header Fields Too Large", "the request head is too long");
             }
-            Parsed::Malformed => break Reply::line("400 Bad Request", "the head is malformed"),
+            Parsed::Malformed => break Reply::line("400 Bad Request", "the request head is malformed"),
         }
-        let mut piece = [0; 1024];
-        let read = stream.read(&mut piece).await?;
+        let mut chunk = [0; 1024];
+        let read = stream.read(&mut chunk).await?;
         if read == 0 {
             return Ok(());
         }
-        head.extend_from_slice(&piece[..read]);
+        head.extend_from_slice(&chunk[..read]);
     };
     stream.write_all(&reply.encode()).await?;
     stream.close().await
@@ -112,23 +112,23 @@ impl Reply {
     }
 }
 
-fn answer(method: &str, path: &str, board: &Board) -> Reply {
+fn respond(method: &str, path: &str, registry: &StatsRegistry) -> Reply {
     let mut reply = match path {
         "/metrics" => {
-            Reply::new("200 OK", "text/plain; version=0.0.4; charset=utf-8", metrics::render(board))
+            Reply::new("200 OK", "text/plain; version=0.0.4; charset=utf-8", metrics::render(registry))
         }
         "/health/live" => Reply::line("200 OK", "live"),
-        "/health/ready" => match board.waits_for().as_slice() {
+        "/health/ready" => match registry.waits_for().as_slice() {
             [] => Reply::line("200 OK", "ready"),
             waits => Reply::line("503 Service Unavailable", &format!("waits for: {}", waits.join(", "))),
         },
-        _ => Reply::line("404 Not Found", "this port has /metrics, /health/live and /health/ready"),
+        _ => Reply::line("404 Not Found", "this port serves /metrics, /health/live and /health/ready"),
     };
     match method {
         "GET" => {}
         "HEAD" => reply.without_body = true,
         _ => {
-            reply = Reply::line("405 Method Not Allowed", "this port takes GET and HEAD");
+            reply = Reply::line("405 Method Not Allowed", "this port accepts only GET and HEAD");
             reply.allow = true;
         }
     }
@@ -144,17 +144,17 @@ mod tests {
 
     use super::*;
 
-    /// What the port answers to `request`, sent over a plain socket.
-    fn ask(board: Arc<Board>, request: Vec<u8>) -> String {
+    /// Sends `request` over a plain socket, and returns the response.
+    fn send(registry: Arc<StatsRegistry>, request: Vec<u8>) -> String {
         block_on(async move {
             let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
             let address = listener.local_addr().unwrap();
-            drop(spawn(serve_admin(listener, board)));
+            drop(spawn(serve_admin(listener, registry)));
             let (done, result) = flume::bounded(1);
             let client = move || {
                 let mut socket = TcpStream::connect(address).unwrap();
                 let mut reply = Vec::new();
-                // The server may answer and close before it has read all of a long head.
+                // The server may respond and close before it has read all of a long head.
                 let _ = socket.write_all(&request);
                 let _ = socket.read_to_end(&mut reply);
                 drop(done.send(String::from_utf8(reply).unwrap()));
@@ -167,15 +167,15 @@ mod tests {
 
     #[test]
     fn readiness_names_what_is_waited_for() {
-        let board = Board::new(1);
+        let registry = StatsRegistry::new(1);
         let request = || b"GET /health/ready HTTP/1.1\r\nHost: x\r\n\r\n".to_vec();
-        let reply = ask(Arc::clone(&board), request());
+        let reply = send(Arc::clone(&registry), request());
         assert!(
             reply.starts_with("HTTP/1.1 503 ") && reply.ends_with("\r\n\r\nwaits for: start\n"),
             "{reply}"
         );
-        board.set_waits_for(vec![]);
-        let reply = ask(board, request());
+        registry.set_waits_for(vec![]);
+        let reply = send(registry, request());
         assert!(
             reply.starts_with("HTTP/1.1 200 OK\r\n") && reply.contains("Connection: close\r\n"),
             "{reply}"
@@ -184,9 +184,9 @@ mod tests {
 
     #[test]
     fn metrics_are_served_and_head_has_the_length_without_the_body() {
-        let reply = ask(Board::new(1), b"GET /metrics?x HTTP/1.1\r\n\r\n".to_vec());
+        let reply = send(StatsRegistry::new(1), b"GET /metrics?x HTTP/1.1\r\n\r\n".to_vec());
         assert!(reply.contains("version=0.0.4") && reply.contains("hamster_ready 0"), "{reply}");
-        let reply = ask(Board::new(1), b"HEAD /health/live HTTP/1.1\r\n\r\n".to_vec());
+        let reply = send(StatsRegistry::new(1), b"HEAD /health/live HTTP/1.1\r\n\r\n".to_vec());
         assert!(reply.contains("Content-Length: 5\r\n") && reply.ends_with("\r\n\r\n"), "{reply}");
     }
 
@@ -198,7 +198,7 @@ mod tests {
             (b"rubbish\r\n\r\n".to_vec(), "400"),
             ([b"GET / HTTP/1.1\r\nx: ".to_vec(), vec![b'y'; HEAD_BYTES_MAX]].concat(), "431"),
         ] {
-            let reply = ask(Board::new(1), request);
+            let reply = send(StatsRegistry::new(1), request);
             assert!(reply.starts_with(&format!("HTTP/1.1 {status} ")), "{status}: {reply}");
         }
     }

@@ -1,7 +1,7 @@
 //! Commits a new member, which may replace a lost one. [`crate::cluster::admission`] has checked its token's signature.
 
 use engine::ids::NodeId;
-use raft::state::command::{Join, JoinRefusal, Kind, Outcome};
+use raft::state::command::{CommandKind, Join, JoinRefusal, Outcome};
 use raft::state::record::{Bytes16, Member, MemberRecord, MemberState};
 
 use super::{Admin, find_member};
@@ -32,7 +32,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         issuer: candidate.token_issuer,
     };
     if let Some(text) = &candidate.replaces {
-        admin.metadata.catch_up().await?;
+        admin.metadata.read_barrier().await?;
         let members = admin.metadata.members();
         let current = members.iter().filter(|member| member.record.state() != MemberState::Removed);
         let replaced = find_member(text, current, |Member { number, record }| {
@@ -41,7 +41,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         join.replaces = Some(replaced.as_ref().map_or(Bytes16::default(), |member| member.record.node_id));
         // The errors below name members and objects, so a used or revoked token must not get that far.
         if let Some(Outcome::JoinRefused(refusal)) = admin.metadata.preview_join(join.clone()).await?
-            && refusal != JoinRefusal::ReplacesNobody
+            && refusal != JoinRefusal::ReplacesNonMember
         {
             return Err(refused(refusal, &candidate.name));
         }
@@ -50,7 +50,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
             check_replacement(admin, replaced?, candidate.force).await?;
         }
     }
-    match admin.metadata.commit(Kind::Join(join)).await? {
+    match admin.metadata.commit(CommandKind::Join(join)).await? {
         Outcome::Joined { number } => Ok(Admission { number, members: admin.metadata.members().to_vec() }),
         Outcome::JoinRefused(refusal) => Err(refused(refusal, &candidate.name)),
         other => Err(ErrorCode::Internal.with(format!("the join had the unexpected outcome {other:?}"))),
@@ -59,12 +59,12 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
 
 /// Refuses to replace a member that is up. Without `force`, also refuses if the others cannot rebuild its shards.
 async fn check_replacement(admin: &Admin, member: &Member, force: bool) -> RpcResult<()> {
-    let (name, fleet) = (&member.record.name, &admin.peers.fleet);
-    if fleet.is_reachable(member.number) {
+    let (name, cluster) = (&member.record.name, &admin.peers.cluster);
+    if cluster.is_reachable(member.number) {
         return Err(ErrorCode::FailedPrecondition
-            .with(format!("the node {name} still answers: stop it before it is replaced")));
+            .with(format!("the node {name} is still up: stop it before it is replaced")));
     }
-    let risk = match redundancy::dependents(&admin.metadata, fleet, member.number.into()).await {
+    let risk = match redundancy::dependents(&admin.metadata, cluster, member.number.into()).await {
         Ok(lost) if lost.blobs == 0 => return Ok(()),
         Ok(lost) => format!("replacing {name} loses {lost}"),
         Err(error) => format!("replacing {name} may lose data ({error})"),
@@ -97,7 +97,7 @@ fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
         JoinRefusal::NameTaken => {
             FailedPrecondition.with(format!("another member is called {name}: give this node another --node"))
         }
-        JoinRefusal::ReplacesNobody => {
+        JoinRefusal::ReplacesNonMember => {
             NotFound.with("the member that --replaces names was removed meanwhile: see `hamster status`")
         }
         JoinRefusal::Full => FailedPrecondition.with("the cluster has used all of its 65,535 member numbers"),

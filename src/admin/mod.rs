@@ -1,6 +1,6 @@
 //! Administration of a running node.
 //!
-//! [`api`] declares the operations, [`Admin`] runs them on the Raft core, and the CLI calls them through [`client`].
+//! [`api`] declares the operations, [`Admin`] runs them on the Raft core (core 0), and the CLI calls them through [`client`].
 //! [`http`] serves metrics and health checks.
 
 pub mod api;
@@ -22,12 +22,12 @@ use engine::io::{Stream, timeout};
 use raft::Metadata;
 
 use crate::cluster::admission::{Admission, Candidate};
-use crate::cluster::peer_pool::Neighbours;
+use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Handler;
 use crate::cluster::{ErrorCode, Hello, MemberList, RpcResult};
 use crate::identity::NodeRecord;
 use crate::latch::Latch;
-use crate::telemetry::metrics::Board;
+use crate::telemetry::metrics::StatsRegistry;
 
 /// How long an operation that commits a command waits for a node that is still starting.
 const START_TIMEOUT: Duration = Duration::from_secs(8);
@@ -37,11 +37,11 @@ pub struct Admin {
     /// This node's identity.
     pub record: NodeRecord,
     /// This node's counters and health.
-    pub stats: Arc<Board>,
+    pub stats: Arc<StatsRegistry>,
     /// The Raft core's handle to the metadata.
     pub metadata: Metadata,
     /// The Raft core's connections to the other members.
-    pub peers: Rc<Neighbours>,
+    pub peers: Rc<PeerPool>,
     /// This node's master keys.
     pub keys: Arc<KeyRing>,
     /// The repair bandwidth limit, bytes per second.
@@ -86,7 +86,7 @@ impl Handler for Admin {
     }
 }
 
-/// Finds the member that an operator means by a name, a number or an id. `describe` returns those three for a member.
+/// Finds the member that `text` identifies by name, number or id. `describe` returns those three for a member.
 ///
 /// # Errors
 /// No member matches, or the text is the name of one member and the number or id of another.

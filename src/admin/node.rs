@@ -20,5 +20,5 @@ pub(super) async fn tune(admin: &Admin, request: Settings) -> RpcResult<Settings
 }
 
 pub(super) async fn dependents(admin: &Admin, request: DependentsRequest) -> RpcResult<Dependents> {
-    redundancy::dependents(&admin.metadata, &admin.peers.fleet, request.node).await
+    redundancy::dependents(&admin.metadata, &admin.peers.cluster, request.node).await
 }

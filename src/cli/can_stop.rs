@@ -1,8 +1,8 @@
-//! `hamster can-stop`: whether a node can be stopped, for an upgrade say, without anybody noticing.
+//! `hamster can-stop`: checks whether a node can be stopped, for example for an upgrade, without loss of availability.
 
 use std::path::PathBuf;
 
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::admin::status::{Member, MemberRole, MemberState, Status};
 use crate::admin::{api, client, find_member};
 use crate::config;
@@ -20,7 +20,7 @@ pub struct Flags {
     node: Option<String>,
 }
 
-/// Prints the answer. Exit codes: 0 yes, 1 no, others if nobody could be asked.
+/// Prints YES or NO. Exit codes: 0 yes, 1 no, 2 wrong command line, 3 the node could not be queried.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let status = client::call::<api::GetStatus>(&flags.data_dir, &api::StatusRequest::default())
         .map_err(|error| Error::refused(error.to_string()))?;
@@ -33,24 +33,24 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let call = api::DependentsRequest { node: node.number };
     let scan = || client::call::<api::FindDependents>(&flags.data_dir, &call);
     match objection(&status, node).or_else(|| data_objection(scan(), node)) {
-        None => say(out, format_args!("YES: {} can be stopped safely", node.name)),
+        None => print_line(out, format_args!("YES: {} can be stopped safely", node.name)),
         Some(why) => {
-            say(out, format_args!("NO: {why}"))?;
+            print_line(out, format_args!("NO: {why}"))?;
             Err(Error::No)
         }
     }
 }
 
-/// Why the others can't do without a node now.
+/// Returns the reason why the state of the other members does not allow stopping `node`, if there is one.
 fn objection(status: &Status, node: &Member) -> Option<String> {
     let others = || status.members.iter().filter(|member| member.number != node.number);
     if others().all(|member| member.state() == MemberState::Joining) {
         return Some("it is the only node".to_owned());
     }
-    // The scan counts on neither a member that is out nor one that has never served.
+    // The scan does not rely on members that are out or have never served, so they need not be ready.
     for member in others().filter(|member| !matches!(member.state(), MemberState::Out | MemberState::Joining))
     {
-        match answer(status, member) {
+        match status_of(status, member) {
             None => return Some(format!("{} is down", member.name)),
             Some(status) if !status.waits_for.is_empty() => {
                 return Some(format!(
@@ -63,8 +63,9 @@ fn objection(status: &Status, node: &Member) -> Option<String> {
         }
     }
     let votes = |member: &&Member| member.role() != MemberRole::Learner;
-    // A voter that is out keeps its seat.
-    let serves = |member: &&Member| answer(status, member).is_some_and(|status| status.waits_for.is_empty());
+    // A voter that is out still counts towards the size of the quorum.
+    let serves =
+        |member: &&Member| status_of(status, member).is_some_and(|status| status.waits_for.is_empty());
     let all = status.members.iter().filter(votes).count();
     let left = others().filter(votes).filter(serves).count();
     if 2 * left <= all {
@@ -73,7 +74,7 @@ fn objection(status: &Status, node: &Member) -> Option<String> {
     None
 }
 
-/// Why the data needs a node. A scan that failed is an objection too.
+/// Returns the reason why stored blobs need `node`, if they do. A failed scan is also a reason.
 fn data_objection(scan: Result<Dependents>, node: &Member) -> Option<String> {
     let name = &node.name;
     match scan {
@@ -83,10 +84,10 @@ fn data_objection(scan: Result<Dependents>, node: &Member) -> Option<String> {
     }
 }
 
-/// What a member says of itself; `None` if it did not answer.
-fn answer<'a>(status: &'a Status, member: &'a Member) -> Option<&'a Status> {
-    let is_asked = member.number == status.number;
-    if is_asked { Some(status) } else { member.status.as_deref() }
+/// Returns a member's own status; `None` if it did not respond.
+fn status_of<'a>(status: &'a Status, member: &'a Member) -> Option<&'a Status> {
+    let is_local = member.number == status.number;
+    if is_local { Some(status) } else { member.status.as_deref() }
 }
 
 #[cfg(test)]
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_can_stop_if_the_others_can_do_without_it() {
+    fn a_node_can_stop_if_the_others_are_ready_and_keep_a_quorum() {
         assert_eq!(objection_to(&cluster(3), 1), "");
         assert_eq!(objection_to(&cluster(3), 3), "");
         assert_eq!(objection_to(&cluster(1), 1), "it is the only node");

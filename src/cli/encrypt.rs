@@ -1,8 +1,8 @@
-//! `hamster encrypt`: from then on, the cluster encrypts every new object.
+//! `hamster encrypt`: turns on encryption at rest for all new objects of the cluster.
 
 use std::path::PathBuf;
 
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::admin::{api, client};
 use crate::config;
 use crate::error::Result;
@@ -15,15 +15,15 @@ pub struct Flags {
     data_dir: PathBuf,
 }
 
-/// Asks the node to begin, and prints how the cluster encrypts.
+/// Turns on encryption, and prints the fingerprint of the master key.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let call = api::EncryptionRequest { rotate: false };
-    let now = client::call::<api::ChangeEncryption>(&flags.data_dir, &call)?;
-    say(
+    let state = client::call::<api::ChangeEncryption>(&flags.data_dir, &call)?;
+    print_line(
         out,
         format_args!(
             "the cluster encrypts new objects with the master key {}: without that key they are lost, so keep a copy",
-            now.master_key
+            state.master_key
         ),
     )
 }

@@ -1,9 +1,9 @@
-//! `hamster init`: founds a one-node cluster.
+//! `hamster init`: creates a one-node cluster.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::config::{self, parse_address, parse_bytes};
 use crate::data_dir::DataDir;
 use crate::error::Result;
@@ -47,13 +47,13 @@ pub struct Labels {
 
 impl Labels {
     /// Whether the record has every label that was given.
-    pub fn agree_with(&self, record: &NodeRecord) -> bool {
+    pub fn matches(&self, record: &NodeRecord) -> bool {
         let names = [(&self.node, &record.node_name), (&self.host, &record.host), (&self.zone, &record.zone)];
         names.iter().all(|(given, own)| given.as_ref().is_none_or(|given| given == *own))
             && self.capacity.is_none_or(|capacity| capacity == record.capacity_bytes)
     }
 
-    /// The record of the node that they describe.
+    /// Builds the record of a new node from these flags.
     pub fn record(&self, listen: SocketAddr, advertise: Option<&str>) -> Result<NodeRecord> {
         let or_host = |name: &Option<String>| name.clone().unwrap_or_else(identity::host_name);
         let record = NodeRecord {
@@ -70,13 +70,13 @@ impl Labels {
     }
 }
 
-/// Founds the cluster and prints what to do next.
+/// Creates the cluster and prints what to do next.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     identity::check_label("cluster", &flags.cluster)?;
     let record = flags.labels.record(flags.listen, flags.advertise.as_deref())?;
     let record = NodeRecord { cluster_name: flags.cluster.clone(), ..record };
     let record = identity::init(&DataDir::lock(&flags.data_dir)?, &record)?;
-    say(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
-    say(out, format_args!("node    {} ({})", record.node_id(), record.node_name))?;
-    say(out, format_args!("next    hamster serve --data-dir {}", flags.data_dir.display()))
+    print_line(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
+    print_line(out, format_args!("node    {} ({})", record.node_id(), record.node_name))?;
+    print_line(out, format_args!("next    hamster serve --data-dir {}", flags.data_dir.display()))
 }

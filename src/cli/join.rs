@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::init::Labels;
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::cluster::joining;
 use crate::config::{self, parse_address};
 use crate::data_dir::DataDir;
@@ -24,14 +24,15 @@ pub struct TokenFlags {
 }
 
 impl TokenFlags {
-    /// The token from the flags, or else from the environment.
+    /// Reads the token from the flags, or else from the environment.
     pub fn read(&self) -> Result<Option<String>> {
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => return Ok(Some(token.clone())),
             (None, Some(path)) => Some(files::read_secret_text(path, Secrecy::Public)?),
-            (None, None) => {
-                crate::config::credentials::one_of(&super::environment::environment, "HAMSTER_TOKEN")?
-            }
+            (None, None) => crate::config::credentials::variable_or_file(
+                &super::environment::environment,
+                "HAMSTER_TOKEN",
+            )?,
         };
         Ok(token.map(|token| token.trim().to_owned()))
     }
@@ -71,17 +72,17 @@ pub struct Flags {
 /// Joins and prints what to do next.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let record = flags.labels.record(flags.listen, flags.advertise.as_deref())?;
-    // Before taking the lock, which would create the directory.
+    // Validate the token before taking the lock, which would create the directory.
     let token = flags.join.token.read()?.ok_or_else(|| {
         Error::usage("join needs a token: give --token or --token-file, or set HAMSTER_TOKEN")
     })?;
-    Token::read(&token)?;
+    Token::parse(&token)?;
     let data = DataDir::lock(&flags.data_dir)?;
     let record = joining::join(&data, &token, &record, flags.join.replaces.as_deref(), flags.join.force)?;
-    say(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
-    say(
+    print_line(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
+    print_line(
         out,
         format_args!("node    {} ({}), number {}", record.node_id(), record.node_name, record.number()),
     )?;
-    say(out, format_args!("next    hamster serve --data-dir {}", flags.data_dir.display()))
+    print_line(out, format_args!("next    hamster serve --data-dir {}", flags.data_dir.display()))
 }

@@ -28,7 +28,7 @@ pub struct KeyFlags {
 }
 
 impl KeyFlags {
-    /// The current key, then the next one.
+    /// Returns the source of the current key, then the source of the next key.
     pub fn sources(self) -> Vec<KeySource> {
         let source = |file: Option<PathBuf>, command: Option<String>, passphrase: Option<PathBuf>| {
             let command = command.map(KeySource::Command);

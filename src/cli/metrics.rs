@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::admin::{api, client};
 use crate::config;
 use crate::error::Result;
@@ -18,5 +18,5 @@ pub struct Flags {
 /// Prints the metrics.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let reply = client::call::<api::GetMetrics>(&flags.data_dir, &())?;
-    say(out, format_args!("{}", reply.text.trim_end()))
+    print_line(out, format_args!("{}", reply.text.trim_end()))
 }

@@ -1,7 +1,8 @@
-//! The command line: flat verbs in one table, which drives both dispatch and help.
+//! The command line. One table of verbs (subcommands) drives both dispatch and help.
 //!
-//! A flag may be spelled `--data-dir` or `-data-dir`. Exit codes: 0 done, 1 failed while running, 2 wrong command line,
-//! 3 refused to start (`Error::exit_code`); 128 + signal if a second signal ended `serve`. `can-stop` has its own.
+//! A flag may be spelled `--data-dir` or `-data-dir`. Exit codes: 0 success, 1 failed while running, 2 wrong command
+//! line, 3 refused to start (`Error::exit_code`); 128 + signal if a second signal ended `serve`. `can-stop` has its own
+//! codes.
 
 mod can_stop;
 mod encrypt;
@@ -55,12 +56,12 @@ impl Verb {
     }
 }
 
-/// Runs the verb that the arguments (without the program's name) ask for.
+/// Parses the arguments (without the program's name) and runs the verb that they name.
 pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
     let arguments = std::iter::once(OsString::from("hamster")).chain(arguments.into_iter().map(two_dashes));
     let matches = match command().try_get_matches_from(arguments) {
         Ok(matches) => matches,
-        Err(error) => return explain(&error, out),
+        Err(error) => return handle_clap_error(&error, out),
     };
     if matches.get_flag("version") {
         return version(&matches, out);
@@ -72,9 +73,9 @@ pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
 }
 
 /// Writes a line of output.
-pub fn say(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
+pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
     match writeln!(out, "{text}") {
-        // A reader such as `head` may close the pipe early: no failure.
+        // A reader such as `head` may close the pipe early, which is not a failure.
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
             Err(Error::failed(format!("cannot write to standard output: {error}")))
         }
@@ -111,7 +112,7 @@ fn verb(name: &str) -> Result<&'static Verb> {
 }
 
 fn unknown(name: &str) -> Error {
-    Error::usage(format!("there is no verb '{name}': `hamster help` lists them"))
+    Error::usage(format!("unknown verb '{name}': `hamster help` lists the verbs"))
 }
 
 fn flags<F: FromArgMatches>(matches: &ArgMatches) -> Result<F> {
@@ -119,26 +120,26 @@ fn flags<F: FromArgMatches>(matches: &ArgMatches) -> Result<F> {
 }
 
 fn version(_: &ArgMatches, out: Out<'_>) -> Result<()> {
-    say(out, format_args!("hamster {}", env!("CARGO_PKG_VERSION")))
+    print_line(out, format_args!("hamster {}", env!("CARGO_PKG_VERSION")))
 }
 
 fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
     // The root command has no such argument; `get_one` would panic there.
     match matches.try_get_one::<String>("verb").ok().flatten() {
-        None => say(out, format_args!("{}", overview().trim_end())),
+        None => print_line(out, format_args!("{}", overview().trim_end())),
         Some(name) => {
             let verb = verb(name)?;
             let mut command = verb.command().bin_name(format!("hamster {}", verb.name));
-            say(out, format_args!("{}", command.render_help().to_string().trim_end()))
+            print_line(out, format_args!("{}", command.render_help().to_string().trim_end()))
         }
     }
 }
 
-/// Prints the help that `--help` asked for; turns any other message of clap into a one-line error.
-fn explain(error: &clap::Error, out: Out<'_>) -> Result<()> {
+/// Prints the help for `--help`, and turns any other clap error into a one-line error.
+fn handle_clap_error(error: &clap::Error, out: Out<'_>) -> Result<()> {
     use clap::error::{ContextKind, ErrorKind};
     match error.kind() {
-        ErrorKind::DisplayHelp => say(out, format_args!("{}", error.render().to_string().trim_end())),
+        ErrorKind::DisplayHelp => print_line(out, format_args!("{}", error.render().to_string().trim_end())),
         ErrorKind::InvalidSubcommand => match error.get(ContextKind::InvalidSubcommand) {
             Some(name) => Err(unknown(&name.to_string())),
             None => Err(Error::usage(first_paragraph(error))),

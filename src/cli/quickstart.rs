@@ -1,4 +1,4 @@
-//! `hamster quickstart`: founds and serves a one-node cluster, and prints lines to paste.
+//! `hamster quickstart`: creates and serves a one-node cluster, and prints shell lines that configure a client.
 //!
 //! A second run keeps the credential and the data.
 
@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use super::environment::environment;
 use super::{Out, init, serve};
-use crate::cluster::client::dialled;
+use crate::cluster::client::dial_address;
 use crate::config;
 use crate::config::credentials::{self, Credentials};
 use crate::data_dir::{Addresses, DataDir};
@@ -31,11 +31,11 @@ fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
     valid.map_err(|_| "a bucket name has 3 to 63 lowercase letters, digits, dots and hyphens")
 }
 
-/// Founds the cluster if there is none, and serves.
+/// Creates the cluster if there is none, and serves.
 pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     let (config, buckets) = (serve::config(flags.serve)?, flags.bucket);
     if config.s3.is_empty() {
-        return Err(Error::usage("quickstart shows the S3 port: leave --no-s3 out, or run `hamster serve`"));
+        return Err(Error::usage("quickstart needs the S3 port: omit --no-s3, or run `hamster serve`"));
     }
     startup::begin(&config)?;
     let data = DataDir::lock(&config.data_dir)?;
@@ -55,7 +55,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     let (encrypted, bucket) = (config.tls.is_some(), buckets.first().cloned().unwrap_or_default());
     let ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
-            // The one place that shows the secret, to the person who asked for it.
+            // This is the only place that prints the secret.
             let _ = write!(
                 std::io::stdout(),
                 "{}",
@@ -67,7 +67,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     node::run(startup::prepare(config, data, credentials, buckets, ready)?)
 }
 
-/// Export lines for a shell, then commands to try. All of it can be pasted as it is.
+/// Returns shell export lines and example commands. The whole text can be pasted into a shell.
 fn instructions(
     address: SocketAddr,
     encrypted: bool,
@@ -86,7 +86,7 @@ fn instructions(
         }
     };
     let scheme = if encrypted { "https" } else { "http" };
-    let endpoint = dialled(address);
+    let endpoint = dial_address(address);
     format!(
         "\
 # Hamster serves S3 on {scheme}://{endpoint}. In another terminal, paste:
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_printed_can_be_pasted_into_a_shell() {
+    fn the_instructions_can_be_pasted_into_a_shell() {
         let credentials = Credentials::new("AKEY", Zeroizing::new("secret-secret".into())).unwrap();
         let text =
             instructions("0.0.0.0:9000".parse().unwrap(), false, "us-east-1", "things", Some(&credentials));

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::thread::park_timeout;
 use std::time::Duration;
 
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::admin::{api, client};
 use crate::config;
 use crate::error::Result;
 
-/// Pause between two looks at how far the rotation is.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The interval at which the rotation's progress is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The flags of `rotate-key`.
 #[derive(clap::Args)]
@@ -20,28 +20,29 @@ pub struct Flags {
     data_dir: PathBuf,
 }
 
-/// Begins the rotation and waits for its end. It goes on without this command, which can be repeated to wait for it.
+/// Starts the rotation and waits for it to finish. The rotation continues without this command; run it again to resume
+/// waiting.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let call = api::EncryptionRequest { rotate: true };
-    let mut now = client::call::<api::ChangeEncryption>(&flags.data_dir, &call)?;
-    say(out, format_args!("new objects are encrypted with the master key {}", now.master_key))?;
+    let mut state = client::call::<api::ChangeEncryption>(&flags.data_dir, &call)?;
+    print_line(out, format_args!("new objects are encrypted with the master key {}", state.master_key))?;
     let mut shown = 0;
-    while !now.retiring_key.is_empty() {
-        park_timeout(PAUSE);
+    while !state.retiring_key.is_empty() {
+        park_timeout(POLL_INTERVAL);
         let status = client::call::<api::GetStatus>(&flags.data_dir, &api::StatusRequest::default())?;
         let left = status.keys_left();
         if left != shown && left > 0 {
-            say(
+            print_line(
                 out,
-                format_args!("{left} blobs have needed the old key {} at the last look", now.retiring_key),
+                format_args!("{left} blobs still needed the old key {} at the last scan", state.retiring_key),
             )?;
             shown = left;
         }
         // The status can be older than the reply.
-        now = status.encryption.filter(|shown| shown.master_key == now.master_key).unwrap_or(now);
+        state = status.encryption.filter(|polled| polled.master_key == state.master_key).unwrap_or(state);
     }
-    say(
+    print_line(
         out,
-        format_args!("nothing needs another key any more: start the nodes with {} alone", now.master_key),
+        format_args!("key rotation finished: start the nodes with only the master key {}", state.master_key),
     )
 }

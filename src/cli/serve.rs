@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use s3::http::proxies::{Cidr, Proxies};
+use s3::http::proxies::{Cidr, TrustedProxies};
 use s3::service::Settings;
 
 use super::environment::environment;
 use super::init::Labels;
 use super::join::JoinFlags;
 use super::keys::KeyFlags;
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::cluster::joining::join;
 use crate::config::cpus::{self, CpuList};
 use crate::config::{self, Config, IoMode, TlsFiles, credentials, parse_address, parse_cores};
@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::identity;
 use crate::identity::{NodeRecord, Token};
 use crate::node::{self, startup};
-use crate::telemetry::access_log::{AccessLog, LogForm};
+use crate::telemetry::access_log::{AccessLog, LogFormat};
 use crate::telemetry::event_log;
 
 /// The flags of `serve`.
@@ -35,7 +35,7 @@ pub struct ServeFlags {
     labels: Labels,
 }
 
-/// The flags of a node that runs.
+/// The flags that `serve` and `quickstart` share.
 #[derive(clap::Args)]
 pub struct Flags {
     /// Data directory of the node
@@ -102,7 +102,7 @@ pub struct Flags {
     log_filter: event_log::Filter,
     /// Format of the access log, which has one line per request
     #[arg(long, value_name = "FORMAT", default_value = "off", help_heading = "Logs and metrics")]
-    access_log: LogForm,
+    access_log: LogFormat,
     /// Append the access log to this file [default: standard output]
     #[arg(long, value_name = "FILE", help_heading = "Logs and metrics")]
     access_log_file: Option<PathBuf>,
@@ -112,7 +112,7 @@ pub struct Flags {
 pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let ServeFlags { serve, join: JoinFlags { token, replaces, force }, labels } = flags;
     let token = match token.read() {
-        // The file of a used token may be gone.
+        // The token file may have been deleted after the join.
         Err(_) if identity::exists(&serve.data_dir) => None,
         Ok(None) if !describes_node(&labels, &serve.data_dir) || replaces.is_some() => {
             return Err(Error::usage(
@@ -128,51 +128,54 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         return Err(credentials::missing());
     }
     let credentials = credentials.map_or(Ok(Vec::new()), |root| credentials::accepted(root, environment))?;
-    // Before taking the lock, which would create the directory.
+    // Validate the token or identity before taking the lock, which would create the directory.
     let joining = joining(token, &labels, &config)?;
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = joining {
         join(&data, &token, &record, replaces.as_deref(), force)?;
     }
     let ready = Box::new(|addresses: &Addresses| {
-        let _ = writeln!(std::io::stdout(), "{}", announcement(addresses));
+        let _ = writeln!(std::io::stdout(), "{}", ready_line(addresses));
     });
-    say(out, format_args!("hamster {} starts on {}", env!("CARGO_PKG_VERSION"), data.path().display()))?;
+    print_line(
+        out,
+        format_args!("hamster {} is starting in {}", env!("CARGO_PKG_VERSION"), data.path().display()),
+    )?;
     node::run(startup::prepare(config, data, credentials, Vec::new(), ready)?)
 }
 
 /// Whether the labels are absent, or repeat those of the existing node, as when `init` and `serve` share an environment.
 fn describes_node(labels: &Labels, data_dir: &Path) -> bool {
     *labels == Labels::default()
-        || identity::load(data_dir).is_ok_and(|identity| labels.agree_with(&identity.record))
+        || identity::load(data_dir).is_ok_and(|identity| labels.matches(&identity.record))
 }
 
-/// The token and the record with which a new node joins. `None` if there is a node already.
+/// Returns the token and the record with which a new node joins; `None` if the data directory already holds a node.
 fn joining(token: Option<String>, labels: &Labels, config: &Config) -> Result<Option<(String, NodeRecord)>> {
     let data_dir = &config.data_dir;
     let Some(token) = token else { return identity::load(data_dir).map(|_| None) };
     if !identity::exists(data_dir) {
-        Token::read(&token)?;
+        Token::parse(&token)?;
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
         return Ok(Some((token, labels.record(listen, config.advertise.as_deref())?)));
     }
     let record = identity::load(data_dir)?.record;
-    if Token::read(&token).is_ok_and(|token| token.cluster != record.cluster) {
+    if Token::parse(&token).is_ok_and(|token| token.cluster != record.cluster) {
         return Err(Error::refused(format!(
-            "{} holds a node of another cluster than the token's: give another --data-dir, or leave --token out",
+            "{} holds a node, but the token belongs to another cluster: give another --data-dir, or omit --token",
             data_dir.display()
         )));
     }
-    tracing::info!("this node is a member of {} already: --token is ignored", record.cluster_name);
+    tracing::info!("this node is already a member of {}: --token is ignored", record.cluster_name);
     Ok(None)
 }
 
-/// Checks the flags of `serve` and `quickstart`.
+/// Validates the flags of `serve` and `quickstart`, and builds the configuration.
 pub fn config(flags: Flags) -> Result<Config> {
     config::check_region(&flags.region)?;
     let domains =
         flags.domain.iter().map(|domain| config::check_domain(domain)).collect::<Result<Vec<_>>>()?;
-    if flags.access_log == LogForm::Off && flags.access_log_file.is_some() {
+    if flags.access_log == LogFormat::Off && flags.access_log_file.is_some() {
         return Err(Error::usage("--access-log-file needs --access-log text or --access-log json"));
     }
     let health = flags.s3_health.as_deref();
@@ -181,7 +184,7 @@ pub fn config(flags: Flags) -> Result<Config> {
     let ports = s3.iter().map(|address| ("--s3", *address));
     let ports = ports.chain([("--admin", flags.admin)]);
     config::check_ports(ports.chain(flags.listen.map(|address| ("--listen", address))))?;
-    let proxies = Proxies::new(flags.trust_proxy);
+    let proxies = TrustedProxies::new(flags.trust_proxy);
     Ok(Config {
         data_dir: flags.data_dir,
         s3,
@@ -199,14 +202,14 @@ pub fn config(flags: Flags) -> Result<Config> {
         cpus: flags.cpus,
         io: flags.io,
         tls: flags.tls_cert.zip(flags.tls_key).map(|(certificate, key)| TlsFiles { certificate, key }),
-        access_log: AccessLog { form: flags.access_log, file: flags.access_log_file },
+        access_log: AccessLog { format: flags.access_log, file: flags.access_log_file },
         event_log: event_log::Settings { format: flags.log_format, filter: flags.log_filter },
         repair_rate: flags.repair_rate,
         keys: flags.keys.sources(),
     })
 }
 
-fn announcement(addresses: &Addresses) -> String {
+fn ready_line(addresses: &Addresses) -> String {
     let s3 = match addresses.s3.as_slice() {
         [] => "off".to_owned(),
         s3 => s3.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(" "),

@@ -1,10 +1,10 @@
-//! `hamster token`: makes a token with which one node can join. The node need not run.
+//! `hamster token`: issues a token that lets one node join. It works while the local node is stopped.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{Out, say};
-use crate::cluster::client::dialled;
+use super::{Out, print_line};
+use crate::cluster::client::dial_address;
 use crate::error::{Result, note};
 use crate::identity::{self, Token};
 use crate::{config, data_dir};
@@ -31,21 +31,21 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         None => {
             let listen = data_dir::addresses(&flags.data_dir)?.map(|addresses| addresses.listen);
             let address = identity.record.advertised(listen.unwrap_or(identity.record.listen_address()));
-            let numeric = address.parse().ok().map(dialled);
+            let numeric = address.parse().ok().map(dial_address);
             if let Some(address) = numeric.filter(|address| address.ip().is_loopback()) {
                 note(format_args!(
-                    "other machines can't dial {address}: for them give --address HOST:PORT, or run `hamster serve` with \
+                    "other machines cannot connect to {address}: to join from them, give --address HOST:PORT, or run `hamster serve` with \
                      --listen or --advertise"
                 ));
             }
             numeric.map_or(address, |address| address.to_string())
         }
     };
-    say(out, format_args!("{}", Token::issue(&identity, address, flags.ttl)?))
+    print_line(out, format_args!("{}", Token::issue(&identity, address, flags.ttl)?))
 }
 
 fn parse_ttl(text: &str) -> std::result::Result<Duration, String> {
     let ttl = text.parse::<jiff::SignedDuration>().ok().and_then(|ttl| Duration::try_from(ttl).ok());
     ttl.filter(|ttl| !ttl.is_zero() && *ttl <= Token::TTL_MAX)
-        .ok_or_else(|| "a token is valid for 1s to 720h, such as 30m or 24h".to_owned())
+        .ok_or_else(|| "expected a duration from 1s to 720h, such as 30m or 24h".to_owned())
 }

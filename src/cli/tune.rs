@@ -1,9 +1,9 @@
-//! `hamster tune`: changes settings of a running node, fetched and sent over the cluster port.
+//! `hamster tune`: shows or changes the settings of a running node, over the cluster port.
 
 use std::path::PathBuf;
 
 use super::status::table::bytes;
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::admin::{api, client};
 use crate::config;
 use crate::error::Result;
@@ -19,9 +19,9 @@ pub struct Flags {
     repair_rate: Option<u64>,
 }
 
-/// Changes what was given, and prints all settings.
+/// Applies the given settings, and prints all settings.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let wanted = api::Settings { repair_rate: flags.repair_rate };
     let current = client::call::<api::Tune>(&flags.data_dir, &wanted)?;
-    say(out, format_args!("repair-rate {}/s", bytes(current.repair_rate.unwrap_or_default())))
+    print_line(out, format_args!("repair-rate {}/s", bytes(current.repair_rate.unwrap_or_default())))
 }

@@ -1,7 +1,7 @@
-//! How a cluster takes in a new member: the call of a node that asks to join, and its answer.
+//! The server side of a join: validates a new node's request, and issues its certificate.
 //!
-//! Whether it becomes a member is left to the node's `Handler`. Before that, all that can be checked is checked, and nothing is
-//! spent; after it, the node gets its certificate.
+//! The request is validated first, so an invalid request does not use up its token. The node's `Handler` then commits
+//! the new member. Only after that is the certificate signed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use crate::limits::SCAN_TIMEOUT;
 
 /// How long the cluster may take to admit a node.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// By how much the clocks of nodes may differ, milliseconds.
-const CLOCK_DIFFERENCE_MS_MAX: u64 = 60_000;
+/// The maximum clock skew between the new node and this node, in milliseconds.
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-/// Asks for membership. Field numbers are frozen.
+/// A join request. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Join {
     /// The text of a [`Token`].
@@ -32,7 +32,7 @@ pub struct Join {
     /// The new node: its id, name, addresses and labels.
     #[prost(message, optional, tag = "2")]
     pub node: Option<NodeRecord>,
-    /// Its request for a certificate (PKCS #10, DER).
+    /// The new node's certificate signing request (PKCS #10, DER).
     #[prost(bytes = "vec", tag = "3")]
     pub request: Vec<u8>,
     // Tag 4 is reserved: it held the id of the replaced member.
@@ -47,16 +47,16 @@ pub struct Join {
     pub force: bool,
 }
 
-/// What a new member gets. Field numbers are frozen.
+/// The response to a successful join. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Joined {
-    /// Its certificate, PEM.
+    /// The new member's certificate, PEM.
     #[prost(string, tag = "1")]
     pub certificate: String,
-    /// The authority's certificate, PEM.
+    /// The CA certificate, PEM.
     #[prost(string, tag = "2")]
-    pub authority: String,
-    /// Its number.
+    pub ca_certificate: String,
+    /// The new member's number.
     #[prost(uint32, tag = "3")]
     pub number: u32,
     /// The cluster's name.
@@ -71,7 +71,7 @@ pub struct Joined {
     pub ca_key: String,
 }
 
-/// A node that may become a member if the others agree.
+/// A validated join request that has not been committed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// Its id.
@@ -88,11 +88,11 @@ pub struct Candidate {
     pub replaces: Option<String>,
     /// Replace that member even if data is lost.
     pub force: bool,
-    /// What others dial.
+    /// The address that other nodes connect to.
     pub address: String,
     /// Its name.
     pub name: String,
-    /// Its machine.
+    /// Its host label.
     pub host: String,
     /// Its zone.
     pub zone: String,
@@ -100,10 +100,10 @@ pub struct Candidate {
     pub capacity_bytes: u64,
 }
 
-/// What the cluster decided about a new member.
+/// The result of a committed join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admission {
-    /// Its number, which no other member has or had.
+    /// The new member's number, which is never reused.
     pub number: u16,
     /// All members.
     pub members: Vec<Member>,
@@ -112,12 +112,11 @@ pub struct Admission {
 /// Handles an encoded [`Join`] request.
 pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcResult<Joined> {
     let call = Join::decode(request)?;
-    let authority = server.keys.authority.as_ref().ok_or_else(|| {
+    let ca = server.keys.ca.as_ref().ok_or_else(|| {
         ErrorCode::FailedPrecondition
-            .with("this node lacks identity/ca.key: make the token at another member, and join there")
+            .with("this node has no identity/ca.key: make the token at another member, and join there")
     })?;
-    let token =
-        Token::verify(&call.token, authority).map_err(|error| ErrorCode::Denied.with(error.to_string()))?;
+    let token = Token::verify(&call.token, ca).map_err(|error| ErrorCode::Denied.with(error.to_string()))?;
     check_time(unix_ms(), call.unix_ms, token.expires_unix_ms).map_err(|why| ErrorCode::Denied.with(why))?;
     let key = identity::requested_key(&call.request)
         .ok_or_else(|| ErrorCode::InvalidRequest.with("the certificate signing request is not valid"))?;
@@ -129,33 +128,31 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         |_| ErrorCode::Unavailable.with("the join timed out: check `hamster status` and try again");
     let admission = admission.map_err(timed_out)??;
     Ok(Joined {
-        certificate: authority
-            .certify(node, &key)
-            .map_err(|error| ErrorCode::Internal.with(error.to_string()))?,
-        authority: authority.certificate.clone(),
+        certificate: ca.certify(node, &key).map_err(|error| ErrorCode::Internal.with(error.to_string()))?,
+        ca_certificate: ca.certificate.clone(),
         number: admission.number.into(),
         cluster_name: server.record.cluster_name.clone(),
         members: admission.members.into_iter().map(|member| (member.number.into(), member.record)).collect(),
-        ca_key: authority.key(),
+        ca_key: ca.key(),
     })
 }
 
-/// Compares the clocks first: a token may seem expired only because one of them is wrong.
-fn check_time(now: u64, at_node: u64, expires: u64) -> Result<(), String> {
+/// Checks the clock skew, then the token's expiry. A token may seem expired only because a clock is wrong.
+fn check_time(now: u64, node_time: u64, expires: u64) -> Result<(), String> {
     let span = |ms: u64| SignedDuration::from_secs((ms / 1000) as i64);
-    let difference = now.abs_diff(at_node);
-    if difference > CLOCK_DIFFERENCE_MS_MAX {
-        let side = if at_node > now { "ahead of" } else { "behind" };
+    let difference = now.abs_diff(node_time);
+    if difference > CLOCK_SKEW_MS_MAX {
+        let side = if node_time > now { "ahead of" } else { "behind" };
         let difference = span(difference);
         return Err(format!(
-            "your clock is {difference:#} {side} the cluster's: set both by NTP, and ask again"
+            "your clock is {difference:#} {side} the cluster's: synchronise both with NTP, and try again"
         ));
     }
     if expires < now {
         let since = span(now - expires);
         return Err(format!("the token expired {since:#} ago: make another with `hamster token`"));
     }
-    if expires - now > Token::TTL_MAX.as_millis() as u64 + CLOCK_DIFFERENCE_MS_MAX {
+    if expires - now > Token::TTL_MAX.as_millis() as u64 + CLOCK_SKEW_MS_MAX {
         return Err(
             "the token was made while a clock was ahead: make another with `hamster token`".to_owned()
         );
@@ -164,7 +161,7 @@ fn check_time(now: u64, at_node: u64, expires: u64) -> Result<(), String> {
 }
 
 fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, String> {
-    let node = call.node.filter(NodeRecord::is_whole).ok_or("the node has no id or no address")?;
+    let node = call.node.filter(NodeRecord::is_valid).ok_or("the node has no id or no address")?;
     node.check_labels().map_err(|error| error.to_string())?;
     let replaces = call.replaces.as_deref().map(|text| identity::check_label("replaces", text));
     replaces.transpose().map_err(|error| error.to_string())?;
@@ -200,7 +197,7 @@ mod tests {
         refused(now - 1000, now - 3 * HOUR, "expired 3h ago: make another");
         refused(now + 2 * HOUR, now - 3 * HOUR, "your clock is 2h ahead of the cluster's");
         refused(now, now + 800 * HOUR, "while a clock was ahead");
-        refused(0, now + HOUR, "behind the cluster's: set both by NTP");
+        refused(0, now + HOUR, "behind the cluster's: synchronise both with NTP");
         refused(u64::MAX, now + HOUR, "ahead of");
     }
 }

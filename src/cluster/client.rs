@@ -1,4 +1,4 @@
-//! Calls from the commands of this binary: a blocking connection to one node.
+//! A blocking client of the cluster port, with which CLI commands call one node.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
@@ -11,13 +11,13 @@ use engine::transport::wire::{HEAD_BYTES, Head};
 use prost::Message;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-use super::{Hello, Kind, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, decode_reply, encode, tls};
+use super::{Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, RpcKind, decode_reply, encode, tls};
 use crate::error::{Error, Result};
 use crate::identity::Identity;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the handshake and all answers may take together.
-const ANSWERS_TIMEOUT: Duration = Duration::from_secs(20);
+/// The total time limit of the handshake and all responses.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends an encoded request to the node of this identity, and returns its response, which has the message kind `expected`.
 /// `limit` is the time that the node may spend on the request.
@@ -28,15 +28,17 @@ pub fn call_at<M: Message + Default>(
     expected: u16,
     limit: Duration,
 ) -> Result<M> {
-    let address = dialled(address);
-    let absent = |error: io::Error| {
-        Error::failed(format!("no node answers on {address} ({error}): start it with `hamster serve`"))
+    let address = dial_address(address);
+    let unreachable = |error: io::Error| {
+        Error::failed(format!(
+            "cannot connect to the node at {address} ({error}): start it with `hamster serve`"
+        ))
     };
     let broken = |error: io::Error| match error.kind() {
         _ if RpcError::from_io(&error).is_some() => Error::failed(error.to_string()),
-        // The kernel closes the port of a node that ended a moment later.
-        io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => absent(error),
-        _ => Error::failed(format!("the node at {address} did not answer: {error}")),
+        // The kernel closes a node's port shortly after the process has exited.
+        io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => unreachable(error),
+        _ => Error::failed(format!("no response from the node at {address}: {error}")),
     };
     let hello = Hello {
         cluster: identity.record.cluster.clone(),
@@ -44,21 +46,21 @@ pub fn call_at<M: Message + Default>(
         purpose: PURPOSE_CONTROL,
         ..Hello::default()
     };
-    let socket = dial(address).map_err(absent)?;
+    let socket = dial(address).map_err(unreachable)?;
     let mut connection =
         Connection::new(socket, tls::client(identity)?, identity.record.node_id()).map_err(broken)?;
-    connection.ask::<Hello>(&encode(Kind::Hello, &hello), Kind::Hello as u16).map_err(broken)?;
+    connection.call::<Hello>(&encode(RpcKind::Hello, &hello), RpcKind::Hello as u16).map_err(broken)?;
     connection.extend_deadline(limit);
-    connection.ask(request, expected).map_err(broken)
+    connection.call(request, expected).map_err(broken)
 }
 
-/// A socket that fails when its time is over, however slowly the other end sends.
+/// A socket with an overall deadline, which a slow sender cannot extend.
 pub struct Socket {
     tcp: TcpStream,
-    until: Instant,
+    deadline: Instant,
 }
 
-/// Connects to the first address that answers.
+/// Connects to the first address that accepts the connection.
 pub fn dial(addresses: impl ToSocketAddrs) -> io::Result<Socket> {
     let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses.to_socket_addrs()? {
@@ -69,17 +71,18 @@ pub fn dial(addresses: impl ToSocketAddrs) -> io::Result<Socket> {
     }
     let tcp = connected?;
     tcp.set_nodelay(true)?;
-    Ok(Socket { tcp, until: now() + ANSWERS_TIMEOUT })
+    Ok(Socket { tcp, deadline: now() + RESPONSE_TIMEOUT })
 }
 
 impl Socket {
-    /// The address of this machine that the other end sees.
-    pub fn own_address(&self) -> io::Result<IpAddr> {
+    /// Returns this machine's address on the connection.
+    pub fn local_ip(&self) -> io::Result<IpAddr> {
         Ok(self.tcp.local_addr()?.ip())
     }
 
-    fn in_time(&self) -> io::Result<&TcpStream> {
-        let left = Some(self.until - now()).filter(|left| !left.is_zero()).ok_or(io::ErrorKind::TimedOut)?;
+    fn apply_deadline(&self) -> io::Result<&TcpStream> {
+        let left =
+            Some(self.deadline - now()).filter(|left| !left.is_zero()).ok_or(io::ErrorKind::TimedOut)?;
         self.tcp.set_read_timeout(Some(left))?;
         self.tcp.set_write_timeout(Some(left))?;
         Ok(&self.tcp)
@@ -88,13 +91,13 @@ impl Socket {
 
 impl Read for Socket {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.in_time()?.read(bytes)
+        self.apply_deadline()?.read(bytes)
     }
 }
 
 impl Write for Socket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.in_time()?.write(bytes)
+        self.apply_deadline()?.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -102,7 +105,7 @@ impl Write for Socket {
     }
 }
 
-/// A connection to a node that has proven who it is.
+/// A TLS connection to an authenticated node.
 pub struct Connection(StreamOwned<ClientConnection, Socket>);
 
 impl Connection {
@@ -117,12 +120,12 @@ impl Connection {
 
     /// Gives the node `limit` to handle the next request, in addition to the usual timeout.
     pub fn extend_deadline(&mut self, limit: Duration) {
-        self.0.sock.until = now() + ANSWERS_TIMEOUT + limit;
+        self.0.sock.deadline = now() + RESPONSE_TIMEOUT + limit;
     }
 
-    /// Sends a call and returns the answer.
-    pub fn ask<M: Message + Default>(&mut self, call: &[u8], expected: u16) -> io::Result<M> {
-        self.0.write_all(call)?;
+    /// Sends an encoded request and returns the response of kind `expected`.
+    pub fn call<M: Message + Default>(&mut self, request: &[u8], expected: u16) -> io::Result<M> {
+        self.0.write_all(request)?;
         self.0.flush()?;
         let mut head = [0; HEAD_BYTES];
         self.0.read_exact(&mut head)?;
@@ -134,8 +137,8 @@ impl Connection {
     }
 }
 
-/// The address to dial for one that is listened on: loopback stands for all addresses.
-pub fn dialled(address: SocketAddr) -> SocketAddr {
+/// Returns the address to dial for a listen address: the wildcard address becomes loopback.
+pub fn dial_address(address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         return SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port());
     }

@@ -1,4 +1,5 @@
-//! A node that joins: it asks the member that its token names, and becomes a member itself.
+//! The client side of a join: a new node sends a join request to the member that its token names, and stores the
+//! identity that it receives.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,23 +11,23 @@ use engine::io::{now, unix_ms};
 
 use super::admission::{Join, Joined};
 use super::client::{Connection, Socket, dial};
-use super::{Kind, encode, tls};
+use super::{RpcKind, encode, tls};
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
 use crate::identity::{Applicant, NodeRecord, Token, fingerprint};
 use crate::limits::SCAN_TIMEOUT;
 use crate::net::tls::certificates;
 
-/// How long the node that a token names may take to start: operators often start several at once.
-const STARTS_WITHIN: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });
-/// The pause before it is dialled again.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How long to wait for the token's member to start listening. Operators often start several nodes together.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });
+/// The delay between connection attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Makes the node of a data directory a member of the cluster that a token names. `record` says what the operator
-/// decided, as for [`crate::identity::init`].
+/// Joins the cluster that a token names, and stores the new identity in the data directory. `record` holds the
+/// operator's choices, as for [`crate::identity::init`].
 ///
 /// # Errors
-/// One line that says what to do. Whatever became of this attempt, the next one is made by the same node.
+/// The error names the next step. A retry uses the same node id and key, whatever the outcome of this attempt.
 pub fn join(
     data: &DataDir,
     text: &str,
@@ -34,27 +35,27 @@ pub fn join(
     replaces: Option<&str>,
     force: bool,
 ) -> Result<NodeRecord> {
-    let token = Token::read(text)?;
-    let at = &token.address;
+    let token = Token::parse(text)?;
+    let address = &token.address;
     let mut applicant =
         Applicant::new(data, &NodeRecord { cluster: token.cluster.clone(), ..record.clone() })?;
 
-    let absent = |error: io::Error| {
+    let unreachable = |error: io::Error| {
         Error::failed(format!(
-            "nobody answers on {at} ({error}): start the node there, and let this machine reach its cluster port"
+            "cannot connect to {address} ({error}): start the node there, and check that its cluster port is reachable"
         ))
     };
-    let socket = dial_starting(at).map_err(absent)?;
-    let own = socket.own_address().map_err(absent)?;
-    check_reachable(record, own)?;
+    let socket = dial_with_retry(address).map_err(unreachable)?;
+    let local_ip = socket.local_ip().map_err(unreachable)?;
+    check_reachable(record, local_ip)?;
 
-    // The member is known by its key.
-    let anybody = NodeId::default();
-    let connection = tls::joining_client(&token.authority, &token.issuer)
-        .and_then(|config| Connection::new(socket, config, anybody));
+    // The member is verified by its public key, not by its node id.
+    let any_node = NodeId::default();
+    let connection = tls::joining_client(&token.ca_fingerprint, &token.issuer)
+        .and_then(|config| Connection::new(socket, config, any_node));
     let mut connection = connection.map_err(|error| {
         Error::failed(format!(
-            "{at} is not the member that made the token ({error}): check the address; if it is right, somebody is in between"
+            "{address} is not the member that issued the token ({error}): check the address; if it is right, the connection may be intercepted"
         ))
     })?;
     let call = Join {
@@ -69,44 +70,46 @@ pub fn join(
         connection.extend_deadline(SCAN_TIMEOUT);
     }
     let joined: Joined = connection
-        .ask(&encode(Kind::Join, &call), Kind::Joined as u16)
-        .map_err(|error| Error::failed(format!("the node on {at} did not admit this one: {error}")))?;
-    let authority = certificates(joined.authority.as_bytes()).map(|all| fingerprint(&all[0]).to_vec());
-    if authority.ok() != Some(token.authority) {
+        .call(&encode(RpcKind::Join, &call), RpcKind::Joined as u16)
+        .map_err(|error| Error::failed(format!("cannot join through {address}: {error}")))?;
+    let ca_fingerprint =
+        certificates(joined.ca_certificate.as_bytes()).map(|all| fingerprint(&all[0]).to_vec());
+    if ca_fingerprint.ok() != Some(token.ca_fingerprint) {
         return Err(Error::failed(format!(
-            "the node on {at} answered for another cluster: ask another node"
+            "the node at {address} sent the CA of another cluster: join through another member"
         )));
     }
     applicant.record.number = joined.number;
     applicant.record.cluster_name = joined.cluster_name;
     applicant.record.members = joined.members;
-    applicant.finish(joined.certificate, joined.authority, &zeroize::Zeroizing::new(joined.ca_key))
+    applicant.finish(joined.certificate, joined.ca_certificate, &zeroize::Zeroizing::new(joined.ca_key))
 }
 
 /// Connects to a node that may still be starting.
-fn dial_starting(address: &str) -> io::Result<Socket> {
-    let end = now() + STARTS_WITHIN;
+fn dial_with_retry(address: &str) -> io::Result<Socket> {
+    let deadline = now() + STARTUP_TIMEOUT;
     loop {
         match dial(address) {
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && now() < end => {
-                park_timeout(PAUSE)
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && now() < deadline => {
+                park_timeout(RETRY_INTERVAL)
             }
             dialled => return dialled,
         }
     }
 }
 
-/// Refuses an address that others can't dial. `own` is the one from which this machine reaches the cluster.
-fn check_reachable(record: &NodeRecord, own: IpAddr) -> Result<()> {
+/// Rejects an advertised address that other nodes cannot connect to. `local_ip` is this machine's address on its
+/// connection to the cluster.
+fn check_reachable(record: &NodeRecord, local_ip: IpAddr) -> Result<()> {
     // A host name may resolve only once this node runs.
     let Ok(address) = record.advertised(record.listen_address()).parse::<SocketAddr>() else { return Ok(()) };
     let ip = address.ip();
-    if !ip.is_unspecified() && (!ip.is_loopback() || own.is_loopback()) {
+    if !ip.is_unspecified() && (!ip.is_loopback() || local_ip.is_loopback()) {
         return Ok(());
     }
-    let better = SocketAddr::new(own, address.port());
+    let suggested = SocketAddr::new(local_ip, address.port());
     Err(Error::usage(format!(
-        "other nodes can't dial {address}: give --listen or --advertise, such as {better}"
+        "other nodes cannot connect to {address}: give --listen or --advertise, such as {suggested}"
     )))
 }
 

@@ -1,4 +1,4 @@
-//! Connections to other members, for those who have something to say to them.
+//! Opens authenticated connections to other members, and makes control calls to them.
 
 use std::io;
 use std::sync::Arc;
@@ -9,26 +9,26 @@ use engine::io::{Stream, resolve};
 use engine::transport::wire;
 use raft::state::record::MemberRecord;
 
-use super::server::in_time;
+use super::server::with_timeout;
 use super::tls::{self, ClusterKeys};
-use super::{CALL_BYTES_MAX, Hello, Kind, PURPOSE_CONTROL, REPLY_BYTES_MAX, decode_reply, encode};
+use super::{CALL_BYTES_MAX, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcKind, decode_reply, encode};
 use crate::identity::NodeRecord;
 
-/// How long a member may take to answer the hello.
+/// The time limit of a connection attempt, including the exchange of hellos.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time limit of a control call to another member, including the connection.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long an address of a host name may take to connect, if the name has further addresses.
+/// The connect timeout for each address of a host name except the last.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Resolves `HOST:PORT`, and connects to the first of its addresses that answers.
+/// Resolves `HOST:PORT`, and connects to the first of its addresses that accepts the connection.
 async fn dial(address: &str) -> io::Result<Stream> {
     let addresses = resolve(address).await?;
     let (last, others) = addresses.split_last().ok_or(io::ErrorKind::AddrNotAvailable)?;
     for other in others {
-        match in_time(ADDRESS_TIMEOUT, Stream::connect(*other)).await {
+        match with_timeout(ADDRESS_TIMEOUT, Stream::connect(*other)).await {
             Ok(stream) => return Ok(stream),
             Err(error) => tracing::debug!("cannot connect to {address} at {other}: {error}"),
         }
@@ -37,38 +37,38 @@ async fn dial(address: &str) -> io::Result<Stream> {
 }
 
 /// Connects this node to other members.
-pub struct Members {
+pub struct Dialler {
     keys: Arc<ClusterKeys>,
-    /// What this node says first.
+    /// The fields that all hellos from this core share.
     hello: Hello,
 }
 
-impl Members {
-    /// For a core of the node of this record, which has so many cores. `process` is the nonce of this process.
+impl Dialler {
+    /// Creates the dialler of one core of the node that `record` describes. `nonce` identifies this process.
     pub fn new(
         keys: Arc<ClusterKeys>,
         record: &NodeRecord,
         core: usize,
         cores: usize,
-        process: u64,
-    ) -> Members {
+        nonce: u64,
+    ) -> Dialler {
         let hello = Hello {
             cluster: record.cluster.clone(),
             node: record.node.clone(),
-            process,
+            nonce,
             cores: cores as u32,
             number: record.number().into(),
             core: core as u32,
             ..Hello::default()
         };
-        Members { keys, hello }
+        Dialler { keys, hello }
     }
 
-    /// Connects to a member, which must show its pinned key at this address, for a purpose such as [`super::PURPOSE_RAFT`].
-    /// Returns its hello as well.
+    /// Connects to a member for a purpose such as [`super::PURPOSE_RAFT`], and returns the stream and the member's
+    /// hello. The peer must present the member's pinned key.
     ///
     /// # Errors
-    /// Those of the connection, and the node's refusal.
+    /// The connection fails, the peer is not that member, or the peer refuses this node.
     pub async fn connect(
         &self,
         address: &str,
@@ -82,26 +82,28 @@ impl Members {
             let mut stream = stream.connect_tls(self.keys.client.clone(), tls::name(node)?).await?;
             if !member.has_key(&tls::peer_key(&stream)) {
                 return Err(io::Error::other(format!(
-                    "the certificate at {address} lacks the pinned key of {}",
+                    "the certificate at {address} does not have the pinned key of {}",
                     member.name
                 )));
             }
-            stream.write_all(&encode(Kind::Hello, &Hello { purpose, witness, ..self.hello.clone() })).await?;
+            stream
+                .write_all(&encode(RpcKind::Hello, &Hello { purpose, witness, ..self.hello.clone() }))
+                .await?;
             let (kind, body) = wire::receive(&mut stream, CALL_BYTES_MAX).await?;
-            let hello: Hello = decode_reply(kind, &body, Kind::Hello as u16)?;
-            // Where TLS is simulated, only the hello tells.
+            let hello: Hello = decode_reply(kind, &body, RpcKind::Hello as u16)?;
+            // Simulated TLS verifies nothing, so there only the hello identifies the peer.
             if hello.node != node.0 {
-                return Err(io::Error::other(format!("another node than {node} is at {address}")));
+                return Err(io::Error::other(format!("the node at {address} is not {node}")));
             }
             Ok((stream, hello))
         };
-        in_time(CONNECT_TIMEOUT, connect).await
+        with_timeout(CONNECT_TIMEOUT, connect).await
     }
 
     /// Sends an encoded request to a member over a new control connection, and returns the response of kind `expected`.
     ///
     /// # Errors
-    /// Those of the connection, the member's error response, or a timeout after `CALL_TIMEOUT`.
+    /// The connection fails, the member responds with an error, or the call exceeds `CALL_TIMEOUT`.
     pub async fn call<M: prost::Message + Default>(
         &self,
         member: &MemberRecord,
@@ -114,6 +116,6 @@ impl Members {
             let (kind, body) = wire::receive(&mut stream, REPLY_BYTES_MAX).await?;
             decode_reply(kind, &body, expected)
         };
-        in_time(CALL_TIMEOUT, call).await
+        with_timeout(CALL_TIMEOUT, call).await
     }
 }

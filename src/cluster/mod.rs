@@ -1,9 +1,11 @@
-//! The cluster port: protobuf [messages](engine::transport::wire) over mutual TLS 1.3.
+//! The cluster port, which carries all traffic between nodes: protobuf [messages](engine::transport::wire) over mutual
+//! TLS 1.3.
 //!
-//! A member's connection begins with a [`Hello`] that names the cluster, the node and the connection's purpose. A control
-//! connection then carries one call at a time. Other connections become links, which [`peer_pool`] takes over.
+//! A member's connection begins with a [`Hello`] that names the cluster, the node and the connection's purpose. A
+//! control connection then carries one call at a time. Other connections become links (long-lived and multiplexed),
+//! which [`peer_pool`] manages.
 //!
-//! A node that is not a member has no certificate. It can only ask to join, once per connection ([`admission`]).
+//! A node that is not a member has no certificate. It can only send a join request, one per connection ([`admission`]).
 
 pub mod admission;
 pub mod client;
@@ -26,15 +28,15 @@ use tls::ClusterKeys;
 
 use crate::identity::NodeRecord;
 
-/// The longest body of a call.
+/// The maximum size of a request body.
 pub const CALL_BYTES_MAX: usize = 64 * 1024;
-/// The longest body of a reply: the metrics of 256 cores take about 3 MiB.
+/// The maximum size of a reply body. The metrics of 256 cores take about 3 MiB.
 pub const REPLY_BYTES_MAX: usize = 16 << 20;
 
 /// The message kinds that this module handles itself. Admin operations use the other numbers. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
-pub enum Kind {
+pub enum RpcKind {
     /// [`Hello`], first from the client, then from the server.
     Hello = 1,
     /// [`RpcError`], instead of any response.
@@ -58,7 +60,7 @@ pub struct Hello {
     /// The id of the sending node, 16 bytes.
     #[prost(bytes = "vec", tag = "2")]
     pub node: Vec<u8>,
-    /// What the connection is for: [`PURPOSE_CONTROL`], [`PURPOSE_RAFT`] or [`PURPOSE_BYTES`].
+    /// The connection's purpose: [`PURPOSE_CONTROL`], [`PURPOSE_RAFT`] or [`PURPOSE_DATA`].
     #[prost(uint32, tag = "3")]
     pub purpose: u32,
     /// The number of cores of the sending node.
@@ -67,13 +69,13 @@ pub struct Hello {
     /// The sending node's number in the cluster.
     #[prost(uint32, tag = "5")]
     pub number: u32,
-    /// The core that sends it. The bytes of objects go to the core of the same number, modulo the receiver's cores.
+    /// The sending core. A data connection goes to the core with the same number, modulo the receiver's core count.
     #[prost(uint32, tag = "6")]
     pub core: u32,
-    /// The nonce of the sending process; 0 from a command or an earlier version.
+    /// The nonce that identifies the sending process; 0 from a CLI command or an earlier version.
     #[prost(fixed64, tag = "7")]
-    pub process: u64,
-    /// With [`PURPOSE_RAFT`]: the sender's knowledge of the receiver.
+    pub nonce: u64,
+    /// With [`PURPOSE_RAFT`]: the sender's last known state of the receiver.
     #[prost(message, optional, tag = "8")]
     pub witness: Option<raft::Witness>,
     /// In a reply: the connection is refused, because another process of the receiver's node is still connected.
@@ -83,10 +85,10 @@ pub struct Hello {
 
 /// The purpose of connections that carry status and metrics calls.
 pub const PURPOSE_CONTROL: u32 = 1;
-/// The purpose of connections that carry the messages of the Raft group.
+/// The purpose of connections that carry Raft messages.
 pub const PURPOSE_RAFT: u32 = 2;
-/// The purpose of connections that carry the bytes of objects.
-pub const PURPOSE_BYTES: u32 = 3;
+/// The purpose of connections that carry shard data.
+pub const PURPOSE_DATA: u32 = 3;
 
 /// The current members as one node knows them. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -98,11 +100,11 @@ pub struct MemberList {
 
 /// The identity that this node presents to other members.
 pub struct LocalNode {
-    /// What the cluster port reports about the node.
+    /// The node's ids, name, addresses and labels.
     pub record: NodeRecord,
-    /// What the cluster port speaks TLS with.
+    /// The TLS configuration of the cluster port.
     pub cluster_tls: Arc<ClusterKeys>,
-    /// The key in the node's certificate.
+    /// The public key in the node's certificate.
     pub public_key: Vec<u8>,
     /// The fingerprints of the credentials that the S3 port accepts, the root credential first.
     pub credentials: Vec<u64>,
@@ -110,10 +112,10 @@ pub struct LocalNode {
 
 #[cfg(sim)]
 impl LocalNode {
-    /// The cluster port of a simulated member, whose connections are not encrypted: any keys will do.
+    /// Creates the identity of a simulated member. Its connections are not encrypted, so the keys are arbitrary.
     ///
     /// # Panics
-    /// If no keys can be made.
+    /// If key generation fails.
     pub fn simulated(number: u16) -> LocalNode {
         let record = NodeRecord {
             cluster: vec![1; 16],
@@ -139,7 +141,7 @@ impl LocalNode {
 }
 
 /// Encodes a message.
-pub fn encode<M: prost::Message>(kind: Kind, message: &M) -> Vec<u8> {
+pub fn encode<M: prost::Message>(kind: RpcKind, message: &M) -> Vec<u8> {
     wire::encode(kind as u16, |out| message.encode_raw(out))
 }
 
@@ -148,7 +150,7 @@ pub fn encode<M: prost::Message>(kind: Kind, message: &M) -> Vec<u8> {
 /// # Errors
 /// The peer's [`RpcError`], or a [`Fault`].
 pub fn decode_reply<M: prost::Message + Default>(kind: u16, body: &[u8], expected: u16) -> io::Result<M> {
-    if kind == Kind::Error as u16 {
+    if kind == RpcKind::Error as u16 {
         let error = <RpcError as prost::Message>::decode(body).map_err(|_| Fault::Body)?;
         return Err(io::Error::other(error));
     }

@@ -1,13 +1,14 @@
-//! The members that this node knows, with their pinned keys. Pure.
+//! The members that this node knows, with their pinned public keys. Decides whether a peer is a member, without I/O.
 //!
-//! Every member holds the CA key, and keeps it after its removal. A certificate alone therefore makes no member.
+//! Every member holds the CA key, and keeps it after its removal. A valid certificate therefore does not prove
+//! membership.
 
 use std::collections::BTreeMap;
 
 use engine::ids::NodeId;
 use raft::state::record::{MemberRecord, MemberState};
 
-/// The refusal that a removed node gets.
+/// The error sent to a removed node. The receiver compares this text, so it must not change.
 pub const REMOVED: &str = "this node was removed from the cluster: join with a new data directory";
 
 /// The identity that a peer has proven in the handshake, and the number that it claims.
@@ -18,7 +19,7 @@ pub struct PeerId {
     pub number: u16,
 }
 
-/// The roster's verdict on a peer.
+/// Whether a peer is a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Member,
@@ -44,21 +45,21 @@ impl Roster {
         &self.0
     }
 
-    /// Whether a node that is no longer a member is known to hold the CA key.
+    /// Whether any member has been removed. A removed node still holds the CA key.
     pub fn has_removed(&self) -> bool {
         self.0.values().any(|record| record.state() == MemberState::Removed)
     }
 
-    /// Judges a peer.
+    /// Checks a peer's id, key and number against the roster.
     pub fn verdict(&self, peer: &PeerId) -> Verdict {
         match self.0.iter().find(|(_, record)| record.node_id.to_bytes() == peer.node.0) {
             Some((_, record)) if record.state() == MemberState::Removed => Verdict::Refused(REMOVED),
             Some((_, record)) if !record.has_key(&peer.key) => {
-                Verdict::Refused("the certificate does not have the key with which this member joined")
+                Verdict::Refused("the certificate's key is not the key that this member joined with")
             }
             Some((number, _)) if *number == peer.number => Verdict::Member,
             None if peer.number > 0 && !self.0.contains_key(&peer.number) => Verdict::Unknown,
-            _ => Verdict::Refused("another member has that number"),
+            _ => Verdict::Refused("the member number does not match the node id"),
         }
     }
 }
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removed_node_and_one_with_another_number_or_key_are_refused() {
+    fn a_removed_node_or_a_wrong_number_or_key_is_refused() {
         let mut roster = Roster::default();
         for (byte, state) in [(1, MemberState::Active), (2, MemberState::Removed), (2, MemberState::Active)] {
             let (node_id, public_key) = ([byte; 16].into(), vec![byte]);

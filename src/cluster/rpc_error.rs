@@ -6,7 +6,7 @@ use std::{fmt, io};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub enum ErrorCode {
-    /// A fault of the node. Also stands for codes that this version does not know.
+    /// An internal error of the node. Also stands for codes that this version does not know.
     Internal = 0,
     /// The request is malformed or ambiguous.
     InvalidRequest = 1,

@@ -13,7 +13,7 @@ use prost::Message;
 use super::admission::{self, Admission, Candidate};
 use super::tls::{self, ClusterKeys};
 use super::{
-    CALL_BYTES_MAX, ErrorCode, Hello, Kind, MemberList, PURPOSE_BYTES, PURPOSE_CONTROL, PURPOSE_RAFT,
+    CALL_BYTES_MAX, ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_DATA, PURPOSE_RAFT, RpcKind,
     RpcResult, encode,
 };
 use crate::identity::NodeRecord;
@@ -71,25 +71,26 @@ impl<H: Handler> Server<H> {
     }
 
     async fn connection(&self, stream: Stream, slot: Slot) -> io::Result<()> {
-        let mut stream = in_time(EXCHANGE_TIMEOUT, stream.accept_tls(Arc::clone(&self.keys.server))).await?;
+        let mut stream =
+            with_timeout(EXCHANGE_TIMEOUT, stream.accept_tls(Arc::clone(&self.keys.server))).await?;
         let is_member = tls::is_member(&stream);
         if !is_member && !tls::is_applicant(&stream) {
             return Ok(());
         }
-        let (kind, body) = in_time(EXCHANGE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
+        let (kind, body) = with_timeout(EXCHANGE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
         if !is_member {
             let reply = match wire::kind(kind)? {
-                Kind::Join => admission::admit(&body, self).await,
+                RpcKind::Join => admission::admit(&body, self).await,
                 _ => Err(ErrorCode::Denied.with("this call is for members only: join the cluster first")),
             };
             let reply = reply.inspect_err(|error| tracing::warn!("refused a request to join: {error}"));
-            return finish(&mut stream, reply.map(|joined| encode(Kind::Joined, &joined))).await;
+            return finish(&mut stream, reply.map(|joined| encode(RpcKind::Joined, &joined))).await;
         }
         let hello = match self.check_hello(&stream, kind, &body) {
             Ok(hello) => hello,
             Err(error) => return finish(&mut stream, Err(error)).await,
         };
-        // A link for shards waits for the member's Raft link, and must not hold a slot that the Raft link needs.
+        // A data link waits for the member's Raft link, and must not hold a slot that the Raft link needs.
         drop(slot);
         let key = tls::peer_key(&stream);
         let reply = match self.authorize(&hello, &key).await {
@@ -105,25 +106,25 @@ impl<H: Handler> Server<H> {
             ..reply
         };
         if own.duplicate {
-            return finish(&mut stream, Ok(encode(Kind::Hello, &own))).await;
+            return finish(&mut stream, Ok(encode(RpcKind::Hello, &own))).await;
         }
-        in_time(EXCHANGE_TIMEOUT, stream.write_all(&encode(Kind::Hello, &own))).await?;
+        with_timeout(EXCHANGE_TIMEOUT, stream.write_all(&encode(RpcKind::Hello, &own))).await?;
         if hello.purpose != PURPOSE_CONTROL {
             self.handler.adopt(hello, stream);
             return Ok(());
         }
         loop {
-            let (kind, body) = in_time(IDLE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
+            let (kind, body) = with_timeout(IDLE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
             // The caller may have been removed since its last call.
             let reply = match self.authorize(&hello, &key).await {
-                Ok(_) if kind == Kind::ListMembers as u16 => {
-                    Ok(encode(Kind::MemberList, &self.handler.members()))
+                Ok(_) if kind == RpcKind::ListMembers as u16 => {
+                    Ok(encode(RpcKind::MemberList, &self.handler.members()))
                 }
                 Ok(_) => self.handler.call(kind, &body).await,
                 Err(error) => Err(error),
             };
             match reply {
-                Ok(reply) => in_time(EXCHANGE_TIMEOUT, stream.write_all(&reply)).await?,
+                Ok(reply) => with_timeout(EXCHANGE_TIMEOUT, stream.write_all(&reply)).await?,
                 error => return finish(&mut stream, error).await,
             }
         }
@@ -131,7 +132,7 @@ impl<H: Handler> Server<H> {
 
     /// Decodes the client's hello, and checks it against the client's certificate.
     fn check_hello(&self, stream: &Stream, kind: u16, body: &[u8]) -> RpcResult<Hello> {
-        if kind != Kind::Hello as u16 {
+        if kind != RpcKind::Hello as u16 {
             return Err(ErrorCode::InvalidRequest.with("a connection must begin with a hello"));
         }
         let hello = Hello::decode(body)?;
@@ -144,7 +145,7 @@ impl<H: Handler> Server<H> {
             return Err(ErrorCode::Denied.with(format!("your certificate is not that of the node {node}")));
         }
         match hello.purpose {
-            PURPOSE_CONTROL | PURPOSE_RAFT | PURPOSE_BYTES => Ok(hello),
+            PURPOSE_CONTROL | PURPOSE_RAFT | PURPOSE_DATA => Ok(hello),
             other => Err(ErrorCode::InvalidRequest.with(format!("unknown connection purpose {other}"))),
         }
     }
@@ -157,15 +158,15 @@ impl<H: Handler> Server<H> {
 
 /// Sends the last response of a connection, and closes it.
 async fn finish(stream: &mut Stream, reply: RpcResult<Vec<u8>>) -> io::Result<()> {
-    let reply = reply.unwrap_or_else(|error| encode(Kind::Error, &error));
+    let reply = reply.unwrap_or_else(|error| encode(RpcKind::Error, &error));
     let sent = async {
         stream.write_all(&reply).await?;
         stream.close().await
     };
-    in_time(EXCHANGE_TIMEOUT, sent).await
+    with_timeout(EXCHANGE_TIMEOUT, sent).await
 }
 
-/// The output of a future, or [`io::ErrorKind::TimedOut`].
-pub async fn in_time<T>(limit: Duration, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+/// Awaits a future, or fails with [`io::ErrorKind::TimedOut`] after `limit`.
+pub async fn with_timeout<T>(limit: Duration, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(limit, future).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

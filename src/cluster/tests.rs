@@ -1,3 +1,5 @@
+//! Tests of the cluster port over real sockets and TLS, with a fake node behind the server.
+
 use std::cell::RefCell;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -12,7 +14,7 @@ use raft::state::record::{Member, MemberRecord};
 use super::admission::{Admission, Candidate, Join};
 use super::client::call_at;
 use super::joining::join;
-use super::members::Members;
+use super::members::Dialler;
 use super::server::{Handler, Server};
 use super::tls::{ClusterKeys, joining_client};
 use super::*;
@@ -30,7 +32,7 @@ fn new_node(name: &str) -> NodeRecord {
     }
 }
 
-fn found(name: &str) -> (tempfile::TempDir, Identity) {
+fn init_cluster(name: &str) -> (tempfile::TempDir, Identity) {
     let dir = tempfile::tempdir().unwrap();
     let record = NodeRecord { cluster_name: name.into(), ..new_node("n") };
     identity::init(&DataDir::lock(dir.path()).unwrap(), &record).unwrap();
@@ -128,7 +130,7 @@ fn call(caller: &Identity, address: SocketAddr, kind: u16) -> Result<String> {
     call_at(caller, address, &request, kind + 1, Duration::ZERO)
 }
 
-/// A token of this node's cluster, to be used at `address`.
+/// Issues a token that points to `address`.
 fn token(member: &Identity, address: SocketAddr, ttl: Duration) -> String {
     Token::issue(member, address.to_string(), ttl).unwrap()
 }
@@ -147,7 +149,7 @@ fn refused<T>(result: Result<T>, words: &[&str]) {
 
 #[test]
 fn a_call_returns_its_response_or_the_nodes_own_error() {
-    let (dir, founder) = found("c");
+    let (dir, founder) = init_cluster("c");
     let results =
         with_server(dir.path(), move |address| [ECHO, 200].map(|kind| call(&founder, address, kind)));
     assert_eq!(results, [Ok("text".to_owned()), Err(Error::failed("no such operation"))]);
@@ -155,28 +157,28 @@ fn a_call_returns_its_response_or_the_nodes_own_error() {
 
 #[test]
 fn a_node_of_another_cluster_is_refused_in_the_handshake() {
-    let (dir, served) = found("one");
-    let (_other_dir, mut stranger) = found("two");
+    let (dir, served) = init_cluster("one");
+    let (_other_dir, mut stranger) = init_cluster("two");
     with_server(dir.path(), move |address| {
-        let ask = |who: &Identity| call(who, address, ECHO);
-        refused(ask(&stranger), &["certificate"]);
+        let echo = |who: &Identity| call(who, address, ECHO);
+        refused(echo(&stranger), &["certificate"]);
         // It trusts the served cluster and knows its ids, but has no certificate from it.
         stranger.ca_certificate.clone_from(&served.ca_certificate);
         stranger.record = served.record;
-        assert!(ask(&stranger).is_err());
+        assert!(echo(&stranger).is_err());
     });
 }
 
 #[test]
 fn a_hello_of_another_cluster_is_refused_by_name() {
-    let (dir, mut mistaken) = found("one");
+    let (dir, mut mistaken) = init_cluster("one");
     mistaken.record.cluster = vec![9; 16];
-    let ask = move |address| call(&mistaken, address, ECHO);
-    refused(with_server(dir.path(), ask), &["belongs to the cluster"]);
+    let echo = move |address| call(&mistaken, address, ECHO);
+    refused(with_server(dir.path(), echo), &["belongs to the cluster"]);
 }
 
-/// Sends this to the cluster port over TLS without a certificate; returns what comes back.
-async fn send_as_stranger(address: SocketAddr, config: rustls::ClientConfig, bytes: &[u8]) -> Vec<u8> {
+/// Sends bytes to the cluster port over TLS without a client certificate, and returns the reply.
+async fn send_unauthenticated(address: SocketAddr, config: rustls::ClientConfig, bytes: &[u8]) -> Vec<u8> {
     let stream = Stream::connect(address).await.unwrap();
     let name = super::tls::name(NodeId::default()).unwrap();
     let mut stream = stream.connect_tls(config.into(), name).await.unwrap();
@@ -188,14 +190,14 @@ async fn send_as_stranger(address: SocketAddr, config: rustls::ClientConfig, byt
 }
 
 #[test]
-fn without_a_certificate_one_can_only_ask_to_join() {
-    let (dir, founder) = found("c");
+fn a_peer_without_a_certificate_can_only_request_to_join() {
+    let (dir, founder) = init_cluster("c");
     with_server(dir.path(), move |address| {
         let config =
-            joining_client(&founder.authority.as_ref().unwrap().fingerprint, &founder.public_key().unwrap())
+            joining_client(&founder.ca.as_ref().unwrap().fingerprint, &founder.public_key().unwrap())
                 .unwrap();
-        let ask = |config: &rustls::ClientConfig, bytes: &[u8]| {
-            let reply = block_on(send_as_stranger(address, config.clone(), bytes)).unwrap();
+        let send = |config: &rustls::ClientConfig, bytes: &[u8]| {
+            let reply = block_on(send_unauthenticated(address, config.clone(), bytes)).unwrap();
             String::from_utf8_lossy(&reply).into_owned()
         };
         let hello = Hello {
@@ -204,22 +206,22 @@ fn without_a_certificate_one_can_only_ask_to_join() {
             purpose: PURPOSE_CONTROL,
             ..Hello::default()
         };
-        let (hello, join) = (encode(Kind::Hello, &hello), encode(Kind::Join, &Join::default()));
-        assert!(ask(&config, &hello).contains("members only"));
-        assert!(ask(&config, &join).contains("no token"));
-        // A message that is longer than any call, and one of another protocol.
-        assert_eq!(ask(&config, &[&join[..8], &[0xff; 500]].concat()), "");
-        assert_eq!(ask(&config, b"GET / HTTP/1.1\r\n\r\n"), "");
-        // Whoever does not even say that it wants to join is not listened to.
+        let (hello, join) = (encode(RpcKind::Hello, &hello), encode(RpcKind::Join, &Join::default()));
+        assert!(send(&config, &hello).contains("members only"));
+        assert!(send(&config, &join).contains("invalid or incomplete token"));
+        // A message above the size limit, and a message of another protocol.
+        assert_eq!(send(&config, &[&join[..8], &[0xff; 500]].concat()), "");
+        assert_eq!(send(&config, b"GET / HTTP/1.1\r\n\r\n"), "");
+        // A peer that does not negotiate the join protocol gets no reply.
         let mut stranger = (*config).clone();
         stranger.alpn_protocols.clear();
-        assert_eq!(ask(&stranger, &join), "");
+        assert_eq!(send(&stranger, &join), "");
     });
 }
 
 #[test]
-fn a_node_joins_and_speaks_with_members() {
-    let (dir, founder) = found("c");
+fn a_node_joins_and_connects_to_members() {
+    let (dir, founder) = init_cluster("c");
     with_server(dir.path(), move |address| {
         let new = tempfile::tempdir().unwrap();
         let joined = join_in(new.path(), &token(&founder, address, HOUR), "m").unwrap();
@@ -229,14 +231,14 @@ fn a_node_joins_and_speaks_with_members() {
         assert_eq!(identity.record, joined);
 
         let keys = ClusterKeys::new(identity).unwrap();
-        let members = Members::new(keys.clone(), &joined, 0, 3, 1);
-        let impostor = Members::new(keys.clone(), &NodeRecord { number: 77, ..joined.clone() }, 0, 3, 1);
-        let pretender = Members::new(keys, &founder.record, 0, 3, 1);
+        let dialler = Dialler::new(keys.clone(), &joined, 0, 3, 1);
+        let impostor = Dialler::new(keys.clone(), &NodeRecord { number: 77, ..joined.clone() }, 0, 3, 1);
+        let pretender = Dialler::new(keys, &founder.record, 0, 3, 1);
         let (node, address) = (founder.record.node_id(), &address.to_string());
         let public_key = founder.public_key().unwrap();
         let member = &MemberRecord { node_id: node.0.into(), public_key, ..MemberRecord::default() };
         block_on(async {
-            let (mut stream, hello) = members.connect(address, member, PURPOSE_RAFT, None).await.unwrap();
+            let (mut stream, hello) = dialler.connect(address, member, PURPOSE_RAFT, None).await.unwrap();
             assert_eq!((hello.cores, NodeId(hello.node.try_into().unwrap())), (1, node));
             let mut bytes = [0; 16];
             assert_eq!(stream.read(&mut bytes).await.unwrap(), 16);
@@ -245,15 +247,15 @@ fn a_node_joins_and_speaks_with_members() {
             let refusal = |result: io::Result<(Stream, Hello)>| result.err().expect("a refusal").to_string();
             let impostor = refusal(impostor.connect(address, member, PURPOSE_RAFT, None).await);
             assert!(impostor.contains("another member has that number"), "{impostor}");
-            let unknown = refusal(members.connect(address, member, 9, None).await);
+            let unknown = refusal(dialler.connect(address, member, 9, None).await);
             assert!(unknown.contains("purpose 9"), "{unknown}");
-            let pretended = refusal(pretender.connect(address, member, PURPOSE_BYTES, None).await);
+            let pretended = refusal(pretender.connect(address, member, PURPOSE_DATA, None).await);
             assert!(pretended.contains("not that of the node"), "{pretended}");
             let other_key = MemberRecord { public_key: vec![7; 32], ..member.clone() };
-            let forged = refusal(members.connect(address, &other_key, PURPOSE_BYTES, None).await);
+            let forged = refusal(dialler.connect(address, &other_key, PURPOSE_DATA, None).await);
             assert!(forged.contains("pinned key"), "{forged}");
             let other = MemberRecord { node_id: joined.node_id().0.into(), ..MemberRecord::default() };
-            let elsewhere = refusal(members.connect(address, &other, PURPOSE_BYTES, None).await);
+            let elsewhere = refusal(dialler.connect(address, &other, PURPOSE_DATA, None).await);
             assert!(elsewhere.contains("certificate"), "{elsewhere}");
         })
         .unwrap();
@@ -261,13 +263,13 @@ fn a_node_joins_and_speaks_with_members() {
 }
 
 #[test]
-fn a_refused_node_may_ask_again() {
-    let (dir, founder) = found("c");
+fn a_refused_node_can_retry() {
+    let (dir, founder) = init_cluster("c");
     with_server(dir.path(), move |address| {
         let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let [first, second] = [(); 2].map(|()| token(&founder, address, HOUR));
-        refused(join_in(dirs[0].path(), &first, "unlucky"), &["did not admit", "no leader"]);
-        // Others can't take its place, and it still has its own.
+        refused(join_in(dirs[0].path(), &first, "unlucky"), &["cannot join through", "no leader"]);
+        // The first attempt was committed: other nodes cannot use its token or name, and a retry gets its number.
         refused(join_in(dirs[1].path(), &first, "m"), &["another node used the token"]);
         refused(join_in(dirs[1].path(), &second, "unlucky"), &["the name unlucky is taken", "--node"]);
         assert_eq!(join_in(dirs[1].path(), &second, "m").unwrap().number(), 3);
@@ -277,20 +279,20 @@ fn a_refused_node_may_ask_again() {
 }
 
 #[test]
-fn a_node_that_may_not_join_is_told_why() {
-    let (dir, founder) = found("one");
-    let (_other_dir, other) = found("two");
+fn a_failed_join_reports_the_cause() {
+    let (dir, founder) = init_cluster("one");
+    let (_other_dir, other) = init_cluster("two");
     with_server(dir.path(), move |address| {
         let new = tempfile::tempdir().unwrap();
         let join = |token: &str| join_in(new.path(), token, "m");
         refused(join(&token(&founder, address, Duration::ZERO)), &["expired", "hamster token"]);
-        // Somebody else answers at the address, or is in between.
+        // Another node listens at the address, or intercepts the connection.
         refused(
             join(&token(&other, address, HOUR)),
-            &["not the member that made the token", &address.to_string()],
+            &["not the member that issued the token", &address.to_string()],
         );
-        let nobody = "127.0.0.1:1".parse().unwrap();
-        refused(join(&token(&founder, nobody, HOUR)), &["nobody answers on 127.0.0.1:1"]);
+        let closed_port = "127.0.0.1:1".parse().unwrap();
+        refused(join(&token(&founder, closed_port, HOUR)), &["cannot connect to 127.0.0.1:1"]);
         refused(join("hamster-join-"), &["whole line"]);
         assert!(!identity::exists(new.path()));
         assert!(join(&token(&founder, address, HOUR)).is_ok());
@@ -298,10 +300,10 @@ fn a_node_that_may_not_join_is_told_why() {
 }
 
 #[test]
-fn the_bytes_on_the_wire_stay_what_they_were() {
+fn the_wire_format_is_stable() {
     let hello =
         Hello { cluster: vec![1, 2], node: vec![3], purpose: PURPOSE_CONTROL, cores: 2, ..Hello::default() };
-    let frame = encode(Kind::Hello, &hello);
+    let frame = encode(RpcKind::Hello, &hello);
     let sum = hex::encode(&frame[12..16]);
     assert_eq!(
         hex::encode(&frame),
@@ -310,8 +312,8 @@ fn the_bytes_on_the_wire_stay_what_they_were() {
 }
 
 #[test]
-fn a_connection_goes_on_where_it_was_left_after_a_core_let_go_of_it() {
-    let (_dir, identity) = found("c");
+fn a_parked_connection_resumes_without_losing_bytes() {
+    let (_dir, identity) = init_cluster("c");
     let node = identity.record.node_id();
     let keys = ClusterKeys::new(identity).unwrap();
     block_on(async move {
@@ -324,9 +326,9 @@ fn a_connection_goes_on_where_it_was_left_after_a_core_let_go_of_it() {
             let stream = Stream::connect(address).await.unwrap();
             let mut stream = stream.connect_tls(client, tls::name(node).unwrap()).await.unwrap();
             stream.write_all(&sent).await.unwrap();
-            let mut answer = [0; 2];
-            stream.read(&mut answer).await.unwrap();
-            answer
+            let mut response = [0; 2];
+            stream.read(&mut response).await.unwrap();
+            response
         });
         let mut far = listener.accept().await.unwrap().accept_tls(keys.server.clone()).await.unwrap();
         // More has arrived than is read here.
@@ -345,8 +347,8 @@ fn a_connection_goes_on_where_it_was_left_after_a_core_let_go_of_it() {
 }
 
 #[test]
-fn a_connection_that_is_cut_off_within_a_record_does_not_seem_to_end_in_order() {
-    let (_dir, identity) = found("c");
+fn a_truncated_tls_record_is_an_error_not_a_clean_close() {
+    let (_dir, identity) = init_cluster("c");
     let name = tls::name(identity.record.node_id()).unwrap();
     let keys = ClusterKeys::new(identity).unwrap();
     block_on(async move {
@@ -363,7 +365,7 @@ fn a_connection_that_is_cut_off_within_a_record_does_not_seem_to_end_in_order() 
             while session.wants_write() {
                 session.write_tls(&mut records).unwrap();
             }
-            // Of the last record, the header says more than comes.
+            // The last record is shorter than its header declares.
             records.extend([23, 3, 3, 65, 0]);
             records.extend([0; 16_000]);
             socket.write_all(&records).unwrap();

@@ -1,8 +1,8 @@
-//! The CPUs that a node runs on: `--cpus`, so that several nodes share a machine.
+//! CPU affinity: parses and applies `--cpus`, which lets several nodes share a machine.
 //!
-//! The process confines itself to them before it starts a thread. All of its threads inherit this, those of the
-//! metadata store as well as the cores. Core *i* is pinned to the *i*-th CPU of the list, or shares one if there
-//! are fewer.
+//! The process sets its affinity before it starts any thread, so all threads inherit it, including those of the
+//! metadata store. Core *i* is pinned to the *i*-th CPU of the list; if there are fewer CPUs than cores, cores share
+//! them.
 
 use std::fmt;
 
@@ -10,19 +10,19 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::error::{Error, Result};
 
-/// A set of CPUs by number, ascending, each once.
+/// A set of CPU numbers, in ascending order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CpuList(Vec<usize>);
 
 impl CpuList {
-    /// Their numbers.
+    /// Returns the CPU numbers.
     pub fn numbers(&self) -> &[usize] {
         &self.0
     }
 }
 
 impl fmt::Display for CpuList {
-    /// As Linux writes it: `0-3,8`.
+    /// Uses Linux's list format: `0-3,8`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, run) in self.0.chunk_by(|one, next| one + 1 == *next).enumerate() {
             let comma = if at > 0 { "," } else { "" };
@@ -38,40 +38,40 @@ impl fmt::Display for CpuList {
 
 /// Parses numbers and ranges of CPUs: `0-3,8`.
 pub fn parse(text: &str) -> std::result::Result<CpuList, String> {
-    let form = || "a list of CPUs is numbers and ranges, such as 0-3,8".to_owned();
+    let syntax_error = || "expected CPU numbers and ranges, such as 0-3,8".to_owned();
     let number = |text: &str| match text.parse() {
-        _ if !text.bytes().all(|byte| byte.is_ascii_digit()) => Err(form()),
+        _ if !text.bytes().all(|byte| byte.is_ascii_digit()) => Err(syntax_error()),
         Ok(cpu) if cpu < CpuSet::MAX_CPU => Ok(cpu),
-        Ok(_) => Err(format!("CPUs are numbered up to {}", CpuSet::MAX_CPU - 1)),
-        Err(_) => Err(form()),
+        Ok(_) => Err(format!("the highest possible CPU number is {}", CpuSet::MAX_CPU - 1)),
+        Err(_) => Err(syntax_error()),
     };
     let mut cpus = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last): (usize, usize) = (number(first)?, number(last)?);
         if first > last {
-            return Err(form());
+            return Err(syntax_error());
         }
         cpus.extend(first..=last);
     }
     cpus.sort_unstable();
     match cpus.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(format!("CPU {} is named twice", pair[0])),
+        Some(pair) => Err(format!("CPU {} is listed twice", pair[0])),
         None => Ok(CpuList(cpus)),
     }
 }
 
-/// Confines this process to `cpus`. Call it before any thread is started.
+/// Restricts this process to `cpus`. Call it before any thread is started.
 ///
 /// # Errors
-/// The process may not use one of them.
-pub fn confine(cpus: &CpuList) -> Result<()> {
-    let cannot = |error| Error::refused(format!("cannot run on the CPUs {cpus}: {error}; leave --cpus out"));
+/// The process is not allowed to use one of the CPUs.
+pub fn set_affinity(cpus: &CpuList) -> Result<()> {
+    let cannot = |error| Error::refused(format!("cannot run on CPUs {cpus}: {error}; omit --cpus"));
     let allowed = sched_getaffinity(None).map_err(cannot)?;
     if let Some(cpu) = cpus.0.iter().find(|cpu| !allowed.is_set(**cpu)) {
         let allowed = CpuList((0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect());
         return Err(Error::refused(format!(
-            "CPU {cpu} is not one of those that this process may use, {allowed}: give others with --cpus"
+            "CPU {cpu} is not available to this process: choose --cpus from {allowed}"
         )));
     }
     let mut set = CpuSet::new();
@@ -113,13 +113,13 @@ mod tests {
 
     #[test]
     fn a_forbidden_cpu_is_refused_with_a_list_of_the_allowed_ones() {
-        let line = confine(&CpuList(vec![CpuSet::MAX_CPU - 1])).unwrap_err().to_string();
+        let line = set_affinity(&CpuList(vec![CpuSet::MAX_CPU - 1])).unwrap_err().to_string();
         assert!(line.contains("CPU 1023") && line.contains("--cpus"), "{line}");
     }
 
     proptest! {
         #[test]
-        fn a_shown_list_parses_as_the_same_set(set in prop::collection::btree_set(0_usize..1024, 1..40)) {
+        fn a_formatted_list_parses_as_the_same_set(set in prop::collection::btree_set(0_usize..1024, 1..40)) {
             let list = CpuList(set.into_iter().collect());
             prop_assert_eq!(parse(&list.to_string()).unwrap(), list);
         }

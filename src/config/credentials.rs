@@ -1,5 +1,5 @@
-//! The root credential of the S3 port: from the environment, from files that the environment names, or generated once
-//! by `quickstart`.
+//! Loads the root credential of the S3 port from environment variables or the files that they name, or generates it
+//! once for `quickstart`.
 //!
 //! The secret is wiped when dropped and shown only in the export lines of `quickstart`.
 
@@ -12,11 +12,11 @@ use zeroize::Zeroizing;
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
 
-/// The variable with the access key id; with `_FILE` appended, the variable that names a file with it.
+/// The variable that holds the access key id. With the suffix `_FILE`, it names a file that holds the id.
 pub const ACCESS_KEY_ID: &str = "HAMSTER_ACCESS_KEY_ID";
-/// The variable with the secret; with `_FILE` appended, the variable that names a file with it.
+/// The variable that holds the secret. With the suffix `_FILE`, it names a file that holds the secret.
 pub const SECRET_ACCESS_KEY: &str = "HAMSTER_SECRET_ACCESS_KEY";
-/// The variables of the previous credential, which a node also accepts while the root credential is changed.
+/// The variables of the previous credential, which a node also accepts during a credential rotation.
 const OLD: [&str; 2] = ["HAMSTER_OLD_ACCESS_KEY_ID", "HAMSTER_OLD_SECRET_ACCESS_KEY"];
 const QUICKSTART_FILE: &str = "quickstart.env";
 
@@ -36,18 +36,18 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Checks a credential given by a person or a file.
+    /// Validates an access key id and its secret.
     pub fn new(access_key_id: &str, secret_access_key: Zeroizing<String>) -> Result<Self> {
-        let id_fits = (3..=128).contains(&access_key_id.len())
+        let id_is_valid = (3..=128).contains(&access_key_id.len())
             && access_key_id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte));
-        if !id_fits {
+        if !id_is_valid {
             return Err(Error::usage(format!(
                 "{ACCESS_KEY_ID} takes 3 to 128 letters, digits, '_', '-' and '.'"
             )));
         }
-        let secret_fits = (8..=128).contains(&secret_access_key.len())
+        let secret_is_valid = (8..=128).contains(&secret_access_key.len())
             && secret_access_key.bytes().all(|byte| byte.is_ascii_graphic());
-        if !secret_fits {
+        if !secret_is_valid {
             return Err(Error::usage(format!(
                 "{SECRET_ACCESS_KEY} takes 8 to 128 visible ASCII characters without spaces"
             )));
@@ -55,7 +55,8 @@ impl Credentials {
         Ok(Self { access_key_id: access_key_id.to_owned(), secret_access_key })
     }
 
-    /// A number by which the members of a cluster compare their credentials: the start of a SHA-256, salted with the cluster's id.
+    /// Returns the fingerprint by which members compare their credentials: the first 8 bytes of a SHA-256, salted with
+    /// the cluster's id.
     pub fn fingerprint(&self, cluster: &[u8]) -> u64 {
         let text = Zeroizing::new(
             [cluster, self.access_key_id.as_bytes(), b":", self.secret_access_key.as_bytes()].concat(),
@@ -65,14 +66,14 @@ impl Credentials {
     }
 }
 
-/// The credential in the environment, if there is one. `variable` looks up a name.
+/// Reads the root credential from the environment, if it is set. `variable` looks up a name.
 pub fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Credentials>> {
-    pair(&variable, [ACCESS_KEY_ID, SECRET_ACCESS_KEY])
+    read_pair(&variable, [ACCESS_KEY_ID, SECRET_ACCESS_KEY])
 }
 
-/// The credentials that a node accepts: `root`, and then the previous credential if the environment has it.
+/// Returns the credentials that a node accepts: `root`, then the previous credential if the environment has it.
 pub fn accepted(root: Credentials, variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Credentials>> {
-    let old = pair(&variable, OLD)?;
+    let old = read_pair(&variable, OLD)?;
     if old.as_ref().is_some_and(|old| old.access_key_id == root.access_key_id) {
         return Err(Error::usage(format!(
             "{ACCESS_KEY_ID} equals {}: give the new credential a new access key id",
@@ -82,11 +83,11 @@ pub fn accepted(root: Credentials, variable: impl Fn(&str) -> Option<String>) ->
     Ok([root].into_iter().chain(old).collect())
 }
 
-fn pair(
+fn read_pair(
     variable: &impl Fn(&str) -> Option<String>,
     [id_name, secret_name]: [&str; 2],
 ) -> Result<Option<Credentials>> {
-    let (id, secret) = (one_of(variable, id_name)?, one_of(variable, secret_name)?);
+    let (id, secret) = (variable_or_file(variable, id_name)?, variable_or_file(variable, secret_name)?);
     match (id, secret) {
         (Some(id), Some(secret)) => Ok(Some(Credentials::new(&id, secret)?)),
         (None, None) => Ok(None),
@@ -95,14 +96,14 @@ fn pair(
     }
 }
 
-/// The error for serving S3 without a credential.
+/// Returns the error for serving S3 without a credential.
 pub fn missing() -> Error {
     Error::refused(format!(
         "no credential for the S3 port: set {ACCESS_KEY_ID} and {SECRET_ACCESS_KEY} (or the _FILE variants), or give --no-s3"
     ))
 }
 
-/// The credential of `quickstart`: read from the data directory, or generated there the first time.
+/// Reads the credential of `quickstart` from the data directory, or generates and stores it on the first run.
 pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
     let path = data_dir.join(QUICKSTART_FILE);
     if path.exists() {
@@ -135,8 +136,8 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
     Ok(credentials)
 }
 
-/// Generates a credential in the form of AWS's (20 capitals and digits; 40 letters and digits), so that no client's own
-/// check rejects it.
+/// Generates a credential in AWS's format (20 capitals and digits; 40 letters and digits), so that it passes
+/// client-side validation.
 fn random() -> Credentials {
     const CAPITALS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789xy";
@@ -149,8 +150,8 @@ fn random() -> Credentials {
     Credentials { access_key_id, secret_access_key: secret }
 }
 
-/// The value of a variable, or the content of the file that the variable with `_FILE` appended names.
-pub(crate) fn one_of(
+/// Returns the value of the variable `name`, or the contents of the file that `{name}_FILE` names.
+pub(crate) fn variable_or_file(
     variable: &impl Fn(&str) -> Option<String>,
     name: &str,
 ) -> Result<Option<Zeroizing<String>>> {
@@ -159,7 +160,7 @@ pub(crate) fn one_of(
         (Some(_), Some(_)) => Err(Error::usage(format!("both {name} and {file_name} are set: unset one"))),
         (Some(value), None) => Ok(Some(value)),
         (None, Some(path)) => {
-            // Orchestrators mount secrets with modes of their own choosing, so the mode is not checked.
+            // Orchestrators choose the file mode of mounted secrets, so the mode is not checked.
             let text = files::read_secret_text(Path::new(&path), Secrecy::Public)?;
             Ok(Some(Zeroizing::new(text.trim_end_matches(['\n', '\r']).to_owned())))
         }
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_stands_for_a_variable_and_both_at_once_are_refused() {
+    fn a_file_can_replace_a_variable_but_setting_both_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
         std::fs::write(&path, "a-secret-of-mine\n").unwrap();
@@ -222,7 +223,7 @@ mod tests {
         assert!(files::read(&path, Secrecy::Secret).is_ok());
     }
 
-    /// Rows of the table in `data_dir.rs`.
+    /// Covers rows of the recovery table in `data_dir/mod.rs`.
     #[test]
     fn a_quickstart_file_is_made_when_missing_and_refused_when_damaged() {
         let first = "HAMSTER_ACCESS_KEY_ID=AKEY\n";

@@ -1,6 +1,6 @@
-//! The master keys that a node is started with.
+//! Loads the master keys, which wrap the data keys of encrypted blobs.
 //!
-//! A key comes from a file, from the output of a command, or from a passphrase. It stays in the memory of the process.
+//! A key comes from a file, from the output of a command, or from a passphrase. It is kept only in memory.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -14,9 +14,9 @@ use zeroize::Zeroizing;
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
 
-/// Cost of deriving a key from a passphrase: KiB of memory, passes, lanes. They are part of the key (RFC 9106, 4).
-const COST: (u32, u32, u32) = (64 * 1024, 3, 1);
-/// The shortest passphrase, characters.
+/// The Argon2id parameters: KiB of memory, passes, lanes (RFC 9106, section 4). Changing them changes the derived key.
+const ARGON2_COST: (u32, u32, u32) = (64 * 1024, 3, 1);
+/// The minimum length of a passphrase, in characters.
 const PASSPHRASE_CHARS_MIN: usize = 16;
 
 /// Where a master key comes from.
@@ -36,32 +36,32 @@ pub fn load(sources: &[KeySource], cluster: &[u8]) -> Result<KeyRing> {
     keys.collect::<Result<_>>().map(KeyRing::new)
 }
 
-/// How people see a key's fingerprint.
-pub fn shown(fingerprint: u64) -> String {
+/// Formats a key's fingerprint for display.
+pub fn format_fingerprint(fingerprint: u64) -> String {
     format!("{fingerprint:016x}")
 }
 
 impl KeySource {
     fn key(&self, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>> {
-        let wrong = |what: String| {
+        let invalid = |source: String| {
             Error::refused(format!(
-                "{what} holds no master key: it takes {KEY_BYTES} bytes, as they are, in hexadecimal or in base64"
+                "{source} is not a valid master key: expected {KEY_BYTES} bytes, raw, in hexadecimal or in base64"
             ))
         };
         match self {
-            // Orchestrators mount secrets with modes of their own choosing, so the mode is not checked.
+            // Orchestrators choose the file mode of mounted secrets, so the mode is not checked.
             KeySource::File(path) => {
                 let bytes = Zeroizing::new(files::read(path, Secrecy::Public)?);
-                parse(&bytes).ok_or_else(|| wrong(path.display().to_string()))
+                parse(&bytes).ok_or_else(|| invalid(path.display().to_string()))
             }
-            KeySource::Command(command) => parse(&output(command)?)
-                .ok_or_else(|| wrong("the output of the command for the master key".to_owned())),
+            KeySource::Command(command) => parse(&run_command(command)?)
+                .ok_or_else(|| invalid("the output of the master key command".to_owned())),
             KeySource::Passphrase(path) => derive(&files::read_secret_text(path, Secrecy::Public)?, cluster),
         }
     }
 }
 
-/// A key as it is, in hexadecimal, or in base64.
+/// Parses a key that is raw, in hexadecimal, or in base64.
 fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     if let Ok(key) = bytes.try_into() {
         return Some(Zeroizing::new(key));
@@ -77,8 +77,8 @@ fn parse(bytes: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
     key.first_chunk().copied().map(Zeroizing::new)
 }
 
-fn output(command: &str) -> Result<Zeroizing<Vec<u8>>> {
-    let failed = |why: String| Error::refused(format!("the command for the master key failed: {why}"));
+fn run_command(command: &str) -> Result<Zeroizing<Vec<u8>>> {
+    let failed = |why: String| Error::refused(format!("the master key command failed: {why}"));
     let shell =
         Command::new("sh").args(["-c", command]).stdin(Stdio::null()).stderr(Stdio::inherit()).output();
     let output = shell.map_err(|error| failed(error.to_string()))?;
@@ -91,11 +91,11 @@ fn derive(passphrase: &str, cluster: &[u8]) -> Result<Zeroizing<[u8; KEY_BYTES]>
     let passphrase = passphrase.trim_end_matches(['\n', '\r']);
     if passphrase.chars().count() < PASSPHRASE_CHARS_MIN {
         return Err(Error::refused(format!(
-            "the passphrase of the master key is short: take {PASSPHRASE_CHARS_MIN} characters or more"
+            "the master key passphrase is too short: use at least {PASSPHRASE_CHARS_MIN} characters"
         )));
     }
-    let failed = |error: argon2::Error| Error::refused(format!("no master key from the passphrase: {error}"));
-    let (memory, passes, lanes) = COST;
+    let failed = |error: argon2::Error| Error::refused(format!("cannot derive the master key: {error}"));
+    let (memory, passes, lanes) = ARGON2_COST;
     let params = Params::new(memory, passes, lanes, Some(KEY_BYTES)).map_err(failed)?;
     let mut memory = Zeroizing::new(vec![Block::default(); params.block_count()]);
     let mut key = Zeroizing::new([0; KEY_BYTES]);
@@ -110,14 +110,14 @@ mod tests {
     use super::*;
 
     fn fingerprint(source: KeySource) -> Result<String> {
-        load(&[source], &[7; 16]).map(|ring| ring.fingerprints().map(shown).collect())
+        load(&[source], &[7; 16]).map(|ring| ring.fingerprints().map(format_fingerprint).collect())
     }
 
     #[test]
     fn a_key_is_the_same_in_every_form() {
         let dir = tempfile::tempdir().unwrap();
         let key: [u8; KEY_BYTES] = std::array::from_fn(|at| at as u8 * 7);
-        let expected = shown(WrappingKey::new(&key).fingerprint());
+        let expected = format_fingerprint(WrappingKey::new(&key).fingerprint());
         let forms = [key.to_vec(), (hex::encode(key) + "\n").into(), STANDARD.encode(key).into_bytes()];
         for form in forms {
             let path = dir.path().join("key");
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_is_refused_without_showing_it() {
+    fn an_invalid_key_is_refused_without_showing_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         for wrong in ["secret", &"x".repeat(64), &"=".repeat(44), &"a".repeat(33), ""] {
@@ -143,7 +143,7 @@ mod tests {
         assert!(fingerprint(KeySource::Passphrase(path)).is_err());
     }
 
-    /// Objects depend on it.
+    /// Stored objects become unreadable if the derivation changes.
     #[test]
     fn the_key_of_a_passphrase_never_changes() {
         let key = derive("correct horse battery staple\n", &[7; 16]).unwrap();

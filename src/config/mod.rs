@@ -1,4 +1,5 @@
-//! The configuration of a serving node: checked once, and from then on shared by everything that the node consists of.
+//! The configuration of a running node, with its defaults and parsers. It is validated once at start-up, then shared by
+//! all parts of the node.
 
 pub mod cpus;
 pub mod credentials;
@@ -15,44 +16,44 @@ use s3::service::health::HealthPath;
 
 use crate::data_dir::CORES_MAX;
 use crate::error::{Error, Result};
-use crate::telemetry::access_log::{AccessLog, LogForm};
+use crate::telemetry::access_log::{AccessLog, LogFormat};
 use crate::telemetry::event_log;
 
-/// The S3 port unless `--s3` says otherwise.
+/// The default of `--s3`.
 pub const S3_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9000);
-/// The admin port unless `--admin` says otherwise.
+/// The default of `--admin`.
 pub const ADMIN_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9001);
-/// The cluster port unless `--listen` says otherwise.
+/// The default of `--listen`, the cluster port.
 pub const LISTEN_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
-/// The data directory unless `--data-dir` says otherwise.
+/// The default of `--data-dir`.
 pub const DATA_DIR: &str = "hamster-data";
-/// The bytes a second that a core repairs unless `--repair-rate` says otherwise. With more, clients wait noticeably longer.
-pub const REPAIR_RATE_OF_CORE: u64 = 10 << 20;
-/// The same for a whole node.
+/// The default of `--repair-rate` per core, in bytes per second. A higher rate noticeably raises client latency.
+pub const REPAIR_RATE_PER_CORE: u64 = 10 << 20;
+/// The cap on the default repair rate of a whole node.
 pub const MAX_REPAIR_RATE: u64 = 100 << 20;
-/// The region unless `--region` says otherwise.
+/// The default of `--region`.
 pub const REGION: &str = "us-east-1";
 
 /// The options of `serve`. The default is `serve` without flags.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where the node's data is.
+    /// The node's data directory.
     pub data_dir: PathBuf,
     /// The S3 ports; none with `--no-s3`.
     pub s3: Vec<SocketAddr>,
-    /// The cluster port; `None` takes the one that `init` recorded.
+    /// The cluster port; `None` uses the address that `init` recorded.
     pub listen: Option<SocketAddr>,
-    /// What other nodes dial; `None` keeps what was recorded.
+    /// The address that other nodes connect to; `None` keeps the recorded address.
     pub advertise: Option<String>,
     /// The admin port.
     pub admin: SocketAddr,
-    /// How S3 is served on its ports.
+    /// The settings of the S3 front end.
     pub settings: Arc<Settings>,
     /// The number of cores, if one was given.
     pub cores: Option<u16>,
-    /// The CPUs to run on; `None` takes all that the process may use.
+    /// The CPUs to run on; `None` uses all available CPUs.
     pub cpus: Option<CpuList>,
-    /// How the cores do their I/O.
+    /// The I/O backend.
     pub io: IoMode,
     /// Certificate and key of the S3 port.
     pub tls: Option<TlsFiles>,
@@ -60,9 +61,9 @@ pub struct Config {
     pub event_log: event_log::Settings,
     /// The access log.
     pub access_log: AccessLog,
-    /// How many bytes a second repair may move; `None` follows the number of cores.
+    /// The repair bandwidth limit in bytes per second; `None` derives it from the number of cores.
     pub repair_rate: Option<u64>,
-    /// Where the master keys come from: the current one, then the next one.
+    /// The sources of the master keys: the current key, then the next key.
     pub keys: Vec<KeySource>,
 }
 
@@ -80,21 +81,21 @@ impl Default for Config {
             io: IoMode::Auto,
             tls: None,
             event_log: event_log::Settings::default(),
-            access_log: AccessLog { form: LogForm::Off, file: None },
+            access_log: AccessLog { format: LogFormat::Off, file: None },
             repair_rate: None,
             keys: Vec::new(),
         }
     }
 }
 
-/// How the cores do their I/O.
+/// The choice of I/O backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum IoMode {
     /// io_uring if the machine allows it, otherwise epoll.
     Auto,
-    /// io_uring, or a refusal to start.
+    /// io_uring; the node refuses to start without it.
     Uring,
-    /// epoll, and threads for files.
+    /// epoll, with a thread pool for file I/O.
     Epoll,
 }
 
@@ -113,7 +114,7 @@ pub fn parse_address(text: &str) -> std::result::Result<SocketAddr, String> {
         Some(port) => format!("127.0.0.1:{port}"),
         None => text.to_owned(),
     };
-    numeric.parse().map_err(|_| "an address is IP:PORT, such as 127.0.0.1:9000 or [::]:9000".to_owned())
+    numeric.parse().map_err(|_| "expected IP:PORT, such as 127.0.0.1:9000 or [::]:9000".to_owned())
 }
 
 /// Parses an address that other nodes dial: `IP:PORT` or `NAME:PORT`. A name is not resolved here.
@@ -121,14 +122,14 @@ pub fn parse_host_port(text: &str) -> std::result::Result<String, String> {
     if let Ok(address) = parse_address(text) {
         return Ok(address.to_string());
     }
-    // Container runtimes give out names with underscores.
+    // Container runtimes assign names with underscores.
     let is_name =
         |host: &str| check_domain(&host.replace('_', "x")).is_ok() && host.contains(char::is_alphabetic);
     match text.rsplit_once(':') {
         Some((host, port)) if is_name(host) && port.parse::<u16>().is_ok_and(|port| port > 0) => {
             Ok(text.to_owned())
         }
-        _ => Err("an address is HOST:PORT, such as node1.example.com:7946 or 192.0.2.7:7946".to_owned()),
+        _ => Err("expected HOST:PORT, such as node1.example.com:7946 or 192.0.2.7:7946".to_owned()),
     }
 }
 
@@ -151,7 +152,7 @@ pub fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
     let number: Option<u64> = digits.trim().parse().ok();
     match number.and_then(|number| number.checked_mul(unit)) {
         Some(bytes) if bytes > 0 => Ok(bytes),
-        _ => Err("a size is a number above zero with an optional unit, such as 500GB or 10TiB".to_owned()),
+        _ => Err("expected a positive integer with an optional unit, such as 500GB or 10TiB".to_owned()),
     }
 }
 
@@ -159,38 +160,38 @@ pub fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
 pub fn parse_cores(text: &str) -> std::result::Result<u16, String> {
     match text.parse() {
         Ok(cores) if (1..=CORES_MAX).contains(&cores) => Ok(cores),
-        _ => Err(format!("the number of cores is 1 to {CORES_MAX}")),
+        _ => Err(format!("the number of cores must be 1 to {CORES_MAX}")),
     }
 }
 
-/// Checks a region: lower-case letters, digits and hyphens, as signatures carry it.
+/// Validates a region name, which appears in signatures: lower-case letters, digits and hyphens.
 pub fn check_region(region: &str) -> Result<()> {
-    let fine = (1..=64).contains(&region.len())
+    let is_valid = (1..=64).contains(&region.len())
         && region.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
-    if fine { Ok(()) } else { Err(Error::usage("--region takes lower-case letters, digits and '-'")) }
+    if is_valid { Ok(()) } else { Err(Error::usage("--region takes lower-case letters, digits and '-'")) }
 }
 
-/// Checks a domain and brings it to lower case.
+/// Validates a domain and converts it to lower case.
 pub fn check_domain(domain: &str) -> Result<String> {
     let domain = domain.trim_matches('.').to_ascii_lowercase();
-    let label_fits = |label: &str| {
+    let is_valid_label = |label: &str| {
         (1..=63).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    if domain.len() <= 253 && domain.split('.').all(label_fits) {
+    if domain.len() <= 253 && domain.split('.').all(is_valid_label) {
         return Ok(domain);
     }
     Err(Error::usage("--domain takes a host name without a port, such as s3.example.com"))
 }
 
-/// Checks the path that answers health checks on the S3 port: one that could be a bucket's needs `over_bucket`.
+/// Validates the health check path of the S3 port. A path that could name a bucket requires `over_bucket`.
 pub fn check_health(path: &str, over_bucket: bool) -> Result<HealthPath> {
     let health = HealthPath::parse(path).map_err(|why| Error::usage(format!("--s3-health: {why}")))?;
     match health.bucket() {
         Some(bucket) if !over_bucket => Err(Error::usage(format!(
-            "--s3-health {path} could be in a bucket named {}: give a path that no bucket has, such as /-/health, or add \
+            "--s3-health {path} conflicts with a bucket named {}: use a path that is not a bucket name, such as /-/health, or add \
              --s3-health-over-bucket",
             bucket.as_str()
         ))),
@@ -198,13 +199,13 @@ pub fn check_health(path: &str, over_bucket: bool) -> Result<HealthPath> {
     }
 }
 
-/// Refuses an address that was given to two ports: the system would split the connections between them.
+/// Rejects an address that was given for two ports, because the kernel would split the connections between them.
 pub fn check_ports<'a>(ports: impl Iterator<Item = (&'a str, SocketAddr)>) -> Result<()> {
     let mut seen: Vec<(&str, SocketAddr)> = Vec::new();
     for (flag, address) in ports.filter(|(_, address)| address.port() != 0) {
         if let Some((other, _)) = seen.iter().find(|(_, taken)| *taken == address) {
             return Err(Error::usage(format!(
-                "{other} and {flag} both name {address}: give each an address of its own"
+                "{other} and {flag} both use {address}: give them different addresses"
             )));
         }
         seen.push((flag, address));
@@ -239,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_health_path_that_could_be_a_buckets_has_to_be_asked_for() {
+    fn a_health_path_that_could_name_a_bucket_needs_a_flag() {
         assert!(check_health("/-/health", false).is_ok());
         let line = check_health("/health", false).unwrap_err().to_string();
         assert!(line.contains("bucket named health") && line.contains("--s3-health-over-bucket"), "{line}");
@@ -256,7 +257,7 @@ mod tests {
                 .is_ok()
         );
         let line = check_ports([("--s3", one), ("--s3", two), ("--admin", one)].into_iter()).unwrap_err();
-        assert!(line.to_string().contains("--s3 and --admin both name 127.0.0.1:1"), "{line}");
+        assert!(line.to_string().contains("--s3 and --admin both use 127.0.0.1:1"), "{line}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Small files of the data directory: read with a size limit and a check of their mode, written whole or not at all.
+//! Reads and writes the small files of the data directory. Reads check size and permissions; replacements are atomic.
 //!
 //! Everything here blocks, so it runs before the cores start or on a separate thread.
 
@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 
 /// The largest file that is read: certificates and records take a few KiB.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The largest file that holds secrets: keys in PEM take a few KiB.
+/// The minimum capacity of a read buffer, enough for any secret: keys in PEM take a few KiB.
 const SECRET_BYTES: usize = 16 << 10;
 
 /// Who may read a file.
@@ -34,31 +34,31 @@ pub fn make_private_dir(path: &Path) -> Result<()> {
         .map_err(|error| cannot("create the directory", path, &error))
 }
 
-/// Creates a directory that only its owner may enter, whatever modes its files have; closes an existing one to
-/// others.
-pub fn close_dir(path: &Path) -> Result<()> {
+/// Creates a directory with mode 700, or sets that mode if other users have access to it. This protects its files
+/// whatever their modes are.
+pub fn restrict_dir(path: &Path) -> Result<()> {
     make_private_dir(path)?;
-    let close = || {
+    let restrict = || {
         let mode = fs::metadata(path)?.mode();
         if mode & 0o077 == 0 { Ok(()) } else { fs::set_permissions(path, fs::Permissions::from_mode(0o700)) }
     };
-    close().map_err(|error| cannot("close to others", path, &error))
+    restrict().map_err(|error| cannot("restrict access to", path, &error))
 }
 
-/// Reads a small file whole; a [`Secrecy::Secret`] one must not be open to others.
+/// Reads a whole small file. Rejects a [`Secrecy::Secret`] file that other users can access.
 pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
     let mut file = File::open(path).map_err(|error| cannot("read", path, &error))?;
     let meta = file.metadata().map_err(|error| cannot("read", path, &error))?;
     if secrecy == Secrecy::Secret && meta.mode() & 0o077 != 0 {
         return Err(Error::refused(format!(
-            "{} may be read by others (mode {:03o}): run `chmod 600 {0}`",
+            "{} is accessible to other users (mode {:03o}): run `chmod 600 {0}`",
             path.display(),
             meta.mode() & 0o777,
         )));
     }
     if meta.len() > FILE_BYTES_MAX {
         return Err(Error::refused(format!(
-            "{} is {} bytes, more than such a file can hold ({FILE_BYTES_MAX}): give the right file",
+            "{} is {} bytes, more than the limit of {FILE_BYTES_MAX}: check that it is the right file",
             path.display(),
             meta.len(),
         )));
@@ -70,12 +70,12 @@ pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// [`read`], as text.
+/// Like [`read`], but returns text.
 pub fn read_text(path: &Path, secrecy: Secrecy) -> Result<String> {
     String::from_utf8(read(path, secrecy)?).map_err(|_| not_text(path))
 }
 
-/// [`read`], as text that is wiped on drop.
+/// Like [`read`], but returns text that is wiped on drop.
 pub fn read_secret_text(path: &Path, secrecy: Secrecy) -> Result<Zeroizing<String>> {
     let bytes = Zeroizing::new(read(path, secrecy)?);
     let text = std::str::from_utf8(&bytes).map_err(|_| not_text(path))?;
@@ -83,14 +83,14 @@ pub fn read_secret_text(path: &Path, secrecy: Secrecy) -> Result<Zeroizing<Strin
 }
 
 fn not_text(path: &Path) -> Error {
-    Error::refused(format!("{} is not text: restore it from a backup", path.display()))
+    Error::refused(format!("{} is not UTF-8 text: restore it from a backup", path.display()))
 }
 
 /// Creates a file of mode 600 and syncs it. The caller syncs the directory.
 pub fn create_secret(path: &Path, bytes: &[u8]) -> Result<()> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-        // The umask may have taken bits away; callers rely on exactly these.
+        // The umask may have cleared bits, and callers rely on exactly this mode.
         file.set_permissions(fs::Permissions::from_mode(0o600))?;
         file.write_all(bytes)?;
         file.sync_all()
@@ -100,16 +100,16 @@ pub fn create_secret(path: &Path, bytes: &[u8]) -> Result<()> {
 
 /// Replaces a file atomically: after a crash it holds the old bytes or the new ones.
 pub fn replace_secret(path: &Path, bytes: &[u8]) -> Result<()> {
-    let mut fresh = path.as_os_str().to_owned();
-    fresh.push(".new");
-    let fresh = Path::new(&fresh);
-    match fs::remove_file(fresh) {
+    let mut temp = path.as_os_str().to_owned();
+    temp.push(".new");
+    let temp = Path::new(&temp);
+    match fs::remove_file(temp) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(cannot("replace", fresh, &error)),
+        Err(error) => return Err(cannot("replace", temp, &error)),
     }
-    create_secret(fresh, bytes)?;
-    fs::rename(fresh, path).map_err(|error| cannot("write", path, &error))?;
+    create_secret(temp, bytes)?;
+    fs::rename(temp, path).map_err(|error| cannot("write", path, &error))?;
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
@@ -120,8 +120,8 @@ pub fn sync_dir(path: &Path) -> Result<()> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(|error| cannot("sync", path, &error))
 }
 
-/// One line for a failed file operation, with what to do about the usual causes.
-pub fn cannot(doing: &str, path: &Path, error: &std::io::Error) -> Error {
+/// Returns the error for a failed file operation, with advice for the common causes.
+pub fn cannot(operation: &str, path: &Path, error: &std::io::Error) -> Error {
     let advice = match error.kind() {
         ErrorKind::PermissionDenied => ": run as the user that owns it, or give that user access",
         ErrorKind::NotFound => ": check the path",
@@ -130,7 +130,7 @@ pub fn cannot(doing: &str, path: &Path, error: &std::io::Error) -> Error {
         ErrorKind::NotADirectory => ": a part of the path is a file",
         _ => "",
     };
-    Error::refused(format!("cannot {doing} {}: {error}{advice}", path.display()))
+    Error::refused(format!("cannot {operation} {}: {error}{advice}", path.display()))
 }
 
 #[cfg(test)]
@@ -161,13 +161,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_folder_is_private_and_an_open_one_becomes_private() {
+    fn new_and_existing_directories_become_private() {
         let dir = tempfile::tempdir().unwrap();
         let (new, old) = (dir.path().join("new"), dir.path().join("old"));
         fs::create_dir(&old).unwrap();
         fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).unwrap();
         for path in [new, old] {
-            close_dir(&path).unwrap();
+            restrict_dir(&path).unwrap();
             assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o700);
         }
     }

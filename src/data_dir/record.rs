@@ -1,6 +1,6 @@
-//! The file format of small versioned records. The head is checked before the body is decoded.
+//! The file format of small versioned records. The header is validated before the body is decoded.
 //!
-//! | offset | bytes | what                                        |
+//! | offset | bytes | contents                                    |
 //! |--------|-------|---------------------------------------------|
 //! | 0      | 4     | magic `HMSR`                                |
 //! | 4      | 4     | kind, four letters                          |
@@ -20,12 +20,12 @@ use crate::error::{Error, Result};
 
 const MAGIC: [u8; 4] = *b"HMSR";
 const HEAD_BYTES: usize = 20;
-/// The longest body.
+/// The maximum size of a body.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// What a record holds: four letters and the newest version that this binary knows.
+/// A record type: its four-letter tag, and the newest version that this binary knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kind {
+pub struct RecordType {
     /// Four letters, written into the file.
     pub tag: [u8; 4],
     /// The newest version known.
@@ -33,9 +33,9 @@ pub struct Kind {
 }
 
 /// Encodes a message as a file.
-pub fn encode<M: prost::Message>(kind: Kind, message: &M) -> Vec<u8> {
+pub fn encode<M: prost::Message>(kind: RecordType, message: &M) -> Vec<u8> {
     let body = message.encode_to_vec();
-    assert!(body.len() <= BODY_BYTES_MAX, "our own record is too long");
+    assert!(body.len() <= BODY_BYTES_MAX, "the record body exceeds {BODY_BYTES_MAX} bytes");
     let mut out = Vec::with_capacity(HEAD_BYTES + body.len());
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&kind.tag);
@@ -48,35 +48,36 @@ pub fn encode<M: prost::Message>(kind: Kind, message: &M) -> Vec<u8> {
     out
 }
 
-/// Decodes what [`encode`] wrote; errors name `path`.
-pub fn decode<M: prost::Message + Default>(kind: Kind, bytes: &[u8], path: &Path) -> Result<M> {
-    let bad = |what: &str| Error::refused(format!("{} {what}: restore it from a backup", path.display()));
+/// Decodes the output of [`encode`]. Errors name `path`.
+pub fn decode<M: prost::Message + Default>(kind: RecordType, bytes: &[u8], path: &Path) -> Result<M> {
+    let bad =
+        |problem: &str| Error::refused(format!("{} {problem}: restore it from a backup", path.display()));
     let Some((head, body)) = bytes.split_at_checked(HEAD_BYTES) else {
-        return Err(bad("is cut short"));
+        return Err(bad("is truncated"));
     };
     if head[0..4] != MAGIC || head[4..8] != kind.tag {
-        return Err(bad("is not the record expected there"));
+        return Err(bad("is not of the expected record type"));
     }
     let length = u32::from_le_bytes([head[12], head[13], head[14], head[15]]) as usize;
     if length > BODY_BYTES_MAX || length != body.len() {
-        return Err(bad("is cut short or too long"));
+        return Err(bad("is truncated or too long"));
     }
     let crc = u32::from_le_bytes([head[16], head[17], head[18], head[19]]);
     if crc != checksum(&head[..16], body) {
-        return Err(bad("is damaged (its checksum is wrong)"));
+        return Err(bad("is damaged (checksum mismatch)"));
     }
     let version = u16::from_le_bytes([head[8], head[9]]);
     if version == 0 || version > kind.version {
         return Err(Error::refused(format!(
-            "{} has version {version}, this binary knows up to {}: run a newer hamster",
+            "{} has format version {version}, but this binary supports up to {}: run a newer hamster",
             path.display(),
             kind.version
         )));
     }
-    M::decode(body).map_err(|_| bad("is damaged (not a message)"))
+    M::decode(body).map_err(|_| bad("is damaged (invalid protobuf)"))
 }
 
-/// The CRC-32C of a head followed by a body.
+/// The CRC-32C of a header followed by a body.
 pub fn checksum(head: &[u8], body: &[u8]) -> u32 {
     let mut crc = Crc32c::new();
     crc.update(head);
@@ -98,10 +99,10 @@ mod tests {
         text: String,
     }
 
-    const KIND: Kind = Kind { tag: *b"test", version: 2 };
+    const KIND: RecordType = RecordType { tag: *b"test", version: 2 };
 
     #[test]
-    fn the_bytes_on_disk_stay_what_they_were() {
+    fn the_record_format_is_stable() {
         let bytes = encode(KIND, &Sample { number: 7, text: "ab".into() });
         let golden = "484d53527465737402000000060000000000000008071202 6162".replace(' ', "");
         let mut crc_cleared = bytes.clone();
@@ -111,20 +112,20 @@ mod tests {
 
     #[test]
     fn a_newer_version_is_refused_by_its_number() {
-        let bytes = encode(Kind { version: 3, ..KIND }, &Sample::default());
+        let bytes = encode(RecordType { version: 3, ..KIND }, &Sample::default());
         let message = decode::<Sample>(KIND, &bytes, Path::new("r")).unwrap_err().to_string();
         assert!(message.contains("version 3"), "{message}");
     }
 
     proptest! {
         #[test]
-        fn what_was_written_is_read_back(number: u32, text in ".{0,40}") {
+        fn a_record_round_trips(number: u32, text in ".{0,40}") {
             let sample = Sample { number, text };
             prop_assert_eq!(decode::<Sample>(KIND, &encode(KIND, &sample), Path::new("r")).unwrap(), sample);
         }
 
         #[test]
-        fn one_flipped_bit_or_a_cut_is_detected(at in 0usize..29, bit in 0u8..8, cut in 0usize..29) {
+        fn a_flipped_bit_or_a_truncation_is_detected(at in 0usize..29, bit in 0u8..8, cut in 0usize..29) {
             let bytes = encode(KIND, &Sample { number: 300, text: "hello".into() });
             let mut flipped = bytes.clone();
             let at = at % flipped.len();

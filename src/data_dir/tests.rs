@@ -1,11 +1,12 @@
-//! A case for each row of the table in `data_dir.rs` (those of `quickstart.env` are in `credentials.rs`).
+//! Tests of the data directory, with a case for each row of the recovery table in `mod.rs`. The cases for
+//! `quickstart.env` are in `config/credentials.rs`.
 
 use std::fs;
 
 use super::*;
 
 #[test]
-fn a_second_process_learns_which_one_holds_the_directory() {
+fn a_locked_directory_is_refused_with_the_id_of_its_process() {
     let dir = tempfile::tempdir().unwrap();
     let held = DataDir::lock(dir.path()).unwrap();
     let message = DataDir::lock(dir.path()).unwrap_err().to_string();
@@ -19,7 +20,7 @@ fn the_number_of_cores_is_fixed_at_the_first_serve() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     assert_eq!(data.cores(Some(2)).unwrap(), 2);
-    assert_eq!(data.cores(Some(3)).unwrap(), 3, "a refused start leaves the choice open");
+    assert_eq!(data.cores(Some(3)).unwrap(), 3, "a refused start does not fix the number of cores");
     data.fix_cores(3).unwrap();
     assert_eq!(data.cores(None).unwrap(), 3);
     let message = data.cores(Some(4)).unwrap_err().to_string();
@@ -27,7 +28,7 @@ fn the_number_of_cores_is_fixed_at_the_first_serve() {
 }
 
 #[test]
-fn without_a_choice_there_is_a_core_per_cpu() {
+fn the_default_is_one_core_per_cpu() {
     let dir = tempfile::tempdir().unwrap();
     let cores = DataDir::lock(dir.path()).unwrap().cores(None).unwrap();
     assert_eq!(usize::from(cores), std::thread::available_parallelism().unwrap().get());
@@ -38,14 +39,14 @@ fn addresses_are_read_back_by_another_command() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(addresses(dir.path()).unwrap(), None);
     let data = DataDir::lock(dir.path()).unwrap();
-    let noted =
+    let recorded =
         Addresses { s3: vec![], listen: "127.0.0.1:1".parse().unwrap(), admin: "[::1]:2".parse().unwrap() };
-    data.note_addresses(&noted).unwrap();
-    assert_eq!(addresses(dir.path()).unwrap(), Some(noted));
+    data.write_addresses(&recorded).unwrap();
+    assert_eq!(addresses(dir.path()).unwrap(), Some(recorded));
 }
 
 #[test]
-fn addresses_that_an_older_node_noted_are_read() {
+fn addresses_in_the_old_format_are_read() {
     let dir = tempfile::tempdir().unwrap();
     for (s3, read) in [
         ("null", &[][..]),
@@ -60,10 +61,10 @@ fn addresses_that_an_older_node_noted_are_read() {
     }
 }
 
-/// A file or folder of a data directory, and what is in it.
+/// The name and contents of a file or subdirectory.
 type Entry<'a> = (&'a str, &'a [u8]);
 
-/// A data directory with these folders (names that end with a slash), and files with these bytes.
+/// Creates a data directory with these entries. A name that ends with a slash is a subdirectory.
 fn directory(entries: &[Entry<'_>]) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for (name, bytes) in entries {
@@ -81,7 +82,7 @@ fn record_of(cores: u32) -> Vec<u8> {
     record::encode(CORES_RECORD, &CoresRecord { cores })
 }
 
-/// The number of cores of a start with or without `--cores`, or words of its refusal.
+/// The expected number of cores, or words that the error must contain.
 type Cores = std::result::Result<u16, &'static [&'static str]>;
 type Case<'a> = (&'a str, &'a [Entry<'a>], Option<u16>, Cores);
 
@@ -94,21 +95,21 @@ fn the_number_of_cores_is_never_guessed_if_there_is_data() {
     let cases: &[Case<'_>] = &[
         ("D2: no `cores` and no data", &[], Some(3), Ok(3)),
         (
-            "D3: no `cores`, but folders",
+            "D3: no `cores`, but core directories",
             &[("core-00/", b""), ("core-01/", b"")],
             None,
             Err(&["missing", "--cores 2"]),
         ),
         (
-            "and another number asked for",
+            "and another number requested",
             &[("core-00/", b""), ("core-01/", b"")],
             Some(3),
             Err(&["--cores 2"]),
         ),
-        ("and theirs asked for", &[("core-00/", b""), ("core-01/", b"")], Some(2), Ok(2)),
-        ("and one of them gone", &[("core-01/", b"")], Some(1), Err(&["missing", "restore it"])),
+        ("and their number requested", &[("core-00/", b""), ("core-01/", b"")], Some(2), Ok(2)),
+        ("and one of them missing", &[("core-01/", b"")], Some(1), Err(&["missing", "restore it"])),
         (
-            "and none left beside the log",
+            "and only the log left",
             &[("raft/", b""), ("raft/0000000000000001.wal", b"x")],
             Some(2),
             Err(&["missing", "restore it"]),
@@ -116,27 +117,27 @@ fn the_number_of_cores_is_never_guessed_if_there_is_data() {
         ("D4: `cores`, empty", &[("cores", b"")], None, Err(restore)),
         ("cut", &[("cores", &two[..two.len() - 1])], Some(2), Err(restore)),
         ("changed", &[("cores", &changed)], Some(2), Err(restore)),
-        ("of no core", &[("cores", &record_of(0))], None, Err(restore)),
+        ("zero cores", &[("cores", &record_of(0))], None, Err(restore)),
         ("D5: `cores.new` alone", &[("cores.new", &two[..5])], Some(3), Ok(3)),
         ("beside", &[("cores", &two), ("cores.new", b"junk")], None, Ok(2)),
-        ("D6: no folder yet", &[("cores", &two)], None, Ok(2)),
-        ("not all folders yet", &[("cores", &two), ("core-00/", b""), ("raft/", b"")], None, Ok(2)),
+        ("D6: no directory yet", &[("cores", &two)], None, Ok(2)),
+        ("not all directories yet", &[("cores", &two), ("core-00/", b""), ("raft/", b"")], None, Ok(2)),
         (
-            "D7: a folder is missing",
+            "D7: a directory is missing",
             &[("cores", &two), ("core-00/", b""), ("raft/", b""), ("raft/0000000000000001.wal", b"x")],
             None,
             Err(&["core-01", "missing", "replace this node"]),
         ),
         (
-            "D8: a folder beyond the number",
+            "D8: a directory beyond the core count",
             &[("cores", &two), ("core-00/", b""), ("core-01/", b""), ("core-02/", b"")],
             None,
-            Err(&["core-02", "cores says 2", "restore"]),
+            Err(&["core-02", "records 2 cores", "restore"]),
         ),
     ];
-    for (row, entries, asked, wanted) in cases {
+    for (row, entries, requested, wanted) in cases {
         let dir = directory(entries);
-        match (DataDir::lock(dir.path()).unwrap().cores(*asked), wanted) {
+        match (DataDir::lock(dir.path()).unwrap().cores(*requested), wanted) {
             (Ok(cores), Ok(wanted)) => assert_eq!(cores, *wanted, "{row}"),
             (Err(error), Err(words)) => {
                 let line = error.to_string();
@@ -148,13 +149,13 @@ fn the_number_of_cores_is_never_guessed_if_there_is_data() {
 }
 
 #[test]
-fn remains_of_small_files_stop_no_start() {
-    let noted =
+fn leftover_small_files_do_not_prevent_a_start() {
+    let recorded =
         Addresses { s3: vec![], listen: "127.0.0.1:1".parse().unwrap(), admin: "[::1]:2".parse().unwrap() };
-    let text = serde_json::to_vec_pretty(&noted).unwrap();
+    let text = serde_json::to_vec_pretty(&recorded).unwrap();
     let cases: &[(&str, &[Entry<'_>], bool)] = &[
         ("D1: `lock`, empty", &[("lock", b"")], false),
-        ("of a process that is gone", &[("lock", b"4194999\n")], false),
+        ("of a dead process", &[("lock", b"4194999\n")], false),
         ("with something else in it", &[("lock", &[0xff; 5000])], false),
         ("D9: `addresses`, empty", &[("addresses", b"")], true),
         ("cut", &[("addresses", &text[..text.len() / 2])], true),
@@ -170,8 +171,8 @@ fn remains_of_small_files_stop_no_start() {
         }
         let data = DataDir::lock(dir.path()).unwrap();
         data.fix_cores(1).unwrap();
-        data.note_addresses(&noted).unwrap();
-        assert_eq!(addresses(dir.path()).unwrap().as_ref(), Some(&noted), "{row}");
+        data.write_addresses(&recorded).unwrap();
+        assert_eq!(addresses(dir.path()).unwrap().as_ref(), Some(&recorded), "{row}");
         assert!(DataDir::lock(dir.path()).is_err(), "{row}: locked");
         let left: Vec<String> = names(dir.path()).unwrap();
         assert!(!left.iter().any(|name| name.ends_with(".new")), "{row}: {left:?}");
@@ -179,7 +180,7 @@ fn remains_of_small_files_stop_no_start() {
 }
 
 #[test]
-fn only_the_mark_of_a_clean_shutdown_skips_the_sweep() {
+fn only_the_clean_shutdown_marker_skips_orphan_gc() {
     let cases: &[(&str, &[Entry<'_>], bool)] = &[
         ("D11: `clean`", &[("clean", b"")], true),
         ("D12: no `clean`", &[], false),
@@ -190,7 +191,7 @@ fn only_the_mark_of_a_clean_shutdown_skips_the_sweep() {
         let data = DataDir::lock(dir.path()).unwrap();
         assert_eq!(data.take_clean_mark().unwrap(), *clean, "{row}");
         assert!(!data.take_clean_mark().unwrap(), "{row}: it counts once");
-        data.leave_clean_mark().unwrap();
+        data.write_clean_mark().unwrap();
         assert!(data.take_clean_mark().unwrap(), "{row}");
     }
 }

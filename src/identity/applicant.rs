@@ -1,15 +1,15 @@
-//! A node that wants to join a cluster.
+//! The provisional identity of a node that is joining a cluster.
 //!
-//! Its id and key stay the same from its first request until it is a member. So if an answer is lost, the cluster
-//! recognises the node that it has admitted.
+//! The node's id and key are stored before its first join request, and reused until it is a member. If a response is
+//! lost, the cluster therefore recognises the retry of a node that it has already admitted.
 
 use std::path::Path;
 
 use zeroize::Zeroizing;
 
 use super::{
-    Authority, CA_CERTIFICATE, CA_KEY, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NODE_RECORD, NodeRecord,
-    certificates, complete, discard, folder, joining_folder, refuse_used, rename, write_folder,
+    CA_CERTIFICATE, CA_KEY, Ca, Identity, NODE, NODE_CERTIFICATE, NODE_KEY, NODE_RECORD, NodeRecord,
+    certificates, complete_record, discard, identity_dir, joining_dir, refuse_used, rename, write_dir,
 };
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::{DataDir, record};
@@ -19,57 +19,51 @@ use crate::error::{Error, Result};
 pub struct Applicant<'a> {
     data: &'a DataDir,
     key: Zeroizing<String>,
-    /// Its record, without what the cluster decides.
+    /// The node record, without the fields that the cluster assigns.
     pub record: NodeRecord,
 }
 
 impl<'a> Applicant<'a> {
-    /// Prepares a node to join the cluster that its record names. After an earlier attempt it is still the same node.
+    /// Prepares a node to join the cluster that `record` names. Reuses the id and key of an earlier attempt to join
+    /// that cluster.
     ///
     /// # Errors
-    /// The data directory holds a node.
+    /// The data directory already holds a node.
     pub fn new(data: &'a DataDir, record: &NodeRecord) -> Result<Applicant<'a>> {
         refuse_used(data.path())?;
-        let mut record = complete(data, record)?;
-        let folder = joining_folder(data.path());
-        if let Ok((earlier, key)) = read(&folder)
+        let mut record = complete_record(data, record)?;
+        let directory = joining_dir(data.path());
+        if let Ok((earlier, key)) = read(&directory)
             && earlier.cluster == record.cluster
         {
             record.node = earlier.node;
             return Ok(Applicant { data, key, record });
         }
-        discard(&folder)?;
+        discard(&directory)?;
         let key = certificates::new_key()?;
         let files = [(NODE_KEY, key.as_bytes()), (NODE, &record::encode(NODE_RECORD, &record))];
-        write_folder(data, &folder, &files)?;
+        write_dir(data, &directory, &files)?;
         Ok(Applicant { data, key, record })
     }
 
-    /// Its request for a certificate.
+    /// Creates the node's certificate signing request.
     pub fn request(&self) -> Result<Vec<u8>> {
         certificates::request(&self.key)
     }
 
-    /// Makes it a member: stores its record, its certificate, and the CA's certificate and key.
+    /// Completes the join: stores the node's record and certificate, and the CA's certificate and key.
     pub fn finish(
         self,
         node_certificate: String,
         ca_certificate: String,
         ca_key: &str,
     ) -> Result<NodeRecord> {
-        let identity = Identity {
-            record: self.record,
-            ca_certificate,
-            node_certificate,
-            node_key: self.key,
-            authority: None,
-        };
-        certificates::check(&identity)
-            .and_then(|()| Authority::new(&identity.ca_certificate, ca_key))
-            .map_err(|_| {
-                Error::failed("the cluster answered with a certificate that does not fit: ask again")
-            })?;
-        let joining = joining_folder(self.data.path());
+        let identity =
+            Identity { record: self.record, ca_certificate, node_certificate, node_key: self.key, ca: None };
+        certificates::check(&identity).and_then(|()| Ca::new(&identity.ca_certificate, ca_key)).map_err(
+            |_| Error::failed("the cluster sent an invalid certificate or CA key: try the join again"),
+        )?;
+        let joining = joining_dir(self.data.path());
         for (name, bytes) in [
             (CA_CERTIFICATE, identity.ca_certificate.as_bytes()),
             (CA_KEY, ca_key.as_bytes()),
@@ -78,15 +72,15 @@ impl<'a> Applicant<'a> {
         ] {
             files::replace_secret(&joining.join(name), bytes)?;
         }
-        rename(self.data, &joining, &folder(self.data.path()))?;
+        rename(self.data, &joining, &identity_dir(self.data.path()))?;
         Ok(identity.record)
     }
 }
 
-fn read(folder: &Path) -> Result<(NodeRecord, Zeroizing<String>)> {
-    let path = folder.join(NODE);
+fn read(directory: &Path) -> Result<(NodeRecord, Zeroizing<String>)> {
+    let path = directory.join(NODE);
     let record: NodeRecord = record::decode(NODE_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
-    let key = files::read_secret_text(&folder.join(NODE_KEY), Secrecy::Secret)?;
+    let key = files::read_secret_text(&directory.join(NODE_KEY), Secrecy::Secret)?;
     certificates::request(&key)?;
     Ok((record, key))
 }

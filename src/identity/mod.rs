@@ -1,35 +1,35 @@
-//! A node's identity: its cluster, id, labels and keys, made once by `init` or `join`.
+//! A node's identity: its cluster, id, labels and keys, created once by `init` or `join`.
 //!
 //! It is stored in `<data-dir>/identity/` (mode 700, files mode 600):
 //!
-//! | file       | what                                                    |
-//! |------------|---------------------------------------------------------|
-//! | `ca.pem`   | the certificate authority's certificate                 |
-//! | `ca.key`   | its key, which signs new nodes; every member has it     |
-//! | `node.pem` | this node's certificate                                 |
-//! | `node.key` | its key                                                 |
-//! | `node`     | the node record ([`NodeRecord`])                        |
+//! | file       | contents                                                    |
+//! |------------|-------------------------------------------------------------|
+//! | `ca.pem`   | the certificate of the cluster's certificate authority (CA) |
+//! | `ca.key`   | the CA key, which certifies new nodes; every member has it  |
+//! | `node.pem` | this node's certificate                                     |
+//! | `node.key` | this node's private key                                     |
+//! | `node`     | the node record ([`NodeRecord`])                            |
 //!
-//! The folder is written and synced as `identity.new` and then renamed, so after a crash it exists whole or not at
-//! all. A node that wants to join keeps its id and key in a folder `identity.join`, which becomes `identity/` once it is a
-//! member. What a crash or an accident may leave:
+//! The directory is written and synced as `identity.new` and then renamed, so it appears atomically. A joining node
+//! keeps its id and key in `identity.join`, which is renamed to `identity/` once the node is a member. Recovery after a
+//! crash or an accident:
 //!
-//! |     | found                                     | meaning                                       | action                                           |
-//! |-----|-------------------------------------------|-----------------------------------------------|--------------------------------------------------|
-//! | I1  | nothing                                   | never founded                                 | `init` founds; all else refuses and names `init` |
-//! | I2  | `identity.new` with some of its files     | `init` or `join` was interrupted              | the next one discards it and starts over         |
-//! | I3  | `identity/`, whole                        | founded, even if `init` did not get to say so | load it; `init` and `join` refuse                |
-//! | I4  | `identity/` and an `identity.new`         | a copy put beside it                          | load `identity/`                                 |
-//! | I5  | no `identity/`, but a node's data         | it was lost                                   | `init`, `serve`, `quickstart` refuse: restore it |
-//! | I6  | `identity/` without one of its files      | that file was lost                            | refuse and name it: restore it                   |
-//! | I7  | one of them empty, cut or changed         | damage                                        | the same                                         |
-//! | I8  | keys, certificates or record of two nodes | a copy of another node's file                 | the same                                         |
-//! | I9  | a secret that others may read             | a copy that lost its mode                     | refuse with the `chmod` to run                   |
-//! | I10 | `identity` that is not a folder           | an accident                                   | refuse: move it away                             |
-//! | I11 | `identity.join`                           | the cluster may have admitted this node       | `join` into that cluster asks as the same node   |
-//! | I12 | the same for another cluster, or damaged  | other plans, or damage                        | the next `join` or `init` discards it            |
-//! | I13 | `identity/` of a joined node, no `ca.key` | an earlier version's member                   | load it; `token` refuses                         |
-//! | I14 | `identity/node.new`                       | a crash while a new address was noted         | load `identity/node`                             |
+//! |     | found                                     | meaning                                | action                                           |
+//! |-----|-------------------------------------------|----------------------------------------|--------------------------------------------------|
+//! | I1  | nothing                                   | never initialised                      | `init` creates it; others refuse and name `init` |
+//! | I2  | `identity.new`, incomplete                | `init` or `join` was interrupted       | the next attempt discards it and starts over     |
+//! | I3  | `identity/`, complete                     | created, even if `init` then crashed   | load it; `init` and `join` refuse                |
+//! | I4  | `identity/` and `identity.new`            | a stray copy                           | load `identity/`                                 |
+//! | I5  | no `identity/`, but a node's data         | the identity was lost                  | `init`, `serve`, `quickstart` refuse: restore it |
+//! | I6  | `identity/` with a file missing           | that file was lost                     | refuse and name the file: restore it             |
+//! | I7  | a file empty, truncated or altered        | corruption                             | as for I6                                        |
+//! | I8  | keys, certificates or record of two nodes | a copy of another node's file          | as for I6                                        |
+//! | I9  | a secret that other users can read        | a copy that lost its mode              | refuse with the `chmod` to run                   |
+//! | I10 | `identity` is not a directory             | an accident                            | refuse: move it away                             |
+//! | I11 | `identity.join`                           | the cluster may have admitted the node | `join` into that cluster reuses the id and key   |
+//! | I12 | the same for another cluster, or corrupt  | an abandoned join, or corruption       | the next `join` or `init` discards it            |
+//! | I13 | `identity/` of a joined node, no `ca.key` | joined with an earlier version         | load it; `token` refuses                         |
+//! | I14 | `identity/node.new`                       | a crash while storing a new address    | load `identity/node`                             |
 
 mod applicant;
 mod certificates;
@@ -44,7 +44,7 @@ use std::path::{Path, PathBuf};
 pub use applicant::Applicant;
 #[cfg(sim)]
 pub use certificates::mint;
-pub use certificates::{Authority, WITHIN_VALIDITY, fingerprint, public_key, requested_key};
+pub use certificates::{Ca, WITHIN_VALIDITY, fingerprint, public_key, requested_key};
 use engine::ids::{ClusterId, IdGenerator, NodeId};
 use engine::io::{random_u128, unix_ms};
 use raft::state::record::MemberRecord;
@@ -52,20 +52,20 @@ pub use token::Token;
 use zeroize::Zeroizing;
 
 use crate::data_dir::files::{self, Secrecy};
-use crate::data_dir::record::{self, Kind};
+use crate::data_dir::record::{self, RecordType};
 use crate::data_dir::{self, DataDir};
 use crate::error::{Error, Result};
 
-const NODE_RECORD: Kind = Kind { tag: *b"node", version: 1 };
+const NODE_RECORD: RecordType = RecordType { tag: *b"node", version: 1 };
 const CA_CERTIFICATE: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
 const NODE_CERTIFICATE: &str = "node.pem";
 const NODE_KEY: &str = "node.key";
 const NODE: &str = "node";
-/// The longest name or label.
+/// The maximum length of a name or label.
 pub const LABEL_BYTES_MAX: usize = 64;
 
-/// A node's record of itself. Field numbers are frozen.
+/// A node's stored description of itself. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct NodeRecord {
     /// The cluster's id: 16 bytes.
@@ -74,10 +74,10 @@ pub struct NodeRecord {
     /// The node's id: 16 bytes.
     #[prost(bytes = "vec", tag = "2")]
     pub node: Vec<u8>,
-    /// The cluster's name, for people.
+    /// The cluster's display name.
     #[prost(string, tag = "3")]
     pub cluster_name: String,
-    /// The node's name, for people.
+    /// The node's display name.
     #[prost(string, tag = "4")]
     pub node_name: String,
     /// The address of the cluster port.
@@ -92,17 +92,17 @@ pub struct NodeRecord {
     /// Label: the capacity of this node in bytes, its weight in placement.
     #[prost(uint64, tag = "8")]
     pub capacity_bytes: u64,
-    /// When the record was made, milliseconds since 1970.
+    /// When the record was created, milliseconds since 1970.
     #[prost(uint64, tag = "9")]
     pub created_unix_ms: u64,
-    /// The member's number in the cluster. Old records of founders lack it: see [`NodeRecord::number`].
+    /// The member's number in the cluster. Old records of a cluster's first node lack it: see [`NodeRecord::number`].
     #[prost(uint32, tag = "10")]
     pub number: u32,
-    /// What other nodes dial, if that is not the address that the node listens on.
+    /// The address that other nodes connect to; empty if it is the listen address.
     #[prost(string, tag = "11")]
     pub advertise: String,
     // Tag 12 is reserved: it held the addresses of the members.
-    /// The members, by number, when this node joined. The node trusts them until its own metadata knows better.
+    /// The members, by number, when this node joined. The node trusts them until its own metadata supersedes this list.
     #[prost(btree_map = "uint32, message", tag = "13")]
     pub members: BTreeMap<u32, MemberRecord>,
 }
@@ -123,18 +123,18 @@ impl NodeRecord {
         self.listen.parse().unwrap_or(crate::config::LISTEN_ADDRESS)
     }
 
-    /// The member's number in the cluster: 1 for the founder.
+    /// The member's number in the cluster: 1 for the node that `init` created.
     pub fn number(&self) -> u16 {
         u16::try_from(self.number).unwrap_or(u16::MAX).max(1)
     }
 
-    /// What other nodes dial while this one listens on `listen`.
+    /// Returns the address that other nodes connect to while this node listens on `listen`.
     pub fn advertised(&self, listen: SocketAddr) -> String {
         if self.advertise.is_empty() { listen.to_string() } else { self.advertise.clone() }
     }
 
-    /// Whether it has what every record has: ids and an address.
-    pub fn is_whole(&self) -> bool {
+    /// Whether the ids and addresses are well-formed.
+    pub fn is_valid(&self) -> bool {
         self.cluster.len() == 16
             && self.node.len() == 16
             && self.listen.parse::<SocketAddr>().is_ok()
@@ -144,14 +144,17 @@ impl NodeRecord {
     /// Checks the name and the labels.
     pub fn check_labels(&self) -> Result<()> {
         let labels = [("node", &self.node_name), ("host", &self.host), ("zone", &self.zone)];
-        labels.iter().try_for_each(|(what, text)| check_label(what, text))
+        labels.iter().try_for_each(|(flag, text)| check_label(flag, text))
     }
 
     fn check(&self, path: &Path) -> Result<()> {
-        if self.is_whole() {
+        if self.is_valid() {
             return Ok(());
         }
-        Err(Error::refused(format!("{} lacks an id or an address: restore it from a backup", path.display())))
+        Err(Error::refused(format!(
+            "{} has an invalid id or address: restore it from a backup",
+            path.display()
+        )))
     }
 }
 
@@ -159,14 +162,14 @@ impl NodeRecord {
 pub struct Identity {
     /// The node record.
     pub record: NodeRecord,
-    /// The authority's certificate, PEM.
+    /// The CA certificate, PEM.
     pub ca_certificate: String,
     /// The node's certificate, PEM.
     pub node_certificate: String,
     /// The node's key, PEM.
     pub node_key: Zeroizing<String>,
-    /// The authority, if this node has its key.
-    pub authority: Option<Authority>,
+    /// The CA, if this node has the CA key.
+    pub ca: Option<Ca>,
 }
 
 impl fmt::Debug for Identity {
@@ -175,29 +178,28 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// The identity folder of a data directory.
-pub fn folder(data_dir: &Path) -> PathBuf {
+/// Returns the path of the identity directory.
+pub fn identity_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("identity")
 }
 
-/// The folder that becomes [`folder`] when the node is a member.
-fn joining_folder(data_dir: &Path) -> PathBuf {
+/// Returns the path of the directory that becomes [`identity_dir`] when a join completes.
+fn joining_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("identity.join")
 }
 
 /// Whether a data directory holds a node.
 pub fn exists(data_dir: &Path) -> bool {
-    folder(data_dir).exists()
+    identity_dir(data_dir).exists()
 }
 
-/// Founds a one-node cluster in a data directory. Refuses if it already holds a node.
+/// Creates a one-node cluster in a data directory. Fails if the directory already holds a node.
 ///
-/// `record` says what the operator decided: names, addresses, labels. A capacity of 0 stands for the size of the file
-/// system.
+/// `record` holds the operator's choices: names, addresses, labels. A capacity of 0 means the size of the file system.
 pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     refuse_used(data.path())?;
-    discard(&joining_folder(data.path()))?;
-    let record = NodeRecord { cluster: new_id(), number: 1, ..complete(data, record)? };
+    discard(&joining_dir(data.path()))?;
+    let record = NodeRecord { cluster: new_id(), number: 1, ..complete_record(data, record)? };
     let (identity, ca_key) = certificates::mint(record)?;
     let files = [
         (CA_CERTIFICATE, identity.ca_certificate.as_bytes()),
@@ -206,19 +208,19 @@ pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
         (NODE_KEY, identity.node_key.as_bytes()),
         (NODE, &record::encode(NODE_RECORD, &identity.record)),
     ];
-    data.leave_founding_mark()?;
-    write_folder(data, &folder(data.path()), &files)?;
+    data.write_founding_mark()?;
+    write_dir(data, &identity_dir(data.path()), &files)?;
     Ok(identity.record)
 }
 
-/// Writes a folder that appears whole or not at all.
-fn write_folder(data: &DataDir, target: &Path, files: &[(&str, &[u8])]) -> Result<()> {
-    let fresh = data.path().join("identity.new");
-    discard(&fresh)?;
-    files::make_private_dir(&fresh)?;
-    files.iter().try_for_each(|(name, bytes)| files::create_secret(&fresh.join(name), bytes))?;
-    files::sync_dir(&fresh)?;
-    rename(data, &fresh, target)
+/// Creates a directory with these files atomically.
+fn write_dir(data: &DataDir, target: &Path, files: &[(&str, &[u8])]) -> Result<()> {
+    let temp = data.path().join("identity.new");
+    discard(&temp)?;
+    files::make_private_dir(&temp)?;
+    files.iter().try_for_each(|(name, bytes)| files::create_secret(&temp.join(name), bytes))?;
+    files::sync_dir(&temp)?;
+    rename(data, &temp, target)
 }
 
 fn rename(data: &DataDir, from: &Path, to: &Path) -> Result<()> {
@@ -228,53 +230,53 @@ fn rename(data: &DataDir, from: &Path, to: &Path) -> Result<()> {
     files::sync_dir(data.path().parent().unwrap_or(Path::new("/")))
 }
 
-/// Notes what other nodes dial from now on.
+/// Stores a new advertised address in the node record.
 pub fn advertise(data: &DataDir, record: &mut NodeRecord, address: &str) -> Result<()> {
     if record.advertise == address {
         return Ok(());
     }
     address.clone_into(&mut record.advertise);
-    files::replace_secret(&folder(data.path()).join(NODE), &record::encode(NODE_RECORD, record))
+    files::replace_secret(&identity_dir(data.path()).join(NODE), &record::encode(NODE_RECORD, record))
 }
 
 /// Loads the identity of a data directory, checking every file.
 pub fn load(data_dir: &Path) -> Result<Identity> {
-    let folder = folder(data_dir);
-    match std::fs::metadata(&folder) {
+    let directory = identity_dir(data_dir);
+    match std::fs::metadata(&directory) {
         Ok(meta) if meta.is_dir() => {}
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(files::cannot("read", &folder, &error));
+            return Err(files::cannot("read", &directory, &error));
         }
         Ok(_) => {
             return Err(Error::refused(format!(
-                "{} is not a folder: move it away, and restore the node's identity from a backup",
-                folder.display()
+                "{} is not a directory: move it away, and restore the node's identity from a backup",
+                directory.display()
             )));
         }
         Err(_) => {
             refuse_orphaned_data(data_dir)?;
             return Err(Error::refused(format!(
-                "no node in {}: run `hamster init --data-dir {0}` for a new cluster, or `hamster join` to enter one",
+                "no node in {}: run `hamster init --data-dir {0}` for a new cluster, or `hamster join` for an existing one",
                 data_dir.display()
             )));
         }
     }
-    let there = |name: &str| match folder.join(name) {
+    let require = |name: &str| match directory.join(name) {
         path if path.exists() => Ok(path),
         path => Err(Error::refused(format!("{} is missing: restore it from a backup", path.display()))),
     };
-    let path = there(NODE)?;
+    let path = require(NODE)?;
     let record: NodeRecord = record::decode(NODE_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
     record.check(&path)?;
-    let ca_certificate = files::read_text(&there(CA_CERTIFICATE)?, Secrecy::Public)?;
-    let authority = match there(CA_KEY) {
+    let ca_certificate = files::read_text(&require(CA_CERTIFICATE)?, Secrecy::Public)?;
+    let ca = match require(CA_KEY) {
         Err(_) if record.number() > 1 => None,
-        // Whoever can read it can join the cluster.
-        path => Some(Authority::new(&ca_certificate, &files::read_secret_text(&path?, Secrecy::Secret)?)?),
+        // Anyone who can read the CA key can sign certificates of this cluster.
+        path => Some(Ca::new(&ca_certificate, &files::read_secret_text(&path?, Secrecy::Secret)?)?),
     };
-    let node_certificate = files::read_text(&there(NODE_CERTIFICATE)?, Secrecy::Public)?;
-    let node_key = files::read_secret_text(&there(NODE_KEY)?, Secrecy::Secret)?;
-    let identity = Identity { record, ca_certificate, node_certificate, node_key, authority };
+    let node_certificate = files::read_text(&require(NODE_CERTIFICATE)?, Secrecy::Public)?;
+    let node_key = files::read_secret_text(&require(NODE_KEY)?, Secrecy::Secret)?;
+    let identity = Identity { record, ca_certificate, node_certificate, node_key, ca };
     certificates::check(&identity)?;
     Ok(identity)
 }
@@ -295,16 +297,16 @@ fn refuse_orphaned_data(data_dir: &Path) -> Result<()> {
     match data_dir::holds_data(data_dir)? {
         false => Ok(()),
         true => Err(Error::refused(format!(
-            "{} holds a node's data, but its folder identity is gone: restore it from a backup, or give another --data-dir",
+            "{} holds a node's data, but its identity directory is missing: restore it from a backup, or give another --data-dir",
             data_dir.display()
         ))),
     }
 }
 
-/// The error for an unusable file of the identity.
-pub fn unfit(file: &str, error: &dyn fmt::Display) -> Error {
+/// Returns the error for an invalid identity file.
+pub fn invalid_file(file: &str, error: &dyn fmt::Display) -> Error {
     Error::refused(format!(
-        "identity/{file} in the data directory is unfit ({error}): restore it from a backup"
+        "identity/{file} in the data directory is invalid ({error}): restore it from a backup"
     ))
 }
 
@@ -319,20 +321,20 @@ pub fn host_name() -> String {
     }
 }
 
-/// Checks a name or label: visible ASCII, 1 to 64 bytes.
-pub fn check_label(what: &str, text: &str) -> Result<()> {
-    let fine =
+/// Validates a name or label: visible ASCII, 1 to 64 bytes. The error names `flag`.
+pub fn check_label(flag: &str, text: &str) -> Result<()> {
+    let is_valid =
         !text.is_empty() && text.len() <= LABEL_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
-    if fine {
+    if is_valid {
         return Ok(());
     }
     Err(Error::usage(format!(
-        "--{what} takes 1 to {LABEL_BYTES_MAX} visible ASCII characters without spaces"
+        "--{flag} takes 1 to {LABEL_BYTES_MAX} visible ASCII characters without spaces"
     )))
 }
 
-/// Adds to a new node's record what the operator did not decide.
-fn complete(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
+/// Adds a new id, the creation time and the default capacity to a new node's record.
+fn complete_record(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     let capacity_bytes = match record.capacity_bytes {
         0 => file_system_bytes(data.path())?,
         bytes => bytes,
@@ -350,9 +352,9 @@ fn file_system_bytes(data_dir: &Path) -> Result<u64> {
     Ok(stat.f_frsize.saturating_mul(stat.f_blocks))
 }
 
-fn discard(fresh: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(fresh) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(files::cannot("remove", fresh, &error)),
+fn discard(dir: &Path) -> Result<()> {
+    match std::fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(files::cannot("remove", dir, &error)),
         _ => Ok(()),
     }
 }

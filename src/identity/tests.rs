@@ -1,3 +1,5 @@
+//! Tests of identities and tokens, with a case for each row of the recovery table in `mod.rs`.
+
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
@@ -20,7 +22,7 @@ fn new_node() -> NodeRecord {
     }
 }
 
-fn found_in(path: &Path) -> Result<NodeRecord> {
+fn init_in(path: &Path) -> Result<NodeRecord> {
     init(&DataDir::lock(path)?, &new_node())
 }
 
@@ -28,23 +30,23 @@ fn found_in(path: &Path) -> Result<NodeRecord> {
 fn init_writes_an_identity_that_loads_and_that_only_its_owner_reads() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
-    let made = found_in(&data).unwrap();
+    let made = init_in(&data).unwrap();
     let loaded = load(&data).unwrap();
     assert_eq!(loaded.record, made);
     assert_ne!(made.cluster, made.node);
-    assert_eq!(fs::metadata(folder(&data)).unwrap().mode() & 0o777, 0o700);
+    assert_eq!(fs::metadata(identity_dir(&data)).unwrap().mode() & 0o777, 0o700);
     for name in FILES {
-        assert_eq!(fs::metadata(folder(&data).join(name)).unwrap().mode() & 0o777, 0o600, "{name}");
+        assert_eq!(fs::metadata(identity_dir(&data).join(name)).unwrap().mode() & 0o777, 0o600, "{name}");
     }
     let shown = format!("{loaded:?}");
     assert!(!shown.contains("PRIVATE KEY"), "{shown}");
 }
 
-/// A data directory with an identity whose folder was then changed.
+/// Creates a data directory with an identity, then applies `change` to the identity directory.
 fn changed(change: impl FnOnce(&Path)) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    found_in(dir.path()).unwrap();
-    change(&folder(dir.path()));
+    init_in(dir.path()).unwrap();
+    change(&identity_dir(dir.path()));
     dir
 }
 
@@ -55,7 +57,7 @@ fn refused<T>(row: &str, result: Result<T>, words: &[&str]) {
 }
 
 #[test]
-fn a_crash_of_init_leaves_no_node_and_init_starts_afresh() {
+fn a_crash_of_init_leaves_no_node_and_init_can_be_repeated() {
     for files in 0..=FILES.len() {
         let row = if files == 0 {
             "I1: nothing".to_owned()
@@ -63,44 +65,44 @@ fn a_crash_of_init_leaves_no_node_and_init_starts_afresh() {
             format!("I2: {files} files of `identity.new`")
         };
         let dir = tempfile::tempdir().unwrap();
-        let fresh = dir.path().join("identity.new");
+        let temp = dir.path().join("identity.new");
         if files > 0 {
-            fs::create_dir(&fresh).unwrap();
+            fs::create_dir(&temp).unwrap();
         }
         for name in &FILES[..files] {
-            fs::write(fresh.join(name), "half").unwrap();
+            fs::write(temp.join(name), "half").unwrap();
         }
         assert!(!exists(dir.path()), "{row}");
         refused(&row, load(dir.path()), &["hamster init"]);
-        let made = found_in(dir.path()).unwrap();
+        let made = init_in(dir.path()).unwrap();
         assert_eq!(load(dir.path()).unwrap().record, made, "{row}");
-        assert!(!fresh.exists(), "{row}");
+        assert!(!temp.exists(), "{row}");
     }
 }
 
 #[test]
-fn a_whole_identity_is_loaded_whatever_lies_beside_it() {
+fn a_complete_identity_is_loaded_despite_leftover_files() {
     for row in ["I3: whole", "I4: with an `identity.new`"] {
-        let dir = changed(|folder| {
+        let dir = changed(|directory| {
             if row.starts_with("I4") {
-                fs::create_dir(folder.with_extension("new")).unwrap();
+                fs::create_dir(directory.with_extension("new")).unwrap();
             }
         });
         let record = load(dir.path()).unwrap().record;
-        refused(row, found_in(dir.path()), &["already holds a node", "hamster serve"]);
+        refused(row, init_in(dir.path()), &["already holds a node", "hamster serve"]);
         assert_eq!(load(dir.path()).unwrap().record, record, "{row}");
     }
 }
 
-/// `init` and `quickstart` used to found a new node over the data of a node whose identity was lost.
+/// Regression test: `init` and `quickstart` created a new node over the data of a node whose identity was lost.
 #[test]
 fn a_lost_identity_is_not_replaced_over_its_data() {
     for name in ["cores", "raft", "meta", "core-00"] {
         let row = format!("{}identity lost beside {name}", if name == "cores" { "I5: " } else { "" });
-        let dir = changed(|folder| fs::remove_dir_all(folder).unwrap());
+        let dir = changed(|directory| fs::remove_dir_all(directory).unwrap());
         fs::create_dir(dir.path().join(name)).unwrap();
-        refused(&row, load(dir.path()), &["identity is gone", "restore it"]);
-        refused(&row, found_in(dir.path()), &["identity is gone", "another --data-dir"]);
+        refused(&row, load(dir.path()), &["identity directory is missing", "restore it"]);
+        refused(&row, init_in(dir.path()), &["identity directory is missing", "another --data-dir"]);
         assert!(!exists(dir.path()), "{row}");
     }
 }
@@ -117,7 +119,7 @@ fn a_damaged_identity_is_refused_by_the_name_of_its_file() {
         }),
         ("changed", |path| {
             let mut bytes = fs::read(path).unwrap();
-            // Within the body of a PEM text or record: another letter, not another line.
+            // Change one letter in the body of the PEM text or record, and keep the line structure.
             let at = bytes.len() / 2;
             bytes[at] = if bytes[at] == b'A' { b'B' } else { b'A' };
             fs::write(path, bytes).unwrap();
@@ -125,10 +127,10 @@ fn a_damaged_identity_is_refused_by_the_name_of_its_file() {
     ];
     for name in FILES {
         for (row, change) in changes {
-            let dir = changed(|folder| change(&folder.join(name)));
+            let dir = changed(|directory| change(&directory.join(name)));
             let word = if row == "changed" { "identity/" } else { name };
             refused(&format!("{row}: {name}"), load(dir.path()), &[word, "restore it from a backup"]);
-            refused(&format!("{row}: {name}"), found_in(dir.path()), &["already holds a node"]);
+            refused(&format!("{row}: {name}"), init_in(dir.path()), &["already holds a node"]);
         }
     }
 }
@@ -139,30 +141,30 @@ fn files_of_two_nodes_are_refused() {
         let row = format!("{}{name}", if name == NODE { "I8: " } else { "" });
         let other = changed(|_| {});
         let dir = changed(|mine| {
-            fs::copy(folder(other.path()).join(name), mine.join(name)).unwrap();
+            fs::copy(identity_dir(other.path()).join(name), mine.join(name)).unwrap();
         });
         refused(&row, load(dir.path()), &["identity/", "restore it from a backup"]);
     }
 }
 
 #[test]
-fn an_identity_open_to_others_or_not_a_folder_is_refused() {
+fn an_identity_readable_by_others_or_not_a_directory_is_refused() {
     for name in [CA_KEY, NODE_KEY, NODE] {
         let row = format!("{}{name}", if name == NODE { "I9: " } else { "" });
-        let dir = changed(|folder| {
-            fs::set_permissions(folder.join(name), fs::Permissions::from_mode(0o640)).unwrap()
+        let dir = changed(|directory| {
+            fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o640)).unwrap()
         });
         refused(&row, load(dir.path()), &[name, "chmod 600"]);
     }
-    let dir = changed(|folder| {
-        fs::remove_dir_all(folder).unwrap();
-        fs::write(folder, "").unwrap();
+    let dir = changed(|directory| {
+        fs::remove_dir_all(directory).unwrap();
+        fs::write(directory, "").unwrap();
     });
-    refused("I10: no folder", load(dir.path()), &["is not a folder", "move it away"]);
+    refused("I10: not a directory", load(dir.path()), &["is not a directory", "move it away"]);
 }
 
 #[test]
-fn the_node_record_on_disk_stays_what_it_was() {
+fn the_node_record_format_is_stable() {
     let record = NodeRecord {
         cluster: vec![1; 16],
         node: vec![2; 16],
@@ -194,7 +196,7 @@ fn the_node_record_on_disk_stays_what_it_was() {
     let crc = hex::encode(&bytes[16..20]);
     assert_eq!(hex::encode(&bytes), golden.replace("CRCCRCCR", &crc));
     assert_eq!(record::decode::<NodeRecord>(NODE_RECORD, &bytes, Path::new("node")).unwrap(), record);
-    assert_eq!(record.number(), 1, "the founder's, which was not recorded at first");
+    assert_eq!(record.number(), 1, "old records of a cluster's first node have no number");
 
     let later = NodeRecord {
         number: 3,
@@ -205,86 +207,86 @@ fn the_node_record_on_disk_stays_what_it_was() {
     assert_eq!(hex::encode(later.encode_to_vec()), "50035a01616a020801");
 }
 
-/// A node that has asked to join the cluster of `member`, and its certificate.
+/// Returns a node that is joining the cluster of `member`, and the certificate issued to it.
 fn admitted<'a>(data: &'a DataDir, member: &Identity) -> (Applicant<'a>, String) {
     let record = NodeRecord { cluster: member.record.cluster.clone(), ..new_node() };
     let mut applicant = Applicant::new(data, &record).unwrap();
     let key = requested_key(&applicant.request().unwrap()).unwrap();
     applicant.record.number = 2;
-    let certificate = member.authority.as_ref().unwrap().certify(applicant.record.node_id(), &key).unwrap();
+    let certificate = member.ca.as_ref().unwrap().certify(applicant.record.node_id(), &key).unwrap();
     (applicant, certificate)
 }
 
 #[test]
-fn a_node_that_joins_stays_the_same_until_it_is_a_member() {
+fn a_joining_node_keeps_its_id_and_key_across_crashes() {
     let cluster = changed(|_| {});
     let member = load(cluster.path()).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     let (applicant, certificate) = admitted(&data, &member);
     let first = applicant.record;
-    // Killed while it stored the answer: after each file, and while writing the next.
-    let joining = joining_folder(dir.path());
+    // Simulate a crash while the response is stored: after each file, and while writing the next.
+    let joining = joining_dir(dir.path());
     for (name, bytes) in [
         (CA_CERTIFICATE, member.ca_certificate.as_bytes()),
         (NODE_CERTIFICATE, certificate.as_bytes()),
         (NODE, &record::encode(NODE_RECORD, &first)),
     ] {
         fs::write(joining.join(format!("{name}.new")), "half").unwrap();
-        refused("I11: asked, and maybe admitted", load(dir.path()), &["no node in"]);
+        refused("I11: join requested, and maybe admitted", load(dir.path()), &["no node in"]);
         let (again, same) = admitted(&data, &member);
         assert_eq!((&again.record.node, &same), (&first.node, &certificate), "{name}");
         files::replace_secret(&joining.join(name), bytes).unwrap();
     }
     let (applicant, certificate) = admitted(&data, &member);
-    applicant.finish(certificate, member.ca_certificate, &member.authority.unwrap().key()).unwrap();
+    applicant.finish(certificate, member.ca_certificate, &member.ca.unwrap().key()).unwrap();
     let joined = load(dir.path()).unwrap();
     assert_eq!((joined.record.node_id(), joined.record.number()), (first.node_id(), 2));
-    assert!(joined.authority.is_some());
-    fs::remove_file(folder(dir.path()).join(CA_KEY)).unwrap();
-    assert!(load(dir.path()).unwrap().authority.is_none(), "I13: no `ca.key`");
+    assert!(joined.ca.is_some());
+    fs::remove_file(identity_dir(dir.path()).join(CA_KEY)).unwrap();
+    assert!(load(dir.path()).unwrap().ca.is_none(), "I13: no `ca.key`");
     assert!(!joining.exists());
     refused("joined", Applicant::new(&data, &first).map(drop), &["already holds a node"]);
 }
 
 #[test]
-fn plans_may_change_before_a_node_is_a_member() {
+fn an_unfinished_join_is_discarded_if_damaged_or_for_another_cluster() {
     let clusters = [changed(|_| {}), changed(|_| {})].map(|dir| load(dir.path()).unwrap());
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     let node = |cluster| admitted(&data, cluster).0.record.node;
     let (first, second) = (node(&clusters[0]), node(&clusters[1]));
     assert_ne!(first, second, "I12: another cluster");
-    fs::write(joining_folder(dir.path()).join(NODE_KEY), "rubbish").unwrap();
+    fs::write(joining_dir(dir.path()).join(NODE_KEY), "rubbish").unwrap();
     assert_ne!(second, node(&clusters[1]), "damaged");
     init(&data, &new_node()).unwrap();
-    assert!(!joining_folder(dir.path()).exists());
+    assert!(!joining_dir(dir.path()).exists());
 }
 
 #[test]
-fn an_answer_that_does_not_fit_is_not_stored() {
+fn an_invalid_join_response_is_not_stored() {
     let clusters = [changed(|_| {}), changed(|_| {})].map(|dir| load(dir.path()).unwrap());
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     let (applicant, certificate) = admitted(&data, &clusters[0]);
-    let key = |cluster: usize| clusters[cluster].authority.as_ref().unwrap().key();
+    let key = |cluster: usize| clusters[cluster].ca.as_ref().unwrap().key();
     refused(
-        "another authority",
+        "another CA",
         applicant.finish(certificate, clusters[1].ca_certificate.clone(), &key(1)),
-        &["fit"],
+        &["invalid"],
     );
     let (applicant, _) = admitted(&data, &clusters[0]);
-    let (certificate, authority) = (clusters[0].node_certificate.clone(), clusters[0].ca_certificate.clone());
-    refused("another node's certificate", applicant.finish(certificate, authority, &key(0)), &["fit"]);
+    let (certificate, ca) = (clusters[0].node_certificate.clone(), clusters[0].ca_certificate.clone());
+    refused("another node's certificate", applicant.finish(certificate, ca, &key(0)), &["invalid"]);
     assert!(!exists(dir.path()));
 }
 
 #[test]
-fn a_new_address_is_noted() {
+fn a_new_advertised_address_is_stored() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
     let mut record = init(&data, &new_node()).unwrap();
-    fs::write(folder(dir.path()).join("node.new"), "I14: half").unwrap();
+    fs::write(identity_dir(dir.path()).join("node.new"), "I14: half").unwrap();
     assert_eq!(load(dir.path()).unwrap().record, record);
     let (listen, address) = (record.listen_address(), "node.example:1");
     assert_eq!(record.advertised(listen), listen.to_string());
@@ -293,24 +295,24 @@ fn a_new_address_is_noted() {
 }
 
 #[test]
-fn a_token_is_read_only_as_it_was_made() {
+fn a_truncated_altered_or_foreign_token_is_refused() {
     let cluster = changed(|_| {});
     let member = load(cluster.path()).unwrap();
-    let authority = member.authority.as_ref().unwrap();
+    let ca = member.ca.as_ref().unwrap();
     let issue = |address: &str| Token::issue(&member, address.to_owned(), Duration::from_secs(60)).unwrap();
     let text = issue("host:1");
-    assert_eq!(Token::verify(&text, authority).unwrap().address, "host:1");
-    assert_eq!(Token::read(&format!(" {text}\n")).unwrap().authority, authority.fingerprint);
-    assert_ne!(Token::read(&text).unwrap().id, Token::read(&issue("host:1")).unwrap().id);
+    assert_eq!(Token::verify(&text, ca).unwrap().address, "host:1");
+    assert_eq!(Token::parse(&format!(" {text}\n")).unwrap().ca_fingerprint, ca.fingerprint);
+    assert_ne!(Token::parse(&text).unwrap().id, Token::parse(&issue("host:1")).unwrap().id);
     for end in 0..text.len() {
-        refused("cut", Token::read(&text[..end]), &["whole line"]);
+        refused("cut", Token::parse(&text[..end]), &["whole line"]);
     }
     for at in 0..text.len() {
         let mut changed = text.clone().into_bytes();
         changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
-        refused("changed", Token::read(std::str::from_utf8(&changed).unwrap()), &["whole line"]);
+        refused("changed", Token::parse(std::str::from_utf8(&changed).unwrap()), &["whole line"]);
     }
     let other = changed(|_| {});
-    let other = load(other.path()).unwrap().authority.unwrap();
+    let other = load(other.path()).unwrap().ca.unwrap();
     refused("another cluster's", Token::verify(&text, &other), &["another cluster"]);
 }

@@ -1,8 +1,10 @@
-//! Tokens: what a node needs to join a cluster, as one line of text.
+//! Join tokens: one line of text that lets one node join a cluster.
 //!
-//! A token says where to ask and whom to trust there. It is signed by the cluster's CA, which keeps strangers out, and by the
-//! member that made it, with whose removal it ends. No list of tokens is kept. The text is a prefix and a [record] in base64url.
-//! Left to apply: that each token admits one node, and that its issuer is still a member.
+//! A token holds the address of a member and the keys to expect there. It is signed by the cluster's CA, so that
+//! outsiders cannot forge it, and by the issuing member, so that removing the member revokes it. Issued tokens are not
+//! stored. The text is a prefix and a [record] in base64url.
+//!
+//! The Raft state machine checks that each token admits only one node, and that its issuer is still a member.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,39 +13,39 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use engine::io::unix_ms;
 use prost::Message;
 
-use super::certificates::{Authority, verify};
+use super::certificates::{Ca, verify};
 use super::{Identity, new_id};
-use crate::data_dir::record::{self, Kind};
+use crate::data_dir::record::{self, RecordType};
 use crate::error::{Error, Result};
 
 const PREFIX: &str = "hamster-join-";
-const TOKEN_RECORD: Kind = Kind { tag: *b"join", version: 1 };
+const TOKEN_RECORD: RecordType = RecordType { tag: *b"join", version: 1 };
 
-/// What a token says. Field numbers are frozen.
+/// The contents of a token. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Token {
-    /// Where to ask: `HOST:PORT`.
+    /// The address to send the join request to: `HOST:PORT`.
     #[prost(string, tag = "1")]
     pub address: String,
     /// The cluster's id.
     #[prost(bytes = "vec", tag = "2")]
     pub cluster: Vec<u8>,
-    /// The SHA-256 of the certificate of the cluster's authority.
+    /// The SHA-256 of the CA certificate.
     #[prost(bytes = "vec", tag = "3")]
-    pub authority: Vec<u8>,
+    pub ca_fingerprint: Vec<u8>,
     /// The token's own id.
     #[prost(bytes = "vec", tag = "4")]
     pub id: Vec<u8>,
     /// When it expires, milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub expires_unix_ms: u64,
-    /// The public key of the member that made it.
+    /// The public key of the issuing member.
     #[prost(bytes = "vec", tag = "6")]
     pub issuer: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-struct Signed {
+struct SignedToken {
     /// A [`Token`].
     #[prost(bytes = "vec", tag = "1")]
     token: Vec<u8>,
@@ -54,68 +56,70 @@ struct Signed {
 }
 
 impl Token {
-    /// The longest time for which a token is valid.
+    /// The maximum lifetime of a token.
     pub const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-    /// Makes the text of a token that is valid for `ttl`.
+    /// Issues a token that is valid for `ttl`, and returns its text.
     pub fn issue(issuer: &Identity, address: String, ttl: Duration) -> Result<String> {
-        let authority = issuer.authority.as_ref().ok_or_else(|| {
+        let ca = issuer.ca.as_ref().ok_or_else(|| {
             Error::refused("this node has no identity/ca.key: copy that file from another member and restart, or make the token there")
         })?;
         let token = Token {
             address,
             cluster: issuer.record.cluster.clone(),
             issuer: issuer.public_key()?,
-            authority: authority.fingerprint.to_vec(),
+            ca_fingerprint: ca.fingerprint.to_vec(),
             id: new_id(),
             expires_unix_ms: unix_ms() + ttl.as_millis() as u64,
         };
         let token = token.encode_to_vec();
         let text = signed_text(&token);
-        let signed =
-            Signed { signature: authority.sign(&text)?, issuer_signature: issuer.sign(&text)?, token };
+        let signed = SignedToken { signature: ca.sign(&text)?, issuer_signature: issuer.sign(&text)?, token };
         let record = record::encode(TOKEN_RECORD, &signed);
         Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(record)))
     }
 
-    /// Reads a token, whoever made it.
-    pub fn read(text: &str) -> Result<Token> {
-        Signed::read(text).and_then(|signed| signed.token())
+    /// Parses a token without verifying its signatures.
+    pub fn parse(text: &str) -> Result<Token> {
+        SignedToken::parse(text).and_then(|signed| signed.token())
     }
 
-    /// Reads a token that this authority has made.
-    pub fn verify(text: &str, authority: &Authority) -> Result<Token> {
-        let signed = Signed::read(text)?;
-        if !authority.has_signed(&signed_text(&signed.token), &signed.signature) {
+    /// Parses a token, and verifies the signatures of this CA and of the token's issuer.
+    pub fn verify(text: &str, ca: &Ca) -> Result<Token> {
+        let signed = SignedToken::parse(text)?;
+        if !ca.has_signed(&signed_text(&signed.token), &signed.signature) {
             return Err(Error::refused(
-                "this token is of another cluster: make one with `hamster token` here",
+                "the token belongs to another cluster: make one with `hamster token` in this cluster",
             ));
         }
         let token = signed.token()?;
         if !verify(&token.issuer, &signed_text(&signed.token), &signed.issuer_signature) {
-            return Err(Error::refused("no member has signed this token: make another with `hamster token`"));
+            return Err(Error::refused(
+                "the token's signature is invalid: make another with `hamster token`",
+            ));
         }
         Ok(token)
     }
 }
 
-impl Signed {
-    fn read(text: &str) -> Result<Signed> {
+impl SignedToken {
+    fn parse(text: &str) -> Result<SignedToken> {
         let text = text.trim().strip_prefix(PREFIX);
-        let record = text.and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok()).ok_or_else(unreadable)?;
-        record::decode(TOKEN_RECORD, &record, Path::new("")).map_err(|_| unreadable())
+        let record =
+            text.and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok()).ok_or_else(invalid_token)?;
+        record::decode(TOKEN_RECORD, &record, Path::new("")).map_err(|_| invalid_token())
     }
 
     fn token(&self) -> Result<Token> {
-        Token::decode(self.token.as_slice()).map_err(|_| unreadable())
+        Token::decode(self.token.as_slice()).map_err(|_| invalid_token())
     }
 }
 
-/// The authority also signs certificates; none of them begins like this.
+/// Returns the bytes to sign. The prefix separates them from certificates, which the CA also signs.
 fn signed_text(token: &[u8]) -> Vec<u8> {
     [PREFIX.as_bytes(), token].concat()
 }
 
-fn unreadable() -> Error {
-    Error::usage("this is no token, or only a part of one: give the whole line that `hamster token` printed")
+fn invalid_token() -> Error {
+    Error::usage("invalid or incomplete token: give the whole line that `hamster token` printed")
 }

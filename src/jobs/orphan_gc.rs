@@ -1,8 +1,11 @@
-//! Finding what a core stores of blobs that no record names and none ever will: the rest of writes that were given up.
+//! Garbage-collects orphaned shards left by abandoned writes, by mark and sweep on each core.
 //!
-//! A blob's id names the process that writes it. That the blob is dead is certain in two cases: a later process of that node
-//! has started, so that no command of the earlier one is executed any more; or its writer, asked, says that it has let go of
-//! it. In both cases no record may name the blob at a look that began afterwards. No clock decides.
+//! An orphan is a blob that no metadata record refers to, and that none ever will. A blob's id identifies the
+//! incarnation (one start of a node) that writes it. An unreferenced blob is certain to be an orphan in two cases:
+//! - A later incarnation of that node has started, so no command of the earlier one can be applied any more.
+//! - The writer reports that the write is no longer in flight.
+//!
+//! In both cases the scan that finds no reference must have begun afterwards. No decision depends on a clock.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,124 +18,127 @@ use engine::ids::{DataId, Origin};
 use engine::io::{self, sleep};
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::segment::Store;
-use engine::shard::{ByteStore, Fleet};
+use engine::shard::{ByteStore, ClusterView};
 use raft::Metadata;
-use raft::metadata::BlobPlace;
+use raft::metadata::BlobUsage;
 
-/// How long the space around a blob that damage hides is withheld before it is looked for again.
-const WITHHELD_FOR: Duration = Duration::from_secs(600);
-/// The least time between two sweeps, each of which reads all records.
+/// Delay before the next search for a blob that is hidden by damage. Space that it may occupy is withheld meanwhile.
+const HIDDEN_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// The minimum time between two collections, each of which scans all records.
 const INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 5 } else { 60 });
 
-/// Counts the events on any core after which something may be left here, besides broken links: another node did not hear what
-/// became of its request, or a shard was rebuilt in vain.
-pub type Doubts = Arc<AtomicU64>;
+/// Counts events, on any core, that may have left orphans on this node: another node did not receive the outcome of its
+/// request, or a rebuilt shard was not committed. Broken links are counted separately.
+pub type GcTrigger = Arc<AtomicU64>;
 
-/// Sweeps one core.
-pub struct Sweeper {
+/// The orphan garbage collector of one core.
+pub struct OrphanGc {
     /// The metadata.
     pub metadata: Metadata,
-    /// What is swept, and who holds what.
+    /// This core's stored shards and in-flight writes.
     pub bytes: ByteStore,
-    /// The other nodes.
-    pub fleet: Fleet,
-    /// Why to sweep again.
-    pub doubts: Doubts,
-    /// Nothing is left.
-    pub swept: Rc<Cell<bool>>,
+    /// This core's view of the cluster.
+    pub cluster: ClusterView,
+    /// Each increment triggers another collection.
+    pub trigger: GcTrigger,
+    /// True while no collection is due.
+    pub done: Rc<Cell<bool>>,
 }
 
-impl Sweeper {
-    /// Sweeps now unless the last process left nothing, and again whenever there are doubts.
+impl OrphanGc {
+    /// Runs forever. Collects at once unless the last incarnation left no orphans, and again after each trigger.
     pub async fn run(self) {
-        let mut doubts = 0;
+        let mut seen = 0;
         loop {
-            if !self.swept.get() {
-                doubts = self.doubts();
-                // What came since the start may be the rest of a write that has been given up meanwhile.
+            if !self.done.get() {
+                seen = self.trigger_count();
+                // New blobs are stored as marked, but their writes may have been abandoned since.
                 self.store().unmark().await;
                 let mut deleted = 0;
-                match self.sweep(&mut deleted).await {
-                    Ok(complete) => self.swept.set(complete),
+                match self.collect(&mut deleted).await {
+                    Ok(complete) => self.done.set(complete),
                     Err(error) => tracing::warn!(%error, "orphan collection failed; retrying"),
                 }
                 if deleted > 0 {
-                    let (core, complete) = (self.bytes.core(), self.swept.get());
+                    let (core, complete) = (self.bytes.core(), self.done.get());
                     tracing::info!(core, blobs = deleted, complete, "orphan collection finished");
                 }
             }
             sleep(INTERVAL).await;
-            if self.doubts() != doubts {
-                self.swept.set(false);
+            if self.trigger_count() != seen {
+                self.done.set(false);
             }
         }
     }
 
-    /// Changes when something may have been left here: a link to another node broke, and with it the writes under way; or
-    /// repair, which began while this node was out, has rebuilt one of its shards elsewhere.
-    fn doubts(&self) -> u64 {
-        self.doubts.load(Ordering::Acquire) + self.fleet.changes() + self.metadata.shards_moved_away()
+    /// Returns a counter that changes when orphans may have appeared: on a trigger; when a link to another node broke,
+    /// aborting its writes; or when a repair that began while this node was out has rebuilt one of its shards
+    /// elsewhere.
+    fn trigger_count(&self) -> u64 {
+        self.trigger.load(Ordering::Acquire) + self.cluster.changes() + self.metadata.shard_relocations()
     }
 
     fn store(&self) -> &Store {
         self.bytes.home().segments()
     }
 
-    /// Whether it is known of all blobs that were here when this began whether they are wanted. Counts the `deleted` ones.
-    async fn sweep(&self, deleted: &mut usize) -> raft::Result<bool> {
-        let (store, mut let_go) = (self.store(), BTreeSet::new());
+    /// Deletes orphans, and adds their number to `deleted`. Returns whether every blob that was stored at the beginning
+    /// could be classified, which requires a response from each writer.
+    async fn collect(&self, deleted: &mut usize) -> raft::Result<bool> {
+        let (store, mut released) = (self.store(), BTreeSet::new());
         loop {
-            // What is being rebuilt here may be named before the end of this.
-            let mut rebuilt: BTreeSet<DataId> = self.bytes.all_in_hand().into_iter().collect();
-            let processes = self.metadata.processes().await?;
+            // Shards that are being rebuilt here may become referenced before this pass ends.
+            let mut rebuilt: BTreeSet<DataId> = self.bytes.all_in_flight().into_iter().collect();
+            let incarnations = self.metadata.incarnations().await?;
             self.mark().await?;
-            rebuilt.extend(self.bytes.all_in_hand());
-            let is_dead = |id: &DataId| {
-                let writes = |origin: Origin| processes.get(&origin.node) == Some(&origin.incarnation);
-                let_go.contains(id) || !Origin::of(id.0).is_some_and(|(origin, _)| writes(origin))
+            rebuilt.extend(self.bytes.all_in_flight());
+            let is_orphan = |id: &DataId| {
+                let is_current = |origin: Origin| incarnations.get(&origin.node) == Some(&origin.incarnation);
+                released.contains(id) || !Origin::of(id.0).is_some_and(|(origin, _)| is_current(origin))
             };
-            let (dead, others): (Vec<DataId>, Vec<DataId>) =
-                store.unmarked().await.into_iter().filter(|id| !rebuilt.contains(id)).partition(is_dead);
-            if *deleted == 0 && !dead.is_empty() {
-                tracing::info!(core = self.bytes.core(), blobs = dead.len(), "orphan collection started");
+            let (orphans, others): (Vec<DataId>, Vec<DataId>) =
+                store.unmarked().await.into_iter().filter(|id| !rebuilt.contains(id)).partition(is_orphan);
+            if *deleted == 0 && !orphans.is_empty() {
+                tracing::info!(core = self.bytes.core(), blobs = orphans.len(), "orphan collection started");
             }
-            store.sweep(&dead).await.map_err(raft::Error::Bytes)?;
-            *deleted += dead.len();
+            store.delete_orphans(&orphans).await.map_err(raft::Error::Bytes)?;
+            *deleted += orphans.len();
             let mut by_node: BTreeMap<u16, Vec<DataId>> = BTreeMap::new();
             for id in others {
                 let node = Origin::of(id.0).map_or(0, |(origin, _)| origin.node);
                 by_node.entry(node).or_default().push(id);
             }
-            let (mut all_answer, mut found) = (true, BTreeSet::new());
+            let (mut all_responded, mut found) = (true, BTreeSet::new());
             for (node, ids) in by_node {
-                match self.fleet.in_hand(node, &ids).await {
-                    Ok(held) => found.extend(ids.into_iter().filter(|id| !held.contains(id))),
+                match self.cluster.filter_in_flight(node, &ids).await {
+                    Ok(in_flight) => found.extend(ids.into_iter().filter(|id| !in_flight.contains(id))),
                     Err(error) => {
-                        tracing::warn!(%error, node, "orphan collection cannot ask a node for its in-flight writes; retrying");
-                        all_answer = false;
+                        tracing::warn!(%error, node, "orphan collection cannot query a node's in-flight writes; retrying");
+                        all_responded = false;
                     }
                 }
             }
             if found.is_empty() {
-                // What is in somebody's hands will be named or deleted.
-                return Ok(all_answer);
+                // The remaining blobs are in flight: their writers will commit or delete them.
+                return Ok(all_responded);
             }
             engine::reach!("orphans-of-a-live-writer");
-            let_go = found;
+            released = found;
         }
     }
 
-    /// Marks the blobs that are named.
+    /// Marks the blobs that the metadata refers to.
     ///
-    /// If damage hides where a large blob lies, no space is used that may be its own, until it is found or nobody needs it.
+    /// If damage hides the location of a large blob, space that it may occupy is not reused until the blob is found or
+    /// no longer needed.
     async fn mark(&self) -> raft::Result<()> {
         loop {
             let mut hidden = false;
-            let mark = async |places: Vec<BlobPlace>| {
-                for place in places {
-                    if self.bytes.core_of(place.partition) == self.bytes.core() {
-                        let found = self.store().mark(DataId(place.data_id.to_bytes()));
-                        hidden |= !found && place.needed_bytes > SMALL_BLOB_BYTES as u64;
+            let mark = async |usages: Vec<BlobUsage>| {
+                for usage in usages {
+                    if self.bytes.core_of(usage.partition) == self.bytes.core() {
+                        let found = self.store().mark(DataId(usage.data_id.to_bytes()));
+                        hidden |= !found && usage.needed_bytes > SMALL_BLOB_BYTES as u64;
                     }
                 }
                 io::yield_if_needed().await;
@@ -147,7 +153,7 @@ impl Sweeper {
                 core = self.bytes.core(),
                 "a damaged segment hides a blob; free space near it is not reused"
             );
-            sleep(WITHHELD_FOR).await;
+            sleep(HIDDEN_RETRY_DELAY).await;
         }
     }
 }

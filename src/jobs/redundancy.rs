@@ -1,21 +1,21 @@
 //! Finds the blobs that can't be read without a given node, for `can-stop` and `--replaces`.
 //!
-//! Every answer comes from a new scan of all versions and parts, which sees all writes acknowledged before it began. The
-//! scan trusts the records: it does not read shards.
+//! Every result comes from a new scan of all versions and parts, which sees all writes acknowledged before it began.
+//! The scan trusts the records: it does not read shards.
 
 use std::collections::BTreeSet;
 
 use engine::io::{self, timeout};
-use engine::shard::Fleet;
+use engine::shard::ClusterView;
 use raft::Metadata;
 use raft::state::key::{self, RowKey};
 use raft::state::record::{BlobRecord, Member, MemberState};
 
-use super::repair::name_of;
+use super::repair::object_name;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::limits::SCAN_TIMEOUT;
 
-/// Maximum number of objects that an answer names.
+/// Maximum number of example objects in a result.
 const MAX_EXAMPLES: usize = 3;
 
 /// The blobs that have a shard on a node, and fewer than k on the other nodes that are up. Field numbers are frozen.
@@ -39,7 +39,7 @@ impl std::fmt::Display for Dependents {
 }
 
 /// Scans all metadata for the blobs that cannot be read without the member with this number.
-pub async fn dependents(metadata: &Metadata, fleet: &Fleet, node: u32) -> RpcResult<Dependents> {
+pub async fn dependents(metadata: &Metadata, cluster: &ClusterView, node: u32) -> RpcResult<Dependents> {
     let unavailable =
         |cause: String| ErrorCode::Unavailable.with(format!("the metadata scan failed: {cause}"));
     let failed = |error: raft::Error| unavailable(error.to_string());
@@ -47,13 +47,13 @@ pub async fn dependents(metadata: &Metadata, fleet: &Fleet, node: u32) -> RpcRes
         // A node that is out may be deleting shards that repair has rebuilt elsewhere.
         let is_up = |member: &&Member| {
             !matches!(member.record.state(), MemberState::Out | MemberState::Removed)
-                && fleet.is_reachable(member.number)
-                && fleet.disk_fault(member.number).is_none()
+                && cluster.is_reachable(member.number)
+                && cluster.disk_fault(member.number).is_none()
         };
         let members = metadata.members();
         members.iter().filter(is_up).map(|member| member.number.into()).filter(|up| *up != node).collect()
     };
-    metadata.catch_up().await.map_err(failed)?;
+    metadata.read_barrier().await.map_err(failed)?;
     let (up, mut found, mut last_newest) = (others_up(), Dependents::default(), None);
     let scan = metadata.all_blobs(async |blobs| {
         for (row, blob) in blobs.iter().filter(|(_, blob)| depends_on(blob, node, &up)) {
@@ -65,7 +65,9 @@ pub async fn dependents(metadata: &Metadata, fleet: &Fleet, node: u32) -> RpcRes
             found.blobs += 1;
             found.bytes += blob.size;
             if found.examples.len() < MAX_EXAMPLES {
-                found.examples.extend(name_of(row).map(|name| format!("{}/{}", name.bucket(), name.key())));
+                found
+                    .examples
+                    .extend(object_name(row).map(|name| format!("{}/{}", name.bucket(), name.key())));
                 found.examples.dedup();
             }
         }
@@ -74,12 +76,12 @@ pub async fn dependents(metadata: &Metadata, fleet: &Fleet, node: u32) -> RpcRes
     let scanned = timeout(SCAN_TIMEOUT, scan).await;
     scanned.map_err(|_| unavailable(format!("it took more than {SCAN_TIMEOUT:?}")))?.map_err(failed)?;
     if !up.is_subset(&others_up()) {
-        return Err(unavailable("a node went down meanwhile".to_owned()));
+        return Err(unavailable("a node went down during the scan".to_owned()));
     }
     Ok(found)
 }
 
 fn depends_on(blob: &BlobRecord, node: u32, others_up: &BTreeSet<u32>) -> bool {
-    let left = blob.holders().iter().filter(|holder| others_up.contains(holder)).count();
-    blob.size > 0 && blob.holders().contains(&node) && left < blob.k as usize
+    let remaining = blob.holders().iter().filter(|holder| others_up.contains(holder)).count();
+    blob.size > 0 && blob.holders().contains(&node) && remaining < blob.k as usize
 }

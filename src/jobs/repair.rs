@@ -1,11 +1,12 @@
-//! Bringing blobs back to full width: a shard that is missing is rebuilt at another node, and a blob that was written
-//! narrower than the cluster's size asks for is written anew.
+//! The repair job: makes degraded blobs fully redundant again. A blob is the data of one PUT or one part.
 //!
-//! A blob of which reads have found a part damaged is written anew, too, by the node that found it.
+//! - A missing shard is rebuilt on another node.
+//! - A blob that was written with a smaller erasure-coding profile than the cluster's size calls for is re-encoded.
+//! - A blob in which a read found corruption is re-encoded too, by the node that found it.
 //!
-//! Every node reads all records now and then, and does what falls to it: the first node in the order of a blob's partition
-//! that can take a missing shard rebuilds it, and the first node of the placement that a blob should have writes it anew. The
-//! record changes only if it still is what repair began with, so two nodes that disagree do no harm.
+//! There is no coordinator: every node scans all records periodically, and derives its own tasks. A missing shard is
+//! rebuilt by the first node in the partition's order that can store it. A blob is re-encoded by the first node of its
+//! target placement. The record is updated by compare-and-swap, so two nodes that disagree do no harm.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -16,84 +17,84 @@ use std::time::Duration;
 
 use engine::Error;
 use engine::blob::read::BlobReader;
-use engine::blob::rebuild::{Pace, rebuild_shard};
+use engine::blob::rebuild::{RateLimiter, rebuild_shard};
 use engine::blob::write::BlobWriter;
 use engine::crypto::KeyRing;
 use engine::hash::Plan;
 use engine::ids::DataId;
 use engine::io::{self, Semaphore, now, sleep, spawn};
 use engine::limits::SMALL_BLOB_BYTES;
-use engine::shard::{ByteStore, Fleet};
+use engine::shard::{ByteStore, ClusterView};
 use raft::Metadata;
-use raft::state::command::{ChangeBlob, Kind, Outcome};
+use raft::state::command::{ChangeBlob, CommandKind, Outcome};
 use raft::state::key::{self, Name, RowKey};
 use raft::state::record::{BlobRecord, Member, MemberState};
-use s3::request::encryption::Opener;
+use s3::request::encryption::KeyResolver;
 
-use super::orphan_gc::Doubts;
-use crate::telemetry::metrics::{Amount, RepairCounts};
+use super::orphan_gc::GcTrigger;
+use crate::telemetry::metrics::{BlobCount, RepairCounts};
 
-/// The least pause between two looks at all records.
-const PAUSE: Duration = Duration::from_secs(if cfg!(sim) { 5 } else { 10 });
-/// The pause is so many times as long as the last look took, so that looks at many records leave the core to clients.
-const PAUSE_PER_LOOK: u32 = 20;
-/// After so many looks in a row that found nothing, there is no other until something changes.
-const IDLE_LOOKS: u32 = 2;
+/// The minimum pause between two scans.
+const PAUSE_MIN: Duration = Duration::from_secs(if cfg!(sim) { 5 } else { 10 });
+/// Sleep for this multiple of the last scan's duration, so that scans take about 5% of the time.
+const PAUSE_FACTOR: u32 = 20;
+/// After this many consecutive scans that found nothing, scanning stops until something changes.
+const IDLE_SCANS: u32 = 2;
 /// Maximum number of small blobs that one core repairs at the same time. Large ones are repaired one by one.
-const AT_ONCE: usize = if cfg!(sim) { 2 } else { 16 };
+const CONCURRENCY: usize = if cfg!(sim) { 2 } else { 16 };
 
 /// Repairs the blobs of one core's partitions.
 pub struct Repairer {
     /// The metadata.
     pub metadata: Metadata,
-    /// This core's access to bytes.
+    /// This core's byte store.
     pub bytes: ByteStore,
-    /// The nodes.
-    pub fleet: Fleet,
+    /// This core's view of the cluster.
+    pub cluster: ClusterView,
     /// The master keys of this node.
     pub keys: Arc<KeyRing>,
-    /// Why to sweep.
-    pub doubts: Doubts,
-    /// How fast bytes are moved.
-    pub pace: Pace,
-    /// What was found and done.
+    /// Triggers orphan garbage collection, for rebuilt shards that were not committed.
+    pub gc_trigger: GcTrigger,
+    /// Limits the repair bandwidth.
+    pub limiter: RateLimiter,
+    /// The counters for metrics and `hamster status`.
     pub counts: Rc<Cell<RepairCounts>>,
 }
 
-/// What is wrong with a blob.
-enum Damage {
-    /// The shard at this place is missing.
-    Missing(usize),
-    /// It could be wider, or a part of it is damaged.
-    WriteAnew,
+/// How to repair a blob.
+enum RepairAction {
+    /// Rebuild the missing shard with this index on this node.
+    Rebuild(usize),
+    /// Re-encode the whole blob, because its profile is too small or a part of it is corrupt.
+    Reencode,
 }
 
 /// A blob that this node has to repair.
-struct Patient {
+struct RepairTask {
     row: Vec<u8>,
     blob: BlobRecord,
-    damage: Damage,
-    /// How many more shards can be lost before the blob is. Negative if it can't be repaired now.
-    spare: i64,
+    action: RepairAction,
+    /// Surviving shards minus k: how many more shards the blob can lose. Negative if it cannot be repaired now.
+    margin: i64,
 }
 
-/// What is known of the nodes and of damage when all records are looked at.
-struct Look {
-    /// The nodes whose shards are to be rebuilt elsewhere.
-    gone: Vec<u32>,
-    /// The nodes whose shards can't be read now.
-    away: Vec<u32>,
+/// The state of the nodes and the known corruption at the start of a scan of all records.
+struct Scan {
+    /// The nodes that are out or removed. Their shards are rebuilt elsewhere.
+    out: Vec<u32>,
+    /// The nodes whose shards cannot be read now, including those in `out`.
+    down: Vec<u32>,
     /// The blobs that reads found damaged.
     damaged: BTreeSet<DataId>,
-    /// How long it took.
-    took: Duration,
+    /// The duration of the scan.
+    duration: Duration,
 }
 
 /// The state of repair that the event log has last reported.
 #[derive(Default)]
 struct Logged {
     /// The total that had been repaired when the current run started; `None` between runs.
-    run: Option<Amount>,
+    run: Option<BlobCount>,
     /// Blobs with too few shards to be repaired.
     unrepairable: u64,
 }
@@ -101,7 +102,7 @@ struct Logged {
 impl Logged {
     /// Logs the changes that a scan has found.
     fn update(&mut self, core: usize, counts: RepairCounts, has_work: bool) {
-        let RepairCounts { waiting, repaired, .. } = counts;
+        let RepairCounts { pending: waiting, repaired, .. } = counts;
         if has_work {
             if self.run.is_none() {
                 self.run = Some(repaired);
@@ -123,60 +124,62 @@ impl Logged {
     }
 }
 
-impl Patient {
+impl RepairTask {
     fn id(&self) -> DataId {
         DataId(self.blob.data_id.to_bytes())
     }
 }
 
 impl Repairer {
-    /// Repairs what needs it, for as long as the node lives.
+    /// Scans and repairs in a loop, forever.
     pub async fn run(self) {
         let repairer = Rc::new(self);
-        let Repairer { fleet, metadata, bytes, .. } = &*repairer;
-        let (mut seen, mut idle, mut pause) = ((0, 0), 0, PAUSE);
+        let Repairer { cluster, metadata, bytes, .. } = &*repairer;
+        let (mut seen, mut idle, mut pause) = ((0, 0), 0, PAUSE_MIN);
         let mut logged = Logged::default();
         loop {
             sleep(pause).await;
-            // While too few nodes can be reached, everything is narrow. The return of one is a change.
-            let narrow = if fleet.has_full_width() { metadata.narrow_blobs() } else { seen.1 };
-            let changes = (fleet.changes(), narrow);
+            // While too few nodes accept writes, every new blob is degraded and cannot be repaired, so ignore the
+            // count. A node's return shows in `changes()`.
+            let degraded =
+                if cluster.can_write_fully_redundant() { metadata.degraded_blobs() } else { seen.1 };
+            let changes = (cluster.changes(), degraded);
             if changes != seen {
                 (seen, idle) = (changes, 0);
             }
-            // A write that was under way at a change may end after a look at the records.
-            if fleet.is_alone() || (idle >= IDLE_LOOKS && !bytes.knows_damage()) {
+            // One idle scan is not enough: a write that was in flight during a change may commit after the scan.
+            if cluster.is_alone() || (idle >= IDLE_SCANS && !bytes.has_damaged_blobs()) {
                 continue;
             }
-            let (look, spares) = match repairer.look().await {
+            let (scan, margins) = match repairer.scan().await {
                 Ok(found) => found,
                 Err(error) => {
                     tracing::warn!(%error, "repair cannot scan the metadata; retrying");
                     continue;
                 }
             };
-            logged.update(bytes.core(), repairer.counts.get(), !spares.is_empty());
-            pause = PAUSE.max(PAUSE_PER_LOOK * look.took);
-            let RepairCounts { reduced, critical, .. } = repairer.counts.get();
-            // What other nodes repair counts here until a look finds it whole.
-            idle = if spares.is_empty() && reduced.blobs + critical.blobs == 0 { idle + 1 } else { 0 };
-            if let Err(error) = repairer.repair(&look, &spares).await {
+            logged.update(bytes.core(), repairer.counts.get(), !margins.is_empty());
+            pause = PAUSE_MIN.max(PAUSE_FACTOR * scan.duration);
+            let RepairCounts { degraded, critical, .. } = repairer.counts.get();
+            // Blobs that other nodes repair also count here, until a scan finds them fully redundant.
+            idle = if margins.is_empty() && degraded.blobs + critical.blobs == 0 { idle + 1 } else { 0 };
+            if let Err(error) = repairer.repair_all(&scan, &margins).await {
                 tracing::warn!(%error, "repair was interrupted; retrying");
             }
         }
     }
 
-    /// Tries to repair each blob that falls to this node, those first that can lose the fewest shards: `spares` says how many
-    /// there are.
-    async fn repair(self: &Rc<Self>, look: &Look, spares: &BTreeSet<i64>) -> raft::Result<()> {
-        engine::reach!("most-endangered-repaired-first", spares.len() > 1);
-        for spare in spares {
+    /// Tries to repair every blob that is assigned to this node, in one pass per value in `margins`, lowest first.
+    async fn repair_all(self: &Rc<Self>, scan: &Scan, margins: &BTreeSet<i64>) -> raft::Result<()> {
+        engine::reach!("most-endangered-repaired-first", margins.len() > 1);
+        for margin in margins {
             self.metadata
                 .all_blobs(async |blobs| {
-                    let patients = blobs.into_iter().filter_map(|(row, blob)| self.examine(row, blob, look));
-                    // Others are in greater danger once another node is gone.
-                    if self.members(|member| self.is_gone(member)) == look.gone {
-                        self.treat_all(patients.filter(|patient| patient.spare == *spare)).await;
+                    let tasks = blobs.into_iter().filter_map(|(row, blob)| self.plan(row, blob, scan));
+                    // If the set of nodes that are out has changed, the margins are stale: other blobs may be more
+                    // urgent.
+                    if self.members(|member| self.is_out(member)) == scan.out {
+                        self.repair_batch(tasks.filter(|task| task.margin == *margin)).await;
                     }
                     io::yield_if_needed().await;
                 })
@@ -185,120 +188,121 @@ impl Repairer {
         Ok(())
     }
 
-    fn is_gone(&self, member: &Member) -> bool {
+    fn is_out(&self, member: &Member) -> bool {
         matches!(member.record.state(), MemberState::Out | MemberState::Removed)
     }
 
-    fn members(&self, which: impl Fn(&Member) -> bool) -> Vec<u32> {
+    fn members(&self, predicate: impl Fn(&Member) -> bool) -> Vec<u32> {
         let members = self.metadata.members();
-        members.iter().filter(|member| which(member)).map(|member| member.number.into()).collect()
+        members.iter().filter(|member| predicate(member)).map(|member| member.number.into()).collect()
     }
 
-    /// Counts the blobs that are not as wide as they should be. Returns how many shards those can lose that this node has to
-    /// repair and can.
-    async fn look(&self) -> raft::Result<(Look, BTreeSet<i64>)> {
-        self.metadata.catch_up().await?;
+    /// Scans all records and counts the degraded blobs. Returns the distinct margins (surviving shards minus k) of the
+    /// blobs that this node can repair.
+    async fn scan(&self) -> raft::Result<(Scan, BTreeSet<i64>)> {
+        self.metadata.read_barrier().await?;
         let began = now();
-        let mut look = Look {
-            took: Duration::ZERO,
-            gone: self.members(|member| self.is_gone(member)),
-            away: self.members(|member| self.is_gone(member) || !self.fleet.is_reachable(member.number)),
+        let mut scan = Scan {
+            duration: Duration::ZERO,
+            out: self.members(|member| self.is_out(member)),
+            down: self.members(|member| self.is_out(member) || !self.cluster.is_reachable(member.number)),
             damaged: self.bytes.damaged(),
         };
-        let (mut reduced, mut critical, mut waiting) = <(Amount, Amount, Amount)>::default();
-        let (mut spares, mut unseen) = (BTreeSet::new(), look.damaged.clone());
+        let (mut degraded, mut critical, mut waiting) = <(BlobCount, BlobCount, BlobCount)>::default();
+        let (mut margins, mut unseen) = (BTreeSet::new(), scan.damaged.clone());
         self.metadata
             .all_blobs(async |blobs| {
                 for (row, blob) in blobs {
-                    if self.is_mine(&blob) {
+                    if self.is_on_this_core(&blob) {
                         let holders = blob.holders();
-                        let is_there = |holder: &&u32| **holder != 0 && !look.away.contains(*holder);
-                        let there = holders.iter().filter(is_there).count();
-                        let is_narrow = blob.to_ref().is_some_and(|blob| self.fleet.is_narrow(&blob));
-                        if there <= blob.k as usize {
+                        let is_available = |holder: &&u32| **holder != 0 && !scan.down.contains(*holder);
+                        let available = holders.iter().filter(is_available).count();
+                        let is_degraded = blob.to_ref().is_some_and(|blob| self.cluster.is_degraded(&blob));
+                        if available <= blob.k as usize {
                             critical.add(&blob);
-                        } else if there < holders.len() || is_narrow {
-                            reduced.add(&blob);
+                        } else if available < holders.len() || is_degraded {
+                            degraded.add(&blob);
                         }
                     }
-                    if let Some(patient) = self.examine(row, blob, &look) {
-                        waiting.add(&patient.blob);
-                        if patient.spare >= 0 {
-                            spares.insert(patient.spare);
-                            unseen.remove(&patient.id());
+                    if let Some(task) = self.plan(row, blob, &scan) {
+                        waiting.add(&task.blob);
+                        if task.margin >= 0 {
+                            margins.insert(task.margin);
+                            unseen.remove(&task.id());
                         }
                     }
                 }
                 io::yield_if_needed().await;
             })
             .await?;
-        // They were deleted, or can't be repaired.
+        // These damaged blobs were deleted, or cannot be repaired.
         unseen.into_iter().for_each(|blob| self.bytes.forget_damaged(blob));
-        self.counts.set(RepairCounts { reduced, critical, waiting, ..self.counts.get() });
-        look.took = began.elapsed();
-        Ok((look, spares))
+        self.counts.set(RepairCounts { degraded, critical, pending: waiting, ..self.counts.get() });
+        scan.duration = began.elapsed();
+        Ok((scan, margins))
     }
 
-    /// Whether this core looks after a blob, which has bytes.
-    fn is_mine(&self, blob: &BlobRecord) -> bool {
+    /// Whether a blob is non-empty and belongs to one of this core's partitions.
+    fn is_on_this_core(&self, blob: &BlobRecord) -> bool {
         let partition = u16::try_from(blob.partition).unwrap_or_default();
         self.bytes.core_of(partition) == self.bytes.core() && blob.size > 0
     }
 
-    /// What this node has to do for a blob.
-    fn examine(&self, row: Vec<u8>, blob: BlobRecord, look: &Look) -> Option<Patient> {
+    /// Returns this core's repair task for a blob, if it has one.
+    fn plan(&self, row: Vec<u8>, blob: BlobRecord, scan: &Scan) -> Option<RepairTask> {
         if engine::canary!("parts-not-repaired") && matches!(key::decode(&row), Ok(RowKey::Part(..))) {
             return None;
         }
-        let left_out = |holder: u32| holder == 0 && !engine::canary!("left-out-shard-not-repaired");
-        let is_missing = |holder: &u32| left_out(*holder) || look.gone.contains(holder);
+        let never_written = |holder: u32| holder == 0 && !engine::canary!("left-out-shard-not-repaired");
+        let is_missing = |holder: &u32| never_written(*holder) || scan.out.contains(holder);
         let holders = blob.holders();
-        let missing: Vec<usize> = (0..holders.len()).filter(|place| is_missing(&holders[*place])).collect();
-        let spare = (holders.len() - missing.len()) as i64 - i64::from(blob.k);
-        let damage = if look.damaged.contains(&DataId(blob.data_id.to_bytes())) {
+        let missing: Vec<usize> = (0..holders.len()).filter(|index| is_missing(&holders[*index])).collect();
+        let margin = (holders.len() - missing.len()) as i64 - i64::from(blob.k);
+        let action = if scan.damaged.contains(&DataId(blob.data_id.to_bytes())) {
             engine::reach!("damaged-blob-found");
-            Damage::WriteAnew
-        } else if !self.is_mine(&blob) {
+            RepairAction::Reencode
+        } else if !self.is_on_this_core(&blob) {
             return None;
-        } else if self.fleet.should_write_anew(&blob.to_ref()?) {
-            Damage::WriteAnew
+        } else if self.cluster.should_reencode(&blob.to_ref()?) {
+            RepairAction::Reencode
         } else {
             let partition = u16::try_from(blob.partition).ok()?;
-            let takers = self.fleet.takers(partition, missing.len(), holders);
-            let mine = takers.iter().position(|taker| *taker == self.fleet.number())?;
-            Damage::Missing(*missing.get(mine)?)
+            let targets = self.cluster.repair_targets(partition, missing.len(), holders);
+            let position = targets.iter().position(|target| *target == self.cluster.number())?;
+            RepairAction::Rebuild(*missing.get(position)?)
         };
-        Some(Patient { row, blob, damage, spare })
+        Some(RepairTask { row, blob, action, margin })
     }
 
-    /// Returns when all have been tried, so that no later look finds what is being repaired.
-    async fn treat_all(self: &Rc<Self>, patients: impl Iterator<Item = Patient>) {
-        let turns = Semaphore::new(AT_ONCE);
-        for patient in patients {
-            let is_small = patient.blob.size <= SMALL_BLOB_BYTES as u64;
-            let turn = turns.acquire(if is_small { 1 } else { AT_ONCE }).await;
+    /// Runs the tasks concurrently, and waits for all of them, so that no later scan finds a blob that is being
+    /// repaired.
+    async fn repair_batch(self: &Rc<Self>, tasks: impl Iterator<Item = RepairTask>) {
+        let permits = Semaphore::new(CONCURRENCY);
+        for task in tasks {
+            let is_small = task.blob.size <= SMALL_BLOB_BYTES as u64;
+            let permit = permits.acquire(if is_small { 1 } else { CONCURRENCY }).await;
             let repairer = self.clone();
             spawn(async move {
-                repairer.treat(patient).await;
-                drop(turn);
+                repairer.repair(task).await;
+                drop(permit);
             });
         }
-        turns.acquire(AT_ONCE).await;
+        permits.acquire(CONCURRENCY).await;
     }
 
-    async fn treat(&self, patient: Patient) {
-        let (id, size) = (patient.id(), patient.blob.size);
-        let Patient { row, blob, damage, .. } = patient;
-        let repaired = match damage {
-            Damage::Missing(place) => self.rebuild(&row, blob, place).await,
-            Damage::WriteAnew => self.write_anew(&row, blob).await,
+    async fn repair(&self, task: RepairTask) {
+        let (id, size) = (task.id(), task.blob.size);
+        let RepairTask { row, blob, action, .. } = task;
+        let repaired = match action {
+            RepairAction::Rebuild(index) => self.rebuild(&row, blob, index).await,
+            RepairAction::Reencode => self.reencode(&row, blob).await,
         };
-        let (bucket, key) = name_of(&row).map(|name| (name.bucket(), name.key())).unwrap_or_default();
+        let (bucket, key) = object_name(&row).map(|name| (name.bucket(), name.key())).unwrap_or_default();
         match repaired {
             Ok(()) => {
                 let mut counts = self.counts.get();
-                counts.waiting.blobs = counts.waiting.blobs.saturating_sub(1);
-                counts.waiting.bytes = counts.waiting.bytes.saturating_sub(size);
+                counts.pending.blobs = counts.pending.blobs.saturating_sub(1);
+                counts.pending.bytes = counts.pending.bytes.saturating_sub(size);
                 counts.repaired.blobs += 1;
                 counts.repaired.bytes += size;
                 self.counts.set(counts);
@@ -315,38 +319,39 @@ impl Repairer {
         self.bytes.forget_damaged(id);
     }
 
-    async fn rebuild(&self, row: &[u8], old: BlobRecord, place: usize) -> Result<(), Error> {
-        let nodes = self.fleet.holders(old.holders());
+    async fn rebuild(&self, row: &[u8], old: BlobRecord, index: usize) -> Result<(), Error> {
+        let nodes = self.cluster.holders(old.holders());
         let blob = old.to_ref().ok_or(Error::NotFound)?;
-        let rebuilt = rebuild_shard(&self.bytes, &nodes, blob, place as u8, &self.pace).await?;
+        let rebuilt = rebuild_shard(&self.bytes, &nodes, blob, index as u8, &self.limiter).await?;
         engine::reach!("shard-rebuilt");
         let mut new = old.clone();
-        new.nodes[place] = self.fleet.number().into();
-        match self.metadata.see_through(change(row, old, new)?).await {
+        new.nodes[index] = self.cluster.number().into();
+        match self.metadata.propose_until_resolved(change_command(row, old, new)?).await {
             Ok(Outcome::Done) => Ok(()),
             Err(raft::Error::OutcomeUnknown) => {
                 rebuilt.keep();
-                Err(Error::Busy("it is not known whether the shard counts"))
+                Err(Error::Busy("the outcome of committing the rebuilt shard is unknown"))
             }
-            // The blob was deleted, or repaired meanwhile: perhaps here.
+            // The blob was deleted or repaired in the meantime, possibly onto this node, so leave the shard to GC.
             outcome => {
                 if let Err(error) = outcome {
                     tracing::warn!(%error, "cannot commit a rebuilt shard; the next scan checks its blob again");
                 }
-                self.doubts.fetch_add(1, Ordering::AcqRel);
+                self.gc_trigger.fetch_add(1, Ordering::AcqRel);
                 Ok(())
             }
         }
     }
 
-    async fn write_anew(&self, row: &[u8], old: BlobRecord) -> Result<(), Error> {
+    async fn reencode(&self, row: &[u8], old: BlobRecord) -> Result<(), Error> {
         let blob = old.to_ref().ok_or(Error::NotFound)?;
-        let _turn = self.bytes.copy_turn(blob.size).await;
-        let placement = self.fleet.place(blob.partition)?;
-        let [reading, writing] = [(); 2].map(|()| self.bytes.budget().yielding_holder());
-        let nodes = self.fleet.holders(old.holders());
-        // An encrypted blob stays so, and keeps its key, which this node need not know: it may be a client's.
-        let key = Opener::new(&self.keys, None).key_of(&old).ok().flatten();
+        let _permit = self.bytes.copy_permit(blob.size).await;
+        let placement = self.cluster.place(blob.partition)?;
+        let [reading, writing] = [(); 2].map(|()| self.bytes.budget().background_holder());
+        let nodes = self.cluster.holders(old.holders());
+        // An encrypted blob stays encrypted with the same key. This node need not know the key, which may be a
+        // client's.
+        let key = KeyResolver::new(&self.keys, None).data_key(&old).ok().flatten();
         let reader = BlobReader::new(&self.bytes, &nodes, &reading, blob, None, 0..blob.size);
         let mut reader = reader.as_stored(key);
         let data_id = self.metadata.new_data_id();
@@ -354,8 +359,8 @@ impl Repairer {
         let mut writer =
             BlobWriter::new(&self.bytes, placement, &writing, blob.partition, data_id, size, plan)?;
         while let Some((tag, mut rest)) = reader.next_as_stored().await? {
-            writer.take_tag(tag);
-            self.pace.take(rest.len()).await;
+            writer.set_tag(tag);
+            self.limiter.acquire(rest.len()).await;
             while !rest.is_empty() {
                 let space = writer.space().await?;
                 let count = space.len().min(rest.len());
@@ -378,8 +383,8 @@ impl Repairer {
         if let Some(key) = &mut new.key {
             key.encrypted_as.get_or_insert(old.data_id);
         }
-        // If it is refused, apply has released the new blob.
-        let outcome = self.metadata.commit_durable(durable, change(row, old, new)?).await;
+        // If the command is refused, the state machine releases the new blob.
+        let outcome = self.metadata.commit_durable(durable, change_command(row, old, new)?).await;
         outcome.map(drop).map_err(|error| {
             tracing::warn!(%error, "cannot commit a re-encoded blob");
             Error::Busy("the commit failed")
@@ -387,8 +392,8 @@ impl Repairer {
     }
 }
 
-/// The object whose blobs a row names.
-pub fn name_of(row: &[u8]) -> Option<Name<'_>> {
+/// Returns the bucket and key of the object that a row with blobs belongs to.
+pub fn object_name(row: &[u8]) -> Option<Name<'_>> {
     match key::decode(row) {
         Ok(
             RowKey::Newest(name)
@@ -400,8 +405,9 @@ pub fn name_of(row: &[u8]) -> Option<Name<'_>> {
     }
 }
 
-fn change(row: &[u8], old: BlobRecord, new: BlobRecord) -> Result<Kind, Error> {
-    let name = name_of(row).ok_or(Error::Invalid("a row without blobs"))?;
+fn change_command(row: &[u8], old: BlobRecord, new: BlobRecord) -> Result<CommandKind, Error> {
+    let name =
+        object_name(row).ok_or(Error::Invalid("the row to repair is not of a kind that refers to blobs"))?;
     let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
-    Ok(Kind::ChangeBlob(ChangeBlob { bucket, key, row: row.to_vec(), old, new }))
+    Ok(CommandKind::ChangeBlob(ChangeBlob { bucket, key, row: row.to_vec(), old, new }))
 }

@@ -1,4 +1,4 @@
-//! Accepts connections on the cluster port and the admin port, and bounds those of peers that have not authenticated.
+//! The accept loop of the cluster port and the admin port. It limits the number of unauthenticated connections.
 
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
@@ -7,18 +7,19 @@ use std::time::Duration;
 use engine::io::{Event, Listener, Stream, sleep, spawn, yield_if_needed};
 use futures_lite::future;
 
-/// Maximum number of unauthenticated connections per port. A further one closes the oldest, so idle ones lock no peer out.
+/// Maximum number of unauthenticated connections per port. At the limit the oldest is closed, so that idle connections
+/// cannot lock a peer out.
 const CONNECTIONS_MAX: usize = 64;
-/// Accepting mostly fails for a lack of descriptors: pause before the next attempt.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Delay after a failed accept, which usually means that the process is out of file descriptors.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Counts a connection against [`CONNECTIONS_MAX`]. Drop it once the peer has authenticated.
 pub struct Slot {
     _held: Rc<()>,
 }
 
-/// Serves each connection with `converse` in a task of its own, forever. `port` names the port in the log.
-pub async fn accept<F>(port: &str, listener: Listener, converse: impl Fn(Stream, Slot) -> F)
+/// Serves each connection with `serve` in a task of its own, forever. `port` names the port in the log.
+pub async fn accept<F>(port: &str, listener: Listener, serve: impl Fn(Stream, Slot) -> F)
 where
     F: Future<Output = ()> + 'static,
 {
@@ -29,7 +30,7 @@ where
             Ok(stream) => stream,
             Err(error) => {
                 tracing::warn!("cannot accept a connection on the {port} port: {error}");
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
         };
@@ -46,7 +47,7 @@ where
         }
         let (held, evicted) = (Rc::new(()), Rc::new(Event::new()));
         slots.push_back((Rc::downgrade(&held), evicted.clone()));
-        let conversation = converse(stream, Slot { _held: held });
-        drop(spawn(future::or(conversation, async move { evicted.wait().await })));
+        let connection = serve(stream, Slot { _held: held });
+        drop(spawn(future::or(connection, async move { evicted.wait().await })));
     }
 }

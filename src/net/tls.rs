@@ -1,5 +1,5 @@
-//! TLS on the S3 port: the operator's files, read again when they change. For the cluster port see
-//! [`crate::cluster::tls`].
+//! TLS on the S3 port: loads the operator's certificate and key files, and reloads them when they change. For the
+//! cluster port see [`crate::cluster::tls`].
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,10 +14,10 @@ use crate::config::TlsFiles;
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
 
-/// How often the files of the S3 port are checked.
+/// How often the certificate and key files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// TLS of the S3 port: the configuration in force, shared by the cores.
+/// The current TLS configuration of the S3 port, shared by the cores.
 pub struct S3Tls {
     files: TlsFiles,
     current: Mutex<Loaded>,
@@ -28,13 +28,13 @@ struct Loaded {
     stamp: Stamp,
 }
 
-/// What shows that a file was replaced: inode, size and time of change, of both files.
+/// The inode, size and modification time of both files, used to detect that either was replaced.
 type Stamp = [(u64, u64, i64, i64); 2];
 
 impl S3Tls {
-    /// Loads the files; refuses with one line if they don't fit.
+    /// Loads the certificate and the key. Fails if either is invalid, or if they do not match.
     pub fn load(files: &TlsFiles) -> Result<Arc<Self>> {
-        let current = Mutex::new(Loaded { stamp: stamp(files)?, config: read_s3(files)? });
+        let current = Mutex::new(Loaded { stamp: stamp(files)?, config: read_config(files)? });
         Ok(Arc::new(Self { files: files.clone(), current }))
     }
 
@@ -43,8 +43,8 @@ impl S3Tls {
         Arc::clone(&self.lock().config)
     }
 
-    /// Checks the files forever, on a thread of its own, so that a mount that hangs holds up no core. Files that
-    /// can't be loaded are reported once and change nothing.
+    /// Starts a thread that reloads the files when they change, so that a hung mount blocks no core. If the files
+    /// cannot be loaded, the error is logged once and the old configuration stays.
     ///
     /// # Errors
     /// No thread can be started.
@@ -62,7 +62,7 @@ impl S3Tls {
                 if let Some(error) = &failure
                     && reported != failure
                 {
-                    tracing::warn!("the S3 port keeps its old certificate: {error}");
+                    tracing::warn!("cannot reload the S3 port's certificate; keeping the old one: {error}");
                 }
                 reported = failure;
             }
@@ -72,7 +72,7 @@ impl S3Tls {
         })
     }
 
-    /// Loads the files again if they changed; returns whether they did.
+    /// Reloads the files if they changed; returns whether they did.
     fn reload(&self) -> Result<bool> {
         let stamp = stamp(&self.files)?;
         if self.lock().stamp == stamp {
@@ -80,7 +80,7 @@ impl S3Tls {
         }
         // Certificate and key are replaced one after the other: in between they don't match, and the next check
         // tries again.
-        let config = read_s3(&self.files)?;
+        let config = read_config(&self.files)?;
         *self.lock() = Loaded { config, stamp };
         tracing::info!(path = %self.files.certificate.display(), "the S3 port loaded a new certificate");
         Ok(true)
@@ -91,18 +91,18 @@ impl S3Tls {
     }
 }
 
-fn read_s3(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
-    let unfit = |path: &Path, what: &str| Error::refused(format!("{}: {what}", path.display()));
+fn read_config(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
+    let invalid = |path: &Path, problem: &str| Error::refused(format!("{}: {problem}", path.display()));
     let chain = certificates(&files::read(&files.certificate, Secrecy::Public)?)
-        .map_err(|_| unfit(&files.certificate, "no PEM certificate in it: give the chain to --tls-cert"))?;
+        .map_err(|_| invalid(&files.certificate, "no PEM certificate found: pass the chain to --tls-cert"))?;
     let key = zeroize::Zeroizing::new(files::read(&files.key, Secrecy::Public)?);
     let key = PrivateKeyDer::from_pem_slice(&key)
-        .map_err(|_| unfit(&files.key, "no PEM private key in it: give the key to --tls-key"))?;
+        .map_err(|_| invalid(&files.key, "no PEM private key found: pass the key to --tls-key"))?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
         .map_err(|error| {
-            unfit(&files.certificate, &format!("does not fit its key ({error}): give a matching pair"))
+            invalid(&files.certificate, &format!("does not match its key ({error}): give a matching pair"))
         })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
@@ -110,14 +110,14 @@ fn read_s3(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
 
 fn stamp(files: &TlsFiles) -> Result<Stamp> {
     use std::os::unix::fs::MetadataExt;
-    let one = |path: &Path| {
+    let stat = |path: &Path| {
         let meta = std::fs::metadata(path).map_err(|error| files::cannot("read", path, &error))?;
         Ok((meta.ino(), meta.size(), meta.mtime(), meta.mtime_nsec()))
     };
-    Ok([one(&files.certificate)?, one(&files.key)?])
+    Ok([stat(&files.certificate)?, stat(&files.key)?])
 }
 
-/// The certificates in a PEM text, of which there is at least one.
+/// Parses the certificates in a PEM text. Fails if there are none.
 pub fn certificates(
     pem: &[u8],
 ) -> std::result::Result<Vec<CertificateDer<'static>>, rustls::pki_types::pem::Error> {
@@ -125,7 +125,7 @@ pub fn certificates(
     if chain.is_empty() { Err(rustls::pki_types::pem::Error::NoItemsFound) } else { Ok(chain) }
 }
 
-/// The cryptography that all TLS uses.
+/// Returns the crypto provider for all TLS connections.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_files_are_loaded_and_bad_ones_leave_the_old_in_force() {
+    fn changed_files_are_reloaded_and_invalid_files_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let files = TlsFiles { certificate: dir.path().join("c"), key: dir.path().join("k") };
         let (certificate, key) = pair("one");
@@ -169,10 +169,10 @@ mod tests {
         }
     }
 
-    /// Core 0 used to read the files. A mount that hung stopped the core, and after 30 s the watchdog ended the
+    /// Regression test: when core 0 read the files, a hung mount blocked it, and after 30 s the watchdog killed the
     /// process.
     #[test]
-    fn a_mount_that_hangs_holds_up_no_core_and_its_files_are_loaded_once_it_answers() {
+    fn a_hung_mount_blocks_no_core_and_its_files_are_loaded_once_it_recovers() {
         let dir = tempfile::tempdir().unwrap();
         let files = TlsFiles { certificate: dir.path().join("c"), key: dir.path().join("k") };
         let (certificate, key) = pair("one");
@@ -181,7 +181,7 @@ mod tests {
         let tls = S3Tls::load(&files).unwrap();
         let first = tls.current();
 
-        // Opening a pipe that nobody writes to blocks as a hung mount does.
+        // Opening a FIFO that has no writer blocks, like a hung mount.
         let pipe = dir.path().join("pipe");
         assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
         std::fs::rename(&pipe, &files.certificate).unwrap();

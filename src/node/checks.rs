@@ -1,4 +1,5 @@
-//! What a machine must allow before a node starts. Each refusal is one line that says what to do.
+//! Start-up checks of the machine: io_uring, locked memory, the open-file limit and the ports. Each error is one line
+//! that includes the next step.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
@@ -10,25 +11,25 @@ use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use crate::config::IoMode;
 use crate::error::{Error, Result};
 
-/// Fewer descriptors than this are no use to a node: segments, metadata tables, connections.
+/// The lowest open-file limit that a node accepts: it needs descriptors for segments, metadata tables and connections.
 const FILES_MIN: u64 = 256;
-/// S3 connections that a core may hold, however few files may be open.
+/// The lowest limit of S3 connections per core, however low the open-file limit is.
 const CONNECTIONS_MIN: usize = 16;
-/// How often a taken port is tried, and the pause in between.
+/// The number of attempts to bind a port that is in use, and the pause between them.
 const PORT_ATTEMPTS: u32 = 20;
 const PORT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Chooses between io_uring and epoll for this process.
 ///
 /// # Errors
-/// The machine does not allow the one that `mode` demands, or this build lacks it.
+/// The machine does not allow the backend that `mode` requires, or this build lacks it.
 pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
     let advice = match mode {
         IoMode::Epoll if HAS_EPOLL => "--io epoll was given".to_owned(),
         IoMode::Epoll => {
-            return Err(Error::usage("this build runs on glommio, which needs io_uring: leave --io out"));
+            return Err(Error::usage("this build runs on glommio, which needs io_uring: omit --io"));
         }
-        _ => match io_uring().and_then(|()| locked_memory(cores)) {
+        _ => match probe_io_uring().and_then(|()| check_locked_memory(cores)) {
             Err(refusal) if mode == IoMode::Auto && HAS_EPOLL => refusal.to_string(),
             allowed => return allowed,
         },
@@ -37,16 +38,16 @@ pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
     Ok(())
 }
 
-/// Asks the kernel for a ring, since sandboxes and hardened kernels refuse io_uring.
-fn io_uring() -> Result<()> {
+/// Creates a ring as a probe, since sandboxes and hardened kernels refuse io_uring.
+fn probe_io_uring() -> Result<()> {
     match io_uring::IoUring::new(2) {
         Ok(ring) if ring.params().is_feature_ext_arg() => Ok(()),
-        Ok(_) => Err(ring_refusal(&ErrorKind::Unsupported.into())),
-        Err(error) => Err(ring_refusal(&error)),
+        Ok(_) => Err(io_uring_error(&ErrorKind::Unsupported.into())),
+        Err(error) => Err(io_uring_error(&error)),
     }
 }
 
-fn ring_refusal(error: &std::io::Error) -> Error {
+fn io_uring_error(error: &std::io::Error) -> Error {
     match error.kind() {
         ErrorKind::PermissionDenied => Error::refused(
             "io_uring is forbidden here: set `sysctl kernel.io_uring_disabled=0`, in a container use a seccomp profile that allows io_uring",
@@ -54,14 +55,14 @@ fn ring_refusal(error: &std::io::Error) -> Error {
         ErrorKind::Unsupported => Error::refused(
             "this kernel has no io_uring: run Linux 5.15 or newer, or allow io_uring in the sandbox",
         ),
-        ErrorKind::OutOfMemory => locked_memory_refusal(None),
+        ErrorKind::OutOfMemory => locked_memory_error(None),
         _ => Error::refused(format!("io_uring cannot be used: {error}; check the kernel and the sandbox")),
     }
 }
 
-/// Checks that the cores' rings fit in the locked memory that this user may have.
-fn locked_memory(cores: u16) -> Result<()> {
-    // Root's rings are not counted.
+/// Checks that the cores' rings fit within the locked-memory limit (`RLIMIT_MEMLOCK`).
+fn check_locked_memory(cores: u16) -> Result<()> {
+    // The limit does not apply to root.
     if geteuid().is_root() {
         return Ok(());
     }
@@ -71,12 +72,12 @@ fn locked_memory(cores: u16) -> Result<()> {
 fn locked_memory_fits(limit: Option<u64>, cores: u16) -> Result<()> {
     let needed = u64::from(cores) * LOCKED_BYTES_PER_CORE;
     match limit {
-        Some(limit) if limit < needed => Err(locked_memory_refusal(Some((limit, needed)))),
+        Some(limit) if limit < needed => Err(locked_memory_error(Some((limit, needed)))),
         _ => Ok(()),
     }
 }
 
-fn locked_memory_refusal(sizes: Option<(u64, u64)>) -> Error {
+fn locked_memory_error(sizes: Option<(u64, u64)>) -> Error {
     let sizes = sizes.map_or(String::new(), |(limit, needed)| {
         format!(" ({} KiB allowed, {} KiB needed)", limit >> 10, needed >> 10)
     });
@@ -85,7 +86,7 @@ fn locked_memory_refusal(sizes: Option<(u64, u64)>) -> Error {
     ))
 }
 
-/// Raises the limit of open files as far as this user may; returns the limit.
+/// Raises the soft open-file limit to the hard limit if possible; returns the resulting limit.
 pub fn open_files() -> Result<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
@@ -93,7 +94,7 @@ pub fn open_files() -> Result<u64> {
     }
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         Ok(()) => enough_files(maximum),
-        // Raising it is optional: the current limit may do.
+        // Raising it is optional: the current limit may be enough.
         Err(_) => enough_files(current),
     }
 }
@@ -107,8 +108,8 @@ fn enough_files(limit: Option<u64>) -> Result<u64> {
     }
 }
 
-/// S3 connections that each core may hold, given the limit of open files: half of the files, so that clients can't
-/// take the descriptors that segments and metadata need.
+/// Returns the limit of S3 connections per core. All connections together get half of the open-file limit, so that
+/// clients cannot use up the descriptors that segments and metadata need.
 pub fn connections_per_core(open_files: u64, cores: u16) -> usize {
     let share = open_files / 2 / u64::from(cores.max(1));
     usize::try_from(share).unwrap_or(usize::MAX).clamp(CONNECTIONS_MIN, s3::limits::CONNECTIONS_PER_CORE)
@@ -116,10 +117,10 @@ pub fn connections_per_core(open_files: u64, cores: u16) -> usize {
 
 /// Checks that an address can be listened on, and picks a port if its port is 0.
 ///
-/// The cores share a port with SO_REUSEPORT, with which a second process of the same user would silently get a
-/// share of the connections; this check listens without it. An immediate restart must work, so two things don't
-/// count. The kernel frees the sockets of a ring some time after its process ended, so a taken port is tried again
-/// for a moment. And connections that have just been closed block a port for a minute though nobody listens.
+/// The cores share a port through SO_REUSEPORT, which would silently give a second process of the same user a share of
+/// the connections; this check binds without that option. An immediate restart must work, so two cases are tolerated:
+/// - The kernel frees a ring's sockets some time after its process has exited, so a port in use is retried briefly.
+/// - Recently closed connections block a port for a minute, so a port without a listening socket counts as free.
 pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
     let mut attempts = 0..PORT_ATTEMPTS;
     let bound = loop {
@@ -137,11 +138,11 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
     match bound {
         Ok(bound) => Ok(bound),
         Err(error) => Err(match error.kind() {
-            ErrorKind::AddrInUse => {
-                Error::refused(format!("{address} is taken: stop what listens there, or give another {flag}"))
-            }
+            ErrorKind::AddrInUse => Error::refused(format!(
+                "{address} is taken: stop the process that listens there, or give another {flag}"
+            )),
             ErrorKind::PermissionDenied => Error::refused(format!(
-                "{address} may not be listened on: give a port above 1023 with {flag}, or allow CAP_NET_BIND_SERVICE"
+                "no permission to listen on {address}: give a port above 1023 with {flag}, or allow CAP_NET_BIND_SERVICE"
             )),
             ErrorKind::AddrNotAvailable => {
                 Error::refused(format!("{address} is not an address of this machine: give another {flag}"))
@@ -151,17 +152,17 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
     }
 }
 
-/// Whether some socket of this machine listens on a port, by the kernel's tables (proc(5), `/proc/net/tcp`).
+/// Whether some socket of this machine listens on a port, according to the kernel's tables (proc(5), `/proc/net/tcp`).
 fn is_listened_on(port: u16) -> bool {
     const LISTEN: &str = "0A";
     ["/proc/net/tcp", "/proc/net/tcp6"].iter().any(|path| match std::fs::read_to_string(path) {
-        // If the table can't be read, the port may well be taken.
+        // If the table can't be read, assume that the port is in use.
         Err(error) => error.kind() != ErrorKind::NotFound,
         Ok(table) => table.lines().skip(1).any(|line| {
             let mut fields = line.split_whitespace().skip(1);
             let (local, state) = (fields.next(), fields.nth(1));
-            let of_port = local.and_then(|local| local.rsplit_once(':')).map(|(_, port)| port);
-            state == Some(LISTEN) && of_port == Some(&format!("{port:04X}"))
+            let local_port = local.and_then(|local| local.rsplit_once(':')).map(|(_, port)| port);
+            state == Some(LISTEN) && local_port == Some(&format!("{port:04X}"))
         }),
     })
 }
@@ -208,11 +209,11 @@ mod tests {
 
     #[test]
     fn a_kernel_that_refuses_rings_is_distinguished_from_one_without() {
-        let forbidden = ring_refusal(&std::io::Error::from_raw_os_error(1)).to_string();
+        let forbidden = io_uring_error(&std::io::Error::from_raw_os_error(1)).to_string();
         assert!(forbidden.contains("io_uring_disabled") && forbidden.contains("seccomp"), "{forbidden}");
-        let missing = ring_refusal(&std::io::Error::from_raw_os_error(38)).to_string();
+        let missing = io_uring_error(&std::io::Error::from_raw_os_error(38)).to_string();
         assert!(missing.contains("no io_uring"), "{missing}");
-        let memory = ring_refusal(&std::io::Error::from_raw_os_error(12)).to_string();
+        let memory = io_uring_error(&std::io::Error::from_raw_os_error(12)).to_string();
         assert!(memory.contains("LimitMEMLOCK"), "{memory}");
     }
 

@@ -1,4 +1,4 @@
-//! Publishes a core's counters: on the board every second, in the access log after every request.
+//! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log line per request.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -13,33 +13,33 @@ use engine::shard::ByteStore;
 use hdrhistogram::Histogram;
 use raft::Metadata;
 use s3::service::counters::Class;
-use s3::service::{Finished, Service};
+use s3::service::{RequestRecord, Service};
 
-use crate::cluster::peer_pool::Neighbours;
-use crate::node::Shared;
+use crate::cluster::peer_pool::PeerPool;
+use crate::node::NodeContext;
 use crate::telemetry::access_log::{Entry, Logger};
-use crate::telemetry::metrics::{CoreStats, Latency, RepairCounts, RequestCount, System};
+use crate::telemetry::metrics::{CoreStats, Latency, RepairCounts, RequestCount, SystemStats};
 
-/// The sources of a core's numbers.
+/// The components that a core's statistics are read from.
 pub struct Sources {
     pub service: Option<Rc<Service>>,
     pub bytes: ByteStore,
     pub metadata: Metadata,
     pub store: Store,
-    /// What repair has found and done.
-    pub repaired: Rc<Cell<RepairCounts>>,
-    pub neighbours: Rc<Neighbours>,
+    /// The repair job's counters.
+    pub repair_counts: Rc<Cell<RepairCounts>>,
+    pub peer_pool: Rc<PeerPool>,
 }
 
 /// Maximum length of `/proc/self/status`.
 const STATUS_BYTES_MAX: u64 = 16 << 10;
 
-/// Publishes a core's numbers at every interval, forever. Core 0 also publishes the numbers of the process.
-pub async fn every(interval: Duration, core: usize, shared: Arc<Shared>, sources: Sources) {
+/// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the process.
+pub async fn publish_every(interval: Duration, core: usize, shared: Arc<NodeContext>, sources: Sources) {
     loop {
-        shared.plan.board.publish(u16::try_from(core).unwrap_or(u16::MAX), core_stats(&sources));
+        shared.plan.registry.publish(u16::try_from(core).unwrap_or(u16::MAX), core_stats(&sources));
         if core == 0 {
-            shared.plan.board.publish_system(system(&shared.disk));
+            shared.plan.registry.publish_system(system(&shared.disk));
         }
         sleep(interval).await;
     }
@@ -71,7 +71,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         dead_bytes: store.log_used_bytes.saturating_sub(store.log_live_bytes),
         extent_free_bytes: store.extent_free_bytes,
         compactions: store.compactions,
-        swept_blobs: store.swept,
+        orphans_deleted: store.orphans_deleted,
         index_entries: store.index_entries as u64,
         index_bytes: store.index_bytes as u64,
         buffers_used_bytes: (engine::limits::BODY_BUDGET_BYTES - sources.bytes.budget_free()) as u64,
@@ -85,9 +85,9 @@ fn core_stats(sources: &Sources) -> CoreStats {
         total,
         cache_hits: metadata.rows.hits,
         cache_misses: metadata.rows.misses,
-        memory_reads: sources.bytes.memory_reads(),
-        repair: sources.repaired.get(),
-        peers: sources.neighbours.stats(),
+        blob_cache_hits: sources.bytes.cache_hits(),
+        repair: sources.repair_counts.get(),
+        peers: sources.peer_pool.stats(),
         ..CoreStats::default()
     };
     if let Some(service) = &sources.service {
@@ -111,8 +111,8 @@ fn core_stats(sources: &Sources) -> CoreStats {
     stats
 }
 
-fn system(disk: &io::DiskSpace) -> System {
-    System {
+fn system(disk: &io::DiskSpace) -> SystemStats {
+    SystemStats {
         disk_available_bytes: io::free_bytes(disk.path()).ok(),
         disk_fault: disk.fault(),
         memory_bytes: resident_bytes(),
@@ -127,7 +127,7 @@ fn resident_bytes() -> Option<u64> {
     Some(kib << 10)
 }
 
-/// Records per group commit: the store counts commits by the power of two that their records reach.
+/// Builds the histogram of records per group commit from the store's counts, which are bucketed by powers of two.
 fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
     let mut histogram = Histogram::new_with_max(1 << sizes.len(), 1).ok()?;
     for (power, count) in sizes.iter().enumerate() {
@@ -136,33 +136,34 @@ fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
     Some(histogram)
 }
 
-/// Prints what recovery found damaged in a core's segments. It stays in place for repair and is never dropped silently.
-pub fn damage(core: usize, store: &Store) {
+/// Logs the damage that recovery found in a core's segments. Damaged data stays on disk for repair, and is never
+/// dropped silently.
+pub fn log_damage(core: usize, store: &Store) {
     for damage in store.report().damage {
-        tracing::error!("core {core}: damaged: {damage:?}");
+        tracing::error!("core {core}: recovery found a damaged segment: {damage:?}");
     }
 }
 
-/// Writes the access log's line of a finished request.
-pub fn log(logger: Option<&Logger>, finished: &Finished<'_>) {
+/// Writes the access log line for a finished request.
+pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let Some(logger) = logger else { return };
-    let head = finished.head;
+    let head = request.head;
     logger.log(&Entry {
         unix_ms: io::unix_ms(),
-        request_id: finished.request_id.as_str(),
-        remote: finished.peer,
+        request_id: request.request_id.as_str(),
+        remote: request.peer,
         method: head.and_then(|head| std::str::from_utf8(head.method_text()).ok()),
         path: head.map_or(&[], |head| head.path()),
         query: head.map_or(&[], |head| head.query().raw()),
-        operation: finished.operation.map(|operation| operation.name()),
-        bucket: finished.bucket.as_deref(),
-        key: finished.key.as_deref(),
-        status: finished.status,
-        error: finished.error.map(|code| code.name()),
-        bytes_in: finished.bytes_in,
-        bytes_out: finished.bytes_out,
-        duration: finished.duration,
+        operation: request.operation.map(|operation| operation.name()),
+        bucket: request.bucket.as_deref(),
+        key: request.key.as_deref(),
+        status: request.status,
+        error: request.error.map(|code| code.name()),
+        bytes_in: request.bytes_in,
+        bytes_out: request.bytes_out,
+        duration: request.duration,
         user_agent: head.and_then(|head| head.header_str("user-agent")),
-        access_key_id: finished.access_key.as_deref(),
+        access_key_id: request.access_key.as_deref(),
     });
 }

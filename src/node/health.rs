@@ -1,4 +1,5 @@
-//! Decides whether this node can serve S3, and logs each change of the cluster's state once. Runs on the Raft core.
+//! The periodic health check: decides whether this node can serve S3, and logs each change of the cluster's state once.
+//! Runs on core 0, with the Raft node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -11,35 +12,35 @@ use raft::Metadata;
 use raft::consensus::node::Stats;
 use raft::state::record::{Member, MemberState, SigningRecord};
 
-use crate::cluster::peer_pool::Neighbours;
-use crate::config::master_keys::shown;
-use crate::node::Shared;
+use crate::cluster::peer_pool::PeerPool;
+use crate::config::master_keys::format_fingerprint;
+use crate::node::NodeContext;
 use crate::telemetry::metrics::Health;
 
 /// Interval between checks.
 const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 250 });
-/// The deadline of a read of the metadata.
+/// The timeout of a metadata read.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// A start that takes less than this logs no missing quorum and no member as down.
+/// For this long after the start, a missing quorum and members that are not up yet are not logged.
 const START_GRACE: Duration = Duration::from_secs(3);
-/// Clocks that differ or jump by more cause a warning, milliseconds.
+/// The clock skew or jump above which a warning is logged, milliseconds.
 const SKEW_WARNING_MS: u64 = 2000;
-/// A node whose clock is further off refuses every correct signature (`RequestTimeTooSkewed`), milliseconds.
+/// The clock skew above which a node refuses every valid signature (`RequestTimeTooSkewed`), milliseconds.
 const SKEW_LIMIT_MS: u64 = 15 * 60_000;
 
-/// Checks this node's health, and publishes it on the board.
+/// Checks this node's health, and publishes it in the stats registry.
 pub struct HealthCheck {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     node: raft::Node,
     metadata: Metadata,
-    neighbours: Rc<Neighbours>,
+    peer_pool: Rc<PeerPool>,
     members: Arc<Vec<Member>>,
     /// The cluster's credential and region, which change only with the members.
     signing: Option<SigningRecord>,
     logged: Logged,
 }
 
-/// The state that the log has reported.
+/// The state that was last logged.
 #[derive(Default)]
 struct Logged {
     health: Health,
@@ -50,15 +51,15 @@ struct Logged {
 }
 
 impl HealthCheck {
-    /// A check of the node that these parts belong to.
+    /// Creates the health check of this node.
     pub fn new(
-        shared: Arc<Shared>,
+        shared: Arc<NodeContext>,
         node: raft::Node,
         metadata: Metadata,
-        neighbours: Rc<Neighbours>,
+        peer_pool: Rc<PeerPool>,
     ) -> Self {
         let (members, signing, logged) = Default::default();
-        HealthCheck { shared, node, metadata, neighbours, members, signing, logged }
+        HealthCheck { shared, node, metadata, peer_pool, members, signing, logged }
     }
 
     /// Checks at every interval. Never returns.
@@ -82,22 +83,22 @@ impl HealthCheck {
             }
         }
         self.shared.has_wrong_credential.store(self.has_wrong_credential(), Ordering::Relaxed);
-        self.neighbours.review_guests();
+        self.peer_pool.evict_guests();
         let stats = self.node.stats();
         let health = Health { waits_for: self.waits_for(&stats), warnings: self.warnings(&stats) };
-        let is_in_grace = self.shared.plan.board.uptime() < START_GRACE;
+        let is_in_grace = self.shared.plan.registry.uptime() < START_GRACE;
         self.log_members(is_in_grace);
         self.log_group(&stats);
         self.log_clock_jump();
         if !is_in_grace {
             self.log_health(&health);
         }
-        self.shared.plan.board.publish_raft(stats);
-        self.shared.plan.board.publish_health(health);
+        self.shared.plan.registry.publish_raft(stats);
+        self.shared.plan.registry.publish_health(health);
     }
 
     fn has_wrong_credential(&self) -> bool {
-        let accepted = &self.shared.plan.inner.credentials;
+        let accepted = &self.shared.plan.identity.credentials;
         self.signing.as_ref().is_some_and(|signing| !accepted.contains(&signing.credential))
     }
 
@@ -122,7 +123,10 @@ impl HealthCheck {
         }
         let keys = self.metadata.encryption().into_iter().flat_map(|keys| [Some(keys.master), keys.retiring]);
         for key in keys.flatten().filter(|key| plan.keys.get(*key).is_none()) {
-            needs.push(format!("the cluster's master key {} (restart this node with that key)", shown(key)));
+            needs.push(format!(
+                "the cluster's master key {} (restart this node with that key)",
+                format_fingerprint(key)
+            ));
         }
         if stats.clock_skew_ms.unsigned_abs() > SKEW_LIMIT_MS {
             needs.push(
@@ -142,7 +146,7 @@ impl HealthCheck {
         };
         let is_full = self.shared.disk.is_full();
         let full = is_full
-            .then(|| "the disk is full, and takes no new shards (delete objects or enlarge it)".to_owned());
+            .then(|| "the disk is full and accepts no new shards (delete objects or enlarge it)".to_owned());
         skewed
             .map(warning)
             .chain(self.credential_warning())
@@ -151,11 +155,11 @@ impl HealthCheck {
             .collect()
     }
 
-    /// Names the members that have started with another root credential than this node, as during a change of it.
+    /// Returns a warning that names the members whose root credential differs from this node's, as during a rotation.
     fn credential_warning(&self) -> Option<String> {
-        let own = self.shared.plan.inner.credentials.first()?;
+        let own = self.shared.plan.identity.credentials.first()?;
         let differs = |member: &&Member| {
-            member.number != self.neighbours.number()
+            member.number != self.peer_pool.number()
                 && member.record.state() == MemberState::Active
                 && member.record.signing.as_ref().is_some_and(|signing| signing.credential != *own)
         };
@@ -178,7 +182,7 @@ impl HealthCheck {
         let before = std::mem::replace(&mut self.logged.health, health.clone());
         if health.waits_for != before.waits_for {
             match health.waits_for.as_slice() {
-                [] => tracing::info!("this node no longer waits for {}", subjects(&before.waits_for)),
+                [] => tracing::info!("this node no longer waits for {}", without_advice(&before.waits_for)),
                 needs => tracing::error!("this node is not ready: it waits for {}", needs.join(", and ")),
             }
         }
@@ -186,7 +190,7 @@ impl HealthCheck {
             tracing::warn!("{warning}");
         }
         for warning in before.warnings.iter().filter(|warning| !health.warnings.contains(warning)) {
-            tracing::info!("this warning has ended: {}", subjects(std::slice::from_ref(warning)));
+            tracing::info!("warning cleared: {}", without_advice(std::slice::from_ref(warning)));
         }
     }
 
@@ -204,9 +208,9 @@ impl HealthCheck {
     }
 
     fn log_members(&mut self, is_in_grace: bool) {
-        let connected: BTreeSet<u64> = self.neighbours.peers().connected().into_iter().collect();
+        let connected: BTreeSet<u64> = self.peer_pool.peers().connected().into_iter().collect();
         for Member { number, record } in
-            self.members.iter().filter(|member| member.number != self.neighbours.number())
+            self.members.iter().filter(|member| member.number != self.peer_pool.number())
         {
             let is_up = connected.contains(&(*number).into());
             let (state, is_fault) = match record.state() {
@@ -239,7 +243,7 @@ impl HealthCheck {
     }
 }
 
-/// The needs without their advice.
-fn subjects(needs: &[String]) -> String {
+/// Joins the problems into one phrase, without the advice in parentheses.
+fn without_advice(needs: &[String]) -> String {
     needs.iter().filter_map(|need| need.split(" (").next()).collect::<Vec<_>>().join(", and ")
 }

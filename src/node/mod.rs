@@ -1,4 +1,4 @@
-//! Assembles a node: what its cores share, the start of their executors, and its orderly end.
+//! Runs a node: builds the state that its cores share, starts one executor thread per core, and shuts down in order.
 
 pub(crate) mod checks;
 mod collect;
@@ -16,61 +16,61 @@ use engine::segment::Sizes;
 use engine::shard;
 use raft::state::kv::{FjallKv, Kv};
 use raft::state::record::{MemberRecord, SigningRecord};
-use raft::{GroupConfig, MetadataSeed, NodeSeed, OnFatal};
+use raft::{GroupConfig, MetadataInit, NodeInit, OnFatal};
 use s3::auth::sigv4::keys::Credentials;
-use s3::{Inbox, Spread};
+use s3::{Balancer, Inbox};
 use startup::Startup;
 
 use crate::cluster::LocalNode;
 use crate::cluster::peer_pool::Handover;
-use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_OF_CORE};
-use crate::data_dir::{Addresses, LOG_FOLDER, METADATA_FOLDER};
+use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_PER_CORE};
+use crate::data_dir::{Addresses, LOG_DIR, METADATA_DIR};
 use crate::error::{Error, Result};
 use crate::fatal;
 use crate::identity::NodeRecord;
-use crate::jobs::orphan_gc::Doubts;
+use crate::jobs::orphan_gc::GcTrigger;
 use crate::latch::{self, Latch, Opener};
 use crate::net::tls::S3Tls;
 use crate::telemetry::access_log::Logger;
-use crate::telemetry::metrics::Board;
+use crate::telemetry::metrics::StatsRegistry;
 
-/// Called once, when the node answers on all of its ports.
+/// A callback that runs once, when the node serves on all of its ports.
 pub type Ready = Box<dyn FnOnce(&Addresses) + Send>;
 
-/// What a node is made from besides its metadata store: its options, and what the start found and took.
+/// Everything that a node is built from except its metadata store: its options, and the resources acquired at start-up.
 pub struct Plan {
     /// The options. The path of the data directory is absolute.
     pub config: Config,
     /// Maximum number of S3 connections per core.
     pub connections_per_core: usize,
-    /// The sizes of the files that hold the objects.
+    /// The sizes of the segment files, which hold the object data.
     pub sizes: Sizes,
-    /// Who may sign requests; `None` only if the S3 port is off.
+    /// The credentials that may sign requests; `None` only if the S3 port is off.
     pub credentials: Option<Credentials>,
     /// The master keys: the current one, then the next one.
     pub keys: Arc<KeyRing>,
-    /// The cluster port.
-    pub inner: LocalNode,
+    /// This node's identity and keys, as presented on the cluster port.
+    pub identity: LocalNode,
     /// TLS of the S3 port, if it is on.
     pub s3_tls: Option<Arc<S3Tls>>,
-    /// Where cores publish their counters.
-    pub board: Arc<Board>,
+    /// The registry in which cores publish their statistics.
+    pub registry: Arc<StatsRegistry>,
     /// The access log, unless it is off.
     pub logger: Option<Logger>,
-    /// Where it listens, with the ports that the system chose.
+    /// The listening addresses, with the ports that the system chose.
     pub addresses: Addresses,
-    /// Opens when the node is to drain.
+    /// Opens when the node should shut down.
     pub shutdown: Latch,
     /// Buckets to create unless they exist.
     pub buckets: Vec<String>,
     /// The last run did not shut down cleanly.
     pub unclean: bool,
-    /// Called once, when the node answers on all of its ports.
+    /// Called once, when the node serves on all of its ports.
     pub ready: Mutex<Option<Ready>>,
 }
 
-/// What a node says of itself to the other members.
-pub fn describe(record: &NodeRecord, addresses: &Addresses, cores: usize) -> MemberRecord {
+/// Builds the member record that a node reports to the other members.
+pub fn member_record(record: &NodeRecord, addresses: &Addresses, cores: usize) -> MemberRecord {
     MemberRecord {
         node_id: record.node_id().0.into(),
         name: record.node_name.clone(),
@@ -84,76 +84,76 @@ pub fn describe(record: &NodeRecord, addresses: &Addresses, cores: usize) -> Mem
     }
 }
 
-/// What all cores of a node share.
-pub struct Shared {
-    /// What the node was made from.
+/// The state that all cores of a node share.
+pub struct NodeContext {
+    /// The node's options and resources.
     pub plan: Plan,
     /// The number of cores.
     pub cores: usize,
-    /// The ledger of the disk that segments and log grow on.
+    /// Tracks the free space and faults of the disk that holds the segments and the Raft log.
     pub disk: Arc<DiskSpace>,
-    /// When the process started, milliseconds since 1970: ids of this run are not older.
+    /// When the process started, milliseconds since 1970. No id of this incarnation is older.
     pub started_ms: u64,
-    /// Opens once this node's part of the Raft group has applied its log.
+    /// Opens once this node has joined the Raft group and applied its log.
     pub group_started: Latch,
-    /// Set before `group_started` opens if the node was told to stop first.
+    /// Set before `group_started` opens if a shutdown was requested first.
     pub start_cancelled: Arc<AtomicBool>,
-    /// Set while this node accepts only other credentials than the cluster's.
+    /// Set while the cluster's root credential is not among those that this node accepts.
     pub has_wrong_credential: Arc<AtomicBool>,
-    /// Cores that have opened their segments, and the entries of blobs that they found.
+    /// The number of cores that have opened their segments, and of the index entries that they found.
     opened: AtomicUsize,
-    found: AtomicUsize,
-    /// Cores that serve.
+    index_entries: AtomicUsize,
+    /// The number of cores that are serving.
     serving: AtomicUsize,
-    /// Cores that have finished their last request.
+    /// The number of cores that have finished their last request.
     pub drained: AtomicUsize,
-    /// Cores that have ended without leaving a blob that nothing refers to.
-    pub tidy: Arc<AtomicUsize>,
-    /// Why the cores should sweep again.
-    pub doubts: Doubts,
-    /// How many bytes a second repair may move. It can change at any time.
+    /// The number of cores that have shut down without leaving orphaned blobs.
+    pub clean_cores: Arc<AtomicUsize>,
+    /// Incremented to make the cores run orphan garbage collection again.
+    pub gc_trigger: GcTrigger,
+    /// The repair bandwidth limit, bytes per second. It can change at any time.
     pub repair_rate: Arc<AtomicU64>,
-    parts: Vec<Mutex<Option<Parts>>>,
+    parts: Vec<Mutex<Option<CoreParts>>>,
 }
 
-/// What one core is made of; taken by its core.
-pub struct Parts {
+/// The components of one core, which that core takes when it starts.
+pub struct CoreParts {
     /// The core's part of the byte store.
-    pub bytes: shard::Seed,
+    pub bytes: shard::ByteStoreInit,
     /// The core's part of the metadata.
-    pub metadata: MetadataSeed,
-    /// The Raft group's part, on core 0.
-    pub group: Option<(NodeSeed, Opener)>,
-    /// The core's share in spreading connections, and the connections that are handed to it.
-    pub spread: (Spread, Inbox),
-    /// The same for the connections of other members.
+    pub metadata: MetadataInit,
+    /// The Raft node, and the opener of `group_started`. Only core 0 has them.
+    pub group: Option<(NodeInit, Opener)>,
+    /// The core's balancer of S3 connections, and its inbox of connections that other cores pass to it.
+    pub balancer: (Balancer, Inbox),
+    /// Passes connections of other members between cores.
     pub handover: Handover,
 }
 
-impl Shared {
-    /// Assembles a node over its metadata store: what its cores share, before they start.
+impl NodeContext {
+    /// Builds the shared state and each core's components on top of the metadata store, before the cores start.
     ///
     /// # Errors
     /// The store can't be read, or no thread can be started.
-    pub fn assemble<K: Kv>(plan: Plan, group: GroupConfig, kv: Arc<K>) -> Result<Arc<Shared>> {
+    pub fn assemble<K: Kv>(plan: Plan, group: GroupConfig, kv: Arc<K>) -> Result<Arc<NodeContext>> {
         let (cores, disk) = (group.cores, group.wal.disk.clone());
-        let (seed, metadata) =
+        let (raft_init, metadata) =
             raft::assemble(group, kv).map_err(|error| Error::refused(error.to_string()))?;
         let (opener, group_started) = latch::latch();
-        let mut group = Some((seed, opener));
-        let parts = shard::seeds(cores)
+        let mut group = Some((raft_init, opener));
+        let parts = shard::mesh_inits(cores)
             .into_iter()
             .zip(metadata)
-            .zip(Spread::over(cores, plan.connections_per_core))
-            .zip(Handover::over(cores))
-            .map(|(((bytes, metadata), spread), handover)| {
-                Mutex::new(Some(Parts { bytes, metadata, group: group.take(), spread, handover }))
+            .zip(Balancer::for_cores(cores, plan.connections_per_core))
+            .zip(Handover::for_cores(cores))
+            .map(|(((bytes, metadata), balancer), handover)| {
+                Mutex::new(Some(CoreParts { bytes, metadata, group: group.take(), balancer, handover }))
             })
             .collect();
-        let usual_rate = MAX_REPAIR_RATE.min(REPAIR_RATE_OF_CORE * cores as u64);
-        let repair_rate = Arc::new(plan.config.repair_rate.unwrap_or(usual_rate).into());
-        plan.board.set_waits_for(vec!["segments".to_owned(), "metadata".to_owned()]);
-        Ok(Arc::new(Shared {
+        let default_rate = MAX_REPAIR_RATE.min(REPAIR_RATE_PER_CORE * cores as u64);
+        let repair_rate = Arc::new(plan.config.repair_rate.unwrap_or(default_rate).into());
+        plan.registry.set_waits_for(vec!["segments".to_owned(), "metadata".to_owned()]);
+        Ok(Arc::new(NodeContext {
             plan,
             cores,
             disk,
@@ -162,84 +162,87 @@ impl Shared {
             start_cancelled: Arc::default(),
             has_wrong_credential: Arc::default(),
             opened: AtomicUsize::new(0),
-            found: AtomicUsize::new(0),
+            index_entries: AtomicUsize::new(0),
             serving: AtomicUsize::new(0),
             drained: AtomicUsize::new(0),
-            tidy: Arc::default(),
-            doubts: Doubts::default(),
+            clean_cores: Arc::default(),
+            gc_trigger: GcTrigger::default(),
             repair_rate,
             parts,
         }))
     }
 
-    /// The parts of a core; `None` if they were taken.
-    pub fn take_parts(&self, core: usize) -> Option<Parts> {
+    /// Takes a core's components; `None` if they have already been taken.
+    pub fn take_parts(&self, core: usize) -> Option<CoreParts> {
         self.parts[core].lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Records that one more core has opened its segments, with this many entries of blobs.
+    /// Records that a core has opened its segments, and found `entries` index entries.
     pub fn core_opened(&self, entries: usize) {
-        self.found.fetch_add(entries, Ordering::AcqRel);
+        self.index_entries.fetch_add(entries, Ordering::AcqRel);
         if self.opened.fetch_add(1, Ordering::AcqRel) + 1 == self.cores {
-            self.plan.board.set_waits_for(vec!["metadata".to_owned()]);
+            self.plan.registry.set_waits_for(vec!["metadata".to_owned()]);
         }
     }
 
-    /// Entries of blobs that all cores found; `None` until all have opened their segments.
+    /// Returns the number of index entries on all cores; `None` until all have opened their segments.
     pub fn blobs_found(&self) -> Option<usize> {
         let all = self.opened.load(Ordering::Acquire) == self.cores;
-        all.then(|| self.found.load(Ordering::Acquire))
+        all.then(|| self.index_entries.load(Ordering::Acquire))
     }
 
-    /// Records that one more core serves; the last one makes the node ready.
-    pub fn core_serves(&self) {
+    /// Records that a core is serving. The last core marks the node ready.
+    pub fn core_ready(&self) {
         if self.serving.fetch_add(1, Ordering::AcqRel) + 1 < self.cores {
             return;
         }
-        self.plan.board.set_waits_for(Vec::new());
+        self.plan.registry.set_waits_for(Vec::new());
         if let Some(ready) = self.plan.ready.lock().unwrap_or_else(PoisonError::into_inner).take() {
             ready(&self.plan.addresses);
         }
     }
 }
 
-/// Reports why the metadata can't go on, and ends the process.
+/// Returns the handler of fatal metadata errors, which logs the error and exits the process.
 pub fn on_fatal() -> OnFatal {
     Arc::new(|why: &str| fatal::exit(&Error::failed(why)))
 }
 
-/// Runs a node until it is told to drain.
+/// Runs a node until it has shut down.
 pub fn run(startup: Startup) -> Result<()> {
     let Startup { data, cores, log_writer, plan } = startup;
     let cores = usize::from(cores);
-    let rows = data.path().join(METADATA_FOLDER);
-    let kv = FjallKv::open(&rows).map_err(|error| {
-        let rows = rows.display();
-        Error::refused(format!("{rows} can't be opened: {error}; if it is damaged, {}", raft::RESTORE_ADVICE))
+    let store_path = data.path().join(METADATA_DIR);
+    let kv = FjallKv::open(&store_path).map_err(|error| {
+        let store_path = store_path.display();
+        Error::refused(format!(
+            "cannot open {store_path}: {error}; if it is damaged, {}",
+            raft::RESTORE_ADVICE
+        ))
     })?;
     let disk = DiskSpace::new(data.path());
-    let number = plan.inner.record.number().into();
+    let number = plan.identity.record.number().into();
     let signing = |&credential| SigningRecord { credential, region: plan.config.settings.region.clone() };
     let member = MemberRecord {
-        public_key: plan.inner.public_key.clone(),
-        signing: plan.inner.credentials.first().map(signing),
-        ..describe(&plan.inner.record, &plan.addresses, cores)
+        public_key: plan.identity.public_key.clone(),
+        signing: plan.identity.credentials.first().map(signing),
+        ..member_record(&plan.identity.record, &plan.addresses, cores)
     };
-    // An interrupted `init` leaves its mark to a later `join`.
+    // An interrupted `init` can leave the founding mark in a directory that `join` uses later.
     let founds = number == 1 && data.has_founding_mark()?;
-    let group = GroupConfig::new(number, data.path().join(LOG_FOLDER), disk, cores, on_fatal());
+    let group = GroupConfig::new(number, data.path().join(LOG_DIR), disk, cores, on_fatal());
     let group = GroupConfig { member, founds, ..group };
-    let shared = Shared::assemble(plan, group, Arc::new(kv))?;
-    let tidy = shared.tidy.clone();
+    let shared = NodeContext::assemble(plan, group, Arc::new(kv))?;
+    let clean_cores = shared.clean_cores.clone();
     let executors = run_executors(cores, move |core| core::run(core, shared.clone()))
         .map_err(|error| Error::refused(format!("cannot start the cores: {error}; see `ulimit -l`")))?;
-    executors.join().map_err(|error| Error::failed(format!("a core ended: {error}")))?;
+    executors.join().map_err(|error| Error::failed(format!("a core failed: {error}")))?;
     if let Some(writer) = log_writer {
         writer.finish();
     }
-    if tidy.load(Ordering::Acquire) < cores {
-        // The next start has to sweep.
+    if clean_cores.load(Ordering::Acquire) < cores {
+        // Without the clean-shutdown mark, the next start runs orphan garbage collection.
         return Ok(());
     }
-    data.leave_clean_mark()
+    data.write_clean_mark()
 }

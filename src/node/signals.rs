@@ -1,4 +1,4 @@
-//! SIGTERM and SIGINT: the first one drains the node, the second ends the process at once.
+//! Handles SIGTERM and SIGINT: the first signal starts a graceful shutdown, the second exits the process immediately.
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;

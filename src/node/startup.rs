@@ -1,4 +1,5 @@
-//! From a checked configuration to everything that a node needs to run: identity, lock, cores, ports, limits.
+//! Prepares a node's start from its validated configuration: loads its identity and keys, checks the machine and the
+//! ports, and starts the logs.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,31 +16,31 @@ use crate::error::Result;
 use crate::identity;
 use crate::net::tls::S3Tls;
 use crate::node::{Plan, Ready};
-use crate::telemetry::metrics::Board;
+use crate::telemetry::metrics::StatsRegistry;
 use crate::telemetry::{access_log, event_log};
 
-/// What a node is started with. Every port was free a moment ago and has its number.
+/// The inputs of [`super::run`]. Every port was free a moment ago, and port 0 has been replaced by a real port.
 pub struct Startup {
     /// The locked data directory: kept as long as the node runs.
     pub data: DataDir,
     /// The number of cores, fixed for this data directory.
     pub cores: u16,
-    /// Writes the access log, unless it is off. Call [`access_log::Writer::finish`] after the cores have ended.
+    /// Writes the access log, unless it is off. Call [`access_log::Writer::finish`] after the cores have exited.
     pub log_writer: Option<access_log::Writer>,
-    /// What the cores run.
+    /// The configuration and resources that the cores use.
     pub plan: Plan,
 }
 
-/// Confines the process to its CPUs, and starts the event log. Call it before any thread exists: threads inherit the CPUs.
+/// Restricts the process to its CPUs, and starts the event log. Call it before any thread exists: threads inherit the CPUs.
 ///
 /// # Errors
 /// The process may not use one of the CPUs, or no thread can be started.
 pub fn begin(config: &Config) -> Result<()> {
-    config.cpus.as_ref().map(cpus::confine).transpose()?;
+    config.cpus.as_ref().map(cpus::set_affinity).transpose()?;
     event_log::start(&config.event_log)
 }
 
-/// Checks the machine, and takes from it what the node needs. `credentials` begins with the root credential.
+/// Checks the machine, and acquires the resources that the node needs. `credentials` begins with the root credential.
 pub fn prepare(
     mut config: Config,
     data: DataDir,
@@ -63,12 +64,12 @@ pub fn prepare(
     let public_key = identity.public_key()?;
     let cluster_tls = ClusterKeys::new(identity)?;
     let s3_tls = config.tls.as_ref().map(S3Tls::load).transpose()?;
-    let board = Board::new(cores);
-    let (logger, log_writer) = access_log::start(&config.access_log, &board)?.unzip();
+    let registry = StatsRegistry::new(cores);
+    let (logger, log_writer) = access_log::start(&config.access_log, &registry)?.unzip();
     config.advertise.as_ref().map(|address| identity::advertise(&data, &mut record, address)).transpose()?;
     data.fix_cores(cores)?;
-    data.close_folders(cores)?;
-    data.note_addresses(&addresses)?;
+    data.create_private_dirs(cores)?;
+    data.write_addresses(&addresses)?;
     let shutdown = signals::watch()?;
     s3_tls.as_ref().map(S3Tls::watch).transpose()?;
     let unclean = !data.take_clean_mark()?;
@@ -83,9 +84,9 @@ pub fn prepare(
         sizes: Sizes::default(),
         credentials: s3_is_on.then(|| Signers::new(credentials.into_iter().map(signer))),
         keys,
-        inner: LocalNode { record, cluster_tls, public_key, credentials: fingerprints },
+        identity: LocalNode { record, cluster_tls, public_key, credentials: fingerprints },
         s3_tls,
-        board,
+        registry,
         logger,
         addresses,
         shutdown,

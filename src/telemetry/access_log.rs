@@ -1,10 +1,11 @@
 //! The access log: one line per request, as text or JSON, written by one thread.
 //!
-//! A core formats its line and hands it over. If the disk cannot keep up, lines are dropped and counted rather than
-//! requests delayed. Client input is escaped, so that it can't forge a line, and cut to stated lengths. Signatures and
-//! session tokens and keys of clients in queries are masked. Of the headers only the user agent is logged.
+//! A core formats its line and queues it for that thread. If the disk cannot keep up, lines are dropped and counted, so
+//! requests are never delayed. Client input is escaped, so that it cannot forge a line, and truncated to stated
+//! lengths. Signatures, session tokens and SSE-C keys in queries are masked. The only header that is logged is the user
+//! agent.
 //!
-//! The file may be renamed at any time: a new one is created under its name.
+//! The file may be renamed at any time, as by log rotation: a new file is then created at the original path.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
@@ -17,14 +18,14 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::metrics::Board;
+use super::metrics::StatsRegistry;
 use crate::data_dir::files;
 use crate::error::{Error, Result};
 
-/// The form of an access log line.
+/// The format of an access log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum LogForm {
-    /// A line of words.
+pub enum LogFormat {
+    /// Space-separated fields.
     Text,
     /// A JSON object.
     Json,
@@ -32,11 +33,11 @@ pub enum LogForm {
     Off,
 }
 
-/// Where the access log goes, and how.
+/// The format and destination of the access log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessLog {
-    /// The form of a line.
-    pub form: LogForm,
+    /// The format of a line.
+    pub format: LogFormat,
     /// The file that lines are appended to; `None` is standard output.
     pub file: Option<std::path::PathBuf>,
 }
@@ -70,7 +71,7 @@ pub struct Entry<'a> {
     pub key: Option<&'a str>,
     /// The HTTP status of the reply.
     pub status: u16,
-    /// The S3 error code, if the reply is an error or was broken off by one.
+    /// The S3 error code, if the reply is an error or was aborted by one.
     pub error: Option<&'a str>,
     /// Bytes of the request body.
     pub bytes_in: u64,
@@ -87,12 +88,12 @@ pub struct Entry<'a> {
 /// A core's handle to the log; cheap to clone.
 #[derive(Clone)]
 pub struct Logger {
-    form: LogForm,
+    format: LogFormat,
     lines: flume::Sender<Message>,
-    board: Arc<Board>,
+    registry: Arc<StatsRegistry>,
 }
 
-/// The writing thread.
+/// A handle to the writer thread.
 pub struct Writer {
     lines: flume::Sender<Message>,
     thread: std::thread::JoinHandle<()>,
@@ -104,16 +105,16 @@ enum Message {
 }
 
 /// Opens the log and starts its writer; `None` if it is off.
-pub fn start(config: &AccessLog, board: &Arc<Board>) -> Result<Option<(Logger, Writer)>> {
-    if config.form == LogForm::Off {
+pub fn start(config: &AccessLog, registry: &Arc<StatsRegistry>) -> Result<Option<(Logger, Writer)>> {
+    if config.format == LogFormat::Off {
         return Ok(None);
     }
     let mut sink = Sink::open(config.file.clone())?;
-    let (lines, waiting) = flume::bounded(LINES_MAX);
+    let (lines, queue) = flume::bounded(LINES_MAX);
     let body = move || {
-        while let Ok(Message::Line(line)) = waiting.recv() {
+        while let Ok(Message::Line(line)) = queue.recv() {
             sink.write(&line);
-            let stop = waiting.try_iter().any(|message| match message {
+            let stop = queue.try_iter().any(|message| match message {
                 Message::Line(line) => {
                     sink.write(&line);
                     false
@@ -128,25 +129,25 @@ pub fn start(config: &AccessLog, board: &Arc<Board>) -> Result<Option<(Logger, W
     };
     let thread = engine::io::spawn_thread("access-log", body)
         .map_err(|error| Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`")))?;
-    let logger = Logger { form: config.form, lines: lines.clone(), board: Arc::clone(board) };
+    let logger = Logger { format: config.format, lines: lines.clone(), registry: Arc::clone(registry) };
     Ok(Some((logger, Writer { lines, thread })))
 }
 
 impl Logger {
     /// Writes a line, or drops and counts it if too many are queued.
     pub fn log(&self, entry: &Entry<'_>) {
-        let line = match self.form {
-            LogForm::Json => json(entry),
-            LogForm::Text | LogForm::Off => text(entry),
+        let line = match self.format {
+            LogFormat::Json => json(entry),
+            LogFormat::Text | LogFormat::Off => text(entry),
         };
         if self.lines.try_send(Message::Line(line)).is_err() {
-            self.board.count_access_log_dropped();
+            self.registry.count_access_log_dropped();
         }
     }
 }
 
 impl Writer {
-    /// Writes the waiting lines and ends the thread.
+    /// Writes the queued lines and stops the thread.
     pub fn finish(self) {
         // An error means that the thread has ended already.
         if self.lines.send(Message::Stop).is_ok() {
@@ -155,8 +156,8 @@ impl Writer {
     }
 }
 
-/// `time request-id remote method operation bucket "key" status error in out µs access-key "user agent" "target"`,
-/// with `-` for missing values.
+/// Formats a text line, with `-` for missing values:
+/// `time request-id remote method operation bucket "key" status error in out µs access-key "user agent" "target"`.
 fn text(entry: &Entry<'_>) -> String {
     let mut line = String::with_capacity(320);
     // Writing to a String can't fail.
@@ -166,17 +167,17 @@ fn text(entry: &Entry<'_>) -> String {
         None => write!(line, "- "),
     };
     for word in [entry.method, entry.operation, entry.bucket] {
-        plain(&mut line, word);
+        push_word(&mut line, word);
         line.push(' ');
     }
-    quoted(&mut line, entry.key);
+    push_quoted(&mut line, entry.key);
     let micros = entry.duration.as_micros();
     let _ = write!(line, " {} {} ", entry.status, entry.error.unwrap_or("-"));
     let _ = write!(line, "{} {} {micros} ", entry.bytes_in, entry.bytes_out);
     let _ = write!(line, "{} ", entry.access_key_id.unwrap_or("-"));
-    quoted(&mut line, entry.user_agent.map(|agent| cut(agent, USER_AGENT_BYTES_MAX)));
+    push_quoted(&mut line, entry.user_agent.map(|agent| truncate(agent, USER_AGENT_BYTES_MAX)));
     line.push(' ');
-    quoted(&mut line, target(entry).as_deref());
+    push_quoted(&mut line, target(entry).as_deref());
     line.push('\n');
     line
 }
@@ -214,14 +215,14 @@ fn json(entry: &Entry<'_>) -> String {
         bytes_out: entry.bytes_out,
         duration_us: u64::try_from(entry.duration.as_micros()).unwrap_or(u64::MAX),
         access_key_id: entry.access_key_id,
-        user_agent: entry.user_agent.map(|agent| cut(agent, USER_AGENT_BYTES_MAX)),
+        user_agent: entry.user_agent.map(|agent| truncate(agent, USER_AGENT_BYTES_MAX)),
         target: target(entry),
     };
     let json = serde_json::to_string(&line).unwrap_or_default();
     let mut text = String::with_capacity(json.len() + 1);
     // Characters beyond ASCII appear only inside strings, where JSON allows any character to be escaped.
     for character in json.chars() {
-        if deceives(character) {
+        if needs_escape(character) {
             let _ = write!(text, "\\u{:04x}", u32::from(character));
         } else {
             text.push(character);
@@ -231,23 +232,23 @@ fn json(entry: &Entry<'_>) -> String {
     text
 }
 
-/// Whether a character can end a line, control a terminal, or change the direction of text. The code points of all of
-/// them have at most four hexadecimal digits.
-fn deceives(character: char) -> bool {
+/// Whether a character can end a line, control a terminal, or change the direction of text. All such code points have
+/// at most four hexadecimal digits.
+fn needs_escape(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// The request target, escaped and masked for the log.
+/// Returns the request target, truncated and masked for the log.
 fn target(entry: &Entry<'_>) -> Option<String> {
     if entry.path.is_empty() {
         return None;
     }
-    let piece =
+    let truncated =
         |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(TARGET_BYTES_MAX)]).into_owned();
-    let mut shown = piece(entry.path);
+    let mut shown = truncated(entry.path);
     if !entry.query.is_empty() {
-        masked(&piece(entry.query), &mut shown);
+        push_masked_query(&truncated(entry.query), &mut shown);
     }
     Some(shown)
 }
@@ -257,25 +258,25 @@ fn time(unix_ms: u64) -> String {
     timestamp.map_or("-".to_owned(), |timestamp| format!("{timestamp:.3}"))
 }
 
-/// A text cut to at most `bytes_max` bytes, between characters.
-fn cut(text: &str, bytes_max: usize) -> &str {
+/// Truncates a text to at most `bytes_max` bytes, at a character boundary.
+fn truncate(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-/// A word, quoted only if it does not look like one: bucket names are logged before they are validated.
-fn plain(line: &mut String, word: Option<&str>) {
+/// Appends a field, quoted only if it is not a plain word: bucket names are logged before they are validated.
+fn push_word(line: &mut String, word: Option<&str>) {
     match word {
         Some(word)
             if !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"') =>
         {
             line.push_str(word);
         }
-        word => quoted(line, word),
+        word => push_quoted(line, word),
     }
 }
 
-/// A quoted text, escaped so that nothing in it can end the quotes or the line, or change the direction of text.
-fn quoted(line: &mut String, text: Option<&str>) {
+/// Appends a quoted field, escaped so that it cannot end the quotes or the line, or change the direction of text.
+fn push_quoted(line: &mut String, text: Option<&str>) {
     let Some(text) = text else {
         line.push('-');
         return;
@@ -287,7 +288,7 @@ fn quoted(line: &mut String, text: Option<&str>) {
                 line.push('\\');
                 line.push(character);
             }
-            _ if deceives(character) => {
+            _ if needs_escape(character) => {
                 let _ = write!(line, "{}", character.escape_unicode());
             }
             _ => line.push(character),
@@ -297,7 +298,7 @@ fn quoted(line: &mut String, text: Option<&str>) {
 }
 
 /// Appends a query with its signature, session token and keys masked, however their names are encoded.
-fn masked(query: &str, out: &mut String) {
+fn push_masked_query(query: &str, out: &mut String) {
     for (at, pair) in query.split('&').enumerate() {
         out.push(if at == 0 { '?' } else { '&' });
         match pair.split_once('=') {
@@ -355,7 +356,7 @@ impl Sink {
         self.report(written);
     }
 
-    /// Flushes to the system, and opens a new file if the old one was renamed.
+    /// Flushes to the operating system, and opens a new file if the old one was renamed.
     fn flush(&mut self) {
         let flushed = self.file.flush();
         self.report(flushed);
@@ -371,13 +372,13 @@ impl Sink {
         }
     }
 
-    /// Reports once that the log can't be written, and again only if it worked in between.
+    /// Logs a write error, but only the first of a series of consecutive errors.
     fn report(&mut self, result: io::Result<()>) {
         match result {
             Ok(()) => self.failed = false,
             Err(error) if !self.failed => {
                 self.failed = true;
-                tracing::error!("the access log cannot be written: {error}");
+                tracing::error!("cannot write the access log: {error}");
             }
             Err(_) => {}
         }
@@ -461,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn no_field_of_a_client_can_end_a_line_or_a_word_or_steer_a_terminal() {
+    fn client_input_cannot_end_a_line_or_a_field_or_control_a_terminal() {
         let bad = "a\" 200 - 0\r\n2026 \u{1b}[2K\u{7f}\u{85}\u{9b}\u{2028}\u{2029}\u{202e}\u{200f}\u{61c}\\";
         let target = format!("/{bad}?{bad}");
         let entry = Entry {
@@ -474,7 +475,7 @@ mod tests {
         };
         for line in [text(&entry), json(&entry)] {
             let inner = line.strip_suffix('\n').unwrap();
-            assert!(!inner.chars().any(deceives), "{line:?}");
+            assert!(!inner.chars().any(needs_escape), "{line:?}");
         }
         let line = text(&entry);
         // Fields are separated by spaces outside quotes.
@@ -508,17 +509,17 @@ mod tests {
     }
 
     #[test]
-    fn long_fields_are_cut_between_characters() {
+    fn long_fields_are_truncated_at_character_boundaries() {
         let long = "é".repeat(5000);
         assert!(text(&entry(&long)).len() < 2 * TARGET_BYTES_MAX);
-        assert_eq!(cut("éé", 3), "é");
+        assert_eq!(truncate("éé", 3), "é");
     }
 
     #[test]
     fn lines_reach_the_file_and_a_renamed_one_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let config = AccessLog { form: LogForm::Text, file: Some(path.clone()) };
+        let config = AccessLog { format: LogFormat::Text, file: Some(path.clone()) };
         let mut sink = Sink::open(config.file.clone()).unwrap();
         sink.write("one\n");
         sink.flush();
@@ -529,12 +530,12 @@ mod tests {
         assert_eq!(std::fs::read_to_string(dir.path().join("old")).unwrap(), "one\n");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "two\n");
 
-        let board = Board::new(1);
-        let (logger, writer) = start(&config, &board).unwrap().unwrap();
+        let registry = StatsRegistry::new(1);
+        let (logger, writer) = start(&config, &registry).unwrap().unwrap();
         logger.log(&entry("/b/k"));
         writer.finish();
         assert!(std::fs::read_to_string(&path).unwrap().contains("GetObject"));
         logger.log(&entry("/b/k"));
-        assert_eq!(board.access_log_dropped(), 1);
+        assert_eq!(registry.access_log_dropped(), 1);
     }
 }

@@ -1,6 +1,6 @@
 //! The event log: a `tracing` subscriber that writes one line per event to standard error, as text or JSON.
 //!
-//! Promises: a thread that logs never waits for I/O; a writer thread does the I/O, and lines that do not fit its queue are
+//! Guarantees: a thread that logs never waits for I/O; a writer thread does the I/O, and lines that do not fit its queue are
 //! dropped and counted. Each log statement has a rate limit, and its next line says how many were suppressed. Every event that
 //! passes the filter is counted, whether or not it is written.
 
@@ -24,15 +24,15 @@ use crate::error::{Error, Result};
 const QUEUE_LINES: usize = 1024;
 /// Maximum length of a message or a field, bytes.
 const FIELD_BYTES: usize = 2048;
-/// How long the end of the process waits for the writer.
+/// How long process exit waits for the writer.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The crates of this project. Other crates log only warnings and errors, unless the filter names them.
 const OWN_CRATES: [&str; 4] = ["hamster", "s3", "raft", "engine"];
-/// Lines per log statement and period.
+/// The rate limit of each log statement: lines per period.
 const LIMIT: (u32, Duration) = (20, Duration::from_secs(60));
-/// The same for warnings of libraries: openraft warns of every heartbeat to a member that is down.
+/// The rate limit of warnings from libraries: openraft warns of every heartbeat to a member that is down.
 const LIBRARY_LIMIT: (u32, Duration) = (1, Duration::from_secs(600));
-/// The same for levels below `info`.
+/// The rate limit of levels below `info`.
 const DEBUG_LIMIT: (u32, Duration) = (100, Duration::from_secs(1));
 
 static LOG: OnceLock<EventLog> = OnceLock::new();
@@ -50,7 +50,7 @@ pub enum Format {
 /// The lowest level that each module logs.
 pub type Filter = Targets;
 
-/// How a node logs. The default logs nothing.
+/// The settings of the event log. The default logs nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     /// See [`Format`].
@@ -62,7 +62,7 @@ pub struct Settings {
 /// Parses a comma-separated list of a level and `MODULE=LEVEL` pairs.
 ///
 /// # Errors
-/// An item is neither.
+/// An item is neither a level nor such a pair.
 pub fn parse_filter(text: &str) -> std::result::Result<Filter, String> {
     let is_valid = text.split(',').all(|item| item.contains('=') || item.parse::<LevelFilter>().is_ok());
     let given = text.parse::<Targets>().ok().filter(|_| is_valid);
@@ -72,7 +72,7 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, String> {
     Ok(filter.with_targets(OWN_CRATES.map(|name| (name, level))).with_targets(given))
 }
 
-/// Starts the log of this process, unless it runs already.
+/// Starts the log of this process, unless it is already running.
 ///
 /// # Errors
 /// No thread can be started.
@@ -116,7 +116,7 @@ pub fn finish(error: Option<&Error>) -> bool {
 pub struct Counts {
     /// Events by level and module.
     pub events: BTreeMap<(Level, String), u64>,
-    /// Lines that standard error did not take.
+    /// Lines that were dropped because the queue was full or the write failed.
     pub dropped: u64,
 }
 
@@ -152,7 +152,7 @@ struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// If a line may be written, the number of lines that were suppressed before it.
+    /// Returns the number of lines suppressed since the last written line, or `None` to suppress this line too.
     fn admit(&mut self, (lines, period): (u32, Duration), now: Instant) -> Option<u64> {
         if now >= self.period_ends {
             (self.period_ends, self.written) = (now + period, 0);
@@ -243,9 +243,9 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
 mod tests {
     use super::*;
 
-    /// The lines that `events` queues for a writer that takes none, and the counts.
-    fn logged(format: Format, filter: &str, room: usize, events: impl FnOnce()) -> (Vec<String>, Counts) {
-        let (queue, lines) = flume::bounded(room);
+    /// Runs `events` with a writer that never reads the queue; returns the queued lines and the counts.
+    fn logged(format: Format, filter: &str, capacity: usize, events: impl FnOnce()) -> (Vec<String>, Counts) {
+        let (queue, lines) = flume::bounded(capacity);
         let log: &EventLog = Box::leak(Box::new(EventLog { format, queue, state: Mutex::default() }));
         let subscriber = tracing_subscriber::registry().with(log).with(parse_filter(filter).unwrap());
         tracing::subscriber::with_default(subscriber, events);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_and_a_blocked_writer_cost_lines_but_no_waiting() {
+    fn a_flood_or_a_blocked_writer_drops_lines_without_blocking() {
         let (lines, counts) =
             logged(Format::Text, "info", 5, || (0..100).for_each(|_| tracing::error!("again")));
         assert_eq!((lines.len(), counts.dropped, counts.events.values().sum()), (5, 15, 100u64));

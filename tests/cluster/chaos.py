@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Real nodes, each in a network of its own, with a mixed load at all of them while nodes are killed, frozen, cut off and
-added, and while the master key is replaced. No acknowledged byte may be lost or wrong, and no operation may fail that an SDK
-would try again. It prints how many operations the clients had acknowledged a second before each event, during it, and after.
+"""Chaos test: runs a mixed load on all nodes while they are killed, frozen, partitioned and added, and while the master
+key is rotated. No acknowledged write may be lost or corrupted, and every operation must succeed with SDK-style retries.
+Prints the acknowledged operations per second before, during and after each event.
 
     tests/cluster/chaos.py [--nodes 3] [--cores 1] [--clients 6] [--seconds 8] [--seed N]
 
-The load is that of tests/support/load.py; each client knows what its keys hold. Needs root, for the networks.
+The self-checking workload is in tests/support/load.py. Needs root, since each node has its own network namespace.
 """
 
 import argparse
@@ -31,7 +31,7 @@ LARGE = 300 * MIB
 
 
 def killed(cluster, node, seconds):
-    """As many nodes at once as the cluster can lose."""
+    """Kills as many nodes together as the cluster tolerates."""
     count = 1 if len(cluster.nodes) < 5 else 2
     others = [other for other in cluster.nodes if other is not node]
     victims = [node, *others[: count - 1]]
@@ -71,7 +71,7 @@ def cut_off(cluster, node, seconds):
 
 
 def deaf(_, node, seconds):
-    """The node sends, but receives nothing: every packet is larger than the bucket."""
+    """The node sends but receives nothing: every packet is larger than the token bucket."""
     node.shape("tbf", "rate", "8kbit", "burst", "10", "limit", "10")
     time.sleep(seconds)
     node.shape("pfifo_fast")
@@ -110,7 +110,7 @@ def nodes_added(cluster, _, seconds):
 
 
 def replaced(cluster, _, seconds):
-    """The first node keeps the authority's key, so it is another one."""
+    """Wipes and replaces the last node. The first node must stay, since it issues the join token."""
     node = cluster.nodes[-1]
     node.kill()
     node.wipe()
@@ -119,7 +119,7 @@ def replaced(cluster, _, seconds):
 
 
 def moved(_, node, seconds):
-    """The node comes back with another address, and tells the others."""
+    """Restarts the node at another address, which it announces to its peers."""
     node.kill()
     node.move()
     time.sleep(seconds)
@@ -127,7 +127,7 @@ def moved(_, node, seconds):
 
 
 def disk_full(_, node, seconds):
-    """The node's data moves to a disk of its own, which something else fills."""
+    """Moves the node's data to a separate disk and fills that disk with a ballast file."""
     assert node.stop() == 0
     point = mounted("cluster", 3 << 10)
     subprocess.run(["cp", "-a", "--sparse=never", node.data_dir, point / "data"], check=True)
@@ -140,7 +140,7 @@ def disk_full(_, node, seconds):
 
 
 def key_rotated(cluster, node, seconds):
-    """The cluster begins to encrypt and gets another master key. Each step restarts one node after the other."""
+    """Enables encryption, then rotates the master key. Each change of keys is a rolling restart."""
     usual = {node: node.serve_args for node in cluster.nodes}
     old, new = (temp_dir("keys") / "key" for _ in range(2))
     for path in (old, new):
@@ -162,7 +162,7 @@ def key_rotated(cluster, node, seconds):
 
 
 def rotten(cluster, node, _):
-    """A disk returns other bytes than were written to it. The last event, since only reads find that out."""
+    """Flips bits in the node's extent segments. This event comes last, since only reads detect the corruption."""
     cluster.wait_for("hamster_repair_pending_blobs", 0, 300)
     node.kill()
     for path in node.data_dir.glob("core-*/extent-*.seg"):
@@ -182,7 +182,7 @@ EVENTS = (
 
 
 class Rate:
-    """How many operations a second clients have acknowledged."""
+    """Measures the clients' acknowledged operations per second."""
 
     def __init__(self, workers):
         self.workers, self.last = workers, (time.monotonic(), self.count(workers))
@@ -236,9 +236,9 @@ def main():
             raise SystemExit("\n".join([f"cluster: LOST after {name}", *failures[:20]]))
         rates = f"{before:4.0f} operations/s before, {during:4.0f} during, {after:4.0f} after"
         print(f"{name:>15}: {rates}; the slowest ({operation}) took {slowest:.1f} s", flush=True)
-    time.sleep(12)  # By now all nodes have looked at their records.
+    time.sleep(12)  # Wait until every node has scanned its records.
     took = cluster.wait_for("hamster_degraded_blobs", 0, 300)
-    print(f"full width after {took:.0f} s", flush=True)
+    print(f"fully redundant after {took:.0f} s", flush=True)
     for key, content in large.items():
         assert Session(rng.choice(cluster.nodes), 60).get("large", key).body == content, key
     for node in cluster.nodes:

@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""What a cluster sends, reads and writes, beside what it must.
+"""Measures a cluster's network and disk traffic and compares it with the theoretical minimum.
 
     tests/cluster/costs.py [--parts sent,ranges,repair]
 
 sent      a large PUT sends the leader its shard of the object, and little else
-ranges    a range reads the blocks that it covers, whichever nodes have them
-repair    after the loss of one of six nodes: k times the lost bytes are read, once as many written, and clients hardly notice
+ranges    a range request reads only the blocks that it covers, on whichever nodes hold them
+repair    after one of six nodes is lost, repair reads k times the lost bytes, writes them once, and barely slows
+clients
 
-Bytes of disks are those that the kernel counts for each process, so the data needs a real disk. Needs root.
+Disk traffic comes from the kernel's per-process counters, so the data must be on a real disk. Needs root.
 """
 
 import argparse
@@ -25,12 +26,12 @@ from support.values import value  # noqa: E402
 
 MIB = 1 << 20
 BLOCK = 64 << 10
-# Nodes publish their figures once a second.
+# Seconds to wait for fresh metrics, which nodes publish once a second.
 PUBLISHED = 2.5
 
 
 class Costs:
-    """Figures, each with its limit."""
+    """Prints measurements and records those that exceed their limits."""
 
     def __init__(self):
         self.exceeded = []
@@ -86,7 +87,7 @@ def ranges(costs):
 
 
 class Client(threading.Thread):
-    """Writes and reads small objects, and keeps how long each request took."""
+    """Writes and reads small objects, and records each request's latency."""
 
     def __init__(self, node, bucket):
         super().__init__(daemon=True)

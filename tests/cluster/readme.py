@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""What the README says about several nodes, pasted into a shell: three of them, an object for all, and one that is killed.
+"""Pastes the README's cluster example into a shell: starts three nodes, kills one, reads an object and cleans up.
 
     tests/cluster/readme.py
 
-Needs root, for a network of its own, and the aws CLI.
+Needs the aws CLI, and root for a network namespace.
 """
 
 import contextlib
@@ -25,40 +25,44 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
 def blocks(heading):
-    """The commands below a heading of the README, block by block."""
+    """Returns the command blocks of a README section."""
     text = (ROOT / "README.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     parts = [[line[4:] for line in part.splitlines()] for part in text.split("\n\n") if part.startswith("    ")]
     return ["\n".join(part) + "\n" for part in parts]
 
 
-def members(folder, env):
-    shown = subprocess.run(["hamster", "status", "--json", "--data-dir", folder / "n1"], env=env, capture_output=True, text=True)
-    return json.loads(shown.stdout)["members"] if shown.returncode == 0 else []
+def active_voters(data_dir, env):
+    command = [binary(), "status", "--json", "--data-dir", data_dir]
+    shown = subprocess.run(command, env=env, capture_output=True, text=True)
+    members = json.loads(shown.stdout)["members"] if shown.returncode == 0 else []
+    return sum(member["state"] == "active" and member["role"] != "learner" for member in members)
 
 
 def main():
     enter_network()
     folder = temp_dir("readme")
-    (folder / "bin").mkdir()
-    (folder / "bin" / "hamster").symlink_to(pathlib.Path(binary()).resolve())
-    env = clean_env(PATH=f"{folder / 'bin'}:{os.environ['PATH']}", HOME=str(folder))
-    start, use, *_ = blocks("Several nodes")
+    release, demo = folder / "target" / "release", folder / "target" / "demo"
+    release.mkdir(parents=True)
+    (release / "hamster").symlink_to(pathlib.Path(binary()).resolve())
+    env = clean_env(HOME=str(folder))
+    start, use, clean_up = blocks("A three-node cluster")
     settings = dict(cwd=folder, env=env, text=True, start_new_session=True)
     shell = subprocess.Popen(["bash"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **settings)
     try:
         shell.stdin.write(start)
         shell.stdin.flush()
         began = time.monotonic()
-        while len([member for member in members(folder, env) if member["state"] == "active"]) < 3:
-            assert time.monotonic() - began < 60, "the nodes have not found each other"
+        while active_voters(demo / "n1", env) < 3:
+            assert time.monotonic() - began < 60, "the cluster did not reach three active voters"
             time.sleep(0.2)
-        shell.stdin.write(use + "kill $(jobs -p) 2>/dev/null\nwait\n")
+        shell.stdin.write(use + clean_up)
         output, _ = shell.communicate(timeout=120)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
     wanted = pathlib.Path("/etc/os-release").read_text().strip()
     assert output.count(wanted) == 1, output
+    assert not demo.exists(), f"the example did not delete its data: {output}"
     shutil.rmtree(folder)
     print("readme: passed")
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""One of three nodes falls silent: how long do the others take to answer?
+"""Measures request latency on two nodes while the third is unresponsive (partitioned, frozen or killed).
 
     tests/cluster/silence.py [--seconds 6] [--limit 2] [--events cut_off,leader_cut_off,leader_frozen,leader_killed]
 
-Clients of the other nodes write, read and list, and ask for status and metrics, one request after the other. None may
-take longer than the limit, from the first moment on. It may be refused with 503, as SDKs try again: boto3, with its standard
-retries, may not fail at all. Needs root.
+Clients of the healthy nodes write, read, list, and fetch status and metrics, one request at a time. No request may
+exceed the limit, even right after the fault. A 503 is allowed, since SDKs retry it, but boto3 with its standard retries
+must never fail. Needs root.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from support.cluster import RETRYABLE, Cluster, Node, enter_network  # noqa: E40
 from support.server import binary  # noqa: E402
 from support.session import Session  # noqa: E402
 
-# How a node falls silent, and comes back.
+# For each event, the functions that inject the fault and undo it.
 EVENTS = {
     "cut_off": (Node.cut, Node.heal),
     "leader_cut_off": (Node.cut, Node.heal),
@@ -41,7 +41,7 @@ def boto3_put_and_get(node, bucket):
     return client.get_object(Bucket=bucket, Key=f"{node.name}-boto3")["ResponseMetadata"]["HTTPStatusCode"]
 
 
-# What a client with a session, or an operator, asks of a node in a bucket. Each returns a status of HTTP.
+# The client and operator requests to measure. Each returns an HTTP status.
 OPERATIONS = {
     "PUT 4 KiB": lambda session, node, bucket: session.put(bucket, f"{node.name}-small", b"x" * 4096).status,
     "PUT 3 MiB": lambda session, node, bucket: session.put(bucket, f"{node.name}-large", b"x" * (3 << 20)).status,
@@ -67,7 +67,7 @@ class Client(threading.Thread):
             began = time.monotonic()
             try:
                 status = OPERATIONS[self.name](session, self.node, self.bucket)
-            except Exception as error:  # Whatever it is, the operation has failed.
+            except Exception as error:  # Any exception counts as a failed operation.
                 self.wrong = error
                 return
             self.slowest = max(self.slowest, time.monotonic() - began)
@@ -77,7 +77,7 @@ class Client(threading.Thread):
 
 
 def can_stop(node):
-    """The answer of `hamster can-stop`, and its exit code."""
+    """Returns the exit code and output of `hamster can-stop`."""
     command = [binary(), "can-stop", "--data-dir", node.data_dir]
     done = subprocess.run(command, env=node.env(), capture_output=True, text=True, timeout=60)
     return done.returncode, done.stdout.strip()
@@ -91,7 +91,7 @@ def wait_until(what, holds, seconds):
 
 
 def idle(cluster):
-    """While nobody uses the cluster, its nodes know all the same who is down."""
+    """Checks that an idle cluster also detects a node that is down."""
     *others, victim = cluster.nodes
     wait_until("YES everywhere", lambda: all(can_stop(node)[0] == 0 for node in cluster.nodes), 60)
     victim.kill()
@@ -129,7 +129,7 @@ def main():
         stop.set()
         for client in clients:
             client.join()
-            # What boto3 tries again takes longer, since it pauses first.
+            # boto3 is exempt from the limit, since it backs off before it retries.
             if client.wrong is not None or client.slowest > args.limit and client.name != "boto3":
                 failures.append(f"{event}: {client.name}: {client.slowest:.1f} s, {client.wrong!r}")
         slowest = {name: max(client.slowest for client in clients if client.name == name) for name in OPERATIONS}

@@ -67,7 +67,7 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     node.check(objects)
 
 
-def test_io_can_be_forced_and_flags_win_over_variables(lab):
+def test_io_can_be_forced_and_flags_override_variables(lab):
     assert "io_uring is forbidden" in sandboxed(lab.node(serve_args=["--io", "uring"]), "io_uring").refusal()
     node = lab.node(serve_args=["--io", "epoll"], extra_env={"HAMSTER_IO": "uring", "HAMSTER_NODE": "node2"})
     node.start()
@@ -75,7 +75,7 @@ def test_io_can_be_forced_and_flags_win_over_variables(lab):
 
 
 @pytest.mark.short
-def test_a_cluster_does_without_every_optional_feature_and_says_so(lab):
+def test_a_cluster_runs_without_any_optional_feature_and_warns(lab):
     a = lab.add()
     b, c = (sandboxed(lab.node(cores=2), EVERYTHING) for _ in range(2))
     for node in (b, c):

@@ -1,4 +1,4 @@
-"""Wall clocks that are wrong. Needs libfaketime."""
+"""Clock skew and clock jumps must not end a retention early or leave wrong timestamps. Needs libfaketime."""
 
 import datetime
 import glob

@@ -1,4 +1,4 @@
-"""Reads and writes of shards under crowds of clients, hesitating peers, and disks that hang or fail."""
+"""Shard reads and writes with many concurrent clients, slow peers, and disks that hang or fail."""
 
 import contextlib
 import os
@@ -46,8 +46,8 @@ def paused(node):
 
 
 @pytest.mark.short
-def test_more_range_reads_than_link_channels_all_end(follower):
-    """Each read held one of 256 channels and waited for a second one, for ever."""
+def test_more_range_reads_than_link_channels_do_not_deadlock(follower):
+    """Regression: each read held one of 256 channels and waited for ever for a second."""
     body, raw = follower.fill("big", 1, 4 * MIB)["big0"], RawClient(follower)
     starts = [n * 64 * KIB % len(body) for n in range(2 * CROWD)]
     requests = [raw.prepare("GET", f"/{BUCKET}/big0", headers={"range": f"bytes={at}-{at + 4095}"}) for at in starts]
@@ -61,7 +61,7 @@ def test_more_range_reads_than_link_channels_all_end(follower):
 
 
 def test_stalled_downloads_block_nobody_and_survive_a_delete(follower):
-    """A download of an erasure-coded object took 2 MiB however slow it was, and was cut off for that."""
+    """Regression: a download of an erasure-coded object held 2 MiB however slow it was, and was evicted for that."""
     body, raw = follower.fill("big", 1, 2 * MIB)["big0"], RawClient(follower)
     with connections(raw, CROWD) as wires:
         for wire in wires:
@@ -73,7 +73,7 @@ def test_stalled_downloads_block_nobody_and_survive_a_delete(follower):
 
 
 def test_a_download_of_many_parts_survives_a_delete(lab, follower):
-    """Only the part that was being read was pinned, unless all parts were on the node itself."""
+    """Regression: only the part being read was pinned, unless all parts were on the local node."""
     s3, at, parts = follower.s3(6), {"Bucket": BUCKET, "Key": "parts"}, [os.urandom(5 * MIB) for _ in range(6)] + [b"end"]
     upload = {**at, "UploadId": s3.create_multipart_upload(**at)["UploadId"]}
     etags = [s3.upload_part(**upload, PartNumber=n, Body=part)["ETag"] for n, part in enumerate(parts, 1)]
@@ -86,7 +86,7 @@ def test_a_download_of_many_parts_survives_a_delete(lab, follower):
 
 
 def test_stalled_uploads_block_nobody_and_complete(follower):
-    """Each upload held a channel to every peer, and the stripes that it had received."""
+    """Regression: each upload held a channel to every peer, and the stripes that it had received."""
     body, raw = os.urandom(200 * KIB), RawClient(follower)
     with connections(raw, CROWD + 100) as wires:
         for n, wire in enumerate(wires):
@@ -101,7 +101,7 @@ def test_stalled_uploads_block_nobody_and_complete(follower):
 
 @pytest.mark.short
 def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
-    """The hedged read went to a node that was down, and the read of the live copy was dropped."""
+    """Regression: the hedged read went to a node that was down, and the read of the live copy was dropped."""
     nodes = lab.cluster(3)
     reader = lab.leader()
     late, dead = [node for node in nodes if node is not reader]
@@ -174,7 +174,7 @@ def put_statuses(node):
 @needs_root
 @pytest.mark.parametrize("fault", [hung, failing])
 def test_writes_avoid_a_faulty_disk_until_it_recovers(lab, fault):
-    """One hung disk made the PUTs at all nodes wait for ever."""
+    """Regression: one hung disk blocked the PUTs on all nodes for ever."""
     _, writer = lab.cluster(2)
     sick = add_node_with_own_disk(lab)
     lab.settle()
@@ -214,7 +214,8 @@ def test_a_leader_with_a_faulty_disk_gives_up_leadership(lab, fault):
 
 @needs_root
 def test_a_leader_whose_metadata_store_hangs_gives_up_leadership(lab):
-    """Only segments and log were watched. The leader led on, and the others ran out of places for their proposals."""
+    """Regression: only segments and the log were monitored, so the leader stayed and its peers' proposal slots ran
+    out."""
     sick, point = lab.node(), disk.mounted("a hung metadata store", 1024)
     sick.init()
     (point / "meta").mkdir()
@@ -246,7 +247,7 @@ def test_a_busy_disk_keeps_its_leadership_and_its_writes(lab):
 
 
 @needs_root
-def test_a_node_with_a_hung_disk_gives_up_its_shutdown(lab):
+def test_a_node_with_a_hung_disk_aborts_its_shutdown(lab):
     node = add_node_with_own_disk(lab)
     node.s3(6).create_bucket(Bucket=BUCKET)
     with hung(node):

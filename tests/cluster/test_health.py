@@ -1,4 +1,4 @@
-"""Health checks, status and the event log tell the operator the truth."""
+"""Health checks, status and the event log report the node's real state."""
 
 import json
 import os
@@ -27,7 +27,7 @@ def test_a_node_without_a_quorum_is_not_ready(lab, role):
 
 
 @pytest.mark.short
-def test_a_node_that_waits_for_a_quorum_is_live_and_ends_on_sigterm(lab):
+def test_a_node_that_waits_for_a_quorum_is_live_and_exits_on_sigterm(lab):
     a, b = lab.cluster(2, cores=2, serve_args=["--s3-health", "/-/health"])
     a.kill()
     b.kill()
@@ -79,7 +79,7 @@ def test_the_root_credential_changes_without_downtime(lab):
             other.s3(6).list_buckets()
         with pytest.raises(ClientError, match="InvalidAccessKeyId"):
             old_client.list_buckets()
-    # A node that starts with the revoked pair serves nobody.
+    # A node that starts with the revoked credential refuses requests.
     node.stop()
     node.access_key, node.secret_key = old_pair
     node.spawn()
@@ -89,7 +89,7 @@ def test_the_root_credential_changes_without_downtime(lab):
         node.s3().list_buckets()
 
 
-def test_the_log_tells_of_elections_outages_and_repair(lab):
+def test_the_log_reports_elections_outages_and_repair(lab):
     nodes = lab.cluster(3, serve_args=["--log-format", "json"])
     leader = lab.leader()
     survivor, other = [node for node in nodes if node is not leader]

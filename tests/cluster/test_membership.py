@@ -1,4 +1,4 @@
-"""Joining, trust between members, and their addresses."""
+"""Cluster membership: joining, authentication between members, and address changes."""
 
 import contextlib
 import os
@@ -41,7 +41,7 @@ def test_a_token_can_come_from_a_file_that_is_deleted_later(lab, tmp_path):
 
 
 def ask_to_join(node, text, node_id, replaces=""):
-    """Asks for the certificate of `node_id` for a new key."""
+    """Sends a join request that asks for a certificate for `node_id` with a new key."""
     key = node.data_dir.with_name("stranger.key")
     request = peer.openssl("req", "-new", "-newkey", "ed25519", "-nodes", "-keyout", key, "-subj", "/CN=x", "-outform", "DER")
     record = {1: bytes(16), 2: uuid.UUID(node_id).bytes, 4: "x", 5: "127.0.0.1:1", 6: "x", 7: "x"}
@@ -55,8 +55,8 @@ def test_no_token_gives_a_stranger_the_certificate_of_a_member(lab):
             ask_to_join(a, text, a.member(b)["node_id"])
 
 
-def test_a_used_token_learns_no_names_of_objects(lab):
-    """The check of --replaces ran before that of the token."""
+def test_a_used_token_leaks_no_object_names(lab):
+    """Regression: --replaces was checked before the token."""
     first = lab.add(serve_args=["--repair-rate", "1MiB"])
     first.fill("secret", 1, 64 << 20)
     b, c = lab.cluster(2, serve_args=["--repair-rate", "1MiB"])
@@ -87,7 +87,7 @@ def test_a_peer_that_calls_all_nodes_stale_stops_none(lab, claim):
 
 
 @pytest.mark.short
-def test_idle_strangers_lock_nobody_out_of_the_cluster_and_admin_ports(lab):
+def test_idle_unauthenticated_connections_do_not_block_the_cluster_and_admin_ports(lab):
     node = lab.add()
     with contextlib.ExitStack() as stack:
         for port in [node.cluster_port, node.admin_port] * 100:

@@ -1,4 +1,4 @@
-"""Answers that must match AWS, asked at a follower while another node is down."""
+"""S3 responses that must match AWS's. Requests go to a follower while another node is down."""
 
 import datetime
 import hashlib
@@ -62,7 +62,7 @@ def with_header(node, name, value):
 
 
 def upload(s3, at, fields=("ETag",), key=(), **create):
-    """Uploads one part. Returns the answers to UploadPart and CompleteMultipartUpload."""
+    """Uploads one part and completes the upload. Returns the UploadPart and CompleteMultipartUpload responses."""
     at = {**at, "UploadId": s3.create_multipart_upload(**at, **create, **dict(key))["UploadId"]}
     part = s3.upload_part(**at, **dict(key), PartNumber=1, Body=b"123456789", ChecksumAlgorithm="CRC32")
     parts = [{"PartNumber": 1, **{name: part[name] for name in fields}}]
@@ -183,7 +183,7 @@ def test_a_slow_copy_returns_its_version_ids_and_encryption(lab):
     s3, at = node.s3(), {"Bucket": "lab", "Key": "copy", **SSE_C}
     versioning(s3, "lab")
     source = s3.put_object(Bucket="lab", Key="source", Body=bytes(64 << 20))["VersionId"]
-    # The pause must fall into the copy; a chunked reply shows that it did.
+    # The pause must happen during the copy; a chunked reply shows that it did.
     for delay in (0.1, 0.03, 0.3, 0.06, 0.6):
         with ThreadPoolExecutor() as pool:
             copy = pool.submit(s3.copy_object, **at, CopySource="lab/source")

@@ -1,4 +1,4 @@
-"""Data directories that were emptied, restored, duplicated or moved."""
+"""Nodes that start from a data directory that was emptied, restored from a backup, duplicated or moved."""
 
 import shutil
 import signal
@@ -20,7 +20,7 @@ def copy(node, target=None):
 
 
 def restore(node, backup, in_place=False):
-    """Puts a backup back: as a new directory, or over the old files, which then keep their inodes."""
+    """Restores a backup: as a new directory, or over the old files, which then keep their inodes."""
     node.kill()
     if in_place:
         subprocess.run(["cp", "-a", "--sparse=always", f"{backup}/.", node.data_dir], check=True)
@@ -51,7 +51,7 @@ def test_a_restored_backup_does_not_outvote_acknowledged_writes(lab, stopped, in
         b.start()
     c.kill()
     objects = a.fill("k", 10, 1000)
-    # A node notices copies that are written back in place once they are a second out of date.
+    # A node detects an in-place restore only if the backup is at least a second out of date.
     history = "raft/processes"
     until(lambda: (b.data_dir / history).read_bytes() != (backup / history).read_bytes(), 10)
     a.kill()
@@ -106,7 +106,7 @@ def test_a_copy_from_before_the_first_start_founds_no_second_cluster(lab):
     a.start()
 
 
-def test_a_copy_of_a_running_node_is_refused_and_the_node_goes_on(lab):
+def test_a_copy_of_a_running_node_is_refused_and_the_node_keeps_running(lab):
     a, _, c = lab.cluster(3)
     twin = lab.node()
     copy(c, twin.data_dir)
@@ -117,7 +117,7 @@ def test_a_copy_of_a_running_node_is_refused_and_the_node_goes_on(lab):
     a.check(objects)
 
 
-def test_a_moved_directory_waits_for_the_other_voters_and_goes_on(lab):
+def test_a_moved_directory_waits_for_the_other_voters_and_then_serves(lab):
     a, b, c = lab.cluster(3)
     c.stop()
     restore(c, copy(c))

@@ -1,6 +1,6 @@
-"""One server for the session, a fresh bucket for each test. HAMSTER_TEST_CORES sets the server's cores. With
-HAMSTER_TEST_NODES=3 it is the last of three nodes that form a cluster, so another one leads. With HAMSTER_TEST_ENCRYPTS=1 the
-cluster encrypts."""
+"""Fixtures of the S3 compatibility tests: one server per session and a new bucket per test. HAMSTER_TEST_CORES sets the
+server's core count. With HAMSTER_TEST_NODES=3 the server is the last node of a three-node cluster, so another node
+leads. HAMSTER_TEST_ENCRYPTS=1 enables encryption at rest."""
 
 import contextlib
 import itertools
@@ -66,7 +66,7 @@ def bucket(s3):
 
 @pytest.fixture
 def tmp_path_disk():
-    """A folder for large files, on the same disk as the data, removed at once."""
+    """A directory for large files, on the same disk as the data. Removed right after the test."""
     path = temp_dir("client")
     yield path
     shutil.rmtree(path, ignore_errors=True)
@@ -74,7 +74,7 @@ def tmp_path_disk():
 
 @pytest.fixture
 def own_server():
-    """Starts servers of the test's own; they end with the test."""
+    """A function that starts servers private to the test. They are stopped when the test ends."""
     started = []
 
     def start(**settings):

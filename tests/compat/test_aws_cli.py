@@ -1,4 +1,4 @@
-"""The aws CLI as installed, with nothing but the exported environment."""
+"""The aws CLI, unmodified and configured only by environment variables."""
 
 import filecmp
 import json

@@ -1,4 +1,4 @@
-"""The operations on buckets, by boto3."""
+"""Bucket operations, through boto3."""
 
 import pytest
 

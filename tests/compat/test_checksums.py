@@ -1,4 +1,4 @@
-"""The checksum family, by boto3 (as headers, since the endpoint is plain HTTP; trailers are in test_signing)."""
+"""S3 checksum algorithms, through boto3. Over plain HTTP they are sent as headers; test_signing covers trailers."""
 
 import base64
 import hashlib
@@ -91,7 +91,7 @@ def test_a_composite_checksum_is_that_of_the_parts_checksums(s3, bucket, algorit
 
 
 def slow_checksum(algorithm, data):
-    """The checksum of large data: by awscrt if Python's own would take minutes."""
+    """Returns the checksum of large data, using awscrt where pure Python would take minutes."""
     if algorithm == "CRC32":
         return checksum(algorithm, data)
     crt = pytest.importorskip("awscrt.checksums")

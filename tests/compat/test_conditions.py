@@ -1,4 +1,4 @@
-"""Conditional reads and writes, by boto3."""
+"""Conditional reads and writes, through boto3."""
 
 import datetime
 from concurrent.futures import ThreadPoolExecutor
@@ -150,7 +150,7 @@ def test_a_change_during_an_upload_is_a_conflict(s3, bucket, refused, keeps_vers
     with refused(409, "ConditionalRequestConflict"):
         complete(IfNoneMatch="*")
     etag = begin()(IfNoneMatch="*")["ETag"]
-    # New tags don't make it another object.
+    # Changing an object's tags is not a conflicting write.
     again = begin()
     s3.put_object_tagging(**named, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
     again(IfMatch=etag)
@@ -182,13 +182,13 @@ def test_a_missing_bucket_comes_before_a_condition(s3, refused):
 
 
 def test_one_of_a_hundred_racing_writers_wins_each_round(s3, servers, bucket):
-    """They write at all nodes, on condition that there is no object, and then that there still is the last one."""
+    """The writers use all nodes: If-None-Match in the first round, then If-Match with the last winner's ETag."""
     condition, clients = {"if-none-match": "*"}, [RawClient(servers[number % len(servers)]) for number in range(100)]
     for number in range(10):
         wires, ends = [client.connect() for client in clients], []
         for writer, (client, wire) in enumerate(zip(clients, wires)):
             data = client.prepare("PUT", f"/{bucket}/k", headers=condition, body=b"%d of %d" % (writer, number))
-            # All but its last byte, so that they end together.
+            # Hold back the last byte, so that all requests complete together.
             wire.send(data[:-1])
             ends.append(data[-1:])
         for wire, end in zip(wires, ends):

@@ -1,4 +1,4 @@
-"""Connections before their first request: which core serves them, on which address, and for whom a proxy speaks."""
+"""Connection handling: balancing across cores, listen addresses, health checks on the S3 port, and trusted proxies."""
 
 import json
 import re
@@ -14,7 +14,7 @@ from support.wire import RawClient, Wire, head_bytes
 from test_tls import certificate
 
 PROXY = "127.0.0.2"
-"""Trusted in these tests; HOST is a stranger."""
+"""The proxy address that these tests trust. HOST is untrusted."""
 
 
 def by_core(node, name):
@@ -27,8 +27,8 @@ def by_core(node, name):
 
 
 def moved_since(node, before, least):
-    """Body bytes that each core has received since then, once they add up to this many (bytes that came with a head
-    are not among them) and every core has published its last ones, which it does once a second."""
+    """Returns the body bytes that each core has received since `before`, excluding bytes that arrived with a head.
+    Waits until they total `least` and every core has published its metrics, which it does once a second."""
     moved = lambda: [now - then for now, then in zip(by_core(node, "hamster_received_bytes_total"), before)]
     wait_for(lambda: sum(moved()) >= least, True)
     time.sleep(1.5)
@@ -42,8 +42,8 @@ def wait_for(what, wanted):
         time.sleep(0.1)
 
 
-# The kernel chose the core by a hash of addresses and ports: in every eighth run all four connections met at one core,
-# and one of two cores then did all of the work.
+# Regression: the kernel chose the core by a hash of addresses and ports, so in one run of eight all four connections
+# went to the same one of two cores.
 def test_connections_of_a_burst_are_spread_evenly_over_the_cores(own_server):
     node = own_server(cores=2)
     raw = RawClient(node)
@@ -73,7 +73,7 @@ def test_idle_connections_do_not_keep_a_core_from_getting_new_ones(own_server):
     for wire in idle:
         assert raw.request("HEAD", "/spread", wire=wire).status == 200
     time.sleep(3)
-    # All of them are idle now, and four busy ones are spread by the load.
+    # Those connections are now idle, so four busy ones are balanced by load.
     body = bytes(1 << 20)
     before = by_core(node, "hamster_received_bytes_total")
     busy = [raw.connect() for _ in range(4)]
@@ -113,7 +113,7 @@ def test_health_is_answered_on_the_s3_port_and_is_no_request_of_s3(own_server):
         wire.send(head_bytes("HEAD", "/-/health/live", {"host": "10.0.0.1"}))
         reply = wire.final(head=True)
         assert (reply.status, reply.headers["content-length"]) == (200, "5")
-        # The connection goes on with requests.
+        # The connection still serves S3 requests.
         assert raw.request("GET", "/", wire=wire).status == 200
     assert raw.plain("GET", "/-/health").status in (400, 403)
     assert raw.plain("POST", "/-/health/live").status in (400, 403)
@@ -192,7 +192,7 @@ def test_a_trusted_proxy_names_the_client_and_a_stranger_names_nobody(own_server
     assert remote(PROXY, ipv4("203.0.113.8", 4000)) == (200, "203.0.113.8")
     assert remote(PROXY, ipv4("203.0.113.8", 4000), pieces=True) == (200, "203.0.113.8")
     assert remote(PROXY, binary(0x20, 0, b"")) == (200, PROXY)
-    # The client that the proxy names is a stranger, whose own headers count for nothing; one that is a proxy is believed.
+    # Forwarding headers count only if the client named in the PROXY header is itself a trusted proxy.
     assert remote(PROXY, line, headers=forwarded) == (200, "203.0.113.7")
     assert remote(PROXY, ipv4("10.0.0.3", 4000), headers=forwarded) == (200, "203.0.113.9")
     assert remote(HOST, headers=forwarded) == (200, HOST)
@@ -208,7 +208,7 @@ def test_a_proxy_header_that_is_malformed_or_never_ends_closes_the_connection(ow
         with raw.connect(source=(PROXY, 0)) as wire:
             wire.send(bad)
             assert wire.closed_within(5), bad[:40]
-    # A header has ten seconds from its first byte on; a proxy that has sent nothing may wait.
+    # A PROXY header times out ten seconds after its first byte; a proxy that has sent nothing may wait longer.
     silent, slow = raw.connect(source=(PROXY, 0)), raw.connect(source=(PROXY, 0))
     slow.send(b"PROXY TCP4")
     assert slow.closed_within(15)

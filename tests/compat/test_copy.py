@@ -1,4 +1,4 @@
-"""CopyObject, by boto3."""
+"""CopyObject, through boto3."""
 
 import datetime
 import hashlib

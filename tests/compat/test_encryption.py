@@ -24,7 +24,7 @@ def client_key(key=KEY, prefix=""):
 
 
 def encoded_client_key(key=KEY):
-    """The same for the calls in which boto3 does not encode the key."""
+    """Like `client_key`, for the calls in which boto3 does not encode the key."""
     texts = [base64.b64encode(value).decode() for value in (key, hashlib.md5(key).digest())]
     return {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": texts[0], "SSECustomerKeyMD5": texts[1]}
 
@@ -41,7 +41,7 @@ def encrypt(node):
 
 @pytest.fixture(scope="module")
 def node():
-    """A node that encrypts, and takes keys of clients without TLS."""
+    """A node that encrypts at rest and accepts SSE-C keys without TLS."""
     from support.server import Server
 
     server = Server(serve_args=["--master-key-file", key_file(KEY), "--sse-c-without-tls"])
@@ -250,7 +250,7 @@ def test_nothing_that_arrives_after_encrypt_lies_on_the_disk_in_plain_text(own_s
 
 
 def dataset(s3):
-    """Objects of each kind. Returns what every one of them must hold, and an open upload with a part."""
+    """Writes objects of each kind. Returns their expected bodies by (key, version), and two open multipart uploads."""
     bodies = {}
     for key, size in [("small", 1000), ("large", 2 * MIB), ("versions", 10), ("versions", 300_000), ("empty", 0)]:
         body = os.urandom(size)
@@ -274,7 +274,7 @@ def complete(s3, bodies, upload, done, body):
 
 
 def check(s3, bodies):
-    """Reads every version. Returns all else that clients are told about versions and markers."""
+    """Verifies the body of every version. Returns the metadata that clients see for versions and delete markers."""
     listed = s3.list_object_versions(Bucket="bkt")
     told = [listed["Versions"], listed["DeleteMarkers"]]
     for (key, version), body in bodies.items():
@@ -327,7 +327,7 @@ def test_a_rotation_leaves_nothing_that_needs_the_old_key(own_server, refused, c
     s3.put_object(Bucket="bkt", Key="after", Body=b"x")
     check(s3, bodies)
 
-    # With the old key alone, the node is not ready. It serves what is not encrypted, and says what it lacks.
+    # With only the old key the node is not ready. It serves unencrypted objects and reports the missing key.
     assert node.stop() == 0
     node.serve_args, starts = [*old, "--sse-c-without-tls"], node.log_path.read_text().count("ready: s3")
     node.spawn()

@@ -1,4 +1,4 @@
-"""HTTP/1.1 as clients really speak it, over bare sockets."""
+"""HTTP/1.1 protocol handling, over raw sockets."""
 
 import email.header
 import socket

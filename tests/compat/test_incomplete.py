@@ -1,4 +1,4 @@
-"""Bodies that end before their announced end: IncompleteBody, and nothing is stored."""
+"""Bodies shorter than their declared length get IncompleteBody, and nothing is stored."""
 
 import socket
 

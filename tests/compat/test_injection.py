@@ -1,4 +1,4 @@
-"""What clients send comes back in headers, in XML and in the log as text, never as structure."""
+"""Injection: client input is escaped wherever it is echoed, in headers, in XML and in the log."""
 
 import json
 import re
@@ -173,7 +173,7 @@ def test_a_document_with_what_xml_forbids_is_malformed(raw, bucket, reference):
 
 
 def files_of(node):
-    """Every file and folder of the data directory and beside it, without the numbers of segments and tables."""
+    """Lists every path in and next to the data directory, with segment and table numbers removed."""
     top = node.data_dir.parent
     return {re.sub(r"\d+", "N", str(path.relative_to(top))) for path in top.rglob("*")}
 

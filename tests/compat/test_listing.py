@@ -1,4 +1,4 @@
-"""ListObjectsV2, ListObjects and ListObjectVersions, by boto3."""
+"""ListObjectsV2, ListObjects and ListObjectVersions, through boto3."""
 
 import pytest
 
@@ -146,7 +146,7 @@ def test_an_empty_continuation_token_is_incorrect(s3, raw, bucket, refused):
 
 
 def test_a_page_whose_end_xml_cannot_express_is_refused(raw, bucket):
-    """Its next marker would have to be another text, and the next page would leave out the keys between the two."""
+    """The next marker would have to differ from the last key, so the next page could skip the keys in between."""
     for key in ("a%01", "b"):
         assert raw.request("PUT", f"/{bucket}/{key}").status == 200
     for query in ([], [("versions", "")]):

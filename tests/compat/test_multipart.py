@@ -1,4 +1,4 @@
-"""The seven multipart operations, by boto3."""
+"""The seven multipart operations, through boto3."""
 
 import base64
 import hashlib
@@ -175,13 +175,13 @@ def test_unknown_uploads_are_404(s3, bucket, refused):
 
 
 def result_of(reply):
-    """What a Complete says about the object that it made."""
+    """Returns the fields of a CompleteMultipartUpload response that describe the object."""
     return {name: value for name, value in reply.items() if name != "ResponseMetadata"}
 
 
 @pytest.mark.parametrize("asked", [{}, {"ChecksumAlgorithm": "SHA256"}, {"ChecksumAlgorithm": "CRC32", "ChecksumType": "FULL_OBJECT"}])
 def test_a_repeated_complete_gets_the_first_answer_even_after_a_restart(own_server, refused, bodies, asked):
-    """A client that lost the first answer got 404. It took the finished upload for a failed one and sent everything again."""
+    """Regression: a retry after a lost response got 404, so the client uploaded everything again."""
     node = own_server()
     s3 = node.boto3()
     s3.create_bucket(Bucket="bucket")
@@ -288,7 +288,7 @@ def test_the_md5_of_a_complete_is_checked(s3, raw, bucket):
 
 
 def test_checksums_in_a_presigned_query_do_not_count(raw, bucket):
-    """SDKs put there what they computed over nothing."""
+    """SDKs put the checksum of an empty body in the query."""
     path, wrong = f"/{bucket}/k", [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-sdk-checksum-algorithm", "CRC32")]
 
     def presigned(method, query, body):
@@ -320,7 +320,7 @@ def check_locations(raw, scheme):
 
 
 def test_the_location_is_the_url_that_the_client_used(own_server):
-    """On a virtual host it named the bucket twice."""
+    """Regression: with virtual-hosted addressing, the Location named the bucket twice."""
     node = own_server(serve_args=["--domain", "s3.test.local"], cores=1)
     check_locations(RawClient(node), "http")
 
@@ -475,7 +475,7 @@ def test_a_download_goes_on_while_its_object_is_replaced(own_server):
     start = download.read(MIB)
     s3.put_object(Bucket="bucket", Key="k", Body=b"new")
     server.wait_for_metric("hamster_index_entries", 1)
-    # The bytes of others would be written where the parts were.
+    # These objects would overwrite the parts if their space had been freed.
     for number in range(16):
         s3.put_object(Bucket="bucket", Key=f"other-{number}", Body=value(500 + number, PART))
     assert start + download.read() == b"".join(bodies)

@@ -1,4 +1,4 @@
-"""What Hamster does not support is refused by its name and changes nothing."""
+"""Unsupported operations and headers are refused with an error that names them, and change nothing."""
 
 import pytest
 

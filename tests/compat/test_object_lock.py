@@ -1,4 +1,4 @@
-"""Object Lock, by boto3: whoever asks, and in whichever way, what is locked stays."""
+"""Object Lock, through boto3: retention, legal holds, and attempts to get round them."""
 
 import datetime
 import itertools
@@ -130,7 +130,7 @@ def test_a_retention_ends(s3, locking, refused):
     named = {"Bucket": locking, "Key": "k", "VersionId": version}
     with refused(403, *LOCKED):
         s3.delete_object(**named)
-    # Another node has to say that it is over.
+    # Another node's clock must confirm that the retention has ended.
     for _ in range(70):
         time.sleep(1)
         try:
@@ -155,7 +155,7 @@ def test_every_way_to_write_gets_the_default_retention(s3, locking, refused):
     for version in versions:
         with refused(403, *LOCKED):
             s3.delete_object(Bucket=locking, Key="k", VersionId=version)
-    # A marker is no object.
+    # A delete marker is not locked.
     marker = s3.delete_object(Bucket=locking, Key="k")["VersionId"]
     s3.delete_object(Bucket=locking, Key="k", VersionId=marker)
 

@@ -1,4 +1,4 @@
-"""PutObject, GetObject, HeadObject, DeleteObject and DeleteObjects, by boto3."""
+"""PutObject, GetObject, HeadObject, DeleteObject and DeleteObjects, through boto3."""
 
 import base64
 import datetime
@@ -13,7 +13,7 @@ from support.sigv4 import ALGORITHMS, checksum
 from support.values import value
 
 MIB = 1 << 20
-# Around each border of the format: small blob, block payload, slice payload, and the extent of 1,024 blocks.
+# Sizes around each boundary of the format: small blob, block payload, slice payload, and the extent of 1,024 blocks.
 BORDERS = [0, 1, 4096, 65503, 65504, 65505, 128 * 1024 - 1, 128 * 1024, 128 * 1024 + 1, 262015, 262016, 262017, MIB, 5 * MIB + 3]
 EXTENT = 65504 * 1024
 
@@ -381,7 +381,8 @@ def test_attributes_list_the_parts_of_a_multipart_object_by_their_checksums(s3, 
 
 
 def test_last_modified_never_goes_back_however_long_a_body_takes(raw, bucket, s3):
-    """A PUT had the time at which it began: a slow one made its object look older than the one that it replaced."""
+    """Regression: a PUT was stamped with its start time, so a slow PUT looked older than the object that it
+    replaced."""
     path = f"/{bucket}/slow"
     data = raw.prepare("PUT", path, body=b"body")
     with raw.connect() as wire:

@@ -1,4 +1,4 @@
-"""The suite's own signer against the worked examples of AWS's pages, before it is used to judge a server."""
+"""Checks the suite's own signer (support/sigv4.py) against the worked examples in AWS's documentation."""
 
 import base64
 import datetime

@@ -1,4 +1,4 @@
-"""rclone: copy, sync, check and its multipart."""
+"""rclone: copy, sync, check and multipart uploads."""
 
 import shutil
 import subprocess

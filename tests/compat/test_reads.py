@@ -1,4 +1,4 @@
-"""Reads that name a range, a part or a condition, to the header."""
+"""Ranged, part-number and conditional reads, with their exact response headers."""
 
 import datetime
 

@@ -14,7 +14,7 @@ MIB = 1 << 20
 
 @pytest.fixture(params=[False, True], ids=["plain", "locked"])
 def bucket(s3, bucket, request):
-    """In a locked one, nothing that restic writes can be deleted for a day."""
+    """The test's bucket. In the locked variant, nothing that restic writes can be deleted for a day."""
     if not request.param:
         return bucket
     rule = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}}

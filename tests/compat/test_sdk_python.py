@@ -1,4 +1,4 @@
-"""minio-py and s3fs, over http and TLS: the programs of tests/compat/sdk/python. boto3 has the rest of this folder."""
+"""minio-py and s3fs, over http and TLS: the programs of tests/compat/sdk/python. Other files test boto3."""
 
 import venv
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.clients
 def python():
     sdk.want("python")
     place = sdk.sources("python")
-    # An environment of its own: s3fs wants another botocore than the tests.
+    # A separate virtual environment: s3fs needs a different botocore version from the tests.
     venv.create(place / "venv", with_pip=True)
     sdk.build([place / "venv" / "bin" / "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps", "-r", "requirements.txt"], place)
     return place

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.clients
 def command():
     sdk.want("rust", "cargo")
     place = sdk.sources("rust")
-    # Apart from this project's own builds: the same target folder would mix two lock files.
+    # A separate target directory: sharing the project's would mix two lock files.
     sdk.build(["cargo", "build", "--locked", "--quiet"], place, CARGO_TARGET_DIR=str(place / "target"))
     return [place / "target" / "debug" / "hamster-sdk-rust"]
 

@@ -1,4 +1,4 @@
-"""No secret is shown or left open: not in a log, a reply, the status or the metrics, and not by a file's mode."""
+"""Secrets must not leak through logs, replies, status, metrics or file permissions."""
 
 import base64
 import re
@@ -17,7 +17,7 @@ CLIENT_KEY = "client-key-that-must-not-be-shown"
 
 
 def requests(raw):
-    """Requests of every kind of authentication, good and refused: (bytes to send, the secret ones among them)."""
+    """Valid and invalid requests for every kind of authentication, as (bytes to send, secrets in those bytes)."""
     path = "/secrets/k"
 
     def signature(text):
@@ -71,7 +71,7 @@ def test_no_secret_is_in_a_log_a_reply_the_status_or_the_metrics(own_server, tmp
         replies.append(str(reply.headers) + reply.body.decode())
         secrets.update(secret)
     assert statuses >= {200, 403, 404}, statuses
-    time.sleep(1.5)  # Numbers are published every second.
+    time.sleep(1.5)  # Metrics are published every second.
     shown = {
         "replies": "\n".join(replies), "status": run(node, "status"), "status --json": run(node, "status", "--json"), "metrics": run(node, "metrics"),
         "/metrics": node.admin("/metrics")[1], "/health/ready": node.admin("/health/ready")[1],
@@ -99,7 +99,8 @@ def test_a_refused_secret_is_not_shown():
 
 
 def reachable_by_others(top):
-    """Files below `top` that another user could read by their own mode and that of every folder above them."""
+    """Returns the files under `top` that another user could read, given their mode and that of every parent
+    directory."""
     def open_to_others(path):
         return path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
@@ -112,7 +113,7 @@ def reachable_by_others(top):
 
 
 def test_data_is_closed_to_other_users_even_in_an_open_directory():
-    """The metadata store makes its files readable by all: in a data directory of mode 755 anyone could read every key."""
+    """The metadata store creates world-readable files, which in a data directory of mode 755 would expose every key."""
     top = temp_dir("open") / "data"
     top.mkdir(mode=0o755)
     top.chmod(0o755)

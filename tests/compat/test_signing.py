@@ -1,4 +1,4 @@
-"""Every signing mode byte by byte, right and wrong, by the suite's own signer."""
+"""Valid and invalid requests in every signing mode, built with the suite's own signer."""
 
 import hashlib
 
@@ -297,7 +297,7 @@ def presigned_v2_by_boto3(server, raw, bucket, key, headers):
 
 @pytest.mark.parametrize("presigned", [presigned_v4, presigned_v2_by_boto3])
 def test_signed_headers_in_the_query_of_a_url_take_effect(server, s3, raw, bucket, presigned):
-    """SDKs put the headers of a presigned request into its query. They were dropped silently."""
+    """Regression: the headers that SDKs move into a presigned URL's query were silently dropped."""
     def put(key, body, headers):
         return raw.plain("PUT", presigned(server, raw, bucket, key, headers), body=body)
 

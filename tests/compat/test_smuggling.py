@@ -1,5 +1,5 @@
-"""Requests that two readers could end at different bytes: each is refused, its connection closed, and what stands
-behind it on the wire, a good request of another client as far as a proxy is concerned, is never carried out."""
+"""HTTP request smuggling. A request with ambiguous framing is refused and its connection closed. The bytes after it,
+which a proxy could take for another client's request, are never executed."""
 
 import pytest
 
@@ -77,7 +77,7 @@ def one_reply(raw, data, statuses=(400,)):
 
 
 def test_the_request_behind_a_good_one_is_carried_out(raw, bucket):
-    """Without this the tests below would prove nothing."""
+    """Control case: without it the tests below would prove nothing."""
     with raw.connect() as wire:
         wire.send(put(raw, f"/{bucket}/k", b"content-length: 5\r\n") + b"hello")
         wire.send(put(raw, f"/{bucket}/k2", b"transfer-encoding: Chunked\r\n") + b"5;x=y\r\nhello\r\n0\r\na: b\r\n\r\n")
@@ -126,7 +126,7 @@ def test_a_body_sent_without_the_100_it_asked_for_is_no_request(raw, bucket):
 
 
 def test_an_absolute_target_cannot_name_another_host_than_was_signed(own_server):
-    """A presigned URL for a bucket's host was good for any other bucket, named by an absolute request target."""
+    """Regression: an absolute request target made a presigned URL for one bucket's host valid for any other bucket."""
     from support.wire import RawClient
 
     node = own_server(serve_args=["--domain", "s3.test.local"], cores=1)

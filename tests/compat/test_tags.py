@@ -1,4 +1,4 @@
-"""Tags of objects and buckets, by boto3."""
+"""Object and bucket tags, through boto3."""
 
 import pytest
 

@@ -1,5 +1,6 @@
-"""A setting that nobody has made is answered as AWS answers it: an empty document, or an error of its own. Clients ask before they act:
-`aws s3 cp` between buckets for tags, Terraform for everything, fsspec for the versions of a bucket that it removes."""
+"""Reading a setting that was never configured returns the same as AWS: an empty document or a specific error. Clients
+rely on this: `aws s3 cp` between buckets reads tags, Terraform reads every setting, and fsspec lists the versions of a
+bucket that it removes."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Versioning, by boto3: what a bucket keeps, and how clients name it."""
+"""Versioning, through boto3: versions, delete markers and version ids."""
 
 import hashlib
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""A 5 GiB object by 16 parallel parts and by one PUT, with the server's peak memory under 512 MiB; ranges read back correctly.
+"""Uploads a 5 GiB object as 16 parallel parts and as one PUT, and verifies ranged reads. Peak server memory must stay
+under 512 MiB.
 
 Needs about 11 GiB of disk. Not part of the default run.
 
@@ -28,7 +29,7 @@ PIECE = 4 * MIB
 
 
 def piece(n):
-    """Piece n of the object's endless content; both uploads hold the same bytes."""
+    """Returns piece `n` of the object's content. Both uploads hold the same bytes."""
     return value(n + 1, PIECE)
 
 

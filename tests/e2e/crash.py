@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""kill -9 at random moments under a mixed load, then a restart and a check of everything that was ever acknowledged.
+"""Crash test: kills the server with SIGKILL at random moments under load, restarts it, and verifies all acknowledged
+writes.
 
-The load is that of tests/support/load.py. Checked after every restart: each key byte for byte (what was deleted must
-be gone), the bucket's list with its sizes, acknowledged parts of unfinished uploads (they are completed then, and read
-back), and how long the start took. At the end parts of the data directory are taken away: the start must be refused, and
-everything be there once they are back.
+The workload is in tests/support/load.py. After every restart the test checks each key byte for byte (deleted keys must
+be absent), the bucket's listing and sizes, the acknowledged parts of unfinished uploads (by completing and reading
+them), and the start-up time. Finally it removes subdirectories of the data directory: the server must refuse to start,
+and all data must be intact once they are restored.
 
     tests/e2e/crash.py [--rounds 8] [--threads 16] [--cores 2] [--seed N] [--max-start 5]
 """
@@ -25,8 +26,8 @@ from support.server import Server  # noqa: E402
 from support.session import Session  # noqa: E402
 
 BUCKET = "crash"
-# Folders of the data directory that an accident takes away, and what the refusal to start says.
-ACCIDENTS = {"raft": "the log is gone", "raft meta": "the cores hold", "identity": "identity is gone", "core-00": "core-00 is missing"}
+# Subdirectories to remove from the data directory, and the text expected in the start-up error.
+ACCIDENTS = {"raft": "the log is missing", "raft meta": "the cores hold", "identity": "identity directory is missing", "core-00": "core-00 is missing"}
 
 
 def load_and_kill(server, workers, seeds, seconds):
@@ -48,7 +49,7 @@ def load_and_kill(server, workers, seeds, seconds):
 
 
 def refuse_without(server, folders, words):
-    """A start without these folders must be refused in one line, and must harm nothing."""
+    """Checks that a start without these directories fails with a one-line error, then restores them."""
     away = server.data_dir.parent / "away"
     away.mkdir()
     for name in folders:

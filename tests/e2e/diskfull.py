@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""A real full disk: a small ext4 file system in a loop file. New bytes get 507, reads and deletes go on, writes come
-back by themselves after deletes, nothing acknowledged is lost, even over a restart on the full disk.
+"""Fills a small loop-mounted ext4 file system. Uploads must get 507, reads and deletes must keep working, writes must
+resume automatically after deletes, and no acknowledged write may be lost, even across a restart on the full disk.
 
-Needs root and a loop device; if these are missing, it says so and is skipped, but not in CI.
+Needs root and a loop device. Without them the test is skipped, which is a failure in CI.
 
     tests/e2e/diskfull.py [--mib 3072] [--cores 8]
 """
@@ -31,7 +31,7 @@ METADATA_STORE_RESERVE = 64 * MIB
 
 
 class Keeper:
-    """Remembers what was acknowledged, and checks it."""
+    """Writes objects, records the acknowledged ones, and verifies them."""
 
     def __init__(self, server):
         self.server, self.session, self.held, self.number = server, Session(server), {}, 0
@@ -46,7 +46,8 @@ class Keeper:
         return reply
 
     def fill(self, size):
-        """Puts from several clients at once, so that all cores grow together, until each client is refused with a 507."""
+        """Uploads from several clients concurrently, so that all cores allocate together, until each client gets a
+        507."""
         with concurrent.futures.ThreadPoolExecutor(WRITERS) as pool:
             return list(pool.map(lambda _: self.fill_alone(size), range(WRITERS)))[-1]
 
@@ -79,7 +80,7 @@ class Keeper:
 
 
 class Lowest:
-    """The fewest free bytes seen on a file system."""
+    """Tracks the minimum free space of a file system."""
 
     def __init__(self, point):
         self.point, self.bytes = point, free_bytes(point)
@@ -92,7 +93,7 @@ class Lowest:
 
 
 def grow_at_once(keeper, point):
-    """Leaves room for the growth of a core or two, then has all of them want to grow at the same moment."""
+    """Leaves enough space for only one or two cores to allocate, then makes all cores allocate at the same time."""
     ballast = fill(point, 400 * MIB)
     keeper.fill(LARGE)
     keeper.check()

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Hostile and broken clients. Each gets the right S3 answer or is cut off; memory stays flat; a well-behaved client that
-works all the time beside them sees no fault.
+"""Tests hostile and broken clients. Each must get the correct S3 response or be disconnected, memory must stay flat,
+and a well-behaved client that runs throughout must see no failure.
 
     tests/e2e/hostile.py [--only NAME] [--cores 2] [--nodes 1] [--connections 10000]
 """
@@ -26,11 +26,11 @@ from support.wire import Closed, RawClient, Wire, head_bytes  # noqa: E402
 
 BUCKET = "hostile"
 MIB = 1 << 20
-# A client that sends a byte now and then is cut off after the server's time-outs; these are generous bounds on them.
+# Generous upper bounds on the server's timeouts for clients that trickle bytes.
 HEAD_CUT_SECONDS = 75
 IDLE_CUT_SECONDS = 150
 BODY_CUT_SECONDS = 150
-# Ten thousand connections may leave the allocator this much; running all cases again must not add to it.
+# The allocator may retain this much after ten thousand connections. A second pass must add much less.
 MEMORY_GROWTH_MAX = 256 * MIB
 SECOND_PASS_GROWTH_MAX = 96 * MIB
 CONNECTION_BYTES_MAX = 32 * 1024
@@ -45,7 +45,7 @@ def case(function):
 
 
 class Good(threading.Thread):
-    """The well-behaved client: puts and gets in turn, notes each fault and its slowest request."""
+    """The well-behaved client: alternates PUTs and GETs, and records failures and its highest latency."""
 
     def __init__(self, server):
         super().__init__(daemon=True)
@@ -70,7 +70,7 @@ class Good(threading.Thread):
 
 
 def answer(raw, data):
-    """The reply to raw bytes. There must be one, even if the server does not read all of them."""
+    """Sends raw bytes and returns the reply, which is required even if the server does not read all the bytes."""
     with raw.connect() as wire:
         try:
             wire.send(data)
@@ -91,7 +91,7 @@ def expect(reply, statuses, codes=None, what=""):
 
 @case
 def a_head_of_ten_megabytes(raw, _server):
-    """It is less than LINGER_BYTES, so all of it is read and the answer can't be lost behind it."""
+    """The head is smaller than LINGER_BYTES, so the server drains it and the response cannot be lost to a reset."""
     for filler in (b"x-a: " + b"y" * 10 * MIB, b"".join(b"x-h%d: y\r\n" % n for n in range(700_000)), None):
         data = b"GET /" + b"k" * 10 * MIB + b" HTTP/1.1\r\n" if filler is None else b"GET / HTTP/1.1\r\nhost: x\r\n" + filler
         expect(answer(raw, data + b"\r\n\r\n"), (400,), ("RequestHeaderSectionTooLarge",), "10 MB head")
@@ -99,7 +99,7 @@ def a_head_of_ten_megabytes(raw, _server):
 
 @case
 def a_head_at_its_limit(raw, _server):
-    """The longest head is served. As many bytes without an end are refused, though the client waits for the answer."""
+    """A head of the maximum size is served. An unterminated head of that size is refused without waiting for more."""
     free = HEAD_BYTES_MAX - len(raw.prepare("GET", f"/{BUCKET}", headers={"x-fill": ""}))
     longest = raw.prepare("GET", f"/{BUCKET}", headers={"x-fill": "y" * free})
     assert len(longest) == HEAD_BYTES_MAX
@@ -183,7 +183,7 @@ def a_presigned_url_replayed_after_its_time(raw, _server):
 
 @case
 def signed_headers_that_multiply_a_head(raw, server):
-    """62 KB from anybody grew to hundreds of MiB of text to hash: SignedHeaders named a long header over and over."""
+    """Regression: SignedHeaders repeated a long header, so 62 KB from any client grew to hundreds of MiB to hash."""
     before, peak = time.monotonic(), server.memory_bytes("VmHWM")
     for count in (100, 5000, 15_000):
         names = ";".join(["x"] * count)
@@ -195,7 +195,7 @@ def signed_headers_that_multiply_a_head(raw, server):
 
 @case
 def connections_that_take_all_descriptors(_raw, _server):
-    """With few open files allowed, anybody's idle connections left none for the log's next segment, which ended the node."""
+    """Regression: idle connections used every file descriptor, so the node exited when its log needed a new segment."""
     node = Server(cores=2, open_files=400)
     node.start()
     own = RawClient(node)
@@ -242,7 +242,7 @@ def malformed_xml_and_xml_bombs(raw, _server):
             expect(reply, (400,), what=f"{name} to {method} {path}")
             assert reply.code in ("MalformedXML", "InvalidRequest", "InvalidArgument", "MissingRequestBodyError", "MaxMessageLengthExceeded"), (name, reply)
             assert b"root:" not in reply.body
-    # The answer to the last one does not wait for what would not be read: more than LINGER_BYTES.
+    # The last body exceeds LINGER_BYTES, so the server responds without waiting for it.
     for size, sent in ((3 * MIB, 3 * MIB), (15 * MIB, 15 * MIB), (20 * MIB, 0)):
         body = b"<Delete><Object><Key>" + b"k" * size + b"</Key></Object></Delete>"
         md5 = __import__("base64").b64encode(__import__("hashlib").md5(body).digest()).decode()
@@ -258,7 +258,7 @@ def keys_that_climb_or_are_invalid(raw, _server):
     for path in bad:
         for method in ("PUT", "GET", "HEAD", "DELETE"):
             reply = raw.request(method, f"/{BUCKET}{path}", body=b"x" if method == "PUT" else b"")
-            escaped_otherwise = bool(re.search("%[0-9a-f]*[a-f]|%2e", path))  # Escaped otherwise than signed: refused for either reason.
+            escaped_otherwise = bool(re.search("%[0-9a-f]*[a-f]|%2e", path))  # Not the signed escaping, so 403 is valid too.
             expect(reply, (400, 403) if escaped_otherwise else (400,), what=f"{method} {path[:40]}")
     expect(answer(raw, raw.prepare("GET", f"/{BUCKET}/raw").replace(b"/raw", b"/r\x00w", 1)), (400,), ("BadRequest",), "NUL in the target")
     for key in ("🐹", "emoji/🦀🦀/end", "k" * 1024):
@@ -305,8 +305,8 @@ def requests_that_leave_in_the_middle(raw, _server):
 
 
 class Dripper(threading.Thread):
-    """Sends a byte every ten seconds (a minute for a body) and reports when it was cut off. `answer` is what the server
-    must say then, None if nothing."""
+    """Sends one byte every `pause` seconds and records when the server disconnects it. `answer` is the text expected
+    from the server then, or None if it must send nothing."""
 
     def __init__(self, raw, start, pause, limit, answer=b"<Code>RequestTimeout</Code>"):
         super().__init__(daemon=True)
@@ -314,7 +314,7 @@ class Dripper(threading.Thread):
         self.received, self.answer = b"", answer
 
     def closed(self, wire):
-        """Whether the server ends the connection before the next byte is due; keeps what it says."""
+        """Returns whether the server closes the connection before the next byte is due. Keeps the bytes received."""
         wire.socket.settimeout(self.pause)
         try:
             while data := wire.socket.recv(1 << 16):
@@ -352,7 +352,7 @@ def start_drippers(raw):
 
 
 def idle_connections(raw, server, count):
-    """Opens many idle connections from several loopback addresses, works beside them, and closes them."""
+    """Opens many idle connections from several loopback addresses, checks that requests still work, and closes them."""
     before, descriptors = server.memory_bytes(), server.descriptors()
     opened = []
     try:
@@ -380,7 +380,7 @@ def idle_connections(raw, server, count):
 
 
 def settled_memory(server):
-    """The least resident memory within some seconds: the allocator gives freed pages back with a delay."""
+    """Returns the minimum resident memory over five seconds, since the allocator releases freed pages with a delay."""
     least = server.memory_bytes()
     for _ in range(10):
         time.sleep(0.5)
@@ -413,7 +413,7 @@ def main():
     options.add_argument("--connections", type=int, default=10_000)
     args = options.parse_args()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    want = 2 * args.connections + 2000  # Half of what the server may open are connections.
+    want = 2 * args.connections + 2000  # The server uses at most half its descriptors for connections.
     if hard != resource.RLIM_INFINITY and hard < want:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (want, want))
@@ -426,7 +426,7 @@ def main():
     server = server_under_test(args.nodes, cores=args.cores)
     raw = RawClient(server)
     assert raw.request("PUT", f"/{BUCKET}").status == 200
-    for n in range(300):  # Warm pools and caches, so that growth below is growth.
+    for n in range(300):  # Warm up pools and caches, so that they do not count as growth.
         raw.request("PUT", f"/{BUCKET}/warm{n % 10}", body=value(n, [100, 200_000, 3 * MIB][n % 3]))
     good = Good(server)
     good.start()
@@ -445,7 +445,7 @@ def main():
         if dripper.cut_after is None:
             failures.append(f"{name}: still connected after {dripper.limit} s")
             continue
-        # The access log said so before any client was told.
+        # Regression: the access log recorded a response that the client never received.
         if dripper.answer not in dripper.received if dripper.answer else dripper.received:
             failures.append(f"{name}: cut off with {dripper.received[:300]!r} in place of {dripper.answer!r}")
             continue

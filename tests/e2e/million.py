@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""A million objects: keys listed per server-CPU-second, and the time of a restart, after SIGTERM and after kill -9.
+"""Stores a million objects, then measures keys listed per server CPU-second, and restart time after SIGTERM and
+SIGKILL.
 
     tests/e2e/million.py [--objects 1000000] [--cores 2] [--max-start 5] [--min-keys 300000]
 """
@@ -25,7 +26,7 @@ def key(n):
 
 
 class Address:
-    """What a Session needs of a server, in a form that can be sent to another process."""
+    """The server attributes that a Session needs, in a form that can be sent to another process."""
 
     def __init__(self, server):
         self.s3_port, self.access_key, self.secret_key, self.region = server.s3_port, server.access_key, server.secret_key, server.region

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""The first minutes of a user: quickstart, its printed lines pasted into a shell, the aws CLI; and every refusal to
-start in one line.
+"""Runs `hamster quickstart`, pastes the lines that it prints into a shell and uses the aws CLI. Also checks that each
+refusal to start is one line.
 
     tests/e2e/quickstart.py
 """
@@ -24,7 +24,7 @@ EXPORTS = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL", "AW
 
 
 class Quickstart:
-    """`hamster quickstart` with its output read until all exports are printed and the server is ready."""
+    """Starts `hamster quickstart`, and waits until it has printed all exports and is ready."""
 
     def __init__(self, folder, ports):
         s3, listen, admin = (f"{HOST}:{p}" for p in ports)
@@ -91,7 +91,7 @@ def pasted_lines_put_and_get():
 
 
 def refused_in_one_line(server, env=None, args=None, *words):
-    """Runs a serve that must end by itself, with one line on stderr that holds one of the words."""
+    """Runs a command that must fail with one line on stderr that contains one of the words."""
     command = args or server.command()
     done = subprocess.run(command, env=env or server.env(), capture_output=True, text=True, timeout=60)
     said = done.stderr.strip()

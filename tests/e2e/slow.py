@@ -1,14 +1,13 @@
 #!/usr/bin/env python3
-"""Thousands of slow clients beside 64 good ones: how much longer the good ones take, and how much memory and disk the
-server uses.
+"""Measures how slow clients affect the latency of 64 well-behaved clients, and the server's memory and disk usage.
     tests/e2e/slow.py [--slow 300] [--cores 1] [--nodes 1] [--seconds 12] [--kinds uploads,readers,heads,mixed] [--measure]
 
-A slow upload sends 80 KiB, which is more than a block, and then 16 KiB every 15 s, a slow reader takes as much, a slow
-head sends a line now and then: just fast enough not to be cut off for it. One that the server cuts off comes back. The
-good clients PUT and GET 4 KiB, and a few of them 4 MiB, at a modest pace, without slow clients first and then beside
-each kind. None of their requests may fail, and the server's memory and disk, and the kernel's memory for TCP, stay below
-what the limits add up to; with --slow 1000 and more, the 99th percentile of the good ones may at most double. --measure
-only prints the table.
+A slow upload sends 80 KiB (more than a block) and then 16 KiB every 15 s; a slow reader reads at the same rate; a slow
+head sends a header line every 5 s. These rates are just high enough to avoid the server's timeouts. A disconnected
+client reconnects. The good clients PUT and GET 4 KiB (a few of them 4 MiB) at a modest rate, first alone and then
+alongside each kind of slow client. None of their requests may fail. The server's memory and disk usage and the kernel's
+TCP memory must stay below the sum of their limits. With --slow 1000 or more, the good clients' p99 latency may at most
+double. --measure only prints the table.
 """
 
 import argparse
@@ -36,30 +35,30 @@ BUCKET = "slow"
 KIB, MIB = 1 << 10, 1 << 20
 PIECE, PAUSE_SECONDS = 16 * KIB, 15
 ARRIVALS_PER_SECOND = 1000
-# How long those that were cut off wait, at least and at most: Retry-After asks for a second.
+# Minimum and maximum delay before a disconnected client reconnects. Retry-After asks for one second.
 RETRY_SECONDS = (1, 3)
 SLOW_BODY = 64 * MIB
-# Long enough to cost the server memory if it keeps what it has received.
+# Long enough to cost the server memory if it buffers partial heads.
 SLOW_HEAD = b"GET / HTTP/1.1\r\nhost: x\r\nx-filler: " + b"y" * 30 * KIB + b"\r\n"
 KINDS = ("uploads", "readers", "heads")
-# 64 clients: how many, what they put and get, and how long each pauses between two requests.
+# The 64 good clients: (count, object size, seconds between requests).
 GOOD = {"4 KiB": (56, 4 * KIB, 0.1), "4 MiB": (8, 4 * MIB, 0.5)}
-# What a core may hold for requests (`BODY_BUDGET_BYTES`, `INPUT_BUDGET_BYTES`) and for objects that are read often
-# (`HOT_BLOBS_BYTES`), what its pools keep besides, and what a connection needs whatever it does.
+# Memory per core: request buffers (`BODY_BUDGET_BYTES`, `INPUT_BUDGET_BYTES`), the read cache (`HOT_BLOBS_BYTES`) and
+# buffer pools. Then the fixed memory per connection.
 CORE_BYTES = (96 + 16 + 32 + 64) * MIB
 CONNECTION_BYTES = 24 * KIB
-# What the kernel may keep for a connection (`UNSENT_BYTES`, and the overhead), and for all good ones together.
+# Kernel memory per slow connection (`UNSENT_BYTES` plus overhead), and for all good clients together.
 KERNEL_BYTES, KERNEL_GOOD_BYTES = 200 * KIB, 16 * MIB
-# What a core may reserve on disk for uploads in progress (`SPACE_BUDGET_BYTES`), and what the good clients' objects take.
+# Disk space that a core may reserve for uploads in progress (`SPACE_BUDGET_BYTES`), and for the good clients' objects.
 RESERVED_BYTES, WRITTEN_BYTES = 8 << 30, 3 << 30
-# How long the good clients run before their latencies count: alone and beside the slow ones, they start together.
+# The good clients all start together, so their latencies are ignored for this long in every measurement.
 WARM_UP_SECONDS = 3
-# Latencies below this are noise of the machine, not of the server.
+# Latencies below this are machine noise.
 NOISE_MS = 20
 
 
 class Slow:
-    """One slow client: what it sends, how much it takes, and when next."""
+    """One slow client. `next` is the time of its next action."""
 
     def __init__(self, kind, host, signer, number):
         self.kind, self.host, self.signer, self.number = kind, host, signer, number
@@ -83,7 +82,8 @@ class Slow:
             self.send(SLOW_HEAD)
 
     def send(self, data):
-        """What does not fit is lost. The next request is then refused, which is slow enough too."""
+        """Drops bytes that do not fit in the socket buffer. The server then refuses the request, which is
+        acceptable."""
         self.socket.send(data)
 
     def step(self, now):
@@ -97,18 +97,18 @@ class Slow:
 
 
 def slow_process(kinds, count, port, credentials, stop, cuts, ready):
-    """Keeps `count` slow clients connected, of each kind in turn, until `stop`."""
+    """Keeps `count` slow clients connected until `stop` is set. Kinds are assigned round-robin."""
     raise_limit()
     host, signer = f"{HOST}:{port}", Signer(*credentials)
     selector = selectors.DefaultSelector()
     clients = [Slow(kinds[number % len(kinds)], host, signer, number) for number in range(count)]
-    # Who is next to connect, to send or to take something, and when.
+    # Min-heap of (time of the next connect, send or receive, client number).
     due, now = [], time.monotonic()
     for client in clients:
         client.next = now + client.number / ARRIVALS_PER_SECOND
         heapq.heappush(due, (client.next, client.number))
     while not stop.is_set():
-        # An answer to an upload or a head, or an end: it was cut off.
+        # An upload or head socket becomes readable (response or EOF) only when the server drops the client.
         for key, _ in selector.select(0.05):
             cut(key.data, selector, cuts, due)
         now = time.monotonic()
@@ -116,7 +116,7 @@ def slow_process(kinds, count, port, credentials, stop, cuts, ready):
             at, number = heapq.heappop(due)
             client = clients[number]
             if at != client.next:
-                continue  # It was cut off since.
+                continue  # Stale entry: the client was disconnected.
             try:
                 if client.socket:
                     client.step(now)
@@ -144,7 +144,7 @@ def start(client, selector):
 
 
 def cut(client, selector, cuts, due):
-    """Closes a client that was cut off. It soon returns."""
+    """Closes a client that the server disconnected, and schedules its reconnection."""
     with cuts.get_lock():
         cuts.value += 1
     if client.kind != "readers":
@@ -160,13 +160,13 @@ def raise_limit():
 
 
 def good_process(server, name, count, size, pause, seconds, results):
-    """Runs good clients of one size for a while; returns their latencies and faults."""
+    """Runs the good clients of one object size for `seconds`, and puts their latencies and failures in `results`."""
     latencies, faults = {"PUT": [], "GET": []}, []
     warm = time.monotonic() + WARM_UP_SECONDS
     until = warm + seconds
 
     def run(number):
-        # The signatures hold for a quarter of an hour. Made anew for each request, they would take more CPU than the server.
+        # Sign once: signatures are valid for 15 minutes, and signing each request would use more CPU than the server.
         client, body, rng = RawClient(server), value(number, size), random.Random(number)
         path = f"/{BUCKET}/good-{size}-{number}"
         requests = {"PUT": client.prepare("PUT", path, body=body), "GET": client.prepare("GET", path)}
@@ -196,7 +196,7 @@ def good_process(server, name, count, size, pause, seconds, results):
 
 
 class Plain:
-    """What a session needs to know of the server, in a form that can be sent to another process."""
+    """The server attributes that a client needs, in a form that can be sent to another process."""
 
     def __init__(self, server):
         self.s3_port, self.region = server.s3_port, server.region
@@ -204,8 +204,8 @@ class Plain:
 
 
 def measure(server, seconds):
-    """Percentiles in ms by (size, method), the faults, and the most memory and disk that the server used, and memory that
-    the kernel used for TCP."""
+    """Runs the good clients. Returns latency percentiles in ms by (size, method), the failures, and the peaks of server
+    memory, disk usage and kernel TCP memory."""
     results, processes = multiprocessing.Queue(), []
     for name, (count, size, pause) in GOOD.items():
         args = (Plain(server), name, count, size, pause, seconds, results)
@@ -236,7 +236,7 @@ def kernel_bytes():
 
 
 def disk_bytes(folder):
-    """Bytes that the files in a folder take on disk."""
+    """Returns the disk space used by the files in a directory."""
     total = 0
     for path in folder.rglob("*"):
         try:

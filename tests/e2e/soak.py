@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
-"""A long mixed load on one server: nothing may grow, and no answer may be wrong.
+"""Soak test: runs a long mixed load on one server and checks for resource leaks and wrong responses.
 
-The load is that of tests/support/load.py, on a bounded set of objects, so that what is overwritten and deleted has to
-come back as space. Memory, descriptors, threads and disk space are sampled all along. The medians of the tenth of the
-time after the first tenth (the warm-up) are compared with those of the last tenth. It fails if
+The workload (tests/support/load.py) uses a bounded set of objects, so the space of overwritten and deleted objects must
+be reclaimed. Memory, descriptors, threads and disk usage are sampled throughout. The medians of the second tenth of the
+run (the first is warm-up) are compared with those of the last tenth. The test fails if
 
 - resident memory grew by more than --memory-mib;
 - open descriptors grew by more than --descriptors, or threads by more than --server-threads;
-- the data directory grew beyond --space-factor times the live bytes, above what it held after the warm-up or, if that
-  is more, what the store keeps for reuse by design (KEPT_MIB);
-- an answer was wrong or failed, or at the end a key or the list is not what was acknowledged.
+- the data directory exceeds its baseline by more than --space-factor times the live bytes; the baseline is the larger
+  of its size after the warm-up and the space that the store keeps for reuse (KEPT_MIB);
+- a request failed or got a wrong response, or the final keys or listing differ from the acknowledged writes.
 
     tests/e2e/soak.py [--minutes 60] [--threads 8] [--cores 2] [--seed N] [--memory-mib 96] [--space-factor 2]
 """
@@ -31,7 +31,7 @@ from support.session import Session  # noqa: E402
 
 BUCKET = "soak"
 MIB = 1 << 20
-# What is kept for reuse, according to engine/limits.rs, raft/consensus/wal and raft/state/kv/fjall.rs: per core four free log segments, the next
+# Space kept for reuse, according to engine/limits.rs, raft/consensus/wal and raft/state/kv/fjall.rs: per core four free log segments, the next
 # and the active one, of 64 MiB each, 512 MiB of free extents and one step of growth; per node eight segments of the Raft
 # log, of 64 MiB each, and 256 MiB of the metadata store's journal and tables.
 KEPT_MIB = {"core": 6 * 64 + 512 + 64, "node": 8 * 64 + 256}
@@ -40,7 +40,7 @@ UNITS = {"memory": " MiB", "descriptors": "", "threads": "", "disk": " MiB", "li
 
 
 def allocated_bytes(server):
-    """What `du` would say, plus removed files that the server still holds open. Files that vanish meanwhile don't count."""
+    """Returns disk usage as `du` counts it, plus deleted files that the server has open. Ignores files that vanish."""
     paths = [os.path.join(root, name) for root, _, names in os.walk(server.data_dir) for name in names]
     found = [stat for stat in map(stat_of, paths) if stat]
     handles = f"/proc/{server.pid}/fd"
@@ -65,7 +65,7 @@ def sample(server, workers):
 
 
 def run(server, workers, seconds):
-    """The samples of the whole time, evenly spaced; ends early, with SystemExit, at the first failure."""
+    """Returns evenly spaced samples over `seconds`. Raises SystemExit at the first failure."""
     samples, pause = [], max(0.5, seconds / 600)
     began, reported = time.monotonic(), 0
     while (passed := time.monotonic() - began) < seconds:
@@ -86,13 +86,13 @@ def shown(of):
 
 
 def window(samples, start, end):
-    """The medians of a part of the time."""
+    """Returns the medians between the fractions `start` and `end` of the run."""
     part = samples[int(len(samples) * start):max(int(len(samples) * end), int(len(samples) * start) + 1)]
     return {name: statistics.median(one[name] for one in part) for name in FIELDS}
 
 
 def growth(early, late, args):
-    """A line for each bound that is passed."""
+    """Returns one line for each bound that is exceeded."""
     kept = (KEPT_MIB["core"] * args.cores + KEPT_MIB["node"]) * MIB
     bounds = {
         "memory": early["memory"] + args.memory_mib * MIB,

@@ -1,4 +1,5 @@
-//! Whether a request that the product accepted was signed correctly, as the plain signer sees it.
+//! The oracle for the signature fuzz targets: checks with the reference signer that a request which the server accepted
+//! was signed correctly.
 
 use s3::auth::sigv4::keys::{Credentials, Secret};
 use s3::auth::sigv4::{Verified, Verifier};
@@ -9,7 +10,7 @@ use s3::iam::access::Principal;
 use crate::percent_decode;
 use crate::signing::{ACCESS_KEY, NOW_S, REGION, Request, SECRET, scope, sign};
 
-/// The product's check; `None` also if the request is not signed at all.
+/// Runs the server's verifier. Returns `None` if the request is rejected or unsigned.
 pub fn verify(head: &RequestHead, host_bucket: Option<&str>) -> Option<Verified> {
     let credentials = Credentials::single(ACCESS_KEY, Secret::new(SECRET));
     let verified = Verifier::new(REGION, credentials).verify(head, host_bucket, NOW_S).ok()?;
@@ -32,8 +33,8 @@ pub fn parameter(head: &RequestHead, name: &str) -> Option<Vec<u8>> {
     })
 }
 
-/// Whether the signature is right and covers everything that must be signed.
-fn stands(
+/// Whether the signature is correct and covers everything that must be signed.
+fn is_valid(
     head: &RequestHead,
     claim: (&[u8], &[u8], &[u8]),
     payload: &[u8],
@@ -61,8 +62,8 @@ fn stands(
         && signature.eq_ignore_ascii_case(hex::encode(right).as_bytes())
 }
 
-/// For a request with an Authorization header.
-pub fn header_stands(head: &RequestHead) -> bool {
+/// Whether a request with an Authorization header is validly signed and within the allowed clock skew.
+pub fn header_is_valid(head: &RequestHead) -> bool {
     let check = || {
         let authorization = head.header("authorization")?.strip_prefix(b"AWS4-HMAC-SHA256 ")?;
         let field = |name: &str| {
@@ -75,13 +76,13 @@ pub fn header_stands(head: &RequestHead) -> bool {
         let time = parse_amz_date(date).or(parse_http_date(date))?;
         let payload = head.header("x-amz-content-sha256")?;
         let bound = ["x-amz-date", "x-amz-content-sha256"];
-        Some(time.abs_diff(NOW_S) <= 900 && stands(head, claim, payload, &amz_date(time), &bound))
+        Some(time.abs_diff(NOW_S) <= 900 && is_valid(head, claim, payload, &amz_date(time), &bound))
     };
     check().unwrap_or(false)
 }
 
-/// For a presigned request.
-pub fn query_stands(head: &RequestHead) -> bool {
+/// Whether a presigned request is validly signed and within its lifetime.
+pub fn query_is_valid(head: &RequestHead) -> bool {
     let check = || {
         let get = |name: &str| parameter(head, name);
         let (credential, signed, signature) =
@@ -95,7 +96,7 @@ pub fn query_stands(head: &RequestHead) -> bool {
             .unwrap_or_else(|| b"UNSIGNED-PAYLOAD".to_vec());
         let algorithm = get("X-Amz-Algorithm")? == b"AWS4-HMAC-SHA256";
         let claim = (&credential[..], &signed[..], &signature[..]);
-        Some(algorithm && in_time && stands(head, claim, &payload, &date, &["x-amz-date"]))
+        Some(algorithm && in_time && is_valid(head, claim, &payload, &date, &["x-amz-date"]))
     };
     check().unwrap_or(false)
 }

@@ -1,8 +1,9 @@
-//! What the fuzz targets share: reading a plan from the fuzzer's bytes, cutting an input into pieces, a bound on
-//! memory, and slow second implementations that several targets check the product against.
+//! Shared helpers of the fuzz targets: a reader for the fuzzer's bytes, input splitting, a memory limit, and simple
+//! reference implementations to compare the server against.
 //!
-//! A target asserts more than the absence of panics: what was accepted survives a round trip, an input given in
-//! pieces gives the same result as given whole, and a plain second implementation agrees.
+//! A target asserts more than the absence of panics: accepted input survives a round trip, split input gives the same
+//! result as whole input, and a reference implementation agrees. A *plan* is fuzzer input read as a sequence of choices
+//! from which a target generates a structured test case.
 
 pub mod checked;
 pub mod signing;
@@ -13,13 +14,13 @@ use peak_alloc::PeakAlloc;
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// Runs `work` and fails if it ever held more than `limit` bytes beyond what was held before.
+/// Runs `work` and panics if its peak memory use exceeds the initial use by more than `limit` bytes.
 pub fn bounded<T>(limit: usize, work: impl FnOnce() -> T) -> T {
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();
     let result = work();
     let peak = MEMORY.peak_usage().saturating_sub(before);
-    assert!(peak <= limit, "{peak} bytes were held at once, the limit is {limit}");
+    assert!(peak <= limit, "peak memory use of {peak} bytes exceeds the limit of {limit}");
     result
 }
 
@@ -34,13 +35,13 @@ impl<'a> Source<'a> {
         head
     }
 
-    /// As many bytes as the next byte says.
+    /// Reads a slice with a one-byte length prefix.
     pub fn short(&mut self) -> &'a [u8] {
         let count = self.byte().into();
         self.take(count)
     }
 
-    /// The next `N` bytes, with zeros for what is missing.
+    /// Reads the next `N` bytes, padded with zeros.
     pub fn array<const N: usize>(&mut self) -> [u8; N] {
         let mut out = [0; N];
         let found = self.take(N);

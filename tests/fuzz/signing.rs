@@ -1,4 +1,4 @@
-//! An independent signer, written from AWS's description of version 4. It shares no code with the product.
+//! A reference signer for Signature Version 4, written from AWS's documentation. It shares no code with the server.
 
 use std::collections::BTreeMap;
 
@@ -119,9 +119,9 @@ fn one_space(value: &[u8]) -> Vec<u8> {
 const NAMES: [&str; 6] =
     ["x-amz-meta-a", "X-Amz-Meta-B", "Content-Type", "x-amz-acl", "Range", "x-amz-meta-a"];
 
-/// A made-up request that owns its parts.
+/// A generated request that owns its parts.
 #[derive(Clone, Default)]
-pub struct Made {
+pub struct GeneratedRequest {
     pub method: &'static str,
     pub path: String,
     pub query: String,
@@ -130,16 +130,16 @@ pub struct Made {
     pub signed: Vec<String>,
 }
 
-impl Made {
-    /// Method, path, query and headers according to the plan.
-    pub fn from_plan(plan: &mut crate::Source<'_>) -> Made {
+impl GeneratedRequest {
+    /// Generates method, path, query and headers from the plan.
+    pub fn from_plan(plan: &mut crate::Source<'_>) -> GeneratedRequest {
         let text = |bytes: &[u8], not: &[u8]| -> String {
             let good = bytes.iter().filter(|byte| (0x21..0x7f).contains(*byte) && !not.contains(byte));
             good.map(|byte| char::from(*byte)).collect()
         };
-        let mut made = Made {
+        let mut made = GeneratedRequest {
             method: ["GET", "PUT", "HEAD", "DELETE", "POST"][usize::from(plan.byte() % 5)],
-            ..Made::default()
+            ..GeneratedRequest::default()
         };
         made.path = format!("/{}", text(plan.short(), b"?#"));
         made.query = text(plan.short(), b"#");
@@ -152,7 +152,7 @@ impl Made {
         made
     }
 
-    /// Signs the host, all `x-amz-*` headers, and those of the others that `some` selects.
+    /// Marks as signed the host, all `x-amz-*` headers, and the other headers selected by the bit mask `some`.
     pub fn choose_signed(&mut self, some: u8) {
         let must = |name: &str| name == "host" || name.starts_with("x-amz-");
         let names = self.headers.iter().map(|(name, _)| name.to_ascii_lowercase());

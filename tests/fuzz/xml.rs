@@ -1,8 +1,8 @@
-//! Writes a document in one of the many ways to write the same document.
+//! Generates equivalent XML serialisations of a document, varying prefixes, comments, CDATA and character references.
 
 use crate::Source;
 
-/// A document being written, in the way that the plan says.
+/// An XML writer whose syntax choices come from the fuzzer's bytes.
 pub struct Writer<'p, 'a> {
     pub out: String,
     plan: &'p mut Source<'a>,
@@ -18,7 +18,7 @@ impl<'p, 'a> Writer<'p, 'a> {
         Writer { out, plan, prefix }
     }
 
-    /// Something between elements that means nothing.
+    /// Writes insignificant content between elements: white space, a comment or a processing instruction.
     fn noise(&mut self) {
         self.out += match self.plan.byte() % 8 {
             0 => "\n  ",
@@ -45,7 +45,7 @@ impl<'p, 'a> Writer<'p, 'a> {
         self.out += &format!("</{}{name}{space}>", self.prefix);
     }
 
-    /// The one root.
+    /// Writes the root element and returns the document.
     pub fn root(mut self, name: &str, inside: impl FnOnce(&mut Self)) -> String {
         self.outer_noise();
         self.element(name, inside);
@@ -91,7 +91,7 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).chars().filter(holds).collect()
 }
 
-/// Text as an element's content, plainly.
+/// Escapes text for use as an element's content.
 pub fn escaped(text: &str) -> String {
     let mut out = String::new();
     for character in text.chars() {

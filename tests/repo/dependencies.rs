@@ -1,16 +1,17 @@
-//! What the project is built from, read from `Cargo.lock` and the crates' manifests without a network: everything
-//! comes from crates.io with a checksum, crates that touch keys or parse untrusted bytes exist in one version, and
-//! licences are of a known kind. Known vulnerabilities are left to `cargo audit`, which needs its database (see
-//! tests/run).
+//! Checks the dependencies offline, from `Cargo.lock` and the crates' manifests.
+//!
+//! Every package must come from crates.io with a checksum, crates that touch keys or parse untrusted bytes must exist
+//! in one version, and all licences must be allowed. Known vulnerabilities are left to `cargo audit`, which needs its
+//! database (see tests/run).
 
 use std::collections::BTreeMap;
 use std::process::Command;
 
 const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
-/// Crates that hold keys, check signatures or parse untrusted bytes. With two versions of one, a fix to the version
-/// that is looked at would leave the other in use.
-const ONCE: [&str; 25] = [
+/// Crates that hold keys, check signatures or parse untrusted bytes. With two versions of such a crate, a security
+/// update could fix one version and leave the other in use.
+const SINGLE_VERSION: [&str; 25] = [
     "base64",
     "clap",
     "fjall",
@@ -38,8 +39,8 @@ const ONCE: [&str; 25] = [
     "zeroize",
 ];
 
-/// Old versions that other crates still use, and which crates; our own code must not.
-const OLD: [(&str, &str, &[&str]); 6] = [
+/// Old versions that are tolerated: crate, version, and the dependencies that may use it. Our own crates must not.
+const OLD_VERSIONS: [(&str, &str, &[&str]); 6] = [
     // Names of quorum trees inside of the consensus library.
     ("sha2", "0.10", &["quorum-set"]),
     // The trait that CRCs implement.
@@ -68,8 +69,8 @@ const LICENCES: [&str; 12] = [
     "Zlib",
 ];
 
-/// Licences that allow a distributed binary as long as the file that they cover is unchanged, and whose they are.
-const UNCHANGED: [(&str, &str); 1] = [
+/// Crates whose licence allows a distributed binary as long as the covered files are unmodified, with that licence.
+const ALLOWED_UNMODIFIED: [(&str, &str); 1] = [
     // Bit sets under glommio, so not in a binary unless it is built with that feature.
     ("bitmaps", "MPL-2.0+"),
 ];
@@ -108,9 +109,9 @@ fn packages(lock: &str) -> Vec<Package> {
     found
 }
 
-/// Packages from elsewhere than this repository or crates.io, and packages without a checksum.
-fn strange_sources(packages: &[Package]) -> Vec<String> {
-    let fine = |package: &&Package| match (&package.source, &package.checksum) {
+/// Reports packages that come from neither this repository nor crates.io, and packages without a checksum.
+fn untrusted_sources(packages: &[Package]) -> Vec<String> {
+    let is_trusted = |package: &&Package| match (&package.source, &package.checksum) {
         (None, None) => package.name == "hamster" || package.name.starts_with("hamster-"),
         (Some(source), Some(checksum)) => {
             source == CRATES_IO && checksum.len() == 64 && checksum.bytes().all(|b| b.is_ascii_hexdigit())
@@ -119,44 +120,45 @@ fn strange_sources(packages: &[Package]) -> Vec<String> {
     };
     packages
         .iter()
-        .filter(|package| !fine(package))
+        .filter(|package| !is_trusted(package))
         .map(|p| format!("{} {}: {:?}", p.name, p.version, p.source))
         .collect()
 }
 
-/// Watched crates that exist in several versions, are missing, or are used in an old version by more crates than
-/// known.
-fn doubles(packages: &[Package]) -> Vec<String> {
+/// Reports watched crates that exist in several versions, are missing, or are used in an old version by an unlisted
+/// crate.
+fn duplicate_versions(packages: &[Package]) -> Vec<String> {
     let mut found = Vec::new();
-    let of = |name: &str| {
+    let versions_of = |name: &str| {
         packages.iter().filter(|p| p.name == name).map(|p| p.version.as_str()).collect::<Vec<_>>()
     };
-    for name in ONCE {
-        let versions = of(name);
+    for name in SINGLE_VERSION {
+        let versions = versions_of(name);
         if versions.len() != 1 {
             found.push(format!("{name} exists as {versions:?}, expected one version"));
         }
     }
-    for (name, old, users) in OLD {
-        for version in of(name) {
+    for (name, old, users) in OLD_VERSIONS {
+        for version in versions_of(name) {
             let is_old = version.starts_with(&format!("{old}."));
             let exact = format!("{name} {version}");
             let used = packages.iter().filter(|p| p.dependencies.contains(&exact));
-            let strangers: Vec<&str> =
+            let unlisted: Vec<&str> =
                 used.map(|p| p.name.as_str()).filter(|user| is_old && !users.contains(user)).collect();
-            if !strangers.is_empty() {
-                found.push(format!("{exact} is also used by {strangers:?}"));
+            if !unlisted.is_empty() {
+                found.push(format!("{exact} is also used by {unlisted:?}"));
             }
         }
-        let new = of(name).into_iter().filter(|version| !version.starts_with(&format!("{old}."))).count();
+        let new =
+            versions_of(name).into_iter().filter(|version| !version.starts_with(&format!("{old}."))).count();
         if new > 1 {
-            found.push(format!("{name} exists as {:?}", of(name)));
+            found.push(format!("{name} exists as {:?}", versions_of(name)));
         }
     }
     found
 }
 
-/// Whether licences of the list alone satisfy an SPDX expression. A slash is how older manifests write OR.
+/// Whether the allowed licences satisfy an SPDX expression. Older manifests write OR as a slash.
 fn is_allowed(expression: &str) -> bool {
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
     let words: Vec<&str> = spaced.split_whitespace().collect();
@@ -205,22 +207,22 @@ fn one(words: &[&str], at: &mut usize) -> bool {
 fn lock() -> Vec<Package> {
     let packages =
         packages(&std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.lock")).unwrap());
-    assert!(packages.len() > 50, "Cargo.lock was not understood");
+    assert!(packages.len() > 50, "cannot parse Cargo.lock");
     packages
 }
 
 #[test]
 fn every_package_comes_from_crates_io_with_a_checksum() {
-    assert_eq!(strange_sources(&lock()), Vec::<String>::new());
+    assert_eq!(untrusted_sources(&lock()), Vec::<String>::new());
 }
 
 #[test]
 fn crates_that_touch_keys_or_untrusted_bytes_exist_once() {
-    assert_eq!(doubles(&lock()), Vec::<String>::new());
+    assert_eq!(duplicate_versions(&lock()), Vec::<String>::new());
 }
 
 #[test]
-fn every_licence_is_of_a_known_kind() {
+fn every_licence_is_allowed() {
     let libc = if cfg!(target_env = "musl") { "musl" } else { "gnu" };
     let platform = format!("{}-unknown-linux-{libc}", std::env::consts::ARCH);
     let output = Command::new(env!("CARGO"))
@@ -237,11 +239,11 @@ fn every_licence_is_of_a_known_kind() {
             .insert(package["name"].as_str().unwrap(), package["license"].as_str().unwrap_or("none given"));
     }
     assert!(licences.len() > 50 && licences["hamster"] == "Apache-2.0", "{licences:?}");
-    licences.retain(|name, licence| !is_allowed(licence) && !UNCHANGED.contains(&(name, licence)));
+    licences.retain(|name, licence| !is_allowed(licence) && !ALLOWED_UNMODIFIED.contains(&(name, licence)));
     assert!(licences.is_empty(), "not allowed: {licences:?}");
 }
 
-/// The detectors themselves.
+/// Tests of the detectors.
 mod detectors {
     use super::*;
 
@@ -252,7 +254,7 @@ mod detectors {
                 "[[package]]\nname = \"{name}\"\nversion = \"{version}\"\nsource = \"{CRATES_IO}\"\nchecksum = \"{sum}\"\n\n"
             )
         };
-        let mut text = ONCE.map(|name| one(name, "1.0.0")).concat();
+        let mut text = SINGLE_VERSION.map(|name| one(name, "1.0.0")).concat();
         text += &one("sha2", "0.11.1");
         packages(&format!("version = 4\n\n{text}{extra}"))
     }
@@ -268,11 +270,11 @@ mod detectors {
     }
 
     #[test]
-    fn see_packages_from_elsewhere() {
+    fn detect_untrusted_sources() {
         let package = |name: &str, lines: &str| {
             format!("[[package]]\nname = \"{name}\"\nversion = \"1.0.0\"\n{lines}\n")
         };
-        assert_eq!(strange_sources(&lock(&package("hamster-s3", ""))).len(), 0);
+        assert_eq!(untrusted_sources(&lock(&package("hamster-s3", ""))).len(), 0);
         let source = |source: &str, sum: &str| format!("source = \"{source}\"\nchecksum = \"{sum}\"\n");
         for extra in [
             package("stranger", ""),
@@ -281,33 +283,35 @@ mod detectors {
             package("a", &source("registry+https://example.com/index", &"a".repeat(64))),
             package("a", "source = \"git+https://example.com/a?rev=1#1\"\n"),
         ] {
-            assert_eq!(strange_sources(&lock(&extra)).len(), 1, "{extra}");
+            assert_eq!(untrusted_sources(&lock(&extra)).len(), 1, "{extra}");
         }
     }
 
     #[test]
-    fn see_doubles_of_watched_crates() {
+    fn detect_duplicate_versions() {
         let package = |name: &str, version: &str, dependency: &str| {
             format!(
                 "[[package]]\nname = \"{name}\"\nversion = \"{version}\"\ndependencies = [\n \"{dependency}\",\n]\n\n"
             )
         };
-        assert_eq!(doubles(&lock("")), Vec::<String>::new());
-        assert_eq!(doubles(&lock(&package("rustls", "0.22.0", "x"))).len(), 1);
+        assert_eq!(duplicate_versions(&lock("")), Vec::<String>::new());
+        assert_eq!(duplicate_versions(&lock(&package("rustls", "0.22.0", "x"))).len(), 1);
         let old = package("sha2", "0.10.9", "digest 0.10.7");
         assert_eq!(
-            doubles(&lock(&format!("{old}{}", package("quorum-set", "1.0.0", "sha2 0.10.9")))).len(),
+            duplicate_versions(&lock(&format!("{old}{}", package("quorum-set", "1.0.0", "sha2 0.10.9"))))
+                .len(),
             0
         );
         assert_eq!(
-            doubles(&lock(&format!("{old}{}", package("hamster-s3", "1.0.0", "sha2 0.10.9")))).len(),
+            duplicate_versions(&lock(&format!("{old}{}", package("hamster-s3", "1.0.0", "sha2 0.10.9"))))
+                .len(),
             1
         );
-        assert_eq!(doubles(&lock(&package("sha2", "0.12.0", "x"))).len(), 1);
+        assert_eq!(duplicate_versions(&lock(&package("sha2", "0.12.0", "x"))).len(), 1);
         assert_eq!(
-            doubles(&lock("")[1..]).len(),
+            duplicate_versions(&lock("")[1..]).len(),
             1,
-            "a watched crate that is gone must be taken off the list"
+            "a watched crate that is no longer used must be removed from the list"
         );
     }
 

@@ -1,10 +1,12 @@
-//! Each module that recovers has a table with a row for each state that a crash or an accident leaves. Each row has
-//! a name, such as `S7`, and exactly one test cites it (`S7: `).
+//! Checks that every documented recovery case has a test.
+//!
+//! Each module with recovery code has a table with a row for each state that a crash or an accident can leave. Each row
+//! has a name, such as `S7`, and exactly one test cites it (`S7: `).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The tables: the letter of their rows, and where they are.
+/// The letter of each table's rows, and the file that holds the table.
 const TABLES: [(char, &str); 6] = [
     ('S', "engine/segment/open.rs"),
     ('B', "engine/segment/recovery.rs"),
@@ -18,9 +20,9 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// The Rust files of the crates, not of `tests/`.
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).expect("readable") {
+/// Collects the Rust files below a directory.
+fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir).expect("readable") {
         let path = entry.expect("readable").path();
         if path.is_dir() {
             sources(&path, found);
@@ -40,7 +42,7 @@ fn is_row(letter: char, name: &str) -> bool {
     name.strip_prefix(letter).is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
-/// The rows that tests cite: `S7: ` in a doc comment or at the start of a text.
+/// Returns the rows that tests cite: `S7: ` in a doc comment or at the start of a string.
 fn cited(text: &str) -> Vec<String> {
     let names = text.split([' ', '"', '\n']).filter_map(|word| word.strip_suffix(':'));
     names.filter(|name| TABLES.iter().any(|(letter, _)| is_row(*letter, name))).map(str::to_owned).collect()
@@ -49,7 +51,7 @@ fn cited(text: &str) -> Vec<String> {
 #[test]
 fn each_row_of_a_recovery_table_has_exactly_one_test() {
     let mut files = Vec::new();
-    ["engine", "raft", "src"].iter().for_each(|folder| sources(&root().join(folder), &mut files));
+    ["engine", "raft", "src"].iter().for_each(|dir| sources(&root().join(dir), &mut files));
     let mut citations: BTreeMap<String, usize> = BTreeMap::new();
     for path in files {
         for name in cited(&std::fs::read_to_string(&path).expect("readable")) {
@@ -61,11 +63,11 @@ fn each_row_of_a_recovery_table_has_exactly_one_test() {
         let text = std::fs::read_to_string(root().join(file)).expect("a table");
         let rows = rows(letter, &text);
         let expected: Vec<String> = (1..=rows.len()).map(|number| format!("{letter}{number}")).collect();
-        assert!(!rows.is_empty() && rows == expected, "{file}: the rows are numbered in order: {rows:?}");
+        assert!(!rows.is_empty() && rows == expected, "{file}: the rows must be numbered in order: {rows:?}");
         all.extend(rows);
     }
     for row in &all {
-        assert_eq!(citations.remove(row), Some(1), "row {row} has one test");
+        assert_eq!(citations.remove(row), Some(1), "row {row} must have exactly one test");
     }
     assert!(citations.is_empty(), "rows that are in no table: {citations:?}");
 }

@@ -1,7 +1,6 @@
-//! Reads the sources and fails on what reviews miss: long files and functions, imports against the crates'
-//! direction, stray debug prints, `unsafe` outside its places, folders missing from the code map, files that
-//! nothing uses, and paths of somebody's machine. Each detector is itself tested below on small texts, so that it
-//! is known to be able to fail.
+//! Lints the sources for problems that reviews miss: long files and functions, imports against the crate layering,
+//! stray debug prints, `unsafe` outside the allowed modules, directories missing from the code map, unused files, and
+//! machine-specific paths. Each detector is tested below on small inputs, to prove that it can fail.
 
 mod structure;
 
@@ -30,7 +29,7 @@ const ENGINE_FOR_RAFT: [&str; 14] = [
     "reach",
 ];
 /// Where `unsafe` is allowed.
-const UNSAFE_PLACES: [&str; 5] =
+const UNSAFE_ALLOWED: [&str; 5] =
     ["engine/io/uring", "engine/io/glommio", "engine/buf", "engine/hash", "engine/crypto"];
 const STRAY: [&str; 7] = ["println!", "eprintln!", "print!", "eprint!", "dbg!", "todo!", "unimplemented!"];
 
@@ -51,9 +50,9 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// All files below `folder` that belong to the project, sorted: nothing hidden (but CI's folder), nothing built.
-fn files_below(folder: &Path, found: &mut Vec<PathBuf>) {
-    let mut entries: Vec<PathBuf> = std::fs::read_dir(folder).unwrap().map(|e| e.unwrap().path()).collect();
+/// Collects the files below `dir` in sorted order. Skips hidden files (except `.ci`) and build output.
+fn files_below(dir: &Path, found: &mut Vec<PathBuf>) {
+    let mut entries: Vec<PathBuf> = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
     entries.sort();
     for path in entries {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
@@ -85,7 +84,7 @@ fn rust_sources() -> Vec<Source> {
     all_files().into_iter().filter(is_rust).map(read).collect()
 }
 
-/// The text with every comment, string and character literal replaced by blanks; lines stay where they were.
+/// Replaces every comment, string and character literal with spaces, and keeps the line numbers.
 fn blank_comments_and_literals(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
@@ -126,7 +125,7 @@ fn comment_end(bytes: &[u8], at: usize) -> Option<usize> {
     Some(bytes.len())
 }
 
-/// The end of the string, raw string or character literal that starts at `at`; none where a lifetime starts.
+/// Returns the end of the string, raw string or character literal that starts at `at`; `None` for a lifetime.
 fn literal_end(bytes: &[u8], at: usize) -> Option<usize> {
     let after_name = at > 0 && (bytes[at - 1].is_ascii_alphanumeric() || bytes[at - 1] == b'_');
     match bytes[at] {
@@ -217,7 +216,7 @@ fn long_functions(source: &Source) -> Vec<String> {
     found
 }
 
-/// Where the body of the function at `at` opens; none for a declaration without one or a function pointer's type.
+/// Returns the start of the body of the function at `at`; `None` for a bodiless declaration or a function pointer type.
 fn body_start(bytes: &[u8], at: usize) -> Option<usize> {
     let mut brackets = 0_i32;
     let mut named = false;
@@ -270,8 +269,8 @@ fn segments_used(code: &str, name: &str) -> Vec<(usize, String)> {
 }
 
 fn wrong_imports(source: &Source) -> Vec<String> {
-    let place = source.path.split('/').next().unwrap();
-    let banned: &[&str] = match place {
+    let top_dir = source.path.split('/').next().unwrap();
+    let banned: &[&str] = match top_dir {
         "engine" => &["raft::", "s3::", "hamster::", "openraft", "fjall"],
         "raft" => &["s3::", "hamster::", "io_uring"],
         "s3" => &["hamster::", "io_uring", "openraft", "fjall"],
@@ -288,19 +287,19 @@ fn wrong_imports(source: &Source) -> Vec<String> {
             }
             let line = line_of(&source.code, at);
             found.push(format!(
-                "{}:{line}: {place}/ may not name `{}`",
+                "{}:{line}: {top_dir}/ may not name `{}`",
                 source.path,
                 word.trim_end_matches(':')
             ));
         }
     }
-    if place == "engine" && !source.path.starts_with("engine/io/uring") {
+    if top_dir == "engine" && !source.path.starts_with("engine/io/uring") {
         for (at, _) in segments_used(&source.code, "io_uring") {
             let line = line_of(&source.code, at);
             found.push(format!("{}:{line}: only engine/io/uring names io_uring", source.path));
         }
     }
-    if place == "raft" && !source.path.ends_with("tests.rs") {
+    if top_dir == "raft" && !source.path.ends_with("tests.rs") {
         for (at, segment) in segments_used(&source.code, "engine") {
             if !ENGINE_FOR_RAFT.contains(&segment.as_str()) {
                 let line = line_of(&source.code, at);
@@ -311,15 +310,15 @@ fn wrong_imports(source: &Source) -> Vec<String> {
     found
 }
 
-/// Prints that no `allow(clippy::print_...)` above them in the file allows, and those that are never allowed.
+/// Reports debug macros. A print macro is exempt if an `allow(clippy::print_...)` precedes it in the file.
 fn stray_prints(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for word in STRAY {
         let to_stderr = word.starts_with('e');
         let lint = if to_stderr { "allow(clippy::print_stderr" } else { "allow(clippy::print_stdout" };
-        let admitted_from = source.text.find(lint).filter(|_| word.contains("print"));
+        let allowed_from = source.text.find(lint).filter(|_| word.contains("print"));
         for at in words(&source.code, word) {
-            if admitted_from.is_none_or(|from| at < from) {
+            if allowed_from.is_none_or(|from| at < from) {
                 found.push(format!("{}:{}: stray {word}", source.path, line_of(&source.code, at)));
             }
         }
@@ -332,8 +331,8 @@ fn unsafe_out_of_place(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for at in words(&source.code, "unsafe") {
         let line = line_of(&source.code, at);
-        if !UNSAFE_PLACES.iter().any(|place| source.path.starts_with(place)) {
-            found.push(format!("{}:{line}: unsafe outside {}", source.path, UNSAFE_PLACES.join(", ")));
+        if !UNSAFE_ALLOWED.iter().any(|place| source.path.starts_with(place)) {
+            found.push(format!("{}:{line}: unsafe outside {}", source.path, UNSAFE_ALLOWED.join(", ")));
             continue;
         }
         let next = source.code[at + "unsafe".len()..].trim_start();
@@ -346,11 +345,11 @@ fn unsafe_out_of_place(source: &Source) -> Vec<String> {
     found
 }
 
-/// Paths that exist on one machine only. Assembled here, so that this file does not contain them.
+/// Reports machine-specific paths. The patterns are concatenated, so that this file does not match them.
 fn machine_paths(path: &str, text: &str) -> Vec<String> {
     let marks =
         [concat!("/wo", "rk/"), concat!("/tmp/", "wt"), concat!("/tmp/", "target"), concat!("/ro", "ot/")];
-    let report = |(n, _): (usize, &str)| format!("{path}:{}: a path of somebody's machine", n + 1);
+    let report = |(n, _): (usize, &str)| format!("{path}:{}: machine-specific path", n + 1);
     text.lines()
         .enumerate()
         .filter(|(_, line)| marks.iter().any(|mark| line.contains(mark)))
@@ -358,14 +357,14 @@ fn machine_paths(path: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// The files that `mod` declarations in `source` name; not all need exist.
+/// Returns the candidate files for the `mod` declarations in `source`. Not all of them need exist.
 fn declared_files(source: &Source) -> Vec<String> {
-    let (folder, file) = source.path.rsplit_once('/').unwrap_or(("", &source.path));
+    let (dir, file) = source.path.rsplit_once('/').unwrap_or(("", &source.path));
     let stem = file.strip_suffix(".rs").unwrap();
     let is_root = matches!(stem, "lib" | "main" | "mod")
-        || matches!(folder, "tests" | "benches")
-        || folder.ends_with("/benches");
-    let children = if is_root { folder.to_owned() } else { format!("{folder}/{stem}") };
+        || matches!(dir, "tests" | "benches")
+        || dir.ends_with("/benches");
+    let children = if is_root { dir.to_owned() } else { format!("{dir}/{stem}") };
     let mut found = Vec::new();
     for at in words(&source.code, "mod") {
         let rest = source.code[at + 3..].trim_start();
@@ -378,18 +377,18 @@ fn declared_files(source: &Source) -> Vec<String> {
     found
 }
 
-/// Files that Cargo starts from: crate roots, and each file straight in a tests or benches folder.
+/// Whether Cargo compiles a file as a crate root. That includes each file directly in a tests or benches directory.
 fn is_crate_root(path: &str) -> bool {
-    let (folder, file) = path.rsplit_once('/').unwrap_or(("", path));
+    let (dir, file) = path.rsplit_once('/').unwrap_or(("", path));
     let crates =
         ["src/main.rs", "src/lib.rs", "engine/lib.rs", "raft/lib.rs", "s3/lib.rs", "tests/fuzz/lib.rs"];
     crates.contains(&path)
         || path == "build.rs"
-        || matches!(folder, "tests" | "benches" | "src/bin" | "examples")
-        || folder.ends_with("/benches")
-        || (folder.ends_with("/tests") && !folder.starts_with("src") && folder.matches('/').count() == 1)
-        || folder.ends_with("/fuzz_targets")
-        || (folder.starts_with("tests/") && file == "main.rs")
+        || matches!(dir, "tests" | "benches" | "src/bin" | "examples")
+        || dir.ends_with("/benches")
+        || (dir.ends_with("/tests") && !dir.starts_with("src") && dir.matches('/').count() == 1)
+        || dir.ends_with("/fuzz_targets")
+        || (dir.starts_with("tests/") && file == "main.rs")
 }
 
 fn unreachable_files(sources: &[Source]) -> Vec<String> {
@@ -398,20 +397,19 @@ fn unreachable_files(sources: &[Source]) -> Vec<String> {
     sources.iter().filter(unused).map(|s| format!("{}: no `mod` declares it", s.path)).collect()
 }
 
-/// Folders whose last name, with a slash, is missing from the code map. A fuzz target's seeds are in a folder of
-/// its name.
-fn unnamed_folders(map: &str, folders: &BTreeSet<String>) -> Vec<String> {
-    let named = |folder: &&String| {
-        let name = folder.rsplit('/').next().unwrap();
+/// Reports directories whose last component, with a slash, is missing from the code map. The subdirectories for fuzz
+/// seeds and SDKs are covered by their parents.
+fn unmapped_dirs(map: &str, dirs: &BTreeSet<String>) -> Vec<String> {
+    let named = |dir: &&String| {
+        let name = dir.rsplit('/').next().unwrap();
         let by_their_parent = ["tests/fuzz/corpus/", "tests/compat/sdk/"];
-        folder.split('/').skip(1).any(|name| name == "tests")
-            || folder.starts_with("tests/repo/")
-            || by_their_parent.iter().any(|parent| folder.starts_with(parent))
+        dir.split('/').skip(1).any(|name| name == "tests")
+            || dir.starts_with("tests/repo/")
+            || by_their_parent.iter().any(|parent| dir.starts_with(parent))
             || !words(map, &format!("{name}/")).is_empty()
     };
-    let report =
-        |folder: &String| format!("{folder}/: the code map in docs/ARCHITECTURE.md does not name it");
-    folders.iter().filter(|f| !named(f)).map(report).collect()
+    let report = |dir: &String| format!("{dir}/: the code map in docs/ARCHITECTURE.md does not name it");
+    dirs.iter().filter(|f| !named(f)).map(report).collect()
 }
 
 fn assert_none(found: Vec<String>) {
@@ -445,7 +443,7 @@ fn no_debug_print_was_left() {
 }
 
 #[test]
-fn unsafe_stays_in_its_places_and_says_why_it_is_sound() {
+fn unsafe_is_only_in_allowed_modules_and_has_a_safety_comment() {
     check_all(unsafe_out_of_place);
 }
 
@@ -455,20 +453,20 @@ fn every_file_is_used() {
 }
 
 #[test]
-fn the_code_map_names_every_folder() {
+fn the_code_map_names_every_directory() {
     let document =
         std::fs::read_to_string(root().join("docs/ARCHITECTURE.md")).expect("the document is missing");
     let (_, map) = document.split_once("## Code map").expect("the document has a code map");
-    let folders = all_files()
+    let dirs = all_files()
         .iter()
         .filter(|p| !p.ends_with("tests.rs"))
         .filter_map(|p| relative(p).rsplit_once('/').map(|(f, _)| f.to_owned()))
         .collect();
-    assert_none(unnamed_folders(map, &folders));
+    assert_none(unmapped_dirs(map, &dirs));
 }
 
 #[test]
-fn no_file_names_a_path_of_somebodys_machine() {
+fn no_file_contains_a_machine_specific_path() {
     let mut found = Vec::new();
     for path in all_files() {
         if let Ok(text) = std::fs::read_to_string(&path) {
@@ -478,7 +476,7 @@ fn no_file_names_a_path_of_somebodys_machine() {
     assert_none(found);
 }
 
-/// The detectors themselves.
+/// Tests of the detectors.
 mod detectors {
     use super::*;
 
@@ -496,7 +494,7 @@ mod detectors {
     }
 
     #[test]
-    fn see_long_files_and_functions() {
+    fn detect_long_files_and_functions() {
         assert_eq!(count(long_file, "a.rs", &"x\n".repeat(600)), 0);
         assert_eq!(count(long_file, "a.rs", &"x\n".repeat(601)), 1);
         let function =
@@ -507,7 +505,7 @@ mod detectors {
     }
 
     #[test]
-    fn see_imports_against_the_direction() {
+    fn detect_imports_against_the_layering() {
         for (path, text) in [
             ("engine/a.rs", "use raft::state::command;"),
             ("engine/a.rs", "fn f() { s3::x() }"),
@@ -532,7 +530,7 @@ mod detectors {
     }
 
     #[test]
-    fn see_stray_prints_and_unsafe() {
+    fn detect_stray_prints_and_unsafe() {
         assert_eq!(count(stray_prints, "s3/a.rs", "fn f() { dbg!(1); println!(); eprint!(); }"), 3);
         assert_eq!(
             count(stray_prints, "s3/a.rs", "#[allow(clippy::print_stderr)]\nfn f() { eprintln!() }"),
@@ -550,7 +548,7 @@ mod detectors {
     }
 
     #[test]
-    fn see_files_that_nothing_declares() {
+    fn detect_undeclared_files() {
         let tree = |extra: &str| {
             vec![
                 Source::new("engine/lib.rs", &format!("mod a;\npub mod b; {extra}")),
@@ -568,12 +566,12 @@ mod detectors {
     }
 
     #[test]
-    fn see_folders_that_the_code_map_forgot_and_machine_paths() {
-        let folders = ["engine", "engine/io", "perf"].map(str::to_owned).into();
-        assert_eq!(unnamed_folders("`engine/` with `io/`; perf", &folders).len(), 1);
-        assert_eq!(unnamed_folders("engine/ io/ and perf/run", &folders).len(), 0);
-        assert_eq!(unnamed_folders("", &["tests/fuzz/corpus/range".to_owned()].into()).len(), 0);
-        assert_eq!(unnamed_folders("", &["tests/fuzz/corpus".to_owned()].into()).len(), 1);
+    fn detect_unmapped_directories_and_machine_paths() {
+        let dirs = ["engine", "engine/io", "perf"].map(str::to_owned).into();
+        assert_eq!(unmapped_dirs("`engine/` with `io/`; perf", &dirs).len(), 1);
+        assert_eq!(unmapped_dirs("engine/ io/ and perf/run", &dirs).len(), 0);
+        assert_eq!(unmapped_dirs("", &["tests/fuzz/corpus/range".to_owned()].into()).len(), 0);
+        assert_eq!(unmapped_dirs("", &["tests/fuzz/corpus".to_owned()].into()).len(), 1);
         assert_eq!(machine_paths("a.md", &format!("ok\nsee {}x", concat!("/wo", "rk/"))).len(), 1);
         assert_eq!(machine_paths("a.md", "see target/ and ../work").len(), 0);
     }

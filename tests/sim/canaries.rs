@@ -6,7 +6,7 @@ use std::process::{ExitCode, Output};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use crate::runner::{CHUNK, Flags, Timer, chunk, say};
+use crate::runner::{CHUNK, Flags, Timer, chunk, print_line};
 
 /// Those that no seed with one node can find.
 const OF_CLUSTERS: &[&str] = &[
@@ -156,23 +156,23 @@ pub fn hunt_all(first: u64, flags: &Flags) -> ExitCode {
     }
     for canary in canaries.into_iter().filter(|canary| flags.canary.is_none_or(|only| only == *canary)) {
         if timer.is_over() {
-            say(&format!("no time left for canary {canary} and those after it"));
+            print_line(&format!("no time left for canary {canary} and those after it"));
             break;
         }
-        match hunt(canary, first, flags, &timer.of_one()) {
+        match hunt(canary, first, flags, &timer.for_job()) {
             Hunted::Missed => {
                 missed += 1;
-                say(&format!("canary {canary}: missed"));
+                print_line(&format!("canary {canary}: missed"));
             }
-            Hunted::Unfinished => say(&format!("canary {canary}: not found in its time")),
+            Hunted::Unfinished => print_line(&format!("canary {canary}: not found in its time")),
             // A seed that fails without the bug has not found it.
             Hunted::Found(count)
                 if first_failed(chunk(first.wrapping_add(count - 1), 1, flags, None).output()).is_some() =>
             {
                 missed += 1;
-                say(&format!("canary {canary}: missed: seed {count} fails without it, too"));
+                print_line(&format!("canary {canary}: missed: seed {count} fails without it, too"));
             }
-            Hunted::Found(count) => say(&format!("canary {canary}: found after {count} seeds")),
+            Hunted::Found(count) => print_line(&format!("canary {canary}: found after {count} seeds")),
         }
     }
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -1,5 +1,5 @@
-//! A run with several nodes: they join one after the other, clients use any of them, and rounds of faults and operator
-//! mistakes follow. Whatever happens, the nodes answer as one; whenever enough of them are healthy, they serve.
+//! A multi-node run. Nodes join one by one, clients use any of them, and rounds of faults and operator mistakes follow.
+//! The cluster must always stay linearizable, and must serve whenever enough nodes are healthy.
 
 mod faults;
 mod mistakes;
@@ -19,7 +19,7 @@ use engine::limits::{EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES,
 use engine::segment::Sizes;
 use engine::transport::link::{Link, Message};
 use raft::consensus::proposal::Proposal;
-use raft::state::command::{Command, Join, Kind};
+use raft::state::command::{Command, CommandKind, Join};
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::{Bytes16, MemberRecord};
 
@@ -31,40 +31,40 @@ use crate::operator::{self, Hello};
 use crate::report::Report;
 use crate::workload::{self, KEYS, Probes, Shared, Worker};
 
-/// One seed in this many is such a run.
+/// One seed in this many is a multi-node run.
 const ONE_IN: u64 = 4;
-/// The most nodes that a cluster begins with.
+/// The maximum initial size of a cluster.
 pub const NODES_MAX: usize = 6;
-/// The virtual time within which a cluster without faults does anything that it has to do.
-const CONVERGES_WITHIN: Duration = Duration::from_secs(180);
-/// The time within which the slowest client ends its operation.
-const CLIENTS_END_WITHIN: Duration = Duration::from_secs(1800);
-/// A fault is about to begin or end. Clients wait for this state, so that they are at work then.
-const TURNING_POINT: &str = "turning-point";
-/// A repair rate that holds nothing up, bytes a second.
+/// The virtual time within which a cluster without faults must reach any expected state.
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The time within which the slowest client must finish its operation.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The state reached just before a fault begins or ends. Clients wait for it, so that they are active then.
+const FAULT_BOUNDARY: &str = "turning-point";
+/// A repair rate high enough to delay nothing, in bytes per second.
 const FAST_REPAIR: u64 = 20 << 20;
 
-/// Whether a seed is such a run. The rest is free of seeds that are kept.
+/// Whether a seed is a multi-node run.
 pub fn is_chosen(seed: u64) -> bool {
     seed % ONE_IN == 2
 }
 
-/// A machine, and what the run has done to it.
+/// A machine and the faults that currently affect it.
 struct Node {
     machine: Rc<Machine>,
     /// The timing of its disk and tasks without faults.
     usual_rates: FaultRates,
-    /// The number of faults that control its process. While there is none, the monitor keeps it running.
+    /// The number of faults that control its process. While this is zero, the monitor keeps the node running.
     held: Cell<u32>,
     /// The number of faults that keep it from serving though it runs.
     impaired: Cell<u32>,
-    /// Until then, a disk fault explains that its process ends.
-    may_end_until: Cell<Instant>,
+    /// Until this time, a disk fault excuses an exit of its process.
+    may_exit_until: Cell<Instant>,
     /// It may have lost shards.
     damaged: Cell<bool>,
-    /// Its current directory may lack what it has acknowledged.
+    /// Its current data directory may lack acknowledged writes.
     stale: Cell<bool>,
-    /// Its applied index when the monitor last looked.
+    /// Its applied index at the monitor's last check.
     applied: Cell<u64>,
 }
 
@@ -101,20 +101,20 @@ struct Cluster {
     replicas: RefCell<Replicas>,
 }
 
-/// Has a node propose that another one joins, as a member would.
+/// Forwards a join proposal to the node `at`, as another member would.
 async fn propose(at: &Machine, join: Join) -> std::io::Result<()> {
     let link = Link::start(Hello::connect(at, 2).await?, |_| ());
-    let proposal = Proposal::of(unix_ms(), vec![Command::new([0; 16], Kind::Join(join))]);
+    let proposal = Proposal::of(unix_ms(), vec![Command::new([0; 16], CommandKind::Join(join))]);
     let mut bulk = Buf::with_capacity(proposal.bytes().len());
     bulk.extend_from_slice(proposal.bytes());
-    let answer = link.call(Message { kind: 39, body: Vec::new(), bulk }).await;
-    answer.map(drop).map_err(std::io::Error::other)
+    let response = link.call(Message { kind: 39, body: Vec::new(), bulk }).await;
+    response.map(drop).map_err(std::io::Error::other)
 }
 
 impl Cluster {
     fn new(random: &mut Random) -> Cluster {
         let keys = KEYS.into_iter().take(1 + random.index(KEYS.len())).collect();
-        // Shards of the largest have several extents. They take long to simulate.
+        // Shards of the largest blobs span several extents, which is slow to simulate.
         let largest =
             if random.one_in(16) { 6 << 20 } else { [4 << 10, 200 << 10, 700 << 10][random.index(3)] };
         let availability = Rc::new(Availability::default());
@@ -150,7 +150,7 @@ impl Cluster {
         self.availability.excuse(RECOVERY);
     }
 
-    /// All nodes but one, in random order.
+    /// Returns all nodes except `node`, in random order.
     fn others(&self, node: &Node, random: &mut Random) -> Vec<Rc<Node>> {
         let mut others = self.nodes();
         others.retain(|other| other.id != node.id);
@@ -158,9 +158,9 @@ impl Cluster {
         others
     }
 
-    /// The node that proposed the newest applied entry.
+    /// Returns the node that proposed the newest applied entry.
     fn leader(&self) -> Option<u64> {
-        check::replicas::mark(&self.rows()).last.map(|entry| entry.leader_id.node_id)
+        check::replicas::applied_state(&self.rows()).last.map(|entry| entry.leader_id.node_id)
     }
 
     /// Draws a node, often the leader.
@@ -172,11 +172,11 @@ impl Cluster {
         leader.unwrap_or(&nodes[random.index(nodes.len())]).clone()
     }
 
-    /// The newest rows that any node has had. Call it before a node loses rows.
+    /// Returns the newest metadata that any node has applied. Call it before a node loses rows.
     fn rows(&self) -> Arc<MemoryKv> {
         let mut replicas = self.replicas.borrow_mut();
         for node in self.nodes.borrow().iter() {
-            self.shared.holds(replicas.observe(node));
+            self.shared.verify(replicas.observe(node));
         }
         replicas.newest()
     }
@@ -189,7 +189,7 @@ impl Cluster {
     async fn eventually(&self, check: impl Fn() -> Result<(), String>) -> Result<(), String> {
         let began = now();
         while let Err(what) = check() {
-            if began.elapsed() > CONVERGES_WITHIN || self.has_failed() {
+            if began.elapsed() > CONVERGE_TIMEOUT || self.has_failed() {
                 return Err(format!("liveness: {what}"));
             }
             sleep((began.elapsed() / 8).clamp(Duration::from_millis(1), Duration::from_secs(1))).await;
@@ -198,15 +198,17 @@ impl Cluster {
     }
 
     /// Waits until every node serves.
-    async fn serves(&self) -> Result<(), String> {
+    async fn wait_until_ready(&self) -> Result<(), String> {
         self.eventually(|| match self.nodes().iter().find(|node| !node.is_ready()) {
-            Some(node) => Err(format!("node {} does not serve: {:?}", node.number, control::ended(node.id))),
+            Some(node) => {
+                Err(format!("node {} does not serve: {:?}", node.number, control::exit_message(node.id)))
+            }
             None => Ok(()),
         })
         .await
     }
 
-    /// Makes a new machine a member, perhaps in the place of a lost one, and does not start it.
+    /// Adds a new machine as a member, optionally replacing a lost member, without starting it.
     async fn admit(&self, replaces: Option<u16>) -> Result<Machine, String> {
         let (number, mut random) = (self.last.get() + 1, control::random());
         self.last.set(number);
@@ -232,21 +234,21 @@ impl Cluster {
             member: Some(member),
             replaces: replaces.map(|lost| Bytes16::from(u128::from(lost).to_be_bytes())),
         };
-        let end = now() + CONVERGES_WITHIN;
+        let end = now() + CONVERGE_TIMEOUT;
         let members = || raft::state::read::members(&self.rows().snapshot()).unwrap_or_default();
         while number > 1 && !members().iter().any(|member| member.number == number) {
             if now() > end {
-                return Err(format!("liveness: node {number} is not taken in"));
+                return Err(format!("liveness: node {number} was not admitted to the cluster in time"));
             }
             let _ = timeout(Duration::from_secs(5), propose(&self.victim(&mut random), join.clone())).await;
             sleep(Duration::from_millis(100)).await;
         }
-        machine.first_members =
+        machine.initial_members =
             members().into_iter().map(|member| (member.number.into(), member.record)).collect();
         Ok(machine)
     }
 
-    /// Adds a node, perhaps in the place of a lost one, and waits until all nodes serve.
+    /// Adds a node, optionally replacing a lost member, and waits until all nodes serve.
     async fn grow(&self, replaces: Option<u16>) -> Result<(), String> {
         self.start_member(self.admit(replaces).await?).await
     }
@@ -258,7 +260,7 @@ impl Cluster {
             usual_rates: delays(&mut control::random()),
             held: Cell::default(),
             impaired: Cell::default(),
-            may_end_until: Cell::default(),
+            may_exit_until: Cell::default(),
             damaged: Cell::default(),
             stale: Cell::default(),
             applied: Cell::default(),
@@ -266,12 +268,12 @@ impl Cluster {
         control::set_rates(node.id, node.usual_rates);
         node.start();
         self.set_nodes([self.nodes(), vec![node]].concat());
-        self.serves().await
+        self.wait_until_ready().await
     }
 }
 
-/// What is no fault, but makes races: some operations, syncs and tasks take longer than others. A loss of power loses what was
-/// not synced.
+/// Draws the fault-free timing of a node, which provokes races: some operations, syncs and tasks take longer than
+/// others. A power loss drops unsynced data.
 fn delays(random: &mut Random) -> FaultRates {
     FaultRates {
         late: [10_000, 250_000][random.index(2)],
@@ -299,7 +301,7 @@ fn choose(random: &mut Random) -> Setup {
     }
 }
 
-/// Runs a scenario in the current world. With `only`, it has that one fault.
+/// Runs a scenario in the current world. `only` restricts it to one fault.
 pub async fn run(only: Option<Fault>) -> Report {
     let mut random = control::random();
     let count = [2, 3, 3, 3, 4, 4, 5, NODES_MAX][random.index(8)];
@@ -312,19 +314,21 @@ pub async fn run(only: Option<Fault>) -> Report {
         safety(&cluster, &faults, &mut random).await?;
         if cluster.has_failed() { Ok(()) } else { settle::run(&cluster, &mut random).await }
     };
-    cluster.shared.holds(phases.await);
+    cluster.shared.verify(phases.await);
     let mut report = Report {
         nodes: count,
         joins: u64::from(cluster.last.get()) - 1,
-        elections: check::replicas::mark(&cluster.rows()).last.map_or(0, |entry| entry.leader_id.term),
-        owed: cluster.availability.owed().requests,
+        elections: check::replicas::applied_state(&cluster.rows())
+            .last
+            .map_or(0, |entry| entry.leader_id.term),
+        required: cluster.availability.required().requests,
         ..Report::default()
     };
     let history = cluster.shared.history.borrow();
     report.add(&history);
-    // A run that ended early has operations under way, which the histories lack.
+    // A run that ended early has operations in flight, which the histories lack.
     if report.violations.is_empty() {
-        report.violations.extend(check::answers::check_owed(cluster.availability.owed()).err());
+        report.violations.extend(check::responses::check_required(cluster.availability.required()).err());
         report.violations.extend(check::modified::check(&history).err());
         match check::linearizability::check(&history, &cluster.shared.values.borrow()) {
             Ok(undecided) => report.undecided = undecided,
@@ -351,24 +355,28 @@ async fn form(cluster: &Cluster, count: usize, faults: &[Fault], random: &mut Ra
     Ok(())
 }
 
-/// Lets clients work during some rounds of faults.
+/// Runs the safety phase: clients work during several rounds of faults.
 async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) -> Result<(), String> {
     let shared = &cluster.shared;
-    shared.favourite.set(random.one_in(2).then(|| workload::Kind::any(random)));
+    shared.favourite.set(random.one_in(2).then(|| workload::Op::any(random)));
     shared.half_closes.set(faults.contains(&Fault::HalfClose));
     let (clients, bursts) = if random.one_in(12) { (20, 3) } else { (1 + random.index(5), 16) };
     let mut tasks: Vec<_> = (1..=clients).map(|number| spawn(work(shared.clone(), number, bursts))).collect();
     tasks.push(spawn(cluster.probes.clone().run()));
     tasks.push(spawn(monitor::audit(cluster.clone())));
     if faults.contains(&Fault::Clock) || random.one_in(4) {
-        tasks.push(spawn(workload::retain(shared.clone(), cluster.availability.clone())));
+        tasks.push(spawn(workload::test_retention(shared.clone(), cluster.availability.clone())));
     }
     if faults.contains(&Fault::Garbage) {
         tasks.push(spawn(workload::abuse(shared.clone(), control::random())));
     }
     if random.one_in(3) {
         let cluster = cluster.clone();
-        tasks.push(spawn(operator::disturb(move || cluster.machines(), shared.clone(), control::random())));
+        tasks.push(spawn(operator::encrypt_and_rotate(
+            move || cluster.machines(),
+            shared.clone(),
+            control::random(),
+        )));
     }
     for _ in 0..2 + random.index(8) {
         faults::round(cluster, faults, random).await?;
@@ -378,15 +386,15 @@ async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) ->
     }
     shared.stop.set(true);
     shared.half_closes.set(false);
-    // Clients hurry from here on: an idle cluster takes long to simulate.
+    // No more slow requests: an idle cluster takes long to simulate.
     shared.slow_one_in.set(0);
     for task in tasks {
-        timeout(CLIENTS_END_WITHIN, task).await.map_err(|_| "liveness: a client's operation does not end")?;
+        timeout(CLIENT_TIMEOUT, task).await.map_err(|_| "liveness: a client operation timed out")?;
     }
     Ok(())
 }
 
-/// A client that works in bursts, most of them just before a fault begins or ends.
+/// Runs a client that works in bursts, mostly just before a fault begins or ends.
 async fn work(shared: Rc<Shared>, number: usize, bursts: usize) {
     let mut random = control::random();
     for _ in 0..bursts {
@@ -394,6 +402,6 @@ async fn work(shared: Rc<Shared>, number: usize, bursts: usize) {
         if shared.stop.get() {
             return;
         }
-        let _ = timeout(Duration::from_millis(random.below(12_000)), control::reached(TURNING_POINT)).await;
+        let _ = timeout(Duration::from_millis(random.below(12_000)), control::reached(FAULT_BOUNDARY)).await;
     }
 }

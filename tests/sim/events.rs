@@ -7,7 +7,7 @@ use tracing::field::Field;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// Traces all events from now on; those of openraft only if `verbose`.
+/// Traces all events from now on; openraft's events only if `verbose`.
 pub fn trace(verbose: bool) {
     tracing::subscriber::set_global_default(Tracer { verbose }).expect("no other subscriber is set");
 }

@@ -1,10 +1,10 @@
-//! What the clients did to each key, and when. The checks judge these histories.
+//! The history of client operations on each key, with logical start and end times. The checks validate these histories.
 
 use std::collections::BTreeMap;
 
 use crate::value::ValueId;
 
-/// What one operation did or found at a key.
+/// The effect or observation of one operation on a key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// The value was set.
@@ -13,26 +13,26 @@ pub enum Action {
     CopyOf(String),
     /// The key was deleted.
     Delete,
-    /// The key was read and held this.
+    /// The key was read and held this value, or was absent.
     Read(Option<ValueId>),
-    /// The value was set on condition that there was none.
+    /// The value was set on condition that the key was absent.
     Create(ValueId),
-    /// A create was refused, since there was a value.
+    /// The key existed, as shown by a refused create, for example.
     Exists,
-    /// The value was set on condition that there was a given one.
+    /// The second value was set on condition that the key held the first.
     Replace(ValueId, ValueId),
-    /// The key was deleted on condition that there was a given value.
+    /// The key was deleted on condition that it held this value.
     Remove(ValueId),
-    /// There was not the given value.
+    /// The key was absent or held a different value.
     IsNot(ValueId),
-    /// A replacement was refused, since there was another value than the given one.
+    /// The key existed with a different value, as shown by a refused replacement, for example.
     HoldsAnother(ValueId),
-    /// There was one of these values.
+    /// The key held one of these values.
     HoldsOneOf(Vec<ValueId>),
 }
 
 impl Action {
-    /// The key held one of these values.
+    /// Returns the observation that the key held one of `values`.
     pub fn held(values: Vec<ValueId>) -> Action {
         match values[..] {
             [value] => Action::Read(Some(value)),
@@ -40,7 +40,7 @@ impl Action {
         }
     }
 
-    /// The state after the action, if the action is possible in the state before.
+    /// Returns the state after the action; `None` if the action is impossible in the state `before`.
     pub fn after(&self, before: Option<ValueId>) -> Option<Option<ValueId>> {
         let held = match self {
             Action::Write(_) | Action::Delete | Action::CopyOf(_) => true,
@@ -59,13 +59,13 @@ impl Action {
         })
     }
 
-    /// Whether it is possible in every state, and leaves the same state whatever was there before.
+    /// Whether the action is possible in every state, and its result does not depend on that state.
     pub fn overwrites(&self) -> bool {
         matches!(self, Action::Write(_) | Action::CopyOf(_) | Action::Delete)
     }
 
     /// Whether it leaves the key unchanged.
-    pub fn only_looks(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         match self {
             Action::Read(_) | Action::Exists | Action::IsNot(_) => true,
             Action::HoldsAnother(_) | Action::HoldsOneOf(_) => true,
@@ -78,24 +78,24 @@ impl Action {
 /// An operation on one key.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// What it did.
+    /// Its effect or observation.
     pub action: Action,
     /// When it began.
     pub invoked: u64,
-    /// When its client got the answer; `None` if the operation may have happened or may still happen.
+    /// When its client got the response; `None` if the outcome is unknown, so that it may still take effect.
     pub returned: Option<u64>,
     /// The client.
     pub client: usize,
 }
 
-/// The time of a key's last change, as a read showed it.
+/// The Last-Modified time of a key, as one read returned it.
 #[derive(Clone, Copy, Debug)]
-pub struct Sight {
+pub struct Observation {
     /// In seconds since 1970.
     pub modified_s: i64,
     /// When the read began.
     pub invoked: u64,
-    /// When its client had the answer.
+    /// When its client got the response.
     pub returned: u64,
 }
 
@@ -103,25 +103,25 @@ pub struct Sight {
 #[derive(Default)]
 pub struct History {
     pub keys: BTreeMap<String, Vec<Entry>>,
-    /// The times that reads showed of each key.
-    pub sights: BTreeMap<String, Vec<Sight>>,
+    /// The Last-Modified times that reads returned, by key.
+    pub observations: BTreeMap<String, Vec<Observation>>,
     time: u64,
-    /// Answers by status.
-    pub answers: BTreeMap<u16, u64>,
-    /// Answers that nobody expected, by code and message.
+    /// Response counts by status.
+    pub responses: BTreeMap<u16, u64>,
+    /// Counts of unexpected responses, by error code and message.
     pub refusals: BTreeMap<String, u64>,
-    /// Writes whose answers did not say what became of them. Each may have left a blob behind.
-    pub unsettled: u64,
-    /// Answers that were cut off, or never begun.
-    pub broken_off: u64,
-    /// A node that was shut down did not wait for the slowest answers.
-    pub cut_short: bool,
+    /// Writes with unknown outcome. Each may have left an orphan behind.
+    pub unknown_writes: u64,
+    /// Responses that the server truncated or never began.
+    pub aborted: u64,
+    /// A shutdown reached the drain limit, and so did not wait for the slowest responses.
+    pub drain_timed_out: bool,
     /// Violations that clients saw.
     pub violations: Vec<String>,
 }
 
 impl History {
-    /// The next logical time.
+    /// Advances the logical clock and returns the new time.
     pub fn tick(&mut self) -> u64 {
         self.time += 1;
         self.time
@@ -132,10 +132,10 @@ impl History {
         self.keys.entry(key.to_owned()).or_default().push(entry);
     }
 
-    /// Adds the time of a key's last change, as a read that began at `invoked` showed it.
-    pub fn saw(&mut self, key: &str, modified_s: i64, invoked: u64) {
-        let sight = Sight { modified_s, invoked, returned: self.tick() };
-        self.sights.entry(key.to_owned()).or_default().push(sight);
+    /// Records the Last-Modified time returned by a read that began at `invoked`.
+    pub fn add_modified(&mut self, key: &str, modified_s: i64, invoked: u64) {
+        let sight = Observation { modified_s, invoked, returned: self.tick() };
+        self.observations.entry(key.to_owned()).or_default().push(sight);
     }
 
     /// Records a violation.

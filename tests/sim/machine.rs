@@ -1,4 +1,5 @@
-//! A simulated node: its machine, its metadata store (which outlives processes), and the start and end of processes.
+//! A simulated machine that runs one node. Starts, kills and shuts down the node's process, and owns the in-memory
+//! metadata store, which outlives processes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,8 +17,8 @@ use hamster::cluster::LocalNode;
 use hamster::config::Config;
 use hamster::data_dir::Addresses;
 use hamster::latch::{self, Opener};
-use hamster::node::{self, Plan, Shared, core, on_fatal};
-use hamster::telemetry::metrics::Board;
+use hamster::node::{self, NodeContext, Plan, core, on_fatal};
+use hamster::telemetry::metrics::StatsRegistry;
 use raft::GroupConfig;
 use raft::state::kv::MemoryKv;
 use raft::state::record::MemberRecord;
@@ -27,25 +28,25 @@ use s3::service::Settings;
 use crate::workload::BUCKET;
 use crate::{operator, sign};
 
-/// Where the node keeps its data.
+/// The node's data directory.
 pub const DATA_DIR: &str = "/data";
-/// Where it keeps the Raft log.
+/// The directory of the Raft log.
 pub const WAL_DIR: &str = "/data/raft";
 
 /// The configuration of a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// Cores.
+    /// The number of cores.
     pub cores: usize,
-    /// Bytes of its disk.
+    /// The disk size.
     pub disk_bytes: u64,
     /// The sizes of the files that hold the objects.
     pub sizes: Sizes,
     /// Length of a segment of the Raft log.
     pub wal_segment_bytes: u64,
-    /// Entries between snapshots.
+    /// Log entries between snapshots.
     pub snapshot_every: u64,
-    /// Bytes of rows in memory.
+    /// The capacity of the row cache.
     pub row_cache_bytes: usize,
 }
 
@@ -57,12 +58,12 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// A directory of which only the identity is left.
+    /// Returns an emptied directory: only the node's identity is left.
     pub fn empty(setup: Setup) -> Directory {
         Directory { disk: DiskImage::empty(setup.disk_bytes), kv: MemoryKv::new(), clean: false }
     }
 
-    /// A file-level copy.
+    /// Returns a file-level copy.
     pub fn copied(self) -> Directory {
         Directory { disk: self.disk.copied(), ..self }
     }
@@ -73,16 +74,16 @@ struct Running {
     cores: Executors,
     ready: Arc<AtomicBool>,
     shutdown: Option<Opener>,
-    board: Arc<Board>,
-    /// Cores that have ended without leaving a blob that nothing refers to.
-    tidy: Arc<AtomicUsize>,
+    registry: Arc<StatsRegistry>,
+    /// The number of cores that stopped without leaving orphans.
+    clean_cores: Arc<AtomicUsize>,
 }
 
-/// The node.
+/// A simulated machine and its node.
 pub struct Machine {
     pub id: NodeId,
     pub setup: Setup,
-    /// Its number in the cluster.
+    /// The node's member number.
     pub number: u16,
     /// Its failure domains.
     pub zone: String,
@@ -90,18 +91,18 @@ pub struct Machine {
     /// Its weight in placement.
     pub capacity_bytes: u64,
     /// The members at the time of its admission.
-    pub first_members: BTreeMap<u32, MemberRecord>,
-    /// Its next process founds the cluster. No fault strikes before that one serves.
+    pub initial_members: BTreeMap<u32, MemberRecord>,
+    /// Whether its next process founds the cluster. No fault is injected until that process serves.
     founds: Cell<bool>,
     repair_rate: Cell<Option<u64>>,
     kv: RefCell<Arc<MemoryKv>>,
     running: RefCell<Option<Running>>,
-    /// The last process shut down cleanly, and left nothing to sweep.
+    /// The last process shut down cleanly and left no orphans.
     pub clean: Cell<bool>,
     /// Its processes are started without the old master key.
     pub lacks_old_key: Cell<bool>,
-    /// The message with which the last start was refused.
-    pub refused: RefCell<Option<String>>,
+    /// The error of the last failed start.
+    pub start_error: RefCell<Option<String>>,
 }
 
 /// The address of a port of a machine.
@@ -109,9 +110,11 @@ pub fn address(machine: NodeId, port: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1 + machine as u8], port))
 }
 
-/// The machine that has an address.
+/// Returns the machine that owns an address.
 pub fn machine_at(at: SocketAddr) -> NodeId {
-    (0..control::nodes()).find(|machine| address(*machine, at.port()) == at).expect("a machine's address")
+    (0..control::nodes())
+        .find(|machine| address(*machine, at.port()) == at)
+        .expect("the address belongs to a machine")
 }
 
 /// The S3 port.
@@ -122,19 +125,19 @@ pub const CLUSTER: u16 = 7946;
 const ADMIN: u16 = 9001;
 
 thread_local! {
-    /// The processes that have neither stopped nor been told to, by the address of their S3 port.
+    /// The numbers of the processes that are running and not shutting down, by S3 address.
     static SERVING: RefCell<BTreeMap<SocketAddr, u64>> = const { RefCell::new(BTreeMap::new()) };
     /// The number of the last process.
     static PROCESSES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The number of the process that serves at an address; `None` once it has been told to stop.
+/// Returns the number of the process that serves at an address; `None` once its shutdown has begun.
 pub fn serving(address: SocketAddr) -> Option<u64> {
     SERVING.with_borrow(|serving| serving.get(&address).copied())
 }
 
 impl Machine {
-    /// A new machine with an empty disk.
+    /// Creates a machine with an empty disk.
     pub fn new(setup: Setup, number: u16) -> Machine {
         Machine {
             id: control::add_node(setup.disk_bytes),
@@ -143,14 +146,14 @@ impl Machine {
             zone: "zone".to_owned(),
             host: format!("host-{number}"),
             capacity_bytes: 1 << 40,
-            first_members: BTreeMap::new(),
+            initial_members: BTreeMap::new(),
             founds: Cell::new(number == 1),
             repair_rate: Cell::default(),
             kv: RefCell::default(),
             running: RefCell::default(),
             clean: Cell::new(false),
             lacks_old_key: Cell::new(false),
-            refused: RefCell::default(),
+            start_error: RefCell::default(),
         }
     }
 
@@ -159,7 +162,7 @@ impl Machine {
         address(self.id, S3)
     }
 
-    fn note_stop(&self) {
+    fn mark_stopped(&self) {
         SERVING.with_borrow_mut(|serving| serving.remove(&self.address()));
     }
 
@@ -168,17 +171,17 @@ impl Machine {
         self.kv.borrow().clone()
     }
 
-    /// The folder of the Raft log.
+    /// The directory of the Raft log.
     pub fn wal_dir() -> PathBuf {
         PathBuf::from(WAL_DIR)
     }
 
-    /// Whether faults have damaged the Raft log of a single node, which then can't know what it has lost.
+    /// Whether this is a single-node run whose Raft log was corrupted. The node then cannot detect lost entries.
     pub fn is_only_log_damaged() -> bool {
         control::nodes() == 1 && control::is_damaged(&Machine::wal_dir())
     }
 
-    /// A block-level snapshot of its data directory.
+    /// Takes a block-level snapshot of the data directory.
     pub fn directory(&self) -> Directory {
         Directory { disk: DiskImage::of(self.id), kv: self.kv().fork(), clean: self.clean.get() }
     }
@@ -191,7 +194,7 @@ impl Machine {
         self.founds.set(false);
     }
 
-    /// Sets the repair rate of the running process and of later ones, bytes a second.
+    /// Sets the repair rate of the running process and of later processes, in bytes per second.
     pub fn set_repair_rate(&self, rate: u64) {
         self.repair_rate.set(Some(rate));
         if let Some(running) = &*self.running.borrow() {
@@ -217,18 +220,18 @@ impl Machine {
         SERVING.with_borrow_mut(|serving| serving.insert(self.address(), PROCESSES.get()));
         let ready = Arc::new(AtomicBool::new(false));
         let is_ready = ready.clone();
-        let board = Board::new(self.setup.cores as u16);
+        let board = StatsRegistry::new(self.setup.cores as u16);
         let shown = board.clone();
         let (opener, shutdown) = latch::latch();
         let (setup, id, number) = (self.setup, self.id, self.number);
         let mut inner = LocalNode::simulated(self.number);
         (inner.record.zone, inner.record.host) = (self.zone.clone(), self.host.clone());
         inner.record.capacity_bytes = self.capacity_bytes;
-        inner.record.members.clone_from(&self.first_members);
+        inner.record.members.clone_from(&self.initial_members);
         let keys = operator::keys(self.lacks_old_key.get());
         let addresses =
             Addresses { s3: vec![self.address()], listen: address(id, CLUSTER), admin: address(id, ADMIN) };
-        let member = node::describe(&inner.record, &addresses, setup.cores);
+        let member = node::member_record(&inner.record, &addresses, setup.cores);
         let plan = move |clean: bool| Plan {
             config: Config {
                 data_dir: PathBuf::from(DATA_DIR),
@@ -244,9 +247,9 @@ impl Machine {
             sizes: setup.sizes,
             credentials: Some(Credentials::single(sign::ACCESS_KEY, Secret::new(sign::SECRET_KEY))),
             keys,
-            inner,
+            identity: inner,
             s3_tls: None,
-            board: shown,
+            registry: shown,
             logger: None,
             addresses,
             shutdown,
@@ -257,9 +260,9 @@ impl Machine {
         let clean = self.clean.replace(false);
         let cores = control::start(self.id, || {
             let group = GroupConfig { member, founds: self.founds.take(), ..self.group() };
-            let shared = Shared::assemble(plan(clean), group, self.kv());
+            let shared = NodeContext::assemble(plan(clean), group, self.kv());
             shared.map_err(|error| error.to_string()).and_then(|shared| {
-                let (tidy, repair_rate) = (shared.tidy.clone(), shared.repair_rate.clone());
+                let (tidy, repair_rate) = (shared.clean_cores.clone(), shared.repair_rate.clone());
                 run_executors(self.setup.cores, move |core| core::run(core, shared.clone()))
                     .map(|cores| (cores, tidy, repair_rate))
                     .map_err(|error| error.to_string())
@@ -267,11 +270,17 @@ impl Machine {
         });
         match cores {
             Ok((cores, tidy, repair_rate)) => {
-                *self.running.borrow_mut() =
-                    Some(Running { cores, ready, shutdown: Some(opener), board, tidy, repair_rate })
+                *self.running.borrow_mut() = Some(Running {
+                    cores,
+                    ready,
+                    shutdown: Some(opener),
+                    registry: board,
+                    clean_cores: tidy,
+                    repair_rate,
+                })
             }
             Err(why) => {
-                *self.refused.borrow_mut() = Some(why);
+                *self.start_error.borrow_mut() = Some(why);
                 control::kill(self.id);
             }
         }
@@ -283,21 +292,21 @@ impl Machine {
             && self.running.borrow().as_ref().is_some_and(|running| running.ready.load(Ordering::Relaxed))
     }
 
-    /// The metrics of the running process.
-    pub fn board(&self) -> Option<Arc<Board>> {
-        self.running.borrow().as_ref().map(|running| running.board.clone())
+    /// Returns the stats registry of the running process.
+    pub fn registry(&self) -> Option<Arc<StatsRegistry>> {
+        self.running.borrow().as_ref().map(|running| running.registry.clone())
     }
 
     /// Kills the process; the machine stays up.
     pub fn kill(&self) {
-        self.note_stop();
+        self.mark_stopped();
         control::kill(self.id);
         self.running.take();
     }
 
     /// Cuts the machine's power. The metadata store loses the last few batches that were not persisted.
     pub fn power_off(&self, lost: bool, random: &mut Random) {
-        self.note_stop();
+        self.mark_stopped();
         control::power_off(self.id);
         self.running.take();
         let kv = self.kv();
@@ -305,10 +314,10 @@ impl Machine {
         self.kv.replace(Arc::new(kv.crash(kept)));
     }
 
-    /// Shuts the process down; false if it does not end.
-    pub async fn shut_down(&self, patience: Duration) -> bool {
-        self.note_stop();
-        let end = engine::io::now() + patience;
+    /// Shuts the process down gracefully. Returns false if it times out or dies during the shutdown.
+    pub async fn shut_down(&self, timeout: Duration) -> bool {
+        self.mark_stopped();
+        let end = engine::io::now() + timeout;
         if let Some(running) = self.running.borrow_mut().as_mut() {
             running.shutdown = None;
         }
@@ -322,7 +331,7 @@ impl Machine {
         }
         let in_order = control::is_running(self.id);
         let running = self.running.borrow();
-        let tidy = running.as_ref().map_or(0, |running| running.tidy.load(Ordering::Acquire));
+        let tidy = running.as_ref().map_or(0, |running| running.clean_cores.load(Ordering::Acquire));
         drop(running);
         self.clean.set(in_order && tidy == self.setup.cores);
         self.kill();

@@ -1,4 +1,5 @@
-//! Runs whole nodes in a simulated world, seed by seed. Built with `--cfg sim`; see `README.md` beside this file.
+//! The deterministic simulator: runs whole nodes in a simulated world, one run per seed. Built with `--cfg sim`; see
+//! `README.md` beside this file.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! The operator of nodes that encrypt: begins with it while clients work, replaces the master key, and takes the old one away.
+//! A simulated operator that enables encryption and rotates the master key while clients work. The old key is withdrawn
+//! after the rotation.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use crate::check::encryption::{self, Rotation};
 use crate::machine::{CLUSTER, Machine, address};
 use crate::workload::Shared;
 
-/// How long a node may take to answer: it asks the others.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
-/// The time within which a rotation ends once nothing fails.
-const ROTATES_WITHIN: Duration = Duration::from_secs(120);
+/// The timeout of an admin request, for which the node contacts its peers.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time within which a key rotation must finish once the faults have ended.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The master keys of a run.
 const OLD: [u8; KEY_BYTES] = [1; KEY_BYTES];
@@ -43,7 +44,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Connects to a node with the node's own identity, as commands do.
+    /// Connects to a node with the node's own identity, as CLI commands do.
     pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
         let mut stream = Stream::connect(address(at.id, CLUSTER)).await?;
         let node = u128::from(at.number).to_be_bytes().to_vec();
@@ -54,21 +55,25 @@ impl Hello {
     }
 }
 
-/// `hamster encrypt`, or `hamster rotate-key`. Returns whether the node agreed.
-async fn ask(at: &Machine, rotate: bool) -> std::io::Result<bool> {
+/// Sends the request of `hamster encrypt` or `hamster rotate-key`. Returns whether the node accepted it.
+async fn send_command(at: &Machine, rotate: bool) -> std::io::Result<bool> {
     let mut stream = Hello::connect(at, 1).await?;
     stream.write_all(&wire::encode(11, |out| prost::encoding::bool::encode(1, &rotate, out))).await?;
     Ok(wire::receive(&mut stream, 1 << 16).await?.0 == 12)
 }
 
-/// Begins to encrypt at some moment, and to replace the key at another, while clients work.
-pub async fn disturb(machines: impl Fn() -> Vec<Rc<Machine>>, shared: Rc<Shared>, mut random: Random) {
+/// Enables encryption at a random moment, and later starts a key rotation, while clients work.
+pub async fn encrypt_and_rotate(
+    machines: impl Fn() -> Vec<Rc<Machine>>,
+    shared: Rc<Shared>,
+    mut random: Random,
+) {
     for rotate in [false, true] {
         sleep(Duration::from_micros(random.below(300_000) * [0, 1, 10][random.index(3)])).await;
         loop {
             let machines = machines();
-            let asked = ask(&machines[random.index(machines.len())], rotate);
-            if let Ok(Ok(true)) = timeout(ANSWERS_WITHIN, asked).await {
+            let asked = send_command(&machines[random.index(machines.len())], rotate);
+            if let Ok(Ok(true)) = timeout(REQUEST_TIMEOUT, asked).await {
                 break;
             }
             if shared.stop.get() {
@@ -79,18 +84,18 @@ pub async fn disturb(machines: impl Fn() -> Vec<Rc<Machine>>, shared: Rc<Shared>
     }
 }
 
-/// Waits for the end of a rotation that has begun. Returns whether the old key can go.
+/// Waits for a running key rotation to finish. Returns whether the old key can be withdrawn.
 ///
 /// # Errors
-/// It does not end.
-pub async fn end_rotation(machines: &[Rc<Machine>]) -> Result<bool, String> {
-    let end = now() + ROTATES_WITHIN;
+/// The rotation times out.
+pub async fn wait_for_rotation(machines: &[Rc<Machine>]) -> Result<bool, String> {
+    let end = now() + ROTATION_TIMEOUT;
     loop {
         match encryption::rotation(&machines[0].kv())? {
             Rotation::None => return Ok(false),
-            Rotation::Ended => return Ok(true),
-            Rotation::Runs if now() > end => return Err("liveness: a rotation does not end".to_owned()),
-            Rotation::Runs => sleep(Duration::from_millis(100)).await,
+            Rotation::Finished => return Ok(true),
+            Rotation::Running if now() > end => return Err("liveness: key rotation timed out".to_owned()),
+            Rotation::Running => sleep(Duration::from_millis(100)).await,
         }
     }
 }

@@ -1,14 +1,14 @@
-//! The states that the code marks with `engine::reach!`. A long run must reach each of them: what the seeds never reach,
-//! they don't test. `tests/sim/run` checks that this list and the code name the same states.
+//! Coverage points: the states that the code marks with `engine::reach!`. A run of many seeds must reach each of them,
+//! or that code is untested. `tests/sim/run` checks that this list and the code name the same states.
 
 use std::collections::BTreeMap;
 
 use engine::io::sim::Random;
 
-/// A run of at least so many seeds must reach every state that is not rare.
+/// A run of at least this many seeds must reach every state that is not rare.
 pub const SEEDS_MIN: u64 = 2000;
 
-/// What a run of [`SEEDS_MIN`] seeds reaches.
+/// The states that a run of [`SEEDS_MIN`] seeds must reach.
 pub const REACHED: &[&str] = &[
     "unfilled-segment-removed",
     "extent-file-not-grown-yet",
@@ -143,12 +143,12 @@ pub const REACHED: &[&str] = &[
     "written-round-a-full-node",
 ];
 
-/// What such a run may miss, with the reason.
+/// The states that such a run may miss, grouped by reason.
 pub const RARE: &[&str] = &[
-    // One seed in hundreds leads there.
+    // Only one seed in hundreds reaches these.
     "most-endangered-repaired-first",
     "unreadable-record-left-behind",
-    // Only damage leads there, and usually it is refused or found elsewhere first.
+    // These need corruption, which is usually detected elsewhere first.
     "older-batch-at-the-end",
     "extent-outside-its-file",
     "extent-file-missing",
@@ -172,7 +172,7 @@ pub const RARE: &[&str] = &[
     "wal-header-without-a-batch",
     "wal-second-blank-removed",
     "wal-committed-mark-moved-back",
-    // A client or a reader has to meet a compaction at one short moment.
+    // A client or a reader has to race with a compaction in a short window.
     "record-died-before-its-copy",
     "stored-blob-dropped",
     "read-buffer-kept",
@@ -185,11 +185,11 @@ pub const RARE: &[&str] = &[
     "memory-not-served-in-time",
     // The command has to be in the log's queue while the node dies.
     "command-of-an-ended-process",
-    // Disks are too seldom slow for seconds.
+    // Disks are rarely slow for seconds.
     "client-of-a-deferred-reply-left",
     "a-core-is-behind",
     "first-bucket-tried-again",
-    // A member has to propose while it is so far behind that it gets a snapshot.
+    // A member has to propose while it is so far behind that it receives a snapshot.
     "outcome-lost",
     // No disk is emptied.
     "data-directory-has-forgotten",
@@ -199,8 +199,8 @@ pub const RARE: &[&str] = &[
     "blob-stored-but-not-proposed",
 ];
 
-/// States in which something has begun that others can disturb.
-const BEGINNINGS: [&str; 8] = [
+/// States that mark the start of a long operation, which faults and clients can interfere with.
+const OPERATION_STARTS: [&str; 8] = [
     "compaction-begun",
     "snapshot",
     "log-sealed",
@@ -211,19 +211,19 @@ const BEGINNINGS: [&str; 8] = [
     "reply-deferred",
 ];
 
-/// A client was told that its write succeeded.
+/// The state reached when a client receives the acknowledgement of a write.
 pub const ACKNOWLEDGED: &str = "write-acknowledged";
 
-/// Draws a state: any, or often one of the beginnings.
+/// Draws a state, with a bias towards [`OPERATION_STARTS`].
 pub fn draw(random: &mut Random) -> &'static str {
     if random.one_in(3) {
-        return BEGINNINGS[random.index(BEGINNINGS.len())];
+        return OPERATION_STARTS[random.index(OPERATION_STARTS.len())];
     }
     let place = random.index(REACHED.len() + RARE.len());
     REACHED.get(place).copied().unwrap_or_else(|| RARE[place - REACHED.len()])
 }
 
-/// Adds the counts of a seed to those of others.
+/// Adds the counts of one seed to the totals.
 pub fn add(sums: &mut BTreeMap<&'static str, u64>, counts: &BTreeMap<&'static str, u64>) {
     for (name, count) in counts {
         *sums.entry(name).or_default() += count;

@@ -1,4 +1,4 @@
-//! What a run says when it ends.
+//! The result of one simulated run: counters and invariant violations.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use crate::history::History;
 /// The result of a run.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// The nodes that the cluster began with, if there were several.
+    /// The initial size of the cluster; 0 if the run has no cluster.
     pub nodes: usize,
     /// Nodes that joined a cluster.
     pub joins: u64,
     /// Elections that a cluster held.
     pub elections: u64,
     /// Requests that a cluster had to serve.
-    pub owed: u64,
-    /// Answers by status; 0 stands for no answer.
-    pub answers: Vec<(u16, u64)>,
-    /// Answers that nobody expected, by code and message.
+    pub required: u64,
+    /// Response counts by status; 0 stands for no response.
+    pub responses: Vec<(u16, u64)>,
+    /// Counts of unexpected responses, by error code and message.
     pub refusals: BTreeMap<String, u64>,
     /// Operations in the histories.
     pub operations: usize,
@@ -25,17 +25,17 @@ pub struct Report {
     pub histories: usize,
     /// Keys whose history could not be decided.
     pub undecided: usize,
-    /// Whether damage done by faults kept the node from starting.
-    pub refused: Option<String>,
-    /// Violations.
+    /// The node's error, if injected corruption kept it from starting.
+    pub start_error: Option<String>,
+    /// Descriptions of the violated invariants.
     pub violations: Vec<String>,
 }
 
 impl Report {
-    /// Adds what clients did and saw.
+    /// Adds the counters and violations of the clients' history.
     pub fn add(&mut self, history: &History) {
         self.violations.extend(history.violations.iter().cloned());
-        self.answers = history.answers.iter().map(|(status, count)| (*status, *count)).collect();
+        self.responses = history.responses.iter().map(|(status, count)| (*status, *count)).collect();
         self.refusals = history.refusals.clone();
         self.histories = history.keys.len();
         self.operations = history.keys.values().map(Vec::len).sum();

@@ -1,4 +1,4 @@
-//! The command line: runs many seeds in parallel and sums them up, or one seed with its trace.
+//! The simulator's command line: runs many seeds in parallel and prints a summary, or runs one seed with its trace.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -44,20 +44,20 @@ pub struct Flags {
     /// Add openraft's informational events to that trace
     #[arg(long, requires = "seed")]
     verbose: bool,
-    /// Let each seed do several thousand operations
+    /// Run several thousand operations per seed
     #[arg(long)]
     long: bool,
     /// Inject only this fault
     #[arg(long, value_parser = parse_fault)]
     fault: Option<Fault>,
-    /// Leave out the seeds that have only one node
+    /// Skip the seeds that have only one node
     #[arg(long)]
     clusters: bool,
     /// Plant this bug
     #[arg(long, value_parser = canaries::parse_canary)]
     pub canary: Option<&'static str>,
-    /// Plant each bug in turn and report how many seeds it takes to find it; with --minutes, as many bugs as there is
-    /// time for, beginning at one that the first seed picks
+    /// Plant each bug in turn and report how many seeds it takes to find it; with --minutes, as many bugs as time
+    /// allows, starting at a bug chosen by the first seed
     #[arg(long)]
     canaries: bool,
     /// Run the seeds in this process, one after another
@@ -67,10 +67,13 @@ pub struct Flags {
 
 fn parse_fault(name: &str) -> Result<Fault, String> {
     let names = Fault::ALL.map(Fault::name).join(", ");
-    Fault::ALL.into_iter().find(|fault| fault.name() == name).ok_or_else(|| format!("one of {names}"))
+    Fault::ALL
+        .into_iter()
+        .find(|fault| fault.name() == name)
+        .ok_or_else(|| format!("expected one of {names}"))
 }
 
-/// Seeds that one process runs.
+/// The number of seeds that each child process runs.
 pub const CHUNK: u64 = 25;
 
 thread_local! {
@@ -83,7 +86,7 @@ struct Outcome {
     report: Report,
 }
 
-fn note_panics() {
+fn install_panic_hook() {
     std::panic::set_hook(Box::new(|info| {
         let place = info.location().map_or(String::new(), ToString::to_string);
         let text = message(info.payload());
@@ -132,19 +135,19 @@ fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) ->
 #[derive(Default)]
 struct Total {
     seeds: u64,
-    /// Seeds with one node, with two, and so on.
+    /// Seed counts by cluster size: one node, two nodes, and so on.
     nodes: [u64; cluster::NODES_MAX],
     joins: u64,
     elections: u64,
-    owed: u64,
+    required: u64,
     steps: u64,
     time: Duration,
     operations: usize,
     histories: usize,
     undecided: usize,
-    refused: u64,
-    ended_for_memory: u64,
-    answers: BTreeMap<u16, u64>,
+    refused_starts: u64,
+    evicted: u64,
+    responses: BTreeMap<u16, u64>,
     refusals: BTreeMap<String, u64>,
     faults: BTreeMap<Fault, u64>,
     reached: BTreeMap<&'static str, u64>,
@@ -152,11 +155,11 @@ struct Total {
 }
 
 /// Prints a line.
-pub fn say(line: &str) {
+pub fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// The command that replays a seed.
+/// Returns the command that replays a seed.
 fn replay(seed: u64, flags: &Flags) -> String {
     let fault = flags.fault.map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
     let planted = flags.canary.map_or(String::new(), |canary| format!(" --canary {canary}"));
@@ -174,16 +177,16 @@ impl Total {
         self.nodes[report.nodes.saturating_sub(1)] += 1;
         self.joins += report.joins;
         self.elections += report.elections;
-        self.owed += report.owed;
+        self.required += report.required;
         self.steps += summary.steps;
         self.time += summary.time;
         self.operations += report.operations;
         self.histories += report.histories;
         self.undecided += report.undecided;
-        self.refused += u64::from(report.refused.is_some());
-        self.ended_for_memory += summary.ended_for_memory;
-        for (status, count) in &report.answers {
-            *self.answers.entry(*status).or_default() += count;
+        self.refused_starts += u64::from(report.start_error.is_some());
+        self.evicted += summary.evictions;
+        for (status, count) in &report.responses {
+            *self.responses.entry(*status).or_default() += count;
         }
         for (refusal, count) in &report.refusals {
             *self.refusals.entry(refusal.clone()).or_default() += count;
@@ -194,42 +197,42 @@ impl Total {
         reach::add(&mut self.reached, &summary.reached);
         if !report.violations.is_empty() {
             self.failed.push(seed);
-            say(&format!("seed {seed} FAILED; replay it with: {}", replay(seed, flags)));
+            print_line(&format!("seed {seed} FAILED; replay it with: {}", replay(seed, flags)));
             for violation in report.violations.iter().take(3) {
-                say(&format!("  {}", violation.replace('\n', "\n  ")));
+                print_line(&format!("  {}", violation.replace('\n', "\n  ")));
             }
         }
     }
 
     fn print(&self) {
-        say(&format!("seeds: {}", self.seeds));
+        print_line(&format!("seeds: {}", self.seeds));
         for (others, count) in self.nodes.iter().enumerate() {
-            say(&format!("seeds with {} nodes: {count}", others + 1));
+            print_line(&format!("seeds with {} nodes: {count}", others + 1));
         }
-        say(&format!("nodes that joined a cluster: {}", self.joins));
-        say(&format!("elections in clusters: {}", self.elections));
-        say(&format!("requests that a cluster had to serve: {}", self.owed));
-        say(&format!("steps: {}", self.steps));
-        say(&format!("virtual hours: {:.4}", self.time.as_secs_f64() / 3600.0));
-        say(&format!("operations: {}", self.operations));
-        say(&format!("histories: {}", self.histories));
-        say(&format!("undecided histories: {}", self.undecided));
-        say(&format!("starts refused because of damage: {}", self.refused));
-        say(&format!("requests ended because memory was short: {}", self.ended_for_memory));
-        for (status, count) in &self.answers {
+        print_line(&format!("nodes that joined a cluster: {}", self.joins));
+        print_line(&format!("elections in clusters: {}", self.elections));
+        print_line(&format!("requests that a cluster had to serve: {}", self.required));
+        print_line(&format!("steps: {}", self.steps));
+        print_line(&format!("virtual hours: {:.4}", self.time.as_secs_f64() / 3600.0));
+        print_line(&format!("operations: {}", self.operations));
+        print_line(&format!("histories: {}", self.histories));
+        print_line(&format!("undecided histories: {}", self.undecided));
+        print_line(&format!("starts refused because of corruption: {}", self.refused_starts));
+        print_line(&format!("requests aborted under memory pressure: {}", self.evicted));
+        for (status, count) in &self.responses {
             let name = if *status == 0 { "none".to_owned() } else { status.to_string() };
-            say(&format!("answer {name}: {count}"));
+            print_line(&format!("response {name}: {count}"));
         }
         for (refusal, count) in &self.refusals {
-            say(&format!("refused {}: {count}", refusal.replace(": ", ", ")));
+            print_line(&format!("refused {}: {count}", refusal.replace(": ", ", ")));
         }
         for (fault, count) in &self.faults {
-            say(&format!("fault {}: {count}", fault.name()));
+            print_line(&format!("fault {}: {count}", fault.name()));
         }
         for name in reach::REACHED.iter().chain(reach::RARE) {
-            say(&format!("reach {name}: {}", self.reached.get(*name).unwrap_or(&0)));
+            print_line(&format!("reach {name}: {}", self.reached.get(*name).unwrap_or(&0)));
         }
-        say(&format!("failed: {}", self.failed.len()));
+        print_line(&format!("failed: {}", self.failed.len()));
     }
 }
 
@@ -237,19 +240,19 @@ impl Total {
 pub fn main() -> ExitCode {
     let flags = Flags::parse();
     linearizability::self_test();
-    note_panics();
+    install_panic_hook();
     if let Some(seed) = flags.seed {
-        return one(seed, &flags);
+        return run_traced(seed, &flags);
     }
-    let first = flags.from.unwrap_or_else(fresh);
+    let first = flags.from.unwrap_or_else(fresh_seed);
     if flags.canaries {
         return canaries::hunt_all(first, &flags);
     }
-    if flags.here { here(first, &flags) } else { apart(first, &flags) }
+    if flags.here { run_in_process(first, &flags) } else { run_in_children(first, &flags) }
 }
 
-/// Runs the seeds one after another.
-fn here(first: u64, flags: &Flags) -> ExitCode {
+/// Runs the seeds in this process, one after another.
+fn run_in_process(first: u64, flags: &Flags) -> ExitCode {
     if flags.canary.is_some() && flags.minutes.is_some() {
         Timer::start(flags).exit_when_over();
     }
@@ -265,9 +268,9 @@ fn here(first: u64, flags: &Flags) -> ExitCode {
     if total.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs the seeds in several processes, a few seeds in each: what killed nodes leave in memory goes with the process, and
-/// a seed that crashes its process takes no others along.
-fn apart(first: u64, flags: &Flags) -> ExitCode {
+/// Runs the seeds in child processes, a few in each. This frees the memory that killed nodes leak, and limits the
+/// effect of a seed that crashes its process.
+fn run_in_children(first: u64, flags: &Flags) -> ExitCode {
     let timer = Timer::start(flags);
     let next = AtomicU64::new(0);
     let sums = Mutex::new(Sums::default());
@@ -293,10 +296,10 @@ fn apart(first: u64, flags: &Flags) -> ExitCode {
     if flags.fault.is_none() && flags.canary.is_none() && !flags.clusters {
         sums.check_reach();
     }
-    if sums.broken { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if sums.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// The command that runs some seeds in another process; with a planted bug, up to the seed that finds it.
+/// Returns the command that runs some seeds in a child process. With a planted bug, it stops at the first failure.
 pub fn chunk(from: u64, seeds: u64, flags: &Flags, planted: Option<&'static str>) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.args(["--here", "--from", &from.to_string(), "--seeds", &seeds.to_string()]);
@@ -311,7 +314,7 @@ pub fn chunk(from: u64, seeds: u64, flags: &Flags, planted: Option<&'static str>
 #[derive(Default)]
 struct Sums {
     numbers: Vec<(String, f64)>,
-    broken: bool,
+    failed: bool,
 }
 
 impl Sums {
@@ -319,15 +322,15 @@ impl Sums {
         let output = match output {
             Ok(output) => output,
             Err(error) => {
-                self.broken = true;
-                return say(&format!("no process can be started: {error}"));
+                self.failed = true;
+                return print_line(&format!("cannot start a child process: {error}"));
             }
         };
         for line in String::from_utf8_lossy(&output.stdout).lines() {
             let number =
                 line.split_once(": ").and_then(|(name, number)| Some((name, number.parse::<f64>().ok()?)));
             let Some((name, number)) = number else {
-                say(line);
+                print_line(line);
                 continue;
             };
             match self.numbers.iter_mut().find(|(known, _)| known == name) {
@@ -336,8 +339,8 @@ impl Sums {
             }
         }
         if !output.status.success() {
-            self.broken = true;
-            say(&format!("{}{}", output.status, String::from_utf8_lossy(&output.stderr)));
+            self.failed = true;
+            print_line(&format!("{}{}", output.status, String::from_utf8_lossy(&output.stderr)));
         }
     }
 
@@ -345,24 +348,24 @@ impl Sums {
         self.numbers.iter().find(|(known, _)| known == name).map_or(0.0, |(_, sum)| *sum)
     }
 
-    /// Fails a run of which more than one history in a thousand could not be decided.
+    /// Fails the run if more than one history in a thousand could not be decided.
     fn check_undecided(&mut self) {
         let (histories, undecided) = (self.number("histories"), self.number("undecided histories"));
         if histories >= 1000.0 && undecided * 1000.0 > histories {
-            self.broken = true;
-            say(&format!("FAILED: {undecided} of {histories} histories could not be decided"));
+            self.failed = true;
+            print_line(&format!("FAILED: {undecided} of {histories} histories could not be decided"));
         }
     }
 
-    /// Fails a long run that did not reach a state.
+    /// Fails a run of many seeds if it missed a state in [`reach::REACHED`].
     fn check_reach(&mut self) {
         if self.number("seeds") < reach::SEEDS_MIN as f64 {
             return;
         }
         for name in reach::REACHED {
             if self.number(&format!("reach {name}")) == 0.0 {
-                self.broken = true;
-                say(&format!("FAILED: no seed reached {name}"));
+                self.failed = true;
+                print_line(&format!("FAILED: no seed reached {name}"));
             }
         }
     }
@@ -375,12 +378,12 @@ impl Sums {
             ("seeds a second", self.number("seeds")),
         ];
         for (name, count) in rates {
-            say(&format!("{name}: {:.1}", count / elapsed.as_secs_f64()));
+            print_line(&format!("{name}: {:.1}", count / elapsed.as_secs_f64()));
         }
     }
 
     fn print(&mut self) {
-        // Answers by status are where they came first.
+        // Stable sort: lines of the same rank, such as response counts, keep their first-seen order.
         self.numbers.sort_by_key(|(name, _)| match name.split_once(' ') {
             Some(("fault", _)) => 1,
             Some(("reach", _)) => 2,
@@ -388,39 +391,39 @@ impl Sums {
             _ => 0,
         });
         for (name, sum) in &self.numbers {
-            say(&format!("{name}: {}", (sum * 10.0).round() / 10.0));
+            print_line(&format!("{name}: {}", (sum * 10.0).round() / 10.0));
         }
     }
 }
 
 /// Runs one seed with its trace.
-fn one(seed: u64, flags: &Flags) -> ExitCode {
+fn run_traced(seed: u64, flags: &Flags) -> ExitCode {
     let trace = if flags.hash { Trace::Hash } else { Trace::Readable };
     if trace == Trace::Readable {
         crate::events::trace(flags.verbose);
     }
     let outcome = run(seed, flags, flags.canary, trace);
     if flags.hash {
-        say(&format!("{:016x}", outcome.summary.hash));
+        print_line(&format!("{:016x}", outcome.summary.hash));
         return ExitCode::SUCCESS;
     }
     let mut total = Total::default();
     total.add(seed, flags, &outcome);
     total.print();
-    say(&format!("hash: {:016x}", outcome.summary.hash));
-    if let Some(why) = &outcome.report.refused {
-        say(&format!("refused: {why}"));
+    print_line(&format!("hash: {:016x}", outcome.summary.hash));
+    if let Some(why) = &outcome.report.start_error {
+        print_line(&format!("refused: {why}"));
     }
     if total.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Real time, for the deadlines of the runner itself, which is outside all simulated worlds.
+/// Returns the real time, for the deadlines of the runner, which is outside all simulated worlds.
 #[allow(clippy::disallowed_methods)]
 fn wall_clock() -> Duration {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The time that a run may take.
+/// The real-time limit of a run.
 pub struct Timer {
     started: Duration,
     limit: Duration,
@@ -433,8 +436,8 @@ impl Timer {
         Timer { started: wall_clock(), limit }
     }
 
-    /// A timer for one of several jobs, which may take a tenth of the time, and no more than is left.
-    pub fn of_one(&self) -> Timer {
+    /// Returns a timer for one of several jobs: a tenth of the limit, or the time left if that is less.
+    pub fn for_job(&self) -> Timer {
         Timer { started: wall_clock(), limit: self.left().min(self.limit / 10) }
     }
 
@@ -443,7 +446,7 @@ impl Timer {
         self.limit.saturating_sub(self.elapsed())
     }
 
-    /// Ends this process at the limit, with nothing found. A planted bug can keep one seed busy for twenty minutes.
+    /// Exits successfully at the time limit. A planted bug can keep one seed busy for twenty minutes.
     #[allow(clippy::disallowed_methods)]
     fn exit_when_over(self) {
         std::thread::spawn(move || {
@@ -456,14 +459,14 @@ impl Timer {
         wall_clock().saturating_sub(self.started)
     }
 
-    /// Whether no more may begin.
+    /// Whether the time limit has passed.
     pub fn is_over(&self) -> bool {
         self.elapsed() > self.limit
     }
 }
 
-/// A random first seed, unlikely to have been used before.
-fn fresh() -> u64 {
+/// Returns a first seed, derived from the clock, that is unlikely to have been used before.
+fn fresh_seed() -> u64 {
     let nanos = wall_clock().as_nanos() as u64;
     nanos / 1000 % 1_000_000_000 * 1_000_000
 }

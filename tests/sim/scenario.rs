@@ -1,4 +1,5 @@
-//! One run: a node, clients and faults drawn from a seed; first safety under faults, then liveness without them.
+//! A single-node run. The seed determines the node's configuration, the clients and the faults. The run checks safety
+//! under faults, then liveness without them.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -10,30 +11,30 @@ use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
 use engine::io::{now, sleep, spawn};
 use engine::limits::{EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES};
 use engine::segment::Sizes;
-use hamster::node::core::DRAIN_LIMIT;
+use hamster::node::core::DRAIN_TIMEOUT;
 
-use crate::check::blobs::Left;
-use crate::client::{SLOW_ONE_IN, SPOILT_ONE_IN};
+use crate::check::blobs::StopState;
+use crate::client::{SABOTAGE_ONE_IN, SLOW_ONE_IN};
 use crate::machine::{Machine, Setup};
 use crate::report::Report;
-use crate::workload::{KEYS, Kind, Shared, Worker, abuse};
+use crate::workload::{KEYS, Op, Shared, Worker, abuse};
 use crate::{check, operator, reach};
 
 /// The virtual time within which a node must serve again.
-const CONVERGES_WITHIN: Duration = Duration::from_secs(300);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time within which background work ends: reclaim, compaction, preparation of segments.
-const SETTLES_WITHIN: Duration = Duration::from_secs(60);
+const SETTLE_TIME: Duration = Duration::from_secs(60);
 /// The time within which an idle node reports that it is idle.
-const RESTS_WITHIN: Duration = Duration::from_secs(5);
-/// The longest safety phase.
-const SAFETY_AT_MOST: Duration = Duration::from_secs(400);
-/// Starts that a node may refuse, one after another, before its operator gives up.
-const REFUSED_AT_MOST: u32 = 10;
-/// The maximum number of steps of a run: one that takes more is assumed not to end.
+const IDLE_TIME: Duration = Duration::from_secs(5);
+/// The maximum duration of the safety phase.
+const SAFETY_TIMEOUT: Duration = Duration::from_secs(400);
+/// The number of consecutive failed starts after which the supervisor gives up.
+const FAILED_STARTS_MAX: u32 = 10;
+/// The maximum number of scheduler steps. A run that takes more is assumed not to terminate.
 pub const STEPS_MAX: u64 = 30_000_000;
 
-/// Faults of the disk that leave something behind, or keep a check from reading it.
-const DISTURBING: [Fault; 6] = [
+/// Disk faults that can leave orphans behind, or keep a check from reading the disk.
+const DISK_FAULTS: [Fault; 6] = [
     Fault::ReadError,
     Fault::WriteError,
     Fault::SyncError,
@@ -42,8 +43,8 @@ const DISTURBING: [Fault; 6] = [
     Fault::BitRot,
 ];
 
-/// Faults that excuse little: what goes wrong under one of them alone is the node's doing.
-const TELLING: [Fault; 8] = [
+/// Faults that excuse few failures, so a failure under one of them alone points to a bug.
+const REVEALING_FAULTS: [Fault; 8] = [
     Fault::Crash,
     Fault::CrashInRecovery,
     Fault::Pause,
@@ -54,39 +55,39 @@ const TELLING: [Fault; 8] = [
     Fault::Cut,
 ];
 
-/// How the names of the files that hold large blobs begin.
-const EXTENTS: &str = "extent-";
+/// The file name prefix of extent segments, which hold large blobs.
+const EXTENT_PREFIX: &str = "extent-";
 
-/// The state of a node that has found the log of the process before.
+/// The state that a node reaches when it reopens a log segment of its previous process.
 const REOPENED: &str = "log-continued-at-open";
 
 /// A log segment that has room for the largest small blob, and little more.
 const SMALL_LOG_BYTES: u64 = 320 << 10;
 
-/// What a seed decides before its run.
+/// The parameters of a run, drawn from its seed.
 #[derive(Clone)]
-struct Chosen {
+struct Params {
     setup: Setup,
     clients: usize,
     operations: usize,
     largest: usize,
-    /// What every second operation is.
-    favourite: Option<Kind>,
+    /// The operation that clients choose half of the time.
+    favourite: Option<Op>,
     faults: BTreeSet<Fault>,
-    /// How often faults occur: a factor on their rates, in percent.
-    heat: u32,
+    /// A factor on all fault rates, in percent.
+    intensity: u32,
     /// One request in this many is slow.
     slow_one_in: u64,
-    /// One request in this many is spoilt in each way.
-    spoils_one_in: u64,
-    /// Only syncs of files whose names begin with this fail.
+    /// Each kind of request sabotage hits one request in this many.
+    sabotage_one_in: u64,
+    /// Sync errors hit only files whose names have this prefix.
     sync_errors_in: &'static str,
     /// The node encrypts, and its master key is replaced.
     encrypts: bool,
 }
 
-/// Draws a run from a seed. With `only`, it has that one fault; with `long`, it takes long.
-fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Chosen {
+/// Draws the parameters of a run. `only` restricts it to one fault; `long` gives it thousands of operations.
+fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
     let long = random.one_in(200) || long;
     let crowd = !long && random.one_in(20);
     let setup = Setup {
@@ -101,8 +102,9 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Chosen {
         snapshot_every: [20, 100, 1000][random.index(3)],
         row_cache_bytes: [2 << 10, 64 << 10, 1 << 20][random.index(3)],
     };
-    let all = Fault::OF_ONE_NODE;
-    let (any, telling) = (all[random.index(all.len())], TELLING[random.index(TELLING.len())]);
+    let all = Fault::SINGLE_NODE;
+    let (any, telling) =
+        (all[random.index(all.len())], REVEALING_FAULTS[random.index(REVEALING_FAULTS.len())]);
     let faults = match (only, random.below(8)) {
         (Some(fault), _) => BTreeSet::from([fault]),
         (None, 0) => BTreeSet::new(),
@@ -117,17 +119,17 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Chosen {
         (_, true) => (20 + random.index(40), 10),
         _ => (1 + random.index(5), [10, 30, 30, 90, 200][random.index(5)]),
     };
-    let mut chosen = Chosen {
+    let mut chosen = Params {
         setup,
         clients,
         operations,
         largest: [4 << 10, 200 << 10, 200 << 10, 700 << 10, 3 << 20][random.index(5)],
-        // A race of two rare operations needs a run that is full of them.
-        favourite: random.one_in(2).then(|| Kind::any(random)),
+        // A race between two rare operations needs a run in which they are frequent.
+        favourite: random.one_in(2).then(|| Op::any(random)),
         faults,
-        heat: [10, 100, 100, 400][random.index(4)],
+        intensity: [10, 100, 100, 400][random.index(4)],
         slow_one_in: SLOW_ONE_IN,
-        spoils_one_in: [SPOILT_ONE_IN, SPOILT_ONE_IN, 6][random.index(3)],
+        sabotage_one_in: [SABOTAGE_ONE_IN, SABOTAGE_ONE_IN, 6][random.index(3)],
         sync_errors_in: "",
         encrypts: random.one_in(3),
     };
@@ -139,17 +141,17 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Chosen {
             let fault = [None, Some(Fault::SyncError), Some(Fault::Crash), Some(Fault::SlowDisk)];
             chosen.faults.extend(fault[random.index(fault.len())]);
         }
-        // Slow ones leave it short of memory.
+        // Slow clients put the node under memory pressure.
         chosen.slow_one_in = [SLOW_ONE_IN, 2][random.index(2)];
     }
     if chosen.largest > 200 << 10 && chosen.faults.contains(&Fault::SyncError) && random.one_in(2) {
-        // The node ends when a sync of its Raft log fails, so few others would be reached. A failed one matters most to
-        // blobs that are still being written to the same file; other faults would hide what it did.
-        chosen.sync_errors_in = EXTENTS;
+        // A failed sync of the Raft log stops the node, so few other syncs would get to fail. A failed sync matters
+        // most to blobs that are still being written to the same file; other faults would hide its effect.
+        chosen.sync_errors_in = EXTENT_PREFIX;
         chosen.faults = BTreeSet::from([Fault::SyncError]);
         chosen.setup.cores = 1;
         chosen.clients = chosen.clients.max(6);
-        chosen.favourite = Some(Kind::Put);
+        chosen.favourite = Some(Op::Put);
     }
     chosen
 }
@@ -159,7 +161,7 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
     let mut random = control::random();
     let chosen = choose(&mut random, only, long);
     control::trace(|| {
-        let Chosen { setup, clients, favourite, faults, .. } = &chosen;
+        let Params { setup, clients, favourite, faults, .. } = &chosen;
         format!("{setup:?}, {clients} clients, favourite {favourite:?}, faults {faults:?}")
     });
     let machine = Rc::new(Machine::new(chosen.setup, 1));
@@ -169,8 +171,8 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
     let shared = Rc::new(Shared::new(vec![machine.address()], keys, chosen.largest));
     let mut report = Report::default();
     machine.start();
-    if !serves(&machine).await {
-        report.violations.push(format!("a new node does not start: {:?}", control::ended(machine.id)));
+    if !wait_until_ready(&machine).await {
+        report.violations.push(format!("a new node does not start: {:?}", control::exit_message(machine.id)));
         return report;
     }
     safety(&chosen, &machine, &shared, &mut random).await;
@@ -179,8 +181,8 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
     }
     let history = shared.history.borrow();
     report.add(&history);
-    report.violations.extend(check::answers::check(&history).err());
-    // A node that loses the only copy of the log's end can't know that there was more.
+    report.violations.extend(check::responses::check(&history).err());
+    // A node that loses the tail of its only Raft log cannot detect the loss.
     if !Machine::is_only_log_damaged() {
         report.violations.extend(check::modified::check(&history).err());
         match check::linearizability::check(&history, &shared.values.borrow()) {
@@ -191,10 +193,10 @@ pub async fn run(only: Option<Fault>, long: bool) -> Report {
     report
 }
 
-/// Lets clients work while faults happen.
-async fn safety(chosen: &Chosen, machine: &Rc<Machine>, shared: &Rc<Shared>, random: &mut Random) {
+/// Runs the safety phase: clients work while faults are injected.
+async fn safety(chosen: &Params, machine: &Rc<Machine>, shared: &Rc<Shared>, random: &mut Random) {
     let supervisor = spawn(supervise(machine.clone(), shared.clone(), control::random()));
-    let nemesis = spawn(torment(chosen.clone(), machine.clone(), shared.clone(), control::random()));
+    let nemesis = spawn(inject_faults(chosen.clone(), machine.clone(), shared.clone(), control::random()));
     if chosen.faults.contains(&Fault::Garbage) {
         for _ in 0..1 + random.index(3) {
             spawn(abuse(shared.clone(), control::random()));
@@ -202,11 +204,11 @@ async fn safety(chosen: &Chosen, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
     }
     let operator = chosen.encrypts.then(|| {
         let machines = vec![machine.clone()];
-        spawn(operator::disturb(move || machines.clone(), shared.clone(), control::random()))
+        spawn(operator::encrypt_and_rotate(move || machines.clone(), shared.clone(), control::random()))
     });
     shared.favourite.set(chosen.favourite);
     shared.slow_one_in.set(chosen.slow_one_in);
-    shared.spoils_one_in.set(chosen.spoils_one_in);
+    shared.sabotage_one_in.set(chosen.sabotage_one_in);
     shared.half_closes.set(chosen.faults.contains(&Fault::HalfClose));
     let mut workers = Vec::new();
     for number in 1..=chosen.clients {
@@ -218,7 +220,7 @@ async fn safety(chosen: &Chosen, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
             worker.await;
         }
     });
-    let all_ended = engine::io::timeout(SAFETY_AT_MOST, &mut all).await.is_ok();
+    let all_ended = engine::io::timeout(SAFETY_TIMEOUT, &mut all).await.is_ok();
     shared.stop.set(true);
     shared.half_closes.set(false);
     shared.slow_one_in.set(SLOW_ONE_IN);
@@ -228,13 +230,13 @@ async fn safety(chosen: &Chosen, machine: &Rc<Machine>, shared: &Rc<Shared>, ran
         operator.await;
     }
     if !all_ended {
-        // Slow clients end the operation that they have begun, or give it up.
-        let _ = engine::io::timeout(SAFETY_AT_MOST, all).await;
+        // Wait for slow clients to finish or abandon their current operation.
+        let _ = engine::io::timeout(SAFETY_TIMEOUT, all).await;
     }
 }
 
-fn rates(chosen: &Chosen, random: &mut Random) -> FaultRates {
-    let Chosen { faults, heat, sync_errors_in, .. } = chosen;
+fn rates(chosen: &Params, random: &mut Random) -> FaultRates {
+    let Params { faults, intensity: heat, sync_errors_in, .. } = chosen;
     let mut rate = |fault: Fault, usual: u32| {
         let spread = [1, 3, 10, 40][random.index(4)];
         if faults.contains(&fault) { usual * spread * heat / 100 } else { 0 }
@@ -242,28 +244,28 @@ fn rates(chosen: &Chosen, random: &mut Random) -> FaultRates {
     FaultRates {
         read_error: rate(Fault::ReadError, 2000),
         write_error: rate(Fault::WriteError, 500),
-        sync_error: rate(Fault::SyncError, if *sync_errors_in == EXTENTS { 4000 } else { 500 }),
+        sync_error: rate(Fault::SyncError, if *sync_errors_in == EXTENT_PREFIX { 4000 } else { 500 }),
         sync_errors_in,
         misdirected_write: rate(Fault::MisdirectedWrite, 300),
         bit_rot: rate(Fault::BitRot, 300),
         undamaged: None,
         slow: rate(Fault::SlowDisk, 2000),
         late: [10_000, 10_000, 250_000][random.index(3)],
-        sync_us: if *sync_errors_in == EXTENTS { 20_000 } else { [0, 2000, 20_000][random.index(3)] },
+        sync_us: if *sync_errors_in == EXTENT_PREFIX { 20_000 } else { [0, 2000, 20_000][random.index(3)] },
         lag_us: [0, 0, 2000, 20_000][random.index(4)],
         torn: faults.contains(&Fault::TornWrite) || faults.contains(&Fault::Crash),
         lost: faults.contains(&Fault::LostWrite) || faults.contains(&Fault::Crash),
     }
 }
 
-/// Injects the faults of a run until it stops, then ends them.
-async fn torment(chosen: Chosen, machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random) {
-    let Chosen { faults, heat, .. } = &chosen;
+/// Injects faults until the clients stop, then clears them.
+async fn inject_faults(chosen: Params, machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random) {
+    let Params { faults, intensity: heat, .. } = &chosen;
     let damages = faults.iter().any(|fault| fault.damages());
     while !shared.stop.get() {
         let mut rates = rates(&chosen, &mut random);
         if random.one_in(3) {
-            // A while without disk faults, so that work gets done.
+            // A period without disk faults, so that clients make progress.
             let FaultRates { late, sync_us, lag_us, torn, lost, .. } = rates;
             rates = FaultRates { late, sync_us, lag_us, torn, lost, ..FaultRates::default() };
         }
@@ -274,21 +276,21 @@ async fn torment(chosen: Chosen, machine: Rc<Machine>, shared: Rc<Shared>, mut r
             cut: network(Fault::Cut, 3000),
             stall: network(Fault::Stall, 3000),
         });
-        wait_to_strike(&mut random).await;
+        wait_to_inject(&mut random).await;
         if shared.stop.get() {
             break;
         }
         let faults: Vec<Fault> = faults.iter().copied().collect();
         if let Some(fault) = faults.get(random.index(faults.len().max(1))) {
-            strike(*fault, &machine, &mut random).await;
+            inject(*fault, &machine, &mut random).await;
         }
     }
-    calm(&machine);
+    clear_faults(&machine);
 }
 
-/// Waits a while, often only until the node has acknowledged a write, or reaches a state that the seed draws: crashes and
-/// errors at such moments are the interesting ones.
-pub async fn wait_to_strike(random: &mut Random) {
+/// Waits for a random time, often only until the node acknowledges a write or reaches a randomly chosen state: faults
+/// at such moments find the most bugs.
+pub async fn wait_to_inject(random: &mut Random) {
     let pause = Duration::from_micros(random.between(100, 40_000) * [1, 5, 25][random.index(3)]);
     if random.one_in(2) {
         return sleep(pause).await;
@@ -299,8 +301,8 @@ pub async fn wait_to_strike(random: &mut Random) {
     }
 }
 
-/// Ends all faults.
-fn calm(machine: &Machine) {
+/// Clears all faults.
+fn clear_faults(machine: &Machine) {
     control::slow_disk(machine.id, None);
     control::set_rates(machine.id, FaultRates { torn: true, lost: true, ..FaultRates::default() });
     control::set_network_rates(NetworkRates::default());
@@ -310,12 +312,12 @@ fn calm(machine: &Machine) {
 }
 
 /// Injects one momentary fault.
-async fn strike(fault: Fault, machine: &Rc<Machine>, random: &mut Random) {
+async fn inject(fault: Fault, machine: &Rc<Machine>, random: &mut Random) {
     match fault {
         Fault::Crash | Fault::TornWrite | Fault::LostWrite => {
             crash(machine, fault, random);
             if random.one_in(4) {
-                // The next process may build on what this one left behind without syncing it.
+                // The next process may rely on data that the crashed process wrote but did not sync.
                 let _ = engine::io::timeout(Duration::from_secs(1), control::reached(REOPENED)).await;
                 sleep(Duration::from_micros(random.between(1, 50_000))).await;
                 crash(machine, Fault::Crash, random);
@@ -355,7 +357,7 @@ async fn strike(fault: Fault, machine: &Rc<Machine>, random: &mut Random) {
             let longest = [10, 300, 3000, 20_000][random.index(4)];
             control::slow_disk(machine.id, Some(Duration::from_millis(random.between(1, longest))));
         }
-        // Between faults there must be time to get something done.
+        // Leave time for progress between partitions.
         Fault::Partition if !control::is_partitioned() && random.one_in(3) => {
             let kind =
                 [PartitionKind::ToNodes, PartitionKind::ToClients, PartitionKind::BothWays][random.index(3)];
@@ -363,7 +365,7 @@ async fn strike(fault: Fault, machine: &Rc<Machine>, random: &mut Random) {
             control::partition(kind, Duration::from_millis(random.between(1, longest)));
         }
         Fault::BitRot if random.one_in(4) => {
-            let _ = control::rot(machine.id, |path| path.starts_with("/data"));
+            let _ = control::flip_bit(machine.id, |path| path.starts_with("/data"));
         }
         _ => {}
     }
@@ -374,10 +376,10 @@ fn crash(machine: &Machine, fault: Fault, random: &mut Random) {
         return;
     }
     if random.one_in(3) && fault == Fault::Crash {
-        control::count(fault, "the process is killed");
+        control::record_fault(fault, "the process is killed");
         machine.kill();
     } else {
-        control::count(
+        control::record_fault(
             if fault == Fault::CrashInRecovery { fault } else { Fault::Crash },
             "the power is lost",
         );
@@ -385,28 +387,33 @@ fn crash(machine: &Machine, fault: Fault, random: &mut Random) {
     }
 }
 
-/// Restarts the node whenever it is down, as an operator would. One that keeps refusing to start ends the run's first
-/// phase.
+/// Restarts the node whenever it is down, as an operator would. Ends the safety phase if the node keeps failing to
+/// start.
 async fn supervise(machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random) {
     let mut refused = 0;
-    // Where the node is stopped every few seconds, nothing that takes longer gets done.
+    // Only half of the runs have shutdowns: stopping every few seconds keeps longer tasks from finishing.
     let stops = random.one_in(2);
     while !shared.stop.get() {
         sleep(Duration::from_millis(random.between(1, 40))).await;
-        if let Err(violation) = check::limits::working(&machine).and_then(|()| check::rot::check(&machine)) {
+        if let Err(violation) =
+            check::limits::check_busy(&machine).and_then(|()| check::corruption::check(&machine))
+        {
             shared.history.borrow_mut().violation(violation);
         }
         if machine.is_ready() {
             refused = 0;
         }
         if !control::is_running(machine.id) {
-            if let Some(why) = control::ended(machine.id) {
+            if let Some(why) = control::exit_message(machine.id) {
                 refused += 1;
-                if !disturbed() {
-                    shared.history.borrow_mut().violation(format!("the node ended itself: {why}"));
+                if !had_disk_fault() {
+                    shared
+                        .history
+                        .borrow_mut()
+                        .violation(format!("the node exited without a disk fault: {why}"));
                 }
             }
-            if refused > REFUSED_AT_MOST {
+            if refused > FAILED_STARTS_MAX {
                 return shared.stop.set(true);
             }
             sleep(Duration::from_millis(random.between(0, 300))).await;
@@ -414,34 +421,34 @@ async fn supervise(machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random)
         } else if machine.is_ready() && stops && random.one_in(400) {
             let begun = now();
             let in_order = machine.shut_down(Duration::from_secs(60)).await;
-            if now() >= begun + DRAIN_LIMIT {
-                shared.history.borrow_mut().cut_short = true;
+            if now() >= begun + DRAIN_TIMEOUT {
+                shared.history.borrow_mut().drain_timed_out = true;
             }
-            if in_order && let Err(violation) = stopped_at_work(&machine).await {
+            if in_order && let Err(violation) = check_after_shutdown(&machine).await {
                 shared.history.borrow_mut().violation(violation);
             }
         }
     }
 }
 
-/// Whether a fault of the disk may have left something behind, or keep a check from reading it.
-pub fn disturbed() -> bool {
-    DISTURBING.iter().any(|fault| control::counted(*fault) > 0)
+/// Whether a disk fault may have left orphans behind, or may keep a check from reading the disk.
+pub fn had_disk_fault() -> bool {
+    DISK_FAULTS.iter().any(|fault| control::fault_count(*fault) > 0)
 }
 
-/// Checks what a node left that was shut down while clients used it, before the next start sweeps.
-async fn stopped_at_work(machine: &Machine) -> Result<(), String> {
-    if control::is_running(machine.id) || disturbed() {
+/// Checks the disk of a node that was shut down under load, before the next start collects orphans.
+async fn check_after_shutdown(machine: &Machine) -> Result<(), String> {
+    if control::is_running(machine.id) || had_disk_fault() {
         return Ok(());
     }
-    let left = Left { settled: false, tidy: machine.clean.get() };
-    let checked = check::rest(machine, false, &[], left).await;
-    if disturbed() { Ok(()) } else { checked.map_err(|what| format!("after a shutdown: {what}")) }
+    let left = StopState { settled: false, clean: machine.clean.get() };
+    let checked = check::stopped_node(machine, false, &[], left).await;
+    if had_disk_fault() { Ok(()) } else { checked.map_err(|what| format!("after a shutdown: {what}")) }
 }
 
-/// Waits until the node serves; false if it ends or takes too long.
-async fn serves(machine: &Machine) -> bool {
-    let end = now() + CONVERGES_WITHIN;
+/// Waits until the node is ready. Returns false if it exits or times out.
+async fn wait_until_ready(machine: &Machine) -> bool {
+    let end = now() + CONVERGE_TIMEOUT;
     while !machine.is_ready() {
         if !control::is_running(machine.id) || now() > end {
             return false;
@@ -452,25 +459,26 @@ async fn serves(machine: &Machine) -> bool {
 }
 
 /// Starts the node, repeatedly if need be, until it serves.
-async fn comes_up(machine: &Machine) -> Result<(), String> {
+async fn ensure_ready(machine: &Machine) -> Result<(), String> {
     for _ in 0..3 {
         if !control::is_running(machine.id) {
             machine.start();
         }
-        if serves(machine).await {
+        if wait_until_ready(machine).await {
             return Ok(());
         }
         if control::is_running(machine.id) {
             return Err(format!(
-                "liveness: the node does not serve {CONVERGES_WITHIN:?} after the last fault"
+                "liveness: the node does not serve {CONVERGE_TIMEOUT:?} after the last fault"
             ));
         }
     }
-    let why = control::ended(machine.id).or_else(|| machine.refused.borrow().clone());
+    let why = control::exit_message(machine.id).or_else(|| machine.start_error.borrow().clone());
     Err(why.unwrap_or_default())
 }
 
-/// Whether a key can be read, by a client that tries again: it may be slow just when others need its memory.
+/// Reads a key with retries, since a slow client may be aborted under memory pressure. Returns whether a read
+/// succeeded.
 pub async fn can_get(worker: &mut Worker, key: &'static str) -> bool {
     for _ in 0..5 {
         if worker.get(key).await {
@@ -481,22 +489,22 @@ pub async fn can_get(worker: &mut Worker, key: &'static str) -> bool {
     worker.get(key).await
 }
 
-/// Without faults everything converges: the node serves, every key can be read, and nothing is left over.
+/// Runs the liveness phase: without faults the node must serve, return every key, and leak nothing.
 async fn liveness(machine: &Rc<Machine>, shared: &Rc<Shared>, report: &mut Report) -> Result<(), String> {
-    calm(machine);
+    clear_faults(machine);
     while control::is_paused(machine.id) {
         sleep(Duration::from_millis(10)).await;
     }
-    let damaged = control::counted(Fault::BitRot) + control::counted(Fault::MisdirectedWrite) > 0
+    let damaged = control::fault_count(Fault::BitRot) + control::fault_count(Fault::MisdirectedWrite) > 0
         || control::has_bad_pages(machine.id);
-    if control::counted(Fault::ReadError) > 0 {
-        // What could not be read at one start may be readable at the next, so an operator starts it again.
+    if control::fault_count(Fault::ReadError) > 0 {
+        // Data that was unreadable at one start may be readable at the next, so restart the node.
         machine.kill();
     }
-    if let Err(why) = comes_up(machine).await {
+    if let Err(why) = ensure_ready(machine).await {
         if damaged && !why.starts_with("liveness") {
-            // The only copy is damaged, so a refusal that says so is right.
-            report.refused = Some(why);
+            // The only copy is corrupt, so refusing to start is correct.
+            report.start_error = Some(why);
             return Ok(());
         }
         return Err(format!("liveness: the node does not start: {why}"));
@@ -507,32 +515,34 @@ async fn liveness(machine: &Rc<Machine>, shared: &Rc<Shared>, report: &mut Repor
             return Err(format!("liveness: {key:?} can't be read"));
         }
     }
-    // Parts of open uploads, too.
-    let is_rotated = !damaged && operator::end_rotation(std::slice::from_ref(machine)).await?;
+    // The rotation must also cover the parts of open uploads.
+    let is_rotated = !damaged && operator::wait_for_rotation(std::slice::from_ref(machine)).await?;
     for _ in 0..3 {
         worker.list().await;
     }
-    worker.end_uploads().await;
+    worker.finish_uploads().await;
     let mut served = false;
     for _ in 0..5 {
         if !served {
-            served = worker.is_served(shared.keys[0]).await;
+            served = worker.can_put_and_get(shared.keys[0]).await;
             sleep(Duration::from_secs(1)).await;
         }
     }
     if !served && !damaged {
         let free = control::free_bytes(machine.id);
-        return Err(format!("liveness: the node takes no value with {free} bytes free"));
+        return Err(format!(
+            "liveness: the node fails to store and return a new object with {free} bytes free"
+        ));
     }
     drop(worker);
-    settle_and_end(machine, shared, damaged).await?;
+    settle_and_stop(machine, shared, damaged).await?;
     if !damaged {
         check::log::check(machine).await?;
     }
     machine.lacks_old_key.set(is_rotated);
-    if let Err(why) = comes_up(machine).await {
+    if let Err(why) = ensure_ready(machine).await {
         if damaged && !why.starts_with("liveness") {
-            report.refused = Some(why);
+            report.start_error = Some(why);
             return Ok(());
         }
         return Err(format!("liveness: the last start: {why}"));
@@ -544,25 +554,25 @@ async fn liveness(machine: &Rc<Machine>, shared: &Rc<Shared>, report: &mut Repor
         }
         worker.check_versions().await;
     }
-    sleep(SETTLES_WITHIN).await;
-    check::limits::resting(machine)?;
-    check::limits::swept(machine, shared.history.borrow().unsettled)?;
-    check::rot::check(machine)?;
+    sleep(SETTLE_TIME).await;
+    check::limits::check_idle(machine)?;
+    check::limits::check_orphans(machine, shared.history.borrow().unknown_writes)?;
+    check::corruption::check(machine)?;
     let stored = check::limits::stored(machine);
     if !machine.shut_down(Duration::from_secs(120)).await {
         return Err("liveness: the node does not shut down".to_owned());
     }
-    check::rest(machine, damaged, &stored, Left { settled: true, tidy: true }).await
+    check::stopped_node(machine, damaged, &stored, StopState { settled: true, clean: true }).await
 }
 
-/// Lets the node settle, reads every key again, and ends the process: in order, or not.
-async fn settle_and_end(machine: &Machine, shared: &Rc<Shared>, damaged: bool) -> Result<(), String> {
-    // The process that did the work must have returned what it took; the next one has done nothing yet.
-    sleep(SETTLES_WITHIN).await;
-    check::limits::resting(machine)?;
-    check::limits::swept(machine, shared.history.borrow().unsettled)?;
-    // What reclaim and compaction did meanwhile must have left everything in place.
-    shared.at_rest.set(true);
+/// Lets the node settle, reads every key again, and then shuts the process down or kills it.
+async fn settle_and_stop(machine: &Machine, shared: &Rc<Shared>, damaged: bool) -> Result<(), String> {
+    // Check for leaks in the process that did the work: a restart would hide them.
+    sleep(SETTLE_TIME).await;
+    check::limits::check_idle(machine)?;
+    check::limits::check_orphans(machine, shared.history.borrow().unknown_writes)?;
+    // Reclaim and compaction must not have lost or changed any object.
+    shared.is_idle.set(true);
     for _ in 0..machine.setup.cores {
         let mut worker = Worker::new(shared.clone(), 0, control::random());
         for key in shared.keys.clone() {
@@ -571,15 +581,21 @@ async fn settle_and_end(machine: &Machine, shared: &Rc<Shared>, damaged: bool) -
         worker.list().await;
         worker.check_versions().await;
     }
-    sleep(RESTS_WITHIN).await;
+    sleep(IDLE_TIME).await;
     if control::random().one_in(2) {
         let stored = check::limits::stored(machine);
         if !machine.shut_down(Duration::from_secs(120)).await {
             return Err("liveness: the settled node does not shut down".to_owned());
         }
-        check::rest(machine, damaged, &stored, Left { settled: true, tidy: machine.clean.get() }).await?;
+        check::stopped_node(
+            machine,
+            damaged,
+            &stored,
+            StopState { settled: true, clean: machine.clean.get() },
+        )
+        .await?;
     } else {
-        // A start after a crash sweeps what lost answers may have left behind.
+        // The start after a crash collects the orphans of writes with unknown outcome.
         machine.kill();
     }
     Ok(())

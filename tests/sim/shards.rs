@@ -1,5 +1,5 @@
-//! Another kind of run: blobs whose shards lie on several disks of one machine. Whichever disks fail, what was acknowledged
-//! is read back, as long as no more have failed than the profile can lose. There is no node in it, only the engine.
+//! An engine-only run, without a node: the shards of each blob are stored on several disks of one machine. Every
+//! acknowledged blob must stay readable while no more disks have failed than the erasure-coding profile tolerates.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use engine::blob::read::BlobReader;
 use engine::blob::write::BlobWriter;
-use engine::crypto::{BlobKey, KEY_BYTES, WrappingKey};
+use engine::crypto::{DataKey, KEY_BYTES, WrappingKey};
 use engine::hash::Plan;
 use engine::ids::DataId;
 use engine::io::sim::{FaultRates, NodeId, Random, control};
@@ -16,21 +16,22 @@ use engine::io::{DiskSpace, sleep, spawn, timeout};
 use engine::limits::{BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, EXTENT_SEGMENT_BYTES, SMALL_BLOB_BYTES};
 use engine::placement::{PARTITIONS, Profile};
 use engine::segment::{Config, Files, Sizes};
-use engine::shard::{BlobRef, ByteStore, Home, Node, Placement, seeds};
+use engine::shard::{BlobRef, ByteStore, Home, Node, Placement, mesh_inits};
 use engine::{Error, Result};
 
 use crate::report::Report;
 
 const DISK_BYTES: u64 = 1 << 30;
-/// Free space that new data leaves, bytes.
+/// Free space that new data must not use, in bytes.
 const RESERVE_BYTES: u64 = 1 << 20;
-/// The longest that a process works.
-const WORKS_AT_MOST: Duration = Duration::from_secs(120);
+/// The maximum running time of a process.
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One seed in this many is such a run.
+/// One seed in this many is an engine-only run.
 const ONE_IN: u64 = 16;
 
-/// Whether a seed is such a run. The rest is free of seeds that are kept.
+/// Whether a seed is an engine-only run. The remainder was picked so that older seeds in `seeds.txt` keep their
+/// meaning.
 pub fn is_chosen(seed: u64) -> bool {
     seed % ONE_IN == 9
 }
@@ -40,53 +41,53 @@ pub fn is_chosen(seed: u64) -> bool {
 struct Written {
     blob: BlobRef,
     contents: Rc<[u8]>,
-    /// The disk of its first shard; the others are on the next ones.
+    /// The disk of its first shard; the other shards are on the following disks.
     first: usize,
     /// The disks that did not get their shard.
-    left_out: Rc<[usize]>,
-    /// Its key, if it is encrypted.
-    key: Option<BlobKey>,
+    skipped: Rc<[usize]>,
+    /// Its data key, if it is encrypted.
+    key: Option<DataKey>,
     deleted: Rc<Cell<bool>>,
 }
 
-struct Fleet {
+struct Rig {
     machine: NodeId,
     profile: Profile,
-    /// The disks that hold shards, and an empty one after them.
+    /// The disks that hold shards, followed by an empty disk.
     disks: Vec<NodeId>,
-    /// The disks that may lose what they hold: as many as the profile can lose. Each may have done so already.
+    /// The m disks that may lose data, each with whether it has failed yet.
     weak: Vec<(usize, Cell<bool>)>,
     sizes: Sizes,
     written: RefCell<Vec<Written>>,
     /// The number of the last blob.
     blobs: Cell<u128>,
     operations: Cell<usize>,
-    /// Whether nothing may fail.
-    calm: Cell<bool>,
+    /// Whether the faults have ended, so that no operation may fail.
+    faultless: Cell<bool>,
     violations: RefCell<Vec<String>>,
 }
 
-/// What a process has opened.
+/// The stores that a process has opened.
 struct Stores {
-    /// By disk.
-    each: Vec<ByteStore>,
-    /// Whether each disk has its own.
-    all: bool,
+    /// One store per disk.
+    by_disk: Vec<ByteStore>,
+    /// Whether every disk's store could be opened.
+    all_opened: bool,
 }
 
-fn folder(disk: usize) -> PathBuf {
+fn disk_dir(disk: usize) -> PathBuf {
     PathBuf::from(format!("/disk-{disk}"))
 }
 
-impl Fleet {
-    fn new(random: &mut Random) -> Fleet {
+impl Rig {
+    fn new(random: &mut Random) -> Rig {
         let count = [2, 3, 4, 5, 6][random.index(5)];
         let profile = Profile::for_nodes(count);
         let machine = control::add_node(DISK_BYTES);
-        let disks = (0..=count).map(|disk| control::add_disk(machine, &folder(disk), DISK_BYTES)).collect();
+        let disks = (0..=count).map(|disk| control::add_disk(machine, &disk_dir(disk), DISK_BYTES)).collect();
         let first = random.index(count);
         let weak = (0..usize::from(profile.m)).map(|next| ((first + next) % count, Cell::new(false)));
-        Fleet {
+        Rig {
             machine,
             profile,
             disks,
@@ -99,7 +100,7 @@ impl Fleet {
             written: RefCell::default(),
             blobs: Cell::new(0),
             operations: Cell::new(0),
-            calm: Cell::new(false),
+            faultless: Cell::new(false),
             violations: RefCell::default(),
         }
     }
@@ -108,8 +109,8 @@ impl Fleet {
         self.violations.borrow_mut().push(what);
     }
 
-    /// Opens the store of each disk. A failed disk may be unreadable: then the empty one takes its place, and `all` says that
-    /// nothing can be written.
+    /// Opens the store of each disk. If a failed disk is unreadable, the empty disk stands in for it and `all_opened`
+    /// is false, which disables writes.
     async fn open(&self) -> Result<Stores> {
         let empty = self.open_one(self.disks.len() - 1).await?;
         let (mut each, mut all) = (Vec::new(), true);
@@ -119,29 +120,29 @@ impl Fleet {
             each.push(if self.has_failed(disk) { opened.unwrap_or_else(|_| empty.clone()) } else { opened? });
         }
         each.push(empty);
-        Ok(Stores { each, all })
+        Ok(Stores { by_disk: each, all_opened: all })
     }
 
     async fn open_one(&self, disk: usize) -> Result<ByteStore> {
-        let space = DiskSpace::new(folder(disk));
+        let space = DiskSpace::new(disk_dir(disk));
         let config = Config { sizes: self.sizes, reserve_bytes: RESERVE_BYTES, ..Config::new(&space, 0) };
         let home = Home::open(config).await?;
-        let seed = seeds(1).pop().ok_or(Error::Closed)?;
-        Ok(ByteStore::start(seed, home, Rc::new(Files::new(folder(disk)))))
+        let seed = mesh_inits(1).pop().ok_or(Error::Closed)?;
+        Ok(ByteStore::start(seed, home, Rc::new(Files::new(disk_dir(disk)))))
     }
 
-    /// The stores of a blob's shards, in their order; the empty one in place of those on disks that are `missing`.
+    /// Returns the stores of a blob's shards by shard index, with the empty store in place of the `missing` disks.
     fn shards(&self, stores: &Stores, first: usize, count: usize, missing: &[usize]) -> Vec<ByteStore> {
         let of = |disk| if missing.contains(&disk) { self.disks.len() - 1 } else { disk };
-        (0..count).map(|shard| stores.each[of(self.disk_of(first, shard))].clone()).collect()
+        (0..count).map(|shard| stores.by_disk[of(self.disk_of(first, shard))].clone()).collect()
     }
 
     fn disk_of(&self, first: usize, shard: usize) -> usize {
         (first + shard) % (self.disks.len() - 1)
     }
 
-    /// Disks to do without, no more than the profile can lose together with those that have failed and those that were left
-    /// out. `None` if these are more already.
+    /// Draws the disks that a read must do without: at most m, counting failed and skipped disks. `None` if the failed
+    /// and skipped disks alone exceed m.
     fn missing(&self, left_out: &[usize], random: &mut Random) -> Option<Vec<usize>> {
         let failed = self.weak.iter().filter(|(_, failed)| failed.get()).map(|(disk, _)| *disk);
         let mut missing: Vec<usize> = failed.filter(|disk| !left_out.contains(disk)).collect();
@@ -155,7 +156,7 @@ impl Fleet {
                 missing.push(disk);
             }
         }
-        // One that has failed may hold some blobs again, or still.
+        // A failed disk may still hold some blobs, or hold newer blobs.
         missing.retain(|disk| !self.has_failed(*disk) || random.one_in(2));
         Some(missing)
     }
@@ -171,38 +172,39 @@ impl Fleet {
     }
 }
 
-/// Lengths around the limits that matter.
+/// Draws a blob length, mostly near a size boundary.
 fn length(profile: Profile, random: &mut Random) -> usize {
-    let row = BLOCK_PAYLOAD_BYTES * usize::from(profile.k);
-    let near = [0, 4096, SMALL_BLOB_BYTES, row, 2 * row, 4 * row, 16 * row, 17 * row][random.index(8)];
+    let stripe = BLOCK_PAYLOAD_BYTES * usize::from(profile.k);
+    let near = [0, 4096, SMALL_BLOB_BYTES, stripe, 2 * stripe, 4 * stripe, 16 * stripe, 17 * stripe]
+        [random.index(8)];
     match random.below(3) {
         0 => random.index(300_000),
         _ => (near + random.index(3)).saturating_sub(1),
     }
 }
 
-async fn write(fleet: &Fleet, stores: &Stores, random: &mut Random) -> Result<()> {
-    let mut contents = vec![0; length(fleet.profile, random)];
-    // Some have equal blocks.
+async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
+    let mut contents = vec![0; length(rig.profile, random)];
+    // Half of the blobs stay zeroed, so that their blocks are equal.
     if random.one_in(2) {
         random.fill(&mut contents);
     }
-    let first = random.index(fleet.disks.len() - 1);
-    let shards = fleet.shards(stores, first, fleet.profile.shards(), &[]);
-    fleet.blobs.set(fleet.blobs.get() + 1);
-    let id = DataId(fleet.blobs.get().to_be_bytes());
+    let first = random.index(rig.disks.len() - 1);
+    let shards = rig.shards(stores, first, rig.profile.shards(), &[]);
+    rig.blobs.set(rig.blobs.get() + 1);
+    let id = DataId(rig.blobs.get().to_be_bytes());
     let bytes = &shards[0];
     let known = random.one_in(2).then_some(contents.len() as u64);
     let nodes: Vec<Node> = shards.iter().cloned().map(Node::from).collect();
-    let numbers = (0..nodes.len()).map(|shard| fleet.disk_of(first, shard) as u16 + 1).collect();
-    let placement = Placement::numbered(bytes, fleet.profile, &nodes, &numbers)?;
+    let numbers = (0..nodes.len()).map(|shard| rig.disk_of(first, shard) as u16 + 1).collect();
+    let placement = Placement::numbered(bytes, rig.profile, &nodes, &numbers)?;
     let partition = random.below(PARTITIONS.into()) as u16;
     let mut writer =
         BlobWriter::new(bytes, placement, &bytes.budget().holder(), partition, id, known, Plan::default())?;
     let master = WrappingKey::new(&[1; KEY_BYTES]);
     let key = random.one_in(2).then(|| {
-        let (sealer, wrapped) = master.new_blob_key(id);
-        writer.encrypt(sealer);
+        let (encryptor, wrapped) = master.new_data_key(id);
+        writer.encrypt(encryptor);
         master.unwrap(id, &wrapped)
     });
     let key = key.flatten();
@@ -219,12 +221,13 @@ async fn write(fleet: &Fleet, stores: &Stores, random: &mut Random) -> Result<()
     durable.keep();
     let blob = durable.blob();
     let left_out = (0..).zip(durable.nodes()).filter(|(_, node)| **node == 0);
-    let left_out = left_out.map(|(shard, _)| fleet.disk_of(first, shard)).collect();
-    let written = Written { blob, contents: contents.into(), first, left_out, key, deleted: Rc::default() };
+    let left_out = left_out.map(|(shard, _)| rig.disk_of(first, shard)).collect();
+    let written =
+        Written { blob, contents: contents.into(), first, skipped: left_out, key, deleted: Rc::default() };
     if let Some(key) = &written.key {
-        check_sealed(fleet, bytes, &nodes, blob, key).await;
+        check_ciphertext(rig, bytes, &nodes, blob, key).await;
     }
-    fleet.written.borrow_mut().push(written);
+    rig.written.borrow_mut().push(written);
     Ok(())
 }
 
@@ -236,38 +239,38 @@ async fn read_all(mut reader: BlobReader) -> Result<Vec<u8>> {
     Ok(found)
 }
 
-/// Checks what whoever sees the disk could make of an encrypted blob: equal blocks look different, since no nonce is used
-/// twice, and a block opens at its own place only.
-async fn check_sealed(fleet: &Fleet, bytes: &ByteStore, nodes: &[Node], blob: BlobRef, key: &BlobKey) {
+/// Checks the ciphertext of an encrypted blob: equal blocks must differ, since no nonce is reused, and a block must
+/// decrypt only at its own index.
+async fn check_ciphertext(rig: &Rig, bytes: &ByteStore, nodes: &[Node], blob: BlobRef, key: &DataKey) {
     let nodes = &nodes[..blob.profile.shards()];
     let reader = BlobReader::new(bytes, nodes, &bytes.budget().holder(), blob, None, 0..blob.size);
     let (mut reader, mut blocks) = (reader.as_stored(None), Vec::new());
-    // What can't be read says nothing.
+    // Only the readable blocks are checked.
     while let Ok(Some((tag, block))) = reader.next_as_stored().await {
         blocks.push((tag.unwrap_or_default(), block.to_vec()));
     }
     for (number, (tag, block)) in blocks.iter().enumerate() {
         let others = || (0..blocks.len()).filter(|other| *other != number);
         if others().any(|other| blocks[other].1 == *block) {
-            fleet.violation(format!("two blocks of {blob:?} look alike"));
+            rig.violation(format!("two blocks of {blob:?} have the same ciphertext"));
         }
-        if others().any(|other| key.open(other as u64, &mut block.clone(), tag).is_ok()) {
-            fleet.violation(format!("block {number} of {blob:?} passes for another"));
+        if others().any(|other| key.decrypt(other as u64, &mut block.clone(), tag).is_ok()) {
+            rig.violation(format!("block {number} of {blob:?} decrypts at another index"));
         }
     }
 }
 
 /// Reads a range of a blob, or all of it, without some of the disks.
-async fn read(fleet: &Fleet, stores: &Stores, written: Written, whole: bool, random: &mut Random) {
-    let Written { blob, contents, first, left_out, key, deleted } = written;
-    let enough = fleet.missing(&left_out, random);
+async fn read(rig: &Rig, stores: &Stores, written: Written, whole: bool, random: &mut Random) {
+    let Written { blob, contents, first, skipped: left_out, key, deleted } = written;
+    let enough = rig.missing(&left_out, random);
     let may_fail = enough.is_none();
     let missing = enough.unwrap_or_default();
     let shards: Vec<Node> =
-        fleet.shards(stores, first, blob.profile.shards(), &missing).into_iter().map(Node::from).collect();
+        rig.shards(stores, first, blob.profile.shards(), &missing).into_iter().map(Node::from).collect();
     let from = if whole { 0 } else { random.index(contents.len() + 1) };
     let to = if whole { contents.len() } else { from + random.index(contents.len() - from + 1) };
-    let here = &stores.each[random.index(stores.each.len())];
+    let here = &stores.by_disk[random.index(stores.by_disk.len())];
     let holder = here.budget().holder();
     let mut reader = BlobReader::new(here, &shards, &holder, blob, None, from as u64..to as u64);
     if let Some(key) = key {
@@ -277,18 +280,18 @@ async fn read(fleet: &Fleet, stores: &Stores, written: Written, whole: bool, ran
     let what = || format!("bytes {from} to {to} of {blob:?} without the disks {missing:?}");
     match found {
         Ok(bytes) if bytes == contents[from..to] => {}
-        Ok(_) => fleet.violation(format!("{} are wrong", what())),
+        Ok(_) => rig.violation(format!("{} are wrong", what())),
         Err(Error::Busy(_)) => {}
         Err(error) if !deleted.get() && !may_fail => {
-            fleet.violation(format!("{} can't be read: {error}", what()))
+            rig.violation(format!("{} can't be read: {error}", what()))
         }
         Err(_) => {}
     }
 }
 
-async fn delete(fleet: &Fleet, stores: &Stores, random: &mut Random) {
+async fn delete(rig: &Rig, stores: &Stores, random: &mut Random) {
     let written = {
-        let mut all = fleet.written.borrow_mut();
+        let mut all = rig.written.borrow_mut();
         if all.is_empty() {
             return;
         }
@@ -297,71 +300,71 @@ async fn delete(fleet: &Fleet, stores: &Stores, random: &mut Random) {
     };
     written.deleted.set(true);
     let BlobRef { partition, data_id, profile, .. } = written.blob;
-    for store in fleet.shards(stores, written.first, profile.shards(), &[]) {
-        // What stays is swept by others.
+    for store in rig.shards(stores, written.first, profile.shards(), &[]) {
+        // Failures are ignored: in a node, orphan garbage collection removes the leftovers.
         let _ = store.delete(partition, vec![data_id]).await;
     }
 }
 
-async fn client(fleet: Rc<Fleet>, stores: Rc<Stores>, mut random: Random) {
+async fn client(rig: Rc<Rig>, stores: Rc<Stores>, mut random: Random) {
     for _ in 0..5 + random.index(20) {
-        fleet.operations.set(fleet.operations.get() + 1);
+        rig.operations.set(rig.operations.get() + 1);
         let known = {
-            let all = fleet.written.borrow();
+            let all = rig.written.borrow();
             all.get(random.index(all.len())).cloned()
         };
         match (known, random.below(8)) {
-            (Some(_), 0) => delete(&fleet, &stores, &mut random).await,
-            (Some(written), 1..=4) => read(&fleet, &stores, written, false, &mut random).await,
-            _ if !stores.all => {}
+            (Some(_), 0) => delete(&rig, &stores, &mut random).await,
+            (Some(written), 1..=4) => read(&rig, &stores, written, false, &mut random).await,
+            _ if !stores.all_opened => {}
             _ => {
-                let mut written = write(&fleet, &stores, &mut random).await;
-                while fleet.calm.get() && matches!(written, Err(Error::Busy(_))) {
+                let mut written = write(&rig, &stores, &mut random).await;
+                while rig.faultless.get() && matches!(written, Err(Error::Busy(_))) {
                     sleep(Duration::from_millis(10)).await;
-                    written = write(&fleet, &stores, &mut random).await;
+                    written = write(&rig, &stores, &mut random).await;
                 }
                 if let Err(error) = written
-                    && fleet.calm.get()
+                    && rig.faultless.get()
                 {
-                    fleet.violation(format!("without faults, a write fails: {error}"));
+                    rig.violation(format!("without faults, a write fails: {error}"));
                 }
             }
         }
     }
 }
 
-/// What a process does.
-async fn work(fleet: Rc<Fleet>, mut random: Random) {
-    let stores = match fleet.open().await {
+/// Runs one process: opens the stores, runs the clients, and closes the stores.
+async fn work(rig: Rc<Rig>, mut random: Random) {
+    let stores = match rig.open().await {
         Ok(stores) => Rc::new(stores),
-        Err(error) if fleet.calm.get() => {
-            return fleet.violation(format!("the disks can't be opened: {error}"));
+        Err(error) if rig.faultless.get() => {
+            return rig.violation(format!("the disks can't be opened: {error}"));
         }
         Err(_) => return,
     };
-    if fleet.calm.get() {
-        let all = fleet.written.borrow().clone();
+    if rig.faultless.get() {
+        let all = rig.written.borrow().clone();
         for written in all {
-            read(&fleet, &stores, written, true, &mut random).await;
+            read(&rig, &stores, written, true, &mut random).await;
         }
     }
     let clients = (0..1 + random.index(4)).map(|_| {
         let seed = Random::new(random.number());
-        spawn(client(fleet.clone(), stores.clone(), seed))
+        spawn(client(rig.clone(), stores.clone(), seed))
     });
     for client in clients.collect::<Vec<_>>() {
         client.await;
     }
-    for store in &stores.each {
+    for store in &stores.by_disk {
         store.home().close().await;
     }
 }
 
 /// Draws the faults of the next process.
-fn set_rates(fleet: &Fleet, random: &mut Random) {
+fn set_rates(rig: &Rig, random: &mut Random) {
     let errors = [0, 0, 3000, 30_000][random.index(4)];
-    for (number, disk) in fleet.disks.iter().enumerate() {
-        let weak = fleet.weak.iter().find(|(weak, _)| *weak == number).filter(|_| random.one_in(4));
+    for (number, disk) in rig.disks.iter().enumerate() {
+        let weak = rig.weak.iter().find(|(weak, _)| *weak == number).filter(|_| random.one_in(4));
         if let Some((_, failed)) = weak {
             failed.set(true);
         }
@@ -383,39 +386,39 @@ fn set_rates(fleet: &Fleet, random: &mut Random) {
     }
 }
 
-/// Runs it in the current world.
+/// Runs the scenario in the current world.
 pub async fn run() -> Report {
     let mut random = control::random();
-    let fleet = Rc::new(Fleet::new(&mut random));
+    let rig = Rc::new(Rig::new(&mut random));
     for _ in 0..1 + random.index(4) {
-        set_rates(&fleet, &mut random);
-        let working = control::start(fleet.machine, || spawn(work(fleet.clone(), control::random())));
+        set_rates(&rig, &mut random);
+        let working = control::start(rig.machine, || spawn(work(rig.clone(), control::random())));
         let longest = if random.one_in(3) {
-            WORKS_AT_MOST
+            PROCESS_TIMEOUT
         } else {
             Duration::from_micros(random.between(1, 3000) * [1, 30, 300][random.index(3)])
         };
         let _ = timeout(longest, working).await;
         if random.one_in(2) {
-            control::kill(fleet.machine)
+            control::kill(rig.machine)
         } else {
-            control::power_off(fleet.machine)
+            control::power_off(rig.machine)
         }
         if random.one_in(4) {
-            let lost = fleet.fail_one(&mut random);
-            control::replace_disk(fleet.disks[lost], DISK_BYTES);
+            let lost = rig.fail_one(&mut random);
+            control::replace_disk(rig.disks[lost], DISK_BYTES);
         }
         sleep(Duration::from_millis(1)).await;
     }
-    fleet.calm.set(true);
-    for disk in &fleet.disks {
+    rig.faultless.set(true);
+    for disk in &rig.disks {
         control::set_rates(*disk, FaultRates::default());
     }
-    let working = control::start(fleet.machine, || spawn(work(fleet.clone(), control::random())));
-    if timeout(WORKS_AT_MOST, working).await.is_err() {
-        fleet.violation("without faults, the last process does not end".to_owned());
+    let working = control::start(rig.machine, || spawn(work(rig.clone(), control::random())));
+    if timeout(PROCESS_TIMEOUT, working).await.is_err() {
+        rig.violation("without faults, the last process timed out".to_owned());
     }
-    control::kill(fleet.machine);
-    let (operations, violations) = (fleet.operations.get(), fleet.violations.take());
+    control::kill(rig.machine);
+    let (operations, violations) = (rig.operations.get(), rig.violations.take());
     Report { operations, violations, ..Report::default() }
 }

@@ -14,7 +14,7 @@ fn encode(text: &str) -> String {
     utf8_percent_encode(text, UNRESERVED).to_string()
 }
 
-/// A path, encoded.
+/// Percent-encodes a path.
 pub fn encode_path(text: &str) -> String {
     utf8_percent_encode(text, PATH).to_string()
 }
@@ -23,14 +23,14 @@ fn sha256(text: &str) -> String {
     hex::encode(Sha256::digest(text))
 }
 
-/// The hash of a payload, in hexadecimal: what the simulated server computes in place of its SHA-256.
+/// Returns the payload hash in hexadecimal, using the simulator's cheap substitute for SHA-256.
 pub fn payload_hash(bytes: &[u8]) -> String {
     let mut hash = engine::hash::Sha256::new();
     hash.update(bytes);
     hex::encode(hash.finish())
 }
 
-/// A query, encoded and in order.
+/// Returns the canonical query string: encoded and sorted.
 pub fn encode_query(pairs: &[(String, String)]) -> String {
     let mut pairs: Vec<(String, String)> =
         pairs.iter().map(|(name, value)| (encode(name), encode(value))).collect();
@@ -39,18 +39,18 @@ pub fn encode_query(pairs: &[(String, String)]) -> String {
     pairs.join("&")
 }
 
-/// The names of headers, as a signature lists them.
+/// Returns the `SignedHeaders` list.
 fn names(headers: &[(String, String)]) -> String {
     let names: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
     names.join(";")
 }
 
-/// What a credential signs for.
+/// Returns the credential scope.
 fn scope(time: &str) -> String {
     format!("{}/{REGION}/s3/aws4_request", &time[..8])
 }
 
-/// What the query of a presigned URL says about its signature (AWS, "Authenticating Requests: Using Query Parameters").
+/// Returns the query parameters of a presigned URL (AWS, "Authenticating Requests: Using Query Parameters").
 pub fn parameters(headers: &[(String, String)], time: &str, valid_s: i64) -> [(String, String); 5] {
     [
         ("X-Amz-Algorithm", "AWS4-HMAC-SHA256".to_owned()),
@@ -72,7 +72,7 @@ fn hmac(key: &[u8], text: &str) -> Vec<u8> {
 pub struct Signed {
     /// The value of the Authorization header.
     pub authorization: String,
-    /// The request's own signature, with which the chain of its chunks begins.
+    /// The request's signature, which seeds the chain of chunk signatures.
     pub signature: String,
     key: Vec<u8>,
     scope: String,

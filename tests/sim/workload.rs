@@ -1,4 +1,5 @@
-//! What the clients do: all operations, on few keys, so that they collide.
+//! The client workload: random S3 operations on a few keys, so that they conflict. Each operation is recorded in the
+//! history, and each response is validated.
 
 mod abuse;
 mod buckets;
@@ -26,16 +27,16 @@ pub use abuse::abuse;
 use engine::hash::ChecksumAlgorithm;
 use engine::io::sim::{Random, control};
 use engine::io::{sleep, timeout};
-pub use mix::Kind;
+pub use mix::Op;
 pub use probes::Probes;
 pub use race::race;
-pub use retention::retain;
+pub use retention::test_retention;
 
 use crate::check::availability::Availability;
 use crate::check::durability;
 use crate::check::durability::Span;
 use crate::check::linearizability::ENTRIES_MAX;
-use crate::client::{Answer, Client, Payload, Request, SLOW_ONE_IN, SPOILT_ONE_IN, http_date};
+use crate::client::{Client, Payload, Request, Response, SABOTAGE_ONE_IN, SLOW_ONE_IN, http_date};
 use crate::history::{Action, Entry, History};
 use crate::reach;
 use crate::value::{ValueId, Values};
@@ -61,8 +62,8 @@ pub const KEYS: [&str; 12] = [
 /// small blob, extents. Lengths and ends of ranges lie around multiples of them.
 const UNITS: [usize; 8] = [8, 512, 4096, 65_504, 64 << 10, 128 << 10, 262_016, 2_096_128];
 
-/// A length of at most `largest`, at most two bytes from a multiple of a unit.
-fn steered(random: &mut Random, largest: usize) -> usize {
+/// Draws a length of at most `largest` within two bytes of a multiple of a unit.
+fn near_boundary(random: &mut Random, largest: usize) -> usize {
     let unit = UNITS[random.index(UNITS.len())];
     (unit * random.index(5) + random.index(5)).saturating_sub(2).min(largest)
 }
@@ -76,57 +77,57 @@ pub struct Shared {
     pub values: RefCell<Values>,
     /// Set when no more operations are to begin.
     pub stop: Cell<bool>,
-    /// Whether faults damage durable data: then reads may fail, but never return wrong bytes.
+    /// Whether faults corrupt durable data: then reads may fail, but never return wrong bytes.
     pub damage: Cell<bool>,
-    /// Whether the node has nothing else to do.
-    pub at_rest: Cell<bool>,
-    /// Whether clients may half-close a connection before they have their answer.
+    /// Whether the node is otherwise idle, so that it must not return 503.
+    pub is_idle: Cell<bool>,
+    /// Whether clients may half-close a connection before they have the response.
     pub half_closes: Cell<bool>,
-    /// What every second operation is, in some runs.
-    pub favourite: Cell<Option<Kind>>,
+    /// The operation that clients choose half of the time, in some runs.
+    pub favourite: Cell<Option<Op>>,
     /// One request in this many is slow.
     pub slow_one_in: Cell<u64>,
-    /// One request in this many is spoilt in each way.
-    pub spoils_one_in: Cell<u64>,
+    /// Each kind of request sabotage hits one request in this many.
+    pub sabotage_one_in: Cell<u64>,
     /// When a cluster has to serve; `None` with a single node.
     pub availability: Option<Rc<Availability>>,
-    /// Values seen last, for conditions.
+    /// The last value seen at each key, for conditional requests.
     seen: RefCell<BTreeMap<&'static str, ValueId>>,
     pub largest: usize,
     /// The uploads that clients began.
     uploads: RefCell<Vec<Rc<uploads::Upload>>>,
-    /// The buckets that keep versions, without those in use.
+    /// The versioned buckets that no client is using.
     versioned: RefCell<Vec<versions::VersionedBucket>>,
-    /// How many there ever were.
+    /// The number of versioned buckets created so far.
     versioned_made: Cell<usize>,
 }
 
-/// An answer that a request may get whatever goes wrong: its status and its error's code, which HEAD does not show.
+/// A response that needs no fault to explain it: the status and the error code, which a HEAD response lacks.
 pub type Expected = (u16, &'static str);
 
 const OK: Expected = (200, "");
 const PARTIAL: Expected = (206, "");
-const GONE: Expected = (204, "");
+const NO_CONTENT: Expected = (204, "");
 const NO_KEY: Expected = (404, "NoSuchKey");
 const NO_UPLOAD: Expected = (404, "NoSuchUpload");
 const NO_PART: Expected = (400, "InvalidPart");
-const UNCHANGED: Expected = (304, "");
+const NOT_MODIFIED: Expected = (304, "");
 const FAILED_CONDITION: Expected = (412, "PreconditionFailed");
 const CONFLICT: Expected = (409, "ConditionalRequestConflict");
 const INVALID: Expected = (400, "InvalidRequest");
 const NO_RANGE: Expected = (416, "InvalidRange");
 const NO_PART_NUMBER: Expected = (416, "InvalidPartNumber");
 
-/// What became of an operation.
+/// Whether an operation took effect.
 #[derive(Clone, Copy, PartialEq)]
-enum Fate {
+enum Outcome {
     Done,
     NotDone,
     Unknown,
 }
 
 impl Shared {
-    /// For a run.
+    /// Creates the shared state of a run.
     pub fn new(addresses: Vec<SocketAddr>, keys: Vec<&'static str>, largest: usize) -> Shared {
         Shared {
             addresses: RefCell::new(addresses),
@@ -135,11 +136,11 @@ impl Shared {
             values: RefCell::default(),
             stop: Cell::new(false),
             damage: Cell::new(false),
-            at_rest: Cell::new(false),
+            is_idle: Cell::new(false),
             half_closes: Cell::new(false),
             favourite: Cell::new(None),
             slow_one_in: Cell::new(SLOW_ONE_IN),
-            spoils_one_in: Cell::new(SPOILT_ONE_IN),
+            sabotage_one_in: Cell::new(SABOTAGE_ONE_IN),
             availability: None,
             seen: RefCell::default(),
             largest,
@@ -149,7 +150,7 @@ impl Shared {
         }
     }
 
-    /// The S3 port of some node.
+    /// Draws the S3 address of a node.
     fn any_address(&self, random: &mut Random) -> SocketAddr {
         let addresses = self.addresses.borrow();
         addresses[random.index(addresses.len())]
@@ -164,8 +165,8 @@ impl Shared {
         self.history.borrow_mut().violation(what);
     }
 
-    /// The result of a check if it passed; a failure is recorded.
-    pub fn holds<T>(&self, checked: Result<T, String>) -> Option<T> {
+    /// Returns the result of a passed check, or records a violation.
+    pub fn verify<T>(&self, checked: Result<T, String>) -> Option<T> {
         checked.map_err(|what| self.violation(what)).ok()
     }
 
@@ -180,7 +181,7 @@ pub struct Worker {
     pub number: usize,
     pub random: Random,
     client: Client,
-    /// It is never slow and spoils no request.
+    /// Whether the client is never slow and sabotages no request.
     is_plain: bool,
 }
 
@@ -193,13 +194,13 @@ fn quoted(etag: &str) -> String {
 }
 
 impl Worker {
-    /// A client of a run.
+    /// Creates a client that uses any node.
     pub fn new(shared: Rc<Shared>, number: usize, random: Random) -> Worker {
         let client = Client::new(shared.addresses.borrow().clone(), control::random());
         Worker { shared, number, random, client, is_plain: false }
     }
 
-    /// A client of one node that is never slow and spoils no request.
+    /// Creates a client of one node that is never slow and sabotages no request.
     fn plain(shared: &Rc<Shared>, server: SocketAddr) -> Worker {
         let mut client = Client::new(vec![server], control::random());
         client.slow_one_in = 0;
@@ -214,7 +215,7 @@ impl Worker {
             }
             let pause = self.random.between(0, 3000) * if self.random.one_in(10) { 100 } else { 1 };
             sleep(Duration::from_micros(pause)).await;
-            // What can't be sent need not be made.
+            // Do not generate a request until it can be sent.
             while !self.client.connect().await {
                 if self.shared.stop.get() {
                     return;
@@ -222,9 +223,9 @@ impl Worker {
                 sleep(Duration::from_millis(self.random.between(1, 200))).await;
             }
             if self.random.one_in(8) {
-                // An operation does most harm at a moment like that.
-                let patience = Duration::from_millis(self.random.between(1, 100));
-                let _ = timeout(patience, control::reached(reach::draw(&mut self.random))).await;
+                // An operation is most likely to expose a race when the node is in a marked state.
+                let max_wait = Duration::from_millis(self.random.between(1, 100));
+                let _ = timeout(max_wait, control::reached(reach::draw(&mut self.random))).await;
             }
             self.operate().await;
         }
@@ -234,28 +235,28 @@ impl Worker {
         let place = self.random.index(self.shared.keys.len());
         let key = self.shared.keys[place];
         if !self.shared.has_room(key) {
-            // A longer history could not be judged, but what is read must still be intact.
-            let _ = self.ask_for(key).await;
+            // A longer history could not be checked, but the bytes read must still be intact.
+            let _ = self.fetch(key).await;
             return;
         }
         let favourite = self.shared.favourite.get().filter(|_| self.random.one_in(2));
-        match favourite.unwrap_or_else(|| Kind::draw(&mut self.random)) {
-            Kind::Pipeline => self.pipeline().await,
-            Kind::Put => self.put(key).await,
-            Kind::Create => self.create(key).await,
-            Kind::Replace => self.replace(key).await,
-            Kind::Get => drop(self.get(key).await),
-            Kind::GetRange => self.get_range(key).await,
-            Kind::Inquire => self.inquire(key).await,
-            Kind::Describe => self.describe(key).await,
-            Kind::Delete => self.delete(key).await,
-            Kind::DeleteKnown => self.delete_known(key).await,
-            Kind::DeleteMany => self.delete_many().await,
-            Kind::List => self.list().await,
-            Kind::Copy => self.copy(key).await,
-            Kind::Multipart => self.multipart(key).await,
-            Kind::UseBucket => self.use_bucket().await,
-            Kind::UseVersions => self.use_versions().await,
+        match favourite.unwrap_or_else(|| Op::draw(&mut self.random)) {
+            Op::Pipeline => self.pipeline().await,
+            Op::Put => self.put(key).await,
+            Op::Create => self.create(key).await,
+            Op::Replace => self.replace(key).await,
+            Op::Get => drop(self.get(key).await),
+            Op::GetRange => self.get_range(key).await,
+            Op::GetOrHead => self.get_or_head(key).await,
+            Op::GetAttributes => self.get_attributes(key).await,
+            Op::Delete => self.delete(key).await,
+            Op::DeleteIfMatch => self.delete_if_match(key).await,
+            Op::DeleteMany => self.delete_many().await,
+            Op::List => self.list().await,
+            Op::Copy => self.copy(key).await,
+            Op::Multipart => self.multipart(key).await,
+            Op::UseBucket => self.use_bucket().await,
+            Op::UseVersions => self.use_versions().await,
         }
     }
 
@@ -266,7 +267,7 @@ impl Worker {
                 self.random.between(self.shared.largest as u64 / 4, self.shared.largest as u64) as usize
             }
             0..9 => self.random.index(5000),
-            9..14 => steered(&mut self.random, self.shared.largest),
+            9..14 => near_boundary(&mut self.random, self.shared.largest),
             14..18 => self.random.index(200 << 10),
             _ => self.random.index(self.shared.largest),
         };
@@ -278,38 +279,38 @@ impl Worker {
         self.shared.values.borrow_mut().make(length, &mut self.random)
     }
 
-    fn write(&mut self, method: &'static str, path: String, body: Rc<[u8]>) -> Request {
+    fn body_request(&mut self, method: &'static str, path: String, body: Rc<[u8]>) -> Request {
         let payload = [Payload::Unsigned, Payload::Trailer, Payload::Signed, Payload::SignedChunks];
         // Hashing large bodies would take half of the time.
         let signs = body.len() < 64 << 10 || self.random.one_in(4);
         let payload = payload[self.random.index(if signs { 4 } else { 2 })];
         let expect = self.random.one_in(3);
-        // Some don't say its length first.
-        let unsaid = self.random.one_in(6);
-        let chunk_bytes = unsaid.then(|| 1 + body.len() / 100 + self.random.index(100 << 10));
+        // Some requests use chunked transfer encoding instead of a Content-Length.
+        let chunked = self.random.one_in(6);
+        let chunk_bytes = chunked.then(|| 1 + body.len() / 100 + self.random.index(100 << 10));
         let request = Request { body, payload, expect, chunk_bytes, ..Request::new(method, path) };
         if payload == Payload::Unsigned && self.random.one_in(2) { request.with_md5() } else { request }
     }
 
-    /// Records an operation that changes a key.
-    fn note(&self, key: &str, action: Action, invoked: u64, fate: Fate) {
-        let returned = match fate {
-            Fate::Done => Some(self.shared.tick()),
-            Fate::Unknown => None,
-            Fate::NotDone => return,
+    /// Adds an operation to a key's history, unless it was not executed.
+    fn record(&self, key: &str, action: Action, invoked: u64, outcome: Outcome) {
+        let returned = match outcome {
+            Outcome::Done => Some(self.shared.tick()),
+            Outcome::Unknown => None,
+            Outcome::NotDone => return,
         };
         let entry = Entry { action, invoked, returned, client: self.number };
         self.shared.history.borrow_mut().add(key, entry);
     }
 
-    /// Makes a new value with headers, and the request that writes it.
-    fn write_new(&mut self, key: &'static str) -> (ValueId, Request) {
+    /// Creates a value with headers, and the request that writes it.
+    fn new_put(&mut self, key: &'static str) -> (ValueId, Request) {
         let length = self.length();
         let shared = self.shared.clone();
         let id = shared.values.borrow_mut().make_with_headers(length, &mut self.random);
         let values = shared.values.borrow();
         let value = values.get(id);
-        let mut request = self.write("PUT", object(key), value.contents.bytes());
+        let mut request = self.body_request("PUT", object(key), value.contents.bytes());
         request.headers.extend(value.headers.sent());
         if let Some(algorithm) = value.headers.algorithm() {
             // A trailer has a CRC-32.
@@ -325,102 +326,108 @@ impl Worker {
     }
 
     async fn put(&mut self, key: &'static str) {
-        let (value, request) = self.write_new(key);
+        let (value, request) = self.new_put(key);
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK]).await;
-        self.note(key, Action::Write(value), invoked, fate);
-        self.check_etag(key, value, fate, answer.as_ref());
+        let (outcome, response) = self.call(&request, &[OK]).await;
+        self.record(key, Action::Write(value), invoked, outcome);
+        self.check_etag(key, value, outcome, response.as_ref());
     }
 
-    fn check_etag(&self, key: &'static str, value: ValueId, fate: Fate, answer: Option<&Answer>) {
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
+    fn check_etag(&self, key: &'static str, value: ValueId, outcome: Outcome, response: Option<&Response>) {
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
         self.shared.seen.borrow_mut().insert(key, value);
         let etag = self.shared.values.borrow().get(value).etag.clone();
-        self.shared.holds(durability::acknowledged(key, &etag, answer));
+        self.shared.verify(durability::check_etag(key, &etag, response));
     }
 
     async fn create(&mut self, key: &'static str) {
         let value = self.value();
         let body = self.shared.values.borrow().get(value).contents.bytes();
-        let request = self.write("PUT", object(key), body).header("if-none-match", "*");
+        let request = self.body_request("PUT", object(key), body).header("if-none-match", "*");
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK, FAILED_CONDITION]).await;
-        if answer.as_ref().is_some_and(|answer| answer.status == 412) {
-            return self.note(key, Action::Exists, invoked, fate);
+        let (outcome, response) = self.call(&request, &[OK, FAILED_CONDITION]).await;
+        if response.as_ref().is_some_and(|response| response.status == 412) {
+            return self.record(key, Action::Exists, invoked, outcome);
         }
-        self.note(key, Action::Create(value), invoked, fate);
-        self.check_etag(key, value, fate, answer.as_ref());
+        self.record(key, Action::Create(value), invoked, outcome);
+        self.check_etag(key, value, outcome, response.as_ref());
     }
 
     async fn replace(&mut self, key: &'static str) {
         let Some(expected) = self.shared.seen.borrow().get(key).copied() else { return };
-        let (value, request) = self.write_new(key);
+        let (value, request) = self.new_put(key);
         let etag = quoted(&self.shared.values.borrow().get(expected).etag);
         let request = request.header("if-match", etag);
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK, FAILED_CONDITION, NO_KEY, CONFLICT]).await;
+        let (outcome, response) = self.call(&request, &[OK, FAILED_CONDITION, NO_KEY, CONFLICT]).await;
         // Any other failure, such as a 503 after the proposal, leaves open whether the value was replaced.
-        match answer.as_ref().map(|answer| answer.status) {
-            Some(409) => self.note(key, self.conflicted(Some(expected)), invoked, fate),
-            Some(412) => self.note(key, Action::HoldsAnother(expected), invoked, fate),
-            Some(404) => self.note(key, Action::Read(None), invoked, fate),
+        match response.as_ref().map(|response| response.status) {
+            Some(409) => self.record(key, self.conflicted(Some(expected)), invoked, outcome),
+            Some(412) => self.record(key, Action::HoldsAnother(expected), invoked, outcome),
+            Some(404) => self.record(key, Action::Read(None), invoked, outcome),
             _ => {
                 // Of values with the same ETag, any may have been replaced.
                 let varies = self.shared.values.borrow().varies(expected);
                 let action = if varies { Action::Write(value) } else { Action::Replace(expected, value) };
-                self.note(key, action, invoked, fate);
-                self.check_etag(key, value, fate, answer.as_ref());
+                self.record(key, action, invoked, outcome);
+                self.check_etag(key, value, outcome, response.as_ref());
             }
         }
     }
 
-    /// Records the time of a key's last change that the answer to a read shows, which began at `invoked`.
-    fn note_time(&self, key: &str, answer: &Answer, invoked: u64) {
-        match answer.header("last-modified").and_then(http_date) {
-            Some(modified_s) => self.shared.history.borrow_mut().saw(key, modified_s, invoked),
-            None => self.shared.violation(format!("{key:?} was shown without the time of its last change")),
+    /// Records the Last-Modified time in the response to a read that began at `invoked`.
+    fn record_modified(&self, key: &str, response: &Response, invoked: u64) {
+        match response.header("last-modified").and_then(http_date) {
+            Some(modified_s) => self.shared.history.borrow_mut().add_modified(key, modified_s, invoked),
+            None => self.shared.violation(format!("{key:?} was returned without a valid Last-Modified")),
         }
     }
 
-    /// The value that an answer shows, checked byte for byte; `None` if it shows none.
-    fn seen(&self, key: &'static str, answer: &Answer, span: Span) -> Option<ValueId> {
-        let read = durability::read(&self.shared.values.borrow(), key, answer, span);
-        let value = self.shared.holds(read)?;
+    /// Returns the value in a GET response, checked byte for byte; `None` after a violation.
+    fn verify_body(&self, key: &'static str, response: &Response, span: Span) -> Option<ValueId> {
+        let read = durability::check_get(&self.shared.values.borrow(), key, response, span);
+        let value = self.shared.verify(read)?;
         self.shared.seen.borrow_mut().insert(key, value);
         Some(value)
     }
 
-    /// What a key holds, if the answer says.
-    async fn ask_for(&mut self, key: &'static str) -> Option<Option<ValueId>> {
+    /// Reads a key without recording the read in its history. The outer `None` means that the request failed.
+    async fn fetch(&mut self, key: &'static str) -> Option<Option<ValueId>> {
         let invoked = self.shared.tick();
         let request = Request::new("GET", object(key));
-        let (fate, answer) = self.ask(&request, &[OK, NO_KEY]).await;
-        let answer = answer.filter(|_| fate == Fate::Done)?;
-        Some(self.found(key, &request, &answer, invoked))
+        let (outcome, response) = self.call(&request, &[OK, NO_KEY]).await;
+        let response = response.filter(|_| outcome == Outcome::Done)?;
+        Some(self.value_in(key, &request, &response, invoked))
     }
 
-    /// What a key holds by the answer to a GET or HEAD that began at `invoked`.
-    fn found(&self, key: &'static str, request: &Request, answer: &Answer, invoked: u64) -> Option<ValueId> {
-        if answer.status != 200 {
+    /// Returns the value in the response to a GET or HEAD that began at `invoked`; `None` if the key is absent.
+    fn value_in(
+        &self,
+        key: &'static str,
+        request: &Request,
+        response: &Response,
+        invoked: u64,
+    ) -> Option<ValueId> {
+        if response.status != 200 {
             return None;
         }
-        self.note_time(key, answer, invoked);
+        self.record_modified(key, response, invoked);
         if request.method == "HEAD" {
-            return self.shared.holds(durability::described(&self.shared.values.borrow(), key, answer));
+            return self.shared.verify(durability::check_head(&self.shared.values.borrow(), key, response));
         }
-        self.seen(key, answer, Span::All)
+        self.verify_body(key, response, Span::All)
     }
 
-    /// Reads a key; true if the answer said what it holds.
+    /// Reads a key. Returns whether the response gave its value or showed it absent.
     pub async fn get(&mut self, key: &'static str) -> bool {
         let invoked = self.shared.tick();
-        let Some(found) = self.ask_for(key).await else { return false };
-        self.note(key, Action::Read(found), invoked, Fate::Done);
+        let Some(found) = self.fetch(key).await else { return false };
+        self.record(key, Action::Read(found), invoked, Outcome::Done);
         true
     }
 
-    /// Reads a range. Half of those that resume an earlier read say so (If-Range), and get a range of that very
-    /// object or all of another.
+    /// Reads a range. Half of the reads of a known value send If-Range, and must get a range of that same object or the
+    /// whole of another.
     async fn get_range(&mut self, key: &'static str) {
         let known = self.shared.seen.borrow().get(key).copied();
         let (length, etag, parts) = known.map_or((5000, String::new(), Vec::new()), |known| {
@@ -429,7 +436,7 @@ impl Worker {
             (value.contents.len(), quoted(&value.etag), value.parts.clone())
         });
         let from = if self.random.one_in(2) {
-            steered(&mut self.random, length)
+            near_boundary(&mut self.random, length)
         } else {
             self.random.index(length + 1)
         };
@@ -441,7 +448,7 @@ impl Worker {
         let span = match self.random.below(5) {
             0 => Span::From(from),
             1 => Span::Last(from.max(1)),
-            // It ends where a later part has just begun.
+            // The range ends just inside a later part.
             2 if !later.is_empty() => {
                 Span::Between(from, later[self.random.index(later.len())] + 1 + self.random.index(9))
             }
@@ -457,48 +464,48 @@ impl Worker {
             request = request.header("x-amz-checksum-mode", "ENABLED");
         }
         let invoked = self.shared.tick();
-        let misses = if span.misses_up_to().is_some() { NO_RANGE } else { PARTIAL };
-        let (fate, answer) = self.ask(&request, &[OK, PARTIAL, NO_KEY, misses]).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
-        if answer.status == 416 {
+        let misses = if span.unsatisfiable_up_to().is_some() { NO_RANGE } else { PARTIAL };
+        let (outcome, response) = self.call(&request, &[OK, PARTIAL, NO_KEY, misses]).await;
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        if response.status == 416 {
             // The key holds a value that ends before the range begins.
-            let shorter = self.shared.values.borrow().up_to(span.misses_up_to().unwrap_or_default());
-            return self.note(key, Action::HoldsOneOf(shorter), invoked, Fate::Done);
+            let shorter = self.shared.values.borrow().up_to(span.unsatisfiable_up_to().unwrap_or_default());
+            return self.record(key, Action::HoldsOneOf(shorter), invoked, Outcome::Done);
         }
-        if answer.status != 404 {
-            self.note_time(key, &answer, invoked);
+        if response.status != 404 {
+            self.record_modified(key, &response, invoked);
         }
-        let found = match answer.status {
-            206 => self.seen(key, &answer, span),
-            200 => self.seen(key, &answer, Span::All),
+        let found = match response.status {
+            206 => self.verify_body(key, &response, span),
+            200 => self.verify_body(key, &response, Span::All),
             _ => None,
         };
         let length = found.map_or(0, |found| self.shared.values.borrow().get(found).contents.len());
-        if answer.status == 200 && resumed.is_none() && !span.shows_all_of(length) {
+        if response.status == 200 && resumed.is_none() && !span.returns_whole(length) {
             self.shared
-                .violation(format!("{span:?} of {key:?}, of {length} bytes, was answered with all of it"));
+                .violation(format!("{span:?} of {key:?}, of {length} bytes, returned the whole object"));
         }
         let values = self.shared.values.borrow();
         if let Some(found) = found {
-            // The checksum is that of all bytes.
-            let is_summed = is_summed && answer.body.len() == length;
-            self.shared.holds(durability::summed(&values, found, is_summed, &answer));
+            // The checksum covers the whole object.
+            let is_summed = is_summed && response.body.len() == length;
+            self.shared.verify(durability::check_checksum(&values, found, is_summed, &response));
         }
-        let is_other = |(found, resumed)| values.alike(found) != values.alike(resumed);
-        if answer.status == 206 && found.zip(resumed).is_some_and(is_other) {
-            self.shared.holds::<()>(Err(format!("a range of {key:?} was resumed from another object")));
+        let is_other = |(found, resumed)| values.same_etag(found) != values.same_etag(resumed);
+        if response.status == 206 && found.zip(resumed).is_some_and(is_other) {
+            self.shared.verify::<()>(Err(format!("a range of {key:?} was resumed from another object")));
         }
-        self.note(key, Action::Read(found), invoked, Fate::Done);
+        self.record(key, Action::Read(found), invoked, Outcome::Done);
     }
 
     /// Checks that the node stores a new value and returns it.
-    pub async fn is_served(&mut self, key: &'static str) -> bool {
+    pub async fn can_put_and_get(&mut self, key: &'static str) -> bool {
         let value = self.shared.values.borrow_mut().make(1000, &mut self.random);
         let body = self.shared.values.borrow().get(value).contents.bytes();
         let request = Request { body, ..Request::new("PUT", object(key)) };
         let invoked = self.shared.tick();
-        let (fate, _) = self.ask(&request, &[OK]).await;
-        self.note(key, Action::Write(value), invoked, fate);
-        fate == Fate::Done && self.get(key).await
+        let (outcome, _) = self.call(&request, &[OK]).await;
+        self.record(key, Action::Write(value), invoked, outcome);
+        outcome == Outcome::Done && self.get(key).await
     }
 }

@@ -1,1 +1,1 @@
-"""What the compat and e2e suites share: a server to test, a signer, raw HTTP, and values that describe themselves."""
+"""Helpers shared by the Python suites: server and cluster launchers, a signer, raw HTTP, and checked workloads."""

@@ -1,6 +1,6 @@
-"""Several nodes on one machine, each with a network of its own, and clients that use any of them.
+"""Runs a cluster on one machine, each node in its own network namespace, with clients that fail over between nodes.
 
-The networks are namespaces that belong to processes of the test, so that nothing is left when it ends. Needs root.
+The namespaces belong to the test's processes, so they disappear when the test ends. Needs root.
 """
 
 import atexit
@@ -18,14 +18,14 @@ from .load import Worker
 from .server import Server, binary, clean_env
 from .session import FAULTS, Session
 
-# Answers after which SDKs try again.
+# HTTP statuses that SDKs retry.
 RETRYABLE = (500, 502, 503, 504)
-# How long an operation may be tried again at other nodes.
+# Deadline for retrying an operation on other nodes.
 PATIENCE_SECONDS = 30
 
 
 def enter_network():
-    """Restarts this script in a network of its own, which has a bridge for the nodes."""
+    """Re-executes this script in a new network namespace and creates a bridge for the nodes."""
     if "HAMSTER_TEST_NETWORK" not in os.environ:
         os.environ["HAMSTER_TEST_NETWORK"] = "own"
         os.execvp("unshare", ["unshare", "--net", sys.executable, *sys.argv])
@@ -66,33 +66,33 @@ class Node(Server):
         return [*self.inside, *super().command()]
 
     def wipe(self):
-        """Loses the data. When it starts again, it is a new node that takes the old one's place."""
+        """Deletes the data directory. At its next start the node joins as a new member that replaces the old one."""
         shutil.rmtree(self.data_dir)
         members = json.loads(self.first.cli("status", "--json", "--data-dir", self.first.data_dir))["members"]
         self.joining = ["--replaces", next(member["node_id"] for member in members if member["name"] == self.name)]
         self.founded = False
 
     def move(self):
-        """Changes its address. It has to be stopped, and listens at the new one when it starts again."""
-        # The kernel closes the connections of a ring some time after its process has ended.
+        """Changes the node's IP address. The node must be stopped; it listens on the new address at its next start."""
+        # The kernel closes an io_uring's sockets some time after its process has exited.
         time.sleep(1)
         self.host = f"10.77.1.{self.host.split('.')[-1]}"
         ip("address flush dev eth0", *self.inside)
         ip(f"address add {self.host}/16 dev eth0", *self.inside)
 
     def shape(self, *queue):
-        """Replaces the queue of packets on their way to the node."""
+        """Replaces the queueing discipline (tc qdisc) for packets sent to the node."""
         subprocess.run(["tc", "qdisc", "replace", "dev", self.name, "root", *queue], check=True)
 
     def cut(self):
-        """Loses all packets to and from the other nodes and the clients."""
+        """Partitions the node: drops all packets to and from the other nodes and the clients."""
         ip(f"link set {self.name} down")
 
     def heal(self):
         ip(f"link set {self.name} up")
 
     def remove(self):
-        """Ends the node and its network."""
+        """Stops the node and deletes its network and data."""
         self.stop()
         ip(f"link delete {self.name}")
         self.holder.kill()
@@ -109,7 +109,7 @@ class Node(Server):
 
 
 class Cluster:
-    """Nodes that have joined each other."""
+    """A running cluster of `count` nodes, with one bucket."""
 
     def __init__(self, count, **settings):
         self.settings, self.nodes, self.away = settings, [], set()
@@ -132,7 +132,7 @@ class Cluster:
             time.sleep(0.1)
 
     def wait_for(self, what, wanted, seconds):
-        """Waits until a metric, added up over all nodes, has the wanted value. Returns the seconds it took."""
+        """Waits until a metric, summed over all nodes, equals `wanted`. Returns the seconds waited."""
         began = time.monotonic()
         while (found := sum(node.metric(what) for node in self.nodes)) != wanted:
             assert time.monotonic() - began < seconds, f"{what} is {found}, not {wanted}"
@@ -141,7 +141,7 @@ class Cluster:
 
 
 class ClusterSession:
-    """A client that uses one node after the other, and another one when a request fails."""
+    """A client that sends each request to a random node and retries it if it fails."""
 
     def __init__(self, cluster, timeout=10):
         self.sessions = [Session(node, timeout) for node in cluster.nodes]
@@ -153,7 +153,7 @@ class ClusterSession:
             session.close()
 
     def __getattr__(self, name):
-        """The methods of a session, each tried again as SDKs do."""
+        """Wraps the `Session` method `name` in SDK-style retries."""
 
         def call(*args, **more):
             began = time.monotonic()
@@ -179,7 +179,7 @@ class ClusterSession:
 
 
 class ClusterWorker(Worker):
-    """A client that knows what its keys hold, at any node."""
+    """A load `Worker` that spreads its requests over all nodes."""
 
     def __init__(self, number, cluster, seeds, stop, before=None, **settings):
         super().__init__(number, cluster.nodes[0], cluster.bucket, seeds, stop, before=before, **settings)
@@ -187,7 +187,7 @@ class ClusterWorker(Worker):
 
 
 def run_workers(cluster, workers, seeds):
-    """Starts clients that go on where these ended."""
+    """Starts new workers that take over the state of `workers`. Returns them and their stop event."""
     stop = threading.Event()
     workers = [ClusterWorker(worker.number, cluster, seeds, stop, before=worker) for worker in workers]
     for worker in workers:

@@ -1,4 +1,4 @@
-"""Small disks that tests can fill."""
+"""Small loop-mounted file systems that tests can fill."""
 
 import atexit
 import os
@@ -15,7 +15,7 @@ def quiet(*command):
 
 
 def mounted(test, mib):
-    """The mount point of a fresh file system of that size, unmounted at exit."""
+    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. It is unmounted at exit."""
     if os.geteuid() != 0:
         skip(test, "mounting a file system needs root")
     folder = temp_dir("loop")
@@ -40,7 +40,7 @@ def free_bytes(point):
 
 
 def fill(point, left):
-    """Leaves so many bytes of a file system free. Returns the file that takes the others."""
+    """Fills a file system until `left` bytes are free. Returns the ballast file."""
     ballast = point / "ballast"
     with open(ballast, "wb") as file:
         os.posix_fallocate(file.fileno(), 0, max(1, free_bytes(point) - left))

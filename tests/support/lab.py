@@ -29,7 +29,7 @@ def start_together(nodes):
 
 
 class Member(Server):
-    """A node of a lab. `extra_env` is added to the environment of its next process."""
+    """A node in a `Lab`. `extra_env` is added to its environment at its next start."""
 
     def __init__(self, extra_env=(), **settings):
         super().__init__(**{"cores": 1, **settings})
@@ -39,7 +39,7 @@ class Member(Server):
         return {**super().env(), **self.extra_env}
 
     def verb(self, name, *flags):
-        """(exit code, output) of a verb on this node's data directory."""
+        """Runs a CLI subcommand on this node's data directory. Returns (exit code, output)."""
         command = [binary(), name, "--data-dir", self.data_dir, *flags]
         done = subprocess.run(command, env=self.env(), capture_output=True, text=True, timeout=120)
         return done.returncode, done.stdout + done.stderr
@@ -48,11 +48,11 @@ class Member(Server):
         return json.loads(self.cli("status", "--json", "--data-dir", self.data_dir))
 
     def member(self, other):
-        """The entry of a node in this node's status."""
+        """Returns the entry for `other` in this node's status."""
         return next(member for member in self.status()["members"] if member["name"] == other.name)
 
     def refusal(self):
-        """Starts a process that must end by itself with an error. Returns its last line."""
+        """Starts the node, which must exit with an error. Returns the last line of its log."""
         self.init()
         self.spawn()
         assert self.process.wait(40) in (1, 3)
@@ -82,7 +82,7 @@ class Member(Server):
         return objects
 
     def check(self, objects):
-        """Reads back the result of `fill`."""
+        """Reads back and verifies the objects that `fill` returned."""
         s3 = self.s3(6)
         for key, body in objects.items():
             assert s3.get_object(Bucket=BUCKET, Key=key)["Body"].read() == body, f"{key} at {self.name}"
@@ -95,7 +95,7 @@ class Lab:
         self.nodes = []
 
     def node(self, **settings):
-        """A node that is not started yet. It will join the first running node, or found a cluster if none runs."""
+        """Creates a node without starting it. It will join the first running node, or found a cluster if none runs."""
         first = next((node for node in self.nodes if node.alive()), None)
         node = Member(**{"name": f"node{len(self.nodes) + 1}", "first": first, **settings})
         cpus = sorted(os.sched_getaffinity(0))
@@ -114,7 +114,7 @@ class Lab:
         return node
 
     def replace(self, lost):
-        """Starts a new node in the place of a node that was stopped."""
+        """Starts a new node that replaces the stopped node `lost`."""
         node = self.node()
         until(lambda: node.first.is_ready() and not node.first.member(lost)["reachable"])
         node.first.fill("quorum", 1, 1)
@@ -153,7 +153,7 @@ class Lab:
 
 
 def server_under_test(nodes, **settings):
-    """A running server: alone, or a follower in a cluster of so many nodes. The nodes end with this process."""
+    """Starts `nodes` nodes and returns the only one, or a follower. The nodes are killed when this process exits."""
     if nodes == 1:
         server = Server(**settings)
         server.start()

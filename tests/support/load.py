@@ -1,9 +1,9 @@
-"""Clients with a mixed load that know exactly what each of their keys may hold.
+"""A mixed S3 workload whose clients verify every response.
 
-Each client thread owns its keys, so it knows what each may hold: the value acknowledged last, or, if a request was cut
-off, also the value that the request would have set. Values describe themselves. The load: PUTs from 100 bytes to 6 MiB
-(new keys and overwrites), DELETE, DeleteObjects, CopyObject, multipart uploads with uploaded and copied parts, completed
-and aborted, and meanwhile whole and ranged GETs and lists, all of them checked.
+Each client thread owns its keys, so it knows each key's allowed values: the last acknowledged value and, if a request
+was interrupted, the value that the request would have written. Values are generated from a seed (values.py). The
+workload has PUTs from 100 bytes to 6 MiB (new keys and overwrites), DELETE, DeleteObjects, CopyObject, multipart
+uploads (uploaded and copied parts, completed and aborted), whole and ranged GETs, and listings.
 """
 
 import random
@@ -19,11 +19,11 @@ SIZES = {(100, 4096): 40, (4096, 65536): 30, (65536, 300_000): 18, (300_000, 2 <
 
 
 class Lost(Exception):
-    """An acknowledged write or delete is not visible, or an answer is wrong."""
+    """An acknowledged write or delete is not visible, or a response is wrong."""
 
 
 class Upload:
-    """A multipart upload under way: its acknowledged parts survive a crash too."""
+    """A multipart upload in progress. Its acknowledged parts must survive a crash too."""
 
     def __init__(self, upload_id):
         self.id, self.etags, self.contents, self.finishing = upload_id, {}, {}, False
@@ -33,9 +33,10 @@ class Upload:
 
 
 class Worker(threading.Thread):
-    """One client. `held` maps a key to what is acknowledged: ABSENT or a list of (seed, size). `doubt` maps a key to
-    what else it may hold because a request was in flight when the server died. Ends when `stop` is set or its connection
-    fails, with the cause in `fault`. Evidence that the server is wrong goes into `error`."""
+    """One client thread. `held` maps a key to its acknowledged content: ABSENT or a list of (seed, size). `doubt` maps
+    a key to other possible contents, from requests that were in flight when the server died. The thread ends when
+    `stop` is set or its connection fails, with the cause in `fault`. Incorrect server behaviour is stored in
+    `error`."""
 
     def __init__(self, number, server, bucket, seeds, stop, keys=40, before=None):
         super().__init__(daemon=True)
@@ -54,7 +55,7 @@ class Worker(threading.Thread):
         return f"{self.prefix()}k{self.rng.randrange(self.keys):03}"
 
     def present(self):
-        """A key that surely holds something, and what it holds; None if there is no such key."""
+        """Returns a random key that is certain to exist, or None."""
         known = [key for key, content in self.held.items() if content is not ABSENT and key not in self.doubt]
         return self.rng.choice(known) if known else None
 
@@ -74,14 +75,14 @@ class Worker(threading.Thread):
                 step = self.rng.choices(list(STEPS), list(STEPS.values()))[0]
                 getattr(self, step)(self.key())
         except FAULTS as error:
-            self.fault = error  # What was in flight stays in `doubt`.
+            self.fault = error  # The request in flight stays in `doubt`.
         except Exception as error:  # Lost, or a bug of this test, which must not look like success.
             self.error = error
         finally:
             self.session.close()
 
     def settle(self, key, reply, content, good):
-        """Takes a reply. A good one acknowledges; after any other the outcome stays in doubt."""
+        """Records a reply. A status in `good` acknowledges the change; after a 5xx the outcome stays in doubt."""
         if reply.status in good:
             self.held[key] = content
             self.doubt.pop(key, None)
@@ -137,7 +138,7 @@ class Worker(threading.Thread):
         self.reads += 1
 
     def list(self, _):
-        """Checks that the list of this client's keys has exactly what is beyond doubt, with its sizes."""
+        """Checks the listing of this client's keys and sizes, ignoring keys that are in doubt."""
         found = dict(self.session.list_sizes(self.bucket, self.prefix(), self.rng.choice([7, 1000])))
         wanted = {key: length(content) for key, content in self.held.items() if content is not ABSENT}
         for key in self.doubt:
@@ -184,7 +185,7 @@ class Worker(threading.Thread):
         upload.etags[number], upload.contents[number] = etag, content
 
     def verify(self):
-        """Reads all keys, resolves each doubt by what the server holds, and finishes open uploads."""
+        """Completes open uploads, reads all keys, and resolves each doubt to the content that the server returns."""
         for key, upload in list(self.uploads.items()):
             del self.uploads[key]
             if upload.finishing or not upload.etags:
@@ -192,7 +193,7 @@ class Worker(threading.Thread):
             check(self.session, self.bucket, key, self.possible(key))
             reply = self.session.complete_upload(self.bucket, key, upload.id, upload.etags)
             if reply.status == 404 and reply.code == "NoSuchUpload" and 9 in upload.etags:
-                continue  # All parts were there: it was being aborted.
+                continue  # All parts were uploaded, so an abort was in flight.
             if reply.status != 200:
                 raise Lost(f"acknowledged parts of {key} can't be completed: {reply}")
             self.held[key] = upload.content()
@@ -214,7 +215,7 @@ def content_bytes(content):
 
 
 def check(session, bucket, key, possible):
-    """The one of `possible` that the key holds; Lost if it holds none of them."""
+    """Returns the content in `possible` that the key holds. Raises Lost if there is none."""
     reply = session.get(bucket, key)
     if reply.status == 404:
         if ABSENT in possible:
@@ -231,7 +232,7 @@ def check(session, bucket, key, possible):
 
 
 def verify_all(server, bucket, workers):
-    """Checks every key of every client byte for byte, then the list of the bucket; returns a line for each failure."""
+    """Checks every key of every client byte for byte, then the bucket's listing. Returns one line per failure."""
     failures = []
 
     def run(worker):

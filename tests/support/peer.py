@@ -18,11 +18,11 @@ FRAME = struct.Struct("<BBHIQII")
 
 
 class Refused(Exception):
-    """The node's refusal."""
+    """The node refused the request."""
 
 
 def protobuf(fields):
-    """Encodes a dictionary from field numbers to integers, text, bytes or further dictionaries."""
+    """Encodes a protobuf message, given as a dictionary from field numbers to integers, text, bytes or messages."""
 
     def varint(number):
         return bytes([number]) if number < 0x80 else bytes([0x80 | number & 0x7F]) + varint(number >> 7)
@@ -42,7 +42,7 @@ def openssl(*arguments):
 
 
 def key_file(node, name):
-    """A key of a node's identity as PKCS #8 version 1: OpenSSL does not read version 2."""
+    """Converts a node's identity key to a PKCS #8 version 1 file, since OpenSSL does not read version 2."""
     begin, *body, end = (node.data_dir / "identity" / name).read_text().strip().splitlines()
     der = bytes.fromhex("302e020100300506032b657004220420") + base64.b64decode("".join(body))[16:48]
     path = node.data_dir.parent / name
@@ -51,12 +51,12 @@ def key_file(node, name):
 
 
 def credentials(node):
-    """A member's certificate and key."""
+    """Returns the paths of a member's certificate and key."""
     return node.data_dir / "identity" / "node.pem", key_file(node, "node.key")
 
 
 def forge(node, node_id):
-    """A certificate for `node_id` and its new key, signed with the CA key in the identity of `node`."""
+    """Creates a key and a certificate for `node_id`, signed with the CA key of `node`. Returns their paths."""
     certificate, key = node.data_dir.parent / "forged.pem", node.data_dir.parent / "forged.key"
     # Nodes check certificates at a fixed date, so the validity has to begin before it.
     command = ["faketime", "2025-01-01", "openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-keyout", key, "-out", certificate,
@@ -67,7 +67,7 @@ def forge(node, node_id):
 
 
 class Peer:
-    """A connection to a node's cluster port: with credentials as a member, else as a node that wants to join."""
+    """A connection to a node's cluster port: as a member if `credentials` are given, otherwise as a joining node."""
 
     def __init__(self, node, credentials=None):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs a command as in a container or on a poor file system: a seccomp filter denies the features that are named.
+"""Runs a command under a seccomp filter that denies the named features, as a container or limited file system would.
 
     tests/support/sandbox.py io_uring,direct_io,fallocate,pinning COMMAND...
 """
@@ -11,7 +11,7 @@ import platform
 import struct
 import sys
 
-# The numbers of io_uring_setup, fallocate, sched_setaffinity, openat and open, which aarch64 lacks.
+# System call numbers of io_uring_setup, fallocate, sched_setaffinity, openat and open (aarch64 has no open).
 SYSCALLS = {"x86_64": (425, 285, 203, 257, 2), "aarch64": (425, 47, 122, 56, None)}
 # See linux/filter.h and linux/seccomp.h.
 LOAD, JUMP_IF_EQUAL, JUMP_IF_SET, RETURN, ALLOW, FAIL = 0x20, 0x15, 0x45, 0x06, 0x7FFF0000, 0x00050000

@@ -1,5 +1,5 @@
-"""Runs the programs of tests/compat/sdk, one for each SDK, against one server over http and one over TLS, which also
-encrypts at rest."""
+"""Builds and runs the SDK test programs in tests/compat/sdk. Each runs against one server over HTTP and another over
+TLS, which also encrypts at rest."""
 
 import contextlib
 import os
@@ -15,14 +15,14 @@ import pytest
 from .server import HOST, ROOT, clean_env, target_dir
 
 SOURCES = ROOT / "tests" / "compat" / "sdk"
-# The same bytes as the server's own refusal, except for the ids.
+# The server's SlowDown response body, except for the ids.
 SLOW_DOWN = (b'<?xml version="1.0" encoding="UTF-8"?>\n<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message>'
              b"<RequestId>1</RequestId><HostId>1</HostId></Error>")
 
 
 def want(sdk, *tools):
-    """Skips if this run's mode leaves the SDK out: HAMSTER_TEST_SDKS names the wanted ones. Without that variable
-    an SDK is wanted if its tools are installed. A wanted one is never skipped: if something is missing, it fails."""
+    """Skips the test unless HAMSTER_TEST_SDKS names `sdk` or, if that is unset, its tools are installed. A missing tool
+    fails the test instead if the SDK is named or this is CI."""
     named = os.environ.get("HAMSTER_TEST_SDKS")
     missing = [tool for tool in tools if not shutil.which(tool)]
     if named is not None and sdk not in named.split():
@@ -34,14 +34,14 @@ def want(sdk, *tools):
 
 
 def sources(sdk):
-    """A copy of an SDK's program to build in, which is kept between runs."""
+    """Copies an SDK's program to a build directory that is kept between runs, and returns that directory."""
     place = target_dir().resolve() / "sdk" / sdk
     shutil.copytree(SOURCES / sdk, place, dirs_exist_ok=True)
     return place
 
 
 def wheel(package, tool):
-    """A tool installed from PyPI, which does not depend on what this system has."""
+    """Installs a tool from PyPI, so that it does not depend on the system's packages. Returns its path."""
     place = target_dir().resolve() / "sdk" / "tools" / package
     if not (place / "bin" / tool).exists():
         venv.create(place, with_pip=True)
@@ -55,7 +55,7 @@ def build(command, place, **env):
 
 
 def authority(folder):
-    """Makes a certificate authority, ca.pem, and a certificate of it for the server, cert.pem and key.pem."""
+    """Creates a CA (ca.pem) and a server certificate signed by it (cert.pem, key.pem)."""
     def openssl(*args):
         subprocess.run(["openssl", *map(str, args)], check=True, capture_output=True)
 
@@ -67,10 +67,10 @@ def authority(folder):
 
 
 class Slow:
-    """A proxy that answers its first requests with 503 SlowDown and forwards everything after them."""
+    """A proxy that answers its first connections with 503 SlowDown and forwards all later ones."""
 
     def __init__(self, port, tls=None, refusals=2):
-        """`tls` is the folder of `authority` if the server speaks TLS; TLS is forwarded without a look inside."""
+        """`tls` is the directory filled by `authority`, if the server uses TLS. Forwarded TLS is not decrypted."""
         self.port, self.refusals, self.tls = port, refusals, None
         if tls:
             self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -126,8 +126,8 @@ class Slow:
 
 
 def run(own_server, folder, scheme, command, **env):
-    """Starts a server of `scheme`, http or https, and runs a program against it. Each line that the program prints is a
-    step that went well, a step that failed, or the end of everything."""
+    """Starts a server for `scheme` (http or https) and runs a program against it. The program prints "ok ..." for each
+    step that passes and "done" at the end; any other line is a failure."""
     tls, more = None, []
     if scheme == "https":
         tls, more = folder, ["--tls-cert", str(folder / "cert.pem"), "--tls-key", str(folder / "key.pem")]

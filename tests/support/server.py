@@ -1,4 +1,4 @@
-"""Starts, watches and stops one `hamster serve`. Processes are only ever ended by their own pid."""
+"""Starts, monitors and stops one `hamster serve` process. Processes are killed only by pid, never by name."""
 
 import atexit
 import http.client
@@ -24,7 +24,7 @@ def target_dir():
 
 
 def binary():
-    """HAMSTER_BINARY, else the release build, else the debug build."""
+    """Returns the binary under test: HAMSTER_BINARY, else the release build, else the debug build."""
     if "HAMSTER_BINARY" in os.environ:
         return pathlib.Path(os.environ["HAMSTER_BINARY"])
     for profile in ("release", "debug"):
@@ -35,14 +35,14 @@ def binary():
 
 
 def data_root():
-    """A folder on a real disk: direct I/O does not work on every tmpfs, and syncs cost nothing there."""
+    """Returns the test data directory. It must be on a real disk: tmpfs may lack direct I/O, and its syncs are free."""
     root = pathlib.Path(os.environ.get("HAMSTER_TEST_DIR", target_dir() / "test-data"))
     root.mkdir(parents=True, exist_ok=True)
     return root
 
 
 def temp_dir(name):
-    """A fresh folder that is removed when this process ends (kept with HAMSTER_TEST_KEEP=1)."""
+    """Creates a directory that is removed when this process exits (kept with HAMSTER_TEST_KEEP=1)."""
     path = pathlib.Path(tempfile.mkdtemp(prefix=name + "-", dir=data_root()))
     atexit.register(_remove, path)
     return path
@@ -57,7 +57,7 @@ _given_ports = set()
 
 
 def free_port():
-    """A port below the ephemeral range, so that no outgoing connection of a test can occupy it."""
+    """Returns a free port below the ephemeral range, so that no outgoing connection of a test can occupy it."""
     for _ in range(1000):
         port = random.SystemRandom().randrange(15000, 32000)
         if port in _given_ports:
@@ -73,15 +73,15 @@ def free_port():
 
 
 def clean_env(**extra):
-    """The environment without variables that configure a client or the server."""
+    """Returns the environment without the variables that configure a client or the server."""
     env = {k: v for k, v in os.environ.items() if not k.startswith(("AWS_", "HAMSTER_", "RCLONE_", "RESTIC_"))}
     env.update(extra)
     return env
 
 
 class Server:
-    """One node on loopback. It founds a cluster, or joins that of the node `first` under a name of its own. `start` returns the
-    seconds until it reported that it was ready."""
+    """One node on loopback. It founds a cluster, or joins the cluster of the node `first` as `name`. `start` returns
+    the seconds that it took to become ready."""
 
     def __init__(
         self, data_dir=None, cores=None, region=REGION, serve_args=(), credentials=(ACCESS_KEY, SECRET_KEY),
@@ -127,7 +127,7 @@ class Server:
         self.founded = True
 
     def cli(self, *command):
-        """What a command of the binary prints."""
+        """Runs a CLI subcommand, which must succeed, and returns its standard output."""
         done = subprocess.run([binary(), *command], env=self.env(), capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, f"{command[0]} failed: {done.stdout}{done.stderr}"
         return done.stdout
@@ -167,7 +167,7 @@ class Server:
         raise RuntimeError(f"not ready after {timeout} s:\n{self.log_tail()}")
 
     def admin(self, path):
-        """(status, text) of a path of the admin port; status 0 while nobody listens."""
+        """GETs a path on the admin port. Returns (status, text), with status 0 if the connection fails."""
         connection = http.client.HTTPConnection(self.host, self.admin_port, timeout=10)
         try:
             connection.request("GET", path)
@@ -179,13 +179,13 @@ class Server:
             connection.close()
 
     def metric(self, name, **labels):
-        """The sum of a metric over all labels but the given ones."""
+        """Returns the sum of a metric's series that have the given labels."""
         wanted = [f'{label}="{value}"' for label, value in labels.items()]
         lines = [line for line in self.admin("/metrics")[1].splitlines() if line.split("{")[0].split(" ")[0] == name]
         return sum(float(line.split()[-1]) for line in lines if all(label in line for label in wanted))
 
     def wait_for_metric(self, name, wanted, seconds=60):
-        """Waits until a metric has the wanted value. Cores publish once a second."""
+        """Waits until a metric equals `wanted`. Cores publish their metrics once a second."""
         deadline = time.monotonic() + seconds
         while (found := self.metric(name)) != wanted:
             assert time.monotonic() < deadline, f"{name} is {found}, not {wanted}"
@@ -201,7 +201,7 @@ class Server:
             self.process.wait()
 
     def stop(self, timeout=60):
-        """Sends SIGTERM and returns the exit code. A server that does not end in time is killed and reported."""
+        """Sends SIGTERM and returns the exit code. On timeout, kills the server and raises an error."""
         self.process.send_signal(signal.SIGTERM)
         try:
             return self.process.wait(timeout)
@@ -223,7 +223,7 @@ class Server:
         raise KeyError(field)
 
     def disk_bytes(self):
-        """The bytes read from disk, and those written."""
+        """Returns the bytes that the process has read from disk and written to disk."""
         counts = dict(line.split(": ") for line in pathlib.Path(f"/proc/{self.pid}/io").read_text().splitlines())
         return int(counts["read_bytes"]), int(counts["write_bytes"])
 
@@ -250,7 +250,7 @@ class Server:
                             config=Config(**settings))
 
     def client_env(self, **extra):
-        """What a user of the aws CLI would export, and nothing more."""
+        """Returns an environment with only the variables that a user of the aws CLI would export."""
         return clean_env(AWS_ACCESS_KEY_ID=self.access_key, AWS_SECRET_ACCESS_KEY=self.secret_key,
                          AWS_ENDPOINT_URL=self.endpoint, AWS_REGION=self.region, AWS_DEFAULT_REGION=self.region,
                          AWS_CONFIG_FILE="/dev/null", AWS_SHARED_CREDENTIALS_FILE="/dev/null",

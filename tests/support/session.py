@@ -8,7 +8,7 @@ import xml.sax.saxutils
 from .sigv4 import UNSIGNED, Signer, query_string, quote_path
 from .wire import Closed, Wire, head_bytes
 
-# From this size on a body waits for 100 Continue, as in AWS's SDKs.
+# Bodies of this size or more wait for 100 Continue, as in AWS's SDKs.
 EXPECT_BYTES = 1 << 20
 FAULTS = (OSError, Closed, AssertionError)
 
@@ -63,7 +63,7 @@ class Session:
         try:
             self.wire.send(body)
         except (BrokenPipeError, ConnectionResetError):
-            pass  # Refused while sending; the answer may have arrived already.
+            pass  # Refused while sending; the response may have arrived already.
         return self.wire.final(is_head)
 
     def put(self, bucket, key, body):
@@ -77,7 +77,7 @@ class Session:
         return self.request("DELETE", f"/{bucket}/{quote_path(key)}")
 
     def delete_many(self, bucket, keys):
-        """The reply, and the keys that it says are deleted (plain ones)."""
+        """Returns the reply and the keys that it reports as deleted. Keys must need no XML escaping."""
         body = "".join(f"<Object><Key>{key}</Key></Object>" for key in keys)
         body = f"<Delete>{body}</Delete>".encode()
         md5 = base64.b64encode(hashlib.md5(body).digest()).decode()
@@ -107,7 +107,7 @@ class Session:
         return _error_in_body(self.request("POST", f"/{bucket}/{quote_path(key)}", [("uploadId", upload)], body))
 
     def copy_part(self, bucket, key, upload, number, source):
-        """The reply, and the part's ETag."""
+        """Returns the reply and the part's ETag."""
         query = [("partNumber", str(number)), ("uploadId", upload)]
         headers = {"x-amz-copy-source": f"/{bucket}/{quote_path(source)}"}
         reply = _error_in_body(self.request("PUT", f"/{bucket}/{quote_path(key)}", query, headers=headers))
@@ -118,7 +118,7 @@ class Session:
         return self.request("DELETE", f"/{bucket}/{quote_path(key)}", [("uploadId", upload)])
 
     def list_sizes(self, bucket, prefix="", page_keys=1000):
-        """All keys below a prefix, in order, each with its size (plain ones: no character that XML escapes)."""
+        """Lists (key, size) for all keys under a prefix, in order. Keys must need no XML escaping."""
         found, token = [], None
         while True:
             query = [("list-type", "2"), ("max-keys", str(page_keys)), ("prefix", prefix)]

@@ -1,4 +1,5 @@
-"""A small independent S3 signer, so that each signing mode can be sent exactly right or exactly wrong.
+"""An independent S3 request signer, so that tests can send valid and deliberately invalid requests in every signing
+mode.
 
 Follows AWS's pages "Authenticating Requests: Using the Authorization Header", "... Using Query Parameters", and
 "Signature Calculations for the Authorization Header: Transferring Payload in Multiple Chunks".
@@ -19,7 +20,7 @@ EMPTY_SHA256 = hashlib.sha256(b"").hexdigest()
 
 
 def quote_path(path):
-    """Bytes or text of a path, each byte encoded once; '/' stays."""
+    """Percent-encodes a path (bytes or text) once, keeping '/'."""
     return urllib.parse.quote(path, safe="/-_.~")
 
 
@@ -28,7 +29,7 @@ def quote(text):
 
 
 def query_string(query):
-    """Canonical: sorted, each name with '='."""
+    """Returns the canonical query string: sorted, with '=' after every name."""
     return "&".join(f"{k}={v}" for k, v in sorted((quote(k), quote(v)) for k, v in query))
 
 
@@ -80,7 +81,7 @@ class Signer:
         return out
 
     def presign(self, method, host, path, query=(), expires=300, headers=None):
-        """The target (path and query) of a presigned URL of version 4."""
+        """Returns the target (path and query) of a SigV4 presigned URL."""
         stamp = self.now().strftime("%Y%m%dT%H%M%SZ")
         all_headers = {"host": host, **{k.lower(): v for k, v in (headers or {}).items()}}
         signed = sorted(all_headers)
@@ -94,7 +95,7 @@ class Signer:
         return f"{path}?{query_string(query)}&X-Amz-Signature={signature}"
 
     def presign_v2(self, method, path, expires=300, subresources="", content_type="", content_md5=""):
-        """The target of a presigned URL of version 2; `path` is percent-encoded, with its bucket."""
+        """Returns the target of a SigV2 presigned URL. `path` is percent-encoded and includes the bucket."""
         until = str(int(self.now().timestamp()) + expires)
         text = "\n".join([method, content_md5, content_type, until, path + subresources])
         digest = hmac.new(self.secret_key.encode(), text.encode(), hashlib.sha1).digest()
@@ -103,7 +104,7 @@ class Signer:
         return path + subresources + joint + "&".join(f"{k}={quote(v)}" for k, v in query)
 
     def chunks(self, head, parts, trailer=None):
-        """The aws-chunked signed body for a request whose `head` is what `headers` returned."""
+        """Returns a signed aws-chunked body. `head` is the result of `headers` for the same request."""
         stamp = head["x-amz-date"]
         previous = head["authorization"].rsplit("Signature=", 1)[1]
         out = bytearray()
@@ -157,14 +158,14 @@ def _crc(table, bits, data):
 
 
 def _xxhash():
-    """Imported late: the scripts that only sign need no packages."""
+    """Imports awscrt lazily, so that scripts that only sign need no packages."""
     from awscrt.checksums import XXHash
 
     return XXHash
 
 
 def checksum(algorithm, data):
-    """Base64 of a checksum of S3's family; the two slow ones are for small bodies."""
+    """Returns an S3 checksum in Base64. CRC-32C and CRC-64/NVME are pure Python, so use them only on small bodies."""
     raw = {
         "crc32": lambda: zlib.crc32(data).to_bytes(4, "big"),
         "crc32c": lambda: _crc(_CRC32C, 32, data).to_bytes(4, "big"),

@@ -1,4 +1,5 @@
-"""Leaving a test out: where it can't run, it says so. In CI that is a failure, unless skips.txt lists the reason."""
+"""Skip policy: a test that cannot run prints the reason. In CI a skip is a failure unless skips.txt lists the
+reason."""
 
 import os
 import pathlib
@@ -7,19 +8,19 @@ LIST = pathlib.Path(__file__).with_name("skips.txt")
 
 
 def allowed(reason):
-    """Whether a test may be left out for this reason: anywhere but in CI it may."""
+    """Returns whether a test may be skipped for this reason. Outside CI it always may."""
     lines = [line for line in LIST.read_text().splitlines() if line and not line.startswith("#")]
     return os.environ.get("CI") != "true" or any(reason.startswith(line.split(" | ")[0]) for line in lines)
 
 
 def skip(name, reason):
-    """Ends this process."""
+    """Reports that a script is skipped and exits, with a failure if the skip is not allowed."""
     print(f"{name}: skipped: {reason}")
     raise SystemExit(0 if allowed(reason) else f"{name}: CI may leave nothing out for this reason: see {LIST.name}")
 
 
 def pytest_sessionfinish(session):
-    """In CI a test that is left out is a failure, unless skips.txt lists the reason."""
+    """Fails the pytest session in CI if a test was skipped for a reason that skips.txt does not list."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     # A skip is reported as file, line, and `Skipped: reason`.
     reasons = {report.longrepr[2].removeprefix("Skipped: ") for report in reporter.stats.get("skipped", [])}

@@ -1,7 +1,7 @@
 # Sourced by the scripts that run tests: finds the tools they need, and installs what is missing.
 #
-#   need cc venv rclone     each tool is looked for by itself; on Debian the missing ones are installed, if this
-#                           user may do that; otherwise the script ends and names them
+#   need cc venv rclone     checks for each tool; on Debian, installs the missing ones if this user is allowed to;
+#                           otherwise exits and names them
 
 # Debian's package for each tool.
 declare -A PACKAGE_OF=(
@@ -17,7 +17,7 @@ PATH="$PATH:/usr/sbin:/sbin"
 
 fail() { printf '%s: %s\n' "$0" "$*" >&2; exit 1; }
 
-# Says that something is left out. In CI that is a failure, unless tests/support/skips.txt lists the reason.
+# Reports a skip. In CI that is a failure unless tests/support/skips.txt lists the reason.
 skip() {
     echo "left out: $1"
     [ "${CI:-}" != true ] ||
@@ -54,7 +54,7 @@ need() {
     done
 }
 
-# Runs a command as root, or says what to run.
+# Runs a command as root, or fails and prints the command for the user to run.
 as_root() {
     local prefix=()
     [ "$(id -u)" -eq 0 ] || prefix=(sudo -n)
@@ -62,7 +62,7 @@ as_root() {
     "${prefix[@]}" env DEBIAN_FRONTEND=noninteractive "$@" >/dev/null
 }
 
-# Cargo, its components named as arguments, and the linker that Rust calls.
+# Requires cargo and a C linker, and installs the cargo components named as arguments.
 need_rust() {
     command -v cargo >/dev/null || fail "cargo is missing: install Rust from https://rustup.rs"
     need cc

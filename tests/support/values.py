@@ -1,17 +1,17 @@
-"""Values that describe themselves: all bytes follow from a seed and a length, so a checker needs no copy."""
+"""Deterministic object contents, generated from a seed and a size, so that a checker need not keep a copy."""
 
 import hashlib
 import random
 import struct
 
-_POOL_BYTES = (16 << 20) + 4099  # No multiple of a block, so that blocks of one value never repeat in place.
+_POOL_BYTES = (16 << 20) + 4099  # Not a multiple of the block size, so repeats in a value are never block-aligned.
 _pool = memoryview(random.Random(20_240_601).randbytes(_POOL_BYTES))
 _HEADER = struct.Struct(">8sQQ")
 _MAGIC = b"hamster1"
 
 
 def value(seed, size):
-    """`size` bytes that differ from those of any other seed (from 24 bytes on)."""
+    """Returns `size` bytes generated from `seed`. Values of 24 bytes or more are unique to their seed."""
     if size < _HEADER.size:
         return hashlib.sha256(b"%d" % seed).digest()[:size]
     out = bytearray(_HEADER.pack(_MAGIC, seed, size))

@@ -1,4 +1,4 @@
-"""HTTP by hand over one socket: requests that no client library would send, and replies parsed strictly."""
+"""A raw HTTP client over one socket. It can send requests that no library would, and parses replies strictly."""
 
 import re
 import select
@@ -32,7 +32,7 @@ class Reply:
 
 
 class Wire:
-    """One connection. It sends nothing but what it is given."""
+    """One TCP connection that sends exactly the bytes that it is given."""
 
     def __init__(self, port, timeout=20, source=None, host=HOST):
         self.socket = socket.create_connection((host, port), timeout, source_address=source)
@@ -49,7 +49,7 @@ class Wire:
         self.socket.close()
 
     def has_ended(self):
-        """Whether the server has closed the connection, on which nothing is under way."""
+        """Returns whether the server has closed the connection. No request may be in flight."""
         # Not select(), which refuses descriptors from 1024 on.
         ready = select.poll()
         ready.register(self.socket, select.POLLIN)
@@ -92,7 +92,7 @@ class Wire:
         return bytes(out)
 
     def reply(self, head=False):
-        """The next reply, an interim 100 included; `head`: it has no body whatever its headers say."""
+        """Reads the next reply, which may be an interim 100. With `head`, reads no body, whatever the headers say."""
         status_line = self._line()
         found = re.fullmatch(r"HTTP/1\.1 (\d{3}) ?.*", status_line)
         assert found, f"not a status line: {status_line!r}"
@@ -127,7 +127,7 @@ class Wire:
                 return reply
 
     def closed_within(self, seconds):
-        """True if the server ends the connection within that time; what it sends before is dropped."""
+        """Returns whether the server closes the connection within `seconds`. Discards any data received."""
         self.socket.settimeout(seconds)
         try:
             while self.socket.recv(1 << 16):
@@ -139,7 +139,7 @@ class Wire:
             return True
 
     def rest(self, seconds=10):
-        """Everything that arrives until the server ends the connection, which it must do within that time."""
+        """Returns all bytes received until the server closes the connection, which it must do within `seconds`."""
         self.socket.settimeout(seconds)
         try:
             while True:
@@ -193,7 +193,7 @@ class RawClient:
             return fresh.final(method == "HEAD")
 
     def plain(self, method, target, headers=None, body=b""):
-        """An unsigned request (presigned targets among them)."""
+        """Sends a request without signing it, for example to a presigned target."""
         headers = {"host": self.host, **(headers or {})}
         if body or method in ("PUT", "POST"):
             headers.setdefault("content-length", str(len(body)))

@@ -1,4 +1,5 @@
-//! Concurrent reads of shards, for hedging. A late read keeps running: it may be of the last copy.
+//! Runs concurrent shard reads and reports slow ones, so that the caller can start a hedged read. A slow read keeps
+//! running, because its shard may be the last copy.
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -32,7 +33,7 @@ pub(super) struct Run {
     pub(super) start: usize,
 }
 
-/// News of one read.
+/// An event of one read.
 pub(super) enum Event {
     /// The read takes longer than usual.
     Late,
@@ -43,7 +44,7 @@ pub(super) enum Event {
 impl Reads {
     /// Adds a read of the shard with this index. It makes progress during [`Reads::next`].
     pub(super) fn start(&mut self, index: u8, shard: Rc<ShardReader>, stripes: Range<u64>) {
-        let (late_at, wanted) = (Some(now() + shard.patience()), stripes.clone());
+        let (late_at, wanted) = (Some(now() + shard.hedge_delay()), stripes.clone());
         let blocks = Box::pin(async move { shard.read(wanted).await });
         self.0.push(Read { index, stripes, late_at, blocks });
     }

@@ -1,11 +1,11 @@
-//! Reading a blob, or a range of it.
+//! The read path: streams a blob (the bytes of one PUT or one part), or a range of it, from its shards.
 //!
-//! Only the blocks that the range covers are read, up to 1 MiB at a time with the next piece read ahead, and each block
-//! is verified before any of its bytes is handed out.
+//! Only the blocks that the range covers are read, in pieces of up to 1 MiB, with the next piece read ahead. Each block
+//! is verified before any of its bytes are returned.
 //!
-//! Promises: a reader returns what was written, or an error; extents stay in place while they are read; memory per
-//! request is bounded, and none is held after [`BlobReader::release`]. Left to others: which version is read, and
-//! repair.
+//! Guarantees: a reader returns the bytes that were written, or an error; extents are pinned while they are read;
+//! memory per request is bounded, and none is held after [`BlobReader::release`]. Not handled here: choosing the object
+//! version, and repair.
 
 mod hedge;
 mod sharded;
@@ -17,16 +17,16 @@ use std::rc::Rc;
 
 use futures_lite::future::{or, pending};
 use hedge::{Event, Reads, Run};
-use sharded::Spread;
+use sharded::ShardedReader;
 use smallvec::SmallVec;
 
 use super::write::{first_window, piece_blocks};
-use crate::budget::{Class as MemoryClass, Held, Holder};
+use crate::budget::{BudgetPermit, Class as MemoryClass, Holder};
 use crate::buf::Buf;
-use crate::crypto::{BlobKey, Tag};
+use crate::crypto::{DataKey, Tag};
 use crate::error::{Corrupt, Error, Result};
 use crate::frame::{
-    BlockPlace, Content, block_len, block_of, blocks_of, content_of, payload_of_block, verify_block,
+    BlockId, Content, block_len, block_of, blocks_of, content_of, payload_of_block, verify_block,
 };
 use crate::io::{self, ALIGNMENT, JoinHandle, timeout};
 use crate::limits::{
@@ -45,7 +45,7 @@ pub struct BlobReader {
     range: Range<u64>,
     source: Source,
     copies: Copies,
-    /// The blocks still to be handed out.
+    /// The blocks still to be returned.
     blocks: Range<u64>,
     piece: Option<Piece>,
     /// The verified bytes in the piece.
@@ -54,37 +54,37 @@ pub struct BlobReader {
     window: usize,
     ahead: Option<JoinHandle<Result<Piece>>>,
     encryption: Encryption,
-    /// The tag of the last block, if it is handed out encrypted.
+    /// The tag of the last block, if it is returned encrypted.
     tag: Option<Tag>,
 }
 
-/// How the blocks of a blob are stored, and handed out.
+/// How the blocks of a blob are stored and returned.
 enum Encryption {
     /// Not encrypted.
     None,
     /// Encrypted with this key.
-    With(BlobKey),
-    /// Encrypted or not, they are handed out as they are. With its key, their tags are checked.
-    Kept(Option<BlobKey>),
+    With(DataKey),
+    /// Returned as stored, without decryption. If a key is given, their tags are verified.
+    AsStored(Option<DataKey>),
 }
 
 impl Encryption {
-    /// Checks a block of the payload, and decrypts it if it has to be. Returns the length of its payload, and the tag if that is
-    /// still encrypted.
-    fn open(&self, framed: &mut [u8], block: u64, place: BlockPlace) -> Result<(usize, Option<Tag>)> {
+    /// Verifies a block, and decrypts it if required. Returns the length of its payload, and its tag if it stays
+    /// encrypted.
+    fn decode(&self, framed: &mut [u8], block: u64, place: BlockId) -> Result<(usize, Option<Tag>)> {
         let corrupt = Error::Corrupt(Corrupt::Block(place.block));
         match self {
             Encryption::With(key) => {
-                // The tag says all that a checksum would.
+                // The authentication tag makes the checksum redundant.
                 let Content { payload, tag } = content_of(framed, place.block)?;
                 let len = payload.len();
-                key.open(block, &mut framed[..len], &tag.ok_or(corrupt)?)?;
+                key.decrypt(block, &mut framed[..len], &tag.ok_or(corrupt)?)?;
                 Ok((len, None))
             }
-            Encryption::Kept(key) => {
+            Encryption::AsStored(key) => {
                 let Content { payload, tag } = verify_block(framed, place)?;
                 if let Some(key) = key {
-                    key.open(block, &mut payload.to_vec(), &tag.ok_or(corrupt)?)?;
+                    key.decrypt(block, &mut payload.to_vec(), &tag.ok_or(corrupt)?)?;
                 }
                 Ok((payload.len(), tag))
             }
@@ -101,24 +101,25 @@ enum Source {
     /// The only shard, or one of the copies of a small blob.
     Whole(ShardReader),
     /// Several shards.
-    Spread(Spread),
+    Sharded(ShardedReader),
 }
 
-/// The copies of a small blob at nodes that were not asked yet.
+/// The copies of a small blob that have not been tried yet.
 #[derive(Default)]
 struct Copies {
-    /// The next one last. Each node has its place among those of the blob.
+    /// The nodes to try, last first, each with its index in the blob's node list.
     nodes: SmallVec<[(u8, Node); 2]>,
-    /// The copies whose reads a hedged read has overtaken. They are asked again if all others fail.
+    /// The copies whose reads a hedged read has overtaken. They are retried if all others fail.
     overtaken: Vec<ShardReader>,
-    /// A node that could be asked has lost its copy.
+    /// Whether a reachable node has a missing or corrupt copy.
     is_damaged: bool,
-    /// Why another one could not be asked.
+    /// The last other error, returned if no copy can be read.
     failed: Option<Error>,
 }
 
 impl Copies {
-    /// Reads blocks from `first`, and also from the other copies if that is late. The copy that delivers becomes `first`.
+    /// Reads blocks from `first`, and hedges with the other copies if that is slow. The copy that succeeds becomes
+    /// `first`.
     async fn read(
         &mut self,
         blob: BlobRef,
@@ -130,7 +131,7 @@ impl Copies {
             if self.nodes.is_empty() {
                 return read.await;
             }
-            if let Ok(result) = timeout(first.patience(), &mut read).await {
+            if let Ok(result) = timeout(first.hedge_delay(), &mut read).await {
                 return result;
             }
             if crate::canary!("hedged-read-abandons-the-first") {
@@ -146,13 +147,13 @@ impl Copies {
         read
     }
 
-    /// Asks one more copy whenever a read is late or fails, and returns the first that delivers. If all fail, it never
-    /// returns: the first read decides.
+    /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If all fail, it never
+    /// returns, so the original read determines the result.
     async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
         let reader = |(index, node): &(u8, Node)| ShardReader::new(node, blob, *index, Hold::Extents, None);
-        let (mut reads, mut unasked) = (Reads::default(), (0..self.nodes.len()).rev());
+        let (mut reads, mut untried) = (Reads::default(), (0..self.nodes.len()).rev());
         loop {
-            if let Some(at) = unasked.next() {
+            if let Some(at) = untried.next() {
                 reads.start(at as u8, Rc::new(reader(&self.nodes[at])), blocks.clone());
             }
             match reads.next().await {
@@ -170,12 +171,12 @@ struct Piece {
     /// The start of the first block.
     start: usize,
     blocks: Range<u64>,
-    held: Held,
+    held: BudgetPermit,
 }
 
 impl BlobReader {
-    /// A reader of the payload bytes `range`, clipped to the blob's size, whose buffers belong to the holder. `nodes` are
-    /// the nodes that hold its shards, in order. `located` is the location of an only shard, if the caller knows it.
+    /// Creates a reader for the payload bytes `range`, clipped to the blob's size. Its buffers are charged to `holder`.
+    /// `nodes` hold the shards, in order. `located` is the location of the only shard, if the caller knows it.
     pub fn new(
         bytes: &ByteStore,
         nodes: &[Node],
@@ -194,12 +195,12 @@ impl BlobReader {
         let mut copies = Copies::default();
         let source = match nodes {
             [node] => Source::Whole(ShardReader::new(node, blob, 0, Hold::Extents, located)),
-            _ if blob.size > SMALL_BLOB_BYTES as u64 => Source::Spread(Spread::new(nodes, blob)),
+            _ if blob.size > SMALL_BLOB_BYTES as u64 => Source::Sharded(ShardedReader::new(nodes, blob)),
             _ => {
                 copies.nodes = (0..=u8::MAX).zip(nodes.iter().cloned()).collect();
                 copies.nodes.sort_by_key(|(_, node)| Reverse(node.read_rank()));
-                let (place, node) = copies.nodes.pop().unwrap_or_else(|| (0, bytes.clone().into()));
-                Source::Whole(ShardReader::new(&node, blob, place, Hold::Extents, located))
+                let (index, node) = copies.nodes.pop().unwrap_or_else(|| (0, bytes.clone().into()));
+                Source::Whole(ShardReader::new(&node, blob, index, Hold::Extents, located))
             }
         };
         BlobReader {
@@ -220,24 +221,24 @@ impl BlobReader {
         }
     }
 
-    /// For an encrypted blob: decrypts it with its key. Without this, such a blob is refused.
-    pub fn decrypt(mut self, key: BlobKey) -> BlobReader {
+    /// Sets the data key to decrypt with. Reading an encrypted blob without it fails.
+    pub fn decrypt(mut self, key: DataKey) -> BlobReader {
         self.encryption = Encryption::With(key);
         self
     }
 
-    /// Hands out the blocks as they are stored, by [`BlobReader::next_as_stored`]. With the key of an encrypted blob, each must
-    /// be what was encrypted: a checksum can be right for wrong bytes.
-    pub fn as_stored(mut self, key: Option<BlobKey>) -> BlobReader {
-        self.encryption = Encryption::Kept(key);
+    /// Makes [`BlobReader::next_as_stored`] return the blocks without decrypting them. If a key is given, each block's
+    /// tag is verified too, because a checksum can be valid for the wrong bytes.
+    pub fn as_stored(mut self, key: Option<DataKey>) -> BlobReader {
+        self.encryption = Encryption::AsStored(key);
         self
     }
 
-    /// The next verified payload bytes: at most one block, or [`SLICE_BLOCKS`] decrypted ones; none at the end of the
-    /// range. The same bytes are returned until they are [consumed](BlobReader::consume).
+    /// Returns the next verified payload bytes: at most one block, or [`SLICE_BLOCKS`] decrypted ones; empty at the end
+    /// of the range. The same bytes are returned until they are [consumed](BlobReader::consume).
     ///
     /// # Errors
-    /// [`Error::Corrupt`] for rotten blocks, [`Error::NotFound`] if the blob is not stored (before the first byte it
+    /// [`Error::Corrupt`] for corrupt blocks, [`Error::NotFound`] if the blob is not stored (before the first byte it
     /// may have been deleted since it was resolved), [`Error::Busy`] if no memory is available, [`Error::Io`]. The same
     /// call may be retried.
     pub async fn fill(&mut self) -> Result<&[u8]> {
@@ -248,7 +249,7 @@ impl BlobReader {
         Ok(self.piece.as_ref().map_or(&[], |piece| &piece.buf[bytes]))
     }
 
-    /// Whether memory is held for the next block: it is there, or it is being read ahead.
+    /// Whether memory is held for the next block, because it is loaded or being read ahead.
     pub fn holds_next(&self) -> bool {
         self.ahead.is_some()
             || self.piece.as_ref().is_some_and(|piece| piece.blocks.contains(&self.blocks.start))
@@ -263,8 +264,8 @@ impl BlobReader {
             if self.range.is_empty() { self.blocks.end } else { block_of(self.range.start).0 };
     }
 
-    /// Releases all memory. What was not consumed is read again when it is needed, even if the blob is deleted
-    /// meanwhile. A small blob that is gone already stays in memory: it could not be read again.
+    /// Releases all memory. Unconsumed bytes are read again when needed, even if the blob is deleted meanwhile. A small
+    /// blob that is already deleted stays in memory, because it could not be read again.
     pub async fn release(&mut self) {
         if let Source::Whole(shard) = &self.source
             && shard.hold().await.is_err()
@@ -276,8 +277,8 @@ impl BlobReader {
         (self.piece, self.ahead, self.verified, self.window) = (None, None, 0..0, 1);
     }
 
-    /// The accounting of the buffer that was read last, without the buffer.
-    pub fn into_held(self) -> Option<Held> {
+    /// Frees the last buffer and returns its memory reservation.
+    pub fn into_held(self) -> Option<BudgetPermit> {
         self.piece.map(|piece| piece.held)
     }
 
@@ -302,27 +303,27 @@ impl BlobReader {
         Ok(self.next().await?.map(|payload| (tag, payload)))
     }
 
-    /// Loads the next block, even if it has moved. Returns the place of the requested part of its payload in the piece.
+    /// Loads the next block, with retries and failover. Returns the range of its requested payload in the piece.
     async fn load_verified(&mut self) -> Result<Range<usize>> {
         loop {
             match self.try_load_verified().await {
                 Ok(bytes) => return Ok(bytes),
-                Err(error) if matches!(&self.source, Source::Whole(shard) if shard.looks_again(&error)) => {
+                Err(error) if matches!(&self.source, Source::Whole(shard) if shard.should_retry(&error)) => {
                     self.piece = None;
                 }
                 Err(error) => {
                     self.bytes.note_failed_read(self.blob.data_id, &error);
                     self.piece = None;
-                    self.turn_to_another_copy(error)?;
+                    self.fail_over(error)?;
                 }
             }
         }
     }
 
-    /// Goes on with another node's copy of a small blob, if there is one.
-    fn turn_to_another_copy(&mut self, error: Error) -> Result<()> {
+    /// Switches to another node's copy of a small blob, if there is one.
+    fn fail_over(&mut self, error: Error) -> Result<()> {
         let Copies { nodes, overtaken, is_damaged, failed } = &mut self.copies;
-        let reader = |(place, node)| ShardReader::new(&node, self.blob, place, Hold::Extents, None);
+        let reader = |(index, node)| ShardReader::new(&node, self.blob, index, Hold::Extents, None);
         let next = nodes.pop().map(reader).or_else(|| overtaken.pop());
         match error {
             Error::NotFound | Error::Corrupt(_) if next.is_some() => *is_damaged = true,
@@ -335,7 +336,7 @@ impl BlobReader {
         Ok(())
     }
 
-    /// Loads the next block, verifies it, and returns the place of the requested part of its payload in the piece.
+    /// Loads the next block, verifies it, and returns the range of its requested payload in the piece.
     async fn try_load_verified(&mut self) -> Result<Range<usize>> {
         let block = self.blocks.start;
         if self.piece.as_ref().is_none_or(|piece| !piece.blocks.contains(&block)) {
@@ -347,20 +348,20 @@ impl BlobReader {
         let len = block_len(payload_of_block(self.blob.size, block));
         let framed = piece.buf.get_mut(start..start + len).ok_or(Corrupt::Short)?;
         let place = self.blob.place(block);
-        let mut opened = self.encryption.open(framed, block, place);
-        if let Source::Spread(spread) = &self.source
-            && opened.is_err()
+        let mut decoded = self.encryption.decode(framed, block, place);
+        if let Source::Sharded(sharded) = &self.source
+            && decoded.is_err()
         {
-            framed.copy_from_slice(&Box::pin(spread.restore(block)).await?);
-            if spread.is_lost(block) {
+            framed.copy_from_slice(&Box::pin(sharded.restore(block)).await?);
+            if sharded.is_lost(block) {
                 self.bytes.note_damaged(self.blob.data_id);
             }
-            if spread.is_rotten(block) {
+            if sharded.is_corrupt(block) {
                 self.bytes.note_failed_read(self.blob.data_id, &Corrupt::Block(place.block).into());
             }
-            opened = self.encryption.open(framed, block, place);
+            decoded = self.encryption.decode(framed, block, place);
         }
-        let (len, tag) = opened?;
+        let (len, tag) = decoded?;
         if len != payload_of_block(self.blob.size, block) {
             return Err(Corrupt::Block(block as u32).into());
         }
@@ -385,13 +386,13 @@ impl BlobReader {
     async fn load(&mut self) -> Result<Piece> {
         let blocks = self.next_blocks(self.blocks.start);
         let piece = match &mut self.source {
-            Source::Spread(spread) => {
+            Source::Sharded(sharded) => {
                 let window = piece_blocks(self.bytes.budget().free()).min(self.window);
-                let blocks = spread.piece(self.blocks.clone(), window)?;
+                let blocks = sharded.piece(self.blocks.clone(), window)?;
                 let bytes = (blocks.end - blocks.start) as usize * BLOCK_BYTES;
-                // The shards' blocks, and the same in the order of the payload.
+                // Two buffers: the blocks as read from the shards, and a copy in payload order.
                 let mut held = self.holder.acquire(self.class, 2 * bytes).await?;
-                let buf = Box::pin(spread.read(&self.bytes, blocks.clone())).await?;
+                let buf = Box::pin(sharded.read(&self.bytes, blocks.clone())).await?;
                 held.shrink(bytes);
                 Piece { buf, start: 0, blocks, held }
             }
@@ -428,7 +429,7 @@ impl BlobReader {
         Some(io::spawn(async move { Piece::read(&shard, blocks, held).await }))
     }
 
-    /// The blocks that one read takes from `from` on: within the range and within one extent.
+    /// Returns the blocks for one read starting at `from`: within the range and within one extent.
     fn next_blocks(&self, from: u64) -> Range<u64> {
         if self.blob.size <= SMALL_BLOB_BYTES as u64 {
             return from..self.blocks.end;
@@ -439,7 +440,7 @@ impl BlobReader {
 }
 
 impl Piece {
-    async fn read(shard: &ShardReader, blocks: Range<u64>, held: Held) -> Result<Piece> {
+    async fn read(shard: &ShardReader, blocks: Range<u64>, held: BudgetPermit) -> Result<Piece> {
         let (buf, start) = shard.read(blocks.clone()).await?;
         Ok(Piece { buf, start, blocks, held })
     }
@@ -452,13 +453,13 @@ impl Piece {
     /// trailers remain between them, so one write sends them all.
     ///
     /// It stops at a damaged block. That block fails again when the reader reaches it, and is restored or reported then.
-    fn decrypt_after(&mut self, first: u64, mut end: usize, blob_size: u64, key: &BlobKey) -> usize {
+    fn decrypt_after(&mut self, first: u64, mut end: usize, blob_size: u64, key: &DataKey) -> usize {
         for block in (first..self.blocks.end).take(SLICE_BLOCKS).skip(1) {
             let (start, len) = (self.start_of(block), payload_of_block(blob_size, block));
             let Some(framed) = self.buf.get(start..start + block_len(len)) else { break };
             let Ok(Content { payload, tag: Some(tag) }) = content_of(framed, block as u32) else { break };
             if payload.len() != len
-                || key.open_shifted(block, &mut self.buf[end..start + len], start - end, &tag).is_err()
+                || key.decrypt_shifted(block, &mut self.buf[end..start + len], start - end, &tag).is_err()
             {
                 break;
             }
@@ -468,8 +469,8 @@ impl Piece {
     }
 }
 
-/// Memory that a read of some blocks of an only shard takes, bytes. The record of a small blob may begin anywhere in a
-/// page.
+/// Returns the bytes of memory needed to read these blocks of a blob's only shard. The record of a small blob may begin
+/// anywhere in a page.
 fn buffer_bytes(blob: &BlobRef, blocks: &Range<u64>) -> usize {
     let within_a_page = if blob.size <= SMALL_BLOB_BYTES as u64 { ALIGNMENT } else { 0 };
     blob.framed(0, blocks).next_multiple_of(ALIGNMENT) + within_a_page
@@ -488,7 +489,7 @@ fn check_is_whole(blob: &BlobRef) -> Result<()> {
     Ok(())
 }
 
-/// Finds the location of a blob. What `hold` names stays in place for as long as the result lives.
+/// Locates a blob that has a single shard. The parts selected by `hold` stay pinned until the result is dropped.
 ///
 /// # Errors
 /// [`Error::NotFound`] if the blob is not stored; [`Error::Unsupported`] for a profile with more than one shard.
@@ -512,7 +513,7 @@ pub async fn read_to_vec(
     let mut reader = BlobReader::new(bytes, nodes, &bytes.budget().holder(), blob, located, range);
     let len = reader.range.end.saturating_sub(reader.range.start);
     if len > limit as u64 {
-        return Err(Error::Invalid("a range longer than the limit"));
+        return Err(Error::Invalid("the range is too long to read into memory"));
     }
     let mut out = Vec::with_capacity(len as usize);
     while let Some(piece) = reader.next().await? {

@@ -1,5 +1,5 @@
-//! Reading a blob that is spread over several shards: from its data shards, and from any k others where one is missing,
-//! corrupt, late, or on a faulty disk.
+//! Reads a blob that is stored as several shards. It reads the data shards, and reconstructs blocks from any k shards
+//! if a data shard is missing, corrupt, slow, or on a faulty disk.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use super::hedge::{Event, Reads, Run};
 use crate::buf::Buf;
 use crate::erasure::{Layout, Position, restore_block};
 use crate::error::{Error, Result};
-use crate::frame::{BlockPlace, Content, block_count, block_len, verify_block};
+use crate::frame::{BlockId, Content, block_count, block_len, verify_block};
 use crate::io;
 use crate::limits::BLOCK_BYTES;
 use crate::shard::{BlobRef, ByteStore, Hold, Node, ShardReader};
@@ -22,23 +22,29 @@ type ShardSet = u64;
 /// Blocks that were read, each run with its shard index.
 type Runs = SmallVec<[(u8, Run); 4]>;
 
-/// The shards of one blob.
-pub(super) struct Spread {
+/// Reads the shards of one blob.
+pub(super) struct ShardedReader {
     blob: BlobRef,
     shards: Box<[Rc<ShardReader>]>,
     /// Whether k shards have been read, which pins them until this is dropped.
     is_pinned: Cell<bool>,
     /// The shards that delivered blocks of the last piece.
     delivered: Cell<ShardSet>,
-    /// The shards whose nodes said for the last piece that they have lost all or some of them.
+    /// The shards that were reported missing or corrupt while the last piece was read.
     missing: Cell<ShardSet>,
 }
 
-impl Spread {
-    pub(super) fn new(nodes: &[Node], blob: BlobRef) -> Spread {
+impl ShardedReader {
+    pub(super) fn new(nodes: &[Node], blob: BlobRef) -> ShardedReader {
         let reader = |(index, node)| Rc::new(ShardReader::new(node, blob, index, Hold::All, None));
         let shards = (0..=u8::MAX).zip(nodes).map(reader).collect();
-        Spread { blob, shards, is_pinned: Cell::new(false), delivered: Cell::new(0), missing: Cell::new(0) }
+        ShardedReader {
+            blob,
+            shards,
+            is_pinned: Cell::new(false),
+            delivered: Cell::new(0),
+            missing: Cell::new(0),
+        }
     }
 
     fn layout(&self) -> Layout {
@@ -53,8 +59,8 @@ impl Spread {
         &self.shards[usize::from(index)]
     }
 
-    /// The first blocks of a range that are read at a time: about `window`, from one extent of each shard, and whole stripes
-    /// where possible.
+    /// Returns the prefix of `blocks` to read as one piece: about `window` blocks, from one extent of each shard, and
+    /// whole stripes where possible.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the blob's record contradicts itself.
@@ -69,8 +75,8 @@ impl Spread {
         Ok(blocks.start..blocks.end.min(end).min(end_of_piece(blocks.start / k) * k))
     }
 
-    /// The framed blocks, in the order of the payload. A block that could be neither read nor computed is left invalid, for
-    /// [`Spread::restore`].
+    /// Reads the framed blocks, in payload order. A block that could be neither read nor reconstructed is left invalid,
+    /// for [`ShardedReader::restore`].
     ///
     /// # Errors
     /// [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
@@ -88,13 +94,13 @@ impl Spread {
                 area[..framed.len()].copy_from_slice(framed);
                 continue;
             }
-            if self.compute(&runs, position, area).is_ok() {
+            if self.reconstruct(&runs, position, area).is_ok() {
                 crate::reach!("row-restored");
                 if self.missing.get() != 0 {
                     bytes.note_damaged(self.blob.data_id);
                 }
             } else {
-                // Memory that was used before may hold the same block.
+                // A recycled buffer may still hold a valid copy of this block.
                 area.fill(0);
             }
             io::yield_if_needed().await;
@@ -109,8 +115,8 @@ impl Spread {
             blocks.start / k..blocks.end.div_ceil(k).min(block_count(self.layout().shard_payload(index)))
         };
         let (mut reads, mut runs) = (Reads::default(), Runs::new());
-        // `asked` and `complete` count only reads of all the stripes.
-        let [mut wanted, mut asked, mut complete, mut slow, mut failed]: [ShardSet; 5] = [0; 5];
+        // `requested` and `complete` count only reads of all the stripes.
+        let [mut wanted, mut requested, mut complete, mut slow, mut failed]: [ShardSet; 5] = [0; 5];
         self.missing.set(0);
         for index in self.indexes() {
             let stripe_from = |block: u64| block.saturating_sub(index.into()).div_ceil(k);
@@ -122,16 +128,16 @@ impl Spread {
             } else if self.shard(index).is_avoided() {
                 slow |= bit;
             } else if is_wanted {
-                asked |= ShardSet::from(own == stripes(index)) << index;
+                requested |= ShardSet::from(own == stripes(index)) << index;
                 reads.start(index, self.shard(index).clone(), own);
             }
         }
         let (is_enough, mut unavailable) = (|set: ShardSet| u64::from(set.count_ones()) >= k, ShardSet::MIN);
         while wanted != 0 && !is_enough(complete) {
-            while wanted & (slow | failed) != 0 && !is_enough(complete | (asked & !slow & !failed)) {
-                let unused = self.indexes().filter(|index| (asked | complete | failed) >> index & 1 == 0);
+            while wanted & (slow | failed) != 0 && !is_enough(complete | (requested & !slow & !failed)) {
+                let unused = self.indexes().filter(|index| (requested | complete | failed) >> index & 1 == 0);
                 let Some(index) = unused.min_by_key(|index| slow >> index & 1) else { break };
-                asked |= 1 << index;
+                requested |= 1 << index;
                 reads.start(index, self.shard(index).clone(), stripes(index));
             }
             match reads.next().await {
@@ -168,8 +174,8 @@ impl Spread {
     /// The framed block at a position, if it was read.
     fn find<'a>(&self, runs: &'a Runs, at: Position) -> Option<&'a [u8]> {
         let (_, run) =
-            runs.iter().find(|(index, run)| *index == at.shard && run.stripes.contains(&at.row))?;
-        let from = run.start + (at.row - run.stripes.start) as usize * BLOCK_BYTES;
+            runs.iter().find(|(index, run)| *index == at.shard && run.stripes.contains(&at.stripe))?;
+        let from = run.start + (at.stripe - run.stripes.start) as usize * BLOCK_BYTES;
         run.buf.get(from..from + block_len(self.layout().payload(at)))
     }
 
@@ -179,12 +185,12 @@ impl Spread {
         if len == 0 {
             return Some(Content { payload: &[], tag: None });
         }
-        let place = BlockPlace { data_id: self.blob.data_id, shard: at.shard, block: at.row as u32 };
+        let place = BlockId { data_id: self.blob.data_id, shard: at.shard, block: at.stripe as u32 };
         verify_block(self.find(runs, at)?, place).ok().filter(|content| content.payload.len() == len)
     }
 
-    /// Computes a framed block into `area` from k others of its stripe. Returns its length.
-    fn compute(&self, runs: &Runs, lost: Position, area: &mut [u8]) -> Result<usize> {
+    /// Reconstructs a framed block into `area` from k other blocks of its stripe. Returns its length.
+    fn reconstruct(&self, runs: &Runs, lost: Position, area: &mut [u8]) -> Result<usize> {
         let others = self.indexes().filter(|shard| *shard != lost.shard);
         let intact =
             others.filter_map(|shard| Some((shard, self.verified(runs, Position { shard, ..lost })?)));
@@ -194,14 +200,14 @@ impl Spread {
         Ok(len)
     }
 
-    /// Whether an invalid block of the last piece is lost for good: its node has answered.
+    /// Whether an invalid block of the last piece is permanently lost: its node responded, so it was not just slow.
     pub(super) fn is_lost(&self, block: u64) -> bool {
         let shard = Position::of_block(self.blob.profile, block).shard;
         (self.delivered.get() | self.missing.get()) >> shard & 1 == 1
     }
 
-    /// Whether a block that is lost was there, but is not what was written.
-    pub(super) fn is_rotten(&self, block: u64) -> bool {
+    /// Whether an invalid block of the last piece was read but is corrupt, as opposed to missing.
+    pub(super) fn is_corrupt(&self, block: u64) -> bool {
         self.delivered.get() >> Position::of_block(self.blob.profile, block).shard & 1 == 1
     }
 
@@ -212,7 +218,7 @@ impl Spread {
         // The block's own shard may only have been late.
         for shard in self.indexes().filter(|shard| *shard != lost.shard || !self.is_lost(block)) {
             if self.layout().payload(Position { shard, ..lost }) > 0 {
-                reads.start(shard, self.shard(shard).clone(), lost.row..lost.row + 1);
+                reads.start(shard, self.shard(shard).clone(), lost.stripe..lost.stripe + 1);
             }
         }
         let mut restored = vec![0; BLOCK_BYTES];
@@ -225,7 +231,7 @@ impl Spread {
                     if let Some(framed) = self.verified(&runs, lost).and(self.find(&runs, lost)) {
                         return Ok(framed.to_vec());
                     }
-                    match self.compute(&runs, lost, &mut restored) {
+                    match self.reconstruct(&runs, lost, &mut restored) {
                         Err(Error::NotFound) => {}
                         computed => {
                             restored.truncate(computed?);

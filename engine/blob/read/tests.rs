@@ -7,7 +7,7 @@ use super::*;
 use crate::ids::DataId;
 use crate::io::run_executors;
 use crate::shard::harness::{directory, flip, keep, on_one_core, pattern, reader, start, write};
-use crate::shard::seeds;
+use crate::shard::mesh_inits;
 
 const LIMIT: usize = 1 << 30;
 
@@ -66,7 +66,7 @@ fn a_flipped_byte_is_found_in_its_block_and_in_no_other() {
             assert_eq!(whole, Err(Error::Corrupt(Corrupt::Block(1))), "{len} bytes");
             let first = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..65_504, LIMIT)
                 .await
-                .expect("sound");
+                .expect("intact");
             assert_eq!(first, payload[..65_504]);
         }
         // The piece that was being read ahead arrives first.
@@ -95,8 +95,8 @@ fn a_small_record_that_moved_is_located_again() {
     });
 }
 
-/// As if a record had been rewritten each time that its slow reader had waited for its client. The second time it was
-/// taken for rotten, and its answer was broken off.
+/// Simulates a record that moves each time its reader waits for a slow client. Regression: the second move was treated
+/// as corruption, and the response was aborted.
 #[test]
 fn a_small_record_that_moves_again_is_located_again() {
     on_one_core(|bytes| async move {
@@ -107,8 +107,8 @@ fn a_small_record_that_moves_again_is_located_again() {
         for other in [2, 3] {
             stored(&bytes, 3, other, &pattern(100_000)).await;
             let stale = bytes.locate(3, DataId([other; 16]), 0, Hold::Extents).await.expect("located");
-            if let Source::Whole(ShardReader::Here(shard)) = &reader.source {
-                shard.take_for(stale);
+            if let Source::Whole(ShardReader::Local(shard)) = &reader.source {
+                shard.set_location(stale);
             }
             back.extend_from_slice(reader.next().await.expect("read").expect("bytes"));
             reader.release().await;
@@ -133,14 +133,14 @@ fn a_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
         }
         assert!(back == payload);
         drop(reader);
-        bytes.home().settle();
+        bytes.home().release_leases();
         bytes.delete(3, vec![DataId([2; 16])]).await.expect("deleted");
         assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
     });
 }
 
-/// Deletes blob 0 and writes over the segment that held it: more than a log segment holds, then the same amount again,
-/// which takes a free segment.
+/// Deletes blob 0 and overwrites the segment that held it: writes more than a log segment holds, then the same amount
+/// again, which reuses a free segment.
 async fn delete_and_write_over(bytes: &ByteStore) {
     for _ in 0..2 {
         let others = (1..=200).map(|id| {
@@ -155,7 +155,7 @@ async fn delete_and_write_over(bytes: &ByteStore) {
     }
 }
 
-/// A slow client's answer was broken off if its buffer was taken back and the object replaced before it took the rest.
+/// Regression: the response to a slow client was aborted if its buffer was released and the object was then replaced.
 #[test]
 fn a_small_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
     for deleted_before in [false, true] {
@@ -200,14 +200,14 @@ fn a_held_small_blob_can_be_read_after_its_segment_was_emptied() {
 fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
     let directory = directory();
     let path = directory.path().to_owned();
-    let seeds = Arc::new(Mutex::new(seeds(2).into_iter().map(Some).collect::<Vec<_>>()));
+    let inits = Arc::new(Mutex::new(mesh_inits(2).into_iter().map(Some).collect::<Vec<_>>()));
     let done = Arc::new(AtomicUsize::new(0));
     let counted = done.clone();
     let executors = run_executors(2, move |core| {
-        let seed = seeds.lock().expect("not poisoned")[core].take().expect("once");
+        let init = inits.lock().expect("not poisoned")[core].take().expect("once");
         let (path, done) = (path.clone(), counted.clone());
         async move {
-            let bytes = start(core, &path, seed).await;
+            let bytes = start(core, &path, init).await;
             for (step, len) in [5_000, 3 << 20, 130_000, 9 << 20].into_iter().enumerate() {
                 for partition in [0, 1] {
                     let payload = pattern(len);
@@ -255,7 +255,7 @@ fn a_released_reader_holds_nothing_and_continues_where_it_was() {
                 if step % 3 == 0 {
                     reader.release().await;
                     while bytes.budget_free() < BODY_BUDGET_BYTES {
-                        // Wait for what was being read ahead.
+                        // Wait for the read-ahead to complete.
                         io::sleep(std::time::Duration::from_millis(1)).await;
                     }
                 }

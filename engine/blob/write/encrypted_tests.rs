@@ -1,35 +1,35 @@
-//! Encrypted blobs, over one node and several.
+//! Tests of encrypted blobs, on one node and on several.
 
 use std::sync::Arc;
 
 use super::sharded_tests::on_nodes;
 use super::*;
 use crate::blob::read::BlobReader;
-use crate::blob::rebuild::{Pace, rebuild_shard};
-use crate::crypto::{BlobKey, WrappingKey};
+use crate::blob::rebuild::{RateLimiter, rebuild_shard};
+use crate::crypto::{DataKey, WrappingKey};
 use crate::shard::harness::{self, fill, flip, keep, on_one_core, pattern};
 use crate::shard::{Hold, Node};
 
 const PARTITION: Partition = 7;
 
-/// A writer of an encrypted blob, and its key.
+/// Returns a writer for an encrypted blob, and its data key.
 fn writer(
     profile: Profile,
     stores: &[ByteStore],
     id: DataId,
     size: Option<u64>,
-) -> (Box<BlobWriter>, BlobKey) {
+) -> (Box<BlobWriter>, DataKey) {
     let master = WrappingKey::new(&[9; 32]);
-    let (sealer, wrapped) = master.new_blob_key(id);
+    let (encryptor, wrapped) = master.new_data_key(id);
     let placement = Placement::over(profile, stores).expect("one node per shard");
     let (plan, holder) = (Plan { md5: true, ..Plan::default() }, stores[0].budget().holder());
     let mut writer =
         BlobWriter::new(&stores[0], placement, &holder, PARTITION, id, size, plan).expect("writer");
-    writer.encrypt(sealer);
+    writer.encrypt(encryptor);
     (writer, master.unwrap(id, &wrapped).expect("its key"))
 }
 
-async fn write(profile: Profile, stores: &[ByteStore], id: u8, payload: &[u8]) -> (BlobRef, BlobKey) {
+async fn write(profile: Profile, stores: &[ByteStore], id: u8, payload: &[u8]) -> (BlobRef, DataKey) {
     let size = id.is_multiple_of(2).then_some(payload.len() as u64);
     let (mut writer, key) = writer(profile, stores, DataId([id; 16]), size);
     fill(&mut writer, payload, 50_000).await.expect("written");
@@ -55,7 +55,7 @@ async fn read(mut reader: BlobReader) -> Result<Vec<u8>> {
 fn an_encrypted_blob_is_read_with_its_key_alone_whichever_shards_are_lost() {
     for nodes in [1, 2, 3, 6] {
         on_nodes(nodes, async |profile, stores, empty| {
-            let other = WrappingKey::new(&[9; 32]).new_blob_key(DataId([1; 16])).1;
+            let other = WrappingKey::new(&[9; 32]).new_data_key(DataId([1; 16])).1;
             let other = WrappingKey::new(&[9; 32]).unwrap(DataId([1; 16]), &other).expect("a key");
             for (id, length) in (1..).zip([1, 70_000, SMALL_BLOB_BYTES + 1, 1_500_000]) {
                 let payload = pattern(length);
@@ -134,19 +134,19 @@ fn a_damaged_encrypted_block_spoils_none_before_it_and_is_restored_if_there_is_p
     }
 }
 
-/// Otherwise whoever writes to the disk could give a reader whatever he likes.
+/// Otherwise an attacker with write access to the disk could make a reader return arbitrary bytes.
 #[test]
 fn a_plain_blob_does_not_pass_for_an_encrypted_one() {
     on_one_core(|bytes| async move {
         let (finished, _) = harness::write(&bytes, PARTITION, 1, &pattern(300_000), true).await;
         let blob = keep(finished).await;
         let key = WrappingKey::new(&[9; 32]);
-        let key = key.unwrap(blob.data_id, &key.new_blob_key(blob.data_id).1).expect("a key");
+        let key = key.unwrap(blob.data_id, &key.new_data_key(blob.data_id).1).expect("a key");
         assert!(read(reader(std::slice::from_ref(&bytes), blob).decrypt(key)).await.is_err());
     });
 }
 
-/// Otherwise repair would make the wrong bytes the only ones.
+/// Otherwise repair would replace the intact copies with the forged bytes.
 #[test]
 fn a_copy_with_wrong_bytes_and_the_right_checksum_is_not_copied() {
     on_nodes(3, async |profile, stores, empty| {
@@ -155,7 +155,7 @@ fn a_copy_with_wrong_bytes_and_the_right_checksum_is_not_copied() {
         let (mut forger, _) = writer(Profile { k: 1, m: 0 }, alone, blob.data_id, None);
         fill(&mut forger, &[7; 100_000], usize::MAX).await.expect("written");
         keep(forger.finish().await.expect("finished").0).await;
-        let stored = async |nodes: &[ByteStore], key: Option<BlobKey>| {
+        let stored = async |nodes: &[ByteStore], key: Option<DataKey>| {
             let (mut reader, mut all) = (reader(nodes, blob).as_stored(key), Vec::new());
             while let Some((_, block)) = reader.next_as_stored().await.expect("read") {
                 all.extend_from_slice(block);
@@ -163,7 +163,7 @@ fn a_copy_with_wrong_bytes_and_the_right_checksum_is_not_copied() {
             all
         };
         let right = stored(&stores[..1], None).await;
-        assert!(stored(alone, None).await != right, "the checksum alone does not tell");
+        assert!(stored(alone, None).await != right, "the checksum alone does not detect the forgery");
         for nodes in [[&empty, &stores[1], &stores[2]], [&stores[0], &empty, &stores[2]]] {
             assert!(stored(&nodes.map(Clone::clone), Some(key.clone())).await == right);
         }
@@ -171,7 +171,7 @@ fn a_copy_with_wrong_bytes_and_the_right_checksum_is_not_copied() {
 }
 
 #[test]
-fn an_encrypted_blob_is_rebuilt_and_written_anew_without_its_key() {
+fn an_encrypted_blob_is_rebuilt_and_reencoded_without_its_key() {
     on_nodes(6, async |profile, stores, empty| {
         for (id, length) in [(1, 100_000), (2, 2_000_000)] {
             let payload = pattern(length);
@@ -179,27 +179,27 @@ fn an_encrypted_blob_is_rebuilt_and_written_anew_without_its_key() {
             let mut nodes = stores[..blob.profile.shards()].to_vec();
             nodes[1] = empty.clone();
             let from: Vec<Node> = nodes.iter().cloned().map(Node::from).collect();
-            let pace = Pace::new(Arc::new(u64::MAX.into()), 1);
-            drop(rebuild_shard(&empty, &from, blob, 1, &pace).await.expect("rebuilt"));
-            // Now the rebuilt one is needed.
+            let limiter = RateLimiter::new(Arc::new(u64::MAX.into()), 1);
+            drop(rebuild_shard(&empty, &from, blob, 1, &limiter).await.expect("rebuilt"));
+            // Now the rebuilt shard is needed.
             (nodes[0], nodes[2]) = (empty.clone(), empty.clone());
             let found = read(reader(&nodes, blob).decrypt(key.clone())).await.expect("read");
             assert!(found == payload, "{length} bytes rebuilt");
 
-            let (fewer, anew) = (Profile::for_nodes(3), DataId([id + 10; 16]));
+            let (fewer, new_id) = (Profile::for_nodes(3), DataId([id + 10; 16]));
             let placement = Placement::over(fewer, &stores[..3]).expect("one node per shard");
             let (size, plan, holder) = (Some(blob.size), Plan::default(), stores[0].budget().holder());
-            let mut writer =
-                BlobWriter::new(&stores[0], placement, &holder, PARTITION, anew, size, plan).expect("writer");
+            let mut writer = BlobWriter::new(&stores[0], placement, &holder, PARTITION, new_id, size, plan)
+                .expect("writer");
             let mut stored = reader(&stores[..blob.profile.shards()], blob).as_stored(None);
             while let Some((tag, block)) = stored.next_as_stored().await.expect("read") {
-                writer.take_tag(tag);
+                writer.set_tag(tag);
                 fill(&mut writer, block, usize::MAX).await.expect("written");
             }
             let blob = keep(writer.finish().await.expect("finished").0).await;
             let found =
                 read(reader(&stores[..blob.profile.shards()], blob).decrypt(key)).await.expect("read");
-            assert!(found == payload, "{length} bytes written anew");
+            assert!(found == payload, "{length} bytes re-encoded");
         }
     });
 }
@@ -226,7 +226,7 @@ proptest::proptest! {
                     writer.park().await.expect("parked");
                     let spilled = writer.filling.as_ref().and_then(|filling| filling.spilled.as_ref());
                     if let Some(spilled) = spilled.filter(|spilled| spilled.bytes > 0) {
-                        let shard = writer.shards[0].here().expect("on this node");
+                        let shard = writer.shards[0].as_local().expect("on this node");
                         let pages = shard.read_spilled(spilled.bytes).await.expect("read");
                         let begin = (len - rest.len()) / BLOCK_PAYLOAD_BYTES * BLOCK_PAYLOAD_BYTES;
                         assert!(pages[..64] != payload[begin..begin + 64], "they are encrypted");
@@ -243,7 +243,7 @@ proptest::proptest! {
     }
 }
 
-/// A stalled upload to several nodes kept up to 1 MiB, and was cut off for that.
+/// Regression: a stalled upload to several nodes kept up to 1 MiB, and was therefore evicted.
 #[test]
 fn a_parked_blob_of_several_shards_keeps_at_most_a_stripe() {
     for nodes in [3, 5] {
@@ -265,7 +265,7 @@ fn a_parked_blob_of_several_shards_keeps_at_most_a_stripe() {
                 }
                 let blob = keep(writer.finish().await.expect("finished").0).await;
                 assert!(read(reader(&stores, blob).decrypt(key)).await.expect("read") == payload);
-                assert!(!stores[0].knows_damage());
+                assert!(!stores[0].has_damaged_blobs());
             }
         });
     }

@@ -1,16 +1,16 @@
-//! Writing a blob: the body of a PUT or of one part.
+//! The write path: turns a blob (the body of a PUT or of one part) into blocks, digests and shards.
 //!
-//! Bytes are received directly into their place in a block ([`BlobWriter::space`]). A full block gets its trailer. Some
-//! blocks at a time are hashed. A full buffer goes to the writers of the shards, which have several writes in flight. The
-//! last blocks are hashed while the disk syncs them. A blob that stays small is returned framed, to be stored together
-//! with the command that commits it. The blocks of an encrypted blob are encrypted, and get their trailers, just before they
-//! leave the buffer, since they are hashed as they came.
+//! Bytes are received directly into a block ([`BlobWriter::space`]), which gets its trailer when full. Blocks are
+//! hashed in batches, the last ones while the disk syncs. A full buffer goes to the shard writers, which keep several
+//! writes in flight. A small blob is instead returned framed, to be stored together with the command that commits it.
+//! Digests cover the plaintext, so blocks are encrypted, and then get their trailers, just before they leave the
+//! buffer.
 //!
-//! Promises: memory per request is bounded at any size ([`crate::limits`]), and a stalled body can be made to hold no
-//! more than a page, or what has arrived if it is small ([`BlobWriter::park`]). A stored blob is durable and published when
-//! [`BlobWriter::finish`] returns. A writer that is dropped at any point leaves nothing behind: its writes in flight
-//! end before their space is free again. A stored blob is deleted again unless it is kept. Left to others: what is
-//! committed, and whether the digests are those that the client declared.
+//! Guarantees: memory per request is bounded at any size ([`crate::limits`]), and a stalled body can be reduced to a
+//! page, or to the bytes received if it is small ([`BlobWriter::park`]). A stored blob is durable and published when
+//! [`BlobWriter::finish`] returns, and is deleted again unless it is kept. A dropped writer leaves nothing behind, and
+//! its space is released only after its writes in flight have completed. The caller commits the blob, and compares the
+//! digests with those that the client declared.
 
 mod encrypt;
 #[cfg(test)]
@@ -27,15 +27,15 @@ use std::rc::Rc;
 use futures_lite::future::zip;
 use park::Spilled;
 use smallvec::SmallVec;
-use stripes::deal;
+use stripes::encode_stripes;
 
-use crate::budget::{Class as MemoryClass, Held, Holder};
+use crate::budget::{BudgetPermit, Class as MemoryClass, Holder};
 use crate::buf::Buf;
-use crate::crypto::{Sealer, Tag};
+use crate::crypto::{Encryptor, Tag};
 use crate::erasure::{Layout, Position, REED_SOLOMON};
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
-use crate::frame::{BlockPlace, block_len, close_block, framed_len};
+use crate::frame::{BlockId, block_len, close_block, framed_len};
 use crate::hash::{BodyHash, Digests, Plan, Ranges};
 use crate::ids::DataId;
 use crate::io::{self, ALIGNMENT, oneshot};
@@ -43,17 +43,17 @@ use crate::limits::{
     AMPLE_BODY_BYTES, BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES, EXTENT_BYTES, MAX_EXTENTS,
     PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
 };
-use crate::placement::ack::floor;
+use crate::placement::ack::write_quorum;
 use crate::placement::{Partition, Profile};
 use crate::shard::{
-    BlobRef, Blocks, ByteStore, Durable, InHand, Placement, ShardWriter, SmallBlob, all_durable,
+    BlobRef, Blocks, ByteStore, Durable, InFlightGuard, Placement, ShardWriter, SmallBlob, all_durable,
     failure_of_shard, log_failed_shard,
 };
 
-/// The most signed chunks that end in bytes not yet hashed.
+/// Maximum number of signed chunks that may end in bytes not yet hashed.
 const MAX_CHUNK_ENDS: usize = if cfg!(sim) { 3 } else { 64 };
 
-/// Receives one blob.
+/// Writes one blob as its bytes arrive.
 pub struct BlobWriter {
     bytes: ByteStore,
     holder: Rc<Holder>,
@@ -68,33 +68,33 @@ pub struct BlobWriter {
     placement: Placement,
     shards: SmallVec<[ShardWriter; 1]>,
     hash: Option<BodyHash>,
-    sealer: Option<Sealer>,
+    encryptor: Option<Encryptor>,
     /// The tag of the current block, if it arrives encrypted.
     tag: Option<Tag>,
-    /// How many signed chunks have ended in what is not yet hashed.
+    /// Number of signed chunks that end in bytes not yet hashed.
     chunk_ends: usize,
-    /// The shards whose nodes went away while the body arrived: bit i is shard i.
+    /// The shards whose writes failed while the body arrived: bit i is shard i.
     lost: u64,
-    /// Other nodes leave their shards alone while this is held.
-    hand: Option<InHand>,
-    /// A buffer is on its way to the hashing service or to the shards. This is still true afterwards if that failed or the
-    /// caller stopped waiting: then bytes are missing, and the writer refuses to continue.
+    /// Protects the shards from orphan garbage collection.
+    in_flight: Option<InFlightGuard>,
+    /// Set while a buffer is being passed to the hashing service or the shards. It stays set if that fails or is
+    /// cancelled: bytes are then missing, and the writer refuses to continue.
     handing_off: bool,
 }
 
 /// The buffer being filled.
 struct Filling {
     buf: Buf,
-    held: Held,
-    /// The buffer holds what has arrived and has no room for more.
+    held: BudgetPermit,
+    /// Whether the buffer was shrunk to the bytes received, and has no room for more.
     parked: bool,
     /// The start of the current block.
     start: usize,
     /// Payload bytes in the current block.
     fill: usize,
-    /// The beginning of the current block that is on disk. Its place in the buffer holds something else.
+    /// The start of the current block, if it was spilled to disk. That part of the buffer is then not valid.
     spilled: Option<Spilled>,
-    /// Where the payload lies that is not yet hashed.
+    /// The payload ranges that are not yet hashed.
     unhashed: Ranges,
     /// Framed bytes after which the buffer goes to the shards: whole blocks. A small blob never reaches it.
     limit: usize,
@@ -109,14 +109,14 @@ pub enum Finished {
         /// The nodes that get them.
         placement: Placement,
         /// Their memory, to be held until they are stored.
-        held: Option<Held>,
+        held: Option<BudgetPermit>,
     },
     /// Durable and published.
     Stored(Durable),
 }
 
 impl Finished {
-    /// The blob's name and layout.
+    /// The blob's id and layout.
     pub fn blob_ref(&self) -> BlobRef {
         match self {
             Finished::Small { blob, .. } => blob.blob_ref(),
@@ -124,8 +124,7 @@ impl Finished {
         }
     }
 
-    /// The numbers of the nodes that get its shards, in order, with 0 for a shard that is missing. None if this node is the
-    /// only one.
+    /// The numbers of the nodes that get the shards, in order, with 0 for a missing shard. Empty on a single node.
     pub fn nodes(&self) -> &[u16] {
         let numbers = match self {
             Finished::Small { placement, .. } => placement.numbers(),
@@ -134,7 +133,7 @@ impl Finished {
         &numbers[..numbers.len().min(self.blob_ref().profile.shards())]
     }
 
-    /// Stores the blob if that is still to be done.
+    /// Stores the blob unless it is stored already.
     ///
     /// # Errors
     /// Those of [`Placement::store`].
@@ -146,8 +145,8 @@ impl Finished {
     }
 }
 
-/// Blocks in the next buffer: many while memory is plentiful, few otherwise, so that many slow clients share what is
-/// left.
+/// Returns the size of the next buffer in blocks: large while memory is plentiful, otherwise small, so that many slow
+/// clients can share the rest.
 pub(crate) fn piece_blocks(budget_free: usize) -> usize {
     match budget_free {
         free if free >= BODY_BUDGET_BYTES / 2 => PIECE_BLOCKS,
@@ -156,8 +155,8 @@ pub(crate) fn piece_blocks(budget_free: usize) -> usize {
     }
 }
 
-/// Blocks in the first buffer: few for a long blob, whose client may be slow, and one if many such clients seem to have
-/// come.
+/// Returns the size of the first buffer in blocks: a few for a long blob, whose client may be slow, and only one if
+/// memory use suggests many such clients.
 pub(crate) fn first_window(size: u64, budget_free: usize) -> usize {
     if size <= (PIECE_BLOCKS * BLOCK_PAYLOAD_BYTES) as u64 {
         PIECE_BLOCKS
@@ -169,11 +168,11 @@ pub(crate) fn first_window(size: u64, budget_free: usize) -> usize {
 }
 
 impl BlobWriter {
-    /// A writer of the blob `data_id`, whose buffers belong to the holder. `size` is the blob's exact payload size, if
-    /// it is known in advance; `plan` lists the digests to compute over it.
+    /// Creates a writer for the blob `data_id`, whose buffers are charged to `holder`. `size` is the exact payload
+    /// size, if known in advance; `plan` lists the digests to compute.
     ///
     /// # Errors
-    /// [`Error::Busy`] if no space is left to reserve, so that nothing is received and hashed in vain.
+    /// [`Error::Busy`] if no disk space is left to reserve; this is checked before any bytes are received and hashed.
     pub fn new(
         bytes: &ByteStore,
         placement: Placement,
@@ -184,7 +183,7 @@ impl BlobWriter {
         plan: Plan,
     ) -> Result<Box<BlobWriter>> {
         if size.is_some_and(|size| framed_len(size) > MAX_EXTENTS as u64 * EXTENT_BYTES) {
-            return Err(Error::Invalid("a blob of that size"));
+            return Err(Error::Invalid("the blob size exceeds the limit"));
         }
         if let Some(size) = size.filter(|size| *size > SMALL_BLOB_BYTES as u64) {
             holder.check_space(framed_len(size).min(holder.extent_bytes(0)) as usize)?;
@@ -214,10 +213,10 @@ impl BlobWriter {
             filling: None,
             window: first_window(size.unwrap_or(u64::MAX), bytes.budget().free()),
             shards: shards.collect(),
-            hand: placement.take_in_hand(data_id),
+            in_flight: placement.track_in_flight(data_id),
             placement,
             hash,
-            sealer: None,
+            encryptor: None,
             tag: None,
             chunk_ends: 0,
             lost: 0,
@@ -230,8 +229,8 @@ impl BlobWriter {
         self.received
     }
 
-    /// The place for the next payload bytes: 1 to 65,504 of them, or none once the announced size is reached. Waits for
-    /// a buffer if one is needed. The initial contents of the area are arbitrary.
+    /// Returns the area for the next 1 to 65,504 payload bytes; empty once the declared size is reached. Waits for a
+    /// buffer if one is needed. The initial contents of the area are arbitrary.
     ///
     /// # Errors
     /// Errors of earlier writes; [`Error::Busy`] if no memory is available.
@@ -252,7 +251,7 @@ impl BlobWriter {
 
     fn check_intact(&self) -> Result<()> {
         if self.handing_off {
-            return Err(Error::Invalid("a blob that failed takes no more bytes"));
+            return Err(Error::Invalid("cannot continue a blob after a failed or cancelled write"));
         }
         Ok(())
     }
@@ -267,13 +266,13 @@ impl BlobWriter {
         self.size.unwrap_or(self.received) <= SMALL_BLOB_BYTES as u64
     }
 
-    /// Opens a buffer for at most `left` bytes plus what was parked.
+    /// Allocates a buffer for at most `left` bytes plus the parked bytes.
     async fn open_buffer(&mut self, left: u64) -> Result<()> {
         for index in 0..self.shards.len() {
             if self.lost & 1 << index == 0
                 && let Err(error) = self.shards[index].make_room().await
             {
-                self.go_on_without(index, error)?;
+                self.skip_shard(index, error)?;
             }
         }
         let (start, fill) = self.filling.as_ref().map_or((0, 0), |parked| (parked.start, parked.fill));
@@ -282,7 +281,7 @@ impl BlobWriter {
             None if self.closed_blocks as usize * BLOCK_BYTES == start => SLICE_BLOCKS,
             _ => piece_blocks(self.bytes.budget().free()).min(self.window),
         };
-        // Buffers hold whole rows.
+        // Buffers hold whole stripes.
         let (k, kept) = (usize::from(self.blob.k), start / BLOCK_BYTES);
         let limit = (blocks / k).max(kept / k + 1).min(self.shards[0].room()) * k * BLOCK_BYTES;
         let (class, limit, wanted) = match self.size {
@@ -297,7 +296,7 @@ impl BlobWriter {
             None => (MemoryClass::Large, limit, limit),
         };
         let wanted = wanted.max(ALIGNMENT).next_power_of_two();
-        // The shards' blocks take as much again as there is parity.
+        // Also reserve memory for the parity blocks.
         let held = self.holder.acquire(class, wanted * self.shards.len() / k).await?;
         let mut buf = Buf::with_capacity(wanted);
         buf.set_len(buf.capacity());
@@ -311,8 +310,8 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Length of an extent that begins now. All shards use the same, so that the blocks of a row lie in extents with the
-    /// same index.
+    /// Returns the length for a new extent. All shards use the same, so that the blocks of a stripe lie in extents with
+    /// the same index.
     fn extent_bytes(&self) -> u64 {
         self.holder.extent_bytes(self.received / u64::from(self.blob.k))
     }
@@ -328,9 +327,9 @@ impl BlobWriter {
             return Ok(());
         }
         let left = self.size.map_or(u64::MAX, |size| size - self.received);
-        let Some(filling) = &mut self.filling else { return Err(Error::Invalid("bytes without space")) };
+        let Some(filling) = &mut self.filling else { return Err(Error::Invalid("advance without a buffer")) };
         if count > BLOCK_PAYLOAD_BYTES - filling.fill || count as u64 > left {
-            return Err(Error::Invalid("more bytes than announced"));
+            return Err(Error::Invalid("the blob exceeds its declared size"));
         }
         let at = filling.start + filling.fill;
         match filling.unhashed.last_mut().filter(|range| range.end == at) {
@@ -345,13 +344,13 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Ends the current block, hashes the blocks that are due, and hands on a full buffer.
+    /// Ends the current block, hashes the blocks that are due, and flushes a full buffer.
     async fn close_block(&mut self) -> Result<()> {
         self.unspill().await?;
-        let Position { shard, row } = Position::of_block(self.profile(), self.closed_blocks);
+        let Position { shard, stripe: row } = Position::of_block(self.profile(), self.closed_blocks);
         let Some(filling) = &mut self.filling else { return Ok(()) };
-        let place = BlockPlace { data_id: self.blob.data_id, shard, block: row as u32 };
-        filling.start += match self.sealer {
+        let place = BlockId { data_id: self.blob.data_id, shard, block: row as u32 };
+        filling.start += match self.encryptor {
             Some(_) => block_len(filling.fill),
             None => close_block(&mut filling.buf[filling.start..], filling.fill, self.tag.take(), place),
         };
@@ -372,7 +371,7 @@ impl BlobWriter {
         if full && left != Some(0) {
             self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
             self.handing_off = true;
-            // Only large blobs come here, and its state would be part of that of every request.
+            // Boxed because only large blobs get here, and its state would otherwise enlarge every request's future.
             Box::pin(self.flush()).await?;
             self.handing_off = false;
         }
@@ -396,7 +395,7 @@ impl BlobWriter {
         self.hash.as_mut()?.next_chunk()
     }
 
-    /// Hashes what has arrived.
+    /// Hashes the bytes received so far.
     async fn hash(&mut self) {
         let Some(hash) = &mut self.hash else { return };
         let Some(mut filling) = self.filling.take() else { return };
@@ -413,12 +412,12 @@ impl BlobWriter {
             return Ok(());
         }
         let Filling { mut buf, mut held, start, mut unhashed, .. } = filling;
-        if self.sealer.is_some() {
+        if self.encryptor.is_some() {
             debug_assert!(
                 unhashed.is_empty() || self.hash.is_none(),
                 "blocks are hashed before they are encrypted"
             );
-            self.close_again(&mut buf[..start], self.profile()).await;
+            self.finalise_blocks(&mut buf[..start], self.profile()).await;
         }
         if self.hash.is_none() {
             unhashed.clear();
@@ -431,7 +430,7 @@ impl BlobWriter {
         }
         let layout = Layout { profile: self.profile(), size: self.received };
         let first = (self.closed_blocks - start.div_ceil(BLOCK_BYTES) as u64) / u64::from(self.blob.k);
-        let pieces = deal(layout, self.blob.data_id, first, &buf[..start])?;
+        let pieces = encode_stripes(layout, self.blob.data_id, first, &buf[..start])?;
         drop(buf);
         let share = held.bytes() / pieces.len();
         for (index, (buf, len)) in pieces.into_iter().enumerate().filter(|(_, (_, len))| *len > 0) {
@@ -441,17 +440,17 @@ impl BlobWriter {
             let blocks = Blocks { buf, held: Some(held.split(share)), unhashed: Ranges::new() };
             let appended = self.shards[index].append(&self.holder, extent_bytes, blocks, len).await;
             if let Err(error) = appended {
-                self.go_on_without(index, error)?;
+                self.skip_shard(index, error)?;
             }
         }
         Ok(())
     }
 
-    /// Leaves out a shard that can't be written, if enough others are left.
-    fn go_on_without(&mut self, shard: usize, error: Error) -> Result<()> {
+    /// Skips a shard that cannot be written, if enough other shards remain.
+    fn skip_shard(&mut self, shard: usize, error: Error) -> Result<()> {
         log_failed_shard(&error);
         let lost = self.lost | 1 << shard;
-        if self.shards.len() - (lost.count_ones() as usize) < floor(self.profile()) {
+        if self.shards.len() - (lost.count_ones() as usize) < write_quorum(self.profile()) {
             return Err(failure_of_shard(error, self.shards.len()));
         }
         crate::reach!("shard-left-out");
@@ -466,17 +465,17 @@ impl BlobWriter {
     /// Ends the payload.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for fewer bytes than announced.
+    /// [`Error::Invalid`] for fewer bytes than declared.
     async fn end(&mut self) -> Result<()> {
         self.check_intact()?;
         if self.size.is_some_and(|size| size != self.received) {
-            return Err(Error::Invalid("fewer bytes than announced"));
+            return Err(Error::Invalid("the blob is shorter than its declared size"));
         }
         if self.filling.as_ref().is_none_or(|filling| filling.fill == 0) {
             return Ok(());
         }
         if !self.has_buffer() && !self.stays_together() {
-            // What a spilled block keeps has no room for its trailer.
+            // The parked remainder of a spilled block has no room for the trailer.
             self.open_buffer(0).await?;
         }
         self.close_block().await
@@ -486,7 +485,7 @@ impl BlobWriter {
     /// caller stops waiting in the meantime, the blob is deleted again.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for fewer bytes than announced; [`Error::Full`], [`Error::Io`], [`Error::Busy`] if too few
+    /// [`Error::Invalid`] for fewer bytes than declared; [`Error::Full`], [`Error::Io`], [`Error::Busy`] if too few
     /// shards became durable.
     pub async fn finish(mut self: Box<Self>) -> Result<(Finished, Digests)> {
         self.end().await?;
@@ -496,12 +495,12 @@ impl BlobWriter {
             let digests = self.hash.take().map(BodyHash::finish).unwrap_or_default();
             let (framed, held) = match self.filling.take() {
                 Some(Filling { mut buf, mut held, start, .. }) => {
-                    if self.blob.k > 1 || self.sealer.is_some() {
-                        // They were closed for different shards, or not at all, and each copy holds them all.
-                        self.close_again(&mut buf[..start], self.profile().for_small()).await;
+                    if self.blob.k > 1 || self.encryptor.is_some() {
+                        // The trailers are missing or name different shards, but each copy holds all blocks.
+                        self.finalise_blocks(&mut buf[..start], self.profile().for_small()).await;
                     }
                     buf.set_len(start);
-                    // Opened for a blob of unknown length.
+                    // Shrink a buffer that was allocated for a blob of unknown length.
                     if 2 * start.next_multiple_of(ALIGNMENT) < buf.capacity() {
                         buf = buf.clone();
                     }
@@ -524,11 +523,11 @@ impl BlobWriter {
         }
         let (bytes, (sender, finished)) = (self.bytes.clone(), oneshot());
         io::spawn(async move {
-            // If some shards can't be stored, it deletes the others.
-            let hand = self.hand.take();
-            let mut durable = Durable::new(self.placement.clone(), self.blob_ref(), hand);
+            // If too few shards can be stored, dropping `durable` deletes the others.
+            let guard = self.in_flight.take();
+            let mut durable = Durable::new(self.placement.clone(), self.blob_ref(), guard);
             sender.send(self.store().await.map(|(missing, digests)| {
-                durable.lacks(missing);
+                durable.set_missing(missing);
                 (durable, digests)
             }));
         });
@@ -541,9 +540,9 @@ impl BlobWriter {
         BlobRef { data_id, partition, profile: self.profile(), codec, size: self.received }
     }
 
-    /// Also returns the shards that are missing: bit i is shard i.
+    /// Flushes and publishes the shards. Returns the missing shards (bit i is shard i) and the digests.
     async fn store(mut self: Box<Self>) -> Result<(u64, Digests)> {
-        if self.shards.len() > 1 || self.sealer.is_some() {
+        if self.shards.len() > 1 || self.encryptor.is_some() {
             self.hash().await;
         }
         self.flush().await?;
@@ -558,7 +557,7 @@ impl BlobWriter {
             }));
         }
         let hash = self.hash.take();
-        let hurry = hash.as_ref().map(BodyHash::hurry);
+        let hurry = hash.as_ref().map(BodyHash::flush_handle);
         let hashed = async {
             let Some(mut hash) = hash else { return Digests::default() };
             if let Some(Blocks { buf, unhashed, held }) = unhashed {
@@ -568,14 +567,14 @@ impl BlobWriter {
             hash.finish()
         };
         let published = async {
-            // All at once: each takes a sync.
+            // Concurrently, because each needs a sync.
             let finish = |shard: Result<ShardWriter>| {
                 let blob = self.blob;
                 io::spawn(async move { shard?.finish(blob).await })
             };
             let durable = all_durable(profile, written.into_iter().map(finish).collect()).await;
             if let Some(hurry) = hurry {
-                hurry.now();
+                hurry.flush();
             }
             durable
         };

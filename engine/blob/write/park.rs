@@ -1,14 +1,14 @@
-//! What a stalled body keeps in memory.
+//! Parks a stalled upload: releases most of its buffer memory until the client sends again.
 //!
-//! A small one, or one that may turn out small, keeps what has arrived. A large one spills its current block: the whole
-//! pages that have arrived are written to where the block will lie, and read back when it is complete. If the block
-//! belongs to a stripe or to another node, the whole stripes are sent and the incomplete one stays.
+//! A blob that is, or may turn out to be, small keeps the bytes received. A large blob spills its current block: the
+//! whole pages received are written to the block's final position on disk, and read back when the block is complete. If
+//! the blob is erasure-coded or goes to another node, the whole stripes are sent and the incomplete stripe stays.
 
 use std::ops::Range;
 
 use super::{BlobWriter, Filling};
 use crate::buf::Buf;
-use crate::crypto::{Sealer, Tag};
+use crate::crypto::{Encryptor, Tag};
 use crate::error::{Error, Result};
 use crate::frame::block_len;
 use crate::hash::{Crc32c, Ranges};
@@ -17,32 +17,32 @@ use crate::io::{ALIGNMENT, align_down};
 use crate::limits::BLOCK_BYTES;
 use crate::shard::ShardWriter;
 
-/// The beginning of a block that is on disk, where the block will lie.
+/// The start of an incomplete block, written to the block's final position on disk.
 pub(super) struct Spilled {
     /// A multiple of [`ALIGNMENT`].
     pub(super) bytes: usize,
     crc: Crc32c,
-    /// Encrypts the pages of a blob that will be encrypted, with a key that nobody else has.
-    sealer: Option<Sealer>,
-    /// The lengths and tags of what was encrypted.
-    sealed: Vec<(usize, Tag)>,
+    /// Encrypts the spilled pages of an encrypted blob with an ephemeral key.
+    encryptor: Option<Encryptor>,
+    /// The length and tag of each encrypted run of pages.
+    encrypted: Vec<(usize, Tag)>,
 }
 
 impl Spilled {
-    fn nothing() -> Spilled {
-        Spilled { bytes: 0, crc: Crc32c::new(), sealer: None, sealed: Vec::new() }
+    fn empty() -> Spilled {
+        Spilled { bytes: 0, crc: Crc32c::new(), encryptor: None, encrypted: Vec::new() }
     }
 
-    fn seal(&mut self, blob: DataId, pages: &mut [u8]) {
-        let sealer = self.sealer.get_or_insert_with(|| Sealer::for_now(blob));
-        self.sealed.push((pages.len(), sealer.seal(pages)));
+    fn encrypt(&mut self, blob: DataId, pages: &mut [u8]) {
+        let encryptor = self.encryptor.get_or_insert_with(|| Encryptor::ephemeral(blob));
+        self.encrypted.push((pages.len(), encryptor.encrypt(pages)));
     }
 
-    fn open(&self, mut pages: &mut [u8]) -> Result<()> {
-        let Some(sealer) = &self.sealer else { return Ok(()) };
-        for (number, (len, tag)) in (0..).zip(&self.sealed) {
+    fn decrypt(&self, mut pages: &mut [u8]) -> Result<()> {
+        let Some(encryptor) = &self.encryptor else { return Ok(()) };
+        for (number, (len, tag)) in (0..).zip(&self.encrypted) {
             let (these, rest) = pages.split_at_mut(*len);
-            sealer.key().open(number, these, tag)?;
+            encryptor.key().decrypt(number, these, tag)?;
             pages = rest;
         }
         Ok(())
@@ -61,8 +61,8 @@ impl BlobWriter {
         if hashes && self.filling.as_ref().is_some_and(|filling| !filling.parked) {
             self.hash().await;
         }
-        // A row is written as a whole, and what another node has can't be read back.
-        let can_spill = self.blob.k == 1 && self.shards[0].here().is_some();
+        // A stripe is written as a whole, and pages on another node cannot be read back.
+        let can_spill = self.blob.k == 1 && self.shards[0].as_local().is_some();
         if self.has_buffer() && !self.stays_together() {
             if can_spill { self.spill().await? } else { self.flush_stripes().await? }
         }
@@ -88,7 +88,7 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Writes the whole stripes, and parks what follows them.
+    /// Writes the whole stripes, and parks the remainder.
     async fn flush_stripes(&mut self) -> Result<()> {
         let Some(filling) = &mut self.filling else { return Ok(()) };
         let start = filling.start % (usize::from(self.blob.k) * BLOCK_BYTES);
@@ -118,7 +118,7 @@ impl BlobWriter {
     async fn spill(&mut self) -> Result<()> {
         let Some(filling) = &mut self.filling else { return Ok(()) };
         let (start, fill, limit) = (filling.start, filling.fill, filling.limit);
-        let mut spilled = filling.spilled.take().unwrap_or_else(Spilled::nothing);
+        let mut spilled = filling.spilled.take().unwrap_or_else(Spilled::empty);
         let (from, to) = (spilled.bytes, align_down(fill as u64) as usize);
         let copy = |range: Range<usize>| {
             let mut copy = Buf::with_capacity(range.len());
@@ -131,13 +131,13 @@ impl BlobWriter {
         self.flush().await?;
         if let Some(mut pages) = pages {
             crate::reach!("upload-spilled");
-            if self.sealer.is_some() {
-                spilled.seal(self.blob.data_id, &mut pages);
+            if self.encryptor.is_some() {
+                spilled.encrypt(self.blob.data_id, &mut pages);
             }
             spilled.crc.update(&pages);
             spilled.bytes = to;
             let extent_bytes = self.extent_bytes();
-            if let Some(shard) = self.shards[0].here() {
+            if let Some(shard) = self.shards[0].as_local() {
                 shard.spill(&self.holder, extent_bytes, from, pages).await?;
             }
         }
@@ -158,20 +158,20 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Reads back what was spilled of the current block.
+    /// Reads back the spilled part of the current block.
     pub(super) async fn unspill(&mut self) -> Result<()> {
         let Some(filling) = &mut self.filling else { return Ok(()) };
         let Some(spilled) = filling.spilled.take().filter(|spilled| spilled.bytes > 0) else { return Ok(()) };
         self.handing_off = true;
-        let Some(shard) = self.shards[0].here() else { return Ok(()) };
+        let Some(shard) = self.shards[0].as_local() else { return Ok(()) };
         let mut pages = shard.read_spilled(spilled.bytes).await?;
-        let mut crc = Spilled::nothing().crc;
+        let mut crc = Spilled::empty().crc;
         crc.update(&pages);
         if crc.finish() != spilled.crc.finish() {
-            // A failed sync loses what was written before it. The client still has it all.
-            return Err(Error::Busy("what had arrived of the body was lost on disk"));
+            // A failed sync loses earlier writes. The client still has the whole body and can retry.
+            return Err(Error::Busy("the spilled part of the upload was lost on disk"));
         }
-        spilled.open(&mut pages)?;
+        spilled.decrypt(&mut pages)?;
         if !crate::canary!("spilled-not-read-back") {
             filling.buf[..spilled.bytes].copy_from_slice(&pages);
         }

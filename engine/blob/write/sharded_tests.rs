@@ -1,4 +1,4 @@
-//! Blobs over several nodes, each a directory of its own.
+//! Tests of blobs that are sharded over several nodes, each with its own directory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::BlobWriter;
 use crate::blob::read::read_to_vec;
-use crate::blob::rebuild::{Pace, rebuild_shard};
+use crate::blob::rebuild::{RateLimiter, rebuild_shard};
 use crate::budget::Class;
 use crate::hash::Plan;
 use crate::ids::DataId;
@@ -14,7 +14,7 @@ use crate::io;
 use crate::limits::{EXTENT_BYTES, SMALL_BLOB_BYTES, SPACE_BUDGET_BYTES};
 use crate::placement::Profile;
 use crate::shard::harness::{directory, fill, flip, keep, pattern, start};
-use crate::shard::{BlobRef, ByteStore, Hold, Node, Placement, seeds};
+use crate::shard::{BlobRef, ByteStore, Hold, Node, Placement, mesh_inits};
 
 const PARTITION: u16 = 7;
 
@@ -27,7 +27,7 @@ pub(super) fn on_nodes<F: Future<Output = ()>>(
     io::block_on(async {
         let mut stores = Vec::new();
         for directory in &directories {
-            stores.push(start(0, directory.path(), seeds(1).pop().expect("one")).await);
+            stores.push(start(0, directory.path(), mesh_inits(1).pop().expect("one")).await);
         }
         let profile = Profile::for_nodes(nodes);
         test(profile, stores[..profile.shards()].to_vec(), stores[nodes].clone()).await;
@@ -83,7 +83,7 @@ fn read_back_whichever_shards_are_lost(lengths: &[usize]) {
                     for shard in (0..left.len()).filter(|shard| lost >> shard & 1 == 1) {
                         left[shard] = empty.clone();
                     }
-                    // All of it if none is missing, or as many as can be; otherwise something else each time.
+                    // Read the whole blob if no shard or the maximum is lost; otherwise a different range each time.
                     let whole = lost == 0 || lost.count_ones() == blob.profile.m.into();
                     let begin = length * lost as usize * 7 / 700 % length.max(1);
                     let range = if whole { 0..length } else { begin..length.min(begin + 200_000) };
@@ -106,7 +106,7 @@ fn more_lost_shards_than_parity_are_an_error() {
     });
 }
 
-/// What the others had stored stayed there, and not even a clean start looked for it.
+/// Regression: the shards on the other nodes were leaked, and not even a clean start scanned for them.
 #[test]
 fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
     on_nodes(3, async |profile, stores, _| {
@@ -135,18 +135,18 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
 }
 
 #[test]
-fn a_rotten_block_is_restored_and_its_blob_noted_for_repair() {
+fn a_corrupt_block_is_restored_and_its_blob_queued_for_repair() {
     on_nodes(6, async |profile, stores, _| {
-        for (id, length, rotten) in [(1, 2_000_000, [1, 4]), (2, 100_000, [1, 2])] {
+        for (id, length, corrupt) in [(1, 2_000_000, [1, 4]), (2, 100_000, [1, 2])] {
             let payload = pattern(length);
             let blob = write(profile, &stores, id, &payload, true).await;
             let nodes = &stores[..blob.profile.shards()];
             assert!(read(nodes, blob, 0..u64::MAX).await.expect("read") == payload);
-            assert!(!stores[0].knows_damage(), "{length} bytes");
-            for place in rotten {
-                let shard = if length > SMALL_BLOB_BYTES { place as u8 } else { 0 };
-                let located = nodes[place].locate(PARTITION, blob.data_id, shard, Hold::All).await;
-                flip(&nodes[place], 0, &located.expect("there").locations[0], 70_000).await;
+            assert!(!stores[0].has_damaged_blobs(), "{length} bytes");
+            for index in corrupt {
+                let shard = if length > SMALL_BLOB_BYTES { index as u8 } else { 0 };
+                let located = nodes[index].locate(PARTITION, blob.data_id, shard, Hold::All).await;
+                flip(&nodes[index], 0, &located.expect("there").locations[0], 70_000).await;
             }
             assert!(read(nodes, blob, 0..u64::MAX).await.expect("read") == payload);
             assert_eq!(stores[0].damaged().into_iter().collect::<Vec<_>>(), [blob.data_id]);
@@ -156,41 +156,43 @@ fn a_rotten_block_is_restored_and_its_blob_noted_for_repair() {
 }
 
 #[test]
-fn lost_blocks_are_not_computed_from_rotten_ones() {
+fn lost_blocks_are_not_reconstructed_from_corrupt_ones() {
     on_nodes(6, async |profile, stores, empty| {
         let payload = pattern(2_000_000);
         let blob = write(profile, &stores, 1, &payload, true).await;
-        for rotten in [1, 4] {
-            let located =
-                stores[rotten].locate(PARTITION, blob.data_id, rotten as u8, Hold::All).await.expect("there");
-            flip(&stores[rotten], 0, &located.locations[0], 70_000).await;
+        for corrupt in [1, 4] {
+            let located = stores[corrupt]
+                .locate(PARTITION, blob.data_id, corrupt as u8, Hold::All)
+                .await
+                .expect("there");
+            flip(&stores[corrupt], 0, &located.locations[0], 70_000).await;
             let left = [std::slice::from_ref(&empty), &stores[1..]].concat();
             assert!(
                 read(&left, blob, 0..u64::MAX).await.expect("read") == payload,
-                "shard {rotten} is rotten"
+                "shard {corrupt} is corrupt"
             );
-            flip(&stores[rotten], 0, &located.locations[0], 70_000).await;
+            flip(&stores[corrupt], 0, &located.locations[0], 70_000).await;
         }
     });
 }
 
 #[test]
-fn a_shard_is_rebuilt_from_sound_blocks_only() {
+fn a_shard_is_rebuilt_from_intact_blocks_only() {
     on_nodes(6, async |profile, stores, empty| {
-        let pace = Pace::new(Arc::new(u64::MAX.into()), 1);
-        for (id, length, lost, rotten) in [(1, 2_000_000, 1, 2), (2, 100_000, 2, 0)] {
+        let limiter = RateLimiter::new(Arc::new(u64::MAX.into()), 1);
+        for (id, length, lost, corrupt) in [(1, 2_000_000, 1, 2), (2, 100_000, 2, 0)] {
             let payload = pattern(length);
             let blob = write(profile, &stores, id, &payload, true).await;
             let mut nodes = stores[..blob.profile.shards()].to_vec();
-            let shard = if length > SMALL_BLOB_BYTES { rotten as u8 } else { 0 };
-            let located = nodes[rotten].locate(PARTITION, blob.data_id, shard, Hold::All).await;
-            flip(&nodes[rotten], 0, &located.expect("there").locations[0], 70_000).await;
+            let shard = if length > SMALL_BLOB_BYTES { corrupt as u8 } else { 0 };
+            let located = nodes[corrupt].locate(PARTITION, blob.data_id, shard, Hold::All).await;
+            flip(&nodes[corrupt], 0, &located.expect("there").locations[0], 70_000).await;
             nodes[lost] = empty.clone();
             let from: Vec<Node> = nodes.iter().cloned().map(Node::from).collect();
-            drop(rebuild_shard(&empty, &from, blob, lost as u8, &pace).await.expect("rebuilt"));
+            drop(rebuild_shard(&empty, &from, blob, lost as u8, &limiter).await.expect("rebuilt"));
             // The new shard is needed: as many others as possible are missing.
             let needed = usize::from(blob.profile.k);
-            let sound = (0..nodes.len()).filter(|place| ![lost, rotten].contains(place));
+            let sound = (0..nodes.len()).filter(|place| ![lost, corrupt].contains(place));
             for place in sound.collect::<Vec<_>>().into_iter().skip(needed - 1) {
                 nodes[place] = empty.clone();
             }
@@ -199,7 +201,7 @@ fn a_shard_is_rebuilt_from_sound_blocks_only() {
     });
 }
 
-/// Each shard of a longer blob has several, and more while much space is reserved.
+/// Each shard of a long blob has several extents, and more of them while much space is reserved.
 #[test]
 fn a_piece_ends_with_its_extent() {
     on_nodes(3, async |profile, stores, _| {

@@ -13,7 +13,7 @@ const LIMIT: usize = 1 << 30;
 
 fn writer(bytes: &ByteStore, id: u8, size: Option<u64>, plan: Plan) -> Box<BlobWriter> {
     let data_id = DataId([id; 16]);
-    BlobWriter::new(bytes, Placement::here(bytes), &bytes.budget().holder(), 7, data_id, size, plan)
+    BlobWriter::new(bytes, Placement::local(bytes), &bytes.budget().holder(), 7, data_id, size, plan)
         .expect("writer")
 }
 
@@ -34,7 +34,7 @@ fn small_blobs_are_returned_framed_and_are_stored_with_their_commit() {
                 assert_eq!((small.header.partition, small.header.payload_bytes), (7, len as u64));
                 let memory = small.framed.capacity();
                 bytes.store(small).await.expect("stored");
-                // They left the budget before they were stored: behind a slow disk, memory had no bound.
+                // Regression: the memory left the budget before the blob was stored, so a slow disk made it unbounded.
                 assert_eq!(BODY_BUDGET_BYTES - bytes.budget_free(), memory);
                 drop(held);
                 assert_eq!(bytes.budget_free(), BODY_BUDGET_BYTES);
@@ -99,7 +99,7 @@ fn a_body_reserves_an_extent_with_its_first_block_and_gives_back_what_it_has_wri
             let size = Some(SMALL_BLOB_BYTES as u64 + id);
             BlobWriter::new(
                 &bytes,
-                Placement::here(&bytes),
+                Placement::local(&bytes),
                 &holder,
                 7,
                 DataId([9; 16]),
@@ -181,7 +181,7 @@ async fn settled(bytes: &ByteStore) -> u64 {
         io::yield_now().await;
         io::sleep(std::time::Duration::from_millis(1)).await;
     }
-    bytes.home().settle();
+    bytes.home().release_leases();
     bytes.home().segments().stats().extent_live_bytes
 }
 
@@ -190,14 +190,14 @@ fn an_abandoned_blob_releases_everything() {
     on_one_core(|bytes| async move {
         let payload = pattern(9 << 20);
         for size in [None, Some(20 << 20)] {
-            // The last write may end before the blob is abandoned. Then this proves nothing, and begins again.
+            // The last write may complete before the blob is abandoned. That proves nothing, so the test retries.
             let abandoned_in_time = async || {
                 let mut writer = writer(&bytes, 1, size, Plan::default());
                 fill(&mut writer, &payload, usize::MAX).await.expect("written");
                 assert!(bytes.home().segments().stats().extent_live_bytes > 0);
                 drop(writer);
                 let writes = bytes.budget_free() < BODY_BUDGET_BYTES;
-                bytes.home().settle();
+                bytes.home().release_leases();
                 let held = bytes.home().segments().stats().extent_live_bytes;
                 assert!(
                     held > 0 || !writes,
@@ -260,8 +260,8 @@ fn a_stored_blob_that_is_not_kept_is_deleted_again() {
     });
 }
 
-/// A blob stored just as its writer left used to stay forever: the task that stored it had seen somebody waiting, and
-/// the waiter never looked at the result.
+/// Regression: a blob that was stored just as its writer was cancelled leaked. The storing task saw a waiter, but the
+/// waiter never took the result.
 #[test]
 fn a_blob_whose_writer_leaves_without_taking_the_result_is_deleted_again() {
     on_one_core(|bytes| async move {
@@ -367,7 +367,7 @@ fn many_slow_writers_and_readers_share_the_budget_and_all_finish() {
     });
 }
 
-/// Thousands of uploads that had just begun held 256 KiB each, so that others read and wrote in small pieces.
+/// Regression: thousands of new uploads held 256 KiB each, which forced other requests to use small pieces.
 #[test]
 fn a_long_body_begins_with_one_block_while_memory_is_not_ample() {
     on_one_core(|bytes| async move {
@@ -395,7 +395,7 @@ fn a_stalled_body_holds_less_than_a_page_or_what_has_arrived_if_it_is_small() {
             fill(&mut writer, &payload[..arrived], 50_000).await.expect("written");
             writer.park().await.expect("parked");
             assert!(!writer.has_buffer());
-            // What is on its way to the disk is released once it gets there.
+            // The memory of writes in flight is released when they complete.
             while BODY_BUDGET_BYTES - bytes.budget_free() > kept {
                 io::sleep(std::time::Duration::from_millis(1)).await;
             }
@@ -465,20 +465,20 @@ fn a_body_that_was_parked_at_its_end_has_room_for_its_trailer() {
 fn a_body_whose_spilled_bytes_are_lost_is_refused() {
     on_one_core(|bytes| async move {
         let payload = pattern(300_000);
-        for rotten in [false, true] {
+        for corrupt in [false, true] {
             let mut writer = writer(&bytes, 1, Some(300_000), Plan::default());
             fill(&mut writer, &payload[..230_000], usize::MAX).await.expect("written");
             writer.park().await.expect("parked");
-            if rotten {
+            if corrupt {
                 let mut page = Buf::with_capacity(ALIGNMENT);
                 page.pad_to(ALIGNMENT);
                 page.set_len(ALIGNMENT);
                 let holder = bytes.budget().holder();
-                let shard = writer.shards[0].here().expect("on this node");
+                let shard = writer.shards[0].as_local().expect("on this node");
                 shard.spill(&holder, EXTENT_BYTES, 0, page).await.expect("written");
             }
             let written = fill(&mut writer, &payload[230_000..], usize::MAX).await;
-            assert_eq!(matches!(written, Err(Error::Busy(_))), rotten);
+            assert_eq!(matches!(written, Err(Error::Busy(_))), corrupt);
         }
     });
 }
@@ -502,12 +502,12 @@ fn blobs_that_end_together_share_their_syncs() {
     });
 }
 
-/// A failed sync used to retain only the space of the blob that waited for it. The pages of another blob in the same
-/// file were lost with it, and the next sync, which succeeded, acknowledged that blob.
+/// Regression: a failed sync affected only the blob that waited for it. The pages of another blob in the same file were
+/// lost too, but the next sync succeeded and acknowledged that blob.
 #[test]
 fn a_failed_sync_fails_every_unsynced_blob_and_no_other() {
     on_one_core(|bytes| async move {
-        // Beside so many requests, the end of a body waits for its sync before it is hashed.
+        // With this many requests in flight, the end of a body waits for its sync before it is hashed.
         let _requests: Vec<_> = (0..5).map(|_| io::begin_request()).collect();
         let plan = Plan { md5: true, ..Plan::default() };
         let payload = pattern(3 << 20);
@@ -534,8 +534,8 @@ fn a_failed_sync_fails_every_unsynced_blob_and_no_other() {
             let found = bytes.locate(7, DataId([id; 16]), 0, Hold::Extents).await;
             assert_eq!(found.err(), Some(Error::NotFound));
         }
-        assert!(!bytes.home().segments().may_hold_leftovers());
-        // What was published stays, and new blobs go to another segment.
+        assert!(!bytes.home().segments().may_hold_orphans());
+        // Published blobs stay, and new blobs go to another segment.
         let _finished = write(&bytes, 7, 5, &payload, true).await;
         for id in [1, 5] {
             let located = bytes.locate(7, DataId([id; 16]), 0, Hold::Extents).await.expect("published");

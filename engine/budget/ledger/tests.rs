@@ -1,3 +1,4 @@
+//! Tests of the ledger's limits and fair queueing.
 use proptest::prelude::*;
 
 use super::*;
@@ -10,7 +11,7 @@ const C: Account = Account { credential: 2, address: 1 };
 #[derive(Clone, Debug)]
 enum Step {
     Want(usize, Class, usize),
-    /// One of the requests that hold something, or wait, is done: which one, modulo their number.
+    /// Finishes the request at this index, modulo their number. Holders finish before waiters.
     Done(usize),
 }
 
@@ -47,8 +48,8 @@ proptest! {
                     let account = account(number);
                     let others = waiting.iter().any(|(_, _, other, _)| *other == class);
                     let taken = ledger.try_take(class, account, bytes);
-                    prop_assert!(!(taken && others), "it overtook those that wait");
-                    prop_assert!(taken || others || ledger.free(class) < bytes, "it waits for nothing");
+                    prop_assert!(!(taken && others), "a request overtook the waiters");
+                    prop_assert!(taken || others || ledger.free(class) < bytes, "refused despite room");
                     match taken {
                         true => held.push((account, class, bytes)),
                         false if class == Class::Space => {}
@@ -61,7 +62,7 @@ proptest! {
                 }
                 Step::Done(which) if !waiting.is_empty() => {
                     let (ticket, account, class, _) = waiting.swap_remove(which % waiting.len());
-                    prop_assert!(ledger.leave(class, account, ticket));
+                    prop_assert!(ledger.dequeue(class, account, ticket));
                 }
                 Step::Done(_) => {}
             }

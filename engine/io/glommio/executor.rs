@@ -1,4 +1,5 @@
-//! glommio's executor on a core's thread: its tasks, its end, and the heartbeat that keeps it awake.
+//! Runs glommio's executor on a core's thread, with task tracking, an orderly shutdown, and a heartbeat that keeps it
+//! awake.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -14,13 +15,13 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use slab::Slab;
 
 use crate::io::host::cores::{self, Executor, Executors};
-use crate::io::host::watchdog::Pulse;
+use crate::io::host::watchdog::Heartbeat;
 use crate::io::{Event, yield_now};
 
 /// Below 10 ms glommio loses wake-ups when it is preempted before it has run anything.
 const PREEMPT_TIMER: Duration = Duration::from_millis(10);
-/// Each executor locks this three times, so it has to be small. With less than 512 KiB glommio reports that the limit
-/// is too low even where a user may lock 8 MiB.
+/// Each executor locks this much memory three times, so it has to be small. With less than 512 KiB glommio reports that
+/// the limit is too low even where a user may lock 8 MiB.
 const IO_MEMORY_BYTES: usize = 512 << 10;
 /// Submission entries of each of the executor's three rings.
 const RING_DEPTH: usize = 512;
@@ -31,7 +32,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
 }
 
-/// What this thread's executor has to end before it ends itself.
+/// The state of this thread's executor, including the tasks and operations that must finish before it stops.
 #[derive(Default)]
 struct Core {
     ending: Cell<bool>,
@@ -40,7 +41,7 @@ struct Core {
     /// Number of file operations that the kernel has not completed.
     operations: Cell<usize>,
     operation_done: Event,
-    /// Devices on which a file that was not empty has been opened.
+    /// Devices on which a non-empty file has been opened.
     primed: RefCell<Vec<u64>>,
 }
 
@@ -52,12 +53,12 @@ pub fn is_running() -> bool {
 fn current() -> Rc<Core> {
     CURRENT
         .with(|current| current.borrow().clone())
-        .unwrap_or_else(|| panic!("a plain thread has no tasks, timers, files or sockets"))
+        .unwrap_or_else(|| panic!("tasks, timers and I/O need an executor on this thread"))
 }
 
 impl Core {
-    /// Ends every task and waits for every operation.
-    async fn end(&self) {
+    /// Cancels every task and waits for every file operation.
+    async fn shut_down(&self) {
         self.ending.set(true);
         while !self.tasks.borrow().is_empty() {
             let wakers: Vec<Waker> =
@@ -72,18 +73,18 @@ impl Core {
 }
 
 /// A task's entry in the list of unfinished tasks.
-struct Place {
+struct TaskEntry {
     core: Rc<Core>,
     key: usize,
 }
 
-impl Place {
-    fn keep(&self, cx: &Context<'_>) {
+impl TaskEntry {
+    fn keep_waker(&self, cx: &Context<'_>) {
         self.core.tasks.borrow_mut()[self.key].get_or_insert_with(|| cx.waker().clone());
     }
 }
 
-impl Drop for Place {
+impl Drop for TaskEntry {
     fn drop(&mut self) {
         // Drop the waker once the list is no longer borrowed: it may be the last one, and then dropping it destroys the
         // task.
@@ -92,7 +93,7 @@ impl Drop for Place {
     }
 }
 
-/// A task's result. Dropping it neither cancels the task nor blocks it.
+/// A future for a task's result. Dropping it detaches the task.
 pub struct JoinHandle<T>(glommio::task::JoinHandle<Option<T>>);
 
 impl<T> Future for JoinHandle<T> {
@@ -106,15 +107,15 @@ impl<T> Future for JoinHandle<T> {
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
     let core = current();
     let key = core.tasks.borrow_mut().insert(None);
-    let place = Place { core, key };
+    let entry = TaskEntry { core, key };
     let task = async move {
-        let place = place;
+        let entry = entry;
         let mut future = pin!(future);
         poll_fn(|cx| {
-            if place.core.ending.get() {
+            if entry.core.ending.get() {
                 return Poll::Ready(None);
             }
-            place.keep(cx);
+            entry.keep_waker(cx);
             future.as_mut().poll(cx).map(Some)
         })
         .await
@@ -142,17 +143,17 @@ pub async fn operate<T: 'static>(operation: impl Future<Output = io::Result<T>> 
     result.unwrap_or_else(|| Err(io::Error::other("the executor ended")))
 }
 
-/// Whether this executor has opened a file on `device`.
+/// Whether this executor has opened a non-empty file on `device`.
 pub fn is_primed(device: u64) -> bool {
     current().primed.borrow().contains(&device)
 }
 
-/// Notes that this executor has opened a file on `device` that was not empty.
+/// Records that this executor has opened a non-empty file on `device`.
 pub fn set_primed(device: u64) {
     current().primed.borrow_mut().push(device);
 }
 
-/// A future that is ready when its time has come.
+/// A future that completes at its deadline.
 pub struct Sleep(glommio::timer::Timer);
 
 impl Future for Sleep {
@@ -174,18 +175,18 @@ pub async fn yield_if_needed() {
 
 /// The part of a core that other threads may touch: its heartbeat, which the watchdog wakes.
 #[derive(Default)]
-pub struct Heart {
+pub struct Remote {
     beats: AtomicU64,
     waker: Mutex<Option<Waker>>,
     ended: AtomicBool,
 }
 
-impl Heart {
+impl Remote {
     fn waker(&self) -> std::sync::MutexGuard<'_, Option<Waker>> {
         self.waker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts the watchdog's wake-ups. Each makes the executor look at everything that is runnable.
+    /// Counts the watchdog's wake-ups. Each wake-up makes the executor check for runnable tasks.
     fn beat(self: Arc<Self>) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             self.beats.fetch_add(1, Ordering::Relaxed);
@@ -195,10 +196,10 @@ impl Heart {
     }
 }
 
-impl Pulse for Heart {
+impl Heartbeat for Remote {
     const INTERVAL: Duration = Duration::from_millis(5);
 
-    fn pulse(&self) -> (u64, bool) {
+    fn heartbeat(&self) -> (u64, bool) {
         let waker = self.waker().take();
         if let Some(waker) = waker {
             waker.wake();
@@ -207,9 +208,9 @@ impl Pulse for Heart {
     }
 }
 
-impl Executor for Heart {
-    fn new() -> io::Result<Heart> {
-        Ok(Heart::default())
+impl Executor for Remote {
+    fn new() -> io::Result<Remote> {
+        Ok(Remote::default())
     }
 
     fn run<T>(
@@ -225,22 +226,22 @@ impl Executor for Heart {
             }
         };
         let core = Rc::new(Core::default());
-        assert!(CURRENT.replace(Some(core.clone())).is_none(), "a thread has one executor");
-        let _leave = Leave(self.clone());
+        assert!(CURRENT.replace(Some(core.clone())).is_none(), "this thread already has an executor");
+        let _guard = ExitGuard(self.clone());
         started(Ok(()));
         Some(executor.run(async move {
             drop(spawn(self.beat()));
             let value = future.await;
-            core.end().await;
+            core.shut_down().await;
             value
         }))
     }
 }
 
-/// Takes the executor off its thread, however the executor ends.
-struct Leave(Arc<Heart>);
+/// Unregisters the executor from its thread, on return or on a panic.
+struct ExitGuard(Arc<Remote>);
 
-impl Drop for Leave {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         self.0.ended.store(true, Ordering::Relaxed);
         drop(self.0.waker().take());
@@ -277,7 +278,7 @@ where
     G: Fn(usize) -> F + Clone + Send + 'static,
     F: Future<Output = ()> + 'static,
 {
-    Executors::start::<Heart, G, F>(cores, main)
+    Executors::start::<Remote, G, F>(cores, main)
 }
 
 /// Runs one future to completion on its own executor on this thread. For tests and tools.
@@ -285,5 +286,5 @@ where
 /// # Errors
 /// The rings cannot be set up.
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
-    cores::block_on::<Heart, T>(future)
+    cores::block_on::<Remote, T>(future)
 }

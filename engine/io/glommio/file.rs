@@ -1,4 +1,4 @@
-//! Files with direct I/O.
+//! Files with direct I/O, built on glommio's `DmaFile`.
 
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
@@ -18,8 +18,8 @@ pub struct File {
     inner: Rc<DmaFile>,
 }
 
-/// The kernel's error, without glommio's additions.
-fn plain(error: glommio::GlommioError<()>) -> io::Error {
+/// Extracts the kernel's error from glommio's wrapper.
+fn os_error(error: glommio::GlommioError<()>) -> io::Error {
     match error {
         glommio::GlommioError::EnhancedIoError { source, .. } => source,
         other => other.into(),
@@ -27,26 +27,26 @@ fn plain(error: glommio::GlommioError<()>) -> io::Error {
 }
 
 /// Makes sure that the first file that this executor opens on a device is not empty. `path` itself may be that file.
-async fn prime(path: &Path, is_emptied: bool) -> io::Result<()> {
+async fn prime(path: &Path, truncates: bool) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let device = rustix::fs::stat(directory)?.st_dev;
     if is_primed(device) {
         return Ok(());
     }
     let is_filled = rustix::fs::stat(path).is_ok_and(|stat| stat.st_size >= ALIGNMENT as i64);
-    let opened = if is_filled && !is_emptied {
+    let opened = if is_filled && !truncates {
         DmaFile::open(path).await
     } else {
-        let file = nameless_file(directory.to_owned()).await?;
+        let file = anonymous_file(directory.to_owned()).await?;
         DmaFile::open(format!("/proc/self/fd/{}", file.as_raw_fd())).await
     };
-    opened.map_err(plain)?.close().await.map_err(plain)?;
+    opened.map_err(os_error)?.close().await.map_err(os_error)?;
     set_primed(device);
     Ok(())
 }
 
-/// A file that is not empty, has no name and disappears on close.
-async fn nameless_file(directory: PathBuf) -> io::Result<std::fs::File> {
+/// Creates a non-empty anonymous file, which is deleted on close.
+async fn anonymous_file(directory: PathBuf) -> io::Result<std::fs::File> {
     blocking(move || {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let mut file = std::fs::File::from(rustix::fs::open(&directory, flags, Mode::RUSR | Mode::WUSR)?);
@@ -57,11 +57,11 @@ async fn nameless_file(directory: PathBuf) -> io::Result<std::fs::File> {
 }
 
 impl File {
-    async fn open_with(path: &Path, is_emptied: bool) -> io::Result<File> {
-        prime(path, is_emptied).await?;
+    async fn open_with(path: &Path, truncates: bool) -> io::Result<File> {
+        prime(path, truncates).await?;
         let mut options = OpenOptions::new();
-        options.create(is_emptied).truncate(is_emptied).mode(0o600);
-        let inner = options.read(true).write(true).dma_open(path).await.map_err(plain)?;
+        options.create(truncates).truncate(truncates).mode(0o600);
+        let inner = options.read(true).write(true).dma_open(path).await.map_err(os_error)?;
         Ok(File { inner: Rc::new(inner) })
     }
 
@@ -80,7 +80,7 @@ impl File {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         let file = self.inner.clone();
         operate(async move {
-            let bytes = file.read_at_aligned(pos, len).await.map_err(plain)?;
+            let bytes = file.read_at_aligned(pos, len).await.map_err(os_error)?;
             let mut buf = Buf::with_capacity(len);
             buf.extend_from_slice(&bytes);
             Ok(buf)
@@ -98,7 +98,7 @@ impl File {
         let mut copy = self.inner.alloc_dma_buffer(len);
         copy.as_bytes_mut().copy_from_slice(&buf);
         let file = self.inner.clone();
-        let written = operate(async move { file.write_at(copy, pos).await.map_err(plain) }).await?;
+        let written = operate(async move { file.write_at(copy, pos).await.map_err(os_error) }).await?;
         if written != len {
             return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
         }
@@ -108,7 +108,7 @@ impl File {
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
         let file = self.inner.clone();
-        operate(async move { file.fdatasync().await.map_err(plain) }).await
+        operate(async move { file.fdatasync().await.map_err(os_error) }).await
     }
 
     /// Reserves space for `len` bytes from `pos` on, and extends the file if necessary. glommio itself reserves only
@@ -122,7 +122,7 @@ impl File {
                 Ok(rustix::fs::fallocate(&opened, FallocateFlags::empty(), pos, len)?)
             });
             let allocated = allocated.await;
-            // Up to here the file's descriptor must stay open.
+            // The descriptor must stay open until here.
             drop(file);
             allocated
         })
@@ -132,18 +132,18 @@ impl File {
     /// Returns the space of a range to the file system. The range reads as zeros afterwards.
     pub async fn punch_hole(&self, pos: u64, len: u64) -> io::Result<()> {
         let file = self.inner.clone();
-        operate(async move { file.deallocate(pos, len).await.map_err(plain) }).await
+        operate(async move { file.deallocate(pos, len).await.map_err(os_error) }).await
     }
 
     /// Truncates or extends the file to `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         let file = self.inner.clone();
-        operate(async move { file.truncate(len).await.map_err(plain) }).await
+        operate(async move { file.truncate(len).await.map_err(os_error) }).await
     }
 
-    /// Length, bytes.
+    /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
-        self.inner.file_size().await.map_err(plain)
+        self.inner.file_size().await.map_err(os_error)
     }
 
     /// Closes the file. Dropping it closes it too, but reports no errors.

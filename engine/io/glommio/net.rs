@@ -1,4 +1,4 @@
-//! TCP.
+//! TCP listeners and streams, built on glommio's sockets.
 
 #![allow(unsafe_code)]
 
@@ -22,17 +22,18 @@ impl Listener {
         Ok(Listener { inner: TcpListener::bind(address)? })
     }
 
-    /// The local address, including the port that the system chose.
+    /// Returns the local address, including the port that the system chose.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.inner.local_addr()?)
     }
 
-    /// The next connection, for this core. Nagle's algorithm is off, so small writes are sent at once.
+    /// Accepts the next connection and binds it to this core. Nagle's algorithm is off, so small writes are not
+    /// delayed.
     pub async fn accept(&self) -> io::Result<Stream> {
         self.accept_unbound().await.map(Accepted::into_stream)
     }
 
-    /// The next connection, for any core.
+    /// Accepts the next connection without binding it to a core.
     pub async fn accept_unbound(&self) -> io::Result<Accepted> {
         Ok(Accepted(Some(self.inner.shared_accept().await?)))
     }
@@ -44,7 +45,7 @@ pub struct Accepted(Option<AcceptedTcpStream>);
 impl Accepted {
     /// Binds the connection to this core.
     pub fn into_stream(mut self) -> Stream {
-        let accepted = self.0.take().unwrap_or_else(|| unreachable!("it is taken only once"));
+        let accepted = self.0.take().unwrap_or_else(|| unreachable!("the socket is taken only once"));
         let socket = accepted.bind_to_executor();
         // A connection that has already ended refuses the option, and the first read reports the error.
         let _ = socket.set_nodelay(true);
@@ -75,7 +76,7 @@ impl stream::Socket for TcpStream {
     }
 
     fn unpark(fd: OwnedFd) -> TcpStream {
-        // SAFETY: the descriptor is open, and nobody else owns it.
+        // SAFETY: the descriptor is open, and `fd` is its only owner.
         unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) }
     }
 }

@@ -1,4 +1,5 @@
-//! Blocking calls on dedicated threads: the few file operations that are rare, and all of them where io_uring is unavailable.
+//! Thread pools for blocking calls. Infrequent file operations always run here; reads, writes and syncs do only where
+//! io_uring is unavailable.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,7 +13,7 @@ static RARE: ThreadPool = ThreadPool { name: "blocking", threads: 2, calls: Once
 #[cfg(not(feature = "glommio"))]
 pub static FILE_IO: ThreadPool = ThreadPool { name: "file-io", threads: 16, calls: OnceLock::new() };
 
-/// Threads that run calls in the order of their arrival.
+/// A pool of threads that run calls in FIFO order.
 pub struct ThreadPool {
     name: &'static str,
     threads: usize,
@@ -20,11 +21,11 @@ pub struct ThreadPool {
 }
 
 impl ThreadPool {
-    /// Starts the threads. They inherit the CPUs of their starter, so this has to come before a core pins itself to one:
-    /// else the calls of all cores would run on that CPU.
+    /// Starts the threads. They inherit the caller's CPU affinity, so call this before a core is pinned; otherwise the
+    /// calls of all cores would run on one CPU.
     ///
     /// # Errors
-    /// No thread can be had.
+    /// A thread cannot be spawned.
     pub fn start(&self) -> io::Result<&flume::Sender<Call>> {
         if let Some(calls) = self.calls.get() {
             return Ok(calls);
@@ -49,7 +50,7 @@ impl ThreadPool {
             let result = catch_unwind(AssertUnwindSafe(call));
             let _ = sender.send(result.unwrap_or_else(|_| Err(io::Error::other("a blocking call panicked"))));
         };
-        let gone = || io::Error::other("the threads for blocking calls are gone");
+        let gone = || io::Error::other("the thread pool for blocking calls has stopped");
         self.start()?.send(Box::new(call)).map_err(|_| gone())?;
         result.recv_async().await.map_err(|_| gone())?
     }
@@ -58,7 +59,7 @@ impl ThreadPool {
 /// Starts the threads for rare calls; see [`ThreadPool::start`].
 ///
 /// # Errors
-/// No thread can be had.
+/// A thread cannot be spawned.
 pub fn start() -> io::Result<()> {
     RARE.start().map(drop)
 }
@@ -72,7 +73,7 @@ pub async fn blocking<T: Send + 'static>(
 
 /// Drops `value` on another thread.
 #[cfg(not(feature = "glommio"))]
-pub fn drop_elsewhere<T: Send + 'static>(value: T) {
+pub fn drop_in_background<T: Send + 'static>(value: T) {
     if let Ok(calls) = RARE.start() {
         let _ = calls.send(Box::new(move || drop(value)));
     }
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
     use crate::io::run_executors;
 
-    /// The first call started the threads. It came from a core that was pinned, and the calls of all cores ran on its CPU.
+    /// Regression: the first call started the threads from a pinned core, so the calls of all cores ran on one CPU.
     #[test]
     fn blocking_calls_run_on_all_cpus() {
         let (sender, cpus) = std::sync::mpsc::channel();

@@ -1,4 +1,4 @@
-//! Time, randomness and plain threads.
+//! Operating system services: clocks, randomness, threads and process exit.
 
 use std::future::Future;
 use std::io;
@@ -14,19 +14,19 @@ fn epoch() -> std::time::Instant {
     *EPOCH.get_or_init(std::time::Instant::now)
 }
 
-/// Monotonic time.
+/// Returns the monotonic time.
 pub fn now() -> Instant {
     Instant(u64::try_from(epoch().elapsed().as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// Milliseconds since 1970 by the wall clock.
+/// Returns the Unix time in milliseconds by the wall clock.
 pub fn unix_ms() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// CPU time that this core's thread has used, and time since the process began.
+/// Returns the CPU time that this core's thread has used, and the time since the process began.
 pub fn busy_share() -> (Duration, Duration) {
     let spent = clock_gettime(ClockId::ThreadCPUTime);
     let busy = Duration::try_from(spent).unwrap_or_default();
@@ -54,8 +54,8 @@ pub fn spawn_worker<F: Future<Output = ()>>(
     spawn_thread(name, move || futures_lite::future::block_on(body())).map(drop)
 }
 
-/// A point where the system may switch to another thread. On a real machine it may do so anywhere; a simulated world
-/// has to be given the points.
+/// Marks a point where the simulator may preempt this thread. Does nothing on a real machine, where preemption can
+/// happen anywhere.
 #[inline]
 pub async fn preemption_point() {}
 
@@ -68,11 +68,11 @@ pub fn is_planted(_name: &str) -> bool {
 /// Writes a line for the operator to standard error.
 pub fn log_line(line: &str) {
     use std::io::Write;
-    // If standard error is closed, nobody is left to read the line.
+    // If standard error is closed, there is nowhere to report the failure.
     let _ = writeln!(io::stderr(), "{line}");
 }
 
-/// Ends the process with a line for its operator. What is durable stays; what was not acknowledged is gone.
+/// Prints a line for the operator and exits the process. Durable data survives; unacknowledged writes may be lost.
 pub fn end_process(line: &str, code: u8) -> ! {
     log_line(line);
     std::process::exit(i32::from(code))

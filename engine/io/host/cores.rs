@@ -1,22 +1,23 @@
-//! The threads of a node's cores, for either executor.
+//! Starts one thread per core, pins it to a CPU and runs an executor on it. Shared by the io_uring and glommio
+//! backends.
 
 use std::future::Future;
 use std::io;
 use std::sync::{Arc, mpsc};
 
-use super::watchdog::{Pulse, Watchdog};
+use super::watchdog::{Heartbeat, Watchdog};
 use crate::io::Fallback;
 
 /// The part of a core that other threads may touch, and how to run its executor.
-pub trait Executor: Pulse + Sized {
-    /// A core whose executor has not started.
+pub trait Executor: Heartbeat + Sized {
+    /// Creates the state of a core whose executor has not started.
     ///
     /// # Errors
     /// The system has no free descriptor.
     fn new() -> io::Result<Self>;
 
-    /// Makes this thread an executor for as long as `future` runs. `started` learns whether the executor could start;
-    /// if it couldn't, there is no result.
+    /// Runs an executor on this thread until `future` completes. Calls `started` with the result of the set-up, and
+    /// returns `None` if the set-up failed.
     fn run<T>(
         self: Arc<Self>,
         future: impl Future<Output = T>,
@@ -65,7 +66,9 @@ impl Executors {
                 executor.run(async move { main(core).await }, report);
             };
             threads.push(std::thread::Builder::new().name(format!("core-{core}")).spawn(body)?);
-            started.recv().unwrap_or_else(|_| Err(io::Error::other("the thread ended")))?;
+            started
+                .recv()
+                .unwrap_or_else(|_| Err(io::Error::other("a core's thread exited during start-up")))?;
         }
         Ok(Executors { threads, _watchdog: Watchdog::start(executors)? })
     }
@@ -77,11 +80,11 @@ pub fn block_on<E: Executor, T>(future: impl Future<Output = T>) -> io::Result<T
     let executor = Arc::new(E::new()?);
     let _watchdog = Watchdog::start(vec![executor.clone()])?;
     let value = executor.run(future, |started| result = started);
-    result.map(|()| value.unwrap_or_else(|| unreachable!("it has started")))
+    result.map(|()| value.unwrap_or_else(|| unreachable!("a started executor returns a value")))
 }
 
-/// Pins this thread to one of the CPUs that the process may use, unless a cgroup's quota gives it only a share of them: all
-/// containers of a machine would then crowd its first CPUs.
+/// Pins this thread to one of the CPUs that the process may use, unless a cgroup quota grants only a share of them: all
+/// containers of a machine would then compete for its first CPUs.
 fn pin_to_cpu(core: usize) -> io::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
     let allowed = sched_getaffinity(None)?;

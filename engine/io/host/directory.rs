@@ -1,4 +1,4 @@
-//! The few calls on directories and whole small files that the store needs.
+//! File system operations on directories and paths: sync, rename, remove, list, read a small file, query free space.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -24,12 +24,12 @@ pub async fn remove_file(path: &Path) -> io::Result<()> {
     blocking(move || std::fs::remove_file(path)).await
 }
 
-/// Creates a directory and its parents. Blocks: for start-up.
+/// Creates a directory and its parents. Blocking; use it only at start-up.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
     std::fs::create_dir_all(path)
 }
 
-/// The entries of a directory, sorted by name. Blocks: for start-up.
+/// Returns the entries of a directory, sorted by name. Blocking; use it only at start-up.
 pub fn read_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mut entries =
         std::fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
@@ -37,20 +37,20 @@ pub fn read_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(entries)
 }
 
-/// Whether a file exists. Blocks: for start-up.
+/// Whether a file exists. Blocking; use it only at start-up.
 pub fn file_exists(path: &Path) -> bool {
     path.exists()
 }
 
-/// A number that survives renames and restarts, and differs in a copy of the file: its inode, and its birth time where the
-/// file system records one. Blocks: for start-up.
+/// Returns a number that survives renames and restarts, but differs in a copy of the file: the inode number, and the
+/// birth time where the file system records it. Blocking; use it only at start-up.
 pub fn file_identity(path: &Path) -> io::Result<u128> {
     let metadata = std::fs::metadata(path)?;
     let birth = metadata.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
     Ok(birth.unwrap_or_default().as_nanos() << 64 | u128::from(metadata.ino()))
 }
 
-/// Reads a whole small file of at most `limit` bytes. Blocks: for start-up.
+/// Reads a whole small file of at most `limit` bytes. Blocking; use it only at start-up.
 pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     if std::fs::metadata(path)?.len() > limit {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is larger than its limit"));
@@ -58,7 +58,7 @@ pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     std::fs::read(path)
 }
 
-/// Bytes that an unprivileged writer may still use on the file system of `path`.
+/// Returns the bytes available to an unprivileged writer on the file system of `path`.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(path)?;
     Ok(stat.f_bavail * stat.f_frsize)

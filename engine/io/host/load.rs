@@ -1,4 +1,4 @@
-//! Requests in flight on this core.
+//! Counts the requests in flight on this core, as a measure of its load.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -7,10 +7,10 @@ thread_local! {
     static REQUESTS: Rc<Cell<usize>> = Rc::default();
 }
 
-/// A request in flight on this core. It ends on drop.
+/// Counts a request as in flight on this core until dropped.
 pub struct RequestInFlight(Rc<Cell<usize>>);
 
-/// Counts a request that begins.
+/// Counts a request as in flight until the returned guard is dropped.
 pub fn begin_request() -> RequestInFlight {
     let requests = REQUESTS.with(Rc::clone);
     requests.set(requests.get() + 1);

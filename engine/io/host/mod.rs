@@ -1,9 +1,9 @@
-//! What the executors on a real machine share: threads, clocks, directories, and TLS over a socket.
+//! Code shared by the io_uring and glommio backends: threads, clocks, directories, and TLS over a socket.
 //!
-//! - [`cores`]: one thread per core; [`watchdog`]: ends the process when a core is stuck.
-//! - [`blocking`](mod@blocking): rare blocking calls on dedicated threads; [`directory`]: calls on directories; [`spool`]:
-//!   temporary files.
-//! - [`stream`]: a connection over an executor's own socket; [`load`]: requests in flight; [`clock`].
+//! - [`cores`]: one thread per core; [`watchdog`]: aborts the process when a core is stuck.
+//! - [`blocking`](mod@blocking): thread pools; [`directory`]: directory operations; [`spool`]: temporary files.
+//! - [`stream`]: a connection over a backend's socket; [`resolver`]: DNS lookups.
+//! - [`load`]: counts requests in flight; [`clock`]: time, randomness and threads.
 
 #![allow(clippy::disallowed_methods)]
 

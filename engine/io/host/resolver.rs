@@ -1,4 +1,4 @@
-//! Resolves host names off the cores.
+//! Resolves host names on background threads, so that DNS lookups do not block a core.
 //!
 //! Each lookup has its own thread, so a name server that hangs delays neither file operations nor other names. Concurrent
 //! callers share a lookup, which bounds the threads by the number of names. Results are not cached.
@@ -18,7 +18,7 @@ fn lookups() -> MutexGuard<'static, Lookups> {
     LOOKUPS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The socket addresses of `HOST:PORT`, where the host is a name or an IP address. The caller sets the deadline.
+/// Resolves `HOST:PORT`, where the host is a name or an IP address. The caller must apply its own timeout.
 ///
 /// # Errors
 /// The name does not resolve, or no thread can be started.

@@ -1,4 +1,4 @@
-//! Temporary files for what is too long for memory.
+//! Anonymous temporary files, for data that is too large to keep in memory.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -10,23 +10,23 @@ use rustix::fs::{Mode, OFlags};
 
 use super::blocking;
 
-/// A file without a name, which is gone with its last handle. Handles share their position.
+/// An anonymous temporary file, deleted when its last handle is dropped. Clones share the file position.
 #[derive(Clone, Debug)]
 pub struct Spool(Arc<File>);
 
 impl Spool {
-    /// An empty file on the file system of `folder`.
-    pub async fn create(folder: &Path) -> io::Result<Spool> {
-        let folder = folder.to_owned();
+    /// Creates an empty file on the file system of `directory`.
+    pub async fn create(directory: &Path) -> io::Result<Spool> {
+        let directory = directory.to_owned();
         blocking(move || {
             let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-            let file = rustix::fs::open(folder, flags, Mode::RUSR | Mode::WUSR)?;
+            let file = rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)?;
             Ok(Spool(Arc::new(File::from(file))))
         })
         .await
     }
 
-    /// Its length, bytes.
+    /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
         let file = self.0.clone();
         blocking(move || Ok(file.metadata()?.len())).await

@@ -1,4 +1,4 @@
-//! A connection over an executor's own socket, with TLS if requested.
+//! A TCP stream with optional TLS, generic over the backend's socket type.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -19,82 +19,81 @@ use crate::io::ALIGNMENT;
 
 /// A connected socket of an executor.
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Sized {
-    /// The other end's address.
+    /// Returns the peer's address.
     fn peer_addr(&self) -> io::Result<SocketAddr>;
 
-    /// Takes the socket from this core.
+    /// Detaches the socket from this core.
     fn park(self) -> io::Result<OwnedFd>;
 
     /// Binds a socket to this core.
     fn unpark(fd: OwnedFd) -> Self;
 
-    /// Pending while there is certainly nothing to read. A hint: a socket that can't tell is always ready.
+    /// Returns `Pending` while there is certainly nothing to read. Only a hint: the default is always ready.
     fn poll_readable(&self, _: &Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
 
-    /// Pending while there is certainly no room to write. A hint, like [`Socket::poll_readable`].
+    /// Returns `Pending` while a write would certainly block. Only a hint, like [`Socket::poll_readable`].
     fn poll_writable(&self, _: &Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
 }
 
-/// How much is read at once from a connection with TLS. rustls asks for 4 KiB at a time, which would be one call of the
-/// kernel each.
-const AHEAD_BYTES: usize = 32 << 10;
+/// Read-ahead size of a TLS connection. rustls reads 4 KiB at a time, which would cost one system call each.
+const READ_AHEAD_BYTES: usize = 32 << 10;
 
-/// What a large write to a connection with TLS begins with if its bytes begin a page.
+/// Length of the first piece of a large TLS write whose data is page-aligned.
 const FIRST_BYTES: usize = (12 << 10) + 64;
 
-/// The part of `bytes` to encrypt first.
+/// Returns the part of `bytes` to encrypt first.
 ///
-/// rustls copies what it encrypts, in pieces of 16 KiB, to 5 bytes after the start of a page. From the start of a page,
-/// that takes fifteen times as long on Zen 3 and 4, where glibc before 2.40 copies by `rep movsb` (its bug 30994). After
-/// a shorter first piece, no other begins a page.
+/// rustls copies plaintext in pieces of 16 KiB to a destination 5 bytes past a page boundary. If the source is
+/// page-aligned, that takes fifteen times as long on Zen 3 and 4, where glibc before 2.40 copies with `rep movsb`
+/// (glibc bug 30994). After a shorter first piece, no later piece is page-aligned.
 fn first_part(bytes: &[u8]) -> &[u8] {
     let is_slow = bytes.len() > FIRST_BYTES && bytes.as_ptr().addr().is_multiple_of(ALIGNMENT);
     if is_slow { &bytes[..FIRST_BYTES] } else { bytes }
 }
 
 thread_local! {
-    /// A buffer of [`AHEAD_BYTES`] that no connection of this core needs now.
+    /// A spare read-ahead buffer of [`READ_AHEAD_BYTES`], shared by the connections of this core.
     static SPARE: Cell<Box<[u8]>> = Cell::default();
 }
 
-/// A socket whose next reads return bytes that were put back, or read ahead, first.
-struct Rewound<S> {
+/// A socket with a read buffer. Reads first return the bytes that were put back or read ahead.
+struct Buffered<S> {
     socket: S,
     buffer: Box<[u8]>,
-    /// The place of those bytes in the buffer.
+    /// The range of `buffer` that has not been read yet.
     unread: Range<usize>,
     reads_ahead: bool,
 }
 
-impl<S: Socket> Rewound<S> {
+impl<S: Socket> Buffered<S> {
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.buffer = SPARE.take();
         if self.buffer.is_empty() {
-            self.buffer = vec![0; AHEAD_BYTES].into();
+            self.buffer = vec![0; READ_AHEAD_BYTES].into();
         }
         let polled = Pin::new(&mut self.socket).poll_read(cx, &mut self.buffer);
         self.unread = 0..if let Poll::Ready(Ok(count)) = polled { count } else { 0 };
-        self.spare_buffer();
+        self.release_if_empty();
         polled.map_ok(drop)
     }
 
-    /// Keeps no buffer without bytes in it, so that an idle connection needs no memory.
-    fn spare_buffer(&mut self) {
+    /// Releases the buffer if it is empty, so that an idle connection needs no memory.
+    fn release_if_empty(&mut self) {
         if self.unread.is_empty() {
             self.unread = 0..0;
             let buffer = std::mem::take(&mut self.buffer);
-            if buffer.len() == AHEAD_BYTES {
+            if buffer.len() == READ_AHEAD_BYTES {
                 SPARE.set(buffer);
             }
         }
     }
 }
 
-impl<S: Socket> AsyncRead for Rewound<S> {
+impl<S: Socket> AsyncRead for Buffered<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
         if self.unread.is_empty() {
             if !self.reads_ahead {
@@ -105,12 +104,12 @@ impl<S: Socket> AsyncRead for Rewound<S> {
         let count = self.unread.len().min(buf.len());
         buf[..count].copy_from_slice(&self.buffer[self.unread.clone()][..count]);
         self.unread.start += count;
-        self.spare_buffer();
+        self.release_if_empty();
         Poll::Ready(Ok(count))
     }
 }
 
-impl<S: Socket> AsyncWrite for Rewound<S> {
+impl<S: Socket> AsyncWrite for Buffered<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
@@ -132,7 +131,7 @@ impl<S: Socket> AsyncWrite for Rewound<S> {
     }
 }
 
-/// An encrypted connection that belongs to no core. Dropping it closes it.
+/// A TLS connection that is detached from its core, so that it can move to another core. Dropping it closes it.
 pub struct Parked {
     fd: OwnedFd,
     session: Box<ServerConnection>,
@@ -141,37 +140,37 @@ pub struct Parked {
 }
 
 impl Parked {
-    /// Binds the connection to this core. `config` is that of the handshake.
+    /// Binds the connection to this core. `config` must be the configuration used for the handshake.
     pub async fn into_stream<S: Socket>(self, config: Arc<rustls::ServerConfig>) -> io::Result<Stream<S>> {
         let Parked { fd, session, unread } = self;
-        let rewound =
-            Rewound { socket: S::unpark(fd), unread: 0..unread.len(), buffer: unread, reads_ahead: true };
-        // The handshake is over, which the new session does not know.
-        let tls = TlsAcceptor::from(config).accept_with(rewound, |fresh| *fresh = *session).await?;
+        let buffered =
+            Buffered { socket: S::unpark(fd), unread: 0..unread.len(), buffer: unread, reads_ahead: true };
+        // Replace the new session with the established session, so that no second handshake takes place.
+        let tls = TlsAcceptor::from(config).accept_with(buffered, |fresh| *fresh = *session).await?;
         Ok(Stream::encrypted(tls.into()))
     }
 }
 
 enum Transport<S> {
-    Plain(Rewound<S>),
-    Tls(Box<TlsStream<Rewound<S>>>),
+    Plain(Buffered<S>),
+    Tls(Box<TlsStream<Buffered<S>>>),
 }
 
-/// A connection.
+/// A TCP connection, with or without TLS.
 pub struct Stream<S> {
     inner: Transport<S>,
-    /// An error that came after bytes that were read. The next read returns it, as TLS reports some errors only once.
+    /// An error that followed successfully read bytes. The next read returns it, as TLS reports some errors only once.
     late_error: Option<io::Error>,
 }
 
 impl<S: Socket> Stream<S> {
-    /// A connection without encryption.
+    /// Creates an unencrypted stream.
     pub(in crate::io) fn plain(socket: S) -> Stream<S> {
-        let rewound = Rewound { socket, buffer: Box::default(), unread: 0..0, reads_ahead: false };
-        Stream { inner: Transport::Plain(rewound), late_error: None }
+        let buffered = Buffered { socket, buffer: Box::default(), unread: 0..0, reads_ahead: false };
+        Stream { inner: Transport::Plain(buffered), late_error: None }
     }
 
-    fn encrypted(tls: TlsStream<Rewound<S>>) -> Stream<S> {
+    fn encrypted(tls: TlsStream<Buffered<S>>) -> Stream<S> {
         Stream { inner: Transport::Tls(Box::new(tls)), late_error: None }
     }
 
@@ -191,28 +190,28 @@ impl<S: Socket> Stream<S> {
         Ok(Stream::encrypted(tls.into()))
     }
 
-    fn into_socket_for_tls(self) -> io::Result<Rewound<S>> {
+    fn into_socket_for_tls(self) -> io::Result<Buffered<S>> {
         match self.inner {
-            Transport::Plain(rewound) => Ok(Rewound { reads_ahead: true, ..rewound }),
+            Transport::Plain(buffered) => Ok(Buffered { reads_ahead: true, ..buffered }),
             Transport::Tls(_) => Err(io::Error::new(io::ErrorKind::InvalidInput, "already encrypted")),
         }
     }
 
-    /// Takes the server side of a connection with TLS from this core, so that another one can go on with it.
+    /// Detaches the server side of a TLS connection from this core, so that another core can take it over.
     ///
     /// # Errors
-    /// It is another connection, it has failed, or there are no descriptors left. It ends then.
+    /// The stream is not a TLS server stream, it has failed, or no descriptors are left. The connection is then closed.
     pub fn park(self) -> io::Result<Parked> {
         if let Some(error) = self.late_error {
             return Err(error);
         }
         let Transport::Tls(stream) = self.inner else { return Err(io::ErrorKind::InvalidInput.into()) };
         let TlsStream::Server(stream) = *stream else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let (Rewound { socket, buffer, unread, .. }, session) = stream.into_inner();
+        let (Buffered { socket, buffer, unread, .. }, session) = stream.into_inner();
         Ok(Parked { fd: socket.park()?, session: Box::new(session), unread: buffer[unread].into() })
     }
 
-    /// The certificate by which the other end has proven who it is.
+    /// Returns the certificate with which the peer authenticated.
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
         match &self.inner {
             Transport::Plain(_) => None,
@@ -220,7 +219,7 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// The protocol that both ends agreed on in the TLS handshake (ALPN).
+    /// Returns the protocol negotiated in the TLS handshake (ALPN).
     pub fn protocol(&self) -> Option<&[u8]> {
         match &self.inner {
             Transport::Plain(_) => None,
@@ -233,12 +232,12 @@ impl<S: Socket> Stream<S> {
         matches!(self.inner, Transport::Tls(_))
     }
 
-    /// The other end's address.
+    /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        self.rewound().socket.peer_addr()
+        self.buffered().socket.peer_addr()
     }
 
-    fn rewound(&self) -> &Rewound<S> {
+    fn buffered(&self) -> &Buffered<S> {
         match &self.inner {
             Transport::Plain(plain) => plain,
             Transport::Tls(stream) => stream.get_ref().0,
@@ -256,11 +255,11 @@ impl<S: Socket> Stream<S> {
                 plain.buffer = [bytes, &plain.buffer[plain.unread.clone()]].concat().into();
                 plain.unread = 0..plain.buffer.len();
             }
-            Transport::Tls(_) => panic!("decrypted bytes can't be put back"),
+            Transport::Tls(_) => panic!("cannot unread bytes of a TLS stream"),
         }
     }
 
-    /// Waits until there may be something to read, so that no memory is taken before then. A hint.
+    /// Polls whether there may be something to read, so that the caller can delay allocating a buffer. Only a hint.
     pub fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Transport::Tls(stream) = &self.inner
             && (self.late_error.is_some() || !stream.get_ref().1.wants_read())
@@ -268,13 +267,13 @@ impl<S: Socket> Stream<S> {
             // An error, or bytes that are decrypted, but not yet read.
             return Poll::Ready(());
         }
-        let rewound = self.rewound();
-        if rewound.unread.is_empty() { rewound.socket.poll_readable(cx) } else { Poll::Ready(()) }
+        let buffered = self.buffered();
+        if buffered.unread.is_empty() { buffered.socket.poll_readable(cx) } else { Poll::Ready(()) }
     }
 
-    /// Waits until there may be room to write. A hint.
+    /// Polls whether a write may succeed without blocking. Only a hint.
     pub fn poll_writable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.rewound().socket.poll_writable(cx)
+        self.buffered().socket.poll_writable(cx)
     }
 
     /// Reads the available bytes, at most `buf.len()`; 0 at the end of the stream.
@@ -301,7 +300,7 @@ impl<S: Socket> Stream<S> {
         }
     }
 
-    /// Sends what TLS still buffers.
+    /// Flushes the data that TLS has buffered.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.inner {
             Transport::Plain(_) => Poll::Ready(Ok(())),
@@ -320,7 +319,7 @@ impl<S: Socket> Stream<S> {
         poll_fn(|cx| self.poll_flush(cx)).await
     }
 
-    /// Ends the outgoing direction: nothing more will be sent.
+    /// Shuts down the sending direction.
     pub async fn close(&mut self) -> io::Result<()> {
         match &mut self.inner {
             Transport::Plain(socket) => socket.close().await,
@@ -329,9 +328,9 @@ impl<S: Socket> Stream<S> {
     }
 }
 
-/// Reads decrypted bytes, of one record at least, until `buf` is full or nothing is left that was read ahead.
+/// Reads decrypted bytes from at least one TLS record, until `buf` is full or the read-ahead buffer is empty.
 fn poll_records<S: Socket>(
-    stream: &mut TlsStream<Rewound<S>>,
+    stream: &mut TlsStream<Buffered<S>>,
     late_error: &mut Option<io::Error>,
     cx: &mut Context<'_>,
     buf: &mut [u8],
@@ -344,7 +343,7 @@ fn poll_records<S: Socket>(
                 *late_error = Some(error);
                 break;
             }
-            // An end comes again at the next read.
+            // The next read reports the end of the stream again.
             _ => break,
         }
     }

@@ -1,5 +1,5 @@
-//! One plain thread that checks whether each core still begins rounds, and ends the process with a report when one has
-//! been stuck for too long.
+//! A watchdog thread that checks that each core's event loop makes progress, and aborts the process with a message when
+//! a core has been stuck for too long.
 
 use std::io;
 use std::sync::Arc;
@@ -7,19 +7,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle, park_timeout};
 use std::time::{Duration, Instant};
 
-/// If a core is awake and begins no round for this long, the process ends.
+/// The process aborts if a core is awake but starts no round of its event loop for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
-/// How the watchdog sees that a core is alive.
-pub trait Pulse: Send + Sync + 'static {
+/// A core's liveness signal for the watchdog.
+pub trait Heartbeat: Send + Sync + 'static {
     /// Time between two checks of the cores.
     const INTERVAL: Duration;
 
-    /// Number of rounds begun, and whether the core is asleep.
-    fn pulse(&self) -> (u64, bool);
+    /// Returns the number of event loop rounds started, and whether the core is asleep.
+    fn heartbeat(&self) -> (u64, bool);
 }
 
-/// The watching thread. It stops when this is dropped.
+/// The watchdog thread. It stops when this is dropped.
 pub struct Watchdog {
     thread: Option<JoinHandle<()>>,
     stop: Arc<AtomicBool>,
@@ -27,7 +27,7 @@ pub struct Watchdog {
 
 impl Watchdog {
     /// Starts watching these cores.
-    pub fn start<P: Pulse>(cores: Vec<Arc<P>>) -> io::Result<Watchdog> {
+    pub fn start<P: Heartbeat>(cores: Vec<Arc<P>>) -> io::Result<Watchdog> {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = stop.clone();
         let thread = Builder::new().name("watchdog".to_owned()).spawn(move || watch(&cores, &seen))?;
@@ -45,12 +45,13 @@ impl Drop for Watchdog {
     }
 }
 
-fn watch<P: Pulse>(cores: &[Arc<P>], stop: &AtomicBool) {
-    let mut seen: Vec<(u64, Instant)> = cores.iter().map(|core| (core.pulse().0, Instant::now())).collect();
+fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
+    let mut seen: Vec<(u64, Instant)> =
+        cores.iter().map(|core| (core.heartbeat().0, Instant::now())).collect();
     while !stop.load(Ordering::Acquire) {
         park_timeout(P::INTERVAL);
         for (number, (core, seen)) in cores.iter().zip(&mut seen).enumerate() {
-            let (rounds, asleep) = core.pulse();
+            let (rounds, asleep) = core.heartbeat();
             if asleep || rounds != seen.0 {
                 *seen = (rounds, Instant::now());
             } else if seen.1.elapsed() > STUCK_AFTER {
@@ -64,7 +65,7 @@ fn watch<P: Pulse>(cores: &[Arc<P>], stop: &AtomicBool) {
 fn report_and_abort(core: usize) -> ! {
     eprintln!(
         "hamster: core {core} has been stuck in one task for {STUCK_AFTER:?}; \
-         the process ends so that it can be restarted"
+         aborting the process so that it can be restarted"
     );
     std::process::abort();
 }

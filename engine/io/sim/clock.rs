@@ -1,4 +1,4 @@
-//! Virtual time and seeded randomness.
+//! The simulator's clocks and timers on virtual time, and its seeded randomness.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,17 +8,17 @@ use std::time::Duration;
 use super::world::{Event, current, try_with, with};
 use crate::io::Instant;
 
-/// Monotonic time.
+/// Returns the monotonic time.
 pub fn now() -> Instant {
     Instant(try_with(|world| world.now).unwrap_or_default())
 }
 
-/// Milliseconds since 1970 by this machine's wall clock.
+/// Returns the Unix time in milliseconds by this machine's wall clock.
 pub fn unix_ms() -> u64 {
     with(|world| world.unix_ms(current().0))
 }
 
-/// CPU time of this core, which is not simulated, and time since the world began.
+/// Returns this core's CPU time (always zero: it is not simulated) and the time since the simulation started.
 pub fn busy_share() -> (Duration, Duration) {
     (Duration::ZERO, now() - Instant(0))
 }
@@ -33,7 +33,7 @@ pub fn fill_random(bytes: &mut [u8]) {
     with(|world| world.random.fill(bytes));
 }
 
-/// A future that is ready when its time has come.
+/// A future that completes at its deadline.
 pub struct Sleep {
     at: Instant,
     event: Option<(u64, u64)>,
@@ -63,7 +63,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(event) = self.event {
-            // If the world is in use, the event stays: it fires later and wakes nobody.
+            // If the world is borrowed, the event stays scheduled and fires harmlessly.
             try_with(|world| world.events.remove(&event));
         }
     }

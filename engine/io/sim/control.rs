@@ -1,4 +1,4 @@
-//! How a test controls the world: it starts machines, kills them, and looks at what is left.
+//! The API that tests use to drive a simulation: start and kill nodes, inject faults, and inspect the resulting state.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,17 +24,17 @@ pub struct Summary {
     pub time: Duration,
     /// Faults by kind.
     pub faults: Vec<(Fault, u64)>,
-    /// Requests that were told to end because memory was short.
-    pub ended_for_memory: u64,
-    /// How often each state was reached that the code marks with [`crate::reach!`].
+    /// Number of requests that the memory budget evicted.
+    pub evictions: u64,
+    /// How often each state marked with [`crate::reach!`] was reached.
     pub reached: BTreeMap<&'static str, u64>,
 }
 
-/// Runs `main` outside all nodes, in the world of a seed, for at most `steps` steps. `planted` is the compiled-in bug
-/// that this world has.
+/// Runs `main` outside all nodes in a new simulation, for at most `steps` steps. `planted` names the compiled-in bug to
+/// enable.
 ///
 /// # Errors
-/// The run did not end: everything waits, or it goes on forever.
+/// The run deadlocked or exceeded the step limit.
 pub fn run<T: 'static>(
     seed: u64,
     steps: u64,
@@ -65,12 +65,12 @@ fn summary(world: &World) -> Summary {
         hash: world.hash,
         time: Duration::from_nanos(world.now),
         faults: Fault::ALL.iter().map(counted).collect(),
-        ended_for_memory: world.ended_for_memory,
+        evictions: world.evictions,
         reached: world.reached.clone(),
     }
 }
 
-/// Leaks a world in which something panicked: what it holds may not be safe to drop.
+/// Leaks the world after a panic, because its contents may not be safe to drop. Returns the summary of the run.
 pub fn abandon() -> Summary {
     let Some(world) = world::replace(None) else { return summary(&World::new(0)) };
     let summary = summary(&world);
@@ -78,7 +78,7 @@ pub fn abandon() -> Summary {
     summary
 }
 
-/// Number of machines and further disks.
+/// Returns the number of machines and additional disks.
 pub fn nodes() -> usize {
     with(|world| world.nodes.len())
 }
@@ -91,15 +91,15 @@ pub fn add_node(disk_bytes: u64) -> NodeId {
     })
 }
 
-/// Mounts another disk of `disk_bytes` bytes on a machine. What is said of the machine's own disk by its number can be said
-/// of this one by the number returned.
-pub fn add_disk(node: NodeId, folder: &Path, disk_bytes: u64) -> NodeId {
+/// Mounts an additional disk of `disk_bytes` bytes on a machine. The disk functions of this module accept the returned
+/// id in place of a machine's id.
+pub fn add_disk(node: NodeId, mount: &Path, disk_bytes: u64) -> NodeId {
     let disk = add_node(disk_bytes);
-    with(|world| world.nodes[node].mounts.push((folder.to_owned(), disk)));
+    with(|world| world.nodes[node].mounts.push((mount.to_owned(), disk)));
     disk
 }
 
-/// Puts an empty disk of `disk_bytes` bytes in the place of one. No process may be using it.
+/// Replaces a disk with an empty disk of `disk_bytes` bytes. No process may be using the old disk.
 pub fn replace_disk(disk: NodeId, disk_bytes: u64) {
     with(|world| {
         world.nodes[disk].disk = Disk::new(disk_bytes);
@@ -112,7 +112,7 @@ pub fn replace_disk(disk: NodeId, disk_bytes: u64) {
 pub struct DiskImage(Disk);
 
 impl DiskImage {
-    /// The disk of a machine as it would be if its process were killed now.
+    /// Captures the disk of a machine as it would be if its process were killed now.
     pub fn of(node: NodeId) -> DiskImage {
         with(|world| {
             let mut disk = world.nodes[node].disk.clone();
@@ -122,12 +122,12 @@ impl DiskImage {
         })
     }
 
-    /// An empty disk of `disk_bytes` bytes.
+    /// Creates the image of an empty disk of `disk_bytes` bytes.
     pub fn empty(disk_bytes: u64) -> DiskImage {
         DiskImage(Disk::new(disk_bytes))
     }
 
-    /// A synced file-level copy: the same contents in files with other identities.
+    /// Returns a synced file-level copy: the same contents in files with new identities.
     pub fn copied(mut self) -> DiskImage {
         with(|world| {
             self.0.power_off(false, false, &mut world.random);
@@ -136,7 +136,7 @@ impl DiskImage {
         self
     }
 
-    /// The disk after a loss of power.
+    /// Returns the image as it would be after a power loss.
     pub fn crashed(mut self) -> DiskImage {
         with(|world| self.0.power_off(true, true, &mut world.random));
         self
@@ -152,11 +152,11 @@ impl DiskImage {
 /// Starts a process on a machine. `body` runs as its first core.
 pub fn start<T>(node: NodeId, body: impl FnOnce() -> T) -> T {
     let process = with(|world| {
-        assert!(world.nodes[node].process.is_none(), "one process at a time");
+        assert!(world.nodes[node].process.is_none(), "node {node} already runs a process");
         world.processes += 1;
         let process = world.processes;
         world.nodes[node].process = Some(process);
-        world.nodes[node].ended = None;
+        world.nodes[node].exit_message = None;
         world.nodes[node].is_off = false;
         world.trace(|| format!("node {node}: process {process} starts"));
         process
@@ -174,7 +174,7 @@ fn stop(node: NodeId, silently: bool) -> Option<ProcessId> {
         // From here on its tasks see no disk, even while they are dropped.
         world.nodes[node].process = None;
         world.hang_up(process, silently);
-        world.trace(|| format!("node {node}: process {process} is gone"));
+        world.trace(|| format!("node {node}: process {process} has stopped"));
         Some(process)
     })?;
     for (core, body) in with(|world| world.take_tasks(process)) {
@@ -183,12 +183,12 @@ fn stop(node: NodeId, silently: bool) -> Option<ProcessId> {
     Some(process)
 }
 
-/// Kills the process of a machine. What it wrote stays.
+/// Kills the process of a machine. Its completed writes survive, even if unsynced.
 pub fn kill(node: NodeId) {
     stop(node, false);
 }
 
-/// Cuts the power of a machine. What was not synced may be lost or torn, as its fault rates allow.
+/// Cuts the power of a machine. Unsynced writes may be lost or torn, as its fault rates allow.
 pub fn power_off(node: NodeId) {
     stop(node, true);
     with(|world| {
@@ -212,12 +212,12 @@ pub fn is_running(node: NodeId) -> bool {
     with(|world| world.nodes[node].process.is_some())
 }
 
-/// Why the last process of a machine ended itself.
-pub fn ended(node: NodeId) -> Option<String> {
-    with(|world| world.nodes[node].ended.clone())
+/// Returns the message with which the last process of a machine exited.
+pub fn exit_message(node: NodeId) -> Option<String> {
+    with(|world| world.nodes[node].exit_message.clone())
 }
 
-/// Makes one core of a machine stand still for `duration`.
+/// Pauses one core of a machine for `duration`.
 pub fn stall_core(node: NodeId, core: usize, duration: Duration) {
     with(|world| {
         let until = world.now + u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
@@ -226,7 +226,7 @@ pub fn stall_core(node: NodeId, core: usize, duration: Duration) {
     });
 }
 
-/// Makes a machine stand still for `duration`.
+/// Pauses a machine for `duration`.
 pub fn pause(node: NodeId, duration: Duration) {
     with(|world| {
         let until = world.now + u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
@@ -235,7 +235,7 @@ pub fn pause(node: NodeId, duration: Duration) {
     });
 }
 
-/// Whether a machine stands still.
+/// Whether a machine is paused.
 pub fn is_paused(node: NodeId) -> bool {
     with(|world| world.nodes[node].paused_until > world.now)
 }
@@ -260,7 +260,7 @@ pub fn hang_disk(node: NodeId, duration: Duration) {
     });
 }
 
-/// Makes the disk of a machine refuse every change for `duration`, except in the folder `writable`.
+/// Makes the disk of a machine read-only for `duration`, except for the directory `writable`.
 pub fn make_read_only(node: NodeId, duration: Duration, writable: Option<&'static str>) {
     with(|world| {
         let until = world.now + duration.as_nanos() as u64;
@@ -269,7 +269,7 @@ pub fn make_read_only(node: NodeId, duration: Duration, writable: Option<&'stati
     });
 }
 
-/// Moves the wall clock of a machine, milliseconds.
+/// Shifts the wall clock of a machine by `by_ms` milliseconds.
 pub fn move_clock(node: NodeId, by_ms: i64) {
     with(|world| {
         world.nodes[node].clock_ms += by_ms;
@@ -279,7 +279,7 @@ pub fn move_clock(node: NodeId, by_ms: i64) {
     });
 }
 
-/// The largest difference between two offsets that wall clocks have had so far.
+/// Returns the largest difference between any two wall clock offsets so far.
 pub fn clock_spread() -> Duration {
     with(|world| Duration::from_millis(world.clock_offsets_ms.1.abs_diff(world.clock_offsets_ms.0)))
 }
@@ -289,7 +289,7 @@ pub fn reset_clock(node: NodeId) {
     with(|world| world.nodes[node].clock_ms = 0);
 }
 
-/// The time by the wall clock of a machine, milliseconds since 1970, and how far that clock is ahead.
+/// Returns a machine's Unix time and its clock offset, both in milliseconds.
 pub fn wall_clock(node: NodeId) -> (u64, i64) {
     with(|world| (world.wall_clock(node), world.nodes[node].clock_ms))
 }
@@ -306,12 +306,12 @@ pub fn fill_disk(node: NodeId, left_bytes: Option<u64>) {
     });
 }
 
-/// Free bytes on a machine's disk.
+/// Returns the free bytes on a machine's disk.
 pub fn free_bytes(node: NodeId) -> u64 {
     with(|world| world.nodes[node].disk.free_bytes())
 }
 
-/// The least free bytes that a machine has seen on its disk in the time before now.
+/// Returns the minimum of the free bytes now and of those that the machine observed during the last `ago`.
 pub fn least_free_bytes(node: NodeId, ago: Duration) -> u64 {
     with(|world| {
         let (disk, since) = (&world.nodes[node].disk, world.now.saturating_sub(ago.as_nanos() as u64));
@@ -333,33 +333,33 @@ pub fn set_network_rates(rates: NetworkRates) {
 /// The directions that a partition blocks.
 #[derive(Clone, Copy, Debug)]
 pub enum PartitionKind {
-    /// Nodes don't hear clients.
+    /// From clients to nodes.
     ToNodes,
-    /// Clients don't hear nodes.
+    /// From nodes to clients.
     ToClients,
-    /// Neither hears the other.
+    /// Both directions.
     BothWays,
 }
 
-/// Partitions nodes from clients for `duration`. What is sent in the meantime arrives later.
+/// Partitions nodes from clients for `duration`. Data sent in the meantime arrives afterwards.
 pub fn partition(kind: PartitionKind, duration: Duration) {
     with(|world| {
         for node in 0..world.nodes.len() {
             if !matches!(kind, PartitionKind::ToClients) {
-                world.cut_off(None, Some(node), duration);
+                world.partition_one_way(None, Some(node), duration);
             }
             if !matches!(kind, PartitionKind::ToNodes) {
-                world.cut_off(Some(node), None, duration);
+                world.partition_one_way(Some(node), None, duration);
             }
         }
         world.fault(Fault::Partition, || format!("{kind:?} for {duration:?}"));
     });
 }
 
-/// Lets nothing that one machine sends to another arrive for `duration`. It arrives later.
-pub fn cut_off(from: NodeId, to: NodeId, duration: Duration) {
+/// Blocks the traffic from one machine to another for `duration`. The data arrives afterwards.
+pub fn partition_one_way(from: NodeId, to: NodeId, duration: Duration) {
     with(|world| {
-        world.cut_off(Some(from), Some(to), duration);
+        world.partition_one_way(Some(from), Some(to), duration);
         world.fault(Fault::Partition, || format!("from node {from} to node {to} for {duration:?}"));
     });
 }
@@ -374,7 +374,7 @@ pub fn delay(from: NodeId, to: NodeId, latency: Duration, duration: Duration) {
 }
 
 /// Waits until a machine has sent something to another machine.
-pub async fn sent(node: NodeId) {
+pub async fn wait_for_send(node: NodeId) {
     let (sender, receiver) = oneshot();
     with(|world| world.nodes[node].awaits_send.push(sender));
     let _ = receiver.await;
@@ -390,9 +390,9 @@ pub fn heal() {
     with(super::world::World::heal);
 }
 
-/// Whether faults have damaged a file under `folder`.
-pub fn is_damaged(folder: &Path) -> bool {
-    with(|world| world.damaged.iter().any(|path| path.starts_with(folder)))
+/// Whether faults have damaged a file under `directory`.
+pub fn is_damaged(directory: &Path) -> bool {
+    with(|world| world.damaged.iter().any(|path| path.starts_with(directory)))
 }
 
 /// Whether a machine's disk has pages that can't be read.
@@ -401,31 +401,31 @@ pub fn has_bad_pages(node: NodeId) -> bool {
 }
 
 /// Counts a fault that the test itself caused.
-pub fn count(fault: Fault, what: &str) {
-    with(|world| world.fault(fault, || what.to_owned()));
+pub fn record_fault(fault: Fault, detail: &str) {
+    with(|world| world.fault(fault, || detail.to_owned()));
 }
 
-/// How often a fault has happened.
-pub fn counted(fault: Fault) -> u64 {
+/// Returns how often a fault has happened.
+pub fn fault_count(fault: Fault) -> u64 {
     with(|world| world.counts.get(&fault).copied().unwrap_or(0))
 }
 
-/// How long ago a fault last happened.
-pub fn age(fault: Fault) -> Option<Duration> {
+/// Returns the time since a fault last happened.
+pub fn time_since(fault: Fault) -> Option<Duration> {
     with(|world| world.last.get(&fault).map(|at| Duration::from_nanos(world.now - at)))
 }
 
-/// Notes that a request was told to end because memory was short.
-pub fn note_ended_for_memory() {
-    with(|world| world.ended_for_memory += 1);
+/// Counts a request that the memory budget evicted.
+pub fn record_eviction() {
+    with(|world| world.evictions += 1);
 }
 
-/// How many requests were told to end because memory was short.
-pub fn ended_for_memory() -> u64 {
-    with(|world| world.ended_for_memory)
+/// Returns the number of requests that the memory budget evicted.
+pub fn evictions() -> u64 {
+    with(|world| world.evictions)
 }
 
-/// Counts that a state was reached, and tells who waits for it. The trace does not cover it.
+/// Counts that a marked state was reached, and wakes the tasks that wait for it. Does not affect the trace hash.
 pub fn reach(name: &'static str) {
     world::try_with(|world| {
         *world.reached.entry(name).or_default() += 1;
@@ -443,23 +443,24 @@ pub async fn reached(name: &'static str) {
     let _ = receiver.await;
 }
 
-/// A separate stream of random numbers, seeded by the world.
+/// Returns a separate random generator, seeded from the world's.
 pub fn random() -> Random {
     with(|world| Random::new(world.random.number()))
 }
 
-/// Prints a line of the readable trace, if one is wanted.
+/// Prints a line of the readable trace, if that is enabled.
 pub fn trace(line: impl FnOnce() -> String) {
     with(|world| world.trace(line));
 }
 
-/// Flips a bit of a file on a machine's disk. `of` selects the files by path. Returns whether a bit was flipped.
-pub fn rot(node: NodeId, of: impl Fn(&Path) -> bool) -> bool {
+/// Flips a bit in a random file whose path matches `filter`. Returns whether a bit was flipped.
+pub fn flip_bit(node: NodeId, filter: impl Fn(&Path) -> bool) -> bool {
     with(|world| {
-        let files: Vec<_> = world.nodes[node].disk.files().into_iter().filter(|(path, _)| of(path)).collect();
+        let files: Vec<_> =
+            world.nodes[node].disk.files().into_iter().filter(|(path, _)| filter(path)).collect();
         let World { nodes, random, .. } = &mut *world;
-        let place = random.index(files.len().max(1));
-        let Some((path, file)) = files.get(place) else { return false };
+        let index = random.index(files.len().max(1));
+        let Some((path, file)) = files.get(index) else { return false };
         let length = nodes[node].disk.length(*file);
         let Some(at) = nodes[node].disk.flip_bit(*file, 0, length, random) else { return false };
         world.damaged.insert(path.clone());

@@ -1,9 +1,9 @@
-//! A disk with a file system that loses everything that a real one may lose.
+//! A simulated disk and file system that can lose unsynced data in every way that a real one can.
 //!
-//! Readers see a write at once, but it is durable only after a data sync that began later. When the power fails, each
-//! page that was not synced becomes any of the versions written since the last sync, or a mixture of their sectors; a
-//! directory holds what it held at its last sync plus the first few changes after it; a length is any of those since
-//! the last sync. Space is counted: reserving and writing take space, and punching holes returns it.
+//! Readers see a write at once, but it is durable only after a data sync that began later. After a power loss, an
+//! unsynced page is any version written since the last sync, or a mixture of their sectors; a directory has its synced
+//! entries plus a prefix of the later changes; a file has any length that it had since the last sync. Space is
+//! accounted: reserving and writing consume it, and punching holes frees it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -17,9 +17,9 @@ use crate::buf::is_zero;
 /// The unit of reading, writing and reserving.
 pub const PAGE: u64 = 4096;
 const ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
-/// What a disk writes atomically.
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
-/// Versions of a page that are remembered between syncs. Beyond that, one in the middle is forgotten.
+/// Maximum number of unsynced versions kept per page. Beyond that, a random unsynced version is dropped.
 const VERSIONS: usize = 4;
 
 pub type FileId = u64;
@@ -49,7 +49,7 @@ struct Inode {
 
 #[derive(Clone, Default)]
 struct Directory {
-    now: BTreeMap<OsString, FileId>,
+    current: BTreeMap<OsString, FileId>,
     durable: BTreeMap<OsString, FileId>,
     /// Unsynced changes, in order.
     pending: Vec<Change>,
@@ -66,13 +66,13 @@ enum Change {
 pub struct Disk {
     inodes: BTreeMap<FileId, Inode>,
     directories: BTreeMap<PathBuf, Directory>,
-    made: u64,
+    last_id: u64,
     writes: u64,
     pages_used: u64,
     pages_total: u64,
     /// Pages taken by other programs.
     pub pages_taken: u64,
-    /// When its machine looked how many bytes were free, and what it saw.
+    /// The time and result of each query of the free bytes.
     pub free_seen: Vec<(u64, u64)>,
     /// Writes in flight at the device, so that a killed process's writes can still take effect.
     in_flight: BTreeMap<u64, Write>,
@@ -96,7 +96,7 @@ fn not_found(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{}: no such file", path.display()))
 }
 
-/// The error of a full file system.
+/// Returns `ENOSPC`.
 pub fn no_space() -> io::Error {
     io::Error::from_raw_os_error(28)
 }
@@ -118,8 +118,8 @@ impl Page {
 
     fn write(&mut self, number: u64, bytes: Bytes, random: &mut Random) {
         if self.0.len() > VERSIONS {
-            let gone = 1 + random.index(self.0.len() - 1);
-            self.0.remove(gone);
+            let victim = 1 + random.index(self.0.len() - 1);
+            self.0.remove(victim);
         }
         self.0.push((number, bytes));
     }
@@ -170,7 +170,7 @@ impl Inode {
                 let other = versions[random.index(versions.len())].1.clone();
                 if other != bytes {
                     losses.torn += 1;
-                    bytes = mixture(&bytes, &other, random);
+                    bytes = tear(&bytes, &other, random);
                 }
             }
             *versions = vec![(0, bytes)];
@@ -184,8 +184,8 @@ impl Inode {
     }
 }
 
-/// A page with each sector taken from one page or the other.
-fn mixture(a: &Bytes, b: &Bytes, random: &mut Random) -> Bytes {
+/// Builds a torn page: each sector comes from `a` or `b` at random.
+fn tear(a: &Bytes, b: &Bytes, random: &mut Random) -> Bytes {
     let (a, b) = (a.as_deref().unwrap_or(&ZEROS), b.as_deref().unwrap_or(&ZEROS));
     let mut mixed = a.to_vec();
     for (to, from) in mixed.chunks_mut(SECTOR).zip(b.chunks(SECTOR)) {
@@ -197,12 +197,12 @@ fn mixture(a: &Bytes, b: &Bytes, random: &mut Random) -> Bytes {
 }
 
 impl Disk {
-    /// An empty disk of `bytes` bytes.
+    /// Creates an empty disk of `bytes` bytes.
     pub fn new(bytes: u64) -> Disk {
         Disk {
             inodes: BTreeMap::new(),
             directories: BTreeMap::new(),
-            made: 0,
+            last_id: 0,
             writes: 0,
             pages_used: 0,
             pages_total: bytes / PAGE,
@@ -212,7 +212,7 @@ impl Disk {
         }
     }
 
-    /// Bytes that nobody uses.
+    /// Returns the number of free bytes.
     pub fn free_bytes(&self) -> u64 {
         self.pages_free() * PAGE
     }
@@ -221,7 +221,7 @@ impl Disk {
         self.pages_total.saturating_sub(self.pages_used + self.pages_taken)
     }
 
-    /// The number of the last write.
+    /// Returns the sequence number of the last write.
     pub fn writes(&self) -> u64 {
         self.writes
     }
@@ -242,23 +242,23 @@ impl Disk {
         }
     }
 
-    /// The entries of a directory (files and directories), sorted.
+    /// Returns the entries of a directory (files and directories), sorted.
     pub fn entries(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         let directory = self.directories.get(path).ok_or_else(|| not_found(path))?;
-        let files = directory.now.keys().map(|name| path.join(name));
+        let files = directory.current.keys().map(|name| path.join(name));
         let below = self.directories.keys().filter(|other| other.parent() == Some(path)).cloned();
         let mut all: Vec<PathBuf> = files.chain(below).collect();
         all.sort();
         Ok(all)
     }
 
-    /// The file with this path.
+    /// Looks up a file by path.
     pub fn find(&self, path: &Path) -> Option<FileId> {
         let (parent, name) = split(path);
-        self.directories.get(&parent)?.now.get(&name).copied()
+        self.directories.get(&parent)?.current.get(&name).copied()
     }
 
-    /// The birth time and the inode number of a file.
+    /// Returns the birth time and the inode number of a file, packed into one number.
     pub fn identity(&self, path: &Path) -> io::Result<u128> {
         let file = self.find(path).ok_or_else(|| not_found(path))?;
         Ok(u128::from(self.inodes[&file].born) << 64 | u128::from(file))
@@ -286,9 +286,9 @@ impl Disk {
     fn create(&mut self, path: &Path, born: u64) -> io::Result<FileId> {
         let (parent, name) = split(path);
         let directory = self.directories.get_mut(&parent).ok_or_else(|| not_found(&parent))?;
-        self.made += 1;
-        let file = self.made;
-        directory.now.insert(name.clone(), file);
+        self.last_id += 1;
+        let file = self.last_id;
+        directory.current.insert(name.clone(), file);
         directory.pending.push(Change::Add(name, file));
         self.inodes.insert(file, Inode { born, lengths: vec![(0, 0)], ..Inode::default() });
         Ok(file)
@@ -306,7 +306,7 @@ impl Disk {
         for file in files {
             let held = |directory: &Directory| {
                 let adds = |change: &Change| matches!(change, Change::Add(_, added) if added == file);
-                directory.now.values().chain(directory.durable.values()).any(|named| named == file)
+                directory.current.values().chain(directory.durable.values()).any(|named| named == file)
                     || directory.pending.iter().any(adds)
             };
             let open = self.inodes.get(file).is_some_and(|inode| inode.handles > 0);
@@ -338,7 +338,7 @@ impl Disk {
     fn unlink(&mut self, path: &Path) {
         let (parent, name) = split(path);
         if let Some(directory) = self.directories.get_mut(&parent) {
-            directory.now.remove(&name);
+            directory.current.remove(&name);
             directory.pending.push(Change::Remove(name));
         }
     }
@@ -346,7 +346,7 @@ impl Disk {
     fn link(&mut self, path: &Path, file: FileId) -> io::Result<()> {
         let (parent, name) = split(path);
         let directory = self.directories.get_mut(&parent).ok_or_else(|| not_found(&parent))?;
-        directory.now.insert(name.clone(), file);
+        directory.current.insert(name.clone(), file);
         directory.pending.push(Change::Add(name, file));
         Ok(())
     }
@@ -372,7 +372,7 @@ impl Disk {
         Ok(())
     }
 
-    /// A file's length, bytes.
+    /// Returns a file's length in bytes.
     pub fn length(&self, file: FileId) -> u64 {
         self.inodes.get(&file).map_or(0, Inode::length)
     }
@@ -381,9 +381,9 @@ impl Disk {
     pub fn read(&self, file: FileId, at: u64, length: usize, mut visit: impl FnMut(&[u8])) {
         let Some(inode) = self.inodes.get(&file) else { return };
         let end = inode.length().min(at.saturating_add(length as u64));
-        for place in (at..end).step_by(PAGE as usize) {
-            let page = inode.pages.get(&(place / PAGE)).and_then(|page| page.current().as_deref());
-            visit(&page.unwrap_or(&ZEROS)[..PAGE.min(end - place) as usize]);
+        for offset in (at..end).step_by(PAGE as usize) {
+            let page = inode.pages.get(&(offset / PAGE)).and_then(|page| page.current().as_deref());
+            visit(&page.unwrap_or(&ZEROS)[..PAGE.min(end - offset) as usize]);
         }
     }
 
@@ -393,7 +393,7 @@ impl Disk {
         self.inodes.get(&file).is_some_and(|inode| inode.bad_pages.range(pages).next().is_some())
     }
 
-    /// Takes space for a range that is written or reserved.
+    /// Allocates space for a range of pages that is written or reserved.
     fn take_space(&mut self, file: FileId, from: u64, to: u64) -> io::Result<()> {
         let free = self.pages_free();
         let inode = self.inode(file);
@@ -427,7 +427,7 @@ impl Disk {
         Ok(number)
     }
 
-    /// Ends a write: readers see it. With `part`, only some of its pages are written.
+    /// Completes a write, so that readers see it. If `part` is set, only some of its pages are written.
     pub fn end_write(&mut self, number: u64, part: bool, random: &mut Random) {
         let Some(Write { file, at, bytes }) = self.in_flight.remove(&number) else { return };
         let mut length = 0;
@@ -436,16 +436,16 @@ impl Disk {
             if part && random.one_in(2) {
                 continue;
             }
-            let place = at / PAGE + page as u64;
+            let index = at / PAGE + page as u64;
             let inode = self.inode(file);
-            inode.bad_pages.remove(&place);
-            inode.write_page(place, number, page_bytes(chunk), random);
-            length = (place + 1) * PAGE;
+            inode.bad_pages.remove(&index);
+            inode.write_page(index, number, page_bytes(chunk), random);
+            length = (index + 1) * PAGE;
         }
         self.grow(file, length);
     }
 
-    /// Ends a write at a wrong place in its file. Returns the place.
+    /// Completes a write at a random offset in its file. Returns that offset.
     pub fn misdirect_write(&mut self, number: u64, random: &mut Random) -> u64 {
         let Some(write) = self.in_flight.get_mut(&number) else { return 0 };
         let (file, length) = (write.file, write.bytes.len() as u64);
@@ -463,7 +463,7 @@ impl Disk {
         self.inode(file).sync(upto);
     }
 
-    /// Fails a sync: from now on each page is any of its versions, for readers too.
+    /// Fails a sync: each dirty page becomes a random one of its versions, for readers too.
     pub fn fail_sync(&mut self, file: FileId, random: &mut Random) {
         let mut losses = Losses::default();
         self.inode(file).settle(false, &mut losses, random, |random, versions| random.index(versions));
@@ -512,8 +512,8 @@ impl Disk {
         self.pages_used -= before - after;
     }
 
-    /// Kills the process: each of its writes in flight takes effect fully, in part or not at all. Everything else stays
-    /// as it was seen.
+    /// Simulates killing the process: each write in flight takes effect fully, in part or not at all. Completed writes
+    /// stay visible.
     pub fn kill(&mut self, random: &mut Random) {
         let in_flight: Vec<u64> = self.in_flight.keys().copied().collect();
         for number in in_flight {
@@ -528,8 +528,7 @@ impl Disk {
         self.delete_unreferenced(&files);
     }
 
-    /// Cuts the power: what was not synced may be in any state. `lost` and `torn` allow losing writes and tearing
-    /// pages.
+    /// Cuts the power: unsynced data may end up in any state. `lost` and `torn` allow lost writes and torn pages.
     pub fn power_off(&mut self, lost: bool, torn: bool, random: &mut Random) -> Losses {
         self.kill(random);
         let mut losses = Losses::default();
@@ -542,7 +541,7 @@ impl Disk {
                     Change::Remove(name) => drop(directory.durable.remove(&name)),
                 }
             }
-            directory.now = directory.durable.clone();
+            directory.current = directory.durable.clone();
         }
         for inode in self.inodes.values_mut() {
             inode.settle(
@@ -559,8 +558,8 @@ impl Disk {
         losses
     }
 
-    /// Flips one bit in a non-zero page of a file within a range of bytes, and returns its place; `None` if there is no
-    /// such page.
+    /// Flips one bit in a non-zero page within a byte range of a file. Returns the byte's offset, or `None` if there is
+    /// no such page.
     pub fn flip_bit(&mut self, file: FileId, at: u64, length: u64, random: &mut Random) -> Option<u64> {
         let inode = self.inodes.get_mut(&file)?;
         let pages = at / PAGE..(at + length).div_ceil(PAGE);
@@ -581,7 +580,7 @@ impl Disk {
     }
 
     /// Makes a page unreadable until it is rewritten.
-    pub fn spoil(&mut self, file: FileId, at: u64) {
+    pub fn mark_bad(&mut self, file: FileId, at: u64) {
         self.inode(file).bad_pages.insert(at / PAGE);
     }
 
@@ -590,10 +589,10 @@ impl Disk {
         self.inodes.values().any(|inode| !inode.bad_pages.is_empty())
     }
 
-    /// The paths of all files.
+    /// Returns the paths and ids of all files.
     pub fn files(&self) -> Vec<(PathBuf, FileId)> {
         let named = |(path, directory): (&PathBuf, &Directory)| {
-            directory.now.iter().map(|(name, file)| (path.join(name), *file)).collect::<Vec<_>>()
+            directory.current.iter().map(|(name, file)| (path.join(name), *file)).collect::<Vec<_>>()
         };
         self.directories.iter().flat_map(named).collect()
     }

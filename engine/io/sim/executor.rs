@@ -1,4 +1,5 @@
-//! Tasks. The seed decides which ready task runs next; each step takes a moment of virtual time.
+//! The simulator's task scheduler. The seed decides which ready task runs next; each step (one poll) advances virtual
+//! time slightly.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -19,9 +20,9 @@ use crate::io::{OneshotReceiver, oneshot};
 
 /// Longest virtual time that a step takes, nanoseconds.
 const STEP_NS: u64 = 2_000;
-/// A woken plain thread runs within the shorter of these times, or occasionally within the longer one.
+/// A woken OS thread runs within the shorter of these times, or occasionally within the longer one.
 const THREAD_LAG: [Duration; 2] = [Duration::from_micros(60), Duration::from_millis(8)];
-/// One that is preempted may, seldom, stand still for so long.
+/// The longest pause of a preempted thread, which occurs rarely.
 const PREEMPTED: Duration = Duration::from_millis(200);
 /// One task in this many is sluggish: it runs late whenever it is woken, so that others get far ahead of it.
 const SLUGGISH_ONE_IN: u64 = 16;
@@ -34,7 +35,7 @@ struct Task {
     waker: Waker,
     process: ProcessId,
     core: usize,
-    /// The task stands for a plain thread, which the system schedules.
+    /// The task simulates an OS thread.
     is_thread: bool,
     is_sluggish: bool,
     queued: bool,
@@ -45,7 +46,7 @@ struct Task {
 pub struct Tasks {
     all: BTreeMap<u64, Task>,
     ready: Vec<u64>,
-    made: u64,
+    last_id: u64,
     requests_in_flight: BTreeMap<(ProcessId, usize), Rc<Cell<usize>>>,
 }
 
@@ -66,30 +67,30 @@ impl Wake for TaskWaker {
     }
 }
 
-/// The panic payload of a process that ends itself.
-struct Ended;
+/// The panic payload of a process that exits.
+struct Exited;
 
 /// Writes a line for the operator to the trace.
 pub fn log_line(line: &str) {
     with(|world| world.trace(|| format!("process {}: {line}", current().0)));
 }
 
-/// Ends the current process, with a reason for its operator.
+/// Exits the current process with a message for the operator.
 pub fn end_process(line: &str, _code: u8) -> ! {
     let (process, _) = current();
     with(|world| {
-        world.trace(|| format!("process {process} ends itself: {line}"));
+        world.trace(|| format!("process {process} exits: {line}"));
         if let Some(node) = world.node_of(process) {
-            world.nodes[node].ended = Some(line.to_owned());
+            world.nodes[node].exit_message = Some(line.to_owned());
         }
     });
-    resume_unwind(Box::new(Ended))
+    resume_unwind(Box::new(Exited))
 }
 
 impl World {
     fn add_task(&mut self, process: ProcessId, core: usize, is_thread: bool, body: Body) {
-        self.tasks.made += 1;
-        let id = self.tasks.made;
+        self.tasks.last_id += 1;
+        let id = self.tasks.last_id;
         let waker = Waker::from(Arc::new(TaskWaker(id)));
         waker.wake_by_ref();
         let is_sluggish = self.random.one_in(SLUGGISH_ONE_IN);
@@ -132,11 +133,11 @@ impl World {
         }
     }
 
-    /// A task that may run now, drawn from the ready ones.
+    /// Picks a random ready task whose core is not paused.
     fn pick(&mut self) -> Option<(u64, ProcessId, usize, Body, Waker)> {
         while !self.tasks.ready.is_empty() {
-            let place = self.random.index(self.tasks.ready.len());
-            let id = self.tasks.ready.swap_remove(place);
+            let index = self.random.index(self.tasks.ready.len());
+            let id = self.tasks.ready.swap_remove(index);
             let Some(task) = self.tasks.all.get(&id) else { continue };
             let (process, core) = (task.process, task.core);
             let until = self.node_of(process).map_or(0, |node| self.nodes[node].paused_until(core));
@@ -156,13 +157,17 @@ impl World {
 
     /// Removes all tasks of a process and returns them.
     pub fn take_tasks(&mut self, process: ProcessId) -> Vec<(usize, Body)> {
-        let gone = |_: &u64, task: &mut Task| task.process == process;
+        let is_owned = |_: &u64, task: &mut Task| task.process == process;
         self.tasks.requests_in_flight.retain(|(owner, _), _| *owner != process);
-        self.tasks.all.extract_if(.., gone).filter_map(|(_, task)| Some((task.core, task.body?))).collect()
+        self.tasks
+            .all
+            .extract_if(.., is_owned)
+            .filter_map(|(_, task)| Some((task.core, task.body?)))
+            .collect()
     }
 }
 
-/// Polls one task, or advances the time. Returns false if nothing will ever happen again.
+/// Polls one task, advancing time as needed. Returns false if no task is ready and no event is scheduled.
 pub fn step() -> bool {
     let picked = with(|world| {
         world.steps += 1;
@@ -172,7 +177,7 @@ pub fn step() -> bool {
             world.run_due();
             world.take_woken();
             if let Some(picked) = world.pick() {
-                world.note(picked.0);
+                world.hash_number(picked.0);
                 return Some(picked);
             }
             // Only events are left: jump to the time of the next one.
@@ -189,7 +194,7 @@ pub fn step() -> bool {
             with(|world| world.tasks.all.remove(&id));
             run_as(process, core, || drop(body));
         }
-        Err(payload) => unwound(payload, process, core, body),
+        Err(payload) => handle_panic(payload, process, core, body),
     }
     true
 }
@@ -205,8 +210,8 @@ fn put_back(id: u64, process: ProcessId, core: usize, body: Body) {
     run_as(process, core, || drop(body));
 }
 
-fn unwound(payload: Box<dyn Any + Send>, process: ProcessId, core: usize, body: Body) {
-    if !payload.is::<Ended>() {
+fn handle_panic(payload: Box<dyn Any + Send>, process: ProcessId, core: usize, body: Body) {
+    if !payload.is::<Exited>() {
         resume_unwind(payload);
     }
     run_as(process, core, || drop(body));
@@ -215,7 +220,7 @@ fn unwound(payload: Box<dyn Any + Send>, process: ProcessId, core: usize, body: 
     }
 }
 
-/// A task's result. Dropping it neither cancels the task nor blocks it.
+/// A future for a task's result. Dropping it detaches the task.
 pub struct JoinHandle<T>(OneshotReceiver<T>);
 
 impl<T> Future for JoinHandle<T> {
@@ -234,13 +239,13 @@ fn spawn_on<T: 'static>(
     let (process, _) = current();
     let mut body: Option<Body> = Some(Box::pin(async move { sender.send(future.await) }));
     try_with(|world| {
-        if world.lives(process)
+        if world.is_alive(process)
             && let Some(body) = body.take()
         {
             world.add_task(process, core, is_thread, body);
         }
     });
-    // A killed process starts nothing any more.
+    // If the process was killed, the task was not added and is dropped here.
     drop(body);
     JoinHandle(receiver)
 }
@@ -250,7 +255,7 @@ pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandl
     spawn_on(current().1, false, future)
 }
 
-/// Starts a task that stands for a plain thread and runs one future to completion.
+/// Starts a task that simulates an OS thread and runs one future to completion.
 pub fn spawn_worker<F: Future<Output = ()> + 'static>(
     _name: &str,
     body: impl FnOnce() -> F + Send + 'static,
@@ -259,10 +264,10 @@ pub fn spawn_worker<F: Future<Output = ()> + 'static>(
     Ok(())
 }
 
-/// A point where the system may switch to another thread. Call it in workers where others may see intermediate state.
+/// Simulates preemption with a random pause. Call it in workers wherever other threads could see intermediate state.
 pub async fn preemption_point() {
     let pause = with(|world| {
-        // What it does next may use the disk.
+        // The thread may use the disk next, so a slow disk delays it too.
         let slow = world.node_of(current().0).and_then(|node| world.slow_delay(node));
         let longest = match world.random.below(12) {
             0 => PREEMPTED,
@@ -276,14 +281,14 @@ pub async fn preemption_point() {
     }
 }
 
-/// Fails: a simulated process has no plain threads.
+/// Always fails: a simulated process has no OS threads.
 pub fn spawn_thread(
     name: &str,
     _body: impl FnOnce() + Send + 'static,
 ) -> io::Result<std::thread::JoinHandle<()>> {
     Err(io::Error::new(
         io::ErrorKind::Unsupported,
-        format!("thread {name}: a simulated process has no threads"),
+        format!("cannot spawn thread {name}: a simulated process has no threads"),
     ))
 }
 
@@ -295,7 +300,7 @@ impl Executors {
     pub fn join(self) -> io::Result<()> {
         while self.0.get() > 0 {
             if !step() {
-                return Err(io::Error::other("the cores wait for something that never happens"));
+                return Err(io::Error::other("deadlock: the cores wait, but no event is scheduled"));
             }
         }
         Ok(())
@@ -332,7 +337,7 @@ impl Wake for MainWaker {
     }
 }
 
-/// Runs one future to completion as a process of a small world without faults. For tests.
+/// Runs one future to completion in a new simulation with one node and no faults. For tests.
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let before = world::replace(Some(World::new(1)));
     let node = control::add_node(1 << 40);
@@ -348,7 +353,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
             break Ok(value);
         }
         if !step() {
-            break Err(io::Error::other("the future waits for something that never happens"));
+            break Err(io::Error::other("deadlock: the future waits, but no event is scheduled"));
         }
     };
     run_as(process, 0, || drop(future));
@@ -357,39 +362,39 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     value
 }
 
-/// Steps until a task has ended, for at most `steps` steps.
+/// Runs the simulation until a task has finished, for at most `steps` steps.
 pub fn drive<T>(handle: JoinHandle<T>, steps: u64) -> Result<T, &'static str> {
     let mut handle = std::pin::pin!(handle);
     let mut cx = Context::from_waker(Waker::noop());
     let end = with(|world| world.steps).saturating_add(steps);
     loop {
         if let Poll::Ready(value) = handle.as_mut().poll(&mut cx) {
-            return value.ok_or("the task was cut off");
+            return value.ok_or("the task was cancelled");
         }
         if !step() {
-            return Err("everything waits for something that never happens");
+            return Err("deadlock: all tasks wait, but no event is scheduled");
         }
         if with(|world| world.steps) > end {
-            return Err("the run goes on forever");
+            return Err("the run exceeded its step limit");
         }
     }
 }
 
-/// Lets other tasks run from time to time, like a core whose time slice may be over.
+/// Yields at random, to simulate the end of a time slice.
 pub async fn yield_if_needed() {
     if with(|world| world.random.one_in(8)) {
         crate::io::yield_now().await;
     }
 }
 
-/// A request in flight on this core. It ends on drop.
+/// Counts a request as in flight on this core until dropped.
 pub struct RequestInFlight(Rc<Cell<usize>>);
 
 fn requests() -> Rc<Cell<usize>> {
     with(|world| world.tasks.requests_in_flight.entry(current()).or_default().clone())
 }
 
-/// Counts a request that begins.
+/// Counts a request as in flight until the returned guard is dropped.
 pub fn begin_request() -> RequestInFlight {
     let requests = requests();
     requests.set(requests.get() + 1);

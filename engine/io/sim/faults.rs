@@ -1,4 +1,4 @@
-//! The faults that a world may have, and how often each occurs.
+//! The faults that the simulator can inject, and the rates of disk faults.
 
 use std::path::Path;
 
@@ -7,9 +7,9 @@ use std::path::Path;
 pub enum Fault {
     /// A process is killed, or its machine loses power, at any step.
     Crash,
-    /// The same, before the process has recovered from the last crash.
+    /// A crash before the process has recovered from the previous crash.
     CrashInRecovery,
-    /// A process stands still for a time.
+    /// A process is paused temporarily.
     Pause,
     /// The wall clock of a machine jumps or runs at another speed.
     Clock,
@@ -21,25 +21,25 @@ pub enum Fault {
     SyncError,
     /// The file system is full.
     NoSpace,
-    /// At a loss of power, a page that was not synced is a mixture of sectors.
+    /// After a power loss, an unsynced page is a mixture of old and new sectors.
     TornWrite,
-    /// At a loss of power, a write that was not synced is gone.
+    /// An unsynced write is lost in a power loss.
     LostWrite,
-    /// A write goes to the wrong place.
+    /// A write goes to the wrong offset.
     MisdirectedWrite,
     /// A bit on the disk flips.
     BitRot,
     /// The disk is slow.
     SlowDisk,
-    /// A connection is cut.
+    /// A connection is reset.
     Cut,
     /// A connection delivers nothing for a time.
     Stall,
-    /// For a time nothing gets from the clients to the nodes, or the other way, or both.
+    /// A temporary network partition, in one direction or both.
     Partition,
     /// A client closes its sending direction once it has sent its request.
     HalfClose,
-    /// A client sends something that is not a request, or breaks off a request.
+    /// A client sends a malformed or truncated request.
     Garbage,
     /// A disk completes no operation for a time.
     HungDisk,
@@ -49,13 +49,13 @@ pub enum Fault {
     Delay,
     /// A node starts on an emptied, restored or duplicated data directory.
     WrongDirectory,
-    /// A node joins, is lost for good, or is replaced.
+    /// A node joins, is lost permanently, or is replaced.
     Membership,
 }
 
 impl Fault {
-    /// The faults that runs with one node draw from.
-    pub const OF_ONE_NODE: &[Fault] = Fault::ALL.split_at(18).0;
+    /// The faults that single-node runs draw from.
+    pub const SINGLE_NODE: &[Fault] = Fault::ALL.split_at(18).0;
 
     /// All faults.
     pub const ALL: [Fault; 23] = [
@@ -84,7 +84,7 @@ impl Fault {
         Fault::Membership,
     ];
 
-    /// Its name in summaries.
+    /// Returns the name used in summaries.
     pub fn name(self) -> &'static str {
         match self {
             Fault::Crash => "crash",
@@ -113,7 +113,7 @@ impl Fault {
         }
     }
 
-    /// Whether it changes durable bytes, so that the only copy on a node may be lost.
+    /// Whether the fault corrupts durable data, so that a node's only copy may be lost.
     pub fn damages(self) -> bool {
         matches!(self, Fault::MisdirectedWrite | Fault::BitRot)
     }
@@ -130,29 +130,29 @@ pub struct FaultRates {
     pub sync_error: u32,
     /// Only syncs of files whose names begin with this fail.
     pub sync_errors_in: &'static str,
-    /// Writes that go to the wrong place.
+    /// Writes that go to the wrong offset.
     pub misdirected_write: u32,
     /// Reads before which a bit of the range flips.
     pub bit_rot: u32,
-    /// A folder that gets no lasting damage: no rot, misdirected write or unreadable page.
+    /// A directory that is exempt from permanent damage: bit flips, misdirected writes and unreadable pages.
     pub undamaged: Option<&'static str>,
     /// Slow operations.
     pub slow: u32,
-    /// Operations that take some milliseconds longer than others, as on every disk: no fault.
+    /// Operations that take a few milliseconds longer, as on every disk. Not counted as a fault.
     pub late: u32,
-    /// The longest time that a sync takes beyond other operations, microseconds: no fault either.
+    /// Maximum extra latency of a sync, microseconds. Not counted as a fault.
     pub sync_us: u32,
-    /// The longest time after which a sluggish task runs, microseconds: no fault either.
+    /// Maximum scheduling delay of a sluggish task, microseconds. Not counted as a fault.
     pub lag_us: u32,
-    /// Whether a loss of power may tear a page.
+    /// Whether a power loss may tear a page.
     pub torn: bool,
-    /// Whether a loss of power may lose what was not synced.
+    /// Whether a power loss may lose unsynced writes.
     pub lost: bool,
 }
 
 impl FaultRates {
-    /// Whether faults may do lasting damage to a file.
+    /// Whether faults may permanently damage the file at `path`.
     pub(super) fn may_damage(&self, path: &Path) -> bool {
-        self.undamaged.is_none_or(|folder| !path.starts_with(folder))
+        self.undamaged.is_none_or(|directory| !path.starts_with(directory))
     }
 }

@@ -1,4 +1,5 @@
-//! Files on the machine that the current process runs on.
+//! The simulator's file API. Operations go to the simulated disks of the current process's machine, with random latency
+//! and injected faults.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,14 +12,14 @@ use super::world::{Event, NodeId, ProcessId, SLOW, World, current, try_with, wit
 use crate::buf::Buf;
 use crate::io::{ALIGNMENT, oneshot};
 
-/// Range of the time that an operation takes.
+/// Latency range of a normal operation.
 const LATENCY: [Duration; 2] = [Duration::from_micros(10), Duration::from_micros(200)];
-/// By how much a late operation takes longer.
+/// Range of the extra latency of a late operation.
 const LATE: [Duration; 2] = [Duration::from_micros(200), Duration::from_millis(10)];
 /// Bytes whose transfer takes as long as the operation itself.
 const BYTES_PER_LATENCY: usize = 256 << 10;
 /// One in this many failed reads leaves its page unreadable.
-const LASTING: u64 = 4;
+const BAD_PAGE_ONE_IN: u64 = 4;
 const EIO: i32 = 5;
 const EROFS: i32 = 30;
 
@@ -30,23 +31,23 @@ pub struct File {
     path: Rc<Path>,
 }
 
-/// Whose disk a path is on, for the current process.
-fn place(world: &World, path: &Path) -> io::Result<NodeId> {
-    let node = world.node_of(current().0).ok_or_else(|| io::Error::other("the process is gone"))?;
+/// Returns the id of the disk that holds `path` for the current process.
+fn disk_id(world: &World, path: &Path) -> io::Result<NodeId> {
+    let node = world.node_of(current().0).ok_or_else(|| io::Error::other("the process has stopped"))?;
     Ok(world.disk_at(node, path))
 }
 
 fn disk<'a>(world: &'a mut World, path: &Path) -> io::Result<&'a mut Disk> {
-    let node = place(world, path)?;
+    let node = disk_id(world, path)?;
     Ok(&mut world.nodes[node].disk)
 }
 
-fn failed() -> io::Error {
+fn eio() -> io::Error {
     io::Error::from_raw_os_error(EIO)
 }
 
-/// Applies `change` to the disk of `path` after the time that an operation on `bytes` bytes takes, unless the process ends
-/// before.
+/// Applies `change` to the disk of `path` after the latency of an operation on `bytes` bytes, unless the process stops
+/// first.
 async fn operate<T: 'static>(
     path: &Path,
     bytes: usize,
@@ -55,19 +56,19 @@ async fn operate<T: 'static>(
     operate_for(path, |_, _| Duration::ZERO, bytes, change).await
 }
 
-/// The same for an operation that takes longer than others.
+/// Like [`operate`], with additional latency.
 async fn operate_for<T: 'static>(
     path: &Path,
-    longer: impl FnOnce(&mut World, NodeId) -> Duration,
+    extra_latency: impl FnOnce(&mut World, NodeId) -> Duration,
     bytes: usize,
     change: impl FnOnce(&mut World, NodeId) -> io::Result<T> + 'static,
 ) -> io::Result<T> {
     let (sender, receiver) = oneshot();
     with(|world| {
         let process = current().0;
-        let node = place(world, path)?;
+        let node = disk_id(world, path)?;
         let mut latency = world.delay(LATENCY[0], LATENCY[1]);
-        latency += latency.mul_f64(bytes as f64 / BYTES_PER_LATENCY as f64) + longer(world, node);
+        latency += latency.mul_f64(bytes as f64 / BYTES_PER_LATENCY as f64) + extra_latency(world, node);
         if world.random.chance(world.nodes[node].rates.late) {
             latency += world.delay(LATE[0], LATE[1]);
         }
@@ -78,7 +79,7 @@ async fn operate_for<T: 'static>(
         latency = world.slow_delay(node).unwrap_or(latency);
         latency += Duration::from_nanos(world.nodes[node].hung_until.saturating_sub(world.now));
         let run = move |world: &mut World| {
-            if world.lives(process) {
+            if world.is_alive(process) {
                 let result = change(world, node);
                 sender.send(result);
             }
@@ -86,7 +87,7 @@ async fn operate_for<T: 'static>(
         world.after(latency, Event::Run(Box::new(run)));
         Ok::<_, io::Error>(())
     })?;
-    receiver.await.unwrap_or_else(|_| Err(failed()))
+    receiver.await.unwrap_or_else(|_| Err(eio()))
 }
 
 impl File {
@@ -120,11 +121,11 @@ impl File {
         assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         let (file, path) = (self.file, self.path.clone());
         operate(&self.path, len, move |world, node| {
-            may_rot(world, node, file, &path, pos, len);
+            may_flip_bit(world, node, file, &path, pos, len);
             may_fail_to_read(world, node, file, &path, pos, len)?;
             let mut buf = Buf::with_capacity(len);
             world.nodes[node].disk.read(file, pos, len, |page| buf.extend_from_slice(page));
-            world.note_bytes(&buf);
+            world.hash_bytes(&buf);
             Ok(buf)
         })
         .await
@@ -137,7 +138,7 @@ impl File {
         let bytes: Rc<[u8]> = Rc::from(&buf[..]);
         let length = bytes.len();
         let number = with(|world| {
-            world.note_bytes(&bytes);
+            world.hash_bytes(&bytes);
             world.trace(|| format!("write {} at {pos}, {length} bytes", path.display()));
             disk(world, &path)?.begin_write(file, pos, bytes).inspect_err(|_| {
                 let path = path.clone();
@@ -172,11 +173,11 @@ impl File {
     pub async fn sync_data(&self) -> io::Result<()> {
         let (file, path) = (self.file, self.path.clone());
         let upto = with(|world| Ok::<_, io::Error>(disk(world, &path)?.writes()))?;
-        let longer = |world: &mut World, node: NodeId| {
+        let extra = |world: &mut World, node: NodeId| {
             let longest = world.nodes[node].rates.sync_us;
             world.delay(Duration::ZERO, Duration::from_micros(longest.into()))
         };
-        operate_for(&self.path, longer, 0, move |world, node| {
+        operate_for(&self.path, extra, 0, move |world, node| {
             world.trace(|| format!("sync {}", path.display()));
             may_fail_to_sync(world, node, &path).inspect_err(|_| {
                 let World { nodes, random, .. } = &mut *world;
@@ -226,7 +227,7 @@ impl File {
         .await
     }
 
-    /// Length, bytes.
+    /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
         with(|world| Ok(disk(world, &self.path)?.length(self.file)))
     }
@@ -242,14 +243,14 @@ impl Drop for File {
     fn drop(&mut self) {
         try_with(|world| {
             // The handles of a killed process were closed with it.
-            if world.lives(self.process) {
+            if world.is_alive(self.process) {
                 world.nodes[self.node].disk.close(self.file);
             }
         });
     }
 }
 
-fn may_rot(world: &mut World, node: NodeId, file: FileId, path: &Path, pos: u64, len: usize) {
+fn may_flip_bit(world: &mut World, node: NodeId, file: FileId, path: &Path, pos: u64, len: usize) {
     if world.random.chance(world.nodes[node].rates.bit_rot) && world.nodes[node].rates.may_damage(path) {
         let World { nodes, random, .. } = world;
         if let Some(at) = nodes[node].disk.flip_bit(file, pos, len as u64, random) {
@@ -269,23 +270,23 @@ fn may_fail_to_read(
 ) -> io::Result<()> {
     if world.random.chance(world.nodes[node].rates.read_error) {
         world.fault(Fault::ReadError, || format!("{} at {pos}", path.display()));
-        if world.random.one_in(LASTING) && world.nodes[node].rates.may_damage(path) {
-            world.nodes[node].disk.spoil(file, pos);
+        if world.random.one_in(BAD_PAGE_ONE_IN) && world.nodes[node].rates.may_damage(path) {
+            world.nodes[node].disk.mark_bad(file, pos);
         }
-        return Err(failed());
+        return Err(eio());
     }
-    if world.nodes[node].disk.is_bad(file, pos, len) { Err(failed()) } else { Ok(()) }
+    if world.nodes[node].disk.is_bad(file, pos, len) { Err(eio()) } else { Ok(()) }
 }
 
 fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result<()> {
     let (until, writable) = world.nodes[node].read_only;
-    if until > world.now && writable.is_none_or(|folder| !path.starts_with(folder)) {
+    if until > world.now && writable.is_none_or(|directory| !path.starts_with(directory)) {
         world.fault(Fault::ReadOnlyDisk, || format!("node {node}: {}", path.display()));
         return Err(io::Error::from_raw_os_error(EROFS));
     }
     if world.random.chance(world.nodes[node].rates.write_error) {
         world.fault(Fault::WriteError, || format!("{}", path.display()));
-        return Err(failed());
+        return Err(eio());
     }
     Ok(())
 }
@@ -295,7 +296,7 @@ fn may_fail_to_sync(world: &mut World, node: NodeId, path: &Path) -> io::Result<
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     if world.random.chance(sync_error) && name.starts_with(sync_errors_in) {
         world.fault(Fault::SyncError, || format!("{}", path.display()));
-        return Err(failed());
+        return Err(eio());
     }
     Ok(())
 }
@@ -304,8 +305,8 @@ fn may_fail_to_sync(world: &mut World, node: NodeId, path: &Path) -> io::Result<
 pub async fn sync_dir(path: &Path) -> io::Result<()> {
     let path = path.to_owned();
     let changes = with(|world| Ok::<_, io::Error>(disk(world, &path)?.pending_changes(&path)))?;
-    let folder = path.clone();
-    operate(&folder, 0, move |world, node| {
+    let directory = path.clone();
+    operate(&directory, 0, move |world, node| {
         may_fail_to_sync(world, node, &path)?;
         world.nodes[node].disk.sync_directory(&path, changes)
     })
@@ -344,7 +345,7 @@ pub fn create_dir_all(path: &Path) -> io::Result<()> {
     })
 }
 
-/// The entries of a directory, sorted by name.
+/// Returns the entries of a directory, sorted by name.
 pub fn read_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     with(|world| disk(world, path)?.entries(path))
 }
@@ -374,7 +375,7 @@ pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     })
 }
 
-/// Bytes that a writer may still use on the file system of `path`.
+/// Returns the bytes available to a writer on the file system of `path`.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     with(|world| {
         let now = world.now;

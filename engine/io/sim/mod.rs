@@ -1,10 +1,10 @@
-//! The seam over a simulated world: it has the same signatures as over Linux, and everything that happens follows from
-//! a seed.
+//! The I/O backend for deterministic simulation. It has the same signatures as the Linux backends, and a seed
+//! determines everything that happens.
 //!
-//! - [`world`]: time, randomness, machines, what is scheduled, the hash of the trace; [`random`].
-//! - [`executor`]: tasks, of which a random ready one runs next; [`clock`]: timers, clocks, randomness.
-//! - [`disk`]: the simulated disk and its file system; [`mod@file`]: the seam's files on it; [`spool`]: temporary ones.
-//! - [`net`]: connections; [`faults`]: what may go wrong; [`control`]: how a test controls the world.
+//! - [`world`]: the simulation state (time, nodes, scheduled events, trace hash); [`random`]: the seeded generator.
+//! - [`executor`]: polls ready tasks in random order; [`clock`]: timers, clocks, randomness.
+//! - [`disk`]: the disk and file system model; [`mod@file`]: the file API on top of it; [`spool`]: temporary files.
+//! - [`net`]: connections; [`faults`]: the injectable faults; [`control`]: the API that tests use to drive a run.
 
 mod clock;
 pub mod control;

@@ -1,4 +1,5 @@
-//! Connections between processes: bytes arrive in order, in pieces, late, or never.
+//! Simulated TCP connections. Bytes arrive in order, but may be fragmented, delayed, or lost when a connection is
+//! reset.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -15,15 +16,15 @@ use super::world::{Event, NodeId, ProcessId, World, current, try_with, with};
 
 /// Maximum number of bytes that one direction of a connection holds, sent but not read.
 const WINDOW: usize = 64 << 10;
-/// Range of the time that bytes travel.
+/// Range of the one-way latency.
 const LATENCY: [Duration; 2] = [Duration::from_micros(10), Duration::from_micros(500)];
-/// Range of the time that a stall lasts.
+/// Range of the duration of a stall.
 const STALL: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(40)];
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: usize = 64;
-/// Interval at which somebody who connects to a machine that is off tries again.
+/// Retry interval of a connect to a machine that is powered off.
 const OFF_CHECK_NANOS: u64 = 1_000_000_000;
-/// The first port that the system chooses.
+/// The first ephemeral port.
 const FIRST_PORT: u16 = 32_768;
 
 type ConnectionId = u64;
@@ -36,7 +37,7 @@ struct Pipe {
     /// Bytes that have arrived and are not read.
     arrived: VecDeque<u8>,
     /// Number of bytes in flight.
-    travelling: usize,
+    in_flight: usize,
     /// Nothing arrives before this time.
     not_before: u64,
     /// Whether no more will be sent.
@@ -47,16 +48,16 @@ struct Pipe {
     writer: Option<Waker>,
 }
 
-/// Where an end of a connection is: on a machine, or `None` for the clients outside all of them.
-pub type Place = Option<NodeId>;
+/// The host at one end of a connection: a machine, or `None` for the clients, which run outside the machines.
+pub type Host = Option<NodeId>;
 
 struct Connection {
     /// The pipe that each side reads from.
     pipes: [Pipe; 2],
     processes: [ProcessId; 2],
-    places: [Place; 2],
+    hosts: [Host; 2],
     closed: [bool; 2],
-    /// The connection is cut: each side only gets errors from now on.
+    /// The connection was reset: both sides get only errors from now on.
     reset: bool,
     addresses: [SocketAddr; 2],
     client_certificate: Option<CertificateDer<'static>>,
@@ -72,7 +73,7 @@ struct Listening {
 /// How often the network's faults occur, per million pieces sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NetworkRates {
-    /// Connections that are cut.
+    /// Connections that are reset.
     pub cut: u32,
     /// Stalls that begin.
     pub stall: u32,
@@ -83,12 +84,12 @@ pub struct NetworkRates {
 pub struct Network {
     connections: BTreeMap<ConnectionId, Connection>,
     listeners: BTreeMap<u64, Listening>,
-    made: u64,
+    last_id: u64,
     pub rates: NetworkRates,
-    /// Nothing sent from the first place to the second arrives before its time.
-    cut_off_until: BTreeMap<(Place, Place), u64>,
-    /// The extra latency from the first place to the second, and the time until which it applies.
-    pub delays: BTreeMap<(Place, Place), (Duration, u64)>,
+    /// The time until which traffic from the first host to the second is blocked.
+    blocked_until: BTreeMap<(Host, Host), u64>,
+    /// The extra latency from the first host to the second, and the time until which it applies.
+    pub delays: BTreeMap<(Host, Host), (Duration, u64)>,
 }
 
 fn reset() -> io::Error {
@@ -103,13 +104,13 @@ impl Connection {
     }
 }
 
-/// The address of a place.
-fn address_of(place: Place) -> [u8; 4] {
-    place.map_or([10, 0, 1, 1], |node| [10, 0, 0, 1 + node as u8])
+/// Returns the IP address of a host.
+fn address_of(host: Host) -> [u8; 4] {
+    host.map_or([10, 0, 1, 1], |node| [10, 0, 0, 1 + node as u8])
 }
 
-/// The place of an address.
-fn place_of(address: SocketAddr) -> Place {
+/// Returns the host that has an address.
+fn host_of(address: SocketAddr) -> Host {
     match address {
         SocketAddr::V4(address) => match address.ip().octets() {
             [10, 0, 0, node] => Some(usize::from(node).saturating_sub(1)),
@@ -120,13 +121,13 @@ fn place_of(address: SocketAddr) -> Place {
 }
 
 impl World {
-    /// From when on something sent from one place to another can arrive.
-    fn reachable_from(&self, from: Place, to: Place) -> u64 {
-        self.network.cut_off_until.get(&(from, to)).copied().unwrap_or_default()
+    /// Returns the earliest time at which data from one host can reach another.
+    fn reachable_from(&self, from: Host, to: Host) -> u64 {
+        self.network.blocked_until.get(&(from, to)).copied().unwrap_or_default()
     }
 
     fn connect(&mut self, address: SocketAddr) -> io::Result<ConnectionId> {
-        let heard: Vec<u64> = self
+        let listeners: Vec<u64> = self
             .network
             .listeners
             .iter()
@@ -134,17 +135,18 @@ impl World {
             .map(|(id, _)| *id)
             .collect();
         // The system distributes connections among the listeners of one address.
-        let place = self.random.index(heard.len());
-        let listener = *heard.get(place).ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))?;
-        self.network.made += 1;
-        let id = self.network.made;
+        let index = self.random.index(listeners.len());
+        let listener =
+            *listeners.get(index).ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))?;
+        self.network.last_id += 1;
+        let id = self.network.last_id;
         let port = FIRST_PORT + (id % 16_384) as u16;
         let here = self.node_of(current().0);
         let Some(listening) = self.network.listeners.get_mut(&listener) else { return Err(reset()) };
         let connection = Connection {
             pipes: Default::default(),
             processes: [current().0, listening.process],
-            places: [here, place_of(address)],
+            hosts: [here, host_of(address)],
             closed: [false; 2],
             reset: false,
             addresses: [SocketAddr::from((address_of(here), port)), address],
@@ -171,16 +173,16 @@ impl World {
         if connection.reset {
             return Poll::Ready(Err(reset()));
         }
-        let there = pipe.arrived.len().min(buf.len());
-        if there == 0 {
+        let available = pipe.arrived.len().min(buf.len());
+        if available == 0 {
             if pipe.ended && pipe.pieces == 0 || buf.is_empty() {
                 return Poll::Ready(Ok(0));
             }
             pipe.reader = Some(waker.clone());
             return Poll::Pending;
         }
-        // Usually everything that is there; sometimes less, as with packets.
-        let taken = if self.random.one_in(4) { 1 + self.random.index(there) } else { there };
+        // Usually return all available bytes; sometimes fewer, as with real packets.
+        let taken = if self.random.one_in(4) { 1 + self.random.index(available) } else { available };
         let (front, back) = pipe.arrived.as_slices();
         let of_front = taken.min(front.len());
         buf[..of_front].copy_from_slice(&front[..of_front]);
@@ -196,7 +198,7 @@ impl World {
         let over = connection.reset || to_write && connection.closed[pipe];
         let pipe = &mut connection.pipes[pipe];
         let ready = match to_write {
-            true => pipe.arrived.len() + pipe.travelling < WINDOW,
+            true => pipe.arrived.len() + pipe.in_flight < WINDOW,
             false => !pipe.arrived.is_empty() || pipe.ended && pipe.pieces == 0,
         };
         if over || ready {
@@ -226,7 +228,7 @@ impl World {
             return Poll::Ready(Err(io::Error::from(io::ErrorKind::BrokenPipe)));
         }
         let pipe = &mut connection.pipes[1 - side];
-        let room = WINDOW.saturating_sub(pipe.arrived.len() + pipe.travelling);
+        let room = WINDOW.saturating_sub(pipe.arrived.len() + pipe.in_flight);
         if room == 0 {
             pipe.writer = Some(waker.clone());
             return Poll::Pending;
@@ -236,7 +238,7 @@ impl World {
             sent = 1 + self.random.index(sent);
         }
         let piece: Vec<u8> = bytes[..sent].to_vec();
-        pipe.travelling += sent;
+        pipe.in_flight += sent;
         pipe.pieces += 1;
         self.send(id, 1 - side, piece);
         Poll::Ready(Ok(sent))
@@ -249,15 +251,15 @@ impl World {
             latency = self.delay(STALL[0], STALL[1]);
             self.fault(Fault::Stall, || format!("connection {id}, {latency:?}"));
         }
-        // What is sent into a partition is retransmitted until it arrives.
-        let places = self.network.connections.get(&id).map(|connection| connection.places);
-        if let Some(route @ (Some(sender), Some(_))) = places.map(|places| (places[1 - to], places[to])) {
+        // Data sent into a partition is retransmitted until it arrives.
+        let hosts = self.network.connections.get(&id).map(|connection| connection.hosts);
+        if let Some(route @ (Some(sender), Some(_))) = hosts.map(|places| (places[1 - to], places[to])) {
             self.nodes[sender].awaits_send.drain(..).for_each(|waiter| waiter.send(()));
             let delay = self.network.delays.get(&route).filter(|(_, until)| *until > self.now);
             latency += delay.map_or(Duration::ZERO, |(delay, _)| *delay);
         }
         let reachable =
-            places.map_or(0, |places| self.reachable_from(places[1 - to], places[to])).max(self.now);
+            hosts.map_or(0, |places| self.reachable_from(places[1 - to], places[to])).max(self.now);
         let earliest = reachable + u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         let Some(connection) = self.network.connections.get_mut(&id) else { return };
         let pipe = &mut connection.pipes[to];
@@ -267,17 +269,17 @@ impl World {
     }
 
     fn arrive(&mut self, id: ConnectionId, to: Side, piece: &[u8]) {
-        self.note_bytes(piece);
+        self.hash_bytes(piece);
         let Some(connection) = self.network.connections.get_mut(&id) else { return };
         let pipe = &mut connection.pipes[to];
         pipe.pieces = pipe.pieces.saturating_sub(1);
-        pipe.travelling -= piece.len();
+        pipe.in_flight -= piece.len();
         pipe.arrived.extend(piece);
         pipe.reader.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Ends the stream that a side sends.
-    fn end(&mut self, id: ConnectionId, side: Side) {
+    /// Shuts down the sending direction of a side.
+    fn shutdown(&mut self, id: ConnectionId, side: Side) {
         let Some(connection) = self.network.connections.get_mut(&id) else { return };
         let pipe = &mut connection.pipes[1 - side];
         if !std::mem::replace(&mut pipe.ended, true) {
@@ -286,21 +288,21 @@ impl World {
         }
     }
 
-    /// Lets nothing that is sent from one place to another arrive for `duration`.
-    pub fn cut_off(&mut self, from: Place, to: Place, duration: Duration) {
+    /// Blocks the traffic from one host to another for `duration`.
+    pub fn partition_one_way(&mut self, from: Host, to: Host, duration: Duration) {
         let until = self.now + u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        let cut_off = self.network.cut_off_until.entry((from, to)).or_default();
-        *cut_off = until.max(*cut_off);
+        let blocked = self.network.blocked_until.entry((from, to)).or_default();
+        *blocked = until.max(*blocked);
     }
 
-    /// Whether something can't arrive now.
+    /// Whether any partition is in effect.
     pub fn is_partitioned(&self) -> bool {
-        self.network.cut_off_until.values().any(|until| *until > self.now)
+        self.network.blocked_until.values().any(|until| *until > self.now)
     }
 
-    /// Lets everything arrive.
+    /// Ends all partitions.
     pub fn heal(&mut self) {
-        self.network.cut_off_until.clear();
+        self.network.blocked_until.clear();
     }
 
     fn cut(&mut self, id: ConnectionId) {
@@ -311,7 +313,7 @@ impl World {
     }
 
     fn close(&mut self, id: ConnectionId, side: Side) {
-        self.end(id, side);
+        self.shutdown(id, side);
         let Some(connection) = self.network.connections.get_mut(&id) else { return };
         connection.closed[side] = true;
         // Closing with bytes unread resets the connection.
@@ -325,7 +327,7 @@ impl World {
         }
     }
 
-    /// Ends the connections of a process that is gone: at once, or after a time if its machine lost power.
+    /// Resets the connections of a stopped process: immediately, or after a delay if its machine lost power.
     pub fn hang_up(&mut self, process: ProcessId, silently: bool) {
         self.network.listeners.retain(|_, listening| listening.process != process);
         let mut gone = Vec::new();
@@ -359,8 +361,8 @@ impl Listener {
     /// Listens on `address`, shared with the other cores.
     pub fn bind(address: SocketAddr) -> io::Result<Listener> {
         with(|world| {
-            world.network.made += 1;
-            let id = world.network.made;
+            world.network.last_id += 1;
+            let id = world.network.last_id;
             let mut address = address;
             if address.port() == 0 {
                 address.set_port(FIRST_PORT - 1 - (id % 16_384) as u16);
@@ -372,17 +374,17 @@ impl Listener {
         })
     }
 
-    /// The local address, including the port that the system chose.
+    /// Returns the local address, including the port that the system chose.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.address)
     }
 
-    /// The next connection, for this core.
+    /// Accepts the next connection and binds it to this core.
     pub async fn accept(&self) -> io::Result<Stream> {
         self.accept_unbound().await.map(Accepted::into_stream)
     }
 
-    /// The next connection, for any core.
+    /// Accepts the next connection without binding it to a core.
     pub async fn accept_unbound(&self) -> io::Result<Accepted> {
         let connection = poll_fn(|cx| {
             with(|world| {
@@ -411,7 +413,7 @@ impl Accepted {
     }
 }
 
-/// A connection with TLS that belongs to no core.
+/// A TLS connection that is detached from its core, so that it can move to another core.
 pub struct Parked(Stream);
 
 impl Parked {
@@ -445,12 +447,12 @@ impl Stream {
     pub async fn connect(address: SocketAddr) -> io::Result<Stream> {
         let latency = with(|world| world.delay(LATENCY[0], LATENCY[1]));
         super::sleep(latency).await;
-        let there = place_of(address);
-        // Connecting needs both directions, and a machine that is off does not refuse.
+        let remote = host_of(address);
+        // Connecting needs both directions. A machine that is powered off sends no refusal.
         while let Some(wait) = with(|world| {
             let here = world.node_of(current().0);
-            let off = here.is_some() && there.is_some_and(|node| world.nodes[node].is_off);
-            let until = world.reachable_from(here, there).max(world.reachable_from(there, here));
+            let off = here.is_some() && remote.is_some_and(|node| world.nodes[node].is_off);
+            let until = world.reachable_from(here, remote).max(world.reachable_from(remote, here));
             if off { Some(OFF_CHECK_NANOS) } else { until.checked_sub(world.now) }
         }) && wait > 0
         {
@@ -486,7 +488,7 @@ impl Stream {
         Ok(self)
     }
 
-    /// Takes the connection from this core, so that another one can go on with it.
+    /// Detaches the connection from this core, so that another core can take it over.
     pub fn park(self) -> io::Result<Parked> {
         Ok(Parked(self))
     }
@@ -496,7 +498,7 @@ impl Stream {
         self.peer_certificate.as_ref()
     }
 
-    /// None: there is no handshake.
+    /// Returns `None`: there is no handshake.
     pub fn protocol(&self) -> Option<&[u8]> {
         None
     }
@@ -506,7 +508,7 @@ impl Stream {
         false
     }
 
-    /// The other end's address.
+    /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         with(|world| {
             let connection = world.network.connections.get(&self.connection).ok_or_else(reset)?;
@@ -567,9 +569,9 @@ impl Stream {
         Ok(())
     }
 
-    /// Ends the outgoing direction: nothing more will be sent.
+    /// Shuts down the sending direction.
     pub async fn close(&mut self) -> io::Result<()> {
-        with(|world| world.end(self.connection, self.side));
+        with(|world| world.shutdown(self.connection, self.side));
         Ok(())
     }
 }
@@ -580,7 +582,7 @@ impl Drop for Stream {
     }
 }
 
-/// The socket address of `IP:PORT`. The simulated world has no host names.
+/// Parses `IP:PORT`. The simulation has no host names.
 pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(vec![address.parse().map_err(io::Error::other)?])
 }

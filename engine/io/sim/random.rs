@@ -1,11 +1,11 @@
-//! The world's randomness: one stream from one seed, the same with every version of every library.
+//! The simulator's pseudo-random generator. A seed yields the same sequence regardless of library versions.
 
 /// A generator of 64-bit numbers (xoshiro256**, Blackman and Vigna 2018), seeded by splitmix64.
 #[derive(Clone, Debug)]
 pub struct Random([u64; 4]);
 
 impl Random {
-    /// The stream of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Random {
         let mut state = seed;
         Random(std::array::from_fn(|_| {
@@ -16,7 +16,7 @@ impl Random {
         }))
     }
 
-    /// The next number.
+    /// Returns the next random number.
     pub fn number(&mut self) -> u64 {
         let [a, b, c, d] = self.0;
         let result = b.wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -24,33 +24,33 @@ impl Random {
         result
     }
 
-    /// A number below `end`; 0 if `end` is 0.
+    /// Returns a number below `end`; 0 if `end` is 0.
     pub fn below(&mut self, end: u64) -> u64 {
         // The bias is below 2^-32 for every number drawn here.
         if end == 0 { 0 } else { self.number() % end }
     }
 
-    /// An index into something with `len` elements.
+    /// Returns a random index below `len`.
     pub fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
 
-    /// A number from `start` up to but not including `end`.
+    /// Returns a number in `start..end`.
     pub fn between(&mut self, start: u64, end: u64) -> u64 {
         start + self.below(end.saturating_sub(start))
     }
 
-    /// True in one of `n` cases, on average; never if `n` is 0.
+    /// Returns true with a probability of 1 in `n`; never if `n` is 0.
     pub fn one_in(&mut self, n: u64) -> bool {
         n > 0 && self.below(n) == 0
     }
 
-    /// True with a probability of `parts` per million.
+    /// Returns true with a probability of `parts` per million.
     pub fn chance(&mut self, parts: u32) -> bool {
         parts > 0 && self.below(1_000_000) < u64::from(parts)
     }
 
-    /// Random bytes.
+    /// Fills `bytes` with random data.
     pub fn fill(&mut self, bytes: &mut [u8]) {
         for chunk in bytes.chunks_mut(8) {
             let number = self.number().to_le_bytes();

@@ -1,4 +1,4 @@
-//! Temporary files, in memory. What they hold is not part of the trace.
+//! The simulator's temporary files, kept in memory. Their contents are not part of the trace.
 
 use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::preemption_point;
 
-/// A file without a name, which is gone with its last handle. Handles share their position.
+/// An anonymous temporary file, deleted when its last handle is dropped. Clones share the file position.
 #[derive(Clone, Debug, Default)]
 pub struct Spool(Arc<Mutex<Cursor<Vec<u8>>>>);
 
 impl Spool {
-    /// An empty file.
-    pub async fn create(_folder: &Path) -> io::Result<Spool> {
+    /// Creates an empty file.
+    pub async fn create(_directory: &Path) -> io::Result<Spool> {
         preemption_point().await;
         Ok(Spool::default())
     }
@@ -21,7 +21,7 @@ impl Spool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Its length, bytes.
+    /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
         Ok(self.lock().get_ref().len() as u64)
     }

@@ -1,8 +1,8 @@
-//! The world of one run: its time, randomness and nodes, the scheduled events, and the trace of what happened.
+//! The state of one simulation run, called the world: virtual time, randomness, nodes, scheduled events and the trace.
 //!
-//! Promises: everything in it follows from the seed. One thread touches it, through [`with`] only; no task is polled
-//! and no future dropped while it is borrowed. The hash of the trace covers every step, every byte to or from a disk
-//! and every byte that the network delivers.
+//! Guarantees: the seed determines the whole state. Only one thread accesses the world, through [`with`]; no task is
+//! polled and no future dropped while the world is borrowed. The trace hash covers every step, every byte to or from a
+//! disk and every byte that the network delivers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,23 +17,23 @@ use super::net::Network;
 use super::random::Random;
 use crate::io::OneshotSender;
 
-/// What a run keeps of its trace.
+/// How much tracing a run does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Trace {
-    /// Nothing: its hash does not cover the bytes that were moved.
+    /// No tracing: the hash does not cover transferred bytes.
     None,
-    /// Its hash.
+    /// The full trace hash.
     Hash,
-    /// Its hash, and a line for each notable event on standard error.
+    /// The full trace hash, and a line for each notable event on standard error.
     Readable,
 }
 
-/// One run of a node's process, from start to end. 0 is the world outside the nodes: the clients.
+/// Identifies a simulated OS process, from start to exit. 0 stands for the clients, which run outside the nodes.
 pub type ProcessId = u64;
-/// A machine. Its disk and clock outlive its processes.
+/// Identifies a simulated machine. Its disk and clock outlive its processes.
 pub type NodeId = usize;
 
-/// Range of the time that a slow operation of a disk takes.
+/// Latency range of a slow disk operation.
 pub const SLOW: [Duration; 2] = [Duration::from_millis(5), Duration::from_secs(2)];
 
 /// The wall clock when the world begins: 2026-01-01, milliseconds since 1970.
@@ -43,32 +43,32 @@ const EPOCH_MS: u64 = 1_767_225_600_000;
 pub enum Event {
     /// Wakes the task that waits for this time.
     Wake(Waker),
-    /// Changes the world: a disk or the network has done something.
+    /// Applies a change to the world, such as a disk completion or a network delivery.
     Run(Box<dyn FnOnce(&mut World)>),
 }
 
-/// A machine, or a disk of its own that is mounted on one.
+/// A simulated machine, or an additional disk mounted on a machine.
 pub struct Node {
     pub disk: Disk,
-    /// Further disks, by the folder that they are mounted at.
+    /// Additional disks, by mount point.
     pub mounts: Vec<(PathBuf, NodeId)>,
     /// The process that currently runs on it.
     pub process: Option<ProcessId>,
     /// Its tasks do not run before this time.
     pub paused_until: u64,
-    /// A core of which the same is true, and until when.
+    /// A stalled core, and the time before which its tasks do not run.
     pub stalled: (usize, u64),
     /// How far its wall clock is ahead of the world's, milliseconds.
     pub clock_ms: i64,
-    /// Why its last process ended itself.
-    pub ended: Option<String>,
+    /// The message with which its last process exited.
+    pub exit_message: Option<String>,
     /// How often its disk's faults occur.
     pub rates: FaultRates,
-    /// Its disk takes its time until then.
+    /// Its disk is slow until this time.
     pub slow_until: u64,
     /// Its disk completes no operation before this time.
     pub hung_until: u64,
-    /// Its disk refuses changes until this time, except in this folder.
+    /// Its disk is read-only until this time, except for this directory.
     pub read_only: (u64, Option<&'static str>),
     /// The tasks that wait for its next message to another machine.
     pub awaits_send: Vec<OneshotSender<()>>,
@@ -77,7 +77,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// With an empty disk of `disk_bytes` bytes.
+    /// Creates a node with an empty disk of `disk_bytes` bytes.
     pub fn new(disk_bytes: u64) -> Node {
         Node {
             disk: Disk::new(disk_bytes),
@@ -86,7 +86,7 @@ impl Node {
             paused_until: 0,
             stalled: (0, 0),
             clock_ms: 0,
-            ended: None,
+            exit_message: None,
             rates: FaultRates::default(),
             slow_until: 0,
             hung_until: 0,
@@ -96,14 +96,14 @@ impl Node {
         }
     }
 
-    /// The time before which a core's tasks do not run.
+    /// Returns the time before which a core's tasks do not run.
     pub fn paused_until(&self, core: usize) -> u64 {
         let (stalled, until) = self.stalled;
         if core == stalled { until.max(self.paused_until) } else { self.paused_until }
     }
 }
 
-/// The whole world.
+/// The state of one simulation run.
 pub struct World {
     pub now: u64,
     pub random: Random,
@@ -111,7 +111,7 @@ pub struct World {
     pub hash: u64,
     pub tasks: Tasks,
     pub events: BTreeMap<(u64, u64), Event>,
-    events_made: u64,
+    last_event_id: u64,
     pub nodes: Vec<Node>,
     pub processes: ProcessId,
     pub network: Network,
@@ -119,15 +119,15 @@ pub struct World {
     pub counts: BTreeMap<Fault, u64>,
     /// When each fault last happened.
     pub last: BTreeMap<Fault, u64>,
-    /// How many requests were told to end because memory was short.
-    pub ended_for_memory: u64,
+    /// Number of requests that the memory budget evicted.
+    pub evictions: u64,
     /// How often each marked state was reached.
     pub reached: BTreeMap<&'static str, u64>,
-    /// The states that somebody waits for.
+    /// The marked states that tasks wait for, each with its waiter.
     pub awaited: Vec<(&'static str, OneshotSender<()>)>,
-    /// What is kept of the trace.
+    /// The tracing level.
     pub traced: Trace,
-    /// The bug that is planted.
+    /// The name of the planted bug, if any.
     pub planted: Option<&'static str>,
     /// The lowest and the highest offset that any wall clock has had, milliseconds.
     pub clock_offsets_ms: (i64, i64),
@@ -151,7 +151,7 @@ pub fn try_with<R>(body: impl FnOnce(&mut World) -> R) -> Option<R> {
 /// # Panics
 /// If this thread has no world.
 pub fn with<R>(body: impl FnOnce(&mut World) -> R) -> R {
-    try_with(body).unwrap_or_else(|| panic!("there is no world on this thread"))
+    try_with(body).unwrap_or_else(|| panic!("this thread has no simulation world, or it is already borrowed"))
 }
 
 /// Makes `world` this thread's world and returns the previous one.
@@ -159,25 +159,25 @@ pub fn replace(world: Option<World>) -> Option<World> {
     WORLD.with(|slot| slot.replace(world))
 }
 
-/// The process and core that are running.
+/// Returns the current process and core.
 pub fn current() -> (ProcessId, usize) {
     CURRENT.get()
 }
 
 /// Runs `body` as a core of a process.
 pub fn run_as<R>(process: ProcessId, core: usize, body: impl FnOnce() -> R) -> R {
-    struct Back((ProcessId, usize));
-    impl Drop for Back {
+    struct Restore((ProcessId, usize));
+    impl Drop for Restore {
         fn drop(&mut self) {
             CURRENT.set(self.0);
         }
     }
-    let _back = Back(CURRENT.replace((process, core)));
+    let _restore = Restore(CURRENT.replace((process, core)));
     body()
 }
 
 impl World {
-    /// The world of a seed.
+    /// Creates an empty world from a seed.
     pub fn new(seed: u64) -> World {
         World {
             now: 0,
@@ -186,13 +186,13 @@ impl World {
             hash: seed,
             tasks: Tasks::default(),
             events: BTreeMap::new(),
-            events_made: 0,
+            last_event_id: 0,
             nodes: Vec::new(),
             processes: 0,
             network: Network::default(),
             counts: BTreeMap::new(),
             last: BTreeMap::new(),
-            ended_for_memory: 0,
+            evictions: 0,
             reached: BTreeMap::new(),
             awaited: Vec::new(),
             traced: Trace::None,
@@ -209,71 +209,71 @@ impl World {
 
     /// Schedules an event at a time and returns its key.
     pub fn at(&mut self, at: u64, event: Event) -> (u64, u64) {
-        self.events_made += 1;
-        let key = (at.max(self.now), self.events_made);
+        self.last_event_id += 1;
+        let key = (at.max(self.now), self.last_event_id);
         self.events.insert(key, event);
         key
     }
 
-    /// A random duration.
+    /// Returns a random duration between `shortest` and `longest`.
     pub fn delay(&mut self, shortest: Duration, longest: Duration) -> Duration {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(self.random.between(nanos(shortest), nanos(longest)))
     }
 
-    /// The time that a disk operation of a machine takes in a slow spell; `None` if it takes its usual time.
+    /// Returns a long latency for one in three operations while the node's disk is slow; otherwise `None`.
     pub fn slow_delay(&mut self, node: NodeId) -> Option<Duration> {
         let slow = self.nodes[node].slow_until > self.now && self.random.one_in(3);
         slow.then(|| self.delay(SLOW[0], SLOW[1]))
     }
 
-    /// The node that a process runs on.
+    /// Returns the node that a process runs on.
     pub fn node_of(&self, process: ProcessId) -> Option<NodeId> {
         self.nodes.iter().position(|node| process != 0 && node.process == Some(process))
     }
 
-    /// Whose disk a path of a machine is on.
+    /// Returns the disk that holds `path` on a machine.
     pub fn disk_at(&self, node: NodeId, path: &Path) -> NodeId {
-        let mounted = self.nodes[node].mounts.iter().find(|(folder, _)| path.starts_with(folder));
+        let mounted = self.nodes[node].mounts.iter().find(|(mount, _)| path.starts_with(mount));
         mounted.map_or(node, |(_, disk)| *disk)
     }
 
-    /// All disks of a machine, its own first.
+    /// Returns all disks of a machine, the root disk first.
     pub fn disks_of(&self, node: NodeId) -> Vec<NodeId> {
         std::iter::once(node).chain(self.nodes[node].mounts.iter().map(|(_, disk)| *disk)).collect()
     }
 
-    /// Milliseconds since 1970 by the wall clock of a process.
+    /// Returns the Unix time in milliseconds by the wall clock of a process.
     pub fn unix_ms(&self, process: ProcessId) -> u64 {
         self.node_of(process).map_or(EPOCH_MS + self.now / 1_000_000, |node| self.wall_clock(node))
     }
 
-    /// Milliseconds since 1970 by the wall clock of a machine.
+    /// Returns the Unix time in milliseconds by the wall clock of a machine.
     pub fn wall_clock(&self, node: NodeId) -> u64 {
         (EPOCH_MS + self.now / 1_000_000).saturating_add_signed(self.nodes[node].clock_ms)
     }
 
     /// Whether a process is running; the clients always are.
-    pub fn lives(&self, process: ProcessId) -> bool {
+    pub fn is_alive(&self, process: ProcessId) -> bool {
         process == 0 || self.node_of(process).is_some()
     }
 
     /// Adds a number to the hash of the trace.
-    pub fn note(&mut self, number: u64) {
+    pub fn hash_number(&mut self, number: u64) {
         self.hash = (self.hash ^ number ^ self.now.rotate_left(17))
             .wrapping_mul(0x9e37_79b9_7f4a_7c15)
             .rotate_left(23);
     }
 
-    /// Adds bytes to the hash of the trace, if there is to be one.
-    pub fn note_bytes(&mut self, bytes: &[u8]) {
+    /// Adds bytes to the trace hash, if tracing is enabled.
+    pub fn hash_bytes(&mut self, bytes: &[u8]) {
         if self.traced == Trace::None {
             return;
         }
-        self.note(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes));
+        self.hash_number(crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, bytes));
     }
 
-    /// Prints a line of the readable trace, if one is wanted.
+    /// Prints a line of the readable trace, if that is enabled.
     pub fn trace(&self, line: impl FnOnce() -> String) {
         if self.traced == Trace::Readable {
             use std::io::Write;
@@ -284,10 +284,10 @@ impl World {
     }
 
     /// Records a fault that happened.
-    pub fn fault(&mut self, fault: Fault, what: impl FnOnce() -> String) {
+    pub fn fault(&mut self, fault: Fault, detail: impl FnOnce() -> String) {
         *self.counts.entry(fault).or_default() += 1;
         self.last.insert(fault, self.now);
-        self.note(fault as u64);
-        self.trace(|| format!("FAULT {}: {}", fault.name(), what()));
+        self.hash_number(fault as u64);
+        self.trace(|| format!("FAULT {}: {}", fault.name(), detail()));
     }
 }

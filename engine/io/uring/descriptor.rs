@@ -1,10 +1,10 @@
-//! A file's descriptor, held by its handles and by the operations on it.
+//! A file descriptor that is shared by a file and its operations in flight, and closed on a background thread.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use io_uring::types;
 
-use crate::io::host::drop_elsewhere;
+use crate::io::host::drop_in_background;
 
 /// An open file's descriptor. Closing the last descriptor of a removed file frees its space, which takes time, so it
 /// happens on another thread.
@@ -12,16 +12,16 @@ pub struct Descriptor(Option<OwnedFd>);
 
 impl Descriptor {
     /// Takes ownership of a descriptor.
-    pub fn of(fd: OwnedFd) -> Descriptor {
+    pub fn new(fd: OwnedFd) -> Descriptor {
         Descriptor(Some(fd))
     }
 
-    /// The descriptor itself.
+    /// Returns the underlying descriptor.
     pub fn get(&self) -> &OwnedFd {
-        self.0.as_ref().unwrap_or_else(|| unreachable!("only drop takes it"))
+        self.0.as_ref().unwrap_or_else(|| unreachable!("the descriptor is taken only on drop"))
     }
 
-    /// The descriptor in the form that submissions take.
+    /// Returns the descriptor as io_uring submissions need it.
     pub fn raw(&self) -> types::Fd {
         types::Fd(self.get().as_raw_fd())
     }
@@ -29,6 +29,6 @@ impl Descriptor {
 
 impl Drop for Descriptor {
     fn drop(&mut self) {
-        drop_elsewhere(self.0.take());
+        drop_in_background(self.0.take());
     }
 }

@@ -1,4 +1,4 @@
-//! The source of a core's events: its ring, or epoll where io_uring is unavailable.
+//! A core's source of I/O events: io_uring, or epoll where io_uring is unavailable.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -14,13 +14,13 @@ use crate::io::Fallback;
 /// Ring set-up may fail with ENOMEM just after another process ended: the kernel frees locked memory late.
 const SETUP_ATTEMPTS: u32 = 6;
 
-/// See the module.
+/// The kernel interface from which a core gets its I/O events.
 pub enum Driver {
     Ring(Box<Ring>),
     Epoll(Epoll),
 }
 
-/// Whether the process runs without io_uring. Unit tests do if `HAMSTER_IO` says so.
+/// Whether the process uses epoll instead of io_uring. Unit tests select it with `HAMSTER_IO=epoll`.
 pub fn uses_epoll() -> bool {
     Fallback::Epoll.is_enabled() || cfg!(test) && std::env::var("HAMSTER_IO").is_ok_and(|io| io == "epoll")
 }
@@ -29,7 +29,7 @@ impl Driver {
     /// Sets up the driver that the process has chosen. `doorbell` is an eventfd that outlives it.
     ///
     /// # Errors
-    /// Those of [`Ring::new`] and [`Epoll::new`].
+    /// Returns the errors of [`Ring::new`] and [`Epoll::new`].
     pub fn new(doorbell: &OwnedFd) -> io::Result<Driver> {
         if uses_epoll() {
             return Epoll::new(doorbell).map(Driver::Epoll);
@@ -46,7 +46,7 @@ impl Driver {
         }
     }
 
-    /// The ring; `None` with epoll, where threads do the file I/O.
+    /// Returns the ring; `None` with epoll, where a thread pool does the file I/O.
     pub fn ring(&mut self) -> Option<&mut Ring> {
         match self {
             Driver::Ring(ring) => Some(ring),
@@ -54,7 +54,7 @@ impl Driver {
         }
     }
 
-    /// Waits for bytes to read.
+    /// Registers the task to be woken when the socket is readable.
     pub fn watch_reads(&mut self, socket: &OwnedFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
         match self {
             Driver::Ring(ring) => ring.watch_reads(socket.as_raw_fd(), readiness, cx),
@@ -62,7 +62,7 @@ impl Driver {
         }
     }
 
-    /// Waits for room to write, or for the end of a connect.
+    /// Registers the task to be woken when the socket is writable or its connect completes.
     pub fn watch_writes(&mut self, socket: &OwnedFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
         match self {
             Driver::Ring(ring) => ring.watch_writes(socket.as_raw_fd(), readiness, cx),
@@ -71,30 +71,30 @@ impl Driver {
     }
 
     /// Stops watching a socket that is about to be closed.
-    pub fn forget(&mut self, socket: &OwnedFd, readiness: &Readiness) {
+    pub fn deregister(&mut self, socket: &OwnedFd, readiness: &Readiness) {
         match self {
-            Driver::Ring(ring) => ring.forget(readiness),
-            Driver::Epoll(epoll) => epoll.forget(socket, readiness),
+            Driver::Ring(ring) => ring.deregister(readiness),
+            Driver::Epoll(epoll) => epoll.deregister(socket, readiness),
         }
     }
 
     /// Fetches events without waiting.
-    pub fn look(&mut self, wakers: &mut Vec<Waker>) -> io::Result<()> {
+    pub fn poll_events(&mut self, wakers: &mut Vec<Waker>) -> io::Result<()> {
         match self {
-            Driver::Ring(ring) => ring.look(wakers),
+            Driver::Ring(ring) => ring.poll_events(wakers),
             Driver::Epoll(epoll) => epoll.wait(Some(Duration::ZERO), wakers),
         }
     }
 
-    /// See [`Ring::wait`]. epoll ignores `patience`.
+    /// See [`Ring::wait`]. epoll ignores `batch`.
     pub fn wait(
         &mut self,
         timeout: Option<Duration>,
-        patience: Option<(usize, Duration)>,
+        batch: Option<(usize, Duration)>,
         wakers: &mut Vec<Waker>,
     ) -> io::Result<()> {
         match self {
-            Driver::Ring(ring) => ring.wait(timeout, patience, wakers),
+            Driver::Ring(ring) => ring.wait(timeout, batch, wakers),
             Driver::Epoll(epoll) => epoll.wait(timeout, wakers),
         }
     }

@@ -21,7 +21,7 @@ use super::readiness::{Readiness, keep_waker};
 
 /// Maximum number of events that one call fetches.
 const EVENTS: usize = 512;
-/// Tags the descriptor with which other threads wake this one.
+/// Tags the doorbell: the eventfd with which other threads wake this thread.
 const DOORBELL: u64 = u64::MAX;
 /// `epoll_wait` rounds its timeout up to milliseconds, so shorter waits use `ppoll`.
 const PRECISE_BELOW: Duration = Duration::from_millis(2);
@@ -35,7 +35,7 @@ const WRITABLE: EventFlags = EventFlags::OUT.union(EventFlags::HUP).union(EventF
 /// An epoll instance that belongs to the thread that made it.
 pub struct Epoll {
     fd: OwnedFd,
-    /// By the key in [`Readiness::reads`].
+    /// The registered sockets, by the key in [`Readiness::reads`].
     sockets: Slab<Rc<Readiness>>,
     events: Vec<Event>,
     /// Each file operation of this core holds a clone until its thread has finished it.
@@ -67,13 +67,14 @@ impl Epoll {
         })
     }
 
-    /// Waits for bytes to read.
+    /// Registers the task to be woken when the socket is readable.
     pub fn watch_reads(&mut self, socket: &OwnedFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
         keep_waker(&readiness.reader, cx);
         self.register(socket, readiness, cx);
     }
 
-    /// Waits for room to write, or for the end of a connect. The socket must just have had no room.
+    /// Registers the task to be woken when the socket is writable or its connect completes. The socket must just have
+    /// been found unwritable.
     pub fn watch_writes(&mut self, socket: &OwnedFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
         keep_waker(&readiness.writer, cx);
         self.register(socket, readiness, cx);
@@ -107,7 +108,7 @@ impl Epoll {
     }
 
     /// Stops watching a socket that is about to be closed. A duplicate of its descriptor would keep it registered.
-    pub fn forget(&mut self, socket: &OwnedFd, readiness: &Readiness) {
+    pub fn deregister(&mut self, socket: &OwnedFd, readiness: &Readiness) {
         let Some(key) = readiness.reads.take() else { return };
         self.sockets.remove(key);
         if let Err(error) = epoll::delete(&self.fd, socket) {
@@ -118,7 +119,7 @@ impl Epoll {
     /// Waits until a socket or the doorbell has an event, for at most `timeout`, and collects the tasks to wake.
     ///
     /// # Errors
-    /// The kernel's, except for an interruption by a signal.
+    /// Returns any error from the kernel except `EINTR`.
     pub fn wait(&mut self, timeout: Option<Duration>, wakers: &mut Vec<Waker>) -> io::Result<()> {
         match self.fetch(timeout.unwrap_or(WAIT_MAX).min(WAIT_MAX)) {
             Ok(()) | Err(Errno::INTR) => {}

@@ -1,7 +1,7 @@
-//! Executors pinned to CPUs: one thread, one ring, a queue of ready tasks.
+//! The per-core executor: one thread pinned to a CPU, one io_uring, and a queue of ready tasks.
 //!
-//! A round runs the ready tasks, then submits new entries and fetches completions in one system call. A core with
-//! nothing to do waits in that same call. Another thread that wakes a task of a sleeping core rings the core's
+//! Each round of the event loop runs the ready tasks, then submits new entries and fetches completions in one system
+//! call. An idle core blocks in that same call. To wake a task of a sleeping core, another thread writes to the core's
 //! doorbell, an eventfd that the ring polls.
 
 use std::cell::{Cell, RefCell};
@@ -22,19 +22,19 @@ use rustix::event::{EventfdFlags, eventfd};
 use slab::Slab;
 
 use super::driver::{Driver, uses_epoll};
-use super::load::Patience;
+use super::load::EventBatcher;
 use super::timer::Timers;
 use crate::io::Instant;
 use crate::io::host::cores::{self, Executor, Executors};
-use crate::io::host::watchdog::Pulse;
+use crate::io::host::watchdog::Heartbeat;
 use crate::io::host::{FILE_IO, now};
 
-/// How long tasks run before the core looks at its ring again, and before [`yield_if_needed`] yields.
+/// How long tasks run before the core polls for I/O events again, and before [`yield_if_needed`] yields.
 const SLICE: Duration = Duration::from_micros(500);
 /// The clock is read once per this many polls of tasks.
-const POLLS_PER_LOOK: u32 = 16;
-/// Larger futures are spawned in a box, which is cheaper than to move them into the task.
-const MOVED_BYTES: usize = 256;
+const POLLS_PER_CLOCK_READ: u32 = 16;
+/// Larger futures are boxed before they are spawned, which is cheaper than moving them into the task.
+const UNBOXED_BYTES_MAX: usize = 256;
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
@@ -53,7 +53,7 @@ pub struct Remote {
 impl Remote {
     /// Wakes the core if it sleeps.
     fn ring_doorbell(&self) {
-        // Pairs with the fence in `turn`: either we see that the core sleeps, or it sees what we queued.
+        // Pairs with the fence in `poll_io`: either we see that the core sleeps, or it sees the queued task.
         fence(Ordering::SeqCst);
         if self.asleep.swap(false, Ordering::SeqCst) {
             // The counter is never read. It can't overflow in the life of a process, and each write is an event.
@@ -78,10 +78,10 @@ impl Remote {
     }
 }
 
-impl Pulse for Remote {
+impl Heartbeat for Remote {
     const INTERVAL: Duration = Duration::from_secs(5);
 
-    fn pulse(&self) -> (u64, bool) {
+    fn heartbeat(&self) -> (u64, bool) {
         (self.rounds.load(Ordering::Relaxed), self.asleep.load(Ordering::Relaxed))
     }
 }
@@ -109,8 +109,8 @@ impl Executor for Remote {
                 return None;
             }
         };
-        assert!(CURRENT.replace(Some(core.clone())).is_none(), "a thread has one executor");
-        let _leave = Leave(core.clone());
+        assert!(CURRENT.replace(Some(core.clone())).is_none(), "this thread already has an executor");
+        let _guard = ExitGuard(core.clone());
         started(Ok(()));
         Some(core.run(future))
     }
@@ -120,11 +120,11 @@ impl Executor for Remote {
 pub struct Core {
     remote: Arc<Remote>,
     ready: RefCell<VecDeque<Runnable>>,
-    /// A waker of each unfinished task, so that the tasks can be ended with the executor.
+    /// A waker of each unfinished task, so that the tasks can be cancelled when the executor stops.
     tasks: RefCell<Slab<Waker>>,
     pub timers: RefCell<Timers>,
     pub driver: RefCell<Driver>,
-    patience: Patience,
+    batcher: EventBatcher,
     round_began: Cell<Instant>,
     wakers: Cell<Vec<Waker>>,
 }
@@ -137,9 +137,9 @@ pub fn try_with<R>(body: impl FnOnce(&Core) -> R) -> Option<R> {
 /// Calls `body` with this thread's executor.
 ///
 /// # Panics
-/// On a thread without one.
+/// If this thread has no executor.
 pub fn with<R>(body: impl FnOnce(&Core) -> R) -> R {
-    try_with(body).unwrap_or_else(|| panic!("a plain thread has no tasks, timers, files or sockets"))
+    try_with(body).unwrap_or_else(|| panic!("tasks, timers and I/O need an executor on this thread"))
 }
 
 /// The waker of the main future that an executor runs to completion.
@@ -168,7 +168,7 @@ impl Core {
             tasks: RefCell::default(),
             timers: RefCell::default(),
             driver: RefCell::new(driver),
-            patience: Patience::default(),
+            batcher: EventBatcher::default(),
             round_began: Cell::new(now()),
             wakers: Cell::default(),
         })
@@ -187,7 +187,7 @@ impl Core {
                 return value;
             }
             self.run_ready();
-            self.turn(|| main.woken.load(Ordering::Acquire));
+            self.poll_io(|| main.woken.load(Ordering::Acquire));
         }
     }
 
@@ -197,7 +197,7 @@ impl Core {
         while let Some(runnable) = self.next_ready() {
             runnable.run();
             polls += 1;
-            if polls.is_multiple_of(POLLS_PER_LOOK) && self.slice_is_over() {
+            if polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over() {
                 return;
             }
         }
@@ -211,25 +211,25 @@ impl Core {
         now() - self.round_began.get() > SLICE
     }
 
-    /// Ends a round: enters the kernel, waits there if nothing is ready, and queues what has become ready.
-    fn turn(&self, more_to_do: impl Fn() -> bool) {
+    /// Ends a round: polls for I/O events, blocking if no task is ready, and queues the woken tasks.
+    fn poll_io(&self, more_to_do: impl Fn() -> bool) {
         let mut wakers = self.wakers.take();
         let result = if !self.ready.borrow().is_empty() || more_to_do() {
-            self.driver.borrow_mut().look(&mut wakers)
+            self.driver.borrow_mut().poll_events(&mut wakers)
         } else {
             self.remote.asleep.store(true, Ordering::SeqCst);
             // Pairs with the fence in `ring_doorbell`.
             fence(Ordering::SeqCst);
             let result = if self.remote.woken.is_empty() && !more_to_do() {
                 let timeout = self.timers.borrow().next().map(|at| at - now());
-                let patience = self.patience.next();
-                let result = self.driver.borrow_mut().wait(timeout, patience, &mut wakers);
-                if patience.is_some() {
-                    self.patience.came(wakers.len());
+                let batch = self.batcher.next();
+                let result = self.driver.borrow_mut().wait(timeout, batch, &mut wakers);
+                if batch.is_some() {
+                    self.batcher.record(wakers.len());
                 }
                 result
             } else {
-                self.driver.borrow_mut().look(&mut wakers)
+                self.driver.borrow_mut().poll_events(&mut wakers)
             };
             self.remote.asleep.store(false, Ordering::Relaxed);
             result
@@ -246,8 +246,8 @@ impl Core {
         }
     }
 
-    /// Ends every task, on the thread that its future belongs to.
-    fn end_tasks(&self) {
+    /// Cancels every task, dropping its future on the thread that owns it.
+    fn cancel_tasks(&self) {
         while !self.tasks.borrow().is_empty() {
             let wakers: Vec<Waker> = self.tasks.borrow().iter().map(|(_, waker)| waker.clone()).collect();
             wakers.into_iter().for_each(Waker::wake);
@@ -259,42 +259,42 @@ impl Core {
 
     fn spawn<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> async_task::Task<T> {
         let mut tasks = self.tasks.borrow_mut();
-        let place = tasks.vacant_entry();
-        let listed = Listed(place.key());
+        let slot = tasks.vacant_entry();
+        let entry = TaskEntry(slot.key());
         let future = async move {
-            let _listed = listed;
+            let _entry = entry;
             future.await
         };
         let remote = self.remote.clone();
         // SAFETY: the future is made, run and dropped on this thread only: a runnable is run by the executor of the
-        // thread that spawned it, or dropped there by `end_tasks`, which leaves no unfinished task; future and output
-        // are 'static; the schedule function is Send, Sync and 'static.
+        // thread that spawned it, or dropped there by `cancel_tasks`, which leaves no unfinished task; future and
+        // output are 'static; the schedule function is Send, Sync and 'static.
         let (runnable, task) =
             unsafe { async_task::spawn_unchecked(future, move |runnable| remote.schedule(runnable)) };
-        place.insert(runnable.waker());
+        slot.insert(runnable.waker());
         drop(tasks);
         runnable.schedule();
         task
     }
 }
 
-/// A task's entry in the list of unfinished tasks. It leaves the list together with the task's future.
-struct Listed(usize);
+/// A task's entry in the list of unfinished tasks. It is removed when the task's future is dropped.
+struct TaskEntry(usize);
 
-impl Drop for Listed {
+impl Drop for TaskEntry {
     fn drop(&mut self) {
-        // The waker may be the last one, and dropping it then destroys the task: not while the list is borrowed.
+        // Dropping the last waker destroys the task, which must not happen while the list is borrowed.
         let waker = try_with(|core| core.tasks.borrow_mut().try_remove(self.0));
         drop(waker);
     }
 }
 
-/// Ends the tasks and takes the executor off its thread, however the executor ends.
-struct Leave(Rc<Core>);
+/// Cancels the tasks and unregisters the executor from its thread, on return or on a panic.
+struct ExitGuard(Rc<Core>);
 
-impl Drop for Leave {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
-        self.0.end_tasks();
+        self.0.cancel_tasks();
         CURRENT.set(None);
         self.0.remote.asleep.store(true, Ordering::Relaxed);
     }
@@ -325,7 +325,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     cores::block_on::<Remote, T>(future)
 }
 
-/// A task's result. Dropping it neither cancels the task nor blocks it.
+/// A future for a task's result. Dropping it detaches the task.
 pub struct JoinHandle<T>(Option<async_task::FallibleTask<T>>);
 
 impl<T> Future for JoinHandle<T> {
@@ -348,7 +348,7 @@ impl<T> Drop for JoinHandle<T> {
 
 /// Starts a task on this core. It runs to completion whether or not the handle is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    let task = if size_of_val(&future) > MOVED_BYTES {
+    let task = if size_of_val(&future) > UNBOXED_BYTES_MAX {
         let future = Box::pin(future);
         with(|core| core.spawn(future))
     } else {

@@ -1,4 +1,5 @@
-//! Files with direct I/O, through the ring or a thread pool. Where the file system lacks a feature, they do without.
+//! Files with direct I/O, through io_uring or a thread pool. Falls back where the file system lacks direct I/O,
+//! preallocation or hole punching.
 
 use std::future::Future;
 use std::io;
@@ -15,7 +16,7 @@ use rustix::io::{Errno, retry_on_intr};
 use super::descriptor::Descriptor;
 use super::driver::Driver;
 use super::executor;
-use super::ring::{Held, Ring};
+use super::ring::{Resources, Ring};
 use crate::buf::Buf;
 use crate::io::host::{FILE_IO, blocking};
 use crate::io::{ALIGNMENT, Fallback};
@@ -38,11 +39,11 @@ enum Request {
 }
 
 impl Request {
-    /// The entry for a ring. `len` is the length of `buf`.
+    /// Builds the submission queue entry. `len` is the length of `buf`.
     fn entry(self, fd: types::Fd, buf: &Buf, len: u32) -> squeue::Entry {
         match self {
-            Request::Read { pos } => opcode::Read::new(fd, buf.memory(), len).offset(pos).build(),
-            Request::Write { pos } => opcode::Write::new(fd, buf.memory(), len).offset(pos).build(),
+            Request::Read { pos } => opcode::Read::new(fd, buf.as_raw_ptr(), len).offset(pos).build(),
+            Request::Write { pos } => opcode::Write::new(fd, buf.as_raw_ptr(), len).offset(pos).build(),
             Request::SyncData => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
             Request::Fallocate { mode, pos, len } => {
                 opcode::Fallocate::new(fd, len).offset(pos).mode(mode.bits().cast_signed()).build()
@@ -50,7 +51,7 @@ impl Request {
         }
     }
 
-    /// The same as a blocking call.
+    /// Performs the operation as a blocking system call.
     fn call(self, fd: &OwnedFd, buf: &mut [u8]) -> rustix::io::Result<usize> {
         match self {
             Request::Read { pos } => rustix::io::pread(fd, buf, pos),
@@ -70,8 +71,8 @@ fn with_ring<R>(body: impl FnOnce(&mut Ring) -> R) -> Option<R> {
 struct Operation(Option<usize>);
 
 impl Future for Operation {
-    type Output = (i32, Held);
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<(i32, Held)> {
+    type Output = (i32, Resources);
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<(i32, Resources)> {
         let Some(key) = self.0 else { unreachable!("polled after completion") };
         let polled = with_ring(|ring| ring.poll_operation(key, cx)).unwrap_or(Poll::Pending);
         if polled.is_ready() {
@@ -104,7 +105,7 @@ impl File {
             }
             opened => Ok(opened?),
         });
-        Ok(File { descriptor: Arc::new(Descriptor::of(opened.await?)) })
+        Ok(File { descriptor: Arc::new(Descriptor::new(opened.await?)) })
     }
 
     /// Opens an existing file for reading and writing.
@@ -131,17 +132,17 @@ impl File {
             };
             return Box::pin(FILE_IO.run(call)).await;
         }
-        let mut held = Held { file, buf };
+        let mut resources = Resources { file, buf };
         loop {
-            let entry = request.entry(self.descriptor.raw(), &held.buf, len);
-            let (result, back) = Operation(with_ring(|ring| ring.begin(entry, held))).await;
+            let entry = request.entry(self.descriptor.raw(), &resources.buf, len);
+            let (result, back) = Operation(with_ring(|ring| ring.begin(entry, resources))).await;
             if let Ok(count) = usize::try_from(result) {
                 return Ok((count, back.buf));
             }
             if !matches!(-result, libc::EINTR | libc::EAGAIN) {
                 return Err(io::Error::from_raw_os_error(-result));
             }
-            held = back;
+            resources = back;
         }
     }
 
@@ -211,7 +212,7 @@ impl File {
         blocking(move || Ok(rustix::fs::ftruncate(&file, len)?)).await
     }
 
-    /// Length, bytes.
+    /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
         let stat = rustix::fs::fstat(self.descriptor.get().as_fd())?;
         u64::try_from(stat.st_size).map_err(io::Error::other)
@@ -225,6 +226,7 @@ impl File {
 }
 
 fn length_of(len: usize) -> io::Result<u32> {
-    u32::try_from(len)
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "an operation on 4 GiB or more"))
+    u32::try_from(len).map_err(|_| {
+        io::Error::new(io::ErrorKind::InvalidInput, "a file operation must be smaller than 4 GiB")
+    })
 }

@@ -1,47 +1,47 @@
-//! How a busy core waits.
+//! Batches I/O events on a busy core.
 //!
-//! A core that begins a round for every packet, message and completed write spends more time on rounds than on
-//! requests. So while many requests are in flight, a core with nothing to do waits a moment for several events at once.
-//! With few requests it takes the first event, so a lone client sees no delay.
+//! A core that runs a round of its event loop for every packet, message and completed write spends more time on rounds
+//! than on requests. So while many requests are in flight, a core with no ready task waits briefly for a batch of
+//! events. With few requests it wakes on the first event, so a single client sees no delay.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use crate::io::host::requests_in_flight;
 
-/// A core with at least this many requests in flight waits for several events at once.
-const MANY: usize = 6;
-/// How long it waits for them before it settles for one.
-const PATIENCE: Duration = Duration::from_micros(100);
+/// Minimum number of requests in flight for a core to wait for a batch of events.
+const REQUESTS_MIN: usize = 6;
+/// How long a core waits for a batch before a single event is enough.
+const BATCH_TIMEOUT: Duration = Duration::from_micros(100);
 
-/// Most rounds that settle for one event after waits for several that were in vain.
+/// Maximum back-off after unsuccessful batch waits, in rounds.
 const MAX_SKIPPED: u32 = 64;
 
-/// Decides when a core waits for several events. Requests in flight may all wait for slow clients, so the core also goes by
-/// what its last waits brought: after one event alone, it settles for one in the next rounds, twice as many each time.
+/// Decides when a core waits for a batch of events. The requests in flight may all be waiting for slow clients, so
+/// batching backs off exponentially: after a wait that yields at most one event, the next rounds do not batch.
 #[derive(Default)]
-pub struct Patience {
-    /// Rounds to skip after the next wait in vain.
+pub struct EventBatcher {
+    /// The current back-off: the number of rounds without batching.
     skip: Cell<u32>,
     skipped: Cell<u32>,
 }
 
-impl Patience {
-    /// How many events to wait for at once, and for how long.
+impl EventBatcher {
+    /// Returns the batch size and timeout for the next wait, or `None` to wake on the first event.
     pub fn next(&self) -> Option<(usize, Duration)> {
         let requests = requests_in_flight();
-        if requests < MANY {
+        if requests < REQUESTS_MIN {
             return None;
         }
         if self.skipped.get() < self.skip.get() {
             self.skipped.set(self.skipped.get() + 1);
             return None;
         }
-        Some((requests, PATIENCE))
+        Some((requests, BATCH_TIMEOUT))
     }
 
-    /// Notes how many events a wait for several has brought.
-    pub fn came(&self, events: usize) {
+    /// Records how many events a batch wait yielded, and adjusts the back-off.
+    pub fn record(&self, events: usize) {
         self.skipped.set(0);
         self.skip.set(if events > 1 { 0 } else { (2 * self.skip.get() + 1).min(MAX_SKIPPED) });
     }
@@ -52,18 +52,18 @@ mod tests {
     use super::*;
     use crate::io::{RequestInFlight, begin_request};
 
-    /// Next to requests whose clients had stalled, each step of any other request took 100 microseconds more.
+    /// Regression: next to requests with stalled clients, each step of any other request took 100 microseconds longer.
     #[test]
-    fn a_core_that_waited_for_several_events_in_vain_settles_for_one() {
-        let _stalled: Vec<RequestInFlight> = (0..MANY).map(|_| begin_request()).collect();
-        let patience = Patience::default();
+    fn batching_backs_off_after_waits_that_yield_one_event() {
+        let _stalled: Vec<RequestInFlight> = (0..REQUESTS_MIN).map(|_| begin_request()).collect();
+        let batcher = EventBatcher::default();
         for skipped in [1, 3, 7] {
-            assert!(patience.next().is_some());
-            patience.came(1);
-            assert!((0..skipped).all(|_| patience.next().is_none()));
+            assert!(batcher.next().is_some());
+            batcher.record(1);
+            assert!((0..skipped).all(|_| batcher.next().is_none()));
         }
-        assert!(patience.next().is_some());
-        patience.came(2);
-        assert!(patience.next().is_some(), "several came");
+        assert!(batcher.next().is_some());
+        batcher.record(2);
+        assert!(batcher.next().is_some(), "a batch resets the back-off");
     }
 }

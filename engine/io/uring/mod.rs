@@ -1,10 +1,12 @@
-//! The seam over Linux: one executor per core on one io_uring, or on epoll and a thread pool where io_uring is unavailable.
+//! The default I/O backend: one executor per core on io_uring, or on epoll and a thread pool where io_uring is
+//! unavailable.
 //!
 //! Each module imports only modules listed before it:
-//! - [`timer`]: tasks that wait for a time; [`load`]: how a busy core waits; [`descriptor`]: the descriptor of a file.
-//! - [`readiness`]: the state of a socket; [`ring`]: operations in flight in the kernel; [`epoll`]: its substitute.
-//! - [`driver`]: one of the two; [`executor`]: tasks, rounds.
-//! - [`mod@file`], [`net`], [`mod@sleep`]: files with direct I/O, sockets with readiness polls, waiting for a time.
+//! - [`timer`]: the timer queue; [`load`]: event batching on a busy core; [`descriptor`]: shared file descriptors.
+//! - [`readiness`]: the state of a socket; [`ring`]: io_uring operations in flight; [`epoll`]: the fallback for the
+//!   ring.
+//! - [`driver`]: selects the ring or epoll; [`executor`]: tasks and the event loop.
+//! - [`mod@file`]: files with direct I/O; [`net`]: TCP sockets; [`mod@sleep`]: the sleep future.
 
 #![allow(unsafe_code, clippy::disallowed_methods)]
 

@@ -1,7 +1,7 @@
-//! TCP.
+//! Non-blocking TCP listeners and streams.
 //!
-//! A read or write is tried at once; the driver watches the socket only when it would block. After a read that returned
-//! less than it had room for, the next read waits for an event instead of trying in vain.
+//! A read or write is tried immediately; the driver watches the socket only when it would block. After a short read,
+//! the next read waits for an event instead of making a system call that would fail.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -29,32 +29,32 @@ use crate::io::host::stream;
 const BACKLOG: i32 = 1024;
 const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
-/// Approximate limit on the bytes that a connection leaves unsent in the kernel. Without it, the kernel takes 2.5 MiB
-/// for a client that reads nothing: thousands of them would use up the memory that it has for TCP, which slows down
-/// everybody's connections. Bytes in flight to the client are not limited, so a long distance costs no speed.
+/// Approximate limit on the bytes that a connection leaves unsent in the kernel. Without it, the kernel buffers 2.5 MiB
+/// for a client that reads nothing: thousands of such clients would exhaust the kernel's TCP memory and slow down all
+/// connections. Bytes in flight to the client are not limited, so high latency does not reduce throughput.
 const UNSENT_BYTES: libc::c_int = 128 << 10;
-/// The same for a client that has taken [`TAKEN_BYTES`] of one answer: as much as the kernel takes. The core is woken less
-/// often for it, which saves a tenth of the CPU.
-const UNSENT_BYTES_WIDE: libc::c_int = 4 << 20;
-const TAKEN_BYTES: u64 = 2 << 20;
-/// Maximum number of such clients in the process: they may stop taking anything.
-const WIDE_SOCKETS: usize = 32;
+/// The limit for a bulk client, which has accepted [`BULK_AFTER_BYTES`] of one response: as much as the kernel allows.
+/// The core is woken less often, which saves a tenth of the CPU.
+const UNSENT_BYTES_BULK: libc::c_int = 4 << 20;
+const BULK_AFTER_BYTES: u64 = 2 << 20;
+/// Maximum number of bulk clients in the process, since any of them may stop reading.
+const BULK_SOCKETS_MAX: usize = 32;
 
-/// One of the [`WIDE_SOCKETS`].
-struct Wide;
+/// A permit for one of the [`BULK_SOCKETS_MAX`] sockets with the higher limit.
+struct BulkPermit;
 
-static WIDE_OPEN: AtomicUsize = AtomicUsize::new(0);
+static BULK_SOCKETS: AtomicUsize = AtomicUsize::new(0);
 
-impl Wide {
-    fn new() -> Option<Wide> {
-        let more = |count| Some(count + 1).filter(|count| *count <= WIDE_SOCKETS);
-        WIDE_OPEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok().map(|_| Wide)
+impl BulkPermit {
+    fn new() -> Option<BulkPermit> {
+        let more = |count| Some(count + 1).filter(|count| *count <= BULK_SOCKETS_MAX);
+        BULK_SOCKETS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok().map(|_| BulkPermit)
     }
 }
 
-impl Drop for Wide {
+impl Drop for BulkPermit {
     fn drop(&mut self) {
-        WIDE_OPEN.fetch_sub(1, Ordering::Relaxed);
+        BULK_SOCKETS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -62,17 +62,17 @@ impl Drop for Wide {
 pub struct Socket {
     fd: OwnedFd,
     readiness: Rc<Readiness>,
-    /// Bytes sent since the last ones were received.
+    /// Bytes sent since the last receive.
     sent: Cell<u64>,
-    wide: Cell<Option<Wide>>,
+    bulk: Cell<Option<BulkPermit>>,
 }
 
 impl Socket {
     fn new(fd: OwnedFd) -> Socket {
-        Socket { fd, readiness: Rc::default(), sent: Cell::new(0), wide: Cell::new(None) }
+        Socket { fd, readiness: Rc::default(), sent: Cell::new(0), bulk: Cell::new(None) }
     }
 
-    fn fresh(address: SocketAddr) -> io::Result<Socket> {
+    fn open(address: SocketAddr) -> io::Result<Socket> {
         let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         Ok(Socket::new(socket_with(family, SocketType::STREAM, FLAGS, None)?))
     }
@@ -104,13 +104,13 @@ impl Socket {
         {
             self.readiness.drained();
         }
-        if polled.is_ready() && self.sent.take() > TAKEN_BYTES && self.wide.take().is_some() {
+        if polled.is_ready() && self.sent.take() > BULK_AFTER_BYTES && self.bulk.take().is_some() {
             let _ = limit_unsent(&self.fd, UNSENT_BYTES);
         }
         polled
     }
 
-    fn poll_room(&self, cx: &Context<'_>) {
+    fn watch_writes(&self, cx: &Context<'_>) {
         executor::with(|core| core.driver.borrow_mut().watch_writes(&self.fd, &self.readiness, cx));
     }
 
@@ -124,7 +124,7 @@ impl Socket {
             match attempt(&self.fd, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => {
-                    self.poll_room(cx);
+                    self.watch_writes(cx);
                     return Poll::Pending;
                 }
                 result => {
@@ -138,12 +138,12 @@ impl Socket {
     fn count_sent(&self, count: u64) {
         let (before, after) = (self.sent.get(), self.sent.get() + count);
         self.sent.set(after);
-        if before <= TAKEN_BYTES
-            && after > TAKEN_BYTES
-            && let Some(wide) = Wide::new()
-            && limit_unsent(&self.fd, UNSENT_BYTES_WIDE).is_ok()
+        if before <= BULK_AFTER_BYTES
+            && after > BULK_AFTER_BYTES
+            && let Some(permit) = BulkPermit::new()
+            && limit_unsent(&self.fd, UNSENT_BYTES_BULK).is_ok()
         {
-            self.wide.set(Some(wide));
+            self.bulk.set(Some(permit));
         }
     }
 }
@@ -154,7 +154,7 @@ impl stream::Socket for Socket {
     }
 
     fn park(self) -> io::Result<OwnedFd> {
-        // The driver still has to forget the descriptor itself.
+        // Duplicated, because `drop` still has to deregister the original descriptor.
         self.fd.try_clone()
     }
 
@@ -171,21 +171,21 @@ impl stream::Socket for Socket {
     }
 
     fn poll_writable(&self, cx: &Context<'_>) -> Poll<()> {
-        if !self.readiness.waits_for_room() {
+        if !self.readiness.is_write_blocked() {
             let mut polled = [PollFd::new(&self.fd, PollFlags::OUT)];
-            // A failed poll counts as room: the write will report the error.
+            // A failed poll counts as writable: the write will report the error.
             if poll(&mut polled, Some(&Timespec::default())) != Ok(0) {
                 return Poll::Ready(());
             }
         }
-        self.poll_room(cx);
+        self.watch_writes(cx);
         Poll::Pending
     }
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        executor::try_with(|core| core.driver.borrow_mut().forget(&self.fd, &self.readiness));
+        executor::try_with(|core| core.driver.borrow_mut().deregister(&self.fd, &self.readiness));
     }
 }
 
@@ -235,7 +235,7 @@ pub struct Listener {
 impl Listener {
     /// Listens on `address`, shared with the other cores.
     pub fn bind(address: SocketAddr) -> io::Result<Listener> {
-        let socket = Socket::fresh(address)?;
+        let socket = Socket::open(address)?;
         sockopt::set_socket_reuseaddr(&socket.fd, true)?;
         sockopt::set_socket_reuseport(&socket.fd, true)?;
         bind(&socket.fd, &address)?;
@@ -247,17 +247,18 @@ impl Listener {
         Ok(Listener { socket })
     }
 
-    /// The local address, including the port that the system chose.
+    /// Returns the local address, including the port that the system chose.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(getsockname(&self.socket.fd)?.try_into()?)
     }
 
-    /// The next connection, for this core. Nagle's algorithm is off, so small writes are sent at once.
+    /// Accepts the next connection and binds it to this core. Nagle's algorithm is off, so small writes are not
+    /// delayed.
     pub async fn accept(&self) -> io::Result<Stream> {
         self.accept_unbound().await.map(Accepted::into_stream)
     }
 
-    /// The next connection, for any core.
+    /// Accepts the next connection without binding it to a core.
     pub async fn accept_unbound(&self) -> io::Result<Accepted> {
         let fd = poll_fn(|cx| self.socket.poll_in(cx, |fd| accept_with(fd, FLAGS))).await?;
         Ok(Accepted(fd))
@@ -280,16 +281,16 @@ pub type Stream = stream::Stream<Socket>;
 impl Stream {
     /// Connects to `address`.
     pub async fn connect(address: SocketAddr) -> io::Result<Stream> {
-        let socket = Socket::fresh(address)?;
+        let socket = Socket::open(address)?;
         sockopt::set_tcp_nodelay(&socket.fd, true)?;
         match connect(&socket.fd, &address) {
             Err(Errno::INPROGRESS) => {
                 let mut begun = false;
                 poll_fn(|cx| {
-                    if std::mem::replace(&mut begun, true) && !socket.readiness.waits_for_room() {
+                    if std::mem::replace(&mut begun, true) && !socket.readiness.is_write_blocked() {
                         return Poll::Ready(());
                     }
-                    socket.poll_room(cx);
+                    socket.watch_writes(cx);
                     Poll::Pending
                 })
                 .await;

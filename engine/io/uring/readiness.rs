@@ -1,14 +1,14 @@
-//! The state of a socket that a driver watches.
+//! The readiness state of a socket, shared between the socket and the driver (io_uring or epoll) that watches it.
 
 use std::cell::{Cell, RefCell};
 use std::task::{Context, Waker};
 
-/// What the polls on a socket have shown.
+/// A socket's last known readiness, and the tasks that wait for it.
 #[derive(Default)]
 pub struct Readiness {
     /// There may be something to read. A read that finds nothing clears it.
     pub readable: Cell<bool>,
-    /// The other end is gone or has ended its direction: reads will not block.
+    /// The peer has closed the connection or its sending direction: reads will not block.
     pub hung_up: Cell<bool>,
     pub reader: RefCell<Option<Waker>>,
     pub writer: RefCell<Option<Waker>>,
@@ -18,14 +18,14 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    /// Notes that a read returned less than it asked for. Once the other end has ended its direction, no further event
-    /// reports the end of the stream, so reading goes on.
+    /// Clears `readable` after a short read. A socket that has hung up stays readable, because no further event would
+    /// report the end of the stream.
     pub fn drained(&self) {
         self.readable.set(self.hung_up.get());
     }
 
-    /// Whether a wait for room to write is still in progress.
-    pub fn waits_for_room(&self) -> bool {
+    /// Whether a wait for the socket to become writable is still in progress.
+    pub fn is_write_blocked(&self) -> bool {
         self.writes.get().is_some()
     }
 }

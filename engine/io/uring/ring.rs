@@ -1,11 +1,11 @@
 //! One io_uring and the operations in flight on it.
 //!
-//! Promises: memory that the kernel reads or writes stays alive and in place until the kernel is done with it, even if
-//! the task stops waiting; a completion reaches the waker of the task that waits for it.
+//! Guarantees: memory that the kernel reads or writes stays alive and in place until the kernel is done with it, even
+//! if the task stops waiting; a completion wakes the task that waits for it.
 //!
 //! Each socket is watched by a multishot poll (one submission for the life of a connection). The kernel reads and
-//! writes files asynchronously. Task work of the kernel runs only inside `enter` (DEFER_TASKRUN), so an event
-//! interrupts nobody and many events cost one wake-up.
+//! writes files asynchronously. Kernel task work runs only inside `enter` (DEFER_TASKRUN), so events do not interrupt
+//! the thread and many events cost one wake-up.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -23,9 +23,9 @@ use crate::buf::Buf;
 
 /// Entries of the submission queue. The completion queue has four times as many, and the kernel keeps what overflows.
 const ENTRIES: u32 = 512;
-/// Tags a completion that nobody waits for.
+/// Tags a completion that has no waiter.
 const IGNORED: u64 = u64::MAX;
-/// Tags the poll of the descriptor with which other threads wake this one.
+/// Tags the poll of the doorbell: the eventfd with which other threads wake this thread.
 const DOORBELL: u64 = u64::MAX - 1;
 
 /// Poll events, as in poll(2).
@@ -33,15 +33,15 @@ const READABLE: u32 = (libc::POLLIN | libc::POLLRDHUP) as u32;
 const WRITABLE: u32 = libc::POLLOUT as u32;
 const HUNG_UP: u32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as u32;
 
-/// What a file operation holds until the kernel is done.
-pub struct Held {
+/// The descriptor and buffer that a file operation keeps alive until it completes.
+pub struct Resources {
     #[expect(dead_code, reason = "it keeps the file open")]
     pub file: Arc<Descriptor>,
     pub buf: Buf,
 }
 
 enum InFlight {
-    Operation(Held, State),
+    Operation(Resources, State),
     /// A poll of a socket for bytes to read.
     Reads(Rc<Readiness>),
     /// A poll of a socket for room to write.
@@ -51,7 +51,7 @@ enum InFlight {
 enum State {
     /// Submitted. The waker belongs to the task that waits, once it has polled.
     Waiting(Option<Waker>),
-    /// Submitted, and nobody waits for it any more.
+    /// Submitted, but the task has stopped waiting.
     Abandoned,
     /// Completed with the kernel's result, which has not been fetched yet.
     Done(i32),
@@ -66,7 +66,7 @@ pub struct Ring {
     min_wait: bool,
     doorbell: RawFd,
     doorbell_polled: bool,
-    /// Tasks whose events were fetched during a submission. The next [`Ring::look`] wakes them.
+    /// Tasks whose events were fetched during a submission. The next [`Ring::poll_events`] returns their wakers.
     fetched: Vec<Waker>,
     /// Behaves like kernels 5.15 to 5.18, which refuse submissions while completions wait to be fetched.
     #[cfg(test)]
@@ -114,12 +114,12 @@ impl Ring {
 
     fn push(&mut self, entry: &squeue::Entry) {
         loop {
-            // SAFETY: `self.entries` holds what `entry` points to until its completion, or it points to nothing.
+            // SAFETY: `self.entries` keeps any memory that `entry` points to alive until the entry completes.
             if unsafe { self.ring.submission().push(entry) }.is_ok() {
                 return;
             }
-            // The queue is full: submit what is there. The kernel refuses with EBUSY for as long as completions
-            // overflow, so those are fetched; the tasks that wait for them are woken after this round.
+            // The submission queue is full, so submit it. The kernel returns EBUSY while the completion queue
+            // overflows, so fetch the completions; their tasks are woken after this round.
             let submitted = self.submit();
             if submitted.is_err() {
                 if let Err(error) = ignore_transient(submitted) {
@@ -133,23 +133,23 @@ impl Ring {
         }
     }
 
-    /// Begins an operation that uses `held`, and returns its key.
-    pub fn begin(&mut self, entry: squeue::Entry, held: Held) -> usize {
-        let key = self.entries.insert(InFlight::Operation(held, State::Waiting(None)));
+    /// Queues an operation that uses `resources`, and returns its key.
+    pub fn begin(&mut self, entry: squeue::Entry, resources: Resources) -> usize {
+        let key = self.entries.insert(InFlight::Operation(resources, State::Waiting(None)));
         self.in_flight += 1;
         self.push(&entry.user_data(key as u64));
         key
     }
 
-    /// The result of an operation, once it has completed.
-    pub fn poll_operation(&mut self, key: usize, cx: &Context<'_>) -> Poll<(i32, Held)> {
+    /// Polls for the result of an operation.
+    pub fn poll_operation(&mut self, key: usize, cx: &Context<'_>) -> Poll<(i32, Resources)> {
         if let InFlight::Operation(_, State::Waiting(waker)) = &mut self.entries[key] {
             *waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         match self.entries.remove(key) {
-            InFlight::Operation(held, State::Done(result)) => Poll::Ready((result, held)),
-            _ => unreachable!("operation {key} has a waiter"),
+            InFlight::Operation(resources, State::Done(result)) => Poll::Ready((result, resources)),
+            _ => unreachable!("entry {key} is not an awaited operation"),
         }
     }
 
@@ -158,11 +158,11 @@ impl Ring {
         match &mut self.entries[key] {
             InFlight::Operation(_, State::Done(_)) => drop(self.entries.remove(key)),
             InFlight::Operation(_, state) => *state = State::Abandoned,
-            _ => unreachable!("operation {key} has a waiter"),
+            _ => unreachable!("entry {key} is not an awaited operation"),
         }
     }
 
-    /// Waits for bytes to read.
+    /// Registers the task to be woken when the socket is readable.
     pub fn watch_reads(&mut self, fd: RawFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
         keep_waker(&readiness.reader, cx);
         if readiness.reads.get().is_none() {
@@ -173,7 +173,7 @@ impl Ring {
         }
     }
 
-    /// Waits for room to write, or for the end of a connect.
+    /// Registers the task to be woken when the socket is writable or its connect completes.
     pub fn watch_writes(&mut self, fd: RawFd, readiness: &Rc<Readiness>, cx: &Context<'_>) {
         keep_waker(&readiness.writer, cx);
         if readiness.writes.get().is_none() {
@@ -184,16 +184,16 @@ impl Ring {
         }
     }
 
-    /// Ends the polls of a socket that is about to be closed, because they would keep it open. It cancels them: the
-    /// kernel refuses to remove a poll with an event that it has not reported yet.
-    pub fn forget(&mut self, readiness: &Readiness) {
+    /// Cancels the polls of a socket that is about to be closed, because they would keep it open. Removing them does
+    /// not work: the kernel refuses to remove a poll with an unreported event.
+    pub fn deregister(&mut self, readiness: &Readiness) {
         for key in [readiness.reads.get(), readiness.writes.get()].into_iter().flatten() {
             self.push(&opcode::AsyncCancel::new(key as u64).build().user_data(IGNORED));
         }
     }
 
     /// Submits new entries and fetches completions, without waiting.
-    pub fn look(&mut self, wakers: &mut Vec<Waker>) -> io::Result<()> {
+    pub fn poll_events(&mut self, wakers: &mut Vec<Waker>) -> io::Result<()> {
         wakers.append(&mut self.fetched);
         let submission = self.ring.submission();
         let needed = !submission.is_empty() || submission.taskrun() || submission.cq_overflow();
@@ -207,11 +207,11 @@ impl Ring {
 
     /// Submits new entries and waits until something completes, for at most `timeout`.
     ///
-    /// With `patience`, it first waits up to that long for `many` completions, and only then for a single one.
+    /// If `batch` is `(count, duration)`, first waits up to `duration` for `count` completions, and then for only one.
     pub fn wait(
         &mut self,
         timeout: Option<Duration>,
-        patience: Option<(usize, Duration)>,
+        batch: Option<(usize, Duration)>,
         wakers: &mut Vec<Waker>,
     ) -> io::Result<()> {
         if !self.doorbell_polled {
@@ -220,7 +220,7 @@ impl Ring {
             self.push(&poll.user_data(DOORBELL));
         }
         if !self.fetched.is_empty() {
-            return self.look(wakers);
+            return self.poll_events(wakers);
         }
         let mut args = types::SubmitArgs::new();
         let spec = types::Timespec::from(timeout.unwrap_or_default());
@@ -228,9 +228,9 @@ impl Ring {
             args = args.timespec(&spec);
         }
         let mut want = 1;
-        if let Some((many, patience)) = patience.filter(|_| self.min_wait) {
-            want = many;
-            args = args.min_wait_usec(u32::try_from(patience.as_micros()).unwrap_or(u32::MAX));
+        if let Some((count, duration)) = batch.filter(|_| self.min_wait) {
+            want = count;
+            args = args.min_wait_usec(u32::try_from(duration.as_micros()).unwrap_or(u32::MAX));
         }
         ignore_transient(self.ring.submitter().submit_with_args(want, &args))?;
         self.reap(wakers);
@@ -290,7 +290,7 @@ fn complete(
     }
 }
 
-/// Ignores what is no failure: the timeout expired, a signal arrived, completions must be fetched first.
+/// Ignores transient errors: the timeout expired, a signal arrived, or completions must be fetched first.
 fn ignore_transient(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Ok(_) => Ok(()),
@@ -336,8 +336,8 @@ mod tests {
         }
     }
 
-    /// Kernels 5.15 to 5.18 answer EBUSY to submissions while completions overflow. A full submission queue then used
-    /// to spin forever: what it waited for was in its own completion queue.
+    /// Regression: kernels 5.15 to 5.18 reject submissions with EBUSY while completions overflow. Pushing to a full
+    /// submission queue then spun forever, because it did not drain the completion queue.
     #[test]
     fn a_full_ring_fetches_completions_and_wakes_the_tasks_that_wait_for_them() {
         let doorbell = eventfd(0, EventfdFlags::NONBLOCK).expect("an eventfd");
@@ -346,18 +346,18 @@ mod tests {
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(woken.clone());
         let cx = &mut Context::from_waker(&waker);
-        let held = || Held {
-            file: Arc::new(Descriptor::of(doorbell.try_clone().expect("clone"))),
+        let resources = || Resources {
+            file: Arc::new(Descriptor::new(doorbell.try_clone().expect("clone"))),
             buf: Buf::empty(),
         };
-        let key = ring.begin(nop(), held());
+        let key = ring.begin(nop(), resources());
         assert!(ring.poll_operation(key, cx).is_pending());
         ring.submit().expect("submitted");
         ring.refuses_while_unfetched = true;
         for _ in 0..=ENTRIES {
             ring.push(&nop().user_data(IGNORED));
         }
-        assert!(!woken.0.load(Ordering::Relaxed), "not while a task runs");
+        assert!(!woken.0.load(Ordering::Relaxed), "tasks must not be woken during a submission");
         let mut wakers = Vec::new();
         ring.wait(None, None, &mut wakers).expect("the ring does not sleep");
         wakers.drain(..).for_each(Waker::wake);

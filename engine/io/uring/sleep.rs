@@ -1,4 +1,4 @@
-//! Waiting for a time.
+//! The [`Sleep`] future, built on the core's timer queue.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,15 +9,15 @@ use super::executor;
 use crate::io::Instant;
 use crate::io::host::now;
 
-/// A future that is ready when its time has come.
+/// A future that completes at its deadline.
 pub struct Sleep {
     at: Instant,
-    number: Option<u64>,
+    id: Option<u64>,
 }
 
 /// Waits for `duration`.
 pub fn sleep(duration: Duration) -> Sleep {
-    Sleep { at: now() + duration, number: None }
+    Sleep { at: now() + duration, id: None }
 }
 
 impl Future for Sleep {
@@ -28,8 +28,8 @@ impl Future for Sleep {
         }
         executor::with(|core| {
             let mut timers = core.timers.borrow_mut();
-            let number = *self.number.get_or_insert_with(|| timers.number());
-            timers.insert(self.at, number, cx.waker().clone());
+            let id = *self.id.get_or_insert_with(|| timers.new_id());
+            timers.insert(self.at, id, cx.waker().clone());
         });
         Poll::Pending
     }
@@ -37,9 +37,9 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
+        if let Some(id) = self.id {
             // The waker may be its task's last one: drop it once the timers are no longer borrowed.
-            let waker = executor::try_with(|core| core.timers.borrow_mut().remove(self.at, number));
+            let waker = executor::try_with(|core| core.timers.borrow_mut().remove(self.at, id));
             drop(waker);
         }
     }

@@ -1,40 +1,41 @@
-//! The timers of one core, ordered by time. The executor waits for the first of them in its call to the kernel.
+//! The timer queue of one core, ordered by deadline. The earliest deadline is the executor's timeout when it waits for
+//! I/O.
 
 use std::collections::BTreeMap;
 use std::task::Waker;
 
 use crate::io::Instant;
 
-/// Tasks that wait for a time.
+/// The wakers of sleeping tasks, by deadline and timer id.
 #[derive(Default)]
 pub struct Timers {
     waiting: BTreeMap<(Instant, u64), Waker>,
-    made: u64,
+    last_id: u64,
 }
 
 impl Timers {
-    /// When the first timer is due.
+    /// Returns the earliest deadline.
     pub fn next(&self) -> Option<Instant> {
         self.waiting.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// A number for a task that is about to wait.
-    pub fn number(&mut self) -> u64 {
-        self.made += 1;
-        self.made
+    /// Allocates a timer id.
+    pub fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    /// Wakes a task at a time, from now on through this waker.
-    pub fn insert(&mut self, at: Instant, number: u64, waker: Waker) {
-        self.waiting.insert((at, number), waker);
+    /// Sets a timer, or replaces its waker.
+    pub fn insert(&mut self, at: Instant, id: u64, waker: Waker) {
+        self.waiting.insert((at, id), waker);
     }
 
-    /// Removes a task that no longer waits.
-    pub fn remove(&mut self, at: Instant, number: u64) -> Option<Waker> {
-        self.waiting.remove(&(at, number))
+    /// Cancels a timer and returns its waker.
+    pub fn remove(&mut self, at: Instant, id: u64) -> Option<Waker> {
+        self.waiting.remove(&(at, id))
     }
 
-    /// Takes out the timers that are due.
+    /// Removes the timers that are due and appends their wakers to `wakers`.
     pub fn expire(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
         while let Some(first) = self.waiting.first_entry()
             && first.key().0 <= now

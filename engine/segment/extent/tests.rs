@@ -45,8 +45,8 @@ fn a_range_is_free_only_when_its_delete_is_durable_and_its_last_reader_has_finis
     assert!(extents.reserve(2 * PAGE).is_some());
 }
 
-/// A blob over two files was deleted because the sync of one had failed. Then its writer released the space in the other,
-/// which somebody else was writing to by then, and a third got it too.
+/// Regression: a blob that spanned two files was deleted because the sync of one file failed. Its writer then released
+/// the range in the other file, which a second writer held by then, so a third writer got the same range.
 #[test]
 fn a_reservation_that_was_published_does_not_release_its_successor() {
     let mut extents = grown(1);
@@ -62,7 +62,7 @@ fn a_reservation_that_was_published_does_not_release_its_successor() {
 }
 
 #[test]
-fn after_recovery_every_unclaimed_range_is_free_and_hollow() {
+fn after_recovery_every_unclaimed_range_is_free_and_sparse() {
     let mut extents = Extents::default();
     extents.add_segment(1, 10 * PAGE, false);
     assert!(extents.replay(1, 2 * PAGE, 3000, key(1), 5).is_empty());
@@ -72,9 +72,9 @@ fn after_recovery_every_unclaimed_range_is_free_and_hollow() {
     extents.finish_recovery(false);
     assert_eq!(extents.totals(), (1, PAGE, 9 * PAGE));
     assert_eq!(extents.reserve(PAGE), None, "nothing is known to be backed");
-    let at = extents.take_hollow(PAGE, 3 * PAGE).expect("hollow");
+    let at = extents.take_sparse(PAGE, 3 * PAGE).expect("sparse");
     assert_eq!((at.offset, at.length), (0, 3 * PAGE));
-    assert_eq!(extents.take_hollow(5 * PAGE, 9 * PAGE), None, "no hollow range is that long");
+    assert_eq!(extents.take_sparse(5 * PAGE, 9 * PAGE), None, "no sparse range is that long");
     extents.add_backed(at);
     assert_eq!(extents.reserve(3 * PAGE).map(|at| at.offset), Some(0));
     assert_eq!(extents.totals(), (1, 4 * PAGE, 6 * PAGE));
@@ -93,7 +93,7 @@ fn a_sealed_segment_takes_no_reservations_and_its_free_space_is_punched_out() {
     assert_eq!(extents.backed_bytes(), 0);
     let punched: u64 = extents.take_for_punching(u64::MAX, false).iter().map(|at| at.length).sum();
     assert_eq!(punched, 8 * PAGE);
-    assert!(extents.pin(1, kept.offset), "what was published stays readable");
+    assert!(extents.pin(1, kept.offset), "a published extent stays readable");
 }
 
 #[test]
@@ -102,13 +102,13 @@ fn a_missing_file_offers_no_space() {
     extents.replay(9, 2 * PAGE, PAGE, key(1), 5);
     extents.finish_recovery(false);
     assert_eq!(extents.reserve(PAGE), None);
-    assert_eq!(extents.take_hollow(PAGE, PAGE), None);
+    assert_eq!(extents.take_sparse(PAGE, PAGE), None);
     assert_eq!(extents.growable(PAGE, 1 << 30), None);
     assert!(!extents.in_file(9, PAGE));
 }
 
 proptest! {
-    /// Whatever happens, no two ranges overlap and every page is in exactly one book.
+    /// No two ranges ever overlap, and every page is either taken or free.
     #[test]
     fn ranges_never_overlap(steps in proptest::collection::vec((0..7u8, 1..5u64, any::<prop::sample::Index>()), 1..200)) {
         let mut extents = grown(32);
@@ -119,7 +119,7 @@ proptest! {
         for (step, pages, which) in steps {
             match step {
                 0 | 1 => reserved.extend(extents.reserve(pages * PAGE)),
-                6 => extents.take_hollow(PAGE, pages * PAGE).into_iter().for_each(|at| extents.add_backed(at)),
+                6 => extents.take_sparse(PAGE, pages * PAGE).into_iter().for_each(|at| extents.add_backed(at)),
                 2 if !reserved.is_empty() => {
                     prop_assert!(extents.release(reserved.swap_remove(which.index(reserved.len()))));
                 }
@@ -137,7 +137,7 @@ proptest! {
                 }
                 5 => {
                     punching.extend(extents.take_for_punching(pages * PAGE, false));
-                    punching.drain(..).for_each(|at| extents.add_hollow(at));
+                    punching.drain(..).for_each(|at| extents.add_sparse(at));
                 }
                 _ => {}
             }

@@ -78,9 +78,9 @@ fn unmarked_blobs_from_before_the_start_are_found() {
     assert_eq!(unmarked(&index), (1..1000).step_by(2).map(id).collect::<Vec<_>>());
 }
 
-/// A sweep deleted a shard that had been rebuilt over the rest of a write that was given up.
+/// Regression: orphan garbage collection deleted a shard that had been rebuilt over the remains of an abandoned write.
 #[test]
-fn a_blob_that_is_stored_again_is_marked_whatever_is_left_of_it() {
+fn a_blob_that_is_stored_again_is_marked_despite_stale_entries() {
     let mut index = Index::new();
     for n in 0..3 {
         index.insert(key(n, 1, 0), slot(1));

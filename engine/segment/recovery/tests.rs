@@ -1,4 +1,4 @@
-//! The cases of the table, without a disk: batches made by hand.
+//! Tests of the table in `recovery.rs`, on batches built in memory.
 
 use proptest::prelude::*;
 
@@ -19,7 +19,7 @@ fn batch_of(number: u32, ids: &[u8], length: usize) -> Vec<u8> {
     for &n in ids {
         let body = vec![n; length];
         let blob = BlobHeader { data_id: id(n), last: true, ..BlobHeader::default() };
-        let record = NewRecord { kind: Kind::Blob, blob, body: &[&body] };
+        let record = NewRecord { kind: RecordKind::Blob, blob, body: &[&body] };
         let permit = room.try_acquire(1).expect("free");
         let fresh = |record| SegmentEntry {
             data_id: id(n),
@@ -30,11 +30,11 @@ fn batch_of(number: u32, ids: &[u8], length: usize) -> Vec<u8> {
             kind: EntryKind::Blob { length: 0 },
         };
         assert!(
-            queue.push(&record, permit, |at, pending| pending.push(PendingEntry::fresh(fresh(at)))).is_ok()
+            queue.push(&record, permit, |at, pending| pending.push(PendingEntry::new(fresh(at)))).is_ok()
         );
     }
     let mut batch = queue.take().expect("one");
-    batch.seal(SALT, number).to_vec()
+    batch.finish(SALT, number).to_vec()
 }
 
 fn ids(entries: &[SegmentEntry]) -> Vec<DataId> {
@@ -46,20 +46,23 @@ fn ids(entries: &[SegmentEntry]) -> Vec<DataId> {
 fn a_whole_batch_with_a_higher_number_is_replayed_and_an_older_one_is_the_end() {
     let bytes = batch_of(3, &[1, 2], 1000);
     let read = || read_batch(&bytes, 4096, SALT).expect("readable");
-    let Verdict::Replay { number, entries, bad, next } = judge(read(), 4096, 4, 2, None) else {
+    let BatchAction::Replay { number, entries, bad, next } = decide(read(), 4096, 4, 2, None) else {
         panic!("not replayed")
     };
     assert_eq!((number, ids(&entries), bad.len(), next), (3, vec![id(1), id(2)], 0, 4096 + 4096));
-    assert_eq!(judge(read(), 4096, 4, 3, None), Verdict::End { torn: false });
-    assert!(matches!(judge(read(), 4096, 4, 3, Some(8192)), Verdict::Replay { number: 3, next: 8192, .. }));
+    assert_eq!(decide(read(), 4096, 4, 3, None), BatchAction::End { torn: false });
+    assert!(matches!(
+        decide(read(), 4096, 4, 3, Some(8192)),
+        BatchAction::Replay { number: 3, next: 8192, .. }
+    ));
 }
 
 /// B2: the end. B3: a lost header.
 #[test]
-fn a_place_without_a_header_is_the_end_unless_a_later_batch_follows() {
-    assert_eq!(judge(BatchAt::Nothing, 4096, 4, 2, None), Verdict::End { torn: false });
-    let Verdict::Replay { number: 2, entries, bad, next: 16384 } =
-        judge(BatchAt::Nothing, 4096, 4, 2, Some(16384))
+fn a_missing_header_is_the_end_unless_a_later_batch_follows() {
+    assert_eq!(decide(ParsedBatch::Nothing, 4096, 4, 2, None), BatchAction::End { torn: false });
+    let BatchAction::Replay { number: 2, entries, bad, next: 16384 } =
+        decide(ParsedBatch::Nothing, 4096, 4, 2, Some(16384))
     else {
         panic!("not damage")
     };
@@ -72,8 +75,8 @@ fn a_partial_batch_is_a_torn_tail_unless_a_later_batch_follows() {
     let mut bytes = batch_of(3, &[1, 2, 3], 3000);
     bytes[3500] ^= 1;
     let read = || read_batch(&bytes, 4096, SALT).expect("readable");
-    assert_eq!(judge(read(), 4096, 4, 2, None), Verdict::End { torn: true });
-    let Verdict::Replay { entries, bad, .. } = judge(read(), 4096, 4, 2, Some(65536)) else {
+    assert_eq!(decide(read(), 4096, 4, 2, None), BatchAction::End { torn: true });
+    let BatchAction::Replay { entries, bad, .. } = decide(read(), 4096, 4, 2, Some(65536)) else {
         panic!("not damage")
     };
     assert_eq!(ids(&entries), [id(1), id(3)]);
@@ -92,7 +95,7 @@ fn a_later_batch_is_found_by_number_and_salt() {
 #[test]
 fn a_batch_cut_by_the_end_of_the_file_is_partial() {
     let bytes = batch_of(1, &[1, 2], 3000);
-    assert!(matches!(read_batch(&bytes[..4096], 0, SALT), Ok(BatchAt::Partial { .. })));
+    assert!(matches!(read_batch(&bytes[..4096], 0, SALT), Ok(ParsedBatch::Partial { .. })));
 }
 
 proptest! {
@@ -103,14 +106,14 @@ proptest! {
     fn no_damage_yields_a_wrong_record(places in proptest::collection::vec((any::<prop::sample::Index>(), 1..=255u8), 1..5)) {
         let mut bytes = batch_of(1, &[1, 2, 3, 4], 900);
         let clean = match read_batch(&bytes, 0, SALT) {
-            Ok(BatchAt::Whole { entries, .. }) => entries,
+            Ok(ParsedBatch::Whole { entries, .. }) => entries,
             other => panic!("{other:?}"),
         };
         for (at, flip) in &places {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
         }
-        if let Ok(BatchAt::Whole { entries, .. } | BatchAt::Partial { entries, .. }) = read_batch(&bytes, 0, SALT) {
+        if let Ok(ParsedBatch::Whole { entries, .. } | ParsedBatch::Partial { entries, .. }) = read_batch(&bytes, 0, SALT) {
             prop_assert!(entries.iter().all(|entry| clean.contains(entry)), "{entries:?}");
         }
     }

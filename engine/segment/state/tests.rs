@@ -3,7 +3,7 @@ use crate::segment::logs::Stage;
 
 const BLOB: DataId = DataId([1; 16]);
 
-/// A blob of two extents, published in log segment 1. Segments 2 and 3 exist too.
+/// Returns a state with a blob of two extents, published in log segment 1. Segments 2 and 3 exist too.
 fn published() -> (State, [SegmentEntry; 2]) {
     let mut state = State::default();
     for id in 1..=3 {
@@ -22,7 +22,7 @@ fn published() -> (State, [SegmentEntry; 2]) {
     (state, entries)
 }
 
-/// A compaction's copy of a record in log segment 1.
+/// Queues a compaction's copy of a record in log segment 1.
 fn copy(state: &mut State, entry: SegmentEntry) -> PendingEntry {
     state.copy_queued(entry.data_id);
     PendingEntry { entry, moved: Some(Moved::Publish(1)), frees: Vec::new() }
@@ -35,23 +35,23 @@ fn copy(state: &mut State, entry: SegmentEntry) -> PendingEntry {
 fn a_blob_counts_as_moving_until_its_last_extent_has_moved() {
     let (mut state, [first, second]) = published();
     let copies = [first, second].map(|entry| copy(&mut state, entry));
-    state.durable(&copies[0], 2);
+    state.apply_durable(&copies[0], 2);
     let deletion = state.delete(BLOB);
     assert_eq!(deletion.range, Some((1, u32::MAX)), "the second copy may land anywhere");
-    state.durable(&copies[1], 3);
+    state.apply_durable(&copies[1], 3);
     assert_eq!(state.index.get(&key_of(&second)), None, "a copy does not bring a deleted blob back");
     assert!(state.queued_copies.is_empty());
 }
 
-/// A rewrite that breaks off leaves copies in the queue, and the next rewrite copies the same records again. The
+/// An aborted compaction leaves copies in the queue, and the next compaction copies the same records again. The
 /// segment of such a second copy used to be outside the range of later tombstones.
 #[test]
 fn a_segment_with_a_second_copy_of_a_live_record_stretches_the_range_of_tombstones() {
     let (mut state, [first, second]) = published();
     let copies = [first, first, second].map(|entry| copy(&mut state, entry));
-    state.durable(&copies[0], 2);
-    state.durable(&copies[1], 3);
-    state.durable(&copies[2], 2);
+    state.apply_durable(&copies[0], 2);
+    state.apply_durable(&copies[1], 3);
+    state.apply_durable(&copies[2], 2);
     assert_eq!(state.delete(BLOB).range, Some((2, 3)));
 }
 
@@ -69,6 +69,6 @@ fn a_small_blob_that_was_deleted_while_it_was_copied_stays_deleted() {
     let from = state.index.get(&key).expect("the blob is stored");
     state.copy_queued(entry.data_id);
     state.delete(entry.data_id);
-    state.durable(&PendingEntry { entry, moved: Some(Moved::Blob(from)), frees: Vec::new() }, 2);
+    state.apply_durable(&PendingEntry { entry, moved: Some(Moved::Blob(from)), frees: Vec::new() }, 2);
     assert_eq!(state.index.get(&key), None);
 }

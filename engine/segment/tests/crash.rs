@@ -1,4 +1,4 @@
-//! Tests for the rows of the tables in `open.rs` and `recovery.rs`, on real files.
+//! Crash recovery tests for the rows of the tables in `open.rs` and `recovery.rs`, on real files.
 
 mod extents;
 
@@ -17,20 +17,20 @@ async fn expect_all(store: &Store, ids: impl Iterator<Item = u64>) {
     }
 }
 
-/// The place of the header of a blob's record.
+/// Returns the segment and offset of a blob's record header.
 fn record(store: &Store, n: u64) -> (u32, u64) {
     let at = store.locate(id(n), 0).expect("placed")[0];
     (at.segment, at.offset - HEADER_BYTES as u64)
 }
 
 #[test]
-fn a_torn_last_batch_is_cut_off_and_its_place_is_rewritten() {
+fn a_torn_last_batch_is_discarded_and_overwritten() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..5).await;
         let (segment, at) = record(&store, 4);
         store.shutdown().await;
-        scribble(data, Class::Log, segment, at + 1000, b"torn").await;
+        overwrite(data, Class::Log, segment, at + 1000, b"torn").await;
         let store = open(data).await;
         assert_eq!((store.report().torn_tails, store.report().damaged), (1, 0));
         assert_eq!(get(&store, 4).await, None);
@@ -52,7 +52,7 @@ fn a_last_batch_without_its_first_page_is_the_end() {
         put(&store, 3, 20_000).await;
         let (segment, at) = record(&store, 3);
         store.shutdown().await;
-        scribble(data, Class::Log, segment, at, &[0; PAGE_BYTES]).await;
+        overwrite(data, Class::Log, segment, at, &[0; PAGE_BYTES]).await;
         let store = open(data).await;
         assert_eq!((store.report().damaged, get(&store, 3).await), (0, None));
         fill(&store, 4..6).await;
@@ -64,20 +64,20 @@ fn a_last_batch_without_its_first_page_is_the_end() {
 }
 
 #[test]
-fn a_rotten_record_before_others_is_reported_and_the_others_are_kept() {
+fn a_corrupt_record_is_reported_and_later_records_are_kept() {
     for (inside, what) in [(500, Corrupt::Body), (20, Corrupt::Header)] {
         run(async |data| {
             let store = open(data).await;
             fill(&store, 0..6).await;
             let (segment, at) = record(&store, 2);
             store.shutdown().await;
-            scribble(data, Class::Log, segment, at + inside, b"rot").await;
+            overwrite(data, Class::Log, segment, at + inside, b"rot").await;
             for _ in 0..2 {
                 let store = open(data).await;
                 let report = store.report();
                 assert_eq!((report.damaged, report.torn_tails), (1, 0));
                 assert_eq!((report.damage[0].segment, report.damage[0].offset), (segment, at));
-                assert_eq!(report.damage[0].what, what);
+                assert_eq!(report.damage[0].cause, what);
                 assert_eq!(get(&store, 2).await, None);
                 expect_all(&store, (0..2).chain(3..6)).await;
                 assert_eq!(stage(&store, segment), Some(Stage::Damaged), "left for repair at each start");
@@ -88,7 +88,7 @@ fn a_rotten_record_before_others_is_reported_and_the_others_are_kept() {
 }
 
 #[test]
-fn one_rotten_record_in_a_batch_costs_only_itself() {
+fn a_corrupt_record_does_not_affect_the_rest_of_its_batch() {
     for inside in [500, 20] {
         run(async |data| {
             let store = open(data).await;
@@ -106,7 +106,7 @@ fn one_rotten_record_in_a_batch_costs_only_itself() {
             fill(&store, 10..11).await;
             let (segment, at) = record(&store, 5);
             store.shutdown().await;
-            scribble(data, Class::Log, segment, at + inside, b"rot").await;
+            overwrite(data, Class::Log, segment, at + inside, b"rot").await;
             let store = open(data).await;
             assert_eq!(store.report().damaged, 1);
             assert_eq!(get(&store, 5).await, None);
@@ -131,7 +131,7 @@ fn a_record_of_a_later_version_refuses_the_start() {
         header[4] = 2;
         let salt = crate::format::Salt { segment, generation };
         crate::format::RecordHeader::put_in_batch(&mut header, salt, 2, PAGE_BYTES as u32);
-        scribble(data, Class::Log, segment, at, &header).await;
+        overwrite(data, Class::Log, segment, at, &header).await;
         assert!(matches!(Store::open(config(data)).await, Err(Error::Unsupported(_))));
     });
 }
@@ -144,7 +144,7 @@ fn a_segment_whose_first_page_is_lost_is_reported_and_never_reused() {
         fill(&store, 0..3).await;
         let (segment, _) = record(&store, 0);
         store.shutdown().await;
-        scribble(data, Class::Log, segment, 10, b"rot").await;
+        overwrite(data, Class::Log, segment, 10, b"rot").await;
         let store = open(data).await;
         assert_eq!(store.report().damaged, 1);
         assert_eq!(stage(&store, segment), Some(Stage::Damaged));
@@ -155,7 +155,7 @@ fn a_segment_whose_first_page_is_lost_is_reported_and_never_reused() {
     });
 }
 
-/// Returns a sealed segment that holds blobs from 0 on, and the place of its footer. An active segment holds the rest
+/// Returns a sealed segment that holds blobs from 0 on, and the offset of its footer. An active segment holds the rest
 /// up to blob 80.
 async fn sealed(data: &Path) -> (u32, u64) {
     let store = open(data).await;
@@ -169,7 +169,7 @@ async fn sealed(data: &Path) -> (u32, u64) {
     (segment, u64::from_le_bytes(page[24..32].try_into().expect("eight")))
 }
 
-/// A crash while a segment was being sealed used to leave it damaged forever: it was never rewritten, and its space was
+/// A crash while a segment was being sealed used to leave it damaged forever: it was never compacted, and its space was
 /// never freed.
 #[test]
 fn a_segment_is_loaded_from_its_footer_and_one_with_a_torn_footer_is_sealed_again() {
@@ -190,8 +190,8 @@ fn a_segment_is_loaded_from_its_footer_and_one_with_a_torn_footer_is_sealed_agai
             let torn = usize::from(what != Torn::Nothing);
             match what {
                 Torn::Nothing => {}
-                Torn::Trailer => scribble(data, Class::Log, segment, trailer + 30, b"torn").await,
-                Torn::Entries => scribble(data, Class::Log, segment, footer + 50, b"torn").await,
+                Torn::Trailer => overwrite(data, Class::Log, segment, trailer + 30, b"torn").await,
+                Torn::Entries => overwrite(data, Class::Log, segment, footer + 50, b"torn").await,
             }
             for torn in [torn, 0] {
                 let store = open(data).await;
@@ -212,8 +212,8 @@ fn a_segment_is_loaded_from_its_footer_and_one_with_a_torn_footer_is_sealed_agai
 fn a_footer_that_shows_lost_batches_is_damage() {
     run(async |data| {
         let (segment, footer) = sealed(data).await;
-        scribble(data, Class::Log, segment, footer + 50, b"rot").await;
-        scribble(data, Class::Log, segment, footer - 4096, &[0; PAGE_BYTES]).await;
+        overwrite(data, Class::Log, segment, footer + 50, b"rot").await;
+        overwrite(data, Class::Log, segment, footer - 4096, &[0; PAGE_BYTES]).await;
         for _ in 0..2 {
             let store = open(data).await;
             let report = store.report();
@@ -225,11 +225,11 @@ fn a_footer_that_shows_lost_batches_is_damage() {
     });
 }
 
-/// S14: abandoned, and the segment after it is sealed. The abandoned one used to be appended to. Blobs deleted then
-/// came back at the next start, since the tombstone was replayed before its blob, and an extent's space was taken for
-/// that of its previous owner.
+/// S14: an abandoned segment, followed by a sealed segment. Recovery used to append to the abandoned segment. Blobs
+/// deleted then came back at the next start, since the tombstone was replayed before its blob, and an extent's space
+/// was attributed to its previous owner.
 #[test]
-fn nothing_is_appended_to_a_segment_before_one_that_holds_something() {
+fn nothing_is_appended_to_a_segment_older_than_a_non_empty_segment() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..3).await;
@@ -243,7 +243,7 @@ fn nothing_is_appended_to_a_segment_before_one_that_holds_something() {
         store.shutdown().await;
         // The crash loses all batches of the last segment.
         let length = config(data).sizes.log_segment_bytes as usize;
-        scribble(data, Class::Log, last, 4096, &vec![0; length - PAGE_BYTES]).await;
+        overwrite(data, Class::Log, last, 4096, &vec![0; length - PAGE_BYTES]).await;
         let store = open(data).await;
         fill(&store, 100..101).await;
         assert!(record(&store, 100).0 > after);
@@ -324,7 +324,7 @@ fn a_free_file_with_the_header_of_its_next_use_is_reused_under_another_generatio
 }
 
 #[test]
-fn a_short_or_missing_log_segment_costs_only_its_own_blobs() {
+fn a_short_or_missing_log_segment_loses_only_its_own_blobs() {
     for (row, missing) in [("S7: shorter than its header says", false), ("S18: missing", true)] {
         run(async |data| {
             let store = open(data).await;
@@ -340,7 +340,7 @@ fn a_short_or_missing_log_segment_costs_only_its_own_blobs() {
             let store = open(data).await;
             let report = store.report();
             if !missing {
-                assert_eq!(report.damage[0].what, Corrupt::Field("segment length"), "{row}");
+                assert_eq!(report.damage[0].cause, Corrupt::Field("segment length"), "{row}");
                 assert_eq!(stage(&store, segment), Some(Stage::Damaged), "{row}");
             }
             for n in 0..130 {
@@ -383,16 +383,16 @@ fn half_filled_files_are_removed_and_free_ones_are_kept_if_their_length_is_right
         let store = open(data).await;
         fill(&store, 0..3).await;
         store.shutdown().await;
-        let folder = core_dir(data, 3);
+        let dir = core_dir(data, 3);
         for (name, length) in
             [("new-00000100.seg", 8192), ("free-00000101.seg", 8192), ("free-00000102.seg", 256 << 10)]
         {
-            let file = File::create(&folder.join(name)).await.expect("create");
+            let file = File::create(&dir.join(name)).await.expect("create");
             file.truncate(length).await.expect("truncate");
         }
         let store = open(data).await;
-        assert!(!io::file_exists(&folder.join("new-00000100.seg")));
-        assert!(!io::file_exists(&folder.join("free-00000101.seg")));
+        assert!(!io::file_exists(&dir.join("new-00000100.seg")));
+        assert!(!io::file_exists(&dir.join("free-00000101.seg")));
         assert_eq!(store.stats().free_log_segments, 1);
         assert!(store.shared().next_id.get() > 0x102, "ids are never reused");
         expect_all(&store, 0..3).await;
@@ -421,9 +421,9 @@ fn bytes_of_an_earlier_use_of_a_file_are_not_taken_for_records() {
     });
 }
 
-/// The rewriting began with the same segment each time and failed, and no space was reclaimed any more.
+/// Regression: compaction picked the same segment each time and failed, so no more space was reclaimed.
 #[test]
-fn a_page_that_cannot_be_read_costs_only_what_lies_on_it() {
+fn an_unreadable_page_affects_only_its_own_records() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..200).await;
@@ -455,8 +455,8 @@ fn a_crash_between_copying_and_freeing_brings_no_deleted_blob_back() {
         let path = segment_path(data, 3, Class::Log, first);
         let kept = data.join("kept");
         std::fs::copy(&path, &kept).expect("copy");
-        // All blobs of the first segment but blob 0 die, and it is rewritten and freed. Then the crash is staged: the
-        // old segment is there again.
+        // Delete all blobs of the first segment except blob 0, so that it is compacted and freed. Then simulate the
+        // crash by restoring the old segment file.
         let in_first: Vec<DataId> = (1..100).filter(|n| record(&store, *n).0 == first).map(id).collect();
         store.delete(&in_first).await.expect("delete");
         reclaim_all(&store).await;
@@ -490,9 +490,9 @@ fn a_segment_of_another_core_or_name_is_not_taken() {
         let (segment, _) = record(&store, 0);
         store.shutdown().await;
         let header = SegmentHeader { segment, generation: 1, core: 2, length: 256 << 10, created_ms: 0 };
-        scribble(data, Class::Log, segment, 0, &header.encode()).await;
+        overwrite(data, Class::Log, segment, 0, &header.encode()).await;
         let store = open(data).await;
-        assert_eq!(store.report().damage[0].what, Corrupt::Field("segment id"));
+        assert_eq!(store.report().damage[0].cause, Corrupt::Field("segment id"));
         store.shutdown().await;
     });
 }

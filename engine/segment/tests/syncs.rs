@@ -1,9 +1,9 @@
-//! Syncs of extent segments that fail.
+//! Tests of failed syncs of extent segments.
 
 use super::*;
 
-/// Growing a file synced it on its own. Such a sync can take the error of pages that others wrote, and the next sync then
-/// succeeds without them.
+/// Regression: growing a file synced it outside the shared rounds. Such a sync can consume the error for other writers'
+/// pages, and the next sync then succeeds without them.
 #[test]
 fn a_failed_sync_of_a_file_that_grew_seals_its_segment() {
     run(async |data| {
@@ -28,7 +28,8 @@ fn a_failed_sync_of_a_file_that_grew_seals_its_segment() {
     });
 }
 
-/// The file was longer than its segment knew, so nobody freed what it had taken: of a disk whose syncs fail, that became most.
+/// Regression: the growth was not recorded, so its space was never freed. On a disk with failing syncs, most of the
+/// space leaked this way.
 #[test]
 fn a_file_whose_growth_could_not_be_synced_gives_its_space_back() {
     run(async |data| {
@@ -43,7 +44,7 @@ fn a_file_whose_growth_could_not_be_synced_gives_its_space_back() {
 
 /// The next sync would succeed without the pages that the failed one lost.
 #[test]
-fn a_failed_sync_also_fails_those_who_wait_for_the_next_one() {
+fn a_failed_sync_also_fails_the_waiters_of_the_next_round() {
     run(async |data| {
         let store = open(data).await;
         let at = store.reserve(70_000).await.expect("reserve");

@@ -1,4 +1,4 @@
-//! The shard handlers and their clients against a peer that sends anything, or hesitates.
+//! Tests the shard server and client against a peer that sends arbitrary messages or responds slowly.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,18 +14,18 @@ use crate::hash::Plan;
 use crate::io::{DiskFault, JoinHandle, Listener, Stream, sleep, spawn, timeout};
 use crate::limits::{BODY_BUDGET_BYTES, PEER_TIMEOUT};
 use crate::shard::harness::{directory, fill, keep, on_one_core, pattern, start};
-use crate::shard::{BlobRef, Node, Placement, RemoteNode, seeds};
+use crate::shard::{BlobRef, Node, Placement, RemoteNode, mesh_inits};
 use crate::transport::link::Link;
 use crate::transport::links::Links;
 
-/// A peer whose channels go to `serve`: as a node, and the two ends of its link.
+/// Connects a peer whose channels are handled by `serve`. Returns it as a node, and both ends of its link.
 async fn peer(serve: impl Fn(Channel) + 'static) -> (Node, Link, Link) {
     let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("listen");
     let links = Links::none();
     links.adopt(2, Stream::connect(listener.local_addr().expect("address")).await.expect("connected"));
     let there = Link::start(listener.accept().await.expect("accepted"), serve);
     let here = links.link(2).expect("linked");
-    (Node::There(RemoteNode::new(2, links)), here, there)
+    (Node::Remote(RemoteNode::new(2, links)), here, there)
 }
 
 async fn write_blob(
@@ -41,7 +41,7 @@ async fn write_blob(
     Ok(writer.finish().await?.0)
 }
 
-/// Draws messages that are mostly valid, so that they get past the first checks.
+/// Generates messages that are mostly valid, so that they get past the first checks.
 struct Fuzzer(Cell<u64>);
 
 impl Fuzzer {
@@ -58,7 +58,7 @@ impl Fuzzer {
         if self.below(12) == 0 { edges[self.below(10) as usize] } else { valid }
     }
 
-    fn message(&self, kind: Kind, body: &impl prost::Message, bulk_bytes: u64) -> Message {
+    fn message(&self, kind: ShardOp, body: &impl prost::Message, bulk_bytes: u64) -> Message {
         let len = self.near(bulk_bytes).min(LINK_BULK_BYTES as u64) as usize;
         let mut message = message(kind, body, Buf::with_capacity(len));
         message.bulk.set_len(len);
@@ -74,7 +74,7 @@ impl Fuzzer {
     fn request(&self) -> Vec<Message> {
         let id = vec![self.below(6) as u8; self.near(16).min(99) as usize];
         let (small, shard) = (|valid| self.near(valid) as u32, self.below(2));
-        let named = Named { partition: small(7), ids: vec![id.clone()], shard: small(shard) };
+        let named = BlobIds { partition: small(7), ids: vec![id.clone()], shard: small(shard) };
         let header = |k, size| Blob {
             data_id: id.clone(),
             partition: small(7),
@@ -87,13 +87,17 @@ impl Fuzzer {
         };
         let size = self.below(SMALL_BLOB_BYTES as u64) * self.below(8).min(1);
         let only = match self.below(8) {
-            0 => self.message(Kind::Store, &header(1, size), framed_len(size)),
-            1 => self.message(Kind::Pin, &Shards { shards: vec![named; self.below(3) as usize] }, 0),
-            2 => self.message(Kind::Delete, &named, 0),
-            3 => self.message(Kind::InHand, &named, 0),
+            0 => self.message(ShardOp::Store, &header(1, size), framed_len(size)),
+            1 => self.message(ShardOp::Pin, &Shards { shards: vec![named; self.below(3) as usize] }, 0),
+            2 => self.message(ShardOp::Delete, &named, 0),
+            3 => self.message(ShardOp::InFlight, &named, 0),
             4 => {
                 let start = self.near(self.below(2));
-                self.message(Kind::Read, &Rows { shard: Some(named), start, bytes: self.near(size) }, 0)
+                self.message(
+                    ShardOp::Read,
+                    &ReadBlocks { shard: Some(named), start, bytes: self.near(size) },
+                    0,
+                )
             }
             _ => {
                 let (k, size) = (1 + self.below(4), 2 * size + SMALL_BLOB_BYTES as u64);
@@ -101,10 +105,11 @@ impl Fuzzer {
                 let len = framed_len(layout.shard_payload(shard as u8));
                 let total = (self.below(8) > 0).then(|| self.near(len));
                 let write = Write { partition: named.partition, shard: named.shard, total };
-                let blocks = |at| self.message(Kind::Blocks, &(), u64::min(len - at, 2 * BLOCK_BYTES as u64));
-                let mut messages = vec![self.message(Kind::Write, &write, 0)];
+                let blocks =
+                    |at| self.message(ShardOp::Blocks, &(), u64::min(len - at, 2 * BLOCK_BYTES as u64));
+                let mut messages = vec![self.message(ShardOp::Write, &write, 0)];
                 messages.extend((0..len).step_by(2 * BLOCK_BYTES).map(blocks));
-                messages.push(self.message(Kind::Finish, &header(k, size), 0));
+                messages.push(self.message(ShardOp::Finish, &header(k, size), 0));
                 return messages;
             }
         };
@@ -112,11 +117,12 @@ impl Fuzzer {
     }
 }
 
-/// Sends the messages. Returns the kind of the answer and the open channel.
+/// Sends the messages. Returns the kind of the response and the open channel.
 async fn exchange(link: Link, mut messages: Vec<Message>) -> Option<(u16, Channel)> {
-    // An unfinished shard gets no answer.
-    let is_open =
-        messages.last().is_some_and(|last| [Kind::Write as u16, Kind::Blocks as u16].contains(&last.kind));
+    // An unfinished shard gets no response.
+    let is_open = messages
+        .last()
+        .is_some_and(|last| [ShardOp::Write as u16, ShardOp::Blocks as u16].contains(&last.kind));
     let mut channel = link.open(messages.remove(0)).await.expect("the link works");
     for message in messages {
         if channel.send(message).await.is_err() {
@@ -126,11 +132,11 @@ async fn exchange(link: Link, mut messages: Vec<Message>) -> Option<(u16, Channe
     if is_open { None } else { Some((channel.receive().await.expect("an answer").kind, channel)) }
 }
 
-/// A shard header with k = 0 ended the node with a division by zero.
+/// Regression: a shard header with k = 0 crashed the node with a division by zero.
 #[test]
 fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
     let directory = directory();
-    let open = || start(0, directory.path(), seeds(1).pop().expect("one"));
+    let open = || start(0, directory.path(), mesh_inits(1).pop().expect("one"));
     crate::io::block_on(async {
         let (bytes, payload) = (open().await, pattern(300_000));
         let blob =
@@ -151,13 +157,17 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
                 kept.clear();
             }
         }
-        assert!([Kind::Done, Kind::Blocks, Kind::Failed].iter().all(|kind| answers[&(*kind as u16)] > 30));
+        assert!(
+            [ShardOp::Done, ShardOp::Blocks, ShardOp::Failed]
+                .iter()
+                .all(|kind| answers[&(*kind as u16)] > 30)
+        );
         for handler in handlers.take() {
             handler.await.expect("the handler did not panic");
         }
         assert!(bytes.0.pins.0.borrow().is_empty());
         until(|| bytes.budget().held(Class::Space) == 0 && bytes.budget().free() == BODY_BUDGET_BYTES).await;
-        bytes.home().settle();
+        bytes.home().release_leases();
         bytes.home().close().await;
         let bytes = open().await;
         assert_eq!(bytes.home().segments().report().damaged, 0);
@@ -181,20 +191,20 @@ async fn read(bytes: &ByteStore, nodes: &[Node], blob: BlobRef) -> Result<Vec<u8
 }
 
 #[test]
-fn no_answers_make_a_reader_panic_or_return_bytes() {
+fn invalid_responses_never_make_a_reader_panic_or_return_bytes() {
     on_one_core(async |bytes| {
         let fuzzer = Rc::new(Fuzzer(Cell::new(2)));
         let lie = async |fuzzer: Rc<Fuzzer>, mut channel: Channel| {
-            let question = channel.receive().await?;
-            let answer = match decode::<Rows>(&question.body) {
+            let request = channel.receive().await?;
+            let response = match decode::<ReadBlocks>(&request.body) {
                 _ if fuzzer.below(8) == 0 => {
                     let failed = Failed { reason: fuzzer.below(8) as i32, message: "\n".repeat(999) };
-                    fuzzer.message(Kind::Failed, &failed, 0)
+                    fuzzer.message(ShardOp::Failed, &failed, 0)
                 }
-                Ok(rows) => fuzzer.message(Kind::Blocks, &(), rows.bytes),
-                Err(_) => fuzzer.message(Kind::Done, &(), 0),
+                Ok(rows) => fuzzer.message(ShardOp::Blocks, &(), rows.bytes),
+                Err(_) => fuzzer.message(ShardOp::Done, &(), 0),
             };
-            channel.finish(answer).await
+            channel.finish(response).await
         };
         let (node, _here, _there) = peer(move |channel| drop(spawn(lie(fuzzer.clone(), channel)))).await;
         for round in 1..200 {
@@ -219,13 +229,13 @@ fn a_peer_cannot_overwrite_a_shard() {
         framed.extend_from_slice(&frame(b"other", blob.data_id, 0));
         let header =
             Blob { data_id: vec![1; 16], partition: 7, k: 1, blocks: 1, payload_bytes: 5, ..Blob::default() };
-        let answer = link.call(message(Kind::Store, &header, framed)).await.expect("an answer");
-        assert_eq!(answer.kind, Kind::Failed as u16);
+        let response = link.call(message(ShardOp::Store, &header, framed)).await.expect("an answer");
+        assert_eq!(response.kind, ShardOp::Failed as u16);
         assert_eq!(read(&bytes, &nodes, blob).await.expect("read"), b"first");
     });
 }
 
-/// A late read was dropped for a hedged one, even if the other node was down.
+/// Regression: a slow read was cancelled in favour of a hedged read, even if the hedged node was down.
 #[test]
 fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
     on_one_core(async |bytes| {
@@ -241,7 +251,7 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
             kept.borrow_mut().push(channel);
         })
         .await;
-        let down = Node::There(RemoteNode::new(3, Links::none()));
+        let down = Node::Remote(RemoteNode::new(3, Links::none()));
         let mut blobs = Vec::new();
         for (id, payload) in [(1, pattern(50_000)), (2, pattern(300_000))] {
             let written = write_blob(&bytes, &vec![bytes.clone().into(); 3], id, &payload).await;

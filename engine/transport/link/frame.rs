@@ -1,20 +1,21 @@
-//! The bytes of a link: a greeting, which is a [message](wire) without a body, then frames.
+//! The wire format of a link (a multiplexed connection between two nodes): a greeting, which is a [message](wire)
+//! without a body, followed by frames.
 //!
-//! | offset | bytes | what                                                                  |
-//! |--------|-------|-----------------------------------------------------------------------|
-//! | 0      | 1     | type of the frame                                                     |
-//! | 1      | 1     | flags: 1 opens its channel, 2 ends the sender's last message in it    |
-//! | 2      | 2     | kind of the message                                                   |
-//! | 4      | 4     | length of the body                                                    |
-//! | 8      | 8     | channel; its lowest bit is set if the sender of the frame opened it   |
-//! |        |       | and its highest bit if it is a stream                                 |
-//! | 16     | 4     | length of the message's bulk; bytes of those that are finished; or in |
-//! |        |       | a pong the sender's disk: 1 if it is full, plus twice its fault       |
-//! | 20     | 4     | length of the part of the bulk that this frame carries                |
-//! | 24     | 4     | CRC-32C of bytes 0..24 and of the body                                |
-//! | 28     | …     | the body, then the part of the bulk                                   |
+//! | offset | bytes | field                                                                  |
+//! |--------|-------|------------------------------------------------------------------------|
+//! | 0      | 1     | frame type                                                             |
+//! | 1      | 1     | flags: 1 opens the channel, 2 ends the sender's last message on it     |
+//! | 2      | 2     | message kind                                                           |
+//! | 4      | 4     | length of the body                                                     |
+//! | 8      | 8     | channel id; the lowest bit is set if the frame's sender opened the     |
+//! |        |       | channel, and the highest bit if it is a stream                         |
+//! | 16     | 4     | length of the message's bulk; in a window update, the bytes consumed;  |
+//! |        |       | in a pong, the sender's disk state: 1 if full, plus twice its fault    |
+//! | 20     | 4     | length of the part of the bulk that this frame carries                 |
+//! | 24     | 4     | CRC-32C of bytes 0..24 and of the body                                 |
+//! | 28     | …     | the body, then the part of the bulk                                    |
 //!
-//! Integers are little-endian. The bulk consists of blocks that have checksums of their own.
+//! Integers are little-endian. The bulk is a message's data payload: blocks, which have their own checksums.
 
 use std::{fmt, io};
 
@@ -22,7 +23,7 @@ use crate::hash::Crc32c;
 use crate::limits::LINK_BODY_BYTES;
 use crate::transport::wire;
 
-/// Bytes of a frame's head.
+/// Length of a frame header, in bytes.
 pub const HEAD_BYTES: usize = 28;
 /// The kind of the greeting. A later version may add a body, which this one skips.
 const GREETING: u16 = 64;
@@ -31,17 +32,17 @@ const GREETING_BYTES_MAX: usize = 1024;
 const OPENS: u8 = 1;
 const LAST: u8 = 2;
 
-/// What a frame is. Numbers are frozen.
+/// The type of a frame. The numbers must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameType {
     /// A message, or the beginning of a long one.
     Message = 1,
-    /// More of the bulk of the channel's unfinished message.
-    More = 2,
-    /// The receiver has finished with messages, so there is room for as many bytes again.
-    Taken = 3,
-    /// The channel's owner has dropped it, and will neither send nor take anything more.
+    /// Continues the bulk of the channel's incomplete message.
+    Continuation = 2,
+    /// The receiver has consumed messages, so the sender may send that many more bytes.
+    WindowUpdate = 3,
+    /// The channel's owner has dropped it, and will neither send nor receive again.
     Dropped = 4,
     /// Asks for a [`FrameType::Pong`].
     Ping = 5,
@@ -49,54 +50,54 @@ pub enum FrameType {
     Pong = 6,
 }
 
-/// A frame but for its body and its part of the bulk.
+/// A frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// What it is.
+    /// The frame type.
     pub frame: FrameType,
-    /// Whether it opens its channel.
+    /// Whether the frame opens its channel.
     pub opens: bool,
-    /// Whether the sender's last message in the channel ends with it.
+    /// Whether the frame ends the sender's last message on the channel.
     pub last: bool,
     /// Kind of the message.
     pub kind: u16,
     /// The channel.
     pub channel: u64,
-    /// Length of the message's bulk, or the bytes that the receiver has finished with.
+    /// Length of the message's bulk, or the bytes that the receiver has consumed.
     pub bulk: usize,
     /// Length of the part of the bulk that follows the body.
     pub part: usize,
 }
 
-/// How the other node broke the rules of a link.
+/// A violation of the link protocol by the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A frame of an unknown type.
     Type(u8),
-    /// A body that is longer than it may be.
+    /// A body above the length limit.
     TooLong,
     /// The checksum does not match.
     Checksum,
-    /// A frame that does not follow from the ones before.
+    /// A frame that is invalid in the channel's current state.
     Order,
     /// More open channels than allowed.
     Channels,
-    /// More bytes than the channel or the link has room for.
+    /// More bytes than the flow-control window of the channel or link allows.
     Window,
-    /// It sends, but does not read what it is sent.
+    /// The peer keeps sending but does not read.
     Unread,
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
-            Fault::Type(number) => return write!(out, "it sent a frame of the unknown type {number}"),
-            Fault::TooLong => "it sent a longer message than allowed",
-            Fault::Checksum => "a frame was damaged on its way",
-            Fault::Order => "it sent a frame that does not follow from the ones before",
-            Fault::Channels => "it opened more channels than allowed",
-            Fault::Window => "it sent more than there is room for",
-            Fault::Unread => "it does not read what it is sent",
+            Fault::Type(number) => return write!(out, "the peer sent a frame of unknown type {number}"),
+            Fault::TooLong => "the peer sent a message above the size limit",
+            Fault::Checksum => "checksum mismatch in a received frame",
+            Fault::Order => "the peer sent a frame out of sequence",
+            Fault::Channels => "the peer opened more channels than allowed",
+            Fault::Window => "the peer exceeded the flow-control window",
+            Fault::Unread => "the peer keeps sending but does not read",
         })
     }
 }
@@ -109,12 +110,12 @@ impl From<Fault> for io::Error {
     }
 }
 
-/// What each end sends first.
+/// Returns the greeting, which each end sends first.
 pub fn greeting() -> Vec<u8> {
     wire::encode(GREETING, |_| ())
 }
 
-/// The length of the greeting that `bytes` begin with; `None` while some of it is missing.
+/// Returns the length of the greeting at the start of `bytes`; `None` while it is incomplete.
 ///
 /// # Errors
 /// The other end speaks another protocol or version.
@@ -136,7 +137,7 @@ fn checksum(head: &[u8], body: &[u8]) -> [u8; 4] {
     crc.finish().to_le_bytes()
 }
 
-/// Appends a frame to `out`, but for its part of the bulk.
+/// Appends a frame's header and body to `out`. The caller appends the part of the bulk.
 pub fn encode(head: &Head, body: &[u8], out: &mut Vec<u8>) {
     let mut bytes = [0; HEAD_BYTES];
     bytes[0] = head.frame as u8;
@@ -152,10 +153,10 @@ pub fn encode(head: &Head, body: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(body);
 }
 
-/// The frame that `bytes` begin with, and its body; `None` while some of them is missing.
+/// Decodes the header and body of the frame at the start of `bytes`; `None` while they are incomplete.
 ///
 /// # Errors
-/// Why this is not a frame.
+/// The [`Fault`] that makes the frame invalid.
 pub fn decode(bytes: &[u8]) -> Result<Option<(Head, &[u8])>, Fault> {
     let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else { return Ok(None) };
     let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]) as usize;
@@ -168,8 +169,8 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Head, &[u8])>, Fault> {
     }
     let frame = match head[0] {
         1 => FrameType::Message,
-        2 => FrameType::More,
-        3 => FrameType::Taken,
+        2 => FrameType::Continuation,
+        3 => FrameType::WindowUpdate,
         4 => FrameType::Dropped,
         5 => FrameType::Ping,
         6 => FrameType::Pong,
@@ -225,8 +226,8 @@ mod tests {
     fn heads() -> impl Strategy<Value = Head> {
         let types = [
             FrameType::Message,
-            FrameType::More,
-            FrameType::Taken,
+            FrameType::Continuation,
+            FrameType::WindowUpdate,
             FrameType::Dropped,
             FrameType::Ping,
             FrameType::Pong,

@@ -1,19 +1,21 @@
-//! Many channels over one connection between two nodes.
+//! Multiplexes many channels over one connection between two nodes, with flow control and pings.
 //!
-//! A [`Link`] is one end of the connection. Either end opens channels, on which messages go both ways: a small body that
-//! the layer above encodes, and perhaps a run of blocks. One task per end reads and writes.
+//! A [`Link`] is one end of the connection, driven by one task. Either end opens channels, which carry messages in both
+//! directions. A message has a small body, encoded by the higher layer, and an optional bulk: a run of data blocks.
 //!
-//! A channel is a call or a stream, and each kind has its own slots. A call ends without help from a client, so callers may
-//! wait for a slot. A stream lasts as long as a client takes, and is refused if no slot is free. So no cycle of waits can
-//! form, on one link or across several.
+//! A channel is a call or a stream, and each kind has its own limited number of slots. A call completes without waiting
+//! for a client, so callers may wait for a slot. A stream lasts as long as a client needs, and is refused if no slot is
+//! free. This rules out deadlock, on one link or across several.
 //!
-//! Promises: a channel whose messages are not taken holds up neither other channels nor pings; a small message waits for
-//! at most one frame of long ones; blocks are received into the buffer that the receiver gets; what the other node can
-//! make this one hold is bounded, and it is disconnected when it breaks a rule ([`Fault`]); a node that neither answers
-//! pings nor uses a channel for a second counts as gone, even if its kernel still acknowledges what it is sent.
+//! Guarantees:
+//! - A channel whose messages are not received blocks neither other channels nor pings.
+//! - A small message waits for at most one frame of a long message.
+//! - Blocks are read directly into the buffer that the receiver gets.
+//! - The memory that a peer can make this node use is bounded, and a protocol violation ([`Fault`]) disconnects it.
+//! - A peer that neither answers pings nor uses a channel for a second counts as down, even if its kernel still
+//!   acknowledges TCP segments.
 //!
-//! Left to others: who the other node is, what the messages mean, and whether the blocks are intact
-//! ([`crate::frame`]).
+//! Not handled here: authentication, the meaning of messages, and block checksums ([`crate::frame`]).
 
 mod frame;
 mod table;
@@ -28,7 +30,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 pub use frame::Fault;
-use table::{Table, Turn};
+use table::{Outgoing, Table};
 use task::Task;
 
 use crate::buf::Buf;
@@ -38,7 +40,7 @@ use crate::limits::{LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_CALLS, LINK_STREAMS, 
 /// A message of a channel.
 #[derive(Debug)]
 pub struct Message {
-    /// What it is, for the layer above.
+    /// The message kind, defined by the higher layer.
     pub kind: u16,
     /// At most [`LINK_BODY_BYTES`].
     pub body: Vec<u8>,
@@ -62,8 +64,8 @@ pub enum End {
 impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            End::Finished => "the other node has finished",
-            End::Dropped => "the other node has given up",
+            End::Finished => "the other node has finished sending",
+            End::Dropped => "the other node has closed the channel",
             End::Broken => "the connection to the other node is broken",
             End::Busy => "all channels to the other node are in use",
         })
@@ -72,7 +74,7 @@ impl fmt::Display for End {
 
 impl std::error::Error for End {}
 
-/// Bytes that went over a connection, but for what TLS adds.
+/// Bytes transferred over a connection, excluding TLS overhead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// From this end.
@@ -88,7 +90,7 @@ impl AddAssign for Traffic {
     }
 }
 
-/// What the link's task shares with everybody who uses the link.
+/// The state shared by the link's task and all users of the link.
 struct Shared {
     table: RefCell<Table>,
     /// Calls and streams that this end may still open.
@@ -98,8 +100,8 @@ struct Shared {
     /// The disk whose state this end reports in its pongs.
     disk: OnceCell<Arc<DiskSpace>>,
     /// The state of the other end's disk in its last pong.
-    is_full_there: Cell<bool>,
-    fault_there: Cell<Option<DiskFault>>,
+    peer_is_full: Cell<bool>,
+    peer_fault: Cell<Option<DiskFault>>,
     traffic: Cell<Traffic>,
     reason: OnceCell<Rc<io::Error>>,
     broke: Event,
@@ -110,8 +112,8 @@ struct Shared {
 pub struct Link(Rc<Shared>);
 
 impl Link {
-    /// Begins to use a connection whose other end does the same. `serve` gets every channel that the other end opens. It
-    /// must not block, nor own this link, which keeps it.
+    /// Starts a link on a connection; the other end must do the same. `serve` is called with every channel that the
+    /// other end opens. It must not block, nor own this link, which would form a reference cycle.
     pub fn start(connection: Stream, serve: impl Fn(Channel) + 'static) -> Link {
         let shared = Rc::new(Shared {
             table: RefCell::new(Table::new()),
@@ -119,8 +121,8 @@ impl Link {
             streams: Semaphore::new(LINK_STREAMS),
             round_trip: Cell::new(None),
             disk: OnceCell::new(),
-            fault_there: Cell::default(),
-            is_full_there: Cell::default(),
+            peer_fault: Cell::default(),
+            peer_is_full: Cell::default(),
             traffic: Cell::default(),
             reason: OnceCell::new(),
             broke: Event::new(),
@@ -135,7 +137,7 @@ impl Link {
     /// [`End::Busy`] if [`LINK_STREAMS`] are open, [`End::Broken`].
     ///
     /// # Panics
-    /// If the message is too long; so do all that send one.
+    /// If the message is too long, like every method that sends a message.
     pub async fn open(&self, first: Message) -> Result<Channel, End> {
         if crate::canary!("hold-waits-for-a-second-channel") {
             return self.begin(self.0.calls.acquire(1).await, first, false).await;
@@ -176,15 +178,15 @@ impl Link {
 
     /// The fault of the other node's disk when it last answered a ping.
     pub fn disk_fault(&self) -> Option<DiskFault> {
-        self.0.fault_there.get()
+        self.0.peer_fault.get()
     }
 
     /// Whether the other node's disk was full when it last answered a ping.
     pub fn is_full(&self) -> bool {
-        self.0.is_full_there.get()
+        self.0.peer_is_full.get()
     }
 
-    /// What has gone over it.
+    /// Returns the bytes sent and received on this link.
     pub fn traffic(&self) -> Traffic {
         self.0.traffic.get()
     }
@@ -201,15 +203,15 @@ impl Link {
         self.0.reason.get().is_some()
     }
 
-    /// Waits until the connection has ended, and says why: an error of the connection, [`io::ErrorKind::TimedOut`] if the
-    /// other node fell silent, [`io::ErrorKind::InvalidData`] with a [`Fault`] if it broke a rule.
+    /// Waits until the connection has ended, and returns the reason: a socket error, [`io::ErrorKind::TimedOut`] if the
+    /// peer stopped responding, or [`io::ErrorKind::InvalidData`] with a [`Fault`] if it violated the protocol.
     pub async fn broken(&self) -> Rc<io::Error> {
         loop {
             if let Some(reason) = self.0.reason.get() {
                 return reason.clone();
             }
             self.0.broke.wait().await;
-            // One of those who wait consumes a notification.
+            // A waiter consumes the notification, so pass it on to the next.
             self.0.broke.notify();
         }
     }
@@ -226,7 +228,8 @@ impl Drop for Link {
     }
 }
 
-/// One end of a channel. Dropping it cancels what is under way: the other end learns it when it next sends or receives.
+/// One end of a channel. Dropping it cancels the messages in flight; the other end notices when it next sends or
+/// receives.
 pub struct Channel {
     link: Link,
     id: u64,
@@ -238,27 +241,27 @@ impl Channel {
         &self.link
     }
 
-    /// Sends a message. It waits while the other end has taken too little of what was sent before.
+    /// Sends a message. Waits while the flow-control window is full.
     ///
     /// # Errors
-    /// The other end takes no more.
+    /// The other end has stopped receiving.
     pub async fn send(&mut self, message: Message) -> Result<(), End> {
         self.push(message, false, false).await
     }
 
-    /// Sends the last message. It returns when that has left.
+    /// Sends the last message, and waits until it has been handed to the connection.
     ///
     /// # Errors
-    /// The other end takes no more.
+    /// The other end has stopped receiving.
     pub async fn finish(self, last: Message) -> Result<(), End> {
         self.push(last, false, true).await?;
-        self.room(0).await
+        self.wait_for_window(0).await
     }
 
     /// Receives the next message.
     ///
     /// # Errors
-    /// How the channel ended. What had arrived before a [`End::Dropped`] is discarded.
+    /// How the channel ended. Messages that arrived before an [`End::Dropped`] are discarded.
     pub async fn receive(&mut self) -> Result<Message, End> {
         poll_fn(|cx| self.link.0.table.borrow_mut().poll_receive(self.id, cx)).await
     }
@@ -266,12 +269,12 @@ impl Channel {
     async fn push(&self, message: Message, opens: bool, last: bool) -> Result<(), End> {
         let (body, bulk) = (message.body.len(), message.bulk.len());
         assert!(body <= LINK_BODY_BYTES && bulk <= LINK_BULK_BYTES, "message of {body} and {bulk} bytes");
-        self.room(table::cost(body, bulk)).await?;
-        self.link.0.table.borrow_mut().send(Turn { channel: self.id, message, opens, last, sent: 0 });
+        self.wait_for_window(table::cost(body, bulk)).await?;
+        self.link.0.table.borrow_mut().send(Outgoing { channel: self.id, message, opens, last, sent: 0 });
         Ok(())
     }
 
-    async fn room(&self, bytes: usize) -> Result<(), End> {
+    async fn wait_for_window(&self, bytes: usize) -> Result<(), End> {
         poll_fn(|cx| self.link.0.table.borrow_mut().poll_room(self.id, bytes, cx)).await
     }
 }

@@ -1,7 +1,8 @@
-//! The channels of a link as one of its ends knows them, and what they send next. No I/O and no time.
+//! The state machine of one end of a link: its channels, their flow-control windows, and the send queue. It does no I/O
+//! and reads no clock.
 //!
-//! Each end ends a channel once: by its last message, or by dropping it. When both have, the channel gives back its slot.
-//! Ids are never used again, so nothing that arrives late can be taken for part of a newer channel.
+//! Each end closes a channel once, by sending its last message or by dropping it. When both ends have, the channel's
+//! slot is released. Ids are never reused, so a late frame cannot be mistaken for part of a newer channel.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -19,10 +20,9 @@ use crate::limits::{
     LINK_STREAM_SHARE_BYTES, LINK_STREAMS, LINK_WINDOW_BYTES,
 };
 
-/// A message of at most so many bytes is copied to the other small ones, to be written together with them: that costs less
-/// than a write of its own.
+/// Messages up to this size are copied into one queue and written together, which is cheaper than a write for each.
 const SMALL_BYTES: usize = 16 << 10;
-/// So much of a long message is copied behind its head, which would otherwise travel as a packet of its own, bytes.
+/// Bytes of a long message that are copied after its header, so that the header is not sent as a packet of its own.
 const LEAD_BYTES: usize = 4096;
 /// Memory that an empty message takes, rounded up.
 const MESSAGE_BYTES: usize = 128;
@@ -30,39 +30,39 @@ const MESSAGE_BYTES: usize = 128;
 /// The bit of a channel's id that marks a stream.
 pub const STREAM: u64 = 1 << 63;
 
-/// The part of its window that a channel has to itself, bytes.
+/// Returns the part of a channel's window that is reserved for it and not drawn from the shared pool, in bytes.
 fn share(channel: u64) -> usize {
     if channel & STREAM == 0 { LINK_SHARE_BYTES } else { LINK_STREAM_SHARE_BYTES }
 }
 
-/// What a message takes of its channel's window: at least the memory that it needs at the receiver, bytes.
+/// Returns the bytes of window that a message uses: at least the memory that it needs at the receiver.
 pub fn cost(body: usize, bulk: usize) -> usize {
     MESSAGE_BYTES + body + bulk.next_multiple_of(ALIGNMENT)
 }
 
-/// A message on its way out.
-pub struct Turn {
+/// A message that is being sent.
+pub struct Outgoing {
     /// Its channel.
     pub channel: u64,
     /// The message.
     pub message: Message,
     /// Whether it opens the channel.
     pub opens: bool,
-    /// Whether it is the last one that this end sends there.
+    /// Whether it is this end's last message on the channel.
     pub last: bool,
     /// Bytes of its bulk that are in frames already.
     pub sent: usize,
 }
 
-impl Turn {
-    /// Appends the next frame to `out`, but for the end of its part of the bulk, whose place it returns.
-    fn put(&mut self, out: &mut Vec<u8>) -> Range<usize> {
+impl Outgoing {
+    /// Appends the next frame to `out`, except for the tail of its part of the bulk. Returns the range of that tail.
+    fn encode_frame(&mut self, out: &mut Vec<u8>) -> Range<usize> {
         let Message { kind, body, bulk } = &self.message;
         let start = self.sent;
         let part = (bulk.len() - start).min(LINK_FRAME_BYTES);
         self.sent += part;
         let head = Head {
-            frame: if start == 0 { FrameType::Message } else { FrameType::More },
+            frame: if start == 0 { FrameType::Message } else { FrameType::Continuation },
             opens: self.opens && start == 0,
             last: self.last && self.sent == bulk.len(),
             kind: *kind,
@@ -77,15 +77,15 @@ impl Turn {
     }
 }
 
-/// A message whose bulk is not complete.
+/// A message whose bulk is still being received.
 pub struct Arriving {
     message: Message,
-    /// Bytes of the bulk that are there.
+    /// Bytes of the bulk received so far.
     pub filled: usize,
 }
 
 impl Arriving {
-    /// Where the next `length` bytes go.
+    /// Returns the buffer for the next `length` bytes.
     pub fn space(&mut self, length: usize) -> &mut [u8] {
         &mut self.message.bulk[self.filled..self.filled + length]
     }
@@ -94,28 +94,28 @@ impl Arriving {
 #[derive(Default)]
 struct Entry {
     slot: Option<Permit>,
-    /// Whether its owner here has dropped the channel.
+    /// Whether the local owner has dropped the channel.
     dropped: bool,
-    /// Whether this end has opened it, and no frame has told the other end yet.
+    /// Whether this end has opened the channel but not yet sent a frame for it.
     unannounced: bool,
-    /// Whether this end has ended it.
-    said: bool,
-    /// How the other end has ended it.
-    heard: Option<End>,
-    /// Whether the other end takes nothing more.
-    deaf: bool,
-    /// Whether a message is on its way out.
+    /// Whether this end has closed the channel.
+    local_closed: bool,
+    /// How the other end closed the channel, if it has.
+    remote_end: Option<End>,
+    /// Whether the other end has stopped receiving.
+    send_refused: bool,
+    /// Whether a message is being sent.
     sending: bool,
-    /// What was sent and the other end is not known to have finished with, bytes.
+    /// Bytes sent and not yet returned by a window update.
     in_flight: usize,
     arriving: Option<Arriving>,
     arrived: VecDeque<Message>,
-    /// What has arrived, but for what the other end was told to be finished with, bytes.
+    /// Bytes received and not yet returned by a window update.
     held: usize,
-    /// The message that the owner received last and may still be using, bytes.
+    /// Bytes of the message that the owner received last and may still be using.
     in_use: usize,
-    /// What the owner has finished with since the other end was told, bytes.
-    finished: usize,
+    /// Bytes that the owner has consumed since the last window update.
+    consumed: usize,
     sender: Option<Waker>,
     receiver: Option<Waker>,
 }
@@ -125,15 +125,15 @@ impl Entry {
         Entry { slot: Some(slot), ..Entry::default() }
     }
 
-    fn is_over(&self) -> bool {
-        self.said && self.heard.is_some()
+    fn is_closed(&self) -> bool {
+        self.local_closed && self.remote_end.is_some()
     }
 
-    /// Notes that the other end neither sends nor takes anything more.
+    /// Records that the other end will neither send nor receive again.
     fn end(&mut self, how: End) {
-        self.deaf = true;
-        if self.heard.is_none() {
-            self.heard = Some(how);
+        self.send_refused = true;
+        if self.remote_end.is_none() {
+            self.remote_end = Some(how);
             self.arriving = None;
         }
         wake(&mut self.sender);
@@ -145,7 +145,7 @@ impl Entry {
         if self.dropped {
             return Ok(());
         }
-        if self.heard.is_some() || self.arriving.is_some() || head.part > head.bulk {
+        if self.remote_end.is_some() || self.arriving.is_some() || head.part > head.bulk {
             return Err(Fault::Order);
         }
         let cost = cost(body.len(), head.bulk);
@@ -164,19 +164,19 @@ impl Entry {
     }
 }
 
-/// What all channels have under way in one direction beyond their shares, bytes.
+/// The shared window of one direction: the bytes that all channels have in flight beyond their reserved shares.
 #[derive(Default)]
 struct Pool(usize);
 
 impl Pool {
-    /// Whether a channel that has `bytes` under way may have `more`.
+    /// Whether a channel with `bytes` in flight may add `more`.
     fn has_room(&self, channel: u64, bytes: usize, more: usize) -> bool {
         let pooled = |bytes: usize| bytes.saturating_sub(share(channel));
         let extra = pooled(bytes + more) - pooled(bytes);
         bytes + more <= LINK_WINDOW_BYTES && (extra == 0 || self.0 + extra <= LINK_POOL_BYTES)
     }
 
-    /// Changes what a channel has under way.
+    /// Updates a channel's bytes in flight, and the pool with them.
     fn change(&mut self, channel: u64, bytes: &mut usize, change: impl FnOnce(usize) -> usize) {
         let to = change(*bytes);
         self.0 = self.0 + to.saturating_sub(share(channel)) - bytes.saturating_sub(share(channel));
@@ -192,8 +192,8 @@ fn wake(waker: &mut Option<Waker>) {
 
 type Entries = HashMap<u64, Entry, FixedState>;
 
-fn known(entries: &mut Entries, channel: u64) -> &mut Entry {
-    entries.get_mut(&channel).unwrap_or_else(|| unreachable!("it stays until its owner drops it"))
+fn entry_of(entries: &mut Entries, channel: u64) -> &mut Entry {
+    entries.get_mut(&channel).unwrap_or_else(|| unreachable!("an entry outlives its channel"))
 }
 
 /// The channels of one end.
@@ -204,22 +204,22 @@ pub struct Table {
     /// Calls and streams that the other end may still open.
     calls: Semaphore,
     streams: Semaphore,
-    /// Of what is in flight.
+    /// The shared window for sending.
     outgoing: Pool,
-    /// Of what is held.
+    /// The shared window for receiving.
     incoming: Pool,
     /// The channels whose senders wait for room.
     blocked: BTreeSet<u64>,
-    /// Whole frames, which leave next.
+    /// Encoded frames, which are sent next.
     queue: Vec<u8>,
-    /// Long messages that are on their way, the next one first.
-    turns: VecDeque<Turn>,
+    /// Long messages, which are sent round-robin, one frame at a time.
+    long_messages: VecDeque<Outgoing>,
     /// The link's task, while it waits.
     pub task: Option<Waker>,
 }
 
 impl Table {
-    /// No channels.
+    /// Creates a table without channels.
     pub fn new() -> Table {
         Table {
             entries: HashMap::with_hasher(FixedState),
@@ -231,16 +231,16 @@ impl Table {
             incoming: Pool::default(),
             blocked: BTreeSet::new(),
             queue: Vec::new(),
-            turns: VecDeque::new(),
+            long_messages: VecDeque::new(),
             task: None,
         }
     }
 
     fn entry(&mut self, channel: u64) -> &mut Entry {
-        known(&mut self.entries, channel)
+        entry_of(&mut self.entries, channel)
     }
 
-    /// Begins a channel.
+    /// Opens a channel and returns its id.
     pub fn open(&mut self, slot: Permit, is_stream: bool) -> u64 {
         self.opened += 2;
         let channel = if is_stream { self.opened | STREAM } else { self.opened };
@@ -248,10 +248,10 @@ impl Table {
         channel
     }
 
-    /// Waits until the last message has left and there is room for one that costs `bytes`.
+    /// Waits until the previous message is sent and the window has room for `bytes`.
     pub fn poll_room(&mut self, channel: u64, bytes: usize, cx: &Context<'_>) -> Poll<Result<(), End>> {
         let entry = self.entry(channel);
-        if let Some(end) = entry.heard.filter(|_| entry.deaf) {
+        if let Some(end) = entry.remote_end.filter(|_| entry.send_refused) {
             return Poll::Ready(Err(end));
         }
         let (sending, in_flight) = (entry.sending, entry.in_flight);
@@ -266,49 +266,49 @@ impl Table {
     }
 
     /// Sends a message for which there is room.
-    pub fn send(&mut self, mut turn: Turn) {
-        let (body, bulk) = (turn.message.body.len(), turn.message.bulk.len());
-        let entry = known(&mut self.entries, turn.channel);
-        self.outgoing.change(turn.channel, &mut entry.in_flight, |bytes| bytes + cost(body, bulk));
+    pub fn send(&mut self, mut outgoing: Outgoing) {
+        let (body, bulk) = (outgoing.message.body.len(), outgoing.message.bulk.len());
+        let entry = entry_of(&mut self.entries, outgoing.channel);
+        self.outgoing.change(outgoing.channel, &mut entry.in_flight, |bytes| bytes + cost(body, bulk));
         entry.sending = true;
         if body + bulk <= SMALL_BYTES && self.queue.len() < LINK_QUEUE_BYTES {
             entry.unannounced = false;
-            turn.put(&mut self.queue);
-            self.left(turn);
+            outgoing.encode_frame(&mut self.queue);
+            self.frame_sent(outgoing);
         } else {
-            self.turns.push_back(turn);
+            self.long_messages.push_back(outgoing);
         }
         wake(&mut self.task);
     }
 
-    /// Sends a frame without a message.
-    pub fn notify(&mut self, frame: FrameType, channel: u64, bytes: usize) {
+    /// Queues a control frame, which carries no message.
+    pub fn send_control(&mut self, frame: FrameType, channel: u64, bytes: usize) {
         let head = Head { frame, opens: false, last: false, kind: 0, channel, bulk: bytes, part: 0 };
         frame::encode(&head, &[], &mut self.queue);
         wake(&mut self.task);
     }
 
-    /// Whether more is queued than for any node that reads what it is sent.
+    /// Whether the send queue is so long that the peer cannot be reading.
     pub fn is_unread(&self) -> bool {
         self.queue.len() > 2 * LINK_QUEUE_BYTES
     }
 
-    /// Replaces `out` by the frames that leave next: all small ones, then one of a long message. The end of that one's part
-    /// follows them: its place in the bulk is returned.
-    pub fn next(&mut self, out: &mut Vec<u8>) -> Option<(Turn, Range<usize>)> {
+    /// Replaces `out` with the next frames to send: all small ones, then one frame of a long message. Returns that
+    /// message and the range of its bulk that must be written after `out`.
+    pub fn next(&mut self, out: &mut Vec<u8>) -> Option<(Outgoing, Range<usize>)> {
         out.clear();
         out.shrink_to(LINK_QUEUE_BYTES);
         std::mem::swap(out, &mut self.queue);
-        while let Some(mut turn) = self.turns.pop_front() {
-            match self.entries.get_mut(&turn.channel) {
-                Some(entry) if !entry.deaf && !entry.dropped => entry.unannounced = false,
+        while let Some(mut outgoing) = self.long_messages.pop_front() {
+            match self.entries.get_mut(&outgoing.channel) {
+                Some(entry) if !entry.send_refused && !entry.dropped => entry.unannounced = false,
                 _ => continue,
             }
-            let rest = turn.put(out);
+            let rest = outgoing.encode_frame(out);
             if !rest.is_empty() {
-                return Some((turn, rest));
+                return Some((outgoing, rest));
             }
-            self.left(turn);
+            self.frame_sent(outgoing);
             if out.len() > LINK_QUEUE_BYTES {
                 break;
             }
@@ -316,37 +316,37 @@ impl Table {
         None
     }
 
-    /// Notes that a frame of a message has left.
-    pub fn left(&mut self, turn: Turn) {
-        if turn.sent < turn.message.bulk.len() {
-            self.turns.push_back(turn);
-        } else if let Some(entry) = self.entries.get_mut(&turn.channel) {
+    /// Records that a frame of a message has been sent.
+    pub fn frame_sent(&mut self, outgoing: Outgoing) {
+        if outgoing.sent < outgoing.message.bulk.len() {
+            self.long_messages.push_back(outgoing);
+        } else if let Some(entry) = self.entries.get_mut(&outgoing.channel) {
             entry.sending = false;
-            entry.said |= turn.last;
+            entry.local_closed |= outgoing.last;
             wake(&mut entry.sender);
-            self.settle(turn.channel);
+            self.release_if_closed(outgoing.channel);
         }
     }
 
-    /// The next message.
+    /// Polls for the next message of a channel.
     pub fn poll_receive(&mut self, channel: u64, cx: &Context<'_>) -> Poll<Result<Message, End>> {
-        let entry = known(&mut self.entries, channel);
-        entry.finished += std::mem::take(&mut entry.in_use);
+        let entry = entry_of(&mut self.entries, channel);
+        entry.consumed += std::mem::take(&mut entry.in_use);
         let received = match entry.arrived.pop_front() {
             Some(message) => {
                 entry.in_use = cost(message.body.len(), message.bulk.len());
                 Poll::Ready(Ok(message))
             }
-            None if let Some(end) = entry.heard => Poll::Ready(Err(end)),
+            None if let Some(end) = entry.remote_end => Poll::Ready(Err(end)),
             None => {
                 entry.receiver = Some(cx.waker().clone());
                 Poll::Pending
             }
         };
-        if entry.finished >= share(channel) / 2 && entry.heard.is_none() {
-            let finished = std::mem::take(&mut entry.finished);
+        if entry.consumed >= share(channel) / 2 && entry.remote_end.is_none() {
+            let finished = std::mem::take(&mut entry.consumed);
             self.incoming.change(channel, &mut entry.held, |held| held - finished);
-            self.notify(FrameType::Taken, channel, finished);
+            self.send_control(FrameType::WindowUpdate, channel, finished);
         }
         received
     }
@@ -359,28 +359,28 @@ impl Table {
         entry.arrived = VecDeque::new();
         if entry.unannounced {
             // The other end will never end a channel that it does not know.
-            (entry.said, entry.heard) = (true, Some(End::Dropped));
-        } else if !entry.is_over() {
-            entry.said = true;
-            self.notify(FrameType::Dropped, channel, 0);
+            (entry.local_closed, entry.remote_end) = (true, Some(End::Dropped));
+        } else if !entry.is_closed() {
+            entry.local_closed = true;
+            self.send_control(FrameType::Dropped, channel, 0);
         }
-        self.settle(channel);
+        self.release_if_closed(channel);
     }
 
-    fn settle(&mut self, channel: u64) {
-        if let Some(entry) = self.entries.get_mut(&channel).filter(|entry| entry.is_over()) {
+    fn release_if_closed(&mut self, channel: u64) {
+        if let Some(entry) = self.entries.get_mut(&channel).filter(|entry| entry.is_closed()) {
             entry.slot = None;
             self.incoming.change(channel, &mut entry.held, |_| 0);
             self.outgoing.change(channel, &mut entry.in_flight, |_| 0);
             if entry.dropped {
                 self.entries.remove(&channel);
             }
-            self.make_room();
+            self.wake_blocked();
         }
     }
 
     /// Wakes the senders that may have waited for room in the pool.
-    fn make_room(&mut self) {
+    fn wake_blocked(&mut self) {
         for channel in std::mem::take(&mut self.blocked) {
             if let Some(entry) = self.entries.get_mut(&channel) {
                 wake(&mut entry.sender);
@@ -388,10 +388,10 @@ impl Table {
         }
     }
 
-    /// Takes a frame of the other end, but for its part of the bulk.
+    /// Processes the header and body of a received frame, but not its part of the bulk.
     ///
     /// # Errors
-    /// The rule that it breaks.
+    /// The protocol violation.
     pub fn receive(&mut self, head: &Head, body: &[u8]) -> Result<(), Fault> {
         match (head.frame, self.entries.get_mut(&head.channel)) {
             // The id must be one of the other end's.
@@ -404,41 +404,41 @@ impl Table {
             (FrameType::Message, Some(entry)) if !head.opens => {
                 entry.begin(head, body, &mut self.incoming)?
             }
-            (FrameType::More, Some(entry)) if !head.opens => match &entry.arriving {
+            (FrameType::Continuation, Some(entry)) if !head.opens => match &entry.arriving {
                 Some(Arriving { message, filled }) if head.part <= message.bulk.len() - filled => {}
                 None if entry.dropped => {}
                 _ => return Err(Fault::Order),
             },
-            (FrameType::Taken, Some(entry)) => {
+            (FrameType::WindowUpdate, Some(entry)) => {
                 self.outgoing
                     .change(head.channel, &mut entry.in_flight, |bytes| bytes.saturating_sub(head.bulk));
                 wake(&mut entry.sender);
-                self.make_room();
+                self.wake_blocked();
             }
             (FrameType::Dropped, Some(entry)) => {
-                if entry.heard.is_none() {
+                if entry.remote_end.is_none() {
                     entry.arrived.clear();
                 }
                 entry.end(End::Dropped);
                 // The opener may be waiting for a slow client, and must not keep its part of the pool until then.
-                if !head.channel.is_multiple_of(2) && !std::mem::replace(&mut entry.said, true) {
-                    self.notify(FrameType::Dropped, head.channel, 0);
+                if !head.channel.is_multiple_of(2) && !std::mem::replace(&mut entry.local_closed, true) {
+                    self.send_control(FrameType::Dropped, head.channel, 0);
                 }
-                self.settle(head.channel);
+                self.release_if_closed(head.channel);
             }
-            // They were sent before the other end knew that the channel is over.
-            (FrameType::Taken | FrameType::Dropped, None) => {}
+            // The peer sent these before it knew that the channel was closed.
+            (FrameType::WindowUpdate | FrameType::Dropped, None) => {}
             _ => return Err(Fault::Order),
         }
         Ok(())
     }
 
-    /// The unfinished message of a channel, unless nobody wants it.
+    /// Returns a channel's incomplete message; `None` if there is none or it is being discarded.
     pub fn arriving(&mut self, channel: u64) -> Option<&mut Arriving> {
         self.entries.get_mut(&channel)?.arriving.as_mut()
     }
 
-    /// Notes that all of a frame with a part of a message has arrived.
+    /// Records that a frame, including its part of the bulk, has been received completely.
     pub fn complete(&mut self, head: &Head) {
         let Some(entry) = self.entries.get_mut(&head.channel) else { return };
         if let Some(whole) = entry.arriving.take_if(|it| it.filled == it.message.bulk.len()) {
@@ -446,16 +446,16 @@ impl Table {
             wake(&mut entry.receiver);
         }
         if head.last {
-            entry.heard = Some(End::Finished);
+            entry.remote_end = Some(End::Finished);
             wake(&mut entry.receiver);
-            self.settle(head.channel);
+            self.release_if_closed(head.channel);
         }
     }
 
     /// Ends all channels, because the link is broken.
     pub fn end(&mut self) {
         self.queue = Vec::new();
-        self.turns = VecDeque::new();
+        self.long_messages = VecDeque::new();
         for entry in self.entries.values_mut() {
             entry.end(End::Broken);
             entry.slot = None;

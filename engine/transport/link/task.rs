@@ -1,4 +1,5 @@
-//! The task that reads and writes a link's connection.
+//! The task that drives a link (a multiplexed connection between two nodes): it reads and writes frames, and pings the
+//! peer.
 
 use std::io;
 use std::ops::Range;
@@ -7,14 +8,14 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use super::frame::{self, Fault, FrameType, HEAD_BYTES, Head};
-use super::table::Turn;
+use super::table::Outgoing;
 use super::{Channel, Link, Shared, Traffic};
 use crate::io::{DiskFault, Instant, Sleep, Stream, now, sleep, yield_if_needed};
-use crate::limits::{LINK_BODY_BYTES, LINK_PING_INTERVAL, LINK_PING_PATIENCE};
+use crate::limits::{LINK_BODY_BYTES, LINK_PING_INTERVAL, LINK_TIMEOUT_INTERVALS};
 
-/// Bytes that one read of small frames may take. What they hold of a bulk is copied.
+/// Size of one buffered read, in bytes. Any bulk data in it is copied.
 const READ_BYTES: usize = 16 << 10;
-/// A part of the bulk is read straight to its place while at least so much of it is missing, bytes.
+/// Bulk data is read directly into the message's buffer while at least this many bytes of the frame are missing.
 const DIRECT_BYTES: usize = 4096;
 
 /// Reads and writes one connection.
@@ -22,7 +23,7 @@ pub struct Task<S> {
     link: Rc<Shared>,
     stream: Stream,
     serve: S,
-    /// Bytes that were read and are not yet understood: those of `read` in `input`.
+    /// The read buffer. The range `read` is received but not yet parsed.
     input: Box<[u8]>,
     read: Range<usize>,
     greeted: bool,
@@ -30,17 +31,17 @@ pub struct Task<S> {
     frame: Option<(Head, usize)>,
     /// Whether more of a long message probably comes next.
     expects_more: bool,
-    /// Frames being written, and how much of them is.
+    /// The frames being written; `written` bytes of them are sent.
     output: Vec<u8>,
     written: usize,
     /// The bulk that follows them.
-    bulk: Option<(Turn, Range<usize>)>,
+    bulk: Option<(Outgoing, Range<usize>)>,
     /// Whether the socket refused the last write.
     is_full: bool,
-    /// Since when a ping is unanswered, and how often the clock has been looked at since the peer last sent a frame.
+    /// When the unanswered ping was sent, and the number of timer ticks since the peer last sent a frame.
     pinged: Option<(Instant, u32)>,
-    /// When to look at the clock, and what wakes the task then.
-    look_at: Instant,
+    /// The time of the next tick, and the timer that wakes the task then.
+    next_tick: Instant,
     alarm: Sleep,
 }
 
@@ -60,12 +61,12 @@ impl<S: Fn(Channel)> Task<S> {
             bulk: None,
             is_full: false,
             pinged: None,
-            look_at: now(),
+            next_tick: now(),
             alarm: sleep(LINK_PING_INTERVAL),
         }
     }
 
-    /// Runs until the link is broken or nobody uses it.
+    /// Runs until the link is broken or has no users.
     pub async fn run(mut self) {
         let reason = loop {
             match std::future::poll_fn(|cx| self.poll(cx)).await {
@@ -89,7 +90,7 @@ impl<S: Fn(Channel)> Task<S> {
             return Poll::Ready(Ok(()));
         }
         self.link.table.borrow_mut().task = Some(cx.waker().clone());
-        self.look_at_clock(cx)?;
+        self.tick(cx)?;
         Poll::Pending
     }
 
@@ -112,7 +113,7 @@ impl<S: Fn(Channel)> Task<S> {
         } else {
             self.input.copy_within(self.read.clone(), 0);
             self.read = 0..self.read.len();
-            // The head alone, so that the bulk behind it can be read straight to its place.
+            // Read only the header, so that the bulk after it can be read directly into the message's buffer.
             let is_head = self.expects_more && self.frame.is_none() && self.read.is_empty();
             let length = if is_head { HEAD_BYTES } else { READ_BYTES };
             let space = &mut self.input[self.read.end..][..length];
@@ -125,11 +126,11 @@ impl<S: Fn(Channel)> Task<S> {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
         self.count(Traffic { sent: 0, received: count as u64 });
-        Poll::Ready(self.understand())
+        Poll::Ready(self.parse_input())
     }
 
-    /// Takes all whole frames from the input, and what is there of a bulk.
-    fn understand(&mut self) -> io::Result<()> {
+    /// Processes all complete frames in the input, and any bulk data received so far.
+    fn parse_input(&mut self) -> io::Result<()> {
         loop {
             let bytes = &self.input[self.read.clone()];
             let mut table = self.link.table.borrow_mut();
@@ -157,27 +158,27 @@ impl<S: Fn(Channel)> Task<S> {
                 self.greeted = true;
             } else {
                 let Some((mut head, body)) = frame::decode(bytes)? else { return Ok(()) };
-                // What the sender opened, the receiver did not.
+                // The lowest bit means "opened by this end", so it flips between sender and receiver.
                 head.channel ^= 1;
                 self.read.start += HEAD_BYTES + body.len();
                 match head.frame {
-                    FrameType::Ping => table.notify(FrameType::Pong, 0, self.disk_state()),
+                    FrameType::Ping => table.send_control(FrameType::Pong, 0, self.disk_state()),
                     FrameType::Pong => {
-                        self.link.is_full_there.set(head.bulk & 1 != 0);
-                        self.link.fault_there.set(DiskFault::decode(head.bulk as u8 >> 1));
+                        self.link.peer_is_full.set(head.bulk & 1 != 0);
+                        self.link.peer_fault.set(DiskFault::decode(head.bulk as u8 >> 1));
                         if let Some((at, _)) = self.pinged.take() {
                             self.link.round_trip.set(Some(at.elapsed()));
                         }
                     }
                     _ => {
                         // The pong may be queued behind blocks. A peer that works on channels is busy, not down.
-                        if let Some((_, looks)) = &mut self.pinged {
-                            *looks = 1;
+                        if let Some((_, ticks)) = &mut self.pinged {
+                            *ticks = 1;
                         }
                         table.receive(&head, body)?;
                     }
                 }
-                if matches!(head.frame, FrameType::Message | FrameType::More) {
+                if matches!(head.frame, FrameType::Message | FrameType::Continuation) {
                     self.frame = Some((head, head.part));
                 }
             }
@@ -194,7 +195,7 @@ impl<S: Fn(Channel)> Task<S> {
             }
         }
         if self.is_full {
-            // Cheaper than another write in vain.
+            // Cheaper than another write that would block.
             ready!(self.stream.poll_writable(cx));
         }
         self.is_full = true;
@@ -202,13 +203,13 @@ impl<S: Fn(Channel)> Task<S> {
             let count = ready!(self.stream.poll_write(cx, &self.output[self.written..]))?;
             self.written += count;
             self.count(Traffic { sent: count as u64, received: 0 });
-        } else if let Some((turn, rest)) = &mut self.bulk {
-            let count = ready!(self.stream.poll_write(cx, &turn.message.bulk[rest.clone()]))?;
+        } else if let Some((outgoing, rest)) = &mut self.bulk {
+            let count = ready!(self.stream.poll_write(cx, &outgoing.message.bulk[rest.clone()]))?;
             rest.start += count;
             if rest.start == rest.end
-                && let Some((turn, _)) = self.bulk.take()
+                && let Some((outgoing, _)) = self.bulk.take()
             {
-                self.link.table.borrow_mut().left(turn);
+                self.link.table.borrow_mut().frame_sent(outgoing);
             }
             self.count(Traffic { sent: count as u64, received: 0 });
         }
@@ -228,24 +229,24 @@ impl<S: Fn(Channel)> Task<S> {
         self.link.traffic.set(traffic);
     }
 
-    /// Pings the other end when it is time. Called when there is nothing to read, so a stall of this core is not taken for
-    /// one of the other end.
-    fn look_at_clock(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    /// Sends a ping when it is due, and detects a ping timeout. Called only when there is nothing to read, so that a
+    /// stall of this core is not mistaken for a stall of the peer.
+    fn tick(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let now = now();
-        if now < self.look_at {
+        if now < self.next_tick {
             return Ok(());
         }
         match &mut self.pinged {
-            Some((_, LINK_PING_PATIENCE)) => return Err(io::ErrorKind::TimedOut.into()),
-            Some((_, looks)) => *looks += 1,
+            Some((_, LINK_TIMEOUT_INTERVALS)) => return Err(io::ErrorKind::TimedOut.into()),
+            Some((_, ticks)) => *ticks += 1,
             None => {
                 self.pinged = Some((now, 1));
-                self.link.table.borrow_mut().notify(FrameType::Ping, 0, 0);
+                self.link.table.borrow_mut().send_control(FrameType::Ping, 0, 0);
             }
         }
-        self.look_at = now + LINK_PING_INTERVAL;
+        self.next_tick = now + LINK_PING_INTERVAL;
         self.alarm = sleep(LINK_PING_INTERVAL);
-        // It keeps the waker, which is the same at every poll of a task.
+        // The timer keeps the waker, which is the same at every poll of a task.
         let _ = Pin::new(&mut self.alarm).poll(cx);
         Ok(())
     }

@@ -10,13 +10,13 @@ use crate::limits::{
     LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_STREAM_SHARE_BYTES, LINK_WINDOW_BYTES, SMALL_BLOB_BYTES,
 };
 
-/// Kinds of messages: one whose bulk is sent back; one that is followed by others, until an empty one is; one whose channel
-/// is kept and not read.
+/// Message kinds. `ECHO` is sent back; `COUNT` sums the lengths of messages up to an empty one; `KEEP` keeps the
+/// channel open without reading it.
 const ECHO: u16 = 1;
 const COUNT: u16 = 2;
 const KEEP: u16 = 3;
 
-/// A message whose bytes follow from its length.
+/// Creates a message whose contents are determined by its length.
 fn message(kind: u16, length: usize) -> Message {
     let mut bulk = Buf::with_capacity(length);
     bulk.set_len(length);
@@ -32,7 +32,7 @@ fn assert_intact(message: &Message) {
 
 type Kept = Rc<RefCell<Vec<Channel>>>;
 
-async fn answer(mut channel: Channel, kept: Kept) -> Result<(), End> {
+async fn respond(mut channel: Channel, kept: Kept) -> Result<(), End> {
     let first = channel.receive().await?;
     match first.kind {
         KEEP => {
@@ -64,7 +64,7 @@ async fn answer(mut channel: Channel, kept: Kept) -> Result<(), End> {
 fn start(connection: Stream) -> (Link, Kept) {
     let kept = Kept::default();
     let keeper = kept.clone();
-    let serve = move |channel| drop(spawn(answer(channel, keeper.clone())));
+    let serve = move |channel| drop(spawn(respond(channel, keeper.clone())));
     (Link::start(connection, serve), kept)
 }
 
@@ -75,7 +75,7 @@ async fn connection() -> (Stream, Stream) {
     (dialled, listener.accept().await.expect("accepted"))
 }
 
-/// A link and, at its other end, the channels that are kept there.
+/// Returns both ends of a link, and the channels that the second end keeps open.
 async fn link() -> (Link, Link, Kept) {
     let (here, there) = connection().await;
     let (there, kept) = start(there);
@@ -109,7 +109,7 @@ async fn call_often(link: Link) {
 #[test]
 fn calls_and_long_transfers_go_both_ways_at_once() {
     run(async {
-        // Both live until the end: an end that nobody uses any more closes the connection.
+        // Both ends must stay alive: an end without users closes the connection.
         let (here, there, _) = link().await;
         let tasks: Vec<_> = [&here, &there]
             .into_iter()
@@ -129,7 +129,7 @@ fn calls_and_long_transfers_go_both_ways_at_once() {
 }
 
 #[test]
-fn a_channel_whose_messages_are_not_taken_holds_up_nobody_else() {
+fn an_unread_channel_blocks_no_other_channel() {
     run(async {
         let (link, _there, kept) = link().await;
         let mut stalled = link.open(message(KEEP, 0)).await.expect("open");
@@ -139,7 +139,7 @@ fn a_channel_whose_messages_are_not_taken_holds_up_nobody_else() {
                 let result = stalled.send(message(KEEP, LINK_BULK_BYTES)).await;
                 (result, &mut stalled)
             });
-            // As long as calls are answered after it, it has not just been slow.
+            // If later calls complete while the send is pending, the send is blocked and not just slow.
             let mut result = poll_once(&mut send).await;
             for _ in 0..20 {
                 if result.is_none() {
@@ -191,7 +191,7 @@ fn all_channels_together_hold_a_bounded_amount_and_small_messages_still_pass() {
     });
 }
 
-/// Streams and calls shared their slots: downloads that each held a stream waited for ever to make a call.
+/// Regression: streams and calls shared their slots, so downloads that each held a stream deadlocked on making a call.
 #[test]
 fn calls_pass_while_all_streams_are_open_and_one_more_stream_is_refused() {
     run(async {
@@ -247,7 +247,7 @@ fn each_end_learns_that_the_other_has_dropped_a_channel() {
         while there.send(message(KEEP, 1)).await.is_ok() {
             yield_now().await;
         }
-        assert_eq!(there.receive().await.err(), Some(End::Dropped), "what was queued is discarded");
+        assert_eq!(there.receive().await.err(), Some(End::Dropped), "queued messages are discarded");
 
         let (mut here, there) = open().await;
         there.finish(message(KEEP, LINK_BULK_BYTES)).await.expect("sent");
@@ -276,9 +276,9 @@ fn channels_that_were_dropped_at_any_moment_leave_room_for_others() {
     });
 }
 
-/// A call that was cancelled before its first frame had left kept its slot for as long as the link lived.
+/// Regression: a call that was cancelled before its first frame was sent leaked its slot.
 #[test]
-fn calls_that_never_left_return_their_slots() {
+fn unsent_calls_release_their_slots() {
     run(async {
         let (link, _there, _) = link().await;
         for _ in 0..=LINK_CALLS {
@@ -288,8 +288,8 @@ fn calls_that_never_left_return_their_slots() {
     });
 }
 
-/// The bytes of a frame, from the end that opens the channel.
-fn by_hand(frame: FrameType, opens: bool, channel: u64, [bulk, part]: [usize; 2]) -> Vec<u8> {
+/// Encodes a frame as sent by the end that opens the channel.
+fn raw_frame(frame: FrameType, opens: bool, channel: u64, [bulk, part]: [usize; 2]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let head = Head { frame, opens, last: false, kind: KEEP, channel, bulk, part };
     frame::encode(&head, &[], &mut bytes);
@@ -298,7 +298,7 @@ fn by_hand(frame: FrameType, opens: bool, channel: u64, [bulk, part]: [usize; 2]
 
 #[test]
 fn a_node_that_breaks_a_rule_is_disconnected() {
-    let message = |opens, channel, lengths| by_hand(FrameType::Message, opens, channel, lengths);
+    let message = |opens, channel, lengths| raw_frame(FrameType::Message, opens, channel, lengths);
     let mut damaged = message(true, 1, [0, 0]);
     damaged[2] ^= 1;
     let mut long = message(true, 1, [0, 0]);
@@ -311,8 +311,14 @@ fn a_node_that_breaks_a_rule_is_disconnected() {
         (Fault::Order, [message(true, 1, [9, 0]), message(false, 1, [0, 0])].concat()),
         (Fault::Order, message(true, 1, [1, 2])),
         (Fault::Order, message(true, 2, [0, 0])),
-        (Fault::Order, [message(true, 1, [9, 0]), by_hand(FrameType::More, true, 1, [9, 0])].concat()),
-        (Fault::Order, [message(true, 1, [9, 0]), by_hand(FrameType::More, false, 1, [9, 10])].concat()),
+        (
+            Fault::Order,
+            [message(true, 1, [9, 0]), raw_frame(FrameType::Continuation, true, 1, [9, 0])].concat(),
+        ),
+        (
+            Fault::Order,
+            [message(true, 1, [9, 0]), raw_frame(FrameType::Continuation, false, 1, [9, 10])].concat(),
+        ),
         (Fault::Window, message(true, 1, [LINK_WINDOW_BYTES, 0])),
         (Fault::Window, message(true, 1, [LINK_BULK_BYTES + 1, 0])),
         (
@@ -334,7 +340,7 @@ fn a_node_that_breaks_a_rule_is_disconnected() {
             let found = reason.get_ref().and_then(|reason| reason.downcast_ref::<Fault>());
             assert_eq!(found, Some(&fault), "{reason}");
             assert_eq!(link.call(self::message(ECHO, 0)).await.err(), Some(End::Broken));
-            // The rest of what it was sent, then the end.
+            // Drain the connection until it closes.
             while peer.read(&mut [0; 100]).await.is_ok_and(|count| count > 0) {}
         });
     }
@@ -342,7 +348,7 @@ fn a_node_that_breaks_a_rule_is_disconnected() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
-    /// A panic would end the whole node.
+    /// A panic would stop the whole node.
     #[test]
     fn no_frames_make_the_other_end_panic(
         frames in prop::collection::vec(
@@ -360,13 +366,13 @@ proptest! {
             for (frame, flags, channel, bulk, part) in frames {
                 let frame = [
                     FrameType::Message,
-                    FrameType::More,
-                    FrameType::Taken,
+                    FrameType::Continuation,
+                    FrameType::WindowUpdate,
                     FrameType::Dropped,
                     FrameType::Ping,
                     FrameType::Pong,
                 ][frame - 1];
-                // Mostly as it should be, so that the link lives for some frames.
+                // Mostly valid, so that the link survives several frames.
                 let opens = (frame == FrameType::Message && !opened.contains(&channel)) ^ (flags == 0);
                 opened.push(channel);
                 let head = Head { frame, opens, last: flags % 4 == 1, kind: 0, channel, bulk, part: part.min(bulk) };
@@ -375,7 +381,7 @@ proptest! {
             }
             let _ = peer.write_all(&bytes).await;
             let _ = peer.close().await;
-            // Bytes that it has not read would have the connection reset, and the frames discarded.
+            // Closing with unread bytes would reset the connection and discard the frames.
             while peer.read(&mut [0; 1000]).await.is_ok_and(|count| count > 0) {}
             link.broken().await;
         });
@@ -389,7 +395,7 @@ fn a_node_that_does_not_read_what_it_asks_for_is_disconnected() {
         let (link, _) = start(connection);
         peer.write_all(&frame::greeting()).await.expect("written");
         // It even answers pings without having read them.
-        let frames = [FrameType::Ping, FrameType::Pong].map(|frame| by_hand(frame, false, 0, [0, 0]));
+        let frames = [FrameType::Ping, FrameType::Pong].map(|frame| raw_frame(frame, false, 0, [0, 0]));
         while peer.write_all(&frames.concat().repeat(1000)).await.is_ok() {}
         let reason = link.broken().await;
         assert_eq!(reason.get_ref().and_then(|it| it.downcast_ref()), Some(&Fault::Unread), "{reason}");
@@ -418,7 +424,7 @@ fn a_link_breaks_when_the_other_end_falls_silent() {
     });
 }
 
-/// Under load, pongs waited behind blocks, and links between healthy nodes broke.
+/// Regression: under load, pongs waited behind blocks, and links between healthy nodes broke.
 #[test]
 fn a_link_lives_without_pongs_while_messages_arrive() {
     run(async {
@@ -426,7 +432,7 @@ fn a_link_lives_without_pongs_while_messages_arrive() {
         let (link, _kept) = start(connection);
         peer.write_all(&frame::greeting()).await.expect("written");
         for number in 0..20 {
-            peer.write_all(&by_hand(FrameType::Message, number == 0, 1, [0, 0])).await.expect("written");
+            peer.write_all(&raw_frame(FrameType::Message, number == 0, 1, [0, 0])).await.expect("written");
             sleep(Duration::from_millis(100)).await;
         }
         assert!(!link.is_broken());
@@ -461,12 +467,12 @@ fn the_connection_is_closed_when_the_link_and_its_channels_are_dropped() {
 }
 
 #[test]
-fn small_messages_go_first_and_long_ones_take_turns() {
+fn small_messages_go_first_and_long_ones_round_robin() {
     let mut table = Table::new();
     let slots = Semaphore::new(9);
     let send = |table: &mut Table, length| {
         let channel = table.open(slots.try_acquire(1).expect("a slot"), false);
-        table.send(Turn { channel, message: message(KEEP, length), opens: true, last: false, sent: 0 });
+        table.send(Outgoing { channel, message: message(KEEP, length), opens: true, last: false, sent: 0 });
         channel
     };
     let long = [3 * LINK_FRAME_BYTES, 2 * LINK_FRAME_BYTES].map(|length| send(&mut table, length));
@@ -478,7 +484,7 @@ fn small_messages_go_first_and_long_ones_take_turns() {
         assert!(rest.len() < LINK_FRAME_BYTES && rest.end == turn.sent, "round {round}");
         assert_eq!(frame::decode(&out).expect("a frame").expect("whole").0.channel, small);
         order.push(turn.channel);
-        table.left(turn);
+        table.frame_sent(turn);
     }
     assert_eq!(order, [long[0], long[1], long[0], long[1], long[0]]);
     assert!(table.next(&mut out).is_none() && out.is_empty());

@@ -4,20 +4,20 @@ use std::sync::{Arc, Mutex};
 use super::*;
 use crate::io::run_executors;
 
-type Seeds = Arc<Mutex<Vec<Option<MeshSeed<u64, u64>>>>>;
+type Inits = Arc<Mutex<Vec<Option<MeshInit<u64, u64>>>>>;
 
-/// Runs `main` on each of `cores` cores with its seed, and returns what they counted.
+/// Runs `main` on each of `cores` cores with its mesh endpoint, and returns the final value of the shared counter.
 fn on_cores<F: Future<Output = ()> + 'static>(
     cores: usize,
     capacity: usize,
-    main: fn(MeshSeed<u64, u64>, Arc<AtomicU64>) -> F,
+    main: fn(MeshInit<u64, u64>, Arc<AtomicU64>) -> F,
 ) -> u64 {
-    let seeds: Seeds = Arc::new(Mutex::new(mesh(cores, capacity).into_iter().map(Some).collect()));
+    let inits: Inits = Arc::new(Mutex::new(mesh(cores, capacity).into_iter().map(Some).collect()));
     let count = Arc::new(AtomicU64::new(0));
     let counted = count.clone();
     let executors = run_executors(cores, move |core| {
-        let seed = seeds.lock().expect("not poisoned")[core].take().expect("once per core");
-        main(seed, counted.clone())
+        let init = inits.lock().expect("not poisoned")[core].take().expect("once per core");
+        main(init, counted.clone())
     });
     executors.expect("executors").join().expect("join");
     count.load(Ordering::SeqCst)
@@ -32,9 +32,9 @@ async fn until(count: &AtomicU64, expected: u64) {
 
 #[test]
 fn every_core_gets_replies_from_every_core() {
-    let replies = on_cores(3, 4, |seed, count| async move {
-        let core = seed.core() as u64;
-        let mesh = seed.start(move |request, replier| replier.send(request * 10 + core));
+    let replies = on_cores(3, 4, |init, count| async move {
+        let core = init.core() as u64;
+        let mesh = init.start(move |request, replier| replier.send(request * 10 + core));
         for target in 0..3 {
             assert_eq!(mesh.call(target, Lane::Write, 7).await, Ok(70 + target as u64));
             count.fetch_add(1, Ordering::SeqCst);
@@ -48,10 +48,10 @@ fn every_core_gets_replies_from_every_core() {
 fn two_cores_that_flood_each_other_make_progress() {
     const CALLERS: u64 = 40;
     const CALLS: u64 = 100;
-    let replies = on_cores(2, 2, |seed, count| async move {
-        let other = 1 - seed.core();
+    let replies = on_cores(2, 2, |init, count| async move {
+        let other = 1 - init.core();
         // Half of the replies come from tasks that finish later.
-        let mesh = seed.start(|request, replier| {
+        let mesh = init.start(|request, replier| {
             if request % 2 == 0 {
                 return replier.send(request + 1);
             }
@@ -77,10 +77,10 @@ fn two_cores_that_flood_each_other_make_progress() {
 }
 
 #[test]
-fn a_reply_that_nobody_waits_for_returns_its_permit() {
-    let done = on_cores(2, 1, |seed, count| async move {
-        let other = 1 - seed.core();
-        let mesh = seed.start(|request, replier| replier.send(request));
+fn a_cancelled_call_releases_its_permit() {
+    let done = on_cores(2, 1, |init, count| async move {
+        let other = 1 - init.core();
+        let mesh = init.start(|request, replier| replier.send(request));
         for request in 0..50 {
             let mut call = Box::pin(mesh.call(other, Lane::Write, request));
             std::future::poll_fn(|cx| {
@@ -100,11 +100,11 @@ fn a_reply_that_nobody_waits_for_returns_its_permit() {
 #[test]
 fn reads_do_not_wait_for_writes() {
     let done =
-        on_cores(2, 1, |seed, count| async move {
-            let other = 1 - seed.core();
+        on_cores(2, 1, |init, count| async move {
+            let other = 1 - init.core();
             let waiting: Rc<RefCell<Vec<Replier<u64>>>> = Rc::default();
             let held = waiting.clone();
-            let mesh = seed.start(move |request, replier| {
+            let mesh = init.start(move |request, replier| {
                 if request == 0 { held.borrow_mut().push(replier) } else { replier.send(request) }
             });
             let write = mesh.clone();
@@ -126,8 +126,8 @@ fn reads_do_not_wait_for_writes() {
 
 #[test]
 fn a_request_dropped_without_a_reply_disconnects_its_caller() {
-    let done = on_cores(2, 2, |seed, count| async move {
-        let mesh = seed.start(|_, replier| drop(replier));
+    let done = on_cores(2, 2, |init, count| async move {
+        let mesh = init.start(|_, replier| drop(replier));
         assert_eq!(mesh.call(0, Lane::Write, 1).await, Err(Error::Closed));
         assert_eq!(mesh.call(1, Lane::Write, 1).await, Err(Error::Closed));
         count.fetch_add(1, Ordering::SeqCst);
@@ -138,10 +138,10 @@ fn a_request_dropped_without_a_reply_disconnects_its_caller() {
 
 #[test]
 fn a_handler_may_call_its_own_core() {
-    let done = on_cores(2, 2, |seed, count| async move {
+    let done = on_cores(2, 2, |init, count| async move {
         let cell: Rc<RefCell<Option<Mesh<u64, u64>>>> = Rc::default();
         let inner = cell.clone();
-        let mesh = seed.start(move |request, replier| {
+        let mesh = init.start(move |request, replier| {
             let mesh = inner.borrow().clone().expect("set");
             io::spawn(async move {
                 let deeper =

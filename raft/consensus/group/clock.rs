@@ -1,4 +1,4 @@
-//! The cluster's time, from the clocks of its voters. Pure.
+//! Computes the cluster time from the wall clocks of the voters. Pure.
 //!
 //! A peer's reading is advanced by this node's monotonic clock from the moment of its arrival. It is therefore a lower bound of
 //! the peer's clock, and a jump of this node's wall clock does not move it.
@@ -9,9 +9,11 @@ use std::time::Duration;
 use engine::io::Instant;
 use smallvec::SmallVec;
 
-/// A reading counts towards the end of a retention for this long: the peer's clock may have been corrected since.
+/// How long a reading counts towards the expiry of Object Lock retentions: the peer's clock may have been corrected
+/// since.
 const READING_TTL: Duration = Duration::from_secs(3);
-/// A clock that leads the median by less than this agrees with it: readings lag by their transit time.
+/// A clock that is ahead of the median by less than this counts as agreeing with it: readings lag by their transit
+/// time.
 const TRANSIT_MS: u64 = 250;
 
 /// The latest reading of each member's clock: milliseconds since 1970, and when the reading arrived.
@@ -21,13 +23,14 @@ pub struct Clocks(BTreeMap<u64, (u64, Instant)>);
 /// The cluster's time at one moment, milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterTime {
-    /// The median of the voters' clocks; of two middle clocks the later, so that a slow clock shortens no new retention.
+    /// The median of the voters' clocks. With two middle clocks it is the later, so that a slow clock shortens no new
+    /// retention.
     pub at_ms: u64,
     /// A time that a quorum of the voters' clocks has passed; 0 without a quorum of recent readings.
     pub passed_ms: u64,
     /// How far this node's clock is ahead of the median, negative if behind. 0 for both of two middle clocks.
     pub skew_ms: i64,
-    /// The same, except that each of two middle clocks is compared with the other: either may be the wrong one.
+    /// Like `skew_ms`, but each of two middle clocks is compared with the other, since either may be wrong.
     pub possible_skew_ms: i64,
 }
 
@@ -37,7 +40,7 @@ impl Clocks {
         self.0.insert(member, (unix_ms, now));
     }
 
-    /// The clocks of `voters` whose readings are at most `age` old, earliest first.
+    /// Returns the clocks of the `voters` whose readings are at most `age` old, earliest first.
     fn sorted(&self, voters: &BTreeSet<u64>, age: Duration, now: Instant) -> SmallVec<[u64; 5]> {
         let readings = voters.iter().filter_map(|voter| self.0.get(voter)).filter(|(_, at)| now - *at <= age);
         let mut clocks: SmallVec<_> =
@@ -46,7 +49,8 @@ impl Clocks {
         clocks
     }
 
-    /// The time at member `own`, whose clock shows `own_ms`. `voters` has two sets during a change of membership.
+    /// Returns the cluster time at member `own`, whose clock shows `own_ms`. `voters` has two sets during joint
+    /// consensus.
     pub fn time(&mut self, own: u64, own_ms: u64, voters: &[BTreeSet<u64>], now: Instant) -> ClusterTime {
         if engine::canary!("leader-clock-is-trusted") {
             return ClusterTime { at_ms: own_ms, passed_ms: own_ms, skew_ms: 0, possible_skew_ms: 0 };
@@ -77,7 +81,8 @@ mod tests {
     const RIGHT: u64 = 1_000_000;
     const AHEAD: u64 = 9_000_000;
 
-    /// The time at the first of `voters` voters. Each reading is a clock now, and the age of the reading in seconds.
+    /// Returns the cluster time at the first of `voters` voters. Each reading is a clock's current value and the
+    /// reading's age in seconds.
     fn time(voters: u64, own_ms: u64, readings: &[(u64, u64)]) -> (u64, u64, i64) {
         let (mut clocks, now) = (Clocks::default(), Instant(0) + Duration::from_secs(100));
         for (member, (unix_ms, age)) in (2..).zip(readings) {

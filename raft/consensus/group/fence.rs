@@ -1,11 +1,13 @@
-//! Keeps a node that may have forgotten a vote or a log entry from harming the group.
+//! Fences a node off from Raft while its data directory may have lost a vote or a log entry.
 //!
-//! A directory that a peer's [`Witness`] proves stale ends its process, and is refused at every later start.
+//! If a peer's [`Witness`] (its last known state of this node) proves the directory stale, the process ends, and every
+//! later start is refused.
 //!
-//! A new or copied directory is *unconfirmed*: it may be stale without proof. It takes no part in Raft until it has heard from
-//! enough voters to intersect every quorum that it may have been part of. Their highest vote and log are its [`Floor`], and it
-//! acts as if it had cast that vote and held that log. This follows the recovery protocol of Liskov and Cowling, "Viewstamped
-//! Replication Revisited", section 4.3. The directory is confirmed once it has applied its own start.
+//! A new or copied directory is *unconfirmed*: it may be stale without proof. The node takes no part in Raft until it
+//! has heard from enough voters to intersect every quorum that it may have been part of. Their highest vote and log
+//! entry are its [`Floor`], and it acts as if it had cast that vote and held that log. This follows the recovery
+//! protocol of Liskov and Cowling, "Viewstamped Replication Revisited", section 4.3. The directory is confirmed once
+//! the node has applied its own start.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,28 +35,28 @@ pub struct Floor {
 
 /// This node's permission to take part in Raft.
 pub struct Fence {
-    folder: PathBuf,
+    dir: PathBuf,
     history: RefCell<History>,
     /// Serialises writes of the history.
     writing: Semaphore,
-    /// `None` while the node takes no part.
+    /// `None` while the node is fenced off.
     floor: Cell<Option<Floor>>,
-    /// The nonce of this process, once its start is applied.
+    /// The nonce of this incarnation, once its start is applied.
     started: Cell<Option<u64>>,
     on_fatal: OnFatal,
 }
 
 fn disk_failed(error: &io::Error) -> Error {
-    Error::Store(format!("the log's folder: {error}"))
+    Error::Store(format!("cannot access the incarnation history in the Raft directory: {error}"))
 }
 
 impl Fence {
-    /// Reads the history in the log's folder.
+    /// Reads the incarnation history in the log's directory.
     ///
     /// # Errors
     /// The history can't be read, or says that the directory is stale.
-    pub fn open(folder: PathBuf, on_fatal: OnFatal) -> Result<Fence> {
-        let found = History::read(&folder).map_err(|error| disk_failed(&error))?;
+    pub fn open(dir: PathBuf, on_fatal: OnFatal) -> Result<Fence> {
+        let found = History::read(&dir).map_err(|error| disk_failed(&error))?;
         let is_new = found.is_none();
         let mut history = found.unwrap_or_default();
         history.unconfirmed |= is_new;
@@ -66,10 +68,10 @@ impl Fence {
         }
         let floor = Cell::new((!history.unconfirmed).then(Floor::default));
         let (history, writing) = (RefCell::new(history), Semaphore::new(1));
-        Ok(Fence { folder, history, writing, floor, started: Cell::default(), on_fatal })
+        Ok(Fence { dir, history, writing, floor, started: Cell::default(), on_fatal })
     }
 
-    /// The nonce of this process; `None` until its start is applied.
+    /// Returns the nonce of this incarnation; `None` until its start is applied.
     pub fn started(&self) -> Option<u64> {
         self.started.get()
     }
@@ -84,19 +86,20 @@ impl Fence {
         self.floor.get().is_some()
     }
 
-    /// Lets the node take part if `states`, which include its own, are enough for a floor.
+    /// Opens the fence if `states`, which include this node's, are enough to determine a floor.
     pub fn try_open(&self, states: &BTreeMap<u64, PeerState>) {
         if !self.is_open() && self.history.borrow().stale.is_empty() {
             self.floor.set(floor(states));
         }
     }
 
-    /// Whether the node may follow, or vote for, the holder of `vote`.
+    /// Whether the node may follow, or vote for, the leader or candidate in `vote`.
     pub fn allows_vote(&self, vote: &Vote) -> bool {
         self.floor.get().is_some_and(|floor| Some(vote.leader_id) >= floor.vote)
     }
 
-    /// Whether the node may ask for `vote`. It may have led under the floor's vote before.
+    /// Whether the node may campaign for `vote`. The floor's own vote is excluded: the node may already have led under
+    /// it.
     pub fn allows_campaign(&self, vote: &Vote) -> bool {
         self.floor.get().is_some_and(|floor| Some(vote.leader_id) > floor.vote)
     }
@@ -106,7 +109,7 @@ impl Fence {
         self.floor.get().is_some_and(|floor| last >= floor.log)
     }
 
-    /// Why a witness proves the directory stale, if it does. `log_index` is the end of this node's log.
+    /// Returns the cause if `witness` proves the directory stale. `log_index` is the end of this node's log.
     pub fn staleness(&self, witness: &Witness, log_index: u64) -> Option<String> {
         let Witness { incarnation, nonce, acknowledged, .. } = *witness;
         if engine::canary!("stale-directory-votes") {
@@ -115,7 +118,7 @@ impl Fence {
         if self.history.borrow().lacks(nonce, incarnation) {
             return Some(incarnation::ran_elsewhere(incarnation));
         }
-        // A process that has applied its own start has every entry that was committed before, and forgets none.
+        // An incarnation that has applied its own start has every entry committed before it, and loses none.
         (log_index < acknowledged && self.started().is_none()).then(|| {
             format!("its log ends at entry {log_index}, but this node has acknowledged entry {acknowledged}")
         })
@@ -136,7 +139,7 @@ impl Fence {
         self.save().await
     }
 
-    /// Gives the history a new file identity, so that earlier copies of the directory stay recognizable when they are written
+    /// Gives the history a new file identity, so that earlier copies of the directory stay recognisable when they are written
     /// over it in place, as by `cp -a backup/. data/`.
     pub async fn invalidate_copies(&self) -> Result<()> {
         self.save().await
@@ -163,21 +166,22 @@ impl Fence {
     async fn save(&self) -> Result<()> {
         let _permit = self.writing.acquire(1).await;
         let history = self.history.borrow().clone();
-        history.write(&self.folder).await.map_err(|error| disk_failed(&error))
+        history.write(&self.dir).await.map_err(|error| disk_failed(&error))
     }
 }
 
-/// The floor of an unconfirmed node; `None` unless confirmed voters that intersect every quorum have answered, or all voters.
+/// Returns the floor of an unconfirmed node; `None` until either all voters, or confirmed voters that intersect every
+/// quorum, have responded.
 fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
     let latest = states.values().max_by_key(|state| state.last.map(LogId::from))?;
-    let has_answered = |Voters { members }: &Voters| {
-        let answers = || members.iter().filter_map(|voter| states.get(voter));
-        let confirmed = answers().filter(|state| state.confirmed).count();
-        confirmed >= members.len().div_ceil(2) || answers().count() == members.len()
+    let has_responded = |Voters { members }: &Voters| {
+        let responses = || members.iter().filter_map(|voter| states.get(voter));
+        let confirmed = responses().filter(|state| state.confirmed).count();
+        confirmed >= members.len().div_ceil(2) || responses().count() == members.len()
     };
-    // An entry that only learners hold was never committed, and no candidate may have it.
+    // An entry that only learners hold was never committed, and it is possible that no candidate has it.
     let voters = || latest.voters.iter().flat_map(|set| &set.members).filter_map(|voter| states.get(voter));
-    (!latest.voters.is_empty() && latest.voters.iter().all(has_answered)).then(|| Floor {
+    (!latest.voters.is_empty() && latest.voters.iter().all(has_responded)).then(|| Floor {
         vote: voters().map(|state| Vote::from(state.vote).leader_id).max(),
         log: voters().filter_map(|state| state.last.map(LogId::from)).max(),
     })
@@ -188,7 +192,7 @@ mod tests {
     use super::*;
     use crate::consensus::types::log_id;
 
-    /// The floor's log index, from members 1, 2, … with their last index, number of voters, and whether they are confirmed.
+    /// Returns the floor's log index. Members 1, 2, … are given as (last index, number of voters, confirmed).
     fn floor_of(members: &[(u64, u64, bool)]) -> Option<u64> {
         let state = |&(index, voters, confirmed): &(u64, u64, bool)| PeerState {
             last: Some(log_id(1, 1, index).into()),

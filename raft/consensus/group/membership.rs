@@ -8,73 +8,78 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers};
 
 use super::voters::{Candidate, voters};
-use super::{Fate, Line};
+use super::{ProposalResult, RaftHandle};
 use crate::consensus::proposal::Proposal;
 use crate::consensus::runtime;
 use crate::consensus::types::Membership;
 use crate::metadata::reads::Readers;
-use crate::state::command::{ChangeMember, Command, Kind};
+use crate::state::command::{ChangeMember, Command, CommandKind};
 use crate::state::read;
 use crate::state::record::{Member, MemberState};
 use crate::{Error, Result};
 
-/// Interval between looks at the members.
+/// Interval between reconciliation rounds.
 const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
-/// A member that has not answered the leader for so long is out: its shards are rebuilt elsewhere.
+/// A member that has not responded to the leader for this long is out: its shards are rebuilt elsewhere.
 const OUT_AFTER: Duration = Duration::from_secs(if cfg!(sim) { 20 } else { 600 });
-/// A member that has answered within this time is there.
-const THERE_WITHIN: Duration = Duration::from_secs(2);
-/// A member that lacks at most so many entries follows the log.
-const FOLLOWS_WITHIN: u64 = 1000;
+/// A member that has responded within this time is up.
+const UP_WITHIN: Duration = Duration::from_secs(2);
+/// A member that lags by at most this many entries is caught up.
+const MAX_LAG_ENTRIES: u64 = 1000;
 
 /// The deadline of one round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Change = ChangeMembers<u64, BasicNode>;
 
-/// Looks after the group while this node leads it, for as long as the node lives.
-pub async fn tend(line: Line, readers: Readers) {
-    // Since when this leader has not heard of them.
-    let mut silent: BTreeMap<u16, Instant> = BTreeMap::new();
+/// Reconciles the membership periodically whenever this node is the leader, until Raft stops.
+pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
+    // When this leader first saw each member down.
+    let mut down_since: BTreeMap<u16, Instant> = BTreeMap::new();
     let mut term = 0;
-    while line.is_running() {
+    while raft.is_running() {
         sleep(INTERVAL).await;
-        if line.leader() != Some(line.id) {
+        if raft.leader() != Some(raft.id) {
             continue;
         }
-        // Another leader may have heard the members in between.
-        if std::mem::replace(&mut term, line.group.metrics().borrow_watched().current_term) != term {
-            silent.clear();
+        // In a new term, another leader may have reached those members in between.
+        if std::mem::replace(&mut term, raft.group.metrics().borrow_watched().current_term) != term {
+            down_since.clear();
         }
-        let round = timeout(ROUND_TIMEOUT, reconcile(&line, &readers, &mut silent)).await;
+        let round = timeout(ROUND_TIMEOUT, reconcile(&raft, &readers, &mut down_since)).await;
         if let Err(error) = round.unwrap_or(Err(Error::OutcomeUnknown)) {
             tracing::warn!("cannot update the Raft membership, and will retry: {error}");
         }
     }
 }
 
-/// Takes one step towards the membership that the member records ask for.
-async fn reconcile(line: &Line, readers: &Readers, silent: &mut BTreeMap<u16, Instant>) -> Result<()> {
+/// Takes one step towards the membership that the member records specify.
+async fn reconcile(
+    raft: &RaftHandle,
+    readers: &Readers,
+    down_since: &mut BTreeMap<u16, Instant>,
+) -> Result<()> {
     // A new leader's rows may lack members that vote already. The monitor reports a lost quorum.
-    let Some(index) = line.read_index_here().await else { return Ok(()) };
-    line.shared.progress.wait_for(index).await;
+    let Some(index) = raft.local_read_index().await else { return Ok(()) };
+    raft.shared.progress.wait_for(index).await;
     let (_, members) = readers.read(|view| read::members(view)).await?;
-    let metrics = line.group.metrics().borrow_watched().clone();
-    let (Some(replication), Some(heard)) = (&metrics.replication, &metrics.heartbeat) else { return Ok(()) };
+    let metrics = raft.group.metrics().borrow_watched().clone();
+    let (Some(replication), Some(heartbeats)) = (&metrics.replication, &metrics.heartbeat) else {
+        return Ok(());
+    };
     let is_up = |member: u64| {
-        let last = heard.get(&member).copied().flatten();
-        member == line.id
-            || last
-                .is_some_and(|last| <runtime::Instant as openraft_rt::Instant>::now() - *last < THERE_WITHIN)
+        let last = heartbeats.get(&member).copied().flatten();
+        member == raft.id
+            || last.is_some_and(|last| <runtime::Instant as openraft_rt::Instant>::now() - *last < UP_WITHIN)
     };
-    let follows = |member: u64| {
+    let caught_up = |member: u64| {
         let matched = replication.get(&member).copied().flatten();
-        is_up(member) && matched.is_some_and(|matched| matched.index + FOLLOWS_WITHIN >= index)
+        is_up(member) && matched.is_some_and(|matched| matched.index + MAX_LAG_ENTRIES >= index)
     };
-    silent.retain(|member, _| !is_up((*member).into()));
+    down_since.retain(|member, _| !is_up((*member).into()));
     for member in &members {
-        let down_for =
-            (!is_up(member.number.into())).then(|| silent.entry(member.number).or_insert_with(now).elapsed());
+        let down_for = (!is_up(member.number.into()))
+            .then(|| down_since.entry(member.number).or_insert_with(now).elapsed());
         let to = match (member.record.state(), down_for) {
             (MemberState::Active, Some(time)) if time > OUT_AFTER => MemberState::Out,
             (MemberState::Out, None) => MemberState::Active,
@@ -82,66 +87,66 @@ async fn reconcile(line: &Line, readers: &Readers, silent: &mut BTreeMap<u16, In
         };
         engine::reach!("member-out-or-back");
         let change = ChangeMember { number: member.number.into(), from: member.record.state, to: to.into() };
-        let command = Command::new([0; 16], Kind::ChangeMember(change));
-        let fate = line.propose(Proposal::of(unix_ms(), vec![command])).await;
-        return if fate == Fate::Committed { Ok(()) } else { Err(Error::OutcomeUnknown) };
+        let command = Command::new([0; 16], CommandKind::ChangeMember(change));
+        let result = raft.propose(Proposal::of(unix_ms(), vec![command])).await;
+        return if result == ProposalResult::Committed { Ok(()) } else { Err(Error::OutcomeUnknown) };
     }
-    let change = next_change(&members, metrics.membership_config.membership(), line.id, follows);
+    let change = next_change(&members, metrics.membership_config.membership(), raft.id, caught_up);
     if let Some((change, keeps_voters_as_learners)) = change {
         engine::reach!("membership-changed");
-        let changed = line.group.change_membership(change, keeps_voters_as_learners).await;
+        let changed = raft.group.change_membership(change, keeps_voters_as_learners).await;
         changed.map_err(|error| Error::Refused(error.to_string()))?;
     }
     Ok(())
 }
 
-/// The next step from the group's membership to the one that the members' records ask for, and whether those who lose
-/// their vote stay in the group.
+/// Returns the next change towards the membership that the member records specify, and whether demoted voters stay as
+/// learners.
 fn next_change(
     members: &[Member],
     membership: &Membership,
     leader: u64,
-    follows: impl Fn(u64) -> bool,
+    caught_up: impl Fn(u64) -> bool,
 ) -> Option<(Change, bool)> {
     let known: BTreeMap<u64, &BasicNode> = membership.nodes().map(|(number, node)| (*number, node)).collect();
     let voting: BTreeSet<u64> = membership.voter_ids().collect();
-    let left: Vec<&Member> =
+    let remaining: Vec<&Member> =
         members.iter().filter(|member| member.record.state() != MemberState::Removed).collect();
     let node =
         |member: &&Member| (u64::from(member.number), BasicNode { addr: member.record.address.clone() });
     let joined: BTreeMap<u64, BasicNode> =
-        left.iter().map(node).filter(|(number, _)| !known.contains_key(number)).collect();
+        remaining.iter().map(node).filter(|(number, _)| !known.contains_key(number)).collect();
     if !joined.is_empty() {
         return Some((Change::AddNodes(joined), true));
     }
     let moved: BTreeMap<u64, BasicNode> =
-        left.iter().map(node).filter(|(number, node)| known.get(number) != Some(&node)).collect();
+        remaining.iter().map(node).filter(|(number, node)| known.get(number) != Some(&node)).collect();
     if !moved.is_empty() {
         return Some((Change::SetNodes(moved), true));
     }
-    let candidates: Vec<Candidate<'_>> = left
+    let candidates: Vec<Candidate<'_>> = remaining
         .iter()
         .filter(|member| member.record.is_counted())
         .map(|member| Candidate {
             number: member.number.into(),
             zone: &member.record.zone,
             host: &member.record.host,
-            votes: voting.contains(&member.number.into()),
-            follows: follows(member.number.into()),
+            is_voter: voting.contains(&member.number.into()),
+            caught_up: caught_up(member.number.into()),
             is_out: member.record.state() == MemberState::Out,
         })
         .collect();
     let chosen = voters(&candidates, leader);
     if membership.get_joint_config().len() > 1 || chosen != voting {
         // A change to voters without a live quorum could never be committed or undone.
-        let live = chosen.iter().filter(|voter| **voter == leader || follows(**voter)).count();
+        let live = chosen.iter().filter(|voter| **voter == leader || caught_up(**voter)).count();
         return (live > chosen.len() / 2).then_some((Change::ReplaceAllVoters(chosen), true));
     }
-    let gone: BTreeSet<u64> = known
+    let removed: BTreeSet<u64> = known
         .into_keys()
-        .filter(|number| !left.iter().any(|member| u64::from(member.number) == *number))
+        .filter(|number| !remaining.iter().any(|member| u64::from(member.number) == *number))
         .collect();
-    (!gone.is_empty()).then_some((Change::RemoveNodes(gone), false))
+    (!removed.is_empty()).then_some((Change::RemoveNodes(removed), false))
 }
 
 #[cfg(test)]
@@ -164,11 +169,11 @@ mod tests {
     }
 
     #[test]
-    fn a_member_follows_then_votes_and_leaves_in_the_opposite_order() {
+    fn a_member_joins_as_a_learner_and_is_demoted_before_removal() {
         use MemberState::{Active, Removed};
         let two = [member(1, "a", Active), member(2, "b", Active)];
-        let change = |members: &[Member], now: &Membership, follows: bool| {
-            next_change(members, now, 1, |_| follows).map(|(change, _)| change)
+        let change = |members: &[Member], now: &Membership, caught_up: bool| {
+            next_change(members, now, 1, |_| caught_up).map(|(change, _)| change)
         };
         let b = || BTreeMap::from([(2, BasicNode { addr: "b".to_owned() })]);
         let alone = membership(&[&[1]], &[(1, "a")]);

@@ -1,7 +1,7 @@
-//! What the members of the group send each other, as protobuf messages.
+//! The protobuf messages of the Raft RPCs, and their conversions to and from openraft's types.
 //!
-//! Promise: field numbers and the numbers of kinds are frozen. Unknown fields are skipped, so a later version may add
-//! some as long as earlier ones need not know them.
+//! Field numbers and [`RpcKind`] values are frozen. Unknown fields are skipped, so a later version may add fields that
+//! earlier versions can safely ignore.
 
 use std::collections::BTreeMap;
 
@@ -14,46 +14,46 @@ use openraft::raft::{
 use crate::consensus::types::{Entry, LeaderId, LogId, TypeConfig, Vote, log_id};
 use crate::consensus::wal::record::{Cursor, put_entry, take_entry};
 
-/// What a message is. The numbers continue those of the cluster port's control calls.
+/// The type of a message. The values continue those of the cluster port's control calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
-pub enum Kind {
-    /// [`Append`], answered by [`Appended`].
+pub enum RpcKind {
+    /// [`Append`], answered by [`AppendReply`].
     Append = 32,
-    /// The answer to [`Kind::Append`].
-    Appended = 33,
-    /// [`Ballot`], answered by [`Voted`].
+    /// The response to [`RpcKind::Append`].
+    AppendReply = 33,
+    /// [`RequestVote`], answered by [`VoteReply`].
     Vote = 34,
-    /// [`Ballot`] of an election that has not begun, answered by [`Voted`].
+    /// A [`RequestVote`] that only tests whether an election would succeed, answered by [`VoteReply`].
     PreVote = 35,
-    /// The answer to both.
-    Voted = 36,
-    /// [`Piece`], answered by [`Held`].
+    /// The response to [`RpcKind::Vote`] and [`RpcKind::PreVote`].
+    VoteReply = 36,
+    /// [`SnapshotChunk`], answered by [`SnapshotAck`].
     Snapshot = 37,
-    /// The answer to [`Kind::Snapshot`].
-    Held = 38,
-    /// Asks the leader to propose commands: an empty body, followed by an entry as in the log, which the leader
-    /// validates and stamps. Answered by [`Proposed`].
+    /// The response to [`RpcKind::Snapshot`].
+    SnapshotAck = 38,
+    /// Forwards commands to the leader: an empty body, followed by an entry encoded as in the log, which the leader
+    /// validates and stamps. Answered by [`ProposeReply`].
     Propose = 39,
-    /// The answer to [`Kind::Propose`].
-    Proposed = 40,
-    /// Asks the leader up to which entry a read must see the log: an empty body, answered by [`ReadIndex`].
+    /// The response to [`RpcKind::Propose`].
+    ProposeReply = 40,
+    /// Requests a read index from the leader: an empty body, answered by [`ReadIndex`].
     Read = 41,
-    /// The answer to [`Kind::Read`].
+    /// The response to [`RpcKind::Read`].
     ReadIndex = 42,
-    /// Asks a member to take over from the leader: [`Handover`].
+    /// Transfers leadership to the receiver: [`TransferLeader`].
     Transfer = 43,
-    /// The answer to [`Kind::Transfer`]: an empty body. The member may yet lose the election.
-    Transferred = 44,
-    /// Asks a member for its state: an empty body, answered by [`PeerState`].
+    /// The response to [`RpcKind::Transfer`]: an empty body. The member may still lose the election.
+    TransferReply = 44,
+    /// Requests a member's state: an empty body, answered by [`PeerState`].
     Probe = 45,
-    /// The answer to [`Kind::Probe`].
+    /// The response to [`RpcKind::Probe`].
     PeerState = 46,
 }
 
 /// The id of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Position {
+pub struct LogIdMessage {
     #[prost(uint64, tag = "1")]
     term: u64,
     #[prost(uint64, tag = "2")]
@@ -62,19 +62,19 @@ pub struct Position {
     index: u64,
 }
 
-impl From<LogId> for Position {
-    fn from(id: LogId) -> Position {
-        Position { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
+impl From<LogId> for LogIdMessage {
+    fn from(id: LogId) -> LogIdMessage {
+        LogIdMessage { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
     }
 }
 
-impl From<Position> for LogId {
-    fn from(Position { term, node, index }: Position) -> LogId {
+impl From<LogIdMessage> for LogId {
+    fn from(LogIdMessage { term, node, index }: LogIdMessage) -> LogId {
         log_id(term, node, index)
     }
 }
 
-/// A vote: for whom, and whether a quorum has cast it.
+/// A vote: the term, the candidate, and whether a quorum has granted it.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct VoteMessage {
     #[prost(uint64, tag = "1")]
@@ -97,15 +97,16 @@ impl From<VoteMessage> for Vote {
     }
 }
 
-/// Entries for a member's log, or none as a sign of life. They follow the message, encoded as in the log.
+/// Raft's AppendEntries request; a heartbeat if it has no entries. The entries follow the message, encoded as in the
+/// log.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Append {
     #[prost(message, required, tag = "1")]
     vote: VoteMessage,
     #[prost(message, optional, tag = "2")]
-    previous: Option<Position>,
+    previous: Option<LogIdMessage>,
     #[prost(message, optional, tag = "3")]
-    committed: Option<Position>,
+    committed: Option<LogIdMessage>,
     /// The length of each entry, bytes.
     #[prost(uint32, repeated, tag = "4")]
     lengths: Vec<u32>,
@@ -123,8 +124,8 @@ impl Append {
         let lengths = request.entries.iter().map(encode).collect();
         let append = Append {
             vote: request.vote.into(),
-            previous: request.prev_log_id.map(Position::from),
-            committed: request.leader_commit.map(Position::from),
+            previous: request.prev_log_id.map(LogIdMessage::from),
+            committed: request.leader_commit.map(LogIdMessage::from),
             lengths,
         };
         (append, bytes)
@@ -150,27 +151,27 @@ impl Append {
     }
 }
 
-/// How an [`Append`] ended. Numbers are frozen.
+/// The result of an [`Append`]. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
-enum Ending {
+enum AppendStatus {
     /// All entries are in the log.
     Success = 0,
-    /// Those up to `position` are.
+    /// The entries up to `position` are in the log.
     Partial = 1,
-    /// The log does not hold the entry before them.
+    /// The log does not contain the previous entry.
     Conflict = 2,
     /// The member has seen `vote`, which is higher.
     HigherVote = 3,
 }
 
-/// What became of an [`Append`].
+/// The response to an [`Append`].
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Appended {
-    #[prost(enumeration = "Ending", tag = "1")]
-    ending: i32,
+pub struct AppendReply {
+    #[prost(enumeration = "AppendStatus", tag = "1")]
+    status: i32,
     #[prost(message, optional, tag = "2")]
-    position: Option<Position>,
+    position: Option<LogIdMessage>,
     #[prost(message, optional, tag = "3")]
     vote: Option<VoteMessage>,
     /// The member's clock, milliseconds since 1970.
@@ -178,165 +179,173 @@ pub struct Appended {
     pub unix_ms: Option<u64>,
 }
 
-impl From<AppendEntriesResponse<TypeConfig>> for Appended {
-    fn from(response: AppendEntriesResponse<TypeConfig>) -> Appended {
-        let (ending, position, vote) = match response {
-            AppendEntriesResponse::Success => (Ending::Success, None, None),
-            AppendEntriesResponse::PartialSuccess(last) => (Ending::Partial, last.map(Position::from), None),
-            AppendEntriesResponse::Conflict => (Ending::Conflict, None, None),
-            AppendEntriesResponse::HigherVote(vote) => (Ending::HigherVote, None, Some(vote.into())),
+impl From<AppendEntriesResponse<TypeConfig>> for AppendReply {
+    fn from(response: AppendEntriesResponse<TypeConfig>) -> AppendReply {
+        let (status, position, vote) = match response {
+            AppendEntriesResponse::Success => (AppendStatus::Success, None, None),
+            AppendEntriesResponse::PartialSuccess(last) => {
+                (AppendStatus::Partial, last.map(LogIdMessage::from), None)
+            }
+            AppendEntriesResponse::Conflict => (AppendStatus::Conflict, None, None),
+            AppendEntriesResponse::HigherVote(vote) => (AppendStatus::HigherVote, None, Some(vote.into())),
         };
-        Appended { ending: ending.into(), position, vote, unix_ms: Some(unix_ms()) }
+        AppendReply { status: status.into(), position, vote, unix_ms: Some(unix_ms()) }
     }
 }
 
-impl TryFrom<Appended> for AppendEntriesResponse<TypeConfig> {
+impl TryFrom<AppendReply> for AppendEntriesResponse<TypeConfig> {
     type Error = Fault;
 
-    fn try_from(appended: Appended) -> Result<Self, Fault> {
-        Ok(match Ending::try_from(appended.ending).map_err(|_| Fault::Body)? {
-            Ending::Success => AppendEntriesResponse::Success,
-            Ending::Partial => AppendEntriesResponse::PartialSuccess(appended.position.map(LogId::from)),
-            Ending::Conflict => AppendEntriesResponse::Conflict,
-            Ending::HigherVote => AppendEntriesResponse::HigherVote(appended.vote.ok_or(Fault::Body)?.into()),
+    fn try_from(reply: AppendReply) -> Result<Self, Fault> {
+        Ok(match AppendStatus::try_from(reply.status).map_err(|_| Fault::Body)? {
+            AppendStatus::Success => AppendEntriesResponse::Success,
+            AppendStatus::Partial => AppendEntriesResponse::PartialSuccess(reply.position.map(LogId::from)),
+            AppendStatus::Conflict => AppendEntriesResponse::Conflict,
+            AppendStatus::HigherVote => {
+                AppendEntriesResponse::HigherVote(reply.vote.ok_or(Fault::Body)?.into())
+            }
         })
     }
 }
 
-/// Asks for a member's vote.
+/// Raft's RequestVote request.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Ballot {
+pub struct RequestVote {
     #[prost(message, required, tag = "1")]
     vote: VoteMessage,
     #[prost(message, optional, tag = "2")]
-    last: Option<Position>,
-    /// The leader has asked the candidate to take over.
+    last: Option<LogIdMessage>,
+    /// The election is part of a leadership transfer.
     #[prost(bool, tag = "3")]
     transfer: bool,
 }
 
-impl From<VoteRequest<TypeConfig>> for Ballot {
-    fn from(request: VoteRequest<TypeConfig>) -> Ballot {
+impl From<VoteRequest<TypeConfig>> for RequestVote {
+    fn from(request: VoteRequest<TypeConfig>) -> RequestVote {
         let VoteRequest { vote, last_log_id, leadership_transfer } = request;
-        Ballot { vote: vote.into(), last: last_log_id.map(Position::from), transfer: leadership_transfer }
+        RequestVote {
+            vote: vote.into(),
+            last: last_log_id.map(LogIdMessage::from),
+            transfer: leadership_transfer,
+        }
     }
 }
 
-impl From<Ballot> for VoteRequest<TypeConfig> {
-    fn from(Ballot { vote, last, transfer }: Ballot) -> Self {
+impl From<RequestVote> for VoteRequest<TypeConfig> {
+    fn from(RequestVote { vote, last, transfer }: RequestVote) -> Self {
         VoteRequest { vote: vote.into(), last_log_id: last.map(LogId::from), leadership_transfer: transfer }
     }
 }
 
-/// The answer to a [`Ballot`].
+/// The response to a [`RequestVote`].
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Voted {
+pub struct VoteReply {
     #[prost(message, required, tag = "1")]
     vote: VoteMessage,
     #[prost(bool, tag = "2")]
     granted: bool,
     #[prost(message, optional, tag = "3")]
-    last: Option<Position>,
+    last: Option<LogIdMessage>,
     /// The member's clock, milliseconds since 1970.
     #[prost(uint64, optional, tag = "4")]
     pub unix_ms: Option<u64>,
 }
 
-impl From<VoteResponse<TypeConfig>> for Voted {
-    fn from(VoteResponse { vote, vote_granted, last_log_id }: VoteResponse<TypeConfig>) -> Voted {
-        Voted {
+impl From<VoteResponse<TypeConfig>> for VoteReply {
+    fn from(VoteResponse { vote, vote_granted, last_log_id }: VoteResponse<TypeConfig>) -> VoteReply {
+        VoteReply {
             vote: vote.into(),
             granted: vote_granted,
-            last: last_log_id.map(Position::from),
+            last: last_log_id.map(LogIdMessage::from),
             unix_ms: Some(unix_ms()),
         }
     }
 }
 
-impl From<Voted> for VoteResponse<TypeConfig> {
-    fn from(Voted { vote, granted, last, .. }: Voted) -> Self {
+impl From<VoteReply> for VoteResponse<TypeConfig> {
+    fn from(VoteReply { vote, granted, last, .. }: VoteReply) -> Self {
         VoteResponse { vote: vote.into(), vote_granted: granted, last_log_id: last.map(LogId::from) }
     }
 }
 
-/// A piece of the rows of a snapshot, which follows the message; an empty one asks how much the member has. Several snapshots of
-/// one leader have different numbers.
+/// The header of a snapshot chunk, whose bytes follow the message. An empty chunk queries how many bytes the member
+/// has. `number` distinguishes the snapshots of one leader.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Piece {
+pub struct SnapshotChunk {
     #[prost(message, required, tag = "1")]
     pub vote: VoteMessage,
     #[prost(fixed64, tag = "2")]
     pub number: u64,
-    /// What the rows hold, as in their row of the mark.
+    /// The snapshot's applied state, encoded as its row.
     #[prost(bytes = "vec", tag = "3")]
-    pub mark: Vec<u8>,
-    /// Bytes of all pieces.
+    pub applied: Vec<u8>,
+    /// The snapshot's total length, bytes.
     #[prost(uint64, tag = "4")]
     pub length: u64,
-    /// Where this one begins.
+    /// The offset of this chunk.
     #[prost(uint64, tag = "5")]
     pub offset: u64,
 }
 
-/// How much of a snapshot a member has.
+/// The response to a [`SnapshotChunk`]: how many bytes of the snapshot the member has.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Held {
+pub struct SnapshotAck {
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// Its vote, once it has installed the snapshot or refused its leader.
+    /// The member's vote, once it has installed the snapshot or rejected the leader.
     #[prost(message, optional, tag = "2")]
     pub vote: Option<VoteMessage>,
 }
 
-/// What became of commands. Numbers are frozen.
+/// The result of proposing an entry. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
-pub enum Fate {
-    /// Nobody has taken them, and nobody will unless they are proposed again.
-    NotTaken = 0,
-    /// They are committed.
+pub enum ProposalResult {
+    /// No leader accepted the entry, so it will not commit unless it is proposed again.
+    NotAccepted = 0,
+    /// The entry is committed.
     Committed = 1,
-    /// They are in somebody's log, or were.
+    /// The entry may have reached a log, and may or may not commit.
     Unknown = 2,
 }
 
-/// The answer to [`Kind::Propose`].
+/// The response to [`RpcKind::Propose`].
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Proposed {
-    #[prost(enumeration = "Fate", tag = "1")]
-    pub fate: i32,
+pub struct ProposeReply {
+    #[prost(enumeration = "ProposalResult", tag = "1")]
+    pub result: i32,
 }
 
-/// The index up to which a read must see the log. `None` if the member that was asked does not lead.
+/// The response to [`RpcKind::Read`]: the read index, or `None` if the responder is not the leader.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ReadIndex {
     #[prost(uint64, optional, tag = "1")]
     pub index: Option<u64>,
 }
 
-/// Asks a member to call an election at once.
+/// Requests that a member start an election immediately.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Handover {
+pub struct TransferLeader {
     #[prost(message, required, tag = "1")]
     from: VoteMessage,
     #[prost(uint64, tag = "2")]
     to: u64,
     #[prost(message, optional, tag = "3")]
-    last: Option<Position>,
+    last: Option<LogIdMessage>,
 }
 
-impl From<TransferLeaderRequest<TypeConfig>> for Handover {
-    fn from(request: TransferLeaderRequest<TypeConfig>) -> Handover {
-        Handover {
+impl From<TransferLeaderRequest<TypeConfig>> for TransferLeader {
+    fn from(request: TransferLeaderRequest<TypeConfig>) -> TransferLeader {
+        TransferLeader {
             from: (*request.from_leader()).into(),
             to: *request.to_node_id(),
-            last: request.last_log_id().copied().map(Position::from),
+            last: request.last_log_id().copied().map(LogIdMessage::from),
         }
     }
 }
 
-impl From<Handover> for TransferLeaderRequest<TypeConfig> {
-    fn from(Handover { from, to, last }: Handover) -> Self {
+impl From<TransferLeader> for TransferLeaderRequest<TypeConfig> {
+    fn from(TransferLeader { from, to, last }: TransferLeader) -> Self {
         TransferLeaderRequest::new(from.into(), to, last.map(LogId::from))
     }
 }
@@ -358,14 +367,14 @@ pub struct PeerState {
     pub vote: VoteMessage,
     /// The end of its log.
     #[prost(message, optional, tag = "3")]
-    pub last: Option<Position>,
-    /// The voters by its log: two sets during a change.
+    pub last: Option<LogIdMessage>,
+    /// The voters according to its log: two sets during joint consensus.
     #[prost(message, repeated, tag = "4")]
     pub voters: Vec<Voters>,
     /// Its directory is known to be current.
     #[prost(bool, tag = "5")]
     pub confirmed: bool,
-    /// Its disk and its clock work.
+    /// Its disk and its clock are healthy.
     #[prost(bool, tag = "6")]
     pub can_lead: bool,
     /// From the leader: the last committed index that each member has acknowledged as durable.
@@ -373,7 +382,8 @@ pub struct PeerState {
     pub acknowledged: BTreeMap<u64, u64>,
 }
 
-/// The sender's knowledge of the receiver, exchanged in the handshake. The receiver's directory is stale if it knows less.
+/// The sender's last known state of the receiver, exchanged in the handshake. The receiver's data directory is stale if
+/// it is behind this state.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Witness {
     /// The receiver's latest committed incarnation; 0 if none is known.

@@ -1,4 +1,5 @@
-//! The other members of the group: what they are asked, how they catch up, which of them vote.
+//! Raft between nodes: RPCs, snapshot transfer, membership and voter selection, cluster time, and fencing of stale data
+//! directories.
 
 mod clock;
 mod fence;
@@ -12,12 +13,12 @@ mod validate;
 mod voters;
 
 pub(crate) use fence::Fence;
-pub use handler::Answers;
-pub(crate) use membership::tend;
-pub(crate) use message::Fate;
+pub use handler::RpcHandler;
+pub(crate) use membership::maintain_membership;
+pub(crate) use message::ProposalResult;
 pub use message::Witness;
 pub(crate) use monitor::Monitor;
 pub use monitor::Unavailable;
 pub use network::Peers;
-pub(crate) use network::{LEADER_PAUSE, Line, Network, Shared};
+pub(crate) use network::{LEADER_RETRY_PAUSE, Network, RaftHandle, Shared};
 pub(crate) use transfer::Outbox;

@@ -1,5 +1,5 @@
-//! Watches the group from this node: polls the other members, tests whether reads work, and gives up leadership when this
-//! node's disk or clock is faulty.
+//! Monitors the Raft group's health from this node: probes the other members, tests whether reads work, and transfers
+//! leadership when this node's disk or clock is faulty.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,9 +11,9 @@ use std::time::Duration;
 use engine::io::{DiskSpace, Instant, now, sleep, spawn, timeout, unix_ms};
 use openraft::async_runtime::WatchReceiver;
 
-use super::Line;
-use super::message::{Kind, PeerState, Voters};
-use super::network::{ask, message};
+use super::RaftHandle;
+use super::message::{PeerState, RpcKind, Voters};
+use super::network::{call, message};
 use crate::consensus::types::{LogId, Vote};
 use crate::consensus::wal::Wal;
 
@@ -21,15 +21,15 @@ use crate::consensus::wal::Wal;
 const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 500 });
 /// Interval between probes while the directory waits for confirmation.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
-/// The least time between two calls of [`super::Fence::invalidate_copies`], each of which costs two syncs.
+/// Minimum time between two calls of [`super::Fence::invalidate_copies`], each of which costs two syncs.
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
 /// The deadline of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The quorum counts as lost after this long without a read index. An election takes less.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
-/// The node counts as behind if it needs this long to apply the log up to a read index. Reads give up then.
+/// The node counts as behind if it needs this long to apply the log up to a read index. Reads time out then too.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node whose clock is further from the cluster's time gives up leadership, milliseconds.
+/// A leader whose clock differs from the cluster time by more than this transfers leadership, milliseconds.
 const LEADER_SKEW_MS: u64 = 30_000;
 
 /// Why this node's metadata cannot serve requests.
@@ -44,7 +44,7 @@ pub enum Unavailable {
 }
 
 impl fmt::Display for Unavailable {
-    /// Names the thing that the node waits for.
+    /// Completes the sentence "the node waits for ...".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unconfirmed => {
@@ -58,12 +58,12 @@ impl fmt::Display for Unavailable {
 
 /// This node's view of the group's health.
 pub struct Monitor {
-    line: Line,
+    raft: RaftHandle,
     wal: Wal,
     disk: Arc<DiskSpace>,
-    /// When the leader last gave a read index.
+    /// When the leader last returned a read index.
     quorum_at: Cell<Option<Instant>>,
-    /// The oldest read index that was not applied yet, and when it was given.
+    /// The oldest read index that is not applied yet, and when it was received.
     awaited: Cell<(u64, Instant)>,
     /// See [`PeerState::acknowledged`].
     acknowledged: RefCell<BTreeMap<u64, u64>>,
@@ -72,55 +72,55 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Starts to watch, for as long as the group runs.
-    pub fn start(line: Line, wal: Wal, disk: Arc<DiskSpace>) -> Rc<Monitor> {
+    /// Starts the monitoring tasks, which run until Raft stops.
+    pub fn start(raft: RaftHandle, wal: Wal, disk: Arc<DiskSpace>) -> Rc<Monitor> {
         let (quorum_at, awaited, acknowledged, offsets) = Default::default();
-        let monitor = Rc::new(Monitor { line, wal, disk, quorum_at, awaited, acknowledged, offsets });
+        let monitor = Rc::new(Monitor { raft, wal, disk, quorum_at, awaited, acknowledged, offsets });
         spawn(monitor.clone().watch_peers());
         spawn(monitor.clone().watch_quorum());
         spawn(monitor.clone().invalidate_copies());
         monitor
     }
 
-    /// Why reads would fail now; `None` if they work.
+    /// Returns why reads would fail now; `None` if they work.
     pub fn unavailable(&self) -> Option<Unavailable> {
         let (index, since) = self.awaited.get();
-        if self.line.is_only_voter() {
+        if self.raft.is_only_voter() {
             None
-        } else if !self.line.shared.fence.is_open() {
+        } else if !self.raft.shared.fence.is_open() {
             Some(Unavailable::Unconfirmed)
         } else if self.quorum_at.get().is_none_or(|at| at.elapsed() > QUORUM_TIMEOUT) {
             Some(Unavailable::NoQuorum)
         } else {
-            let is_behind = self.line.shared.progress.applied() < index && since.elapsed() > APPLY_TIMEOUT;
+            let is_behind = self.raft.shared.progress.applied() < index && since.elapsed() > APPLY_TIMEOUT;
             is_behind.then_some(Unavailable::Behind)
         }
     }
 
-    /// Asks the leader for a read index, and notes the result for [`Monitor::unavailable`].
+    /// Requests a read index from the leader, and records the result for [`Monitor::unavailable`].
     pub async fn test_quorum(&self) -> Option<u64> {
-        let index = self.line.read_index().await.ok()?;
+        let index = self.raft.read_index().await.ok()?;
         self.quorum_at.set(Some(now()));
-        if self.line.shared.progress.applied() >= self.awaited.get().0 {
+        if self.raft.shared.progress.applied() >= self.awaited.get().0 {
             self.awaited.set((index, now()));
         }
         Some(index)
     }
 
     async fn watch_quorum(self: Rc<Self>) {
-        while self.line.is_running() {
+        while self.raft.is_running() {
             self.test_quorum().await;
             sleep(INTERVAL).await;
         }
     }
 
-    /// Marks earlier copies of the directory as copies once they lack a vote or an entry. The only voter skips this: its copy
-    /// starts in any case.
+    /// Rewrites the incarnation history after the vote or the log changes, so that earlier copies of the directory are
+    /// detected as copies. The only voter skips this: its copy starts in any case.
     async fn invalidate_copies(self: Rc<Self>) {
-        let (fence, mut recorded) = (&self.line.shared.fence, None);
-        while self.line.is_running() {
+        let (fence, mut recorded) = (&self.raft.shared.fence, None);
+        while self.raft.is_running() {
             let state = Some((self.wal.vote(), self.wal.last()));
-            if state == recorded || fence.started().is_none() || self.line.is_only_voter() {
+            if state == recorded || fence.started().is_none() || self.raft.is_only_voter() {
                 sleep(INTERVAL / 2).await;
                 continue;
             }
@@ -132,33 +132,33 @@ impl Monitor {
         }
     }
 
-    /// How far each reachable member's clock is ahead of this node's, milliseconds.
+    /// Returns how far each reachable member's clock is ahead of this node's, milliseconds.
     pub fn clock_offsets(&self) -> BTreeMap<u64, i64> {
         self.offsets.borrow().clone()
     }
 
-    /// The end of this node's log, or of its snapshot.
+    /// Returns the last entry of this node's log or snapshot.
     pub fn last_log(&self) -> Option<LogId> {
-        self.wal.last().max(self.line.group.metrics().borrow_watched().last_applied)
+        self.wal.last().max(self.raft.group.metrics().borrow_watched().last_applied)
     }
 
-    /// The id of the entry at an index of this node's log.
+    /// Returns the id of the entry at `index` in this node's log.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         self.wal.id_at(index)
     }
 
-    /// A committed entry that the leader with `vote` must have; `None` if that leader was deposed.
+    /// Returns a committed entry that the leader with `vote` must have; `None` if that leader was deposed.
     /// `accepted` is the commit index of the last append, which openraft reports only later.
     pub fn committed_before(&self, vote: &Vote, accepted: Option<LogId>) -> Option<LogId> {
-        let metrics = self.line.group.metrics();
+        let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
-        // A change of membership proves the one before it committed.
+        // A membership change proves that the previous membership is committed.
         let membership = metrics.committed_membership_config.log_id().filter(|id| id.index > 0);
         let committed = self.wal.committed().max(metrics.last_applied).max(membership).max(accepted);
         committed.filter(|_| Some(*vote) >= self.wal.vote())
     }
 
-    /// The last committed index that a member is known to have acknowledged.
+    /// Returns the last committed index that a member is known to have acknowledged.
     pub fn acknowledged(&self, member: u64) -> u64 {
         self.note_acknowledged(&self.state());
         self.acknowledged.borrow().get(&member).copied().unwrap_or(0)
@@ -174,10 +174,10 @@ impl Monitor {
         }
     }
 
-    /// This node's answer to a probe.
+    /// Returns this node's response to a probe.
     pub(super) fn state(&self) -> PeerState {
         let (can_lead, last) = (self.fault().is_none(), self.last_log());
-        let metrics = self.line.group.metrics();
+        let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
         let voters = metrics.membership_config.membership().get_joint_config().iter();
         let acknowledged = |(member, matched): (&u64, &Option<LogId>)| {
@@ -188,34 +188,34 @@ impl Monitor {
             vote: self.wal.vote().unwrap_or(metrics.vote).into(),
             last: last.map(Into::into),
             voters: voters.map(|set| Voters { members: set.iter().copied().collect() }).collect(),
-            confirmed: self.line.shared.fence.is_confirmed(),
+            confirmed: self.raft.shared.fence.is_confirmed(),
             can_lead,
             acknowledged: metrics.replication.iter().flatten().filter_map(acknowledged).collect(),
         }
     }
 
-    /// Why this node should not lead.
+    /// Returns why this node should not be the leader, if there is a reason.
     fn fault(&self) -> Option<String> {
         if let Some(fault) = self.disk.fault() {
             return Some(fault.to_string());
         }
-        let skew_ms = self.line.time().skew_ms.unsigned_abs();
+        let skew_ms = self.raft.time().skew_ms.unsigned_abs();
         (skew_ms > LEADER_SKEW_MS)
             .then(|| format!("its clock is {} s off the cluster's time", skew_ms / 1000))
     }
 
     async fn watch_peers(self: Rc<Self>) {
-        let fence = &self.line.shared.fence;
-        while self.line.is_running() {
-            let members = self.line.shared.peers.connected();
+        let fence = &self.raft.shared.fence;
+        while self.raft.is_running() {
+            let members = self.raft.shared.peers.connected();
             let probes: Vec<_> = members.iter().map(|member| spawn(self.clone().probe(*member))).collect();
             let mut states = BTreeMap::new();
             for (member, probe) in members.into_iter().zip(probes) {
                 states.extend(probe.await.flatten().map(|state| (member, state)));
             }
             self.offsets.borrow_mut().retain(|member, _| states.contains_key(member));
-            self.hand_over_if_faulty(&states).await;
-            states.insert(self.line.id, self.state());
+            self.transfer_leadership_if_faulty(&states).await;
+            states.insert(self.raft.id, self.state());
             states.values().for_each(|state| self.note_acknowledged(state));
             fence.try_open(&states);
             sleep(if fence.is_open() { INTERVAL } else { CONFIRMATION_INTERVAL }).await;
@@ -223,8 +223,8 @@ impl Monitor {
     }
 
     async fn probe(self: Rc<Self>, member: u64) -> Option<PeerState> {
-        let (shared, request) = (&self.line.shared, message(Kind::Probe, &(), &[]));
-        let state = ask(&*shared.peers, member, request, Kind::PeerState, PROBE_TIMEOUT).await;
+        let (shared, request) = (&self.raft.shared, message(RpcKind::Probe, &(), &[]));
+        let state = call(&*shared.peers, member, request, RpcKind::PeerState, PROBE_TIMEOUT).await;
         let state: PeerState =
             state.inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}")).ok()?;
         shared.record_clock(member, Some(state.unix_ms));
@@ -232,10 +232,11 @@ impl Monitor {
         Some(state)
     }
 
-    /// Transfers leadership to the healthy voter with the longest log. Without such a voter, this node leads on.
-    async fn hand_over_if_faulty(&self, states: &BTreeMap<u64, PeerState>) {
-        let Line { id, group, .. } = &self.line;
-        let Some(fault) = self.fault().filter(|_| self.line.leader() == Some(*id)) else { return };
+    /// If this node is a faulty leader, transfers leadership to the healthy voter with the longest log, provided that
+    /// one exists.
+    async fn transfer_leadership_if_faulty(&self, states: &BTreeMap<u64, PeerState>) {
+        let RaftHandle { id, group, .. } = &self.raft;
+        let Some(fault) = self.fault().filter(|_| self.raft.leader() == Some(*id)) else { return };
         // A node whose disk hangs cannot record that it was deposed.
         let own = group.metrics().borrow_watched().vote;
         if states.values().any(|state| Vote::from(state.vote) > own) {
@@ -249,7 +250,7 @@ impl Monitor {
         tracing::warn!("this node hands leadership to member {successor}: {fault}");
         if !matches!(timeout(PROBE_TIMEOUT, group.trigger().transfer_leader(*successor)).await, Ok(Ok(()))) {
             tracing::warn!(
-                "cannot hand leadership over, because Raft does not respond; the other voters will elect a leader"
+                "cannot transfer leadership, because Raft does not respond; the other voters will elect a leader"
             );
         }
     }

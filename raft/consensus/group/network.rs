@@ -1,6 +1,7 @@
-//! Requests from this member of the group to the others. Every request has a deadline.
+//! The client side of the Raft RPCs: replication, votes, snapshots, forwarded proposals and read indexes. Every request
+//! has a deadline.
 //!
-//! Left to others: how members are reached ([`Peers`]), and that a message comes from a member.
+//! The implementation of [`Peers`] connects to the members and authenticates them.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -29,7 +30,10 @@ use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
 use super::clock::{Clocks, ClusterTime};
-use super::message::{Append, Appended, Ballot, Fate, Handover, Held, Kind, Proposed, ReadIndex, Voted};
+use super::message::{
+    Append, AppendReply, ProposalResult, ProposeReply, ReadIndex, RequestVote, RpcKind, SnapshotAck,
+    TransferLeader, VoteReply,
+};
 use super::transfer::Outbox;
 use super::{Fence, validate};
 use crate::consensus::node::Group;
@@ -42,29 +46,30 @@ use crate::{Error, Result};
 
 // Entries that do not fit one message follow in the next.
 const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
-/// A leader that a quorum answered this recently is certainly still the leader: others wait twice as long for it before
-/// they call an election, and clocks do not differ that much in speed.
+/// The leader lease. A leader that a quorum answered this recently is still the leader: the others wait twice as long
+/// before they start an election, and clock rates differ by less than that.
 const READ_LEASE: Duration = Duration::from_millis(500);
-/// The deadline of a request to a member. The member may have to sync its log first.
+/// The timeout of a request to a member. The member may have to sync its log first.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// The deadline of a piece of a snapshot. The response to the last piece follows the installation.
+/// The timeout of a snapshot chunk. The response to the last chunk is sent only after the snapshot is installed.
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Interval at which a request to the leader checks whether another member leads by now.
+/// Interval at which a pending request to the leader checks whether the leader has changed.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a question to the leader may look for one.
-const LEADER_PATIENCE: Duration = Duration::from_secs(2);
-/// Pause before the leader is looked for again.
-pub(crate) const LEADER_PAUSE: Duration = Duration::from_millis(10);
+/// How long a read waits for a leader to return a read index.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between attempts to reach the leader.
+pub(crate) const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// The other members, as far as they can be reached.
+/// The transport to the other members.
 pub trait Peers {
-    /// Sends a member a message and returns its answer.
+    /// Sends a request to a member and returns the response.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotConnected`] if nothing was sent. Any other: the connection broke before the answer came.
-    fn ask(&self, member: u64, question: Message) -> BoxedLocal<io::Result<Message>>;
+    /// [`io::ErrorKind::NotConnected`] if nothing was sent. Any other error: the connection broke before the response
+    /// arrived.
+    fn call(&self, member: u64, request: Message) -> BoxedLocal<io::Result<Message>>;
 
-    /// The other members to which a connection works now.
+    /// Returns the other members that are currently connected.
     fn connected(&self) -> Vec<u64>;
 }
 
@@ -91,107 +96,109 @@ impl Shared {
     }
 }
 
-pub(super) fn message(kind: Kind, body: &impl prost::Message, bytes: &[u8]) -> Message {
+pub(super) fn message(kind: RpcKind, body: &impl prost::Message, bytes: &[u8]) -> Message {
     let mut bulk = if bytes.is_empty() { Buf::empty() } else { Buf::with_capacity(bytes.len()) };
     bulk.extend_from_slice(bytes);
     Message { kind: kind as u16, body: body.encode_to_vec(), bulk }
 }
 
-pub(super) async fn ask<A: prost::Message + Default>(
+pub(super) async fn call<A: prost::Message + Default>(
     peers: &dyn Peers,
     member: u64,
-    question: Message,
-    expected: Kind,
+    request: Message,
+    expected: RpcKind,
     limit: Duration,
 ) -> io::Result<A> {
-    let answer = timeout(limit, peers.ask(member, question)).await.map_err(|_| io::ErrorKind::TimedOut)??;
-    decode_response(&answer, expected)
+    let response =
+        timeout(limit, peers.call(member, request)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    decode_response(&response, expected)
 }
 
-fn decode_response<A: prost::Message + Default>(answer: &Message, expected: Kind) -> io::Result<A> {
-    if answer.kind != expected as u16 {
-        return Err(Fault::Kind(answer.kind).into());
+fn decode_response<A: prost::Message + Default>(response: &Message, expected: RpcKind) -> io::Result<A> {
+    if response.kind != expected as u16 {
+        return Err(Fault::Kind(response.kind).into());
     }
-    Ok(decode(&answer.body)?)
+    Ok(decode(&response.body)?)
 }
 
 pub(super) fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M, Fault> {
     M::decode(body).map_err(|_| Fault::Body)
 }
 
-/// How openraft reaches the members.
+/// Creates openraft's client for each member.
 pub struct Network {
     /// See [`Shared`].
     pub shared: Rc<Shared>,
-    /// What is sent to members that need a snapshot.
+    /// The source of snapshots for members that need one.
     pub outbox: Outbox,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Member;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: u64, _: &BasicNode) -> Member {
+    async fn new_client(&mut self, target: u64, _: &BasicNode) -> PeerClient {
         self.shared.alone.store(false, Ordering::Release);
-        Member { number: target, shared: self.shared.clone(), outbox: self.outbox.clone() }
+        PeerClient { number: target, shared: self.shared.clone(), outbox: self.outbox.clone() }
     }
 }
 
-/// Another member.
-pub struct Member {
+/// The RPC client for one other member.
+pub struct PeerClient {
     number: u64,
     shared: Rc<Shared>,
     outbox: Outbox,
 }
 
-impl Member {
-    async fn ask<A: prost::Message + Default>(
+impl PeerClient {
+    async fn call<A: prost::Message + Default>(
         &self,
-        question: Message,
-        expected: Kind,
+        request: Message,
+        expected: RpcKind,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let answer = ask(&*self.shared.peers, self.number, question, expected, RPC_TIMEOUT).await;
-        answer.map_err(|error| unreachable(&error))
+        let response = call(&*self.shared.peers, self.number, request, expected, RPC_TIMEOUT).await;
+        response.map_err(|error| unreachable(&error))
     }
 
-    /// Asks for a vote or a pre-vote, unless this node may have forgotten a later vote or log entry.
+    /// Requests a vote or a pre-vote, unless this node may have forgotten a later vote or log entry.
     async fn request_vote(
         &self,
-        kind: Kind,
+        kind: RpcKind,
         request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let fence = &self.shared.fence;
         if !fence.allows_log(request.last_log_id)
-            || kind == Kind::Vote && !fence.allows_campaign(&request.vote)
+            || kind == RpcKind::Vote && !fence.allows_campaign(&request.vote)
         {
             return Err(unreachable(&io::Error::other("this node's data directory is not confirmed yet")));
         }
-        let voted: Voted = self.ask(message(kind, &Ballot::from(request), &[]), Kind::Voted).await?;
-        self.shared.record_clock(self.number, voted.unix_ms);
-        let response = VoteResponse::from(voted);
+        let reply: VoteReply =
+            self.call(message(kind, &RequestVote::from(request), &[]), RpcKind::VoteReply).await?;
+        self.shared.record_clock(self.number, reply.unix_ms);
+        let response = VoteResponse::from(reply);
         validate::term(&response.vote).map_err(|error| unreachable(&error))?;
         Ok(response)
     }
 
-    /// Sends what the member lacks of a snapshot; returns its vote once it has installed it.
+    /// Sends a snapshot, resuming at the member's offset; returns the member's vote once it has installed the snapshot.
     async fn send_snapshot(
         &self,
         vote: Vote,
         last: Option<crate::consensus::types::LogId>,
     ) -> io::Result<Vote> {
-        let rows = self.outbox.rows(last).await?;
-        if rows.last().is_some_and(|last| last.leader_id > vote.leader_id) {
-            return Err(io::Error::other("another leader has written to this node's rows"));
+        let snapshot = self.outbox.snapshot(last).await?;
+        if snapshot.last().is_some_and(|last| last.leader_id > vote.leader_id) {
+            return Err(io::Error::other("cannot send a snapshot that contains entries of a later leader"));
         }
         let mut offset = None;
         loop {
-            let (piece, bytes) = rows.piece(vote, offset).await?;
-            let piece = message(Kind::Snapshot, &piece, &bytes);
-            let held: Held =
-                ask(&*self.shared.peers, self.number, piece, Kind::Held, SNAPSHOT_TIMEOUT).await?;
-            if let Some(vote) = held.vote.map(Vote::from) {
+            let (chunk, bytes) = snapshot.chunk(vote, offset).await?;
+            let chunk = message(RpcKind::Snapshot, &chunk, &bytes);
+            let ack: SnapshotAck =
+                call(&*self.shared.peers, self.number, chunk, RpcKind::SnapshotAck, SNAPSHOT_TIMEOUT).await?;
+            if let Some(vote) = ack.vote.map(Vote::from) {
                 return validate::term(&vote).map(|()| vote);
             }
-            offset = Some(held.bytes.min(rows.length()));
+            offset = Some(ack.bytes.min(snapshot.length()));
         }
     }
 }
@@ -200,7 +207,7 @@ fn unreachable(error: &io::Error) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-impl RaftNetworkV2<TypeConfig> for Member {
+impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
@@ -220,11 +227,11 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request.entries.truncate(fitting);
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let (append, entries) = Append::encode(&request);
-        let appended: Appended = self.ask(message(Kind::Append, &append, &entries), Kind::Appended).await?;
-        let response =
-            AppendEntriesResponse::try_from(appended).map_err(|fault| unreachable(&fault.into()))?;
-        validate::appended(&request, &response).map_err(|error| unreachable(&error))?;
-        self.shared.record_clock(self.number, appended.unix_ms);
+        let reply: AppendReply =
+            self.call(message(RpcKind::Append, &append, &entries), RpcKind::AppendReply).await?;
+        let response = AppendEntriesResponse::try_from(reply).map_err(|fault| unreachable(&fault.into()))?;
+        validate::append_reply(&request, &response).map_err(|error| unreachable(&error))?;
+        self.shared.record_clock(self.number, reply.unix_ms);
         Ok(match response {
             AppendEntriesResponse::Success if !is_whole => AppendEntriesResponse::PartialSuccess(last),
             response => response,
@@ -236,7 +243,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(Kind::Vote, request).await
+        self.request_vote(RpcKind::Vote, request).await
     }
 
     async fn pre_vote(
@@ -244,7 +251,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(Kind::PreVote, request).await
+        self.request_vote(RpcKind::PreVote, request).await
     }
 
     async fn full_snapshot(
@@ -267,29 +274,31 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let () = self.ask(message(Kind::Transfer, &Handover::from(request), &[]), Kind::Transferred).await?;
+        let () = self
+            .call(message(RpcKind::Transfer, &TransferLeader::from(request), &[]), RpcKind::TransferReply)
+            .await?;
         Ok(Ok(()))
     }
 }
 
-/// The way to the group's leader, wherever it is.
+/// A handle to the local Raft instance. Routes proposals and read-index requests to the leader, local or remote.
 #[derive(Clone)]
-pub struct Line {
+pub struct RaftHandle {
     /// This node's number.
     pub id: u64,
-    /// This node's part of the group.
+    /// The openraft instance.
     pub group: Group,
     /// See [`Shared`].
     pub shared: Rc<Shared>,
 }
 
-impl Line {
-    /// Whether this node is a quorum by itself.
+impl RaftHandle {
+    /// Returns whether this node is the only voter, and so a quorum on its own.
     pub fn is_only_voter(&self) -> bool {
         self.group.voter_ids().eq([self.id])
     }
 
-    /// The cluster's time now.
+    /// Returns the current cluster time.
     pub fn time(&self) -> ClusterTime {
         let metrics = self.group.metrics();
         let metrics = metrics.borrow_watched();
@@ -297,15 +306,16 @@ impl Line {
         self.shared.clocks.borrow_mut().time(self.id, unix_ms(), voters, now())
     }
 
-    /// Sends `leader` a request. Gives up when another member leads: a leader whose disk hangs keeps its connections.
-    async fn ask_leader<A: prost::Message + Default>(
+    /// Sends `leader` a request. Aborts when the leader changes, because a leader whose disk hangs keeps its
+    /// connections open.
+    async fn call_leader<A: prost::Message + Default>(
         &self,
         leader: u64,
         request: Message,
-        expected: Kind,
+        expected: RpcKind,
     ) -> io::Result<A> {
         let deadline = now() + RPC_TIMEOUT;
-        let mut response = self.shared.peers.ask(leader, request);
+        let mut response = self.shared.peers.call(leader, request);
         while now() < deadline {
             if let Ok(response) = timeout(LEADER_CHECK_INTERVAL, &mut response).await {
                 return decode_response(&response?, expected);
@@ -317,44 +327,54 @@ impl Line {
         Err(io::ErrorKind::TimedOut.into())
     }
 
-    /// Has another member propose an entry.
-    async fn forward(self, leader: u64, proposal: Proposal) -> Fate {
+    /// Forwards a proposal to the leader.
+    async fn forward(self, leader: u64, proposal: Proposal) -> ProposalResult {
         engine::reach!("commands-forwarded");
-        match self.ask_leader(leader, message(Kind::Propose, &(), proposal.bytes()), Kind::Proposed).await {
-            Ok(Proposed { fate }) => Fate::try_from(fate).unwrap_or(Fate::Unknown),
-            Err(error) if error.kind() == io::ErrorKind::NotConnected => Fate::NotTaken,
-            Err(_) => Fate::Unknown,
+        match self
+            .call_leader(leader, message(RpcKind::Propose, &(), proposal.bytes()), RpcKind::ProposeReply)
+            .await
+        {
+            Ok(ProposeReply { result: outcome }) => {
+                ProposalResult::try_from(outcome).unwrap_or(ProposalResult::Unknown)
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotConnected => ProposalResult::NotAccepted,
+            Err(_) => ProposalResult::Unknown,
         }
     }
 
-    /// The leader that this node knows of.
+    /// Returns the last known leader.
     pub fn leader(&self) -> Option<u64> {
         self.group.metrics().borrow_watched().current_leader
     }
 
-    /// Whether this node still takes part in the group.
+    /// Returns whether the local Raft instance is still running.
     pub fn is_running(&self) -> bool {
         self.group.metrics().borrow_watched().running_state.is_ok()
     }
 
-    /// Has the leader propose an entry. Returns what became of it once that is known.
-    pub async fn propose(&self, proposal: Proposal) -> Fate {
-        self.begin(proposal).await.await
+    /// Proposes an entry through the leader, and waits for the result.
+    pub async fn propose(&self, proposal: Proposal) -> ProposalResult {
+        self.begin_proposal(proposal).await.await
     }
 
-    /// Begins to propose an entry. If this node leads, the entry has its place in the log when this returns.
-    pub async fn begin(&self, proposal: Proposal) -> BoxedLocal<Fate> {
+    /// Starts a proposal and returns a future for its result. On the leader, the entry's order in the log is fixed on
+    /// return.
+    pub async fn begin_proposal(&self, proposal: Proposal) -> BoxedLocal<ProposalResult> {
         match self.leader() {
             Some(leader) if leader != self.id => Box::pin(self.clone().forward(leader, proposal)),
-            _ => self.begin_here(self.id, &proposal).await,
+            _ => self.begin_local_proposal(self.id, &proposal).await,
         }
     }
 
     /// Stamps the commands of member `proposer`, and appends them to the log if this node leads.
-    pub(super) async fn begin_here(&self, proposer: u64, proposal: &Proposal) -> BoxedLocal<Fate> {
-        // Only a leader has heard the clocks of a quorum.
+    pub(super) async fn begin_local_proposal(
+        &self,
+        proposer: u64,
+        proposal: &Proposal,
+    ) -> BoxedLocal<ProposalResult> {
+        // Only the leader has clock readings from a quorum.
         if self.leader() != Some(self.id) {
-            return Box::pin(async { Fate::NotTaken });
+            return Box::pin(async { ProposalResult::NotAccepted });
         }
         let ClusterTime { at_ms, passed_ms, .. } = self.time();
         let stamp = Stamp {
@@ -363,19 +383,20 @@ impl Line {
             proposer: proposer as u32,
             digest: self.shared.progress.digests.latest(),
         };
-        let answers = self.group.client_write_many([proposal.stamped(stamp)]).await;
+        let results = self.group.client_write_many([proposal.stamped(stamp)]).await;
         Box::pin(async move {
-            let Ok(mut answers) = answers else { return Fate::Unknown };
-            match answers.next().await {
-                Some(Ok(Ok(_))) => Fate::Committed,
-                Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => Fate::NotTaken,
-                // Another leader has replaced the entry in this node's log. It may have been committed, or still be.
-                _ => Fate::Unknown,
+            let Ok(mut results) = results else { return ProposalResult::Unknown };
+            match results.next().await {
+                Some(Ok(Ok(_))) => ProposalResult::Committed,
+                Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => ProposalResult::NotAccepted,
+                // Another leader has replaced the entry in this node's log. It may have been committed, or may be
+                // later.
+                _ => ProposalResult::Unknown,
             }
         })
     }
 
-    /// The index up to which a read that begins now must see the log.
+    /// Returns the read index: the log index that must be applied before a linearisable read that begins now.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if no leader answers in time.
@@ -383,28 +404,28 @@ impl Line {
         let index = async {
             loop {
                 let index = match self.leader() {
-                    Some(leader) if leader == self.id => self.read_index_here().await,
+                    Some(leader) if leader == self.id => self.local_read_index().await,
                     Some(leader) => {
-                        let question = message(Kind::Read, &(), &[]);
-                        let answer = self.ask_leader(leader, question, Kind::ReadIndex).await;
-                        answer.ok().and_then(|ReadIndex { index }| index)
+                        let request = message(RpcKind::Read, &(), &[]);
+                        let response = self.call_leader(leader, request, RpcKind::ReadIndex).await;
+                        response.ok().and_then(|ReadIndex { index }| index)
                     }
                     None => None,
                 };
                 match index {
                     Some(index) => return index,
-                    None => sleep(LEADER_PAUSE).await,
+                    None => sleep(LEADER_RETRY_PAUSE).await,
                 }
             }
         };
-        timeout(LEADER_PATIENCE, index).await.map_err(|_| {
+        timeout(READ_INDEX_TIMEOUT, index).await.map_err(|_| {
             engine::reach!("read-without-a-leader");
             Error::Unavailable("the group has no leader")
         })
     }
 
-    /// The same, if this node leads.
-    pub(super) async fn read_index_here(&self) -> Option<u64> {
+    /// Returns the read index if this node is the leader.
+    pub(super) async fn local_read_index(&self) -> Option<u64> {
         if engine::canary!("lease-outlives-the-leader") {
             return self.group.metrics().borrow_watched().last_applied.map(|id| id.index);
         }

@@ -1,7 +1,8 @@
-//! Snapshots on their way to a member that is further behind than the log reaches back.
+//! Snapshot transfer to a member that needs entries which the leader has already purged.
 //!
-//! The leader writes the rows to a temporary file and sends it in pieces; the member collects them in another, and then
-//! replaces its rows. After a break, the transfer goes on where it ended, as long as both files are there.
+//! The leader exports its rows to a temporary file and sends it in chunks. The member spools the chunks to its own
+//! temporary file, and then replaces its rows. An interrupted transfer resumes at the last offset, as long as both
+//! files still exist.
 
 use std::cell::RefCell;
 use std::io;
@@ -11,79 +12,80 @@ use std::time::Duration;
 
 use engine::io::{Spool, random_u64, sleep, spawn};
 
-use super::message::{Held, Piece};
-use crate::consensus::applier::{ApplierHandle, Mark};
+use super::message::{SnapshotAck, SnapshotChunk};
+use crate::consensus::applier::{AppliedState, ApplierHandle};
 use crate::consensus::types::{LogId, Vote};
 
-/// Bytes of a piece.
-const PIECE_BYTES: usize = if cfg!(sim) { 2 << 10 } else { 1 << 20 };
+/// The size of a chunk, bytes.
+const CHUNK_BYTES: usize = if cfg!(sim) { 2 << 10 } else { 1 << 20 };
 /// The longest snapshot that a member accepts, bytes.
 const LENGTH_MAX: u64 = 1 << 40;
-/// How often it is checked whether anybody still sends the rows that were written out.
+/// Interval between checks of whether an exported snapshot is still in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The rows of this node, written out for others.
+/// A snapshot of this node's rows, exported for sending.
 pub struct Outgoing {
-    mark: Mark,
+    applied: AppliedState,
     number: u64,
     length: u64,
     rows: Spool,
 }
 
 impl Outgoing {
-    /// The last entry that the rows hold.
+    /// Returns the last entry that the snapshot covers.
     pub fn last(&self) -> Option<LogId> {
-        self.mark.last
+        self.applied.last
     }
 
-    /// The piece that begins at `offset`, and its bytes; `None` asks how much the member has.
-    pub async fn piece(&self, vote: Vote, offset: Option<u64>) -> io::Result<(Piece, Vec<u8>)> {
+    /// Returns the header and bytes of the chunk at `offset`. `None` gives an empty chunk, which queries the member's
+    /// offset.
+    pub async fn chunk(&self, vote: Vote, offset: Option<u64>) -> io::Result<(SnapshotChunk, Vec<u8>)> {
         let bytes = match offset {
-            Some(offset) => self.rows.read_at(offset, PIECE_BYTES).await?,
+            Some(offset) => self.rows.read_at(offset, CHUNK_BYTES).await?,
             None => Vec::new(),
         };
-        let (number, length, mark) = (self.number, self.length, self.mark.to_row());
+        let (number, length, applied) = (self.number, self.length, self.applied.to_row());
         let offset = offset.unwrap_or_default();
-        Ok((Piece { vote: vote.into(), number, mark, length, offset }, bytes))
+        Ok((SnapshotChunk { vote: vote.into(), number, applied, length, offset }, bytes))
     }
 
-    /// Bytes of all pieces.
+    /// Returns the snapshot's total length, bytes.
     pub fn length(&self) -> u64 {
         self.length
     }
 }
 
-/// The latest rows that were written out, while somebody sends them. Members that need a snapshot at the same time share them.
+/// Caches the latest exported snapshot while it is being sent, so that concurrent transfers share it.
 #[derive(Clone)]
 pub struct Outbox {
     applier: ApplierHandle,
-    folder: PathBuf,
+    dir: PathBuf,
     latest: Rc<RefCell<Option<Rc<Outgoing>>>>,
 }
 
 impl Outbox {
-    /// Writes to temporary files on the file system of `folder`.
-    pub fn new(applier: ApplierHandle, folder: PathBuf) -> Outbox {
-        Outbox { applier, folder, latest: Rc::default() }
+    /// Creates an outbox whose temporary files are on the file system of `dir`.
+    pub fn new(applier: ApplierHandle, dir: PathBuf) -> Outbox {
+        Outbox { applier, dir, latest: Rc::default() }
     }
 
-    /// Rows that hold at least the entries up to `last`.
-    pub async fn rows(&self, last: Option<LogId>) -> io::Result<Rc<Outgoing>> {
+    /// Returns a snapshot that covers at least the entries up to `last`, exporting one if necessary.
+    pub async fn snapshot(&self, last: Option<LogId>) -> io::Result<Rc<Outgoing>> {
         let latest = self.latest.borrow().clone();
         if let Some(latest) = latest.filter(|latest| latest.last() >= last) {
             return Ok(latest);
         }
-        let rows = Spool::create(&self.folder).await?;
-        let mark = self.applier.export(Box::new(rows.clone())).await?;
+        let rows = Spool::create(&self.dir).await?;
+        let applied = self.applier.export(Box::new(rows.clone())).await?;
         let length = rows.len().await?;
-        let outgoing = Rc::new(Outgoing { mark, number: random_u64(), length, rows });
+        let outgoing = Rc::new(Outgoing { applied, number: random_u64(), length, rows });
         *self.latest.borrow_mut() = Some(outgoing.clone());
         spawn(release(self.latest.clone(), outgoing.number));
         Ok(outgoing)
     }
 }
 
-/// Gives back the disk space of some rows once nobody sends them.
+/// Drops the cached snapshot `number`, which frees its disk space, once no transfer uses it.
 async fn release(latest: Rc<RefCell<Option<Rc<Outgoing>>>>, number: u64) {
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -96,47 +98,47 @@ async fn release(latest: Rc<RefCell<Option<Rc<Outgoing>>>>, number: u64) {
     }
 }
 
-/// The snapshot that this node is being sent.
+/// The snapshot that this node is receiving.
 pub struct Incoming {
     number: u64,
-    mark: Mark,
+    applied: AppliedState,
     length: u64,
-    held: u64,
+    received: u64,
     rows: Spool,
 }
 
 impl Incoming {
-    /// Begins to collect the snapshot that a piece belongs to.
+    /// Starts receiving the snapshot that `chunk` belongs to.
     ///
     /// # Errors
-    /// It is not one, or there is no room.
-    pub async fn begin(piece: &Piece, folder: &std::path::Path) -> io::Result<Incoming> {
-        let unfit = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
-        if piece.length > LENGTH_MAX {
-            return Err(unfit("a snapshot of that length"));
+    /// The chunk's header is invalid, or the temporary file can't be created.
+    pub async fn begin(chunk: &SnapshotChunk, dir: &std::path::Path) -> io::Result<Incoming> {
+        let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
+        if chunk.length > LENGTH_MAX {
+            return Err(invalid("the snapshot's length exceeds the limit of 1 TiB"));
         }
-        let mark = Mark::from_row(&piece.mark).map_err(|error| unfit(&error.to_string()))?;
-        let rows = Spool::create(folder).await?;
-        Ok(Incoming { number: piece.number, mark, length: piece.length, held: 0, rows })
+        let applied = AppliedState::from_row(&chunk.applied).map_err(|error| invalid(&error.to_string()))?;
+        let rows = Spool::create(dir).await?;
+        Ok(Incoming { number: chunk.number, applied, length: chunk.length, received: 0, rows })
     }
 
-    /// Whether a piece belongs to this snapshot.
-    pub fn is_of(&self, piece: &Piece) -> bool {
-        self.number == piece.number
+    /// Returns whether `chunk` belongs to this snapshot.
+    pub fn matches(&self, chunk: &SnapshotChunk) -> bool {
+        self.number == chunk.number
     }
 
-    /// Adds a piece if it is the next one. Returns how much there is then.
-    pub async fn take(&mut self, piece: &Piece, bytes: &[u8]) -> io::Result<Held> {
+    /// Writes a chunk if it is the next in order. Returns the number of bytes received so far.
+    pub async fn write_chunk(&mut self, chunk: &SnapshotChunk, bytes: &[u8]) -> io::Result<SnapshotAck> {
         let len = bytes.len() as u64;
-        if len > 0 && piece.offset == self.held && len <= self.length - self.held {
-            self.rows.write_at(self.held, bytes.to_vec()).await?;
-            self.held += len;
+        if len > 0 && chunk.offset == self.received && len <= self.length - self.received {
+            self.rows.write_at(self.received, bytes.to_vec()).await?;
+            self.received += len;
         }
-        Ok(Held { bytes: self.held, vote: None })
+        Ok(SnapshotAck { bytes: self.received, vote: None })
     }
 
-    /// The rows and what they hold, once all are there.
-    pub fn complete(&self) -> Option<(Mark, Spool)> {
-        (self.held == self.length).then(|| (self.mark.clone(), self.rows.clone()))
+    /// Returns the applied state and the rows, once all chunks have arrived.
+    pub fn complete(&self) -> Option<(AppliedState, Spool)> {
+        (self.received == self.length).then(|| (self.applied.clone(), self.rows.clone()))
     }
 }

@@ -1,4 +1,5 @@
-//! Checks of a peer's Raft messages. openraft and apply assume these conditions, and panic or stop without them. Pure.
+//! Validates Raft messages from peers. openraft and apply assume these conditions, and panic or stop if they are
+//! violated. Pure.
 
 use std::io;
 
@@ -7,12 +8,12 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
 use crate::consensus::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
 use crate::consensus::types::{LogId, Membership, Payload, TypeConfig, Vote};
-use crate::state::command::{Command, Kind};
+use crate::state::command::{Command, CommandKind};
 
-/// Terms and indexes stay below this bound, so that counting on cannot overflow.
+/// Terms and indexes stay below this bound, so that incrementing them cannot overflow.
 const COUNTER_MAX: u64 = 1 << 62;
 
-/// An error with `violation` as its message, unless `holds`.
+/// Returns an error with the message `violation` unless `holds`.
 pub fn require(holds: bool, violation: &str) -> io::Result<()> {
     if holds { Ok(()) } else { Err(io::Error::new(io::ErrorKind::InvalidData, violation)) }
 }
@@ -22,7 +23,8 @@ pub fn term(vote: &Vote) -> io::Result<()> {
     require(vote.leader_id.term < COUNTER_MAX, "the term is out of range")
 }
 
-/// Checks the vote in a request of member `from`, a leader or else a candidate, and a log id that the member names.
+/// Checks the vote in a request from member `from` (a leader if `is_leader`, else a candidate), and a log id in that
+/// request.
 pub fn sender(from: u64, is_leader: bool, vote: &Vote, id: Option<LogId>) -> io::Result<()> {
     term(vote)?;
     require(vote.leader_id.node_id == from && vote.committed == is_leader, "the vote is not the sender's")?;
@@ -50,16 +52,16 @@ pub fn append(from: u64, request: &AppendEntriesRequest<TypeConfig>) -> io::Resu
             Payload::Membership(new) => membership(new)?,
         }
     }
-    require(are_of_one_log(last, request.leader_commit), "the commit index contradicts the entries")?;
+    require(can_share_log(last, request.leader_commit), "the commit index contradicts the entries")?;
     sender(from, true, &request.vote, last.max(request.leader_commit))
 }
 
-/// The log ids that a request names.
+/// Returns all log ids in a request.
 pub fn ids(request: &AppendEntriesRequest<TypeConfig>) -> impl Iterator<Item = LogId> {
     request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).chain(request.leader_commit)
 }
 
-/// The earlier statements of one leader about its log.
+/// Facts about one leader's log, taken from its earlier requests.
 #[derive(Clone, Copy, Default)]
 pub struct Claims {
     /// The last entry up to which this node's log is known to equal the leader's.
@@ -79,19 +81,19 @@ pub fn consistent(
     let commit = claims.commit.max(request.leader_commit);
     let fits = |id: LogId| {
         let is_shared = shared.is_some_and(|shared| id.index <= shared.index);
-        [claims.matched, claims.commit, commit].iter().all(|claimed| are_of_one_log(Some(id), *claimed))
+        [claims.matched, claims.commit, commit].iter().all(|claimed| can_share_log(Some(id), *claimed))
             && (!is_shared || own(id.index).is_none_or(|own| own == id))
     };
     require(ids(request).chain(claims.commit).all(fits), "the leader contradicts its own log")
 }
 
-/// Whether two ids can be in the same log: ids ascend with their indexes.
-pub fn are_of_one_log(one: Option<LogId>, other: Option<LogId>) -> bool {
+/// Returns whether two ids can be in the same log, where ids ascend with their indexes.
+pub fn can_share_log(one: Option<LogId>, other: Option<LogId>) -> bool {
     one.zip(other).is_none_or(|(one, other)| one.cmp(&other) == one.index.cmp(&other.index))
 }
 
 /// Checks a follower's response to `request`.
-pub fn appended(
+pub fn append_reply(
     request: &AppendEntriesRequest<TypeConfig>,
     response: &AppendEntriesResponse<TypeConfig>,
 ) -> io::Result<()> {
@@ -101,7 +103,7 @@ pub fn appended(
         AppendEntriesResponse::Conflict => request.prev_log_id.is_some(),
         AppendEntriesResponse::HigherVote(vote) => term(vote).is_ok() && *vote > request.vote,
     };
-    require(is_possible, "the response does not fit the request")
+    require(is_possible, "the response is not valid for the append request")
 }
 
 /// Decodes and checks the commands that member `from` forwards to the leader.
@@ -113,13 +115,13 @@ pub fn forwarded(from: u64, entry: &[u8]) -> io::Result<Vec<Command>> {
         let origin = Origin::of(command.command_id.to_bytes());
         require(
             origin.is_none_or(|(origin, _)| u64::from(origin.node) == from),
-            "a command is another node's",
+            "a forwarded command originates from another node",
         )?;
-        if let Some(Kind::StartProcess(start)) = &command.kind {
-            require(u64::from(start.node) == from, "a command starts another node")?;
+        if let Some(CommandKind::StartIncarnation(start)) = &command.kind {
+            require(u64::from(start.node) == from, "a forwarded command starts another node")?;
         }
         bytes += Proposal::bytes_of(command).map_err(io::Error::other)?;
     }
-    require(bytes <= MAX_ENTRY_BYTES, "the commands do not fit an entry")?;
+    require(bytes <= MAX_ENTRY_BYTES, "the forwarded commands exceed the entry size limit")?;
     Ok(commands)
 }

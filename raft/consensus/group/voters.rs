@@ -1,7 +1,8 @@
-//! Which members vote. Pure.
+//! Selects the Raft voters among the cluster's members. Pure.
 //!
-//! A cluster has one voter of one node, two of two, three of three and four, and five of more: beyond that, every entry
-//! would wait for more disks and survive hardly more failures. The other members are learners, which serve all the same.
+//! Clusters of one or two nodes have that many voters, clusters of three or four have three, and larger clusters have
+//! five. More voters would make every entry wait for more disks and add little fault tolerance. The other members are
+//! learners, which still serve requests.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +15,16 @@ pub struct Candidate<'a> {
     pub zone: &'a str,
     /// Its machine.
     pub host: &'a str,
-    /// It votes now.
-    pub votes: bool,
-    /// It answers the leader, and follows the log.
-    pub follows: bool,
-    /// It has been down for long.
+    /// It is currently a voter.
+    pub is_voter: bool,
+    /// It responds to the leader, and its log is nearly up to date.
+    pub caught_up: bool,
+    /// It has been down long enough to be marked out.
     pub is_out: bool,
 }
 
-/// Number of voters among so many members.
-const fn seats(members: usize) -> usize {
+/// Returns the number of voters for a cluster of this size.
+const fn voter_count(members: usize) -> usize {
     match members {
         0..=2 => members,
         3 | 4 => 3,
@@ -31,14 +32,15 @@ const fn seats(members: usize) -> usize {
     }
 }
 
-/// The members that should vote: the leader, and others in as many zones, and then on as many machines, as there are. Those
-/// that vote already are preferred, even if they are down. A voter that is out keeps its seat unless another member can take it.
-/// A new voter must follow the log, since the others will soon wait for it. `members` lacks joining and removed members.
+/// Returns the members that should vote: the leader, and others spread over as many zones, and then hosts, as possible.
+/// Current voters are preferred, even if they are down. A voter that is out stays a voter unless another member can
+/// replace it. A new voter must be caught up, since commits will soon wait for it. `members` excludes joining and
+/// removed members.
 pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
-    let fit = |member: &&Candidate<'_>| member.votes || member.follows || member.number == leader;
-    let mut left: Vec<&Candidate<'_>> = members.iter().filter(fit).collect();
+    let eligible = |member: &&Candidate<'_>| member.is_voter || member.caught_up || member.number == leader;
+    let mut remaining: Vec<&Candidate<'_>> = members.iter().filter(eligible).collect();
     let mut chosen: Vec<&Candidate<'_>> = Vec::new();
-    while chosen.len() < seats(members.len()) {
+    while chosen.len() < voter_count(members.len()) {
         let order = |member: &Candidate<'_>| {
             let in_zone = chosen.iter().filter(|other| other.zone == member.zone);
             let on_host = in_zone.clone().filter(|other| other.host == member.host).count();
@@ -47,13 +49,13 @@ pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
                 member.is_out,
                 in_zone.count(),
                 on_host,
-                !member.votes,
-                !member.follows,
+                !member.is_voter,
+                !member.caught_up,
                 member.number,
             )
         };
-        let Some(at) = (0..left.len()).min_by_key(|at| order(left[*at])) else { break };
-        chosen.push(left.swap_remove(at));
+        let Some(at) = (0..remaining.len()).min_by_key(|at| order(remaining[*at])) else { break };
+        chosen.push(remaining.swap_remove(at));
     }
     chosen.iter().map(|member| member.number).collect()
 }
@@ -63,9 +65,9 @@ mod tests {
     use super::*;
 
     const PLAIN: Candidate<'static> =
-        Candidate { number: 0, zone: "a", host: "", votes: false, follows: true, is_out: false };
+        Candidate { number: 0, zone: "a", host: "", is_voter: false, caught_up: true, is_out: false };
 
-    /// Members 1 to 9 in these zones, of which some vote already.
+    /// Creates up to nine members, numbered from 1, in these zones. Those in `voting` are voters.
     fn members<'a>(zones: &[&'a str], voting: &[u64]) -> Vec<Candidate<'a>> {
         let hosts = ["1", "2", "3", "4", "5", "6", "7", "8", "9"];
         let numbered = (1..).zip(zones.iter().zip(hosts));
@@ -74,7 +76,7 @@ mod tests {
                 number,
                 zone,
                 host,
-                votes: voting.contains(&number),
+                is_voter: voting.contains(&number),
                 ..PLAIN
             })
             .collect()
@@ -98,25 +100,26 @@ mod tests {
         assert_eq!(chosen(&members(&three_zones[2..], &[1]), 2), [2, 3, 4]);
     }
 
-    /// Of three nodes, the one that was out lost its vote. When it returned and another failed, two live nodes had no quorum.
+    /// Regression: one of three nodes was out and lost its vote. When it returned and another failed, two live nodes
+    /// had no quorum.
     #[test]
-    fn a_voter_that_is_out_loses_its_seat_only_to_a_replacement() {
+    fn a_voter_that_is_out_is_demoted_only_for_a_replacement() {
         let mut four = members(&["a", "b", "c", "a"], &[1, 2, 3]);
-        (four[2].follows, four[2].is_out) = (false, true);
+        (four[2].caught_up, four[2].is_out) = (false, true);
         assert_eq!(chosen(&four[..3], 1), [1, 2, 3]);
         assert_eq!(chosen(&four, 1), [1, 2, 4]);
-        four[3].follows = false;
+        four[3].caught_up = false;
         assert_eq!(chosen(&four, 1), [1, 2, 3]);
     }
 
     #[test]
-    fn voters_stay_while_they_are_away_and_newcomers_follow_the_log_first() {
+    fn voters_stay_while_down_and_new_voters_catch_up_first() {
         let mut five = members(&["a"; 4], &[1, 2, 4]);
-        five[3].follows = false;
+        five[3].caught_up = false;
         assert_eq!(chosen(&five, 1), [1, 2, 4]);
-        five[3].votes = false;
+        five[3].is_voter = false;
         assert_eq!(chosen(&five, 1), [1, 2, 3]);
-        five[2].follows = false;
+        five[2].caught_up = false;
         assert_eq!(chosen(&five, 1), [1, 2]);
     }
 }

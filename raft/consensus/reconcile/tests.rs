@@ -1,5 +1,4 @@
-//! A case for each row of the table in `reconcile.rs`; then whole nodes for the states that take more than a
-//! decision.
+//! Tests each row of the table in `reconcile.rs`, then starts whole nodes for the states that need recovery work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,7 +15,7 @@ use super::*;
 use crate::consensus::node::{GroupConfig, assemble};
 use crate::consensus::types::{Entry, Membership, Payload, StoredMembership, log_id};
 use crate::consensus::wal::Wal;
-use crate::state::command::{CreateBucket, Kind};
+use crate::state::command::{CommandKind, CreateBucket};
 use crate::state::key::APPLIED;
 use crate::state::kv::{Batch, Kv, MemoryKv};
 
@@ -25,77 +24,77 @@ fn members(ids: &[u64]) -> Membership {
     Membership::new(vec![BTreeSet::from_iter(ids.iter().copied())], nodes).expect("voters that are nodes")
 }
 
-fn log(purged: Option<u64>, last: Option<u64>, at_mark: Option<LogId>) -> LogContents {
+fn log(purged: Option<u64>, last: Option<u64>, at_applied: Option<LogId>) -> LogContents {
     let id = |index| log_id(1, 1, index);
-    LogContents { voted: true, purged: purged.map(id), last: last.map(id), at_mark }
+    LogContents { voted: true, purged: purged.map(id), last: last.map(id), at_applied }
 }
 
-fn marked(index: u64) -> StoreContents {
+fn applied_at(index: u64) -> StoreContents {
     let membership = StoredMembership::new(Some(log_id(0, 1, 0)), members(&[1]));
-    StoreContents { mark: Mark { last: Some(log_id(1, 1, index)), membership }, strays: false }
+    StoreContents { applied: AppliedState { last: Some(log_id(1, 1, index)), membership }, stray_rows: false }
 }
 
 fn one_of_three(index: u64) -> StoreContents {
-    let mut found = marked(index);
-    found.mark.membership = StoredMembership::new(Some(log_id(0, 1, 0)), members(&[1, 2, 3]));
+    let mut found = applied_at(index);
+    found.applied.membership = StoredMembership::new(Some(log_id(0, 1, 0)), members(&[1, 2, 3]));
     found
 }
 
-/// What [`decide`] has to say: what to do, or words of the refusal.
-type Decision = std::result::Result<Start, &'static [&'static str]>;
+/// The expected result of [`decide`]: an action, or substrings of the error message.
+type Decision = std::result::Result<StartAction, &'static [&'static str]>;
 
 #[test]
 fn each_row_is_decided_as_the_table_says() {
-    let (gone, empty) = (LogContents::default(), StoreContents::default());
-    let strays = StoreContents { strays: true, ..StoreContents::default() };
+    let (missing, empty) = (LogContents::default(), StoreContents::default());
+    let stray_rows = StoreContents { stray_rows: true, ..StoreContents::default() };
     let founded = LogContents { last: Some(log_id(0, 1, 0)), ..LogContents::default() };
     let nine = Some(log_id(1, 1, 9));
     let cases: Vec<(&str, LogContents, StoreContents, Decision)> = vec![
-        ("T1: nothing, nothing", gone.clone(), empty.clone(), Ok(Start::New)),
-        ("T2: nothing, a mark", gone.clone(), marked(9), Err(&["entry 9", "the log is gone"])),
-        ("T3: nothing, rows without a mark", gone, strays.clone(), Err(&["has rows", "the log is gone"])),
-        ("T4: only the founding entry, nothing", founded, empty.clone(), Ok(Start::Apply)),
-        ("T5: from entry 0, nothing", log(None, Some(20), None), empty.clone(), Ok(Start::Apply)),
+        ("T1: empty, empty", missing.clone(), empty.clone(), Ok(StartAction::New)),
+        ("T2: empty, applied", missing.clone(), applied_at(9), Err(&["entry 9", "the log is missing"])),
+        ("T3: empty, stray rows", missing, stray_rows.clone(), Err(&["has rows", "the log is missing"])),
+        ("T4: only the founding entry, empty", founded, empty.clone(), Ok(StartAction::Apply)),
+        ("T5: from entry 0, empty", log(None, Some(20), None), empty.clone(), Ok(StartAction::Apply)),
         (
-            "T6: from entry 0, rows without a mark",
+            "T6: from entry 0, stray rows",
             log(None, Some(20), None),
-            strays.clone(),
-            Ok(Start::Cleared),
-        ),
-        ("T7: a vote alone, rows without a mark", log(None, None, None), strays.clone(), Ok(Start::Cleared)),
-        ("T8: purged, nothing", log(Some(0), Some(20), None), empty, Err(&["empty", "after entry 0"])),
-        (
-            "T9: purged, rows without a mark",
-            log(Some(5), Some(20), None),
-            strays,
-            Err(&["half", "after entry 5"]),
+            stray_rows.clone(),
+            Ok(StartAction::ClearStore),
         ),
         (
-            "T10: purged beyond the mark",
+            "T7: only a vote, stray rows",
+            log(None, None, None),
+            stray_rows.clone(),
+            Ok(StartAction::ClearStore),
+        ),
+        ("T8: purged, empty", log(Some(0), Some(20), None), empty, Err(&["empty", "after entry 0"])),
+        ("T9: purged, stray rows", log(Some(5), Some(20), None), stray_rows, Err(&["half", "after entry 5"])),
+        (
+            "T10: purged beyond applied",
             log(Some(12), Some(20), None),
-            marked(9),
-            Err(&["entry 9", "after 12"]),
+            applied_at(9),
+            Err(&["entry 9", "after entry 12"]),
         ),
-        ("T11: purged up to the mark", log(Some(9), Some(20), nine), marked(9), Ok(Start::Apply)),
-        ("T12: reaching back beyond the mark", log(Some(5), Some(20), nine), marked(9), Ok(Start::Apply)),
-        ("T13: ending at the mark", log(None, Some(9), nine), marked(9), Ok(Start::Apply)),
+        ("T11: purged up to applied", log(Some(9), Some(20), nine), applied_at(9), Ok(StartAction::Apply)),
+        ("T12: starts before applied", log(Some(5), Some(20), nine), applied_at(9), Ok(StartAction::Apply)),
+        ("T13: ends at applied", log(None, Some(9), nine), applied_at(9), Ok(StartAction::Apply)),
         (
-            "T14: another entry at the mark",
+            "T14: a different entry at applied",
             log(Some(5), Some(20), Some(log_id(2, 1, 9))),
-            marked(9),
-            Err(&["entry 9", "not the same"]),
+            applied_at(9),
+            Err(&["entry 9", "differ"]),
         ),
         (
-            "T15: ending before the mark, one member",
+            "T15: ends before applied, one member",
             log(Some(2), Some(7), None),
-            marked(9),
-            Err(&["entry 9", "the log ends at 7"]),
+            applied_at(9),
+            Err(&["entry 9", "the log ends at entry 7"]),
         ),
         (
-            "T16: ending before the mark, several",
+            "T16: ends before applied, several members",
             log(Some(2), Some(7), None),
             one_of_three(9),
-            Ok(Start::Apply),
+            Ok(StartAction::Apply),
         ),
     ];
     for (row, log, store, wanted) in cases {
@@ -111,13 +110,13 @@ fn each_row_is_decided_as_the_table_says() {
     }
 }
 
-/// T17: a mark that does not parse.
+/// T17: an applied state that does not parse.
 #[test]
-fn a_damaged_mark_is_refused_with_advice() {
+fn a_corrupt_applied_state_is_refused_with_advice() {
     let kv = MemoryKv::new();
     let refusal = || StoreContents::of(&kv.snapshot()).expect_err("refused").to_string();
     put(&kv, APPLIED, b"\x02junk");
-    assert!(refusal().contains("applied mark") && refusal().contains("restore"), "{}", refusal());
+    assert!(refusal().contains("applied state") && refusal().contains("restore"), "{}", refusal());
     put(&kv, APPLIED, b"\x01junk");
     assert!(refusal().contains("written by an earlier version"), "{}", refusal());
 }
@@ -128,8 +127,8 @@ fn put(kv: &MemoryKv, key: &[u8], value: &[u8]) {
     kv.write(batch).expect("writes");
 }
 
-fn create_bucket(number: u8) -> Kind {
-    Kind::CreateBucket(CreateBucket {
+fn create_bucket(number: u8) -> CommandKind {
+    CommandKind::CreateBucket(CreateBucket {
         name: format!("b{number}"),
         owner: "o".to_owned(),
         ..CreateBucket::default()
@@ -137,20 +136,20 @@ fn create_bucket(number: u8) -> Kind {
 }
 
 /// Starts a node of one core, creates some buckets, and stops it. Returns its buckets, or why it did not start.
-fn start(folder: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<Vec<u8>> {
+fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<Vec<u8>> {
     let on_fatal = Arc::new(|why: &str| panic!("{why}"));
-    let mut config = GroupConfig::new(1, folder.join("raft"), DiskSpace::new(folder), 1, on_fatal);
+    let mut config = GroupConfig::new(1, dir.join("raft"), DiskSpace::new(dir), 1, on_fatal);
     config.wal.segment_bytes = 256 << 10;
     let (node, mut cores) = assemble(config, kv.clone())?;
-    let seeds = Arc::new(Mutex::new(Some((node, cores.remove(0)))));
+    let inits = Arc::new(Mutex::new(Some((node, cores.remove(0)))));
     let outcome = Arc::new(Mutex::new(None));
-    let (result, home) = (outcome.clone(), folder.to_owned());
+    let (result, home) = (outcome.clone(), dir.to_owned());
     let executors = run_executors(1, move |_| {
-        let (seeds, result, home) = (seeds.clone(), result.clone(), home.clone());
+        let (inits, result, home) = (inits.clone(), result.clone(), home.clone());
         async move {
-            let (node, metadata) = seeds.lock().expect("lock").take().expect("one core");
+            let (node, metadata) = inits.lock().expect("lock").take().expect("one core");
             let segments = Home::open(Config::new(&DiskSpace::new(&home), 0)).await.expect("store");
-            let mesh = engine::shard::seeds(1).remove(0);
+            let mesh = engine::shard::mesh_inits(1).remove(0);
             let bytes = ByteStore::start(mesh, segments.clone(), Rc::new(Files::new(&home)));
             let metadata = metadata.start(&bytes);
             let refusal = Error::Refused("blobs are there".to_owned());
@@ -178,15 +177,15 @@ fn start(folder: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Resu
     result.expect("the core has ended")
 }
 
-fn folder() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory")
 }
 
 #[test]
 fn a_half_replaced_store_is_rebuilt_from_the_log() {
-    let (folder, kv) = (folder(), Arc::new(MemoryKv::new()));
-    assert_eq!(start(folder.path(), &kv, 3, true), Ok(vec![0, 1, 2]));
-    // An interrupted replacement leaves some rows of another state, and no mark.
+    let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
+    assert_eq!(start(dir.path(), &kv, 3, true), Ok(vec![0, 1, 2]));
+    // An interrupted replacement leaves some rows of another state, and no applied state.
     let half = Arc::new(MemoryKv::new());
     for number in 5..9 {
         let record = kv
@@ -196,42 +195,42 @@ fn a_half_replaced_store_is_rebuilt_from_the_log() {
             .expect("is there");
         put(&half, &crate::state::key::bucket(&format!("b{number}")).expect("name"), &record);
     }
-    assert_eq!(start(folder.path(), &half, 0, true), Ok(vec![0, 1, 2]), "no stray row is left");
-    assert!(StoreContents::of(&half.snapshot()).expect("reads").mark.last.is_some());
+    assert_eq!(start(dir.path(), &half, 0, true), Ok(vec![0, 1, 2]), "no stray row is left");
+    assert!(StoreContents::of(&half.snapshot()).expect("reads").applied.last.is_some());
 }
 
 #[test]
 fn a_lost_log_or_store_is_refused_every_time_without_a_write() {
-    let (folder, kv) = (folder(), Arc::new(MemoryKv::new()));
-    start(folder.path(), &kv, 2, true).expect("starts");
-    std::fs::rename(folder.path().join("raft"), folder.path().join("kept")).expect("renames");
+    let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
+    start(dir.path(), &kv, 2, true).expect("starts");
+    std::fs::rename(dir.path().join("raft"), dir.path().join("kept")).expect("renames");
     for _ in 0..2 {
-        let line = start(folder.path(), &kv, 0, true).expect_err("refused").to_string();
-        assert!(line.contains("the log is gone"), "{line}");
+        let line = start(dir.path(), &kv, 0, true).expect_err("refused").to_string();
+        assert!(line.contains("the log is missing"), "{line}");
     }
-    std::fs::remove_dir_all(folder.path().join("raft")).expect("removes");
-    std::fs::rename(folder.path().join("kept"), folder.path().join("raft")).expect("renames");
-    assert_eq!(start(folder.path(), &kv, 0, true), Ok(vec![0, 1]));
+    std::fs::remove_dir_all(dir.path().join("raft")).expect("removes");
+    std::fs::rename(dir.path().join("kept"), dir.path().join("raft")).expect("renames");
+    assert_eq!(start(dir.path(), &kv, 0, true), Ok(vec![0, 1]));
 }
 
-/// A node whose log and store were both gone founded a new group. The sweep then deleted all of its blobs, because
-/// nothing referred to them.
+/// Regression: a node that had lost both log and store founded a new group. Orphan garbage collection then deleted all
+/// of its blobs, because no record referred to them.
 #[test]
 fn a_group_is_not_founded_without_permission() {
-    let (folder, kv) = (folder(), Arc::new(MemoryKv::new()));
+    let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
     for _ in 0..2 {
-        let line = start(folder.path(), &kv, 0, false).expect_err("refused").to_string();
+        let line = start(dir.path(), &kv, 0, false).expect_err("refused").to_string();
         assert!(line.contains("blobs are there"), "{line}");
     }
-    assert_eq!(start(folder.path(), &kv, 1, true), Ok(vec![0]));
+    assert_eq!(start(dir.path(), &kv, 1, true), Ok(vec![0]));
 }
 
 #[test]
 fn a_group_with_only_its_founding_entry_durable_gets_a_leader() {
-    let (folder, kv) = (folder(), Arc::new(MemoryKv::new()));
+    let (dir, kv) = (temp_dir(), Arc::new(MemoryKv::new()));
     block_on(async {
         let mut config =
-            crate::consensus::wal::WalConfig::new(folder.path().join("raft"), DiskSpace::new(folder.path()));
+            crate::consensus::wal::WalConfig::new(dir.path().join("raft"), DiskSpace::new(dir.path()));
         config.segment_bytes = 256 << 10;
         let wal = Wal::open(config, |why| panic!("{why}")).await.expect("opens");
         let founding = Entry { log_id: log_id(0, 1, 0), payload: Payload::Membership(members(&[1])) };
@@ -239,5 +238,5 @@ fn a_group_with_only_its_founding_entry_durable_gets_a_leader() {
         wal.close().await.expect("closes");
     })
     .expect("executor");
-    assert_eq!(start(folder.path(), &kv, 1, false), Ok(vec![0]));
+    assert_eq!(start(dir.path(), &kv, 1, false), Ok(vec![0]));
 }

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::watch;
 
-/// Bounded channels with many senders.
+/// Bounded multi-producer, single-consumer channels.
 pub struct Mailboxes;
 /// A sender.
 pub struct Sender<T>(mpsc::Sender<T>);
@@ -73,9 +73,9 @@ impl<T: OptionalSend> MpscWeakSender<Mailboxes, T> for WeakSender<T> {
     }
 }
 
-/// Channels for one value.
+/// Oneshot channels.
 pub struct Oneshots;
-/// The sender of one value.
+/// The sender of a oneshot channel.
 pub struct OnceSender<T>(oneshot::Sender<T>);
 
 impl Oneshot for Oneshots {
@@ -95,11 +95,11 @@ impl<T: OptionalSend> OneshotSender<T> for OnceSender<T> {
     }
 }
 
-/// Channels that hold the latest value.
+/// Watch channels, which hold only the latest value.
 pub struct Watches;
-/// Sets the value.
+/// The sender of a watch channel.
 pub struct WatchTx<T>(watch::Sender<T>);
-/// Sees the value.
+/// The receiver of a watch channel.
 pub struct WatchRx<T>(watch::Receiver<T>);
 /// A borrow of the value.
 pub struct WatchRef<'a, T>(std::cell::Ref<'a, T>);
@@ -166,7 +166,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<Watches, T> for WatchRx<T> {
     }
 }
 
-/// A lock that waits without blocking the core.
+/// An async mutex.
 pub struct Lock<T>(tokio::sync::Mutex<T>);
 
 impl<T: OptionalSend + 'static> Mutex<T> for Lock<T> {

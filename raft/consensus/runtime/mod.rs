@@ -1,8 +1,8 @@
-//! openraft's runtime over [`engine::io`]: tasks of this core, its clock, its randomness.
+//! Implements openraft's async runtime on [`engine::io`]: tasks, clock and randomness.
 //!
-//! Promises: everything that openraft spawns runs on the core that hosts the group, and gets time, tasks and
-//! randomness only through the seam. The channels are tokio's, which do not need tokio's runtime, except for the
-//! one whose order is not repeatable.
+//! Every task that openraft spawns runs on the Raft core, and gets time and randomness only from [`engine::io`]. The
+//! channels are tokio's, which do not need tokio's runtime, except for the watch channel: tokio's wakes receivers in a
+//! non-deterministic order.
 
 use std::fmt;
 use std::future::Future;
@@ -16,7 +16,7 @@ use openraft_rt::{AsyncRuntime, OptionalSend};
 mod channels;
 mod watch;
 
-/// The runtime that the Raft group is driven through.
+/// The runtime that openraft runs on.
 #[derive(Debug)]
 pub struct Runtime(());
 
@@ -40,7 +40,7 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// A point in the seam's monotonic time.
+/// A reading of the monotonic clock of [`engine::io`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instant(io::Instant);
 
@@ -99,7 +99,7 @@ impl<F: Future> Future for Timeout<F> {
     }
 }
 
-/// The seam's randomness as a generator.
+/// A random number generator backed by [`engine::io`].
 #[derive(Debug)]
 pub struct Random(());
 
@@ -175,14 +175,14 @@ impl AsyncRuntime for Runtime {
         Runtime(())
     }
 
-    /// Runs on an executor of its own. The node's group runs on its core's executor and never calls this.
+    /// Runs the future on a new executor. A node never calls this: its Raft tasks run on the core's executor.
     fn block_on<F, T>(&mut self, future: F) -> T
     where
         F: Future<Output = T>,
     {
         match io::block_on(future) {
             Ok(value) => value,
-            Err(error) => panic!("no executor: {error}"),
+            Err(error) => panic!("cannot start an executor: {error}"),
         }
     }
 }

@@ -1,5 +1,6 @@
-//! A channel within one core that holds the latest value. tokio's wakes its receivers in an order that the system
-//! seeds, so a run can't be repeated; this one wakes them in the order in which they began to wait.
+//! A single-threaded, deterministic watch channel: it holds only the latest value, and wakes receivers in the order in
+//! which they began to wait. tokio's watch channel wakes them in a randomly seeded order, so a run could not be
+//! reproduced.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::future::poll_fn;
@@ -25,13 +26,13 @@ impl<T> Shared<T> {
 /// Sets the value.
 pub struct Sender<T>(Rc<Shared<T>>);
 
-/// Sees the value.
+/// Reads the value and waits for changes.
 pub struct Receiver<T> {
     shared: Rc<Shared<T>>,
     seen: u64,
 }
 
-/// A channel that holds `initial`, which its receiver has seen.
+/// Creates a channel that holds `initial`, marked as seen.
 pub fn channel<T>(initial: T) -> (Sender<T>, Receiver<T>) {
     let shared = Rc::new(Shared {
         value: RefCell::new(initial),
@@ -44,7 +45,7 @@ pub fn channel<T>(initial: T) -> (Sender<T>, Receiver<T>) {
 }
 
 impl<T> Sender<T> {
-    /// Sets the value; gives it back if there is no receiver.
+    /// Sets the value; returns it as the error if there is no receiver.
     pub fn send(&self, value: T) -> Result<(), T> {
         if self.0.receivers.get() == 0 {
             return Err(value);
@@ -55,7 +56,7 @@ impl<T> Sender<T> {
         Ok(())
     }
 
-    /// Lets `modify` change the value and say whether it did.
+    /// Calls `modify` on the value, and wakes the receivers if it returns true.
     pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = modify(&mut self.0.value.borrow_mut());
         if modified {
@@ -69,12 +70,12 @@ impl<T> Sender<T> {
         self.0.wake();
     }
 
-    /// The value.
+    /// Borrows the value.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.0.value.borrow()
     }
 
-    /// A receiver that has seen the value.
+    /// Creates a receiver for which the current value counts as seen.
     pub fn subscribe(&self) -> Receiver<T> {
         self.0.receivers.set(self.0.receivers.get() + 1);
         Receiver { shared: self.0.clone(), seen: self.0.version.get() }
@@ -98,7 +99,7 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Waits for a value that was not seen yet, and marks it as seen; false once every sender is gone.
+    /// Waits for an unseen value and marks it as seen; returns false once all senders are dropped.
     pub async fn changed(&mut self) -> bool {
         poll_fn(|cx| {
             let version = self.shared.version.get();
@@ -118,12 +119,12 @@ impl<T> Receiver<T> {
         .await
     }
 
-    /// The value.
+    /// Borrows the value.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.shared.value.borrow()
     }
 
-    /// The value, marked as seen.
+    /// Borrows the value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
         self.seen = self.shared.version.get();
         self.shared.value.borrow()

@@ -1,4 +1,4 @@
-//! Writes batches in order, one in flight at a time, and manages the segments that they go to.
+//! Group commit for the Raft log: writes batches in order, one at a time, and prepares and recycles segments.
 
 use std::io;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use engine::limits::METADATA_STORE_RESERVE_BYTES;
 
 use super::record::LogRecord;
 use super::segment::{self, HEADER_PAGE, Header, Segment};
-use super::{BATCH_BYTES, MAX_SPARES, Queued, RecordPlace, Waiter, Wal};
+use super::{BATCH_BYTES, MAX_SPARES, Queued, RecordLocation, Waiter, Wal};
 use crate::consensus::types::LogId;
 
-/// Pause between attempts to make a segment on a full disk.
-const FULL_PAUSE: Duration = Duration::from_millis(500);
+/// Pause between attempts to create a segment on a full disk.
+const DISK_FULL_PAUSE: Duration = Duration::from_millis(500);
 
-/// Records to be written together, and who waits for them.
+/// Records to be written together, and their waiters.
 struct Batch {
     records: Vec<LogRecord>,
     bytes: usize,
@@ -23,7 +23,7 @@ struct Batch {
 }
 
 impl Wal {
-    /// Writes whatever has gathered, for as long as the executor lives.
+    /// Writes pending records in batches, until the executor stops or a write fails.
     pub(super) async fn flush_loop(self) {
         loop {
             self.0.work.wait().await;
@@ -31,13 +31,15 @@ impl Wal {
                 let result = if batch.records.is_empty() {
                     Ok(())
                 } else {
-                    self.write_batch(&batch).await.map_err(|error| format!("log write: {error}"))
+                    self.write_batch(&batch)
+                        .await
+                        .map_err(|error| format!("cannot write the Raft log: {error}"))
                 };
                 if let Err(why) = &result {
                     self.fail(why);
                 }
                 for waiter in batch.waiters {
-                    waiter.tell(&result);
+                    waiter.notify(&result);
                 }
                 if result.is_err() {
                     return;
@@ -46,7 +48,7 @@ impl Wal {
         }
     }
 
-    /// Marks the log as failed and tells all waiters.
+    /// Marks the log as failed and notifies all waiters.
     fn fail(&self, why: &str) {
         let pending = {
             let mut state = self.0.state.borrow_mut();
@@ -60,7 +62,7 @@ impl Wal {
         (self.0.on_fatal)(why);
         for pending in pending {
             if let Queued::Waiter(waiter) = pending {
-                waiter.tell(&Err(why.to_owned()));
+                waiter.notify(&Err(why.to_owned()));
             }
         }
         self.0.prepared.notify();
@@ -104,7 +106,7 @@ impl Wal {
             (active.file.clone(), active.id, header, state.position)
         };
         let checkpoint = if fresh { self.checkpoint() } else { Vec::new() };
-        let (buf, places) = lay_out(&checkpoint, &batch.records, id, header, position, fresh);
+        let (buf, locations) = encode_batch(&checkpoint, &batch.records, id, header, position, fresh);
         let len = buf.len() as u64;
         let start = if fresh { 0 } else { position };
         let disk = &self.0.config.disk;
@@ -117,8 +119,8 @@ impl Wal {
         let state = &mut *self.0.state.borrow_mut();
         state.sequence += 1;
         state.position = start + len;
-        for (log_id, place) in places {
-            state.index.settle(log_id, place);
+        for (log_id, location) in locations {
+            state.index.mark_durable(log_id, location);
             if let Some(active) = state.segments.back_mut() {
                 active.max_index = active.max_index.max(log_id.index);
             }
@@ -133,7 +135,7 @@ impl Wal {
         Ok(())
     }
 
-    /// The vote and the marks, with which each segment starts.
+    /// Returns the records that start each segment: the vote and the purge and commit markers.
     fn checkpoint(&self) -> Vec<LogRecord> {
         let state = self.0.state.borrow();
         let index = &state.index;
@@ -142,7 +144,7 @@ impl Wal {
         vote.into_iter().chain(purge).chain([LogRecord::Committed(index.committed)]).collect()
     }
 
-    /// Makes sure that the active segment has room for a batch; true if it is a new one.
+    /// Switches to the next segment if the active one has no room for a batch; returns true if it switched.
     async fn make_room(&self, bytes: usize) -> io::Result<bool> {
         let fits = {
             let state = self.0.state.borrow();
@@ -167,7 +169,7 @@ impl Wal {
             self.0.prepared.wait().await;
             if self.usable()?.next.is_none() && !self.0.preparing.get() {
                 engine::reach!("wal-waits-for-space");
-                sleep(FULL_PAUSE).await;
+                sleep(DISK_FULL_PAUSE).await;
             }
         };
         {
@@ -193,24 +195,25 @@ impl Wal {
         spawn(async move {
             let result = wal.prepare().await;
             wal.0.preparing.set(false);
-            let was_starved = wal.0.starved.replace(false);
+            let was_full = wal.0.disk_full.replace(false);
             match result {
-                // Room may come back; whoever needs the segment tries again.
+                // Space may be freed later; `make_room` retries.
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    if !was_starved {
+                    if !was_full {
                         tracing::error!(%error, "cannot create a Raft log segment; free some disk space");
                     }
-                    wal.0.starved.set(true);
+                    wal.0.disk_full.set(true);
                 }
-                Err(error) => wal.fail(&format!("log segment: {error}")),
-                Ok(()) if was_starved => tracing::info!("the Raft log has disk space again"),
+                Err(error) => wal.fail(&format!("cannot prepare a Raft log segment: {error}")),
+                Ok(()) if was_full => tracing::info!("the Raft log has disk space again"),
                 Ok(()) => {}
             }
             wal.0.prepared.notify();
         });
     }
 
-    /// One file at a time and oldest first, so that the files left by a crash have consecutive ids.
+    /// Removes surplus segments and prepares the next one. Handles one file at a time, oldest first, so that the files
+    /// left by a crash have consecutive ids.
     async fn prepare(&self) -> io::Result<()> {
         let config = &self.0.config;
         loop {
@@ -242,7 +245,7 @@ impl Wal {
             }
         };
         let mut state = self.0.state.borrow_mut();
-        // Only now: a skipped id would look like a lost segment.
+        // Advance the id only on success: a skipped id would look like a lost segment.
         state.next_id = id + 1;
         state.next = Some(blank);
         Ok(())
@@ -268,18 +271,18 @@ impl Batch {
     }
 }
 
-/// The bytes of a batch, padded to whole pages, and where its entries lie. `header` is the segment's if the batch
-/// is its first one; otherwise it carries the batch's sequence number.
-fn lay_out(
+/// Encodes a batch, padded to whole pages, and returns it with the locations of its entries. `header` supplies the salt
+/// and the batch's sequence number, and is also written if `fresh` (the segment's first batch).
+fn encode_batch(
     checkpoint: &[LogRecord],
     records: &[LogRecord],
     segment: u64,
     header: Header,
     position: u64,
     fresh: bool,
-) -> (Buf, Vec<(LogId, RecordPlace)>) {
+) -> (Buf, Vec<(LogId, RecordLocation)>) {
     let mut bytes = Vec::new();
-    let mut places = Vec::new();
+    let mut locations = Vec::new();
     let salt = segment::salt(header.log_salt, segment);
     let all = checkpoint.len() + records.len();
     for (number, record) in checkpoint.iter().chain(records).enumerate() {
@@ -288,7 +291,7 @@ fn lay_out(
         if let LogRecord::Entry(entry) = record {
             let offset = u32::try_from(position + start as u64).unwrap_or(u32::MAX);
             let len = u32::try_from(bytes.len() - start).unwrap_or(u32::MAX);
-            places.push((entry.log_id, RecordPlace { segment, offset, len }));
+            locations.push((entry.log_id, RecordLocation { segment, offset, len }));
         }
     }
     let mut buf = Buf::with_capacity(bytes.len() + ALIGNMENT);
@@ -297,5 +300,5 @@ fn lay_out(
     }
     buf.extend_from_slice(&bytes);
     buf.pad_to(ALIGNMENT);
-    (buf, places)
+    (buf, locations)
 }

@@ -1,8 +1,9 @@
-//! What the log holds, in memory: where each entry lies, the latest entries themselves, the vote and the marks.
+//! The in-memory index of the Raft log: each entry's location, a cache of the latest entries, the vote, and the commit
+//! and purge markers.
 
 use std::collections::VecDeque;
 
-use super::RecordPlace;
+use super::RecordLocation;
 use super::record::LogRecord;
 use crate::consensus::types::{Entry, LogId, Payload, Vote};
 
@@ -11,14 +12,14 @@ const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 struct Slot {
     log_id: LogId,
-    /// Where it lies once it is durable.
-    place: Option<RecordPlace>,
+    /// The entry's location; `None` until it is durable.
+    location: Option<RecordLocation>,
 }
 
 /// The entries of the log after the last purge, and its state.
 pub struct WalIndex {
     slots: VecDeque<Slot>,
-    /// The latest entries, without a gap up to the end.
+    /// The cache: a contiguous suffix of the log.
     recent: VecDeque<Entry>,
     recent_bytes: usize,
     cache_bytes: usize,
@@ -35,7 +36,7 @@ pub enum Lookup {
     /// From memory.
     Cached(Entry),
     /// From a segment file.
-    OnDisk(LogId, RecordPlace),
+    OnDisk(LogId, RecordLocation),
 }
 
 fn bytes_of(entry: &Entry) -> usize {
@@ -47,7 +48,7 @@ fn bytes_of(entry: &Entry) -> usize {
 }
 
 impl WalIndex {
-    /// An empty log that keeps `cache_bytes` of entries in memory.
+    /// Creates an empty index that caches up to `cache_bytes` of entries.
     pub fn new(cache_bytes: usize) -> WalIndex {
         WalIndex {
             slots: VecDeque::new(),
@@ -60,12 +61,12 @@ impl WalIndex {
         }
     }
 
-    /// The last entry, or the last that was purged.
+    /// Returns the id of the last entry, or of the last purged entry if none follows it.
     pub fn last(&self) -> Option<LogId> {
         self.slots.back().map(|slot| slot.log_id).or(self.purged)
     }
 
-    /// The id of the entry at an index, the last purged one included.
+    /// Returns the id of the entry at `index`, which may be the last purged entry.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         let purged = self.purged.filter(|purged| purged.index == index);
         let at = self.first_index().and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
@@ -76,39 +77,39 @@ impl WalIndex {
         self.slots.front().map(|slot| slot.log_id.index)
     }
 
-    /// Adds an entry, durable or not yet.
+    /// Adds an entry; `location` is `None` if it is not durable yet.
     ///
     /// # Errors
-    /// It does not follow the last one.
-    pub fn push(&mut self, entry: Entry, place: Option<RecordPlace>) -> Result<(), String> {
+    /// The entry does not follow the last entry.
+    pub fn push(&mut self, entry: Entry, location: Option<RecordLocation>) -> Result<(), String> {
         let index = entry.log_id.index;
         let expected = self.last().map_or(0, |last| last.index + 1);
-        // After a restart the purge mark may be older than the first entry that is still kept.
-        if index != expected && !(self.slots.is_empty() && place.is_some() && index > expected) {
+        // After a restart the purge marker may be older than the first entry that is still kept.
+        if index != expected && !(self.slots.is_empty() && location.is_some() && index > expected) {
             return Err(format!("found entry {index} where entry {expected} belongs"));
         }
-        self.slots.push_back(Slot { log_id: entry.log_id, place });
+        self.slots.push_back(Slot { log_id: entry.log_id, location });
         self.recent_bytes += bytes_of(&entry);
         self.recent.push_back(entry);
         self.evict();
         Ok(())
     }
 
-    /// Notes that an entry is durable, unless it was truncated or purged meanwhile.
-    pub fn settle(&mut self, log_id: LogId, place: RecordPlace) {
+    /// Records the location of an entry that is now durable, unless it was truncated or purged meanwhile.
+    pub fn mark_durable(&mut self, log_id: LogId, location: RecordLocation) {
         let Some(first) = self.first_index() else { return };
         let Some(at) = log_id.index.checked_sub(first) else { return };
         let slot = usize::try_from(at).ok().and_then(|at| self.slots.get_mut(at));
         if let Some(slot) = slot.filter(|slot| slot.log_id == log_id) {
-            slot.place = Some(place);
+            slot.location = Some(location);
         }
     }
 
-    /// Drops the oldest entries from memory beyond the limit; one that is not durable yet stays.
+    /// Evicts the oldest cached entries until the cache fits its limit. Entries that are not durable yet stay.
     pub fn evict(&mut self) {
         while self.recent_bytes > self.cache_bytes && self.recent.len() > 1 {
             let oldest = self.slots.len() - self.recent.len();
-            if self.slots[oldest].place.is_none() {
+            if self.slots[oldest].location.is_none() {
                 return;
             }
             if let Some(entry) = self.recent.pop_front() {
@@ -143,7 +144,7 @@ impl WalIndex {
         }
     }
 
-    /// The entries from `from` (inclusive) to `to` (exclusive), as far as they exist.
+    /// Looks up the existing entries from `from` (inclusive) to `to` (exclusive).
     pub fn range(&self, from: u64, to: u64) -> Vec<Lookup> {
         let Some(first) = self.first_index() else { return Vec::new() };
         let end = first + self.slots.len() as u64;
@@ -154,23 +155,23 @@ impl WalIndex {
                     return self.recent.get(usize::try_from(at).ok()?).cloned().map(Lookup::Cached);
                 }
                 let slot = self.slots.get(usize::try_from(index - first).ok()?)?;
-                slot.place.map(|place| Lookup::OnDisk(slot.log_id, place))
+                slot.location.map(|place| Lookup::OnDisk(slot.log_id, place))
             })
             .collect()
     }
 
-    /// Applies a record that was read back.
+    /// Replays a record during recovery.
     ///
     /// # Errors
-    /// It does not fit what came before.
-    pub fn replay(&mut self, record: LogRecord, place: RecordPlace) -> Result<(), String> {
+    /// An entry does not follow the previous entry.
+    pub fn replay(&mut self, record: LogRecord, location: RecordLocation) -> Result<(), String> {
         match record {
             LogRecord::Entry(entry) => {
                 // From a segment that is due to be recycled: its entries are purged already.
                 if self.purged.is_some_and(|purged| entry.log_id.index <= purged.index) {
                     return Ok(());
                 }
-                return self.push(entry, Some(place));
+                return self.push(entry, Some(location));
             }
             LogRecord::Vote(vote) => self.vote = Some(vote),
             LogRecord::Committed(committed) => self.committed = committed,
@@ -180,7 +181,7 @@ impl WalIndex {
         Ok(())
     }
 
-    /// Checks the state after all records.
+    /// Checks the index after all records are replayed.
     ///
     /// # Errors
     /// Entries after the last purge are missing.
@@ -191,7 +192,7 @@ impl WalIndex {
         {
             return Err(format!("the log starts at entry {first}, not at {expected}"));
         }
-        // The mark may be ahead of entries whose batch was torn.
+        // The commit marker may be ahead of entries whose batch was torn.
         let last = self.last();
         if self.committed.map(|id| id.index) > last.map(|id| id.index) {
             engine::reach!("wal-committed-mark-moved-back");

@@ -1,15 +1,16 @@
-//! The write-ahead log of the Raft group: one ordered stream of entries, votes and marks.
+//! The Raft write-ahead log: one ordered stream of entries, votes, and commit, truncate and purge markers, stored in
+//! fixed-size segment files.
 //!
-//! Promises: [`Wal::append`] only buffers. One task writes and syncs what has gathered and then tells all waiters,
-//! so the number of syncs does not grow with the number of writers. Each batch starts on a new page: a page that
-//! was synced is never written again. A batch is replayed whole or not at all. After a failed write or sync nothing
-//! is acknowledged any more, `on_fatal` is called, and the process must end: what reached the disk is unknown until
-//! a restart reads it.
+//! Writes use group commit: [`Wal::append`] only buffers, and one task writes and syncs the pending records and then
+//! notifies all waiters, so the number of syncs does not grow with the number of writers. Each batch starts on a new
+//! page: a synced page is never written again. A batch is replayed completely or not at all. After a failed write or
+//! sync nothing more is acknowledged, `on_fatal` is called, and the process must end: the state on disk is unknown
+//! until a restart reads it.
 //!
-//! Segments are zeroed ahead of use (a sync of never-written blocks costs up to 50 times one of written blocks).
-//! The next segment is prepared while the last one fills, and segments that hold only purged entries are recycled.
-//! They are recycled oldest first, so that a crash leaves consecutive ids. Each segment starts with a copy of the
-//! vote and the marks, so that none of those exists in a purged segment alone.
+//! Segments are zeroed ahead of use (syncing never-written blocks costs up to 50 times as much as syncing written
+//! blocks). The next segment is prepared while the active one fills. Segments that hold only purged entries are
+//! recycled, oldest first, so that a crash leaves consecutive ids. Each segment starts with a copy of the vote and the
+//! purge and commit markers, so that recycling never loses them.
 
 mod flush;
 mod index;
@@ -28,20 +29,20 @@ use engine::io::{ALIGNMENT, DiskSpace, Event, OneshotSender, create_dir_all, one
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
 use record::LogRecord;
-use segment::{Blank, Segment};
+use segment::{BlankSegment, Segment};
 
 use super::types::{Entry, LogId, TypeConfig, Vote};
 
-/// Upper bound of the bytes in a batch, which are what a torn one may have touched.
+/// Upper bound on the size of a batch, and so on the range that a torn write can affect.
 const MAX_BATCH_BYTES: u64 = 4 << 20;
 /// A batch is closed once it has this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 /// Segments kept for reuse; more are removed.
 const MAX_SPARES: usize = 2;
 
-/// Where a record lies.
+/// The location of a record in the segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordPlace {
+pub struct RecordLocation {
     segment: u64,
     offset: u32,
     len: u32,
@@ -52,7 +53,7 @@ pub struct RecordPlace {
 pub struct WalConfig {
     /// The directory of the segments.
     pub directory: PathBuf,
-    /// The space ledger of its file system, one for the whole node.
+    /// The free-space accounting of the file system, shared by the whole node.
     pub disk: Arc<DiskSpace>,
     /// Length of a segment, bytes; a multiple of 4096, and 64 KiB or more.
     pub segment_bytes: u64,
@@ -61,18 +62,19 @@ pub struct WalConfig {
 }
 
 impl WalConfig {
-    /// Segments of 64 MiB, and 4 MiB of entries in memory: some 10,000, of which apply needs the last few hundred.
+    /// Returns the defaults: 64 MiB segments and 4 MiB of cached entries (about 10,000; apply needs the last few
+    /// hundred).
     pub fn new(directory: PathBuf, disk: Arc<DiskSpace>) -> WalConfig {
         WalConfig { directory, disk, segment_bytes: 64 << 20, cache_bytes: 4 << 20 }
     }
 }
 
-/// What the log has done since it was opened.
+/// Counters of the log since it was opened, and its current size.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WalStats {
     /// Batches written; each took one write and one data sync.
     pub batches: u64,
-    /// Records in them.
+    /// Records in those batches.
     pub records: u64,
     /// Bytes written, with padding.
     pub bytes: u64,
@@ -84,8 +86,8 @@ pub struct WalStats {
     pub segment_waits: u64,
     /// Segments in use.
     pub segments: usize,
-    /// There was no room on the disk for the next segment.
-    pub starved: bool,
+    /// The disk had no space for the next segment.
+    pub disk_full: bool,
     /// Entries in memory, bytes.
     pub cached_bytes: usize,
 }
@@ -96,7 +98,7 @@ enum Waiter {
 }
 
 impl Waiter {
-    fn tell(self, result: &Result<(), String>) {
+    fn notify(self, result: &Result<(), String>) {
         match self {
             Waiter::Openraft(callback) => callback.io_completed(result.clone().map_err(io::Error::other)),
             Waiter::Task(sender) => sender.send(result.clone()),
@@ -112,14 +114,14 @@ enum Queued {
 struct State {
     index: WalIndex,
     pending: VecDeque<Queued>,
-    /// The committed mark has changed since it was last written.
+    /// The commit marker has changed since it was last written.
     committed_dirty: bool,
     segments: VecDeque<Segment>,
-    /// The log's salt, chosen when it began.
+    /// The checksum salt, chosen when the log was created.
     salt: u64,
     position: u64,
     sequence: u64,
-    next: Option<Blank>,
+    next: Option<BlankSegment>,
     next_id: u64,
     spares: VecDeque<Segment>,
     failed: Option<String>,
@@ -135,31 +137,31 @@ impl State {
 struct Inner {
     config: WalConfig,
     state: RefCell<State>,
-    /// There is something to write.
+    /// Notified when records or waiters are queued.
     work: Event,
-    /// The next segment is ready.
+    /// Notified when the preparation of the next segment ends.
     prepared: Event,
     preparing: Cell<bool>,
-    /// There was no room for the next segment.
-    starved: Cell<bool>,
+    /// The disk had no space for the next segment.
+    disk_full: Cell<bool>,
     on_fatal: Box<dyn Fn(&str)>,
 }
 
-/// The log. Cloning shares it; it stays on its core.
+/// The write-ahead log. Clones share it; it is confined to one core.
 #[derive(Clone)]
 pub struct Wal(Rc<Inner>);
 
 impl Wal {
-    /// Opens the log in a directory, or starts one. `on_fatal` is called once if the log can't go on.
+    /// Opens or creates the log in a directory. `on_fatal` is called once if the log fails.
     ///
     /// # Errors
-    /// The directory is unusable, or the log is damaged; the message is one line that says what to do.
+    /// The directory is unusable, or the log is damaged. The message is one line and gives the next step.
     pub async fn open(config: WalConfig, on_fatal: impl Fn(&str) + 'static) -> io::Result<Wal> {
         assert!(config.segment_bytes >= 64 << 10 && config.segment_bytes.is_multiple_of(ALIGNMENT as u64));
         create_dir_all(&config.directory)?;
         let found = recovery::recover(&config.directory, config.segment_bytes, config.cache_bytes).await?;
         let last_id = found.segments.last().map_or(0, |segment| segment.id);
-        // At most one segment is ever prepared; one whose id does not follow would leave a gap.
+        // At most one segment is ever prepared; a blank segment with a non-consecutive id would leave a gap.
         let (next, surplus): (Vec<_>, Vec<_>) =
             found.blanks.into_iter().partition(|blank| blank.id == last_id + 1);
         for blank in surplus {
@@ -188,17 +190,17 @@ impl Wal {
             work: Event::new(),
             prepared: Event::new(),
             preparing: Cell::new(false),
-            starved: Cell::new(false),
+            disk_full: Cell::new(false),
             on_fatal: Box::new(on_fatal),
         };
         let wal = Wal(Rc::new(inner));
         wal.release_purged();
-        wal.prepare_next(); // Also if nothing was ever purged.
+        wal.prepare_next(); // `release_purged` skips this if nothing was ever purged.
         spawn(wal.clone().flush_loop());
         Ok(wal)
     }
 
-    /// The last entry (or the last purged one, if none follows it).
+    /// Returns the id of the last entry, or of the last purged entry if none follows it.
     pub fn last(&self) -> Option<LogId> {
         self.0.state.borrow().index.last()
     }
@@ -208,7 +210,7 @@ impl Wal {
         self.0.state.borrow().index.purged
     }
 
-    /// The id of the entry at an index, the last purged one included.
+    /// Returns the id of the entry at `index`, which may be the last purged entry.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         self.0.state.borrow().index.id_at(index)
     }
@@ -223,7 +225,7 @@ impl Wal {
         self.0.state.borrow().index.committed
     }
 
-    /// Adds entries; `done` is called when they are durable. Readers see them at once.
+    /// Appends entries; `done` is called when they are durable. Readers see them immediately.
     ///
     /// # Errors
     /// An entry does not follow the one before it, or the log has failed.
@@ -253,7 +255,7 @@ impl Wal {
         self.write(Some(LogRecord::Vote(vote))).await
     }
 
-    /// Records what is committed. The mark is written with the next batch, and costs no write of its own.
+    /// Records the commit index. The marker is written with the next batch, and needs no write of its own.
     pub fn save_committed(&self, committed: Option<LogId>) {
         let mut state = self.0.state.borrow_mut();
         state.index.committed = committed;
@@ -269,7 +271,7 @@ impl Wal {
         self.write(Some(LogRecord::Truncate(last))).await
     }
 
-    /// Drops the entries up to `upto`, which a snapshot holds; returns when that is durable.
+    /// Drops the entries up to `upto`, which a snapshot covers; returns when that is durable.
     ///
     /// # Errors
     /// The log has failed.
@@ -281,7 +283,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Waits until everything handed over is durable.
+    /// Waits until all queued records are durable.
     ///
     /// # Errors
     /// The log has failed.
@@ -289,7 +291,7 @@ impl Wal {
         self.write(None).await
     }
 
-    /// Waits until all writing and preparing has ended; nothing may be handed over afterwards.
+    /// Flushes the log and waits for segment preparation to end. Nothing may be written afterwards.
     ///
     /// # Errors
     /// The log has failed.
@@ -323,7 +325,7 @@ impl Wal {
         }
     }
 
-    /// The entries from `from` (inclusive) to `to` (exclusive), as far as they exist.
+    /// Reads the existing entries from `from` (inclusive) to `to` (exclusive).
     ///
     /// # Errors
     /// An entry can't be read back from its segment.
@@ -333,22 +335,22 @@ impl Wal {
         for lookup in lookups {
             entries.push(match lookup {
                 Lookup::Cached(entry) => entry,
-                Lookup::OnDisk(log_id, place) => self.read_back(log_id, place).await?,
+                Lookup::OnDisk(log_id, location) => self.read_back(log_id, location).await?,
             });
         }
         Ok(entries)
     }
 
-    async fn read_back(&self, log_id: LogId, place: RecordPlace) -> io::Result<Entry> {
+    async fn read_back(&self, log_id: LogId, location: RecordLocation) -> io::Result<Entry> {
         engine::reach!("wal-entry-read-back");
         let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("log entry {log_id} is damaged"));
         let (file, salt) = {
             let state = self.0.state.borrow();
-            let segment = state.segments.iter().find(|segment| segment.id == place.segment);
+            let segment = state.segments.iter().find(|segment| segment.id == location.segment);
             let file = segment.map(|segment| segment.file.clone()).ok_or_else(damaged)?;
-            (file, segment::salt(state.salt, place.segment))
+            (file, segment::salt(state.salt, location.segment))
         };
-        let (offset, len) = (place.offset as usize, place.len as usize);
+        let (offset, len) = (location.offset as usize, location.len as usize);
         let start = offset / ALIGNMENT * ALIGNMENT;
         let pages = (offset + len).next_multiple_of(ALIGNMENT) - start;
         let bytes = file.read_at(start as u64, pages).await?;
@@ -362,12 +364,12 @@ impl Wal {
         }
     }
 
-    /// What the log has done since it was opened.
+    /// Returns the log's counters.
     pub fn stats(&self) -> WalStats {
         let state = self.0.state.borrow();
         WalStats {
             segments: state.segments.len(),
-            starved: self.0.starved.get(),
+            disk_full: self.0.disk_full.get(),
             cached_bytes: state.index.cached_bytes(),
             ..state.stats
         }

@@ -2,7 +2,7 @@
 //!
 //! A record, all numbers little-endian:
 //!
-//! | offset | bytes | what |
+//! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 4 | magic `HWLR` |
 //! | 4 | 1 | version, 1 |
@@ -13,8 +13,8 @@
 //! | 16 | 8 | sequence number of its batch |
 //! | 24 | | the payload |
 //!
-//! The salt makes the check fail for bytes that a recycled file held before, and for bytes that a client made to
-//! look like a record: see `salt` in `segment.rs`.
+//! The salt makes the checksum fail for the old contents of a recycled file, and for client data that imitates a
+//! record: see `salt` in `segment.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,9 +41,9 @@ pub enum LogRecord {
     Vote(Vote),
     /// Entries up to this one are known to be committed.
     Committed(Option<LogId>),
-    /// Entries after this one are void; `None`: all entries are.
+    /// Entries after this one are discarded; `None` discards all entries.
     Truncate(Option<LogId>),
-    /// Entries up to this one are in a snapshot and gone.
+    /// Entries up to this one are covered by a snapshot and removed.
     Purge(LogId),
 }
 
@@ -58,12 +58,12 @@ pub struct DecodedRecord {
     pub ends_batch: bool,
 }
 
-/// Why bytes are not a record.
+/// Why a record can't be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// Not of this segment, or torn: no magic, another sequence, a wrong checksum, or cut short.
+pub enum RecordError {
+    /// No valid record is here: the magic, sequence number or checksum is wrong, or the bytes are truncated.
     Absent,
-    /// The checksum holds, but this code can't read it: a later version wrote it.
+    /// The checksum is correct, but the format is unknown: a later version wrote the record.
     Unknown(&'static str),
 }
 
@@ -78,7 +78,7 @@ impl LogRecord {
         }
     }
 
-    /// Bytes that the record takes in a segment.
+    /// Returns the record's length in a segment, bytes.
     pub fn encoded_len(&self) -> usize {
         let payload = match self {
             LogRecord::Entry(entry) => entry_bytes(entry),
@@ -119,37 +119,38 @@ impl LogRecord {
         out.extend_from_slice(&sequence.to_le_bytes());
         self.encode_payload(out);
         let len = out.len() - start - HEADER_BYTES;
-        assert!(len <= MAX_PAYLOAD_BYTES, "the proposer limits a command's length");
+        assert!(len <= MAX_PAYLOAD_BYTES, "log record payload of {len} bytes exceeds the limit");
         out[start + 8..start + 12].copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
         let crc = checksum(salt, &out[start..]);
         out[start + 12..start + 16].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// The record of batch `sequence` at the start of `bytes`.
+    /// Decodes the record of batch `sequence` at the start of `bytes`.
     ///
     /// # Errors
-    /// There is none, or this code can't read it.
-    pub fn decode(salt: u64, sequence: u64, bytes: &[u8]) -> Result<DecodedRecord, Fault> {
-        let (found_sequence, len) = frame(salt, bytes).ok_or(Fault::Absent)?;
+    /// There is no such record, or its format is unknown.
+    pub fn decode(salt: u64, sequence: u64, bytes: &[u8]) -> Result<DecodedRecord, RecordError> {
+        let (found_sequence, len) = frame(salt, bytes).ok_or(RecordError::Absent)?;
         if found_sequence != sequence {
-            return Err(Fault::Absent);
+            return Err(RecordError::Absent);
         }
         if bytes[4] != VERSION {
-            return Err(Fault::Unknown("its version is unknown"));
+            return Err(RecordError::Unknown("its version is unknown"));
         }
         let record = decode_payload(bytes[5], &bytes[HEADER_BYTES..len])
-            .ok_or(Fault::Unknown("its kind or its payload is unknown"))?;
+            .ok_or(RecordError::Unknown("its kind or its payload is unknown"))?;
         let flags = u16::from_le_bytes([bytes[6], bytes[7]]);
         Ok(DecodedRecord { record, len, ends_batch: flags & ENDS_BATCH != 0 })
     }
 }
 
-/// Whether `bytes` may start with a record, of whatever segment.
+/// Returns whether `bytes` start with the record magic. Does not verify the checksum.
 pub fn starts_as_record(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
 
-/// The batch sequence and the total length of the record at the start of `bytes`, if all of it is there.
+/// Returns the batch sequence number and total length of the record at the start of `bytes`, if its checksum is
+/// correct.
 pub fn frame(salt: u64, bytes: &[u8]) -> Option<(u64, usize)> {
     let header = bytes.get(..HEADER_BYTES)?;
     if header[..4] != MAGIC {
@@ -179,7 +180,7 @@ fn put_log_id(out: &mut Vec<u8>, id: &LogId) {
     out.extend_from_slice(&id.index.to_le_bytes());
 }
 
-/// Bytes that [`put_entry`] appends.
+/// Returns the number of bytes that [`put_entry`] appends.
 pub fn entry_bytes(entry: &Entry) -> usize {
     let payload = match &entry.payload {
         Payload::Blank => 0,
@@ -209,7 +210,7 @@ pub fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
     }
 }
 
-/// Takes an entry, which is all that the cursor has.
+/// Decodes an entry, which must fill the rest of the cursor.
 pub fn take_entry(cursor: &mut Cursor<'_>) -> Option<Entry> {
     let log_id = cursor.log_id()?;
     let payload = match cursor.byte()? {
@@ -303,7 +304,7 @@ pub fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     }
 }
 
-/// Takes a membership from the front.
+/// Decodes a membership from the front of the cursor.
 pub fn take_membership(cursor: &mut Cursor<'_>) -> Option<Membership> {
     let mut configs = Vec::new();
     for _ in 0..cursor.count()? {

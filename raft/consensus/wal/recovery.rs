@@ -1,34 +1,34 @@
-//! Reads the log back at start.
+//! Crash recovery of the Raft log: replays its segments at start-up and discards a torn last write.
 //!
-//! What recovery may find, and what it does about it:
+//! The states that recovery may find, and its action for each:
 //!
-//! |     | found                                           | meaning                                          | action                                |
-//! |-----|-------------------------------------------------|--------------------------------------------------|---------------------------------------|
-//! | L1  | no directory, or an empty one                   | a new log                                        | start it                              |
-//! | L2  | `*.tmp`                                         | a crash while a segment was zeroed               | remove it                             |
-//! | L3  | the next file, of zeros or from an earlier use  | prepared, not used yet                           | use it as the next segment            |
-//! | L4  | the next file, its header torn, no second batch | its first write was torn                         | cut, zero, use it as the next segment |
-//! | L5  | the next file, its header whole, no whole batch | its first write was torn                         | cut, zero, append to it               |
-//! | L6  | two such files at the end                       | the second was prepared when the first was begun | remove the second                     |
-//! | L7  | such a file shorter than a segment              | made under other limits, or cut by a copy        | fill it with zeros                    |
-//! | L8  | a file without its header, with a second batch  | bytes changed behind our back                    | refuse                                |
-//! | L9  | a file without its header before a used one     | bytes changed behind our back                    | refuse                                |
-//! | L10 | an id missing between used ones                 | a lost segment                                   | refuse                                |
-//! | L11 | the first ids missing, their entries not purged | a lost segment                                   | refuse                                |
-//! | L12 | segments whose entries are all purged           | a crash before they were recycled                | recycle them                          |
-//! | L13 | a batch whose records are all valid             | it was written                                   | replay it                             |
-//! | L14 | no whole batch, and nothing later               | the end of the log, or the last write was torn   | cut, zero                             |
-//! | L15 | valid records, but not the batch's last one     | the last write was torn                          | cut, zero                             |
-//! | L16 | no whole batch, but a later batch or segment    | bytes changed behind our back                    | refuse                                |
-//! | L17 | a valid record of an unknown kind or version    | a later program wrote it                         | refuse                                |
-//! | L18 | entries with a gap                              | a file was replaced                              | refuse                                |
-//! | L19 | a committed mark beyond the last entry          | the batch with the entries was torn              | move it back to the last entry        |
-//! | L20 | a header with another salt                      | a file of another log                            | refuse                                |
+//! |     | found                                           | meaning                                           | action                                    |
+//! |-----|-------------------------------------------------|---------------------------------------------------|-------------------------------------------|
+//! | L1  | no directory, or an empty one                   | a new log                                         | create it                                 |
+//! | L2  | `*.tmp`                                         | a crash while a segment was zeroed                | remove it                                 |
+//! | L3  | the next file, zeroed or recycled               | prepared, not used yet                            | use it as the next segment                |
+//! | L4  | the next file, header torn, no second batch     | its first write was torn                          | discard, zero, use it as the next segment |
+//! | L5  | the next file, header valid, no complete batch  | its first write was torn                          | discard, zero, append to it               |
+//! | L6  | two such files at the end                       | the second was prepared when the first was begun  | remove the second                         |
+//! | L7  | such a file shorter than a segment              | created with other limits, or truncated by a copy | fill it with zeros                        |
+//! | L8  | a file without its header, with a second batch  | corruption                                        | refuse                                    |
+//! | L9  | a file without its header before a used one     | corruption                                        | refuse                                    |
+//! | L10 | an id missing between used ones                 | a lost segment                                    | refuse                                    |
+//! | L11 | the first ids missing, their entries not purged | a lost segment                                    | refuse                                    |
+//! | L12 | segments whose entries are all purged           | a crash before they were recycled                 | recycle them                              |
+//! | L13 | a batch whose records are all valid             | it was written                                    | replay it                                 |
+//! | L14 | no complete batch, and nothing later            | the end of the log, or the last write was torn    | discard, zero                             |
+//! | L15 | valid records, but not the batch's last one     | the last write was torn                           | discard, zero                             |
+//! | L16 | no complete batch, but a later batch or segment | corruption                                        | refuse                                    |
+//! | L17 | a valid record of an unknown kind or version    | a later version wrote it                          | refuse                                    |
+//! | L18 | entries with a gap                              | a file was replaced                               | refuse                                    |
+//! | L19 | a commit marker beyond the last entry           | the batch with the entries was torn               | move it back to the last entry            |
+//! | L20 | a header with another salt                      | a file of another log                             | refuse                                    |
 //!
-//! The metadata store's mark shows when whole segments are missing at the end (`reconcile.rs`).
+//! Segments missing at the end are detected by comparing the log with the store's applied state (`reconcile.rs`).
 //!
-//! Only one batch is in flight at a time and each starts on a new page, so a torn write damages the last batch
-//! alone, and none of it was acknowledged. Its remains are zeroed before anything is written after them.
+//! Only one batch is in flight at a time and each starts on a new page, so a torn write damages only the last batch,
+//! which was not acknowledged. Its remains are zeroed before anything is written after them.
 
 use std::io;
 use std::path::Path;
@@ -38,9 +38,9 @@ use engine::buf::is_zero;
 use engine::io::{ALIGNMENT, File, read_dir, remove_file, sync_dir};
 
 use super::index::WalIndex;
-use super::record::{Fault, LogRecord, frame, starts_as_record};
-use super::segment::{self, Blank, HEADER_PAGE, Segment};
-use super::{MAX_BATCH_BYTES, RecordPlace};
+use super::record::{LogRecord, RecordError, frame, starts_as_record};
+use super::segment::{self, BlankSegment, HEADER_PAGE, Segment};
+use super::{MAX_BATCH_BYTES, RecordLocation};
 use crate::RESTORE_ADVICE;
 
 const READ_BYTES: usize = 1 << 20;
@@ -58,7 +58,7 @@ pub struct Recovered {
     /// The sequence number of the next batch.
     pub sequence: u64,
     /// Prepared segments, in order.
-    pub blanks: Vec<Blank>,
+    pub blanks: Vec<BlankSegment>,
 }
 
 fn refused(path: &Path, why: impl std::fmt::Display) -> io::Error {
@@ -88,16 +88,16 @@ pub async fn recover(directory: &Path, segment_bytes: u64, cache_bytes: usize) -
         let file = Rc::new(File::open(&path).await?);
         let len = file.len().await?;
         read_all(&file, len, &mut bytes).await?;
-        let first = segment::parse_header(id, &bytes).map_err(|why| refused(&path, why))?;
-        let Some(first) = first else {
+        let header = segment::parse_header(id, &bytes).map_err(|why| refused(&path, why))?;
+        let Some(header) = header else {
             engine::reach!("wal-blank-found");
             engine::reach!("wal-blank-was-used-before", !is_zero(&bytes));
-            // Header and first batch are one write: only that one may have been torn.
-            later_batch(&path, id, &found, &bytes, 0)?;
+            // The header and the first batch are one write, and only that write may have been torn.
+            check_no_later_batch(&path, id, &found, &bytes, 0)?;
             if len < segment_bytes {
                 segment::zero(&file, len, segment_bytes).await?;
             }
-            found.blanks.push(Blank { id, file });
+            found.blanks.push(BlankSegment { id, file });
             continue;
         };
         if !found.blanks.is_empty() {
@@ -107,16 +107,16 @@ pub async fn recover(directory: &Path, segment_bytes: u64, cache_bytes: usize) -
             if last.id + 1 != id {
                 return Err(refused(&path, "the log segment before it is missing"));
             }
-            if first.first_sequence != found.sequence {
+            if header.first_sequence != found.sequence {
                 let at = end_of_last.unwrap_or(HEADER_PAGE);
                 let path = segment::path(directory, last.id);
                 return Err(refused(&path, format!("the log is damaged at byte {at}")));
             }
         }
-        if found.salt.is_some_and(|salt| salt != first.log_salt) {
+        if found.salt.is_some_and(|salt| salt != header.log_salt) {
             return Err(refused(&path, "this segment belongs to another log"));
         }
-        (found.sequence, found.salt) = (first.first_sequence, Some(first.log_salt));
+        (found.sequence, found.salt) = (header.first_sequence, Some(header.log_salt));
         let mut used = Segment { id, file, max_index: 0 };
         let end = replay(&path, &mut used, &bytes, &mut found)?;
         engine::reach!("wal-header-without-a-batch", end == HEADER_PAGE);
@@ -142,27 +142,27 @@ async fn read_all(file: &File, len: u64, bytes: &mut Vec<u8>) -> io::Result<()> 
     Ok(())
 }
 
-/// Replays one segment's whole batches; returns where they end.
+/// Replays a segment's complete batches; returns the offset after the last.
 fn replay(path: &Path, used: &mut Segment, bytes: &[u8], found: &mut Recovered) -> io::Result<u64> {
     let mut position = usize::try_from(HEADER_PAGE).unwrap_or(ALIGNMENT);
-    while let Some((records, end)) = batch(path, used.id, found, bytes, position)? {
-        for (record, place) in records {
+    while let Some((records, end)) = decode_batch(path, used.id, found, bytes, position)? {
+        for (record, location) in records {
             if let LogRecord::Entry(entry) = &record {
                 used.max_index = used.max_index.max(entry.log_id.index);
             }
-            found.index.replay(record, place).map_err(|why| refused(path, why))?;
+            found.index.replay(record, location).map_err(|why| refused(path, why))?;
         }
         found.sequence += 1;
         position = end;
     }
-    later_batch(path, used.id, found, bytes, position)?;
+    check_no_later_batch(path, used.id, found, bytes, position)?;
     Ok(position as u64)
 }
 
-type Batch = (Vec<(LogRecord, RecordPlace)>, usize);
+type Batch = (Vec<(LogRecord, RecordLocation)>, usize);
 
-/// The batch at `position`, if it is whole, and where the next one starts.
-fn batch(
+/// Decodes the batch at `position` and returns it with the next batch's offset; `None` if it is incomplete.
+fn decode_batch(
     path: &Path,
     id: u64,
     found: &Recovered,
@@ -176,15 +176,17 @@ fn batch(
         let rest = bytes.get(at..).unwrap_or_default();
         let record = match LogRecord::decode(salt, found.sequence, rest) {
             Ok(record) => record,
-            Err(Fault::Absent) => {
+            Err(RecordError::Absent) => {
                 engine::reach!("wal-batch-torn", !records.is_empty());
                 return Ok(None);
             }
-            Err(Fault::Unknown(why)) => return Err(refused(path, format!("record at byte {at}: {why}"))),
+            Err(RecordError::Unknown(why)) => {
+                return Err(refused(path, format!("record at byte {at}: {why}")));
+            }
         };
-        let offset = u32::try_from(at).map_err(|_| refused(path, "it is too long"))?;
+        let offset = u32::try_from(at).map_err(|_| refused(path, "the segment is larger than 4 GiB"))?;
         let len = u32::try_from(record.len).unwrap_or(u32::MAX);
-        records.push((record.record, RecordPlace { segment: id, offset, len }));
+        records.push((record.record, RecordLocation { segment: id, offset, len }));
         at += record.len;
         if record.ends_batch {
             return Ok(Some((records, at.next_multiple_of(ALIGNMENT))));
@@ -192,8 +194,8 @@ fn batch(
     }
 }
 
-/// Refuses a segment in which a batch follows the one that is not whole.
-fn later_batch(path: &Path, id: u64, found: &Recovered, bytes: &[u8], end: usize) -> io::Result<()> {
+/// Refuses a segment in which another batch follows the incomplete batch at `end`.
+fn check_no_later_batch(path: &Path, id: u64, found: &Recovered, bytes: &[u8], end: usize) -> io::Result<()> {
     for at in (end..bytes.len()).step_by(ALIGNMENT) {
         let is_later = match found.salt {
             Some(salt) => frame(segment::salt(salt, id), &bytes[at..])
@@ -208,7 +210,7 @@ fn later_batch(path: &Path, id: u64, found: &Recovered, bytes: &[u8], end: usize
     Ok(())
 }
 
-/// Zeroes what a torn write may have left, in the active segment and in blank ones.
+/// Zeroes the remains of a torn write, in the active segment and in blank segments.
 async fn finish(
     directory: &Path,
     segment_bytes: u64,
@@ -223,12 +225,12 @@ async fn finish(
             .ok()
             .and_then(|from| bytes_of_last.get(from..))
             .is_none_or(|rest| !is_zero(rest));
-        // With blanks after it, `bytes_of_last` are not the active segment's, so it may be dirty.
+        // If blank segments follow, `bytes_of_last` is not the active segment, so assume that it is dirty.
         engine::reach!("wal-tail-zeroed", dirty);
         if from < to && (dirty || !found.blanks.is_empty()) {
             segment::zero(&active.file, from, to).await?;
         }
-        // Also if nothing was zeroed: a killed process may have written its last batch without syncing it.
+        // Sync even if nothing was zeroed: a killed process may have written its last batch without syncing it.
         active.file.sync_data().await?;
     }
     for blank in &found.blanks {

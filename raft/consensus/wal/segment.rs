@@ -1,9 +1,9 @@
-//! Segment files: their names, their header page, and how one is prepared before it is needed.
+//! Segment files of the Raft log: their names, their header page, and their creation and recycling.
 //!
-//! The header page is written together with the first batch, so that activating a segment costs no write of its
-//! own. A file is blank if its header does not carry the id in its file name, whatever else it holds.
+//! The header page is written together with the first batch, so that activating a segment needs no write of its own. A
+//! file is *blank* (unused) if its header does not carry the id in its file name, whatever else it holds.
 //!
-//! | offset | bytes | what |
+//! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 4 | magic `HWLS` |
 //! | 4 | 2 | version, 2 |
@@ -35,7 +35,7 @@ const FILL_BYTES: u64 = 1 << 20;
 
 /// A segment that holds records.
 pub struct Segment {
-    /// Its id, which is never used again.
+    /// The segment's id. Ids are never reused.
     pub id: u64,
     /// The file.
     pub file: Rc<File>,
@@ -43,34 +43,34 @@ pub struct Segment {
     pub max_index: u64,
 }
 
-/// A segment ready to be written from its start.
-pub struct Blank {
+/// A prepared, unused segment, ready to be written from its start.
+pub struct BlankSegment {
     /// The id that it will have.
     pub id: u64,
     /// The file.
     pub file: Rc<File>,
 }
 
-/// The file of a segment.
+/// Returns the path of a segment's file.
 pub fn path(directory: &Path, id: u64) -> PathBuf {
     directory.join(format!("{id:016x}.wal"))
 }
 
-/// The id in a segment's file name.
+/// Parses the id from a segment's file name.
 pub fn id_of(path: &Path) -> Option<u64> {
     let name = path.file_name()?.to_str()?;
     let digits = name.strip_suffix(".wal")?;
     (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?
 }
 
-/// The salt of the checksums of a segment's records. The log's salt is chosen when the log begins and is never
-/// shown to anybody, so that no value that a client stores can pass for a record of the log, whatever is lost
-/// around it. The id gives a file another salt each time it is recycled.
-pub fn salt(of_log: u64, id: u64) -> u64 {
-    of_log.wrapping_add(id)
+/// Returns the checksum salt for a segment's records. The log's salt is chosen when the log is created and kept secret,
+/// so that client data can never pass for a log record, even if the bytes around it are lost. Adding the id gives a
+/// file a new salt each time it is recycled.
+pub fn salt(log_salt: u64, id: u64) -> u64 {
+    log_salt.wrapping_add(id)
 }
 
-/// What a header page says about its segment.
+/// The fields of a segment's header page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// Sequence number of the first batch.
@@ -79,7 +79,7 @@ pub struct Header {
     pub log_salt: u64,
 }
 
-/// The header page of a segment.
+/// Encodes the header page of a segment.
 pub fn header(id: u64, header: Header) -> [u8; ALIGNMENT] {
     let mut page = [0; ALIGNMENT];
     page[..4].copy_from_slice(&MAGIC);
@@ -127,31 +127,31 @@ pub async fn zero(file: &File, from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a new segment: a file of zeros, durable before it gets its name.
-pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<Blank> {
-    let draft = directory.join(format!("{id:016x}.tmp"));
-    let file = File::create(&draft).await?;
+/// Creates a segment: a file of zeros that is synced and then renamed to its final name.
+pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<BlankSegment> {
+    let temp = directory.join(format!("{id:016x}.tmp"));
+    let file = File::create(&temp).await?;
     let filled = async {
         zero(&file, 0, bytes).await?;
         file.sync_data().await
     };
     if let Err(error) = filled.await {
-        // A half-made segment must not occupy what little room there is.
-        if let Err(error) = remove_file(&draft).await
+        // Do not leave a partial segment on a nearly full disk.
+        if let Err(error) = remove_file(&temp).await
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, path = %draft.display(), "cannot remove an unfinished Raft log segment");
+            tracing::warn!(%error, path = %temp.display(), "cannot remove an unfinished Raft log segment");
         }
         return Err(error);
     }
-    rename(&draft, &path(directory, id)).await?;
+    rename(&temp, &path(directory, id)).await?;
     sync_dir(directory).await?;
-    Ok(Blank { id, file: Rc::new(file) })
+    Ok(BlankSegment { id, file: Rc::new(file) })
 }
 
-/// Gives a segment that nothing needs a new id. From then on its old contents fail their checks.
-pub async fn recycle(directory: &Path, old: Segment, id: u64) -> io::Result<Blank> {
+/// Renames a fully purged segment to a new id, which invalidates the checksums of its old records.
+pub async fn recycle(directory: &Path, old: Segment, id: u64) -> io::Result<BlankSegment> {
     rename(&path(directory, old.id), &path(directory, id)).await?;
     sync_dir(directory).await?;
-    Ok(Blank { id, file: old.file })
+    Ok(BlankSegment { id, file: old.file })
 }

@@ -58,7 +58,7 @@ async fn indexes(wal: &Wal) -> Vec<u64> {
     wal.read(0, u64::MAX).await.expect("reads").iter().map(|entry| entry.log_id.index).collect()
 }
 
-/// A log of three batches in its first segment; returns where each starts.
+/// Writes three batches to a new log's first segment; returns their offsets.
 async fn three_batches(directory: &Path) -> Vec<u64> {
     let wal = reopen(directory).await;
     let mut starts = Vec::new();
@@ -83,9 +83,9 @@ async fn overwrite(file: &File, at: u64, bytes: &[u8]) {
 }
 
 /// L1: a new log.
-/// L13: whole batches.
+/// L13: complete batches.
 #[test]
-fn what_was_synced_is_there_after_a_restart() {
+fn synced_records_survive_a_restart() {
     in_directory(async |directory| {
         let wal = reopen(directory).await;
         wal.save_vote(vote(4)).await.expect("vote");
@@ -104,23 +104,25 @@ fn what_was_synced_is_there_after_a_restart() {
     });
 }
 
-/// An id that was used up for a segment that never came to be would look like that of a lost one.
+/// An id consumed by a segment that could not be created would look like a lost segment.
 #[test]
-fn a_log_that_once_had_no_room_to_grow_opens_again() {
+fn a_log_reopens_after_the_disk_was_full() {
     in_directory(async |directory| {
         let wal = reopen(directory).await;
         append(&wal, [entry(0, 5000)]).await;
         let disk = wal.0.config.disk.clone();
-        // Others use the disk, too: less than half of the reserve in the meantime.
+        // Leave a margin for other processes, which are assumed to write less than half of the reserve meanwhile.
         let rest = METADATA_STORE_RESERVE_BYTES / 2;
         let all = disk.claim(disk.unclaimed_bytes() - rest, 0).expect("the disk has room");
         wal.append((1..60).map(|index| entry(index, 5000)), IOFlushed::noop()).expect("appends");
-        let starved = async {
-            while !wal.stats().starved {
+        let disk_full = async {
+            while !wal.stats().disk_full {
                 engine::io::yield_now().await;
             }
         };
-        engine::io::timeout(std::time::Duration::from_secs(10), starved).await.expect("there is no room");
+        engine::io::timeout(std::time::Duration::from_secs(10), disk_full)
+            .await
+            .expect("the disk becomes full");
         drop(all);
         wal.flush().await.expect("durable");
         let wal = restart(wal, directory).await;
@@ -158,7 +160,7 @@ fn old_entries_are_read_from_their_segments_and_purged_segments_are_used_again()
         assert!(files <= 8, "{files} files for {:?}", wal.stats());
         let wal = restart(wal, directory).await;
         assert_eq!(indexes(&wal).await, [196, 197, 198, 199]);
-        // And it goes on in the files that exist.
+        // The log continues in the existing files.
         append(&wal, [entry(200, 10)]).await;
         assert_eq!(restart(wal, directory).await.last(), Some(log_id(1, 1, 200)));
     });
@@ -193,7 +195,7 @@ fn damage_before_the_last_batch_is_refused() {
     });
 }
 
-/// A log of at least three segments, each of several batches.
+/// Writes a log of at least three segments, each with several batches.
 async fn three_segments(directory: &Path) {
     let wal = reopen(directory).await;
     for index in 0..60 {
@@ -205,11 +207,11 @@ async fn three_segments(directory: &Path) {
 
 #[test]
 fn a_lost_header_or_segment_is_refused() {
-    type Harm = fn(&Path);
-    let cases: [(&str, Harm, &str); 4] = [
+    type Damage = fn(&Path);
+    let cases: [(&str, Damage, &str); 4] = [
         (
             "L8: the last header, with batches after the first",
-            |d| spoil(d, last_used(d)),
+            |d| corrupt_header(d, last_used(d)),
             "damaged at byte 0",
         ),
         (
@@ -231,10 +233,10 @@ fn a_lost_header_or_segment_is_refused() {
             "starts at entry",
         ),
     ];
-    for (row, harm, word) in cases {
+    for (row, damage, word) in cases {
         in_directory(async |directory| {
             three_segments(directory).await;
-            harm(directory);
+            damage(directory);
             for _ in 0..2 {
                 let error =
                     open(directory).await.err().unwrap_or_else(|| panic!("{row}: not refused")).to_string();
@@ -244,14 +246,14 @@ fn a_lost_header_or_segment_is_refused() {
     }
 }
 
-/// The last segment with a header.
+/// Returns the id of the last segment that has a header.
 fn last_used(directory: &Path) -> u64 {
     let has_header =
         |id: &u64| std::fs::read(segment::path(directory, *id)).is_ok_and(|bytes| bytes[..4] == *b"HWLS");
     (1..).take_while(has_header).last().expect("one")
 }
 
-fn spoil(directory: &Path, id: u64) {
+fn corrupt_header(directory: &Path, id: u64) {
     let path = segment::path(directory, id);
     let mut bytes = std::fs::read(&path).expect("reads");
     bytes[0] ^= 1;
@@ -260,8 +262,8 @@ fn spoil(directory: &Path, id: u64) {
 
 #[test]
 fn files_that_a_crash_leaves_half_prepared_are_repaired() {
-    type Leave = fn(&Path);
-    let cases: [(&str, Leave); 4] = [
+    type Setup = fn(&Path);
+    let cases: [(&str, Setup); 4] = [
         ("L2: a half-zeroed file", |d| {
             std::fs::write(d.join("0000000000000009.tmp"), [0; 8192]).expect("writes")
         }),
@@ -277,10 +279,10 @@ fn files_that_a_crash_leaves_half_prepared_are_repaired() {
             std::fs::write(segment::path(d, last_used(d) + 1), [0; 8192]).expect("writes");
         }),
     ];
-    for (row, leave) in cases {
+    for (row, setup) in cases {
         in_directory(async |directory| {
             three_segments(directory).await;
-            leave(directory);
+            setup(directory);
             let mut wal = reopen(directory).await;
             assert_eq!(wal.last(), Some(log_id(1, 1, 59)), "{row}");
             for index in 60..120 {
@@ -288,18 +290,14 @@ fn files_that_a_crash_leaves_half_prepared_are_repaired() {
             }
             wal = restart(wal, directory).await;
             assert_eq!(indexes(&wal).await, Vec::from_iter(0..120), "{row}");
-            let drafts = read_dir(directory).expect("lists").into_iter();
-            assert_eq!(
-                drafts.filter(|path| path.extension().is_some_and(|e| e == "tmp")).count(),
-                0,
-                "{row}"
-            );
+            let paths = read_dir(directory).expect("lists").into_iter();
+            assert_eq!(paths.filter(|path| path.extension().is_some_and(|e| e == "tmp")).count(), 0, "{row}");
         });
     }
 }
 
 #[test]
-fn a_record_of_a_later_program_is_refused() {
+fn a_record_of_a_later_version_is_refused() {
     for (row, at) in [("L17: a later version", 4), ("an unknown kind", 5)] {
         in_directory(async |directory| {
             engine::io::create_dir_all(directory).expect("directory");
@@ -349,7 +347,7 @@ fn a_segment_whose_first_write_tore_is_blank_again() {
     });
 }
 
-/// L19: a committed mark beyond the last entry.
+/// L19: a commit marker beyond the last entry.
 #[test]
 fn a_log_written_by_hand_is_read() {
     in_directory(async |directory| {
@@ -371,7 +369,7 @@ fn a_log_written_by_hand_is_read() {
         file.write_at(buf, 0).await.expect("writes");
         let wal = reopen(directory).await;
         assert_eq!(wal.vote(), Some(vote(2)));
-        // The mark was ahead of the entries, so it moves back to the last one.
+        // The commit marker was ahead of the entries, so it moves back to the last entry.
         assert_eq!(wal.committed(), Some(log_id(1, 1, 0)));
         assert_eq!(indexes(&wal).await, [0]);
     });
@@ -380,7 +378,7 @@ fn a_log_written_by_hand_is_read() {
 /// L15: a batch without its last record.
 /// L18: a gap.
 #[test]
-fn a_batch_without_its_end_is_void_and_a_gap_is_refused() {
+fn an_incomplete_batch_is_discarded_and_a_gap_is_refused() {
     in_directory(async |directory| {
         engine::io::create_dir_all(directory).expect("directory");
         let write = async |ends: bool, indexes: [u64; 2]| {
@@ -417,7 +415,7 @@ fn a_batch_without_its_end_is_void_and_a_gap_is_refused() {
 }
 
 #[test]
-fn a_failed_log_tells_all_waiters_and_refuses_later_writes() {
+fn a_failed_log_notifies_all_waiters_and_refuses_later_writes() {
     in_directory(async |directory| {
         let fatal_calls = Rc::new(Cell::new(0));
         let calls = fatal_calls.clone();
@@ -442,7 +440,7 @@ fn a_failed_log_tells_all_waiters_and_refuses_later_writes() {
 fn a_lost_header_is_detected_without_the_salt_and_a_foreign_segment_by_it() {
     in_directory(async |directory| {
         three_batches(directory).await;
-        spoil(directory, 1);
+        corrupt_header(directory, 1);
         let error = open(directory).await.err().expect("refused").to_string();
         assert!(error.contains("damaged at byte 0"), "{error}");
     });
@@ -474,9 +472,9 @@ fn the_bytes_of_a_segment_header_are_frozen() {
     }
 }
 
-/// Version 2 brought the salt. A log from before is read as it is, and goes on without one.
+/// Version 2 added the salt. A version 1 log is read unchanged, and continues without a salt.
 #[test]
-fn a_log_from_before_the_salt_is_read_and_goes_on() {
+fn an_unsalted_log_is_read_and_continued() {
     in_directory(async |directory| {
         engine::io::create_dir_all(directory).expect("directory");
         let file = File::create(&segment::path(directory, 0x1122)).await.expect("creates");

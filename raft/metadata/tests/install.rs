@@ -1,4 +1,4 @@
-//! Snapshots are written and installed while a node serves.
+//! Tests of exporting and installing snapshots while a node serves requests.
 
 use std::fs::File;
 use std::io::{Result as IoResult, Write};
@@ -8,15 +8,15 @@ use std::sync::mpsc;
 use engine::io::oneshot;
 
 use super::*;
-use crate::consensus::applier::{Mark, replay};
+use crate::consensus::applier::{AppliedState, replay};
 use crate::consensus::proposal::Proposal;
 use crate::consensus::types::{Entry, log_id};
 use crate::state::command::Command;
 use crate::state::kv::Kv;
 use crate::state::snapshot::{Source, export};
 
-/// The stream of a store in which these commands were executed, the first one as entry 1000.
-async fn snapshot_of(commands: Vec<Kind>) -> (Source, Mark) {
+/// Returns a snapshot stream of a store that has executed these commands, starting at entry 1000.
+async fn snapshot_of(commands: Vec<CommandKind>) -> (Source, AppliedState) {
     let kv = Arc::new(MemoryKv::new());
     for (number, kind) in (0..).zip(commands) {
         let command = Command::new(id(number + 1), kind);
@@ -30,10 +30,10 @@ async fn snapshot_of(commands: Vec<Kind>) -> (Source, Mark) {
     (Box::new(stream), mark)
 }
 
-/// Its cores were told nothing: they answered from the rows of before for as long as these stayed in memory, commands
-/// waited for outcomes that never came, and blobs that the snapshot had released were never reclaimed.
+/// Regression: the cores were not notified of an installed snapshot. They served stale cached rows, commands waited for
+/// outcomes that never came, and blobs that the snapshot had released were never reclaimed.
 #[test]
-fn a_snapshot_replaces_what_the_cores_know() {
+fn a_snapshot_invalidates_the_cores_caches() {
     let directory = temporary();
     let at = Arc::new(AtomicUsize::new(0));
     on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
@@ -49,12 +49,12 @@ fn a_snapshot_replaces_what_the_cores_know() {
             if core == 0 {
                 metadata.commit(create_bucket()).await.expect("commits");
             }
-            meet(&at, 2).await;
+            barrier(&at, 2).await;
             metadata.commit(put(&key, 10)).await.expect("commits");
             let current =
                 async || metadata.resolve("b", &key, current()).await.expect("reads").expect("is there");
             assert_eq!(current().await.version_id, id(10));
-            // Its entry is in the snapshot.
+            // A pending command whose entry is in the snapshot.
             let (sender, outcome) = oneshot();
             let deadline = now() + Duration::from_secs(20);
             metadata
@@ -62,31 +62,31 @@ fn a_snapshot_replaces_what_the_cores_know() {
                 .pending
                 .borrow_mut()
                 .insert(id(99), PendingCommand { outcome: sender, deadline: Some(deadline) });
-            meet(&at, 4).await;
+            barrier(&at, 4).await;
             if let Some(node) = &node {
                 let others = [key_of(0), key_of(1)].map(|key| [put(&key, 20), put(&key, 21)]);
                 let commands = [create_bucket()].into_iter().chain(others.into_iter().flatten());
                 let (source, mark) = snapshot_of(commands.collect()).await;
                 node.applier().install(source, mark).await.expect("installs");
             }
-            meet(&at, 6).await;
-            metadata.seen_by_all().await.expect("every core is told");
+            barrier(&at, 6).await;
+            metadata.wait_for_cores().await.expect("every core catches up");
             assert_eq!(current().await.version_id, id(21));
-            assert_eq!(outcome.await.expect("is told"), Err(Error::OutcomeUnknown));
+            assert_eq!(outcome.await.expect("gets an outcome"), Err(Error::OutcomeUnknown));
             // Partition 7 belongs to core 1.
             while core == 1 && !released.borrow().contains(&id(20)) {
                 assert!(now() < deadline, "the blob is not reclaimed");
                 engine::io::sleep(Duration::from_millis(1)).await;
             }
-            meet(&at, 8).await;
+            barrier(&at, 8).await;
         }
     });
 }
 
-/// A file that is written only once nobody can send to it any more.
-struct Late(mpsc::Receiver<()>, File);
+/// A file whose writes block until the channel is closed.
+struct BlockedFile(mpsc::Receiver<()>, File);
 
-impl Write for Late {
+impl Write for BlockedFile {
     fn write(&mut self, bytes: &[u8]) -> IoResult<usize> {
         while self.0.recv().is_ok() {}
         self.1.write(bytes)
@@ -97,7 +97,7 @@ impl Write for Late {
     }
 }
 
-/// The thread that executes commands wrote the rows out itself, and executed nothing until it had written them all.
+/// Regression: the apply thread exported the rows itself, and executed no commands until it had finished.
 #[test]
 fn commands_are_executed_while_a_snapshot_is_written() {
     let directory = temporary();
@@ -108,7 +108,7 @@ fn commands_are_executed_while_a_snapshot_is_written() {
             if let Some(node) = node {
                 metadata.commit(create_bucket()).await.expect("commits");
                 let (blocker, blocked) = mpsc::channel();
-                let target = Box::new(Late(blocked, tempfile::tempfile().expect("a file")));
+                let target = Box::new(BlockedFile(blocked, tempfile::tempfile().expect("a file")));
                 let applier = node.applier().clone();
                 let written = spawn(async move { applier.export(target).await });
                 for number in 10..20 {
@@ -118,10 +118,10 @@ fn commands_are_executed_while_a_snapshot_is_written() {
                 let mark = written.await.expect("goes on").expect("writes").last.expect("has entries");
                 assert!(
                     mark.index < metadata.stats().seen_index,
-                    "its rows are of the moment at which it began"
+                    "the snapshot holds the rows as of its start"
                 );
             }
-            meet(&done, 2).await;
+            barrier(&done, 2).await;
         }
     });
 }

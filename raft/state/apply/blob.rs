@@ -1,17 +1,18 @@
-//! Blobs whose shards repair has put elsewhere, or written anew, and blobs whose keys another master key encrypts.
+//! Applies commands that update blob records in place: after repair has relocated or re-encoded a blob, and after key
+//! rotation has rewrapped its data key.
 
 use std::sync::Arc;
 
 use super::versions::announce;
 use super::{Change, Session};
 use crate::Result;
-use crate::state::command::{ChangeBlob, ChangeKeys, Outcome};
+use crate::state::command::{ChangeBlob, Outcome, RewrapKeys};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{BlobListRecord, BlobRecord, PartRecord, Record, VersionRecord};
 
-/// Changes some blobs. Returns whether it did.
+/// Edits blob records in place. Returns whether any changed.
 type Edit<'a> = dyn FnMut(&mut [BlobRecord]) -> bool + 'a;
 
 fn of_version(version: &mut VersionRecord) -> &mut [BlobRecord] {
@@ -27,28 +28,28 @@ fn of_part(part: &mut PartRecord) -> &mut [BlobRecord] {
 }
 
 impl<R: Reader> Session<'_, R> {
-    /// Replaces a blob where its record is still the one that repair began with.
+    /// Replaces a blob record if it is unchanged since repair read it (compare-and-swap).
     pub(super) fn change_blob(&mut self, command: ChangeBlob, changes: &mut Vec<Change>) -> Result<Outcome> {
         let ChangeBlob { bucket, key, row, old, new } = command;
-        let is_written_anew = old.data_id != new.data_id;
+        let is_reencoded = old.data_id != new.data_id;
         let mut replace = |blobs: &mut [BlobRecord]| {
             let blob = blobs.iter_mut().find(|blob| **blob == old);
             blob.map(|blob| blob.clone_from(&new)).is_some()
         };
         if new.check().is_err() || !self.edit_blobs(&bucket, &key, &row, &mut replace, changes)? {
             engine::reach!("repaired-in-vain");
-            let brought = if is_written_anew { std::slice::from_ref(&new) } else { &[] };
+            let brought = if is_reencoded { std::slice::from_ref(&new) } else { &[] };
             return Ok(self.refuse(Outcome::PreconditionFailed, brought, changes));
         }
-        if is_written_anew {
+        if is_reencoded {
             self.release(&old, changes);
         }
         Ok(Outcome::Done)
     }
 
-    /// Replaces those keys of blobs that the retiring master key still encrypts.
-    pub(super) fn change_keys(&mut self, command: ChangeKeys, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let ChangeKeys { bucket, key, row, retiring, mut keys } = command;
+    /// Replaces the data keys that are still wrapped by the retiring master key.
+    pub(super) fn rewrap_keys(&mut self, command: RewrapKeys, changes: &mut Vec<Change>) -> Result<Outcome> {
+        let RewrapKeys { bucket, key, row, retiring, mut keys } = command;
         keys.sort_by_key(|new| new.data_id);
         let mut replace = |blobs: &mut [BlobRecord]| {
             let mut changed = false;
@@ -65,7 +66,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Lets `edit` change the blobs that a row of a key names. Returns whether it did.
+    /// Applies `edit` to the blobs that one of a key's rows references. Returns whether any changed.
     fn edit_blobs(
         &mut self,
         bucket: &str,

@@ -1,4 +1,4 @@
-//! Buckets.
+//! Applies the commands that create, configure and delete buckets.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -11,8 +11,8 @@ use crate::state::kv::Reader;
 use crate::state::record::{BucketLock, BucketRecord, PartRecord, Record, Versioning};
 use crate::{Error, Result};
 
-/// Maximum number of upload rows that deleting a bucket removes with it. With more of them, the bucket counts as
-/// not empty: abort uploads first. This bounds the work of one command.
+/// Maximum number of upload rows deleted together with a bucket. This bounds the work of one command. A bucket with
+/// more rows counts as not empty, so its uploads must be aborted first.
 pub const MAX_UPLOAD_ROWS_OF_DELETED_BUCKET: usize = 20_000;
 
 impl<R: Reader> Session<'_, R> {
@@ -61,7 +61,7 @@ impl<R: Reader> Session<'_, R> {
         self.put_bucket(bucket, changes)
     }
 
-    /// Invalidates a running emptiness check, because the bucket gets a version or an upload.
+    /// Invalidates an emptiness check in progress. Called when the bucket gets a version or an upload.
     pub(super) fn clear_delete_fence(
         &mut self,
         bucket: &BucketRecord,
@@ -87,13 +87,13 @@ impl<R: Reader> Session<'_, R> {
         let Ok(row) = key::bucket(&record.name) else { return Ok(Outcome::InvalidKey) };
         self.rows.put(row, record.to_row());
         let record = Arc::new(record);
-        self.remember_bucket(&record.name, Some(record.clone()));
+        self.cache_bucket(&record.name, Some(record.clone()));
         changes.push(Change::Bucket { name: record.name.clone(), record: Some(record) });
         Ok(Outcome::Done)
     }
 
-    /// A bucket is empty if it has no versions, delete markers included. Uploads in progress do not count, as at
-    /// AWS: they end with the bucket.
+    /// Deletes a bucket that has no versions or delete markers. As at AWS, uploads in progress do not prevent this:
+    /// they are aborted with the bucket.
     pub(super) fn delete_bucket(
         &mut self,
         command: &DeleteBucket,
@@ -103,7 +103,7 @@ impl<R: Reader> Session<'_, R> {
         let Ok(row) = key::bucket(name) else { return Ok(Outcome::InvalidKey) };
         let Some(bucket) = self.bucket(name)? else { return Ok(Outcome::NoSuchBucket) };
         let uploads: BTreeSet<Vec<u8>> = match command.fence {
-            Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::Overtaken),
+            Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::Superseded),
             Some(_) => {
                 let named = command.uploads.iter();
                 named
@@ -140,7 +140,7 @@ impl<R: Reader> Session<'_, R> {
         }
         changes.append(&mut ended);
         self.rows.delete(row);
-        self.remember_bucket(name, None);
+        self.cache_bucket(name, None);
         changes.push(Change::Bucket { name: name.to_owned(), record: None });
         Ok(Outcome::Done)
     }

@@ -7,9 +7,9 @@ use crate::state::record::{Checksum, ChecksumSpec, ChecksumType};
 /// A part's checksum, and how many bytes it covers.
 pub(super) type PartChecksum<'a> = (&'a [u8], u64);
 
-/// The object's checksum; `None` if S3 has none of that algorithm and kind, or a part has none.
+/// Returns the object's checksum; `None` if S3 does not support this algorithm and type, or a part lacks a checksum.
 pub(super) fn combine(spec: ChecksumSpec, parts: &[PartChecksum<'_>]) -> Option<Checksum> {
-    let algorithm = spec.algorithm().filter(|_| spec.exists())?;
+    let algorithm = spec.algorithm().filter(|_| spec.is_supported())?;
     let mut sums = Vec::with_capacity(parts.len());
     for &(value, size) in parts {
         sums.push((hash::Checksum::new(algorithm, value)?, size));

@@ -1,7 +1,8 @@
-//! How the cluster encrypts, and that new blobs are encrypted like that.
+//! Applies changes to the cluster's encryption settings, and enforces the settings for new blobs.
 //!
-//! Once a command that changes the master key is executed, no later one brings a blob that is not encrypted, or whose key
-//! another master key encrypts. So what a walk over all records finds then is all there will ever be.
+//! After a command has changed the master key, apply refuses new blobs that are unencrypted or whose data key is
+//! wrapped by another master key. A scan of all records that starts afterwards therefore finds every blob that needs
+//! rewrapping.
 
 use super::{Change, Session};
 use crate::Result;
@@ -20,7 +21,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(known)
     }
 
-    /// Whether new blobs are encrypted as they have to be. A client may have its own key.
+    /// Whether new blobs meet the encryption settings. A client-provided key (SSE-C) is always accepted.
     pub(super) fn are_encrypted(&mut self, blobs: &[BlobRecord]) -> Result<bool> {
         let Some(EncryptionRecord { master, .. }) = self.encryption()? else { return Ok(true) };
         let is_fine =
@@ -28,8 +29,8 @@ impl<R: Reader> Session<'_, R> {
         Ok(blobs.iter().all(is_fine))
     }
 
-    /// Begins to encrypt, begins with the next master key, or retires the one before; unless somebody else has changed
-    /// something.
+    /// Enables encryption, starts a rotation to a new master key, or retires the previous master key. Refused if the
+    /// current settings differ from `from`.
     pub(super) fn change_encryption(
         &mut self,
         ChangeEncryption { from, to }: ChangeEncryption,
@@ -38,7 +39,7 @@ impl<R: Reader> Session<'_, R> {
         if self.encryption()? != from {
             return Ok(Outcome::PreconditionFailed);
         }
-        let is_step = match (from, to.retiring) {
+        let is_valid_transition = match (from, to.retiring) {
             (None, None) => true,
             (Some(EncryptionRecord { master, retiring: None }), Some(old)) => {
                 old == master && to.master != old
@@ -46,7 +47,7 @@ impl<R: Reader> Session<'_, R> {
             (Some(EncryptionRecord { master, retiring: Some(_) }), None) => to.master == master,
             _ => false,
         };
-        if !is_step {
+        if !is_valid_transition {
             return Ok(Outcome::InvalidRecord);
         }
         self.rows.put(key::ENCRYPTION.to_vec(), to.to_row());

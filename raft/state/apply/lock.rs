@@ -1,4 +1,4 @@
-//! Object Lock (AWS, "Locking objects with Object Lock"). It is enforced here, the one layer that no caller can pass by.
+//! Enforces Object Lock (AWS, "Locking objects with Object Lock") in apply, the one layer that no caller can bypass.
 
 use super::Session;
 use crate::state::kv::Reader;
@@ -17,7 +17,7 @@ impl<R: Reader> Session<'_, R> {
         }
     }
 
-    /// Whether a version's retention may become another one, or none. It may always get longer.
+    /// Whether a version's retention may be replaced or removed. Extending it is always allowed.
     pub(super) fn may_change_retention(
         &self,
         version: &VersionRecord,
@@ -29,7 +29,7 @@ impl<R: Reader> Session<'_, R> {
         keeps_it || old.mode() == LockMode::Governance && bypasses_governance
     }
 
-    /// The lock of a new object: its own, with the bucket's retention if it brings none.
+    /// Returns the lock for a new object: `own`, plus the bucket's default retention if `own` has no retention.
     pub(super) fn lock_of_new(&self, bucket: &BucketRecord, own: Option<ObjectLock>) -> Option<ObjectLock> {
         let default = bucket.object_lock.and_then(|lock| lock.default);
         let Some(default) = default.filter(|_| own.is_none_or(|own| own.retention.is_none())) else {
@@ -39,7 +39,7 @@ impl<R: Reader> Session<'_, R> {
         Some(ObjectLock { retention, ..own.unwrap_or_default() })
     }
 
-    /// A retention that has not ended by a quorum of clocks.
+    /// Returns the retention unless a quorum of clocks agrees that it has expired.
     fn active(&self, retention: Option<Retention>) -> Option<Retention> {
         retention.filter(|retention| retention.until_ms > self.passed_ms)
     }

@@ -1,4 +1,4 @@
-//! The nodes of the cluster.
+//! Applies membership commands: joins, updates of member records, and state changes.
 
 use std::sync::Arc;
 
@@ -10,13 +10,13 @@ use crate::state::record::{Member, MemberRecord, MemberState, Record, TokenRecor
 use crate::state::{key, read};
 
 impl<R: Reader> Session<'_, R> {
-    /// Adds a node. A node that asks again with the same id and key, because the reply was lost, gets the same number.
+    /// Adds a node. A node that retries with the same id and key, because the reply was lost, gets the same number.
     pub(super) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
         let Join { token_id, expires_ms, member: Some(mut record), replaces, issuer } = command else {
             return Ok(Outcome::InvalidRecord);
         };
         let members = read::members(&self.rows)?;
-        let is_left = |member: &&Member| member.record.state() != MemberState::Removed;
+        let is_present = |member: &&Member| member.record.state() != MemberState::Removed;
         let known = members.iter().find(|member| member.record.node_id == record.node_id);
         let retrying = known.filter(|known| known.record.public_key == record.public_key);
         let used = self.record::<TokenRecord>(&key::token(token_id))?;
@@ -24,7 +24,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
         }
         if let Some(known) = known {
-            if !is_left(&known) {
+            if !is_present(&known) {
                 return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
             }
             if retrying.is_none() {
@@ -35,7 +35,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::Joined { number: known.number });
         }
         if !issuer.is_empty()
-            && !members.iter().filter(is_left).any(|member| member.record.public_key == issuer)
+            && !members.iter().filter(is_present).any(|member| member.record.public_key == issuer)
         {
             return Ok(Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
         }
@@ -43,11 +43,11 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenExpired));
         }
         let is_replaced = |member: &&Member| Some(member.record.node_id) == replaces;
-        let replaced = members.iter().filter(is_left).find(is_replaced);
+        let replaced = members.iter().filter(is_present).find(is_replaced);
         if replaces.is_some() && replaced.is_none() {
-            return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNobody));
+            return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
         }
-        let others = members.iter().filter(is_left).filter(|member| !is_replaced(member));
+        let others = members.iter().filter(is_present).filter(|member| !is_replaced(member));
         if others.into_iter().any(|member| member.record.name == record.name) {
             return Ok(Outcome::JoinRefused(JoinRefusal::NameTaken));
         }
@@ -66,17 +66,17 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Joined { number })
     }
 
-    /// Updates what a node says of itself when it starts, except for its id and key. A joining member becomes active. The
-    /// founder has no other record.
-    pub(super) fn describe_member(
+    /// Updates a member's record with the values that the node reports at start-up, except for its id and key. A
+    /// joining member becomes active. For the founding node, this creates the record.
+    pub(super) fn update_member(
         &mut self,
         number: u16,
-        described: MemberRecord,
+        reported: MemberRecord,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let known = self.record::<MemberRecord>(&key::member(number))?;
         let mut record =
-            MemberRecord { joined_ms: self.now_ms, state: MemberState::Active.into(), ..described };
+            MemberRecord { joined_ms: self.now_ms, state: MemberState::Active.into(), ..reported };
         if let Some(known) = &known {
             (record.node_id, record.joined_ms) = (known.node_id, known.joined_ms);
             if known.state() != MemberState::Joining {
@@ -92,7 +92,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Changes a member's state, unless somebody else has. One that was removed stays so.
+    /// Changes a member's state if it still has the expected state. Removal is permanent.
     pub(super) fn change_member(
         &mut self,
         command: ChangeMember,
@@ -119,7 +119,8 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// A root credential and region become the cluster's once every member that serves S3, and is not out, has started with them.
+    /// Adopts a root credential and region for the cluster once every member that serves S3, and is not out, has
+    /// started with them.
     fn agree_on_signing(&mut self, members: &[Member]) {
         let records = members.iter().map(|member| &member.record);
         let serving = records.filter(|record| record.is_counted() && record.state() != MemberState::Out);
@@ -131,7 +132,7 @@ impl<R: Reader> Session<'_, R> {
         }
     }
 
-    /// Whether a node is a member that was not removed, or the founder before its first command.
+    /// Whether a node is a member that was not removed, or the founding node before its first command.
     pub(super) fn may_propose(&mut self, node: u32) -> Result<bool> {
         if self.applier.members.is_none() {
             let mut members = read::members(&self.rows)?;

@@ -1,22 +1,22 @@
-//! Apply: executes commands, in log order, on the metadata store.
+//! Applies committed commands, in log order, to the metadata store.
 //!
-//! Promise: deterministic. An [`Applier`] reads only the store and the command: no clock, no random numbers.
-//! Whatever a command of a known kind holds, apply returns an [`Outcome`]; an `Err` means that the store failed or is
-//! corrupt, or that the kind is unknown, and then this node must stop.
+//! Apply is deterministic: an [`Applier`] reads only the store and the command, never a clock or random numbers. Every
+//! command of a known kind yields an [`Outcome`], whatever it contains. An `Err` means that the store failed or is
+//! corrupt, or that the kind is unknown; the node must then stop.
 //!
-//! Invariants that every command keeps:
-//! - A key has a row for its newest version if it has any. Its `n/` row names the null version unless that is the newest.
-//! - A version of several blobs has a `w/` row, and no other has one.
-//! - In a bucket that never kept versions, a key has at most one version: the null version, an object.
-//! - A blob is referred to by exactly one version or part, or a `g/` row holds it, or its bytes are gone. The
-//!   blobs that a refused command brought go into a `g/` row.
-//! - The version ids of a key increase in log order. If a proposed id would not (two nodes' clocks disagreed),
-//!   apply moves it behind the newest. No id is given out twice.
-//! - A command is executed once, and only while the process that proposed it is the latest of its node.
+//! Every command preserves these invariants (see [`key`] for the row tags):
+//! - A key with any versions has a row for its newest version. Its `n/` row points to the null version unless that is
+//!   the newest.
+//! - A version has a `w/` row if and only if it has several blobs.
+//! - In a bucket that never had versioning, a key has at most one version: the null version, an object.
+//! - Each blob (the bytes of one PUT or part) is referenced by exactly one version or part, is queued for reclaim in a
+//!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim.
+//! - The version ids of a key increase in log order. If clock skew between nodes would break this, apply replaces the
+//!   proposed id with one after the newest. No id is used twice.
+//! - A command is executed at most once, and only while its proposer is the latest incarnation of its node.
 //! - Commands that a removed member proposed are not executed.
 //!
-//! Absent here: the write itself, and the row that says what was applied, which the state machine adds to the
-//! batch.
+//! This module only builds a batch. The state machine adds the applied state to the batch and writes it.
 
 mod blob;
 mod bucket;
@@ -41,20 +41,20 @@ use std::sync::Arc;
 pub use multipart::MIN_PART_BYTES;
 pub use overlay::Overlay;
 
-use super::command::{Command, Kind, Outcome};
+use super::command::{Command, CommandKind, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, Member, ProcessRecord, Record, Released,
+    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, Record, Released,
     ReleasedBlob, VersionRecord,
 };
 use crate::{Error, Result};
 
-/// Maximum number of decoded buckets kept. Beyond it the cache starts over: a cluster that uses more buckets than
-/// this at once pays one more read per command.
+/// Maximum number of cached buckets. A full cache is cleared, so a cluster with more active buckets pays one extra read
+/// per command.
 const CACHED_BUCKETS: usize = 4096;
 
-/// What a command changed, for the cores' caches.
+/// A change that a command made, sent to the cores to update their caches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// A bucket was created, changed, or (`None`) deleted.
@@ -73,7 +73,7 @@ pub enum Change {
         /// Its current object; `None` if it has none (no version, or a delete marker is the newest).
         current: Option<Arc<VersionRecord>>,
     },
-    /// Nothing refers to this blob any more.
+    /// This blob is no longer referenced.
     Reclaim(Released),
     /// An upload was started (`true`) or ended.
     Upload {
@@ -84,35 +84,35 @@ pub enum Change {
     },
     /// The cluster's members, after one of them changed.
     Members(Arc<Vec<Member>>),
-    /// How the cluster encrypts from now on.
+    /// The cluster's new encryption settings.
     Encryption(EncryptionRecord),
 }
 
-/// Executes commands. Keeps what almost every command needs, so that a PUT need not read it.
+/// Executes commands. Caches the records that almost every command needs, so that a PUT need not read them.
 #[derive(Default)]
 pub struct Applier {
     buckets: BTreeMap<String, Arc<BucketRecord>>,
-    /// The process of each node that proposed something.
-    processes: BTreeMap<u16, ProcessRecord>,
-    /// The numbers of the members that were not removed, once they are known.
+    /// The latest incarnation of each node that has proposed a command.
+    incarnations: BTreeMap<u16, IncarnationRecord>,
+    /// The numbers of the members that were not removed; `None` until loaded.
     members: Option<Vec<u32>>,
-    /// How the cluster encrypts, once that is known.
+    /// The cluster's encryption settings; `None` until loaded.
     encryption: Option<Option<EncryptionRecord>>,
 }
 
 impl Applier {
-    /// With nothing cached yet.
+    /// Creates an applier with empty caches.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Forgets everything. Call it after a snapshot has replaced the rows.
+    /// Clears the caches. Call it after a snapshot has replaced the rows.
     pub fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// Starts a batch of commands over the store as `reader` shows it, which must include everything that earlier
-    /// batches wrote. The commands see each other's changes.
+    /// Starts a batch of commands on top of `reader`, which must include the writes of all earlier batches. The
+    /// commands see each other's changes.
     pub fn begin<'a, R: Reader>(&'a mut self, reader: &'a R) -> Session<'a, R> {
         let rows = Overlay::new(reader);
         Session {
@@ -122,7 +122,7 @@ impl Applier {
             passed_ms: 0,
             is_from_member: true,
             released: Vec::new(),
-            processes: Vec::new(),
+            dirty_incarnations: Vec::new(),
         }
     }
 }
@@ -137,53 +137,53 @@ pub struct Session<'a, R> {
     passed_ms: u64,
     /// Whether the node that proposed the entry is still a member.
     is_from_member: bool,
-    /// Blobs that the entry released, without those of rows that are written.
+    /// Blobs that the current entry released and that are not yet in a reclaim row.
     released: Vec<ReleasedBlob>,
-    /// The nodes whose processes changed.
-    processes: Vec<u16>,
+    /// The nodes whose incarnation records changed.
+    dirty_incarnations: Vec<u16>,
 }
 
 impl<R: Reader> Session<'_, R> {
-    /// Executes the next command of the entry, and adds what it changed to `changes`. `None` if it was executed before or
-    /// its process has ended: then it changes nothing. After an `Err` the session is void: stop the node, because what
-    /// the applier keeps may be ahead of the store.
+    /// Executes the entry's next command, and appends its changes to `changes`. Returns `None`, and changes nothing, if
+    /// the command is a duplicate or its incarnation has ended. After an `Err` the node must stop, because the
+    /// applier's caches may be ahead of the store.
     pub fn apply(&mut self, command: Command, changes: &mut Vec<Change>) -> Result<Option<Outcome>> {
         if !self.admit(command.command_id)? {
             return Ok(None);
         }
         let outcome = match command.kind {
-            Some(Kind::CreateBucket(command)) => self.create_bucket(command, changes),
-            Some(Kind::DeleteBucket(command)) => self.delete_bucket(&command, changes),
-            Some(Kind::ChangeBucket(command)) => self.change_bucket(command, changes),
-            Some(Kind::PutVersion(command)) => self.put_version(*command, changes),
-            Some(Kind::DeleteVersion(command)) => self.delete_version(&command, changes),
-            Some(Kind::CreateUpload(command)) => self.create_upload(&command, changes),
-            Some(Kind::PutPart(command)) => self.put_part(&command, changes),
-            Some(Kind::AbortUpload(command)) => self.abort_upload(&command, changes),
-            Some(Kind::CompleteUpload(command)) => self.complete_upload(&command, changes),
-            Some(Kind::Reclaimed(command)) => self.reclaimed(command),
-            Some(Kind::StartProcess(command)) => self.start_process(command, changes),
-            Some(Kind::Join(command)) => self.join(command, changes),
-            Some(Kind::ChangeBlob(command)) => self.change_blob(command, changes),
-            Some(Kind::ChangeVersion(command)) => self.change_version(command, changes),
-            Some(Kind::TellTime(_)) => Ok(Outcome::Done),
-            Some(Kind::ChangeKeys(command)) => self.change_keys(command, changes),
-            Some(Kind::ChangeEncryption(command)) => self.change_encryption(command, changes),
-            Some(Kind::ChangeMember(command)) => self.change_member(command, changes),
+            Some(CommandKind::CreateBucket(command)) => self.create_bucket(command, changes),
+            Some(CommandKind::DeleteBucket(command)) => self.delete_bucket(&command, changes),
+            Some(CommandKind::ChangeBucket(command)) => self.change_bucket(command, changes),
+            Some(CommandKind::PutVersion(command)) => self.put_version(*command, changes),
+            Some(CommandKind::DeleteVersion(command)) => self.delete_version(&command, changes),
+            Some(CommandKind::CreateUpload(command)) => self.create_upload(&command, changes),
+            Some(CommandKind::PutPart(command)) => self.put_part(&command, changes),
+            Some(CommandKind::AbortUpload(command)) => self.abort_upload(&command, changes),
+            Some(CommandKind::CompleteUpload(command)) => self.complete_upload(&command, changes),
+            Some(CommandKind::Reclaimed(command)) => self.reclaimed(command),
+            Some(CommandKind::StartIncarnation(command)) => self.start_incarnation(command, changes),
+            Some(CommandKind::Join(command)) => self.join(command, changes),
+            Some(CommandKind::ChangeBlob(command)) => self.change_blob(command, changes),
+            Some(CommandKind::ChangeVersion(command)) => self.change_version(command, changes),
+            Some(CommandKind::Noop(_)) => Ok(Outcome::Done),
+            Some(CommandKind::RewrapKeys(command)) => self.rewrap_keys(command, changes),
+            Some(CommandKind::ChangeEncryption(command)) => self.change_encryption(command, changes),
+            Some(CommandKind::ChangeMember(command)) => self.change_member(command, changes),
             None => Err(Error::later_version()),
         };
         outcome.map(Some)
     }
 
-    /// The rows as the commands so far leave them.
+    /// Returns a view of the rows that includes this session's changes.
     pub fn rows(&self) -> &impl Reader {
         &self.rows
     }
 
-    /// Everything that the commands wrote.
+    /// Returns the batch of all writes of this session.
     pub fn finish(mut self) -> Batch {
         self.write_released();
-        self.finish_processes();
+        self.write_incarnations();
         self.rows.into_batch()
     }
 
@@ -194,11 +194,11 @@ impl<R: Reader> Session<'_, R> {
         let Ok(row) = key::bucket(name) else { return Ok(None) };
         let Some(value) = self.rows.get(&row)? else { return Ok(None) };
         let record = Arc::new(BucketRecord::from_row(&value)?);
-        self.remember_bucket(name, Some(record.clone()));
+        self.cache_bucket(name, Some(record.clone()));
         Ok(Some(record))
     }
 
-    fn remember_bucket(&mut self, name: &str, record: Option<Arc<BucketRecord>>) {
+    fn cache_bucket(&mut self, name: &str, record: Option<Arc<BucketRecord>>) {
         match record {
             Some(record) => {
                 if self.applier.buckets.len() >= CACHED_BUCKETS {
@@ -210,15 +210,15 @@ impl<R: Reader> Session<'_, R> {
         }
     }
 
-    /// The record in one row.
+    /// Reads and decodes one row.
     fn record<T: Record>(&self, row: &[u8]) -> Result<Option<T>> {
         self.rows.get(row)?.map(|value| T::from_row(&value)).transpose()
     }
 
-    /// Returns a refusal, and releases the blobs that the command brought.
-    fn refuse(&mut self, outcome: Outcome, brought: &[BlobRecord], changes: &mut Vec<Change>) -> Outcome {
+    /// Releases the new blobs of a refused command, and returns `outcome`.
+    fn refuse(&mut self, outcome: Outcome, new_blobs: &[BlobRecord], changes: &mut Vec<Change>) -> Outcome {
         if !engine::canary!("refused-blob-kept") {
-            for blob in brought {
+            for blob in new_blobs {
                 self.release(blob, changes);
             }
         }

@@ -1,4 +1,4 @@
-//! Multipart uploads (AWS, "Uploading and copying objects using multipart upload").
+//! Applies the multipart upload commands (AWS, "Uploading and copying objects using multipart upload").
 
 use std::ops::ControlFlow;
 use std::slice;
@@ -22,7 +22,7 @@ pub const MIN_PART_BYTES: u64 = if cfg!(sim) { 64 << 10 } else { 5 * 1024 * 1024
 /// The maximum size of an object, bytes: 10,000 parts of 5 GiB.
 pub const MAX_OBJECT_BYTES: u64 = 10_000 * 5 * 1024 * 1024 * 1024;
 
-/// A refusal.
+/// The outcome of a refused command.
 type Refused = Outcome;
 
 impl<R: Reader> Session<'_, R> {
@@ -48,27 +48,27 @@ impl<R: Reader> Session<'_, R> {
 
     pub(super) fn put_part(&mut self, command: &PutPart, changes: &mut Vec<Change>) -> Result<Outcome> {
         let part = &command.part;
-        let brought = slice::from_ref(&part.blob);
+        let new_blobs = slice::from_ref(&part.blob);
         let Ok(name) = Name::new(&command.bucket, &command.key) else {
-            return Ok(self.refuse(Outcome::InvalidKey, brought, changes));
+            return Ok(self.refuse(Outcome::InvalidKey, new_blobs, changes));
         };
         if part.check().is_err() {
-            return Ok(self.refuse(Outcome::InvalidRecord, brought, changes));
+            return Ok(self.refuse(Outcome::InvalidRecord, new_blobs, changes));
         }
         let number = match u16::try_from(part.number) {
             Ok(number) if (1..=MAX_PART_NUMBER).contains(&part.number) => number,
-            _ => return Ok(self.refuse(Outcome::InvalidPart { number: part.number }, brought, changes)),
+            _ => return Ok(self.refuse(Outcome::InvalidPart { number: part.number }, new_blobs, changes)),
         };
         if self.bucket(&command.bucket)?.is_none() {
-            return Ok(self.refuse(Outcome::NoSuchBucket, brought, changes));
+            return Ok(self.refuse(Outcome::NoSuchBucket, new_blobs, changes));
         }
         let ended = self.rows.get(&name.upload(command.upload_id))?.is_none();
         if ended && !engine::canary!("part-of-an-ended-upload-kept") {
             engine::reach!("part-of-an-ended-upload");
-            return Ok(self.refuse(Outcome::NoSuchUpload, brought, changes));
+            return Ok(self.refuse(Outcome::NoSuchUpload, new_blobs, changes));
         }
-        if !self.are_encrypted(brought)? {
-            return Ok(self.refuse(Outcome::NotEncrypted, brought, changes));
+        if !self.are_encrypted(new_blobs)? {
+            return Ok(self.refuse(Outcome::NotEncrypted, new_blobs, changes));
         }
         let row = name.part(command.upload_id, number);
         if let Some(replaced) = self.record::<PartRecord>(&row)? {
@@ -101,7 +101,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// A refused Complete brings no blobs and leaves the upload as it was, so that the client may try again.
+    /// Completes an upload. A refusal releases no blobs and leaves the upload unchanged, so that the client can retry.
     pub(super) fn complete_upload(
         &mut self,
         command: &CompleteUpload,
@@ -117,7 +117,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(outcome);
         }
         let parts = self.parts(name, command.upload_id)?;
-        let chosen = match choose(&command.parts, &parts) {
+        let chosen = match select_parts(&command.parts, &parts) {
             Ok(chosen) => chosen,
             Err(refused) => return Ok(refused),
         };
@@ -135,12 +135,12 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Answers a Complete whose upload is gone. If the version that the same request made still exists, the answer
-    /// is the same as the first time, which the client may not have received.
+    /// Handles a Complete whose upload no longer exists. If an identical request created a version that still exists,
+    /// returns the same outcome again, because the client may have missed the first response.
     fn repeated_complete(&self, name: Name<'_>, command: &CompleteUpload) -> Result<Outcome> {
-        let made = read::made_by_upload(&self.rows, name, command.upload_id)?;
+        let made = read::completed_version(&self.rows, name, command.upload_id)?;
         let any_list = engine::canary!("complete-repeated-with-other-parts");
-        Ok(match made.filter(|version| any_list || made_by(command, version)) {
+        Ok(match made.filter(|version| any_list || matches_version(command, version)) {
             Some(version) => {
                 engine::reach!("complete-repeated");
                 Outcome::Written { version: version.into() }
@@ -161,7 +161,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(parts)
     }
 
-    /// Deletes an upload's rows, and releases the blobs of those of its parts that are unused.
+    /// Deletes an upload's rows, and releases the blobs of its unused parts.
     fn end_upload(
         &mut self,
         name: Name<'_>,
@@ -182,16 +182,19 @@ impl<R: Reader> Session<'_, R> {
     }
 }
 
-/// The stored parts that the client lists, or why it can't have them.
-fn choose<'a>(named: &[CompletedPart], stored: &'a [PartRecord]) -> Result<Vec<&'a PartRecord>, Refused> {
-    if named.is_empty() {
+/// Returns the stored parts that the client listed, or a refusal if the list is invalid.
+fn select_parts<'a>(
+    listed: &[CompletedPart],
+    stored: &'a [PartRecord],
+) -> Result<Vec<&'a PartRecord>, Refused> {
+    if listed.is_empty() {
         return Err(Outcome::InvalidPart { number: 0 });
     }
-    if !named.is_sorted_by(|a, b| a.number < b.number) {
+    if !listed.is_sorted_by(|a, b| a.number < b.number) {
         return Err(Outcome::InvalidPartOrder);
     }
-    let mut chosen = Vec::with_capacity(named.len());
-    for (index, part) in named.iter().enumerate() {
+    let mut chosen = Vec::with_capacity(listed.len());
+    for (index, part) in listed.iter().enumerate() {
         let number = part.number;
         let found = stored.binary_search_by_key(&number, |part| part.number).map(|at| &stored[at]);
         let found = found.map_err(|_| Outcome::InvalidPart { number })?;
@@ -200,7 +203,7 @@ fn choose<'a>(named: &[CompletedPart], stored: &'a [PartRecord]) -> Result<Vec<&
         if !same_md5 || !same_checksum {
             return Err(Outcome::InvalidPart { number });
         }
-        if found.size < MIN_PART_BYTES && index + 1 < named.len() {
+        if found.size < MIN_PART_BYTES && index + 1 < listed.len() {
             return Err(Outcome::EntityTooSmall { number, size: found.size });
         }
         chosen.push(found);
@@ -208,8 +211,8 @@ fn choose<'a>(named: &[CompletedPart], stored: &'a [PartRecord]) -> Result<Vec<&
     Ok(chosen)
 }
 
-/// Whether a Complete of the version's upload asks for exactly this version.
-fn made_by(command: &CompleteUpload, version: &VersionRecord) -> bool {
+/// Whether a Complete of the version's upload describes exactly this version.
+fn matches_version(command: &CompleteUpload, version: &VersionRecord) -> bool {
     let same = |(part, blob): (&CompletedPart, &BlobRecord)| {
         part.number == blob.part_number
             && Some(part.md5) == blob.md5
@@ -258,13 +261,13 @@ fn assemble(
     })
 }
 
-/// The checksum that the chosen parts add up to. An upload that asked for none gets the default one if each part
-/// brought its share; a part that an earlier release stored may lack it.
-fn checksum_of(asked: Option<ChecksumSpec>, chosen: &[&PartRecord]) -> Result<Option<Checksum>, Refused> {
-    let spec = asked.unwrap_or(ChecksumSpec::DEFAULT);
+/// Combines the checksums of the chosen parts. An upload that requested no checksum gets the default algorithm if every
+/// part has such a checksum; parts stored by earlier releases may not.
+fn checksum_of(requested: Option<ChecksumSpec>, chosen: &[&PartRecord]) -> Result<Option<Checksum>, Refused> {
+    let spec = requested.unwrap_or(ChecksumSpec::DEFAULT);
     let len = spec.algorithm().map_or(0, ChecksumAlgorithm::value_len);
     let lacking = chosen.iter().find(|part| part.checksum.len() != len);
-    match (lacking, asked) {
+    match (lacking, requested) {
         (Some(_), None) => return Ok(None),
         (Some(part), Some(_)) => return Err(Outcome::InvalidPart { number: part.number }),
         (None, _) => {}
@@ -273,7 +276,7 @@ fn checksum_of(asked: Option<ChecksumSpec>, chosen: &[&PartRecord]) -> Result<Op
     checksum::combine(spec, &parts).map(Some).ok_or(Outcome::BadChecksum)
 }
 
-/// A part's blob as its version refers to it.
+/// Returns a part's blob record in the form that a version stores.
 fn blob_of(part: &PartRecord) -> BlobRecord {
     BlobRecord {
         part_number: part.number,

@@ -1,4 +1,4 @@
-//! Objects: writing and deleting versions.
+//! Applies the commands that write, delete and modify object versions.
 
 use super::precondition::refusal;
 use super::versions::target_of;
@@ -18,7 +18,7 @@ impl<R: Reader> Session<'_, R> {
         let Ok(name) = Name::new(&bucket, &key) else {
             return Ok(self.refuse(Outcome::InvalidKey, &version.blobs, changes));
         };
-        if version.check().is_err() || version.blobs_apart || version.kind() != VersionKind::Object {
+        if version.check().is_err() || version.has_blob_list || version.kind() != VersionKind::Object {
             return Ok(self.refuse(Outcome::InvalidRecord, &version.blobs, changes));
         }
         let Some(record) = self.bucket(&bucket)? else {
@@ -34,7 +34,7 @@ impl<R: Reader> Session<'_, R> {
         if precondition.is_some_and(|precondition| precondition.keeps_version_id)
             && !(record.versioning() == Versioning::Enabled && state.precedes(version.version_id))
         {
-            return Ok(self.refuse(Outcome::Overtaken, &version.blobs, changes));
+            return Ok(self.refuse(Outcome::Superseded, &version.blobs, changes));
         }
         if version.lock.is_some() && record.object_lock.is_none() {
             return Ok(self.refuse(Outcome::NoObjectLock, &version.blobs, changes));
@@ -46,8 +46,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// What S3 calls simple and permanent deletes (AWS, "Deleting object versions from a versioning-enabled
-    /// bucket").
+    /// Executes a simple or permanent delete (AWS, "Deleting object versions from a versioning-enabled bucket").
     pub(super) fn delete_version(
         &mut self,
         command: &DeleteVersion,
@@ -59,9 +58,9 @@ impl<R: Reader> Session<'_, R> {
         let versioning = record.versioning();
         let version = match selector {
             Selector::Current(_) | Selector::Null(_) if versioning == Versioning::Unversioned => {
-                return self.delete_only(name, command, changes);
+                return self.delete_unversioned(name, command, changes);
             }
-            Selector::Current(_) => return self.hide(name, &record, command, changes),
+            Selector::Current(_) => return self.add_delete_marker(name, &record, command, changes),
             Selector::Null(_) | Selector::Id(_) => read::version_row(&self.rows, name, selector)?,
         };
         let target = version.as_ref().and_then(target_of);
@@ -77,7 +76,7 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Deletes the only version of a key whose bucket never kept versions.
-    fn delete_only(
+    fn delete_unversioned(
         &mut self,
         name: Name<'_>,
         command: &DeleteVersion,
@@ -90,12 +89,12 @@ impl<R: Reader> Session<'_, R> {
             return Ok(outcome);
         }
         let Some(version) = version else { return Ok(nothing_deleted()) };
-        self.remove_only(name, &version, changes)?;
+        self.remove_unversioned(name, &version, changes)?;
         Ok(deleted(&version, true))
     }
 
     /// Adds a delete marker.
-    fn hide(
+    fn add_delete_marker(
         &mut self,
         name: Name<'_>,
         bucket: &BucketRecord,

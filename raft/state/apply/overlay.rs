@@ -1,4 +1,4 @@
-//! The store with changes on top that are not written yet.
+//! A write buffer over the store, so that the commands of a batch can read each other's unwritten changes.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -6,16 +6,16 @@ use std::ops::{Bound, ControlFlow};
 use crate::Result;
 use crate::state::kv::{Batch, Reader, Slice, Visit};
 
-/// Rows of `under` with the changes made here.
+/// The rows of `base` with buffered changes on top.
 pub struct Overlay<'a, R> {
-    under: &'a R,
+    base: &'a R,
     changes: BTreeMap<Slice, Option<Slice>>,
 }
 
 impl<'a, R: Reader> Overlay<'a, R> {
-    /// Starts without changes.
-    pub fn new(under: &'a R) -> Self {
-        Self { under, changes: BTreeMap::new() }
+    /// Creates an overlay without changes.
+    pub fn new(base: &'a R) -> Self {
+        Self { base, changes: BTreeMap::new() }
     }
 
     /// Sets a row.
@@ -28,7 +28,7 @@ impl<'a, R: Reader> Overlay<'a, R> {
         self.changes.insert(key.into(), None);
     }
 
-    /// The changes, each row once.
+    /// Returns the changes as a batch, with one change per row.
     pub fn into_batch(self) -> Batch {
         Batch { changes: self.changes.into_iter().collect() }
     }
@@ -38,7 +38,7 @@ impl<R: Reader> Reader for Overlay<'_, R> {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
         match self.changes.get(key) {
             Some(change) => Ok(change.clone()),
-            None => self.under.get(key),
+            None => self.base.get(key),
         }
     }
 
@@ -49,7 +49,7 @@ impl<R: Reader> Reader for Overlay<'_, R> {
         let mut over =
             self.changes.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end))).peekable();
         let mut broke = false;
-        self.under.scan_with_tombstones(start, end, &mut |key, value| {
+        self.base.scan_with_tombstones(start, end, &mut |key, value| {
             let mut hidden = false;
             while let Some((k, change)) = over.next_if(|(k, _)| k.as_ref() <= key) {
                 hidden = k.as_ref() == key;

@@ -1,8 +1,8 @@
-//! Conditional writes (AWS, "Conditional requests"): decided where the write is ordered, against what it would
-//! replace.
+//! Evaluates the preconditions of conditional writes (AWS, "Conditional requests"). This happens in apply, in log
+//! order, against the object that the write would replace.
 //!
-//! `If-Match` without a current object is answered NoSuchKey, for writes and deletes alike, and a delete marker is
-//! not an object. AWS was measured to do so, though RFC 9110 asks for PreconditionFailed.
+//! `If-Match` without a current object returns NoSuchKey, for both writes and deletes, and a delete marker does not
+//! count as an object. AWS was observed to do this, although RFC 9110 specifies PreconditionFailed.
 //!
 //! A condition that holds is still refused if the object has changed since the write began (AWS, "Conditional write
 //! scenarios"). A condition that fails is reported first.
@@ -10,10 +10,10 @@
 use crate::state::command::{Outcome, Precondition};
 use crate::state::record::VersionRecord;
 
-/// What a precondition applies to: the current object; `None` if there is none.
+/// The object against which a precondition is evaluated; `None` if there is none.
 pub(super) type Target<'a> = Option<&'a VersionRecord>;
 
-/// The refusal, if the precondition is not true of the target.
+/// Returns the refusal if the precondition does not hold for the target.
 pub(super) fn refusal(precondition: Option<&Precondition>, target: Target<'_>) -> Option<Outcome> {
     let Precondition { if_match_any, if_match, if_none_match_any, if_none_match, base_version, .. } =
         precondition?;

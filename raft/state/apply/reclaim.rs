@@ -1,4 +1,4 @@
-//! Queues blobs that nothing refers to any more, and forgets those whose bytes are gone.
+//! Maintains the reclaim queue (`g/` rows): adds unreferenced blobs, and removes blobs whose shards have been deleted.
 
 use super::{Change, Session};
 use crate::Result;
@@ -7,11 +7,11 @@ use crate::state::key;
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, ReclaimRecord, Record, Released, ReleasedBlob};
 
-/// Maximum number of blobs in a row, which is written again when some of them are gone.
+/// Maximum number of blobs in a row. The row is rewritten whenever some of its blobs are reclaimed.
 const MAX_BLOBS_PER_ROW: usize = if cfg!(any(sim, test)) { 3 } else { 256 };
 
 impl<R: Reader> Session<'_, R> {
-    /// Queues a blob that nothing refers to any more.
+    /// Queues an unreferenced blob for reclaim.
     pub(super) fn release(&mut self, blob: &BlobRecord, changes: &mut Vec<Change>) {
         if self.released.len() == MAX_BLOBS_PER_ROW {
             self.write_released();
@@ -21,7 +21,7 @@ impl<R: Reader> Session<'_, R> {
         changes.push(Change::Reclaim(Released { row: self.released[0].data_id, blob }));
     }
 
-    /// Writes the row of the blobs released since the last one.
+    /// Writes the blobs released since the previous call as one row.
     pub(super) fn write_released(&mut self) {
         let record = ReclaimRecord { blobs: std::mem::take(&mut self.released) };
         if let Some(first) = record.blobs.first() {
@@ -37,7 +37,7 @@ impl<R: Reader> Session<'_, R> {
             let Some(mut record) = self.record::<ReclaimRecord>(&row)? else { continue };
             record.blobs.retain_mut(|blob| {
                 command.data_ids.binary_search(&blob.data_id).is_err()
-                    || blob.forget(node) && !engine::canary!("old-shard-kept")
+                    || blob.remove_holder(node) && !engine::canary!("old-shard-kept")
             });
             if record.blobs.is_empty() {
                 self.rows.delete(row);

@@ -1,4 +1,4 @@
-//! A key's version list: reading it, adding to it, removing from it.
+//! Maintains a key's version list, which is doubly linked from newest to oldest: reads, adds and removes versions.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use crate::state::record::{
     BlobListRecord, BucketRecord, Bytes16, NullRecord, Record, VersionRecord, Versioning,
 };
 
-/// What a command needs to know about a key's version list. Blobs that are apart are not read.
+/// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded.
 pub(super) struct KeyState {
     newest: Option<VersionRecord>,
-    /// The null version below it, if a write replaces that.
+    /// The null version, if it is not the newest and a write would replace it.
     older_null: Option<VersionRecord>,
 }
 
@@ -32,7 +32,7 @@ impl KeyState {
     }
 }
 
-/// A version, if it is an object.
+/// Returns the version unless it is a delete marker.
 pub(super) fn target_of(version: &VersionRecord) -> Target<'_> {
     let is_object = !version.is_delete_marker() || engine::canary!("marker-counted-as-an-object");
     is_object.then_some(version)
@@ -71,7 +71,7 @@ impl<R: Reader> Session<'_, R> {
         version.null_version = versioning != Versioning::Enabled;
         if let Some(null) = &state.older_null {
             self.drop_older(name, null, changes)?;
-            // Its link may have changed.
+            // The newest version's link may have changed.
             state.newest = read::newest_row(&self.rows, name)?;
         }
         self.clear_delete_fence(bucket, changes)?;
@@ -107,7 +107,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(version)
     }
 
-    /// Replaces the row of a version by this one.
+    /// Overwrites the row of an existing version.
     pub(super) fn rewrite(
         &mut self,
         name: Name<'_>,
@@ -125,21 +125,21 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Writes the row of the newest version, and that of its blobs if there are several.
+    /// Writes the row of the newest version, plus a blob list row if the version has several blobs.
     fn put_newest(&mut self, name: Name<'_>, mut version: VersionRecord) -> VersionRecord {
-        version.blobs_apart = version.blobs.len() > 1;
-        if !version.blobs_apart {
+        version.has_blob_list = version.blobs.len() > 1;
+        if !version.has_blob_list {
             self.rows.put(name.newest(), version.to_row());
             return version;
         }
         let list = BlobListRecord { blobs: std::mem::take(&mut version.blobs) };
         self.rows.put(name.newest(), version.to_row());
         self.rows.put(name.blob_list(version.version_id), list.to_row());
-        VersionRecord { blobs: list.blobs, blobs_apart: false, ..version }
+        VersionRecord { blobs: list.blobs, has_blob_list: false, ..version }
     }
 
     /// Removes the only version of a key whose bucket never kept versions.
-    pub(super) fn remove_only(
+    pub(super) fn remove_unversioned(
         &mut self,
         name: Name<'_>,
         version: &VersionRecord,
@@ -151,7 +151,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Removes one version of a list, given as its row has it.
+    /// Removes one version from the list. `version` must be the record as stored in its row.
     pub(super) fn remove_version(
         &mut self,
         name: Name<'_>,
@@ -161,7 +161,7 @@ impl<R: Reader> Session<'_, R> {
         let mut newest = read::newest_row(&self.rows, name)?;
         if newest.as_ref().is_some_and(|newest| newest.version_id == version.version_id) {
             self.release_blobs(name, version, changes)?;
-            newest = self.uncover(name, version)?;
+            newest = self.promote_older(name, version)?;
         } else {
             self.drop_older(name, version, changes)?;
             newest = read::newest_row(&self.rows, name)?;
@@ -174,8 +174,8 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Puts the first of a key's older versions, if there is one, in the place of its newest.
-    fn uncover(&mut self, name: Name<'_>, removed: &VersionRecord) -> Result<Option<VersionRecord>> {
+    /// Makes the next older version, if any, the key's newest version.
+    fn promote_older(&mut self, name: Name<'_>, removed: &VersionRecord) -> Result<Option<VersionRecord>> {
         let newest = name.newest();
         let next = read::next_older_row(&self.rows, name, removed)?
             .map(|next| VersionRecord { newer: None, ..next });
@@ -222,7 +222,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Links the version below a replaced one to the replacement.
+    /// Links the next older version of `replaced` to the replacement.
     fn link_older(&mut self, name: Name<'_>, replaced: &VersionRecord, replacement: Bytes16) -> Result<()> {
         let Some(row) = replaced.older.map(|id| name.version(id)) else { return Ok(()) };
         if let Some(older) = self.record::<VersionRecord>(&row)? {
@@ -231,7 +231,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Releases the blobs of a version, given as its row has it.
+    /// Releases a version's blobs. `version` must be the record as stored in its row.
     fn release_blobs(
         &mut self,
         name: Name<'_>,
@@ -239,7 +239,7 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let listed;
-        let blobs = if version.blobs_apart {
+        let blobs = if version.has_blob_list {
             listed = read::with_blobs(&self.rows, name, version.clone())?.blobs;
             self.rows.delete(name.blob_list(version.version_id));
             &listed
@@ -252,8 +252,8 @@ impl<R: Reader> Session<'_, R> {
     }
 }
 
-/// The Last-Modified of a version that follows `newest`. It does not go back across ordinary clock skew, which would hide the
-/// change from If-Modified-Since. A larger lead came from a wrong clock, and is not inherited.
+/// Returns the Last-Modified time of a version that follows `newest`. Ordinary clock skew never makes it decrease,
+/// which would hide the change from If-Modified-Since. A larger lead came from a wrong clock, and is not inherited.
 fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
     const ORDINARY_SKEW_MS: u64 = 60_000;
     if engine::canary!("modified-goes-back") {
@@ -264,10 +264,10 @@ fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
     if lead_ms <= ORDINARY_SKEW_MS { now_ms + lead_ms } else { now_ms }
 }
 
-/// Makes an id greater than the newest one out of a proposed one that is not, since its node's clock is behind. It has the
-/// random bits of the proposed id: counted on from the newest, it could be that of a version that was deleted.
+/// Returns an id greater than `newest`, to replace a proposed id from a node whose clock is behind. Keeps the random
+/// bits of the proposed id, because incrementing `newest` could reuse the id of a deleted version.
 fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
-    /// Below the 48 bits of a UUIDv7 that are its time in milliseconds.
+    /// Number of bits below the 48-bit millisecond timestamp of a UUIDv7.
     const RANDOM_BITS: u32 = 80;
     let [latest, proposed] = [newest, proposed].map(|id| u128::from_be_bytes(id.to_bytes()));
     let time = ((latest >> RANDOM_BITS) + 1) << RANDOM_BITS;
@@ -275,7 +275,7 @@ fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
     newest.next().max(later.to_be_bytes().into())
 }
 
-/// Tells the cores a key's newest version.
+/// Adds a key's new current object to the change feed.
 pub(super) fn announce(name: Name<'_>, newest: Option<Arc<VersionRecord>>, changes: &mut Vec<Change>) {
     let current = newest.filter(|version| !version.is_delete_marker());
     changes.push(Change::Key { bucket: name.bucket().to_owned(), key: name.key().to_owned(), current });

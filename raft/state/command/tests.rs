@@ -9,23 +9,23 @@ use crate::state::record::{BlobRecord, ChecksumType};
 use crate::{Error, Result};
 
 #[test]
-fn a_command_tells_whether_its_blob_has_less_than_full_width() {
+fn a_command_reports_whether_its_blob_is_degraded() {
     let put = |size, k, m, nodes: &[u32]| {
         let blob = BlobRecord { size, k, m, nodes: nodes.to_vec(), ..BlobRecord::default() };
-        Kind::PutPart(Box::new(PutPart {
+        CommandKind::PutPart(Box::new(PutPart {
             part: PartRecord { blob, ..PartRecord::default() },
             ..PutPart::default()
         }))
     };
-    assert!(!put(5, 1, 0, &[]).is_narrow(1));
-    assert!(put(5, 1, 0, &[]).is_narrow(2));
-    assert!(!put(5, 1, 2, &[1, 2, 3]).is_narrow(5));
-    assert!(put(5, 1, 1, &[1, 2]).is_narrow(5));
-    assert!(!put(1 << 20, 3, 2, &[1, 2, 3, 4, 5]).is_narrow(5));
-    assert!(put(1 << 20, 3, 2, &[1, 2, 0, 4, 5]).is_narrow(5));
+    assert!(!put(5, 1, 0, &[]).adds_degraded_blob(1));
+    assert!(put(5, 1, 0, &[]).adds_degraded_blob(2));
+    assert!(!put(5, 1, 2, &[1, 2, 3]).adds_degraded_blob(5));
+    assert!(put(5, 1, 1, &[1, 2]).adds_degraded_blob(5));
+    assert!(!put(1 << 20, 3, 2, &[1, 2, 3, 4, 5]).adds_degraded_blob(5));
+    assert!(put(1 << 20, 3, 2, &[1, 2, 0, 4, 5]).adds_degraded_blob(5));
 }
 
-fn command(kind: Kind) -> Command {
+fn command(kind: CommandKind) -> Command {
     Command { at_ms: 300, ..Command::new([7; 16], kind) }
 }
 
@@ -40,25 +40,29 @@ pub(crate) fn one_of_each() -> Vec<Command> {
     let upload = UploadRecord { upload_id: id(4), bucket: "b".into(), key: "k".into(), ..Default::default() };
     let upload_id = id(4);
     [
-        Kind::CreateBucket(CreateBucket { name: "b".into(), owner: "o".into(), ..CreateBucket::default() }),
-        Kind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
-        Kind::PutVersion(Box::new(PutVersion {
+        CommandKind::CreateBucket(CreateBucket {
+            name: "b".into(),
+            owner: "o".into(),
+            ..CreateBucket::default()
+        }),
+        CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
+        CommandKind::PutVersion(Box::new(PutVersion {
             bucket: bucket.clone(),
             key: key.clone(),
             version,
             precondition: precondition.clone(),
         })),
-        Kind::DeleteVersion(DeleteVersion {
+        CommandKind::DeleteVersion(DeleteVersion {
             bucket: bucket.clone(),
             key: key.clone(),
             selector: Some(Selector::Id(id(5))),
             marker_version_id: id(6),
             ..DeleteVersion::default()
         }),
-        Kind::CreateUpload(Box::new(CreateUpload { upload })),
-        Kind::PutPart(Box::new(PutPart { bucket: bucket.clone(), key: key.clone(), upload_id, part })),
-        Kind::AbortUpload(AbortUpload { bucket: bucket.clone(), key: key.clone(), upload_id }),
-        Kind::CompleteUpload(Box::new(CompleteUpload {
+        CommandKind::CreateUpload(Box::new(CreateUpload { upload })),
+        CommandKind::PutPart(Box::new(PutPart { bucket: bucket.clone(), key: key.clone(), upload_id, part })),
+        CommandKind::AbortUpload(AbortUpload { bucket: bucket.clone(), key: key.clone(), upload_id }),
+        CommandKind::CompleteUpload(Box::new(CompleteUpload {
             bucket,
             key,
             upload_id,
@@ -72,28 +76,28 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             )),
             expected_size: Some(4),
         })),
-        Kind::Reclaimed(Reclaimed { data_ids: vec![id(9)], rows: vec![id(8)], node: 0 }),
-        Kind::StartProcess(StartProcess { node: 1, nonce: 2, ..StartProcess::default() }),
-        Kind::Join(Join {
+        CommandKind::Reclaimed(Reclaimed { data_ids: vec![id(9)], rows: vec![id(8)], node: 0 }),
+        CommandKind::StartIncarnation(StartIncarnation { node: 1, nonce: 2, ..StartIncarnation::default() }),
+        CommandKind::Join(Join {
             issuer: vec![],
             token_id: id(10),
             expires_ms: 5,
             member: Some(MemberRecord { node_id: id(11), ..MemberRecord::default() }),
             replaces: Some(id(12)),
         }),
-        Kind::ChangeBlob(ChangeBlob {
+        CommandKind::ChangeBlob(ChangeBlob {
             bucket: "b".into(),
             key: "k".into(),
             row: vec![1, 2],
             old: blob.clone(),
             new: BlobRecord { nodes: vec![1, 2], ..blob },
         }),
-        Kind::ChangeMember(ChangeMember { number: 2, from: 0, to: 1 }),
-        Kind::ChangeBucket(ChangeBucket {
+        CommandKind::ChangeMember(ChangeMember { number: 2, from: 0, to: 1 }),
+        CommandKind::ChangeBucket(ChangeBucket {
             name: "b".into(),
             setting: Some(Setting::Versioning(Versioning::Enabled.into())),
         }),
-        Kind::ChangeVersion(ChangeVersion {
+        CommandKind::ChangeVersion(ChangeVersion {
             bucket: "b".into(),
             key: "k".into(),
             selector: Some(Selector::Current(true)),
@@ -102,7 +106,7 @@ pub(crate) fn one_of_each() -> Vec<Command> {
                 bypasses_governance: true,
             })),
         }),
-        Kind::TellTime(TellTime {}),
+        CommandKind::Noop(Noop {}),
     ]
     .into_iter()
     .chain(encryption())
@@ -110,23 +114,23 @@ pub(crate) fn one_of_each() -> Vec<Command> {
     .collect()
 }
 
-fn encryption() -> [Kind; 2] {
+fn encryption() -> [CommandKind; 2] {
     [
-        Kind::ChangeEncryption(ChangeEncryption {
+        CommandKind::ChangeEncryption(ChangeEncryption {
             from: Some(EncryptionRecord { master: 1, retiring: None }),
             to: EncryptionRecord { master: 2, retiring: Some(1) },
         }),
-        Kind::ChangeKeys(ChangeKeys {
+        CommandKind::RewrapKeys(RewrapKeys {
             bucket: "b".into(),
             key: "k".into(),
             row: vec![1, 2],
             retiring: 1,
-            keys: vec![NewKey { data_id: id(9), key: WrappedKey { by: 2, ..WrappedKey::default() } }],
+            keys: vec![RewrappedKey { data_id: id(9), key: WrappedKey { by: 2, ..WrappedKey::default() } }],
         }),
     ]
 }
 
-/// Its entry as an earlier version wrote it: the version byte and one command.
+/// Encodes a log entry as earlier releases did: the version byte and one command.
 fn single(command: &Command) -> Vec<u8> {
     [&[1], &command.encode_to_vec()[..]].concat()
 }
@@ -149,7 +153,7 @@ fn an_entry_holds_many_commands() {
     let proposal = Proposal::of(u64::MAX, one_of_each());
     let commands = Proposal::from_bytes(proposal.bytes().to_vec()).take_commands().unwrap();
     assert_eq!((commands.at_ms, &commands.commands), (u64::MAX, &one_of_each()));
-    assert_eq!(proposal.take_commands().unwrap(), commands, "those that it was made of");
+    assert_eq!(proposal.take_commands().unwrap(), commands, "the original commands");
     let each = one_of_each().iter().map(|command| Proposal::bytes_of(command).unwrap()).sum::<usize>();
     let digest = Some(crate::state::record::DigestRecord { index: u64::MAX, hash: 1 });
     let stamp = crate::consensus::proposal::Stamp {
@@ -168,17 +172,17 @@ fn an_entry_holds_many_commands() {
 }
 
 #[test]
-fn every_selector_comes_back_as_it_was() {
+fn every_selector_round_trips() {
     for selector in [Selector::Current(true), Selector::Null(true), Selector::Id(id(5))] {
         let delete = DeleteVersion { selector: Some(selector), ..DeleteVersion::default() };
-        let command = command(Kind::DeleteVersion(delete));
+        let command = command(CommandKind::DeleteVersion(delete));
         assert_eq!(decoded(Proposal::of(1, vec![command.clone()]).bytes()).unwrap(), [command]);
     }
 }
 
 #[test]
 fn a_kind_of_a_later_version_decodes_as_none() {
-    let mut entry = single(&Command { kind: None, ..command(Kind::Reclaimed(Reclaimed::default())) });
+    let mut entry = single(&Command { kind: None, ..command(CommandKind::Reclaimed(Reclaimed::default())) });
     entry.extend_from_slice(&[0xfa, 0x07, 1, 0]); // Field 127: a future kind.
     assert_eq!(decoded(&entry).unwrap()[0].kind, None);
 }
@@ -196,9 +200,9 @@ fn entries_that_are_not_commands_are_refused() {
 fn the_longest_complete_fits_and_what_is_longer_is_refused() {
     let parts = (1..=10_000).map(|number| CompletedPart { number, md5: id(1), checksum: vec![0xff; 64] });
     let mut complete = CompleteUpload { parts: parts.collect(), key: "k".repeat(1024), ..Default::default() };
-    assert!(Proposal::bytes_of(&command(Kind::CompleteUpload(Box::new(complete.clone())))).is_ok());
+    assert!(Proposal::bytes_of(&command(CommandKind::CompleteUpload(Box::new(complete.clone())))).is_ok());
     complete.parts.extend_from_within(..);
-    let refused = Proposal::bytes_of(&command(Kind::CompleteUpload(Box::new(complete))));
+    let refused = Proposal::bytes_of(&command(CommandKind::CompleteUpload(Box::new(complete))));
     assert!(matches!(refused, Err(Error::TooLarge { limit: MAX_COMMAND_BYTES, .. })));
 }
 

@@ -1,14 +1,14 @@
-//! The store on disk: fjall, a log-structured tree.
+//! The on-disk key-value store, built on the fjall LSM tree.
 //!
-//! Two keyspaces with one journal, so that a batch over both is still atomic: one for versions, which stay, and one for
-//! all other rows, most of which soon go again.
+//! Two keyspaces share one journal, so a batch that spans both is atomic. One holds versions, which are long-lived; the
+//! other holds all remaining rows, most of which are short-lived.
 //!
-//! All rows are replaced by writing the new ones into two keyspaces of the next generation, and the mark of what was
-//! applied last. So the latest generation that has a mark is the one to use, whenever a crash comes.
+//! To replace all rows, the store writes them into a new generation of both keyspaces, with the applied state row last.
+//! After a crash at any point, the valid generation is therefore the latest one that has an applied state.
 //!
-//! Memory: the block cache, plus at most five write buffers per keyspace (fjall halts writers at four sealed ones),
-//! stays below [`MEMORY_BOUND`], also while all rows are replaced. Small write buffers also shorten fjall's stalls: it frees a full one under a lock
-//! that readers need.
+//! Memory: the block cache plus at most five write buffers per keyspace (fjall halts writers at four sealed buffers)
+//! stays below [`MEMORY_BOUND`], even during a replacement. Small write buffers also shorten fjall's stalls, because it
+//! frees a full buffer under a lock that readers need.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,9 +34,9 @@ const _: () = assert!(CACHE_BYTES + 4 * 5 * WRITE_BUFFER_BYTES <= MEMORY_BOUND);
 
 /// Maximum size of the journal kept for rows that are not in tables yet.
 const JOURNAL_BYTES: u64 = 128 * MIB;
-/// One of fjall's threads only flushes. When it gets a compaction, it puts it back into the queue and takes it out
-/// again at once, until another thread is free. With two threads, this kept one CPU busy for as long as a
-/// compaction ran; with three, another thread is free unless both keyspaces are being compacted.
+/// One of fjall's threads only flushes. When it dequeues a compaction, it requeues it and spins until another thread is
+/// free. With two threads, this kept one CPU busy for as long as a compaction ran; with three, another thread is free
+/// unless both keyspaces are being compacted.
 const THREADS: usize = 3;
 /// Size of a table. With fjall's 64 MiB the first level holds 256 MiB, all of which is rewritten by each compaction
 /// of a few write buffers.
@@ -61,15 +61,15 @@ struct Keyspaces {
 }
 
 impl FjallKv {
-    /// Opens the store in `folder`, or creates it there.
-    pub fn open(folder: &Path) -> Result<Self> {
-        let database = Database::builder(folder)
+    /// Opens the store in `directory`, or creates it there.
+    pub fn open(directory: &Path) -> Result<Self> {
+        let database = Database::builder(directory)
             .cache_size(CACHE_BYTES)
             .max_journaling_size(JOURNAL_BYTES)
             .worker_threads(THREADS)
             .with_compaction_filter_factories(Arc::new(|_| Some(Arc::new(DropTombstones))))
             .open()
-            .map_err(store)?;
+            .map_err(store_error)?;
         let mut generations: Vec<u64> =
             database.list_keyspace_names().iter().filter_map(|name| generation_of(name)).collect();
         generations.sort_unstable();
@@ -77,7 +77,8 @@ impl FjallKv {
         let mut current = Keyspaces::open(&database, generations.pop().unwrap_or(0))?;
         for generation in generations.into_iter().rev() {
             let older = Keyspaces::open(&database, generation)?;
-            let replaced = if current.has_mark()? { older } else { std::mem::replace(&mut current, older) };
+            let replaced =
+                if current.has_applied_state()? { older } else { std::mem::replace(&mut current, older) };
             replaced.delete(&database)?;
         }
         Ok(Self { database, keyspaces: RwLock::new(Arc::new(current)), poisoned: AtomicBool::new(false) })
@@ -94,7 +95,7 @@ impl FjallKv {
         }
         write().map_err(|error| {
             self.poisoned.store(true, Ordering::Release);
-            store(error)
+            store_error(error)
         })
     }
 
@@ -105,35 +106,34 @@ impl FjallKv {
                 let keyspace = keyspaces.of(&key);
                 out.insert(keyspace, key, value.unwrap_or_else(Slice::empty));
             }
-            // Handed to the system but not synced: it survives kill -9. The write-ahead log covers a crash of the
-            // machine.
+            // Written to the OS but not synced, so the batch survives kill -9. The Raft log covers a machine crash.
             out.durability(Some(PersistMode::Buffer)).commit()
         })
     }
 
-    /// Writes rows to the keyspaces of a new generation, durably, the mark last.
+    /// Durably writes rows to the keyspaces of a new generation, with the applied state last.
     fn fill(
         &self,
         new: &Keyspaces,
         rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>,
     ) -> Result<()> {
-        let (mut mark, mut batch) = (Batch::default(), Batch::default());
+        let (mut applied, mut batch) = (Batch::default(), Batch::default());
         for row in rows {
             let (key, value) = row?;
-            if key == APPLIED { &mut mark } else { &mut batch }.put(key, value);
+            if key == APPLIED { &mut applied } else { &mut batch }.put(key, value);
             if batch.changes.len() == REPLACE_ROWS {
                 self.write_to(new, std::mem::take(&mut batch))?;
             }
         }
         self.write_to(new, batch)?;
         self.persist()?;
-        self.write_to(new, mark)?;
+        self.write_to(new, applied)?;
         self.persist()
     }
 }
 
-/// Drops tombstones when they reach the last level, as fjall does with its own. Those can't be used: its iterators skip
-/// any number of them in a single step.
+/// Drops our empty-value tombstones when they reach the last level, as fjall does with its own. fjall's tombstones
+/// would make scans unbounded: its iterators skip any number of them in a single step.
 struct DropTombstones;
 
 impl Factory for DropTombstones {
@@ -171,20 +171,20 @@ impl Keyspaces {
                 .filter_block_pinning_policy(PinningPolicy::all(true))
                 .data_block_restart_interval_policy(RestartIntervalPolicy::all(16))
         };
-        let versions = database.keyspace(&name_of("versions", generation), options).map_err(store)?;
-        let others = database.keyspace(&name_of("others", generation), options).map_err(store)?;
+        let versions = database.keyspace(&name_of("versions", generation), options).map_err(store_error)?;
+        let others = database.keyspace(&name_of("others", generation), options).map_err(store_error)?;
         Ok(Keyspaces { generation, versions, others })
     }
 
-    fn has_mark(&self) -> Result<bool> {
-        Ok(self.others.get(APPLIED).map_err(store)?.is_some_and(|value| !value.is_empty()))
+    fn has_applied_state(&self) -> Result<bool> {
+        Ok(self.others.get(APPLIED).map_err(store_error)?.is_some_and(|value| !value.is_empty()))
     }
 
-    /// Deletes them. Their files go with the last snapshot that needs them.
+    /// Deletes both keyspaces. Their files are removed once the last snapshot that uses them is dropped.
     fn delete(&self, database: &Database) -> Result<()> {
-        // The one with the mark goes first: without it, a generation is never preferred to another.
+        // Delete the keyspace with the applied state first: a generation without it is never preferred to another.
         for keyspace in [&self.others, &self.versions] {
-            database.delete_keyspace(keyspace.clone()).map_err(store)?;
+            database.delete_keyspace(keyspace.clone()).map_err(store_error)?;
         }
         Ok(())
     }
@@ -194,10 +194,10 @@ impl Keyspaces {
     }
 }
 
-fn store(error: ::fjall::Error) -> Error {
+fn store_error(error: ::fjall::Error) -> Error {
     match error {
         ::fjall::Error::Poisoned => Error::Poisoned,
-        ::fjall::Error::Locked => Error::Store("another process has it open".to_owned()),
+        ::fjall::Error::Locked => Error::Store("its directory is locked by another process".to_owned()),
         other => Error::Store(other.to_string()),
     }
 }
@@ -206,7 +206,7 @@ impl Kv for FjallKv {
     type Snapshot = FjallSnapshot;
 
     fn snapshot(&self) -> FjallSnapshot {
-        // In this order: rows that have been replaced don't change any more.
+        // Take the keyspaces before the snapshot: if they are replaced in between, their rows no longer change.
         let keyspaces = self.keyspaces();
         FjallSnapshot { snapshot: self.database.snapshot(), keyspaces }
     }
@@ -243,13 +243,13 @@ pub struct FjallSnapshot {
 }
 
 impl FjallSnapshot {
-    /// Scans one keyspace; returns whether the visitor broke off.
+    /// Scans one keyspace; returns whether the visitor stopped the scan.
     fn scan_in(&self, keyspace: &Keyspace, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<bool> {
         if start >= end {
             return Ok(false);
         }
         for row in self.snapshot.range(keyspace, start..end) {
-            let (key, value) = row.into_inner().map_err(store)?;
+            let (key, value) = row.into_inner().map_err(store_error)?;
             if visit(&key, &value)?.is_break() {
                 return Ok(true);
             }
@@ -260,7 +260,11 @@ impl FjallSnapshot {
 
 impl Reader for FjallSnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
-        Ok(self.snapshot.get(self.keyspaces.of(key), key).map_err(store)?.filter(|value| !value.is_empty()))
+        Ok(self
+            .snapshot
+            .get(self.keyspaces.of(key), key)
+            .map_err(store_error)?
+            .filter(|value| !value.is_empty()))
     }
 
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
@@ -278,35 +282,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_turn_pauses_among_tombstones_until_compaction_drops_them() {
-        let folder = tempfile::tempdir().unwrap();
-        let kv = FjallKv::open(folder.path()).unwrap();
+    fn a_scan_pauses_among_tombstones_until_compaction_drops_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let kv = FjallKv::open(directory.path()).unwrap();
         for (count, value) in [(101, Some(Slice::from(*b"1"))), (100, None)] {
             let changes = (0..count).map(|number| ([TAG_VERSION, number].into(), value.clone()));
             kv.write(Batch { changes: changes.collect() }).unwrap();
             kv.keyspaces().versions.rotate_memtable_and_wait().unwrap();
         }
-        let turn = |kv: &FjallKv| {
+        let chunk = |kv: &FjallKv| {
             assert_eq!(kv.snapshot().get(&[TAG_VERSION, 0]), Ok(None));
             let mut rows = 0;
-            let resume =
-                crate::state::kv::Turn { rows_left: 10 }.scan(&kv.snapshot(), b"v", b"w", &mut |_, _| {
+            let resume = crate::state::kv::ScanBudget { rows_left: 10 }.scan(
+                &kv.snapshot(),
+                b"v",
+                b"w",
+                &mut |_, _| {
                     rows += 1;
                     Ok(std::ops::ControlFlow::Continue(()))
-                });
+                },
+            );
             (rows, resume.unwrap())
         };
-        assert_eq!(turn(&kv), (0, Some(vec![TAG_VERSION, 10])));
+        assert_eq!(chunk(&kv), (0, Some(vec![TAG_VERSION, 10])));
         kv.keyspaces().versions.major_compact().unwrap();
-        assert_eq!(turn(&kv), (1, None));
+        assert_eq!(chunk(&kv), (1, None));
         drop(kv);
-        assert_eq!(FjallKv::open(folder.path()).unwrap().snapshot().get(&[TAG_VERSION, 0]), Ok(None));
+        assert_eq!(FjallKv::open(directory.path()).unwrap().snapshot().get(&[TAG_VERSION, 0]), Ok(None));
     }
 
     #[test]
     fn after_an_io_error_every_write_is_refused_and_reads_go_on() {
-        let folder = tempfile::tempdir().unwrap();
-        let kv = FjallKv::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let kv = FjallKv::open(directory.path()).unwrap();
         let mut batch = Batch::default();
         batch.put(*b"ca", *b"1");
         kv.write(batch.clone()).unwrap();

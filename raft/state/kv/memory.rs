@@ -1,4 +1,4 @@
-//! The store in memory, for tests and the simulator, with the same crash promise as the real one.
+//! An in-memory key-value store for tests and the simulator, with the same crash guarantees as the on-disk store.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -34,12 +34,12 @@ impl MemoryKv {
         self.state().pending.len()
     }
 
-    /// What a crash of the machine leaves: everything that was persisted, and the first `keep` batches after it.
+    /// Returns the store as a machine crash would leave it: all persisted rows, plus the first `keep` later batches.
     pub fn crash(&self, keep: usize) -> Self {
         let state = self.state();
         let mut rows = state.persisted.clone();
         for batch in state.pending.iter().take(keep) {
-            change(&mut rows, batch);
+            apply_batch(&mut rows, batch);
         }
         Self { state: Mutex::new(State { persisted: rows.clone(), rows, pending: Vec::new() }) }
     }
@@ -55,7 +55,7 @@ impl MemoryKv {
     }
 }
 
-fn change(rows: &mut Arc<Rows>, batch: &Batch) {
+fn apply_batch(rows: &mut Arc<Rows>, batch: &Batch) {
     let rows = Arc::make_mut(rows);
     for (key, value) in &batch.changes {
         rows.insert(key.clone(), value.clone().unwrap_or_else(Slice::empty));
@@ -71,7 +71,7 @@ impl Kv for MemoryKv {
 
     fn write(&self, batch: Batch) -> Result<()> {
         let mut state = self.state();
-        change(&mut state.rows, &batch);
+        apply_batch(&mut state.rows, &batch);
         state.pending.push(batch);
         Ok(())
     }

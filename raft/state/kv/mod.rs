@@ -1,12 +1,11 @@
-//! The seam to the store under the metadata: an ordered map from bytes to bytes.
+//! The interface to the key-value store that holds the metadata: an ordered map from bytes to bytes.
 //!
-//! Promise: a [`Batch`] becomes visible and survives as a whole or not at all. Batches survive a crash in order:
-//! what a crash loses is a suffix of those written since the last [`Kv::persist`]. Several rows are consistent with
-//! each other only when read through one snapshot. After an I/O error every later write is refused: what reached
-//! the disk is unknown until a restart reads it.
+//! A [`Batch`] is atomic, both in visibility and across crashes. A crash loses only a suffix of the batches written
+//! since the last [`Kv::persist`]. Rows are consistent with each other only when read through one snapshot. After an
+//! I/O error every later write is refused, because the on-disk state is unknown until a restart reads it.
 //!
 //! A deleted row leaves a tombstone until compaction drops it, and scans step over tombstones. A tombstone is stored as
-//! an empty value, which no row has, so that a [`Turn`] can count it and pause there.
+//! an empty value, which no row has, so that a [`ScanBudget`] can count it and pause there.
 //!
 //! One thread writes; any number read. All calls may block, so they belong on OS threads of their own.
 
@@ -25,7 +24,7 @@ pub use self::fjall::FjallKv;
 pub use self::memory::MemoryKv;
 use crate::Result;
 
-/// What a scan calls with each row's key and value; `Break` ends the scan.
+/// A scan's callback, which receives each row's key and value. `Break` ends the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>> + 'a;
 
 /// A consistent view of all rows.
@@ -45,22 +44,22 @@ pub trait Reader {
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()>;
 }
 
-/// The work that a long scan may still do before other reads get its thread.
+/// Limits one chunk of a long scan. When the budget is used up, the scan yields its thread to other reads.
 #[derive(Clone, Copy, Debug)]
-pub struct Turn {
-    /// Rows and tombstones.
+pub struct ScanBudget {
+    /// Number of rows and tombstones that may still be read.
     pub rows_left: usize,
 }
 
-impl Default for Turn {
+impl Default for ScanBudget {
     /// Enough for a page of 1,000 keys with a few versions each.
     fn default() -> Self {
         Self { rows_left: if cfg!(sim) { 11 } else { 4096 } }
     }
 }
 
-impl Turn {
-    /// Like [`Reader::scan`]. If the turn ends before the scan does, returns the `start` for the next turn.
+impl ScanBudget {
+    /// Like [`Reader::scan`]. If the budget runs out before the scan ends, returns the `start` of the next chunk.
     pub fn scan(
         &mut self,
         reader: &impl Reader,
@@ -81,22 +80,22 @@ impl Turn {
     }
 }
 
-/// The store.
+/// An ordered key-value store with atomic batches and snapshots.
 pub trait Kv: Send + Sync + 'static {
     /// Its consistent view.
     type Snapshot: Reader + Send;
 
-    /// The rows as the last write left them. Hold it briefly: it keeps replaced rows alive.
+    /// Returns a view of the rows as of the last write. Hold it briefly: it keeps replaced rows alive.
     fn snapshot(&self) -> Self::Snapshot;
 
-    /// Writes a batch, atomically. It survives the process; it survives the machine only after [`Kv::persist`].
+    /// Writes a batch atomically. The batch survives a process crash, but a machine crash only after [`Kv::persist`].
     fn write(&self, batch: Batch) -> Result<()>;
 
-    /// Makes all that was written survive a crash of the machine.
+    /// Makes all earlier writes survive a machine crash.
     fn persist(&self) -> Result<()>;
 
-    /// Replaces all rows with `rows`, durably. Reads, and the next start, see either the old rows or the new ones, also
-    /// if it fails. A failure of `rows` leaves the store usable.
+    /// Durably replaces all rows with `rows`. Reads and the next start see either the old rows or the new ones, even if
+    /// this fails. An error from `rows` leaves the store usable.
     fn replace(&self, rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>) -> Result<()>;
 }
 

@@ -32,13 +32,13 @@ fn batch(changes: &[(&str, Option<&str>)]) -> Batch {
     batch
 }
 
-/// What both stores must do.
+/// Checks the contract that both stores must meet.
 fn conforms(kv: &impl Kv) {
     kv.write(batch(&[("ca", Some("1")), ("va", Some("2")), ("za", Some("3")), ("sapplied", Some("x"))]))
         .unwrap();
     let before = kv.snapshot();
     kv.write(batch(&[("ca", None), ("vb", Some("4")), ("ua", Some("5")), ("ua", Some("6"))])).unwrap();
-    assert_eq!(before.get(b"ca").unwrap().as_deref(), Some(&b"1"[..]), "a snapshot does not move");
+    assert_eq!(before.get(b"ca").unwrap().as_deref(), Some(&b"1"[..]), "a snapshot does not change");
     assert_eq!(before.get(b"vb").unwrap(), None);
     let now = kv.snapshot();
     let keys: Vec<_> = all(&now).into_iter().map(|(k, _)| String::from_utf8(k).unwrap()).collect();
@@ -54,7 +54,7 @@ fn conforms(kv: &impl Kv) {
     .unwrap();
     assert_eq!(seen, 2, "a scan stops where the visitor breaks");
     let failing = now.scan(&[0], &[0xff], &mut |_, _| Err(Error::Poisoned));
-    assert_eq!(failing, Err(Error::Poisoned), "a visitor's error comes out");
+    assert_eq!(failing, Err(Error::Poisoned), "a visitor's error is propagated");
     kv.persist().unwrap();
     drop((before, now));
 
@@ -74,19 +74,19 @@ fn conforms(kv: &impl Kv) {
 }
 
 #[test]
-fn the_store_in_memory_keeps_the_promise() {
+fn the_memory_store_meets_the_contract() {
     conforms(&MemoryKv::new());
 }
 
 #[test]
-fn the_store_on_disk_keeps_the_promise_and_its_rows() {
-    let folder = tempfile::tempdir().unwrap();
-    let kv = FjallKv::open(folder.path()).unwrap();
+fn the_disk_store_meets_the_contract_and_survives_reopening() {
+    let directory = tempfile::tempdir().unwrap();
+    let kv = FjallKv::open(directory.path()).unwrap();
     conforms(&kv);
     kv.write(batch(&[("ca", Some("last")), ("va", Some("too"))])).unwrap();
     let before = all(&kv.snapshot());
     drop(kv);
-    let kv = FjallKv::open(folder.path()).unwrap();
+    let kv = FjallKv::open(directory.path()).unwrap();
     assert_eq!(all(&kv.snapshot()), before, "a clear and what came after it survive reopening");
 }
 
@@ -96,11 +96,11 @@ fn numbered(generation: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
     keys.chain([key::APPLIED.to_vec()]).map(|key| (key, vec![generation])).collect()
 }
 
-/// All rows used to be replaced in place: a read at that time saw few of them, and no mark.
+/// Regression: rows were replaced in place, so a concurrent read saw only some of them, and no applied state.
 #[test]
 fn reads_see_old_rows_or_new_ones_while_they_are_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let kv = FjallKv::open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let kv = FjallKv::open(directory.path()).unwrap();
     let (last, done) = (8, std::sync::atomic::AtomicBool::new(false));
     kv.replace(&mut numbered(0).into_iter().map(Ok)).unwrap();
     std::thread::scope(|scope| {
@@ -119,28 +119,28 @@ fn reads_see_old_rows_or_new_ones_while_they_are_replaced() {
         done.store(true, std::sync::atomic::Ordering::Relaxed);
     });
     drop(kv);
-    let kv = FjallKv::open(folder.path()).unwrap();
+    let kv = FjallKv::open(directory.path()).unwrap();
     assert_eq!(all(&kv.snapshot())[0].1, [last]);
-    assert_eq!(std::fs::read_dir(folder.path().join("keyspaces")).unwrap().count(), 3, "with fjall's own");
+    assert_eq!(std::fs::read_dir(directory.path().join("keyspaces")).unwrap().count(), 3, "with fjall's own");
 }
 
-/// Runs a replacement in a process of its own that ends in the middle of it.
+/// Runs a replacement in a child process that aborts halfway through.
 #[test]
 fn a_crash_while_rows_are_replaced_leaves_the_old_ones() {
-    const FOLDER: &str = "HAMSTER_TEST_REPLACE";
-    if let Some(folder) = std::env::var_os(FOLDER) {
-        let kv = FjallKv::open(folder.as_ref()).unwrap();
+    const DIRECTORY: &str = "HAMSTER_TEST_REPLACE";
+    if let Some(directory) = std::env::var_os(DIRECTORY) {
+        let kv = FjallKv::open(directory.as_ref()).unwrap();
         kv.replace(&mut numbered(1).into_iter().map(Ok)).unwrap();
         let rows = numbered(2).into_iter().map(Ok);
         let end = std::iter::once_with(|| std::process::abort());
         kv.replace(&mut rows.chain(end)).unwrap();
     }
-    let folder = tempfile::tempdir().unwrap();
-    let test = "kv::tests::a_crash_while_rows_are_replaced_leaves_the_old_ones";
+    let directory = tempfile::tempdir().unwrap();
+    let test = "state::kv::tests::a_crash_while_rows_are_replaced_leaves_the_old_ones";
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = child.args([test, "--exact"]).env(FOLDER, folder.path()).output().unwrap();
+    let output = child.args([test, "--exact"]).env(DIRECTORY, directory.path()).output().unwrap();
     assert!(!output.status.success());
-    let kv = FjallKv::open(folder.path()).unwrap();
+    let kv = FjallKv::open(directory.path()).unwrap();
     let mut expected = numbered(1);
     expected.sort();
     assert!(all(&kv.snapshot()) == expected);
@@ -150,9 +150,9 @@ fn a_crash_while_rows_are_replaced_leaves_the_old_ones() {
 
 #[test]
 fn a_store_that_is_open_is_not_opened_twice() {
-    let folder = tempfile::tempdir().unwrap();
-    let _kv = FjallKv::open(folder.path()).unwrap();
-    assert!(matches!(FjallKv::open(folder.path()), Err(Error::Store(_))));
+    let directory = tempfile::tempdir().unwrap();
+    let _kv = FjallKv::open(directory.path()).unwrap();
+    assert!(matches!(FjallKv::open(directory.path()), Err(Error::Store(_))));
 }
 
 #[test]
@@ -177,8 +177,8 @@ proptest! {
             prop::collection::vec(("[bcvuz][ab]{0,2}", prop::option::of("[xy]{1,3}")), 0..6), 1..12),
         (start, end) in ("[bcvuz][ab]{0,2}", "[bcvuz][ab]{0,2}"),
     ) {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FjallKv::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let disk = FjallKv::open(directory.path()).unwrap();
         let memory = MemoryKv::new();
         let mut model = BTreeMap::new();
         for changes in &batches {

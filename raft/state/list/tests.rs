@@ -30,8 +30,8 @@ fn keys(list: &[&str]) -> BTreeSet<String> {
 
 /// A page as text, common prefixes in brackets, and the next marker.
 fn page(kv: &MemoryKv, query: Query<'_>) -> (Vec<String>, Option<String>) {
-    let page = all_turns(|cursor| {
-        cursor.turn.rows_left = 3;
+    let page = run_to_end(|cursor| {
+        cursor.budget.rows_left = 3;
         objects(&kv.snapshot(), "b", query, cursor)
     })
     .unwrap();
@@ -46,7 +46,7 @@ fn query<'a>(prefix: &'a str, delimiter: &'a str, marker: &'a str, max: usize) -
     Query { prefix, delimiter: Some(delimiter), marker, max }
 }
 
-/// What S3 lists, as plainly as possible.
+/// A minimal reference implementation of S3's listing.
 fn model(keys: &BTreeSet<String>, query: Query<'_>) -> (Vec<String>, Option<String>) {
     let mut entries: Vec<(String, bool)> = Vec::new();
     for key in keys.iter().filter(|key| key.starts_with(query.prefix) && key.as_str() > query.marker) {
@@ -96,14 +96,14 @@ fn pages_that_ask_for_nothing_or_the_impossible_are_empty() {
     assert_eq!(page(&kv, query("", "/", "a\0b", 9)).0, ["a\u{1}"], "after a NUL come the longer keys");
     assert_eq!(page(&kv, query("", "/", "zz", 9)), (vec![], None));
     assert!(
-        all_turns(|cursor| objects(&kv.snapshot(), "", query("", "", "", 9), cursor))
+        run_to_end(|cursor| objects(&kv.snapshot(), "", query("", "", "", 9), cursor))
             .unwrap()
             .entries
             .is_empty()
     );
 }
 
-/// Counts the rows that a listing looks at.
+/// Counts the rows that a listing reads.
 struct Counting<R>(R, std::cell::Cell<usize>);
 
 impl<R: Reader> Reader for Counting<R> {
@@ -128,7 +128,7 @@ impl<R: Reader> Reader for Counting<R> {
 fn a_common_prefix_of_many_keys_is_skipped_not_read() {
     let many: BTreeSet<_> = (0..10).flat_map(|d| (0..1000).map(move |k| format!("{d}/{k:04}"))).collect();
     let reader = Counting(store(&many).snapshot(), Default::default());
-    let page = all_turns(|cursor| objects(&reader, "b", query("", "/", "", 1000), cursor)).unwrap();
+    let page = run_to_end(|cursor| objects(&reader, "b", query("", "/", "", 1000), cursor)).unwrap();
     assert_eq!(page.entries.len(), 10);
     assert!(reader.1.get() <= 10 * (STEPS_BEFORE_SEEK + 2), "{} rows", reader.1.get());
 }
@@ -192,8 +192,8 @@ fn keys_whose_newest_version_is_a_delete_marker_are_not_listed() {
 type Pages = (Vec<String>, Option<(String, Option<VersionMarker>)>);
 
 fn version_page(kv: &MemoryKv, query: Query<'_>, version: Option<VersionMarker>) -> Pages {
-    let page = all_turns(|cursor| {
-        cursor.turn.rows_left = 1;
+    let page = run_to_end(|cursor| {
+        cursor.budget.rows_left = 1;
         versions(&kv.snapshot(), "b", query, version, cursor)
     })
     .unwrap();
@@ -240,7 +240,7 @@ fn a_marker_keeps_its_place_after_its_version_is_deleted() {
     assert_eq!(from(VersionMarker::Null), [""; 0], "no version is repeated");
 }
 
-/// Uploads (key, id), each with this many parts.
+/// Returns a store with these uploads (key, id), each with `parts` parts.
 fn uploading(list: &[(&str, u8)], parts: u16) -> MemoryKv {
     let mut batch = Batch::default();
     for &(key, byte) in list {
@@ -263,7 +263,7 @@ fn uploads_are_listed_by_key_then_age_without_reading_their_parts() {
     let kv = uploading(&[("a", 2), ("a", 9), ("d/x", 1), ("k", 3)], 500);
     let reader = Counting(kv.snapshot(), Default::default());
     let list = |query: Query<'_>, upload| {
-        let page = all_turns(|cursor| uploads(&reader, "b", query, upload, cursor)).unwrap();
+        let page = run_to_end(|cursor| uploads(&reader, "b", query, upload, cursor)).unwrap();
         let text = |entry: Listed<UploadRecord>| match entry {
             Listed::Row(upload) => format!("{}:{}", upload.key, upload.upload_id.to_bytes()[0]),
             Listed::CommonPrefix(common) => format!("[{common}]"),
@@ -311,7 +311,8 @@ fn buckets_are_listed_by_name() {
     }
     kv.write(batch).unwrap();
     let list = |prefix, marker, max| {
-        let (found, more) = all_turns(|cursor| buckets(&kv.snapshot(), prefix, marker, max, cursor)).unwrap();
+        let (found, more) =
+            run_to_end(|cursor| buckets(&kv.snapshot(), prefix, marker, max, cursor)).unwrap();
         (found.into_iter().map(|bucket| bucket.name).collect::<Vec<_>>().join(" "), more)
     };
     assert_eq!(list("", "", 9), ("a ab b b-1".into(), false));
@@ -322,10 +323,10 @@ fn buckets_are_listed_by_name() {
     assert_eq!(list("", "", 0), (String::new(), false));
 }
 
-/// A single read used to step over all of them, and other reads waited for its thread.
+/// Regression: a single read stepped over all delete markers and tombstones, while other reads waited for its thread.
 #[test]
-fn a_turn_is_bounded_over_delete_markers_and_tombstones() {
-    let limit = Turn::default().rows_left;
+fn a_chunk_is_bounded_over_delete_markers_and_tombstones() {
+    let limit = ScanBudget::default().rows_left;
     let (kv, mut batch) = (uploading(&[("z", 1)], 0), Batch::default());
     let marker = VersionRecord { kind: VersionKind::DeleteMarker.into(), ..Default::default() };
     for number in 0..2 * limit {
@@ -342,10 +343,10 @@ fn a_turn_is_bounded_over_delete_markers_and_tombstones() {
     let (reader, one) = (Counting(kv.snapshot(), Default::default()), query("", "/", "", 1));
     let bounded = || assert!(reader.1.take() <= limit + 1);
     let found = [
-        all_turns(|at| objects(&reader, "b", one, at).inspect(|_| bounded())).unwrap().entries.len(),
-        all_turns(|at| versions(&reader, "b", one, None, at).inspect(|_| bounded())).unwrap().entries.len(),
-        all_turns(|at| uploads(&reader, "b", one, None, at).inspect(|_| bounded())).unwrap().entries.len(),
-        all_turns(|at| buckets(&reader, "", "", 1, at).inspect(|_| bounded())).unwrap().0.len(),
+        run_to_end(|at| objects(&reader, "b", one, at).inspect(|_| bounded())).unwrap().entries.len(),
+        run_to_end(|at| versions(&reader, "b", one, None, at).inspect(|_| bounded())).unwrap().entries.len(),
+        run_to_end(|at| uploads(&reader, "b", one, None, at).inspect(|_| bounded())).unwrap().entries.len(),
+        run_to_end(|at| buckets(&reader, "", "", 1, at).inspect(|_| bounded())).unwrap().0.len(),
     ];
     assert_eq!(found, [1; 4]);
     assert!(read::reclaim_queue(&reader, None, limit).unwrap().1.is_some());

@@ -1,4 +1,4 @@
-//! Where an object's bytes are.
+//! The record of a blob (the bytes of one PUT or one part): its id, erasure-coding profile, nodes and data key.
 
 use engine::ids::DataId;
 use engine::placement::Profile;
@@ -15,7 +15,7 @@ pub struct BlobRecord {
     /// Bytes of payload.
     #[prost(uint64, tag = "2")]
     pub size: u64,
-    /// The partition it lies in, 0–4095.
+    /// The blob's partition, 0–4095.
     #[prost(uint32, tag = "3")]
     pub partition: u32,
     /// Data shards per stripe.
@@ -39,15 +39,16 @@ pub struct BlobRecord {
     /// The numbers of the nodes that hold its shards, in order; 0 for a shard that is missing. Read it with `holders()`.
     #[prost(uint32, repeated, tag = "10")]
     pub nodes: Vec<u32>,
-    /// Its key, if it is encrypted.
+    /// Its wrapped data key, if it is encrypted.
     #[prost(message, optional, boxed, tag = "11")]
     pub key: Option<Box<WrappedKey>>,
 }
 
-/// The number of partitions, which is fixed for ever.
+/// The number of partitions, which can never change.
 const PARTITIONS: u32 = 4096;
 
-/// The nodes that hold a blob's shards. None are named if the founder holds it all, as long as it was alone.
+/// Returns the nodes that hold a blob's shards. An empty list means node 1: the founding node wrote the blob while it
+/// was the only member.
 fn holders(nodes: &[u32]) -> &[u32] {
     if nodes.is_empty() { &[1] } else { nodes }
 }
@@ -63,7 +64,7 @@ impl BlobRecord {
         holders(&self.nodes)
     }
 
-    /// Its name and layout in the form that the byte store takes; `None` if they are out of range.
+    /// Returns the blob's id and layout in the byte store's form; `None` if a field is out of range.
     pub fn to_ref(&self) -> Option<BlobRef> {
         Some(BlobRef {
             data_id: DataId(self.data_id.to_bytes()),

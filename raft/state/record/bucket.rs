@@ -1,4 +1,4 @@
-//! The `b/` row.
+//! The bucket record (`b/` row) and its versioning state.
 
 use super::{BucketLock, Bytes16, Record, Tags};
 
@@ -29,13 +29,13 @@ pub struct BucketRecord {
     /// Read it with `versioning()`.
     #[prost(enumeration = "Versioning", tag = "4")]
     pub versioning: i32,
-    /// Its Object Lock, which it keeps for ever.
+    /// Its Object Lock configuration. Once enabled, Object Lock cannot be disabled.
     #[prost(message, optional, tag = "5")]
     pub object_lock: Option<BucketLock>,
     /// Its tags.
     #[prost(message, optional, tag = "6")]
     pub tags: Option<Tags>,
-    /// PutBucketEncryption was called, and DeleteBucketEncryption not since.
+    /// Set by PutBucketEncryption and cleared by DeleteBucketEncryption.
     #[prost(bool, tag = "7")]
     pub encryption_configured: bool,
     /// Set before the emptiness check of a DeleteBucket. Any new version or upload clears it.
@@ -44,12 +44,12 @@ pub struct BucketRecord {
 }
 
 impl Record for BucketRecord {
-    const WHAT: &'static str = "bucket record";
+    const NAME: &'static str = "bucket record";
 
     fn check(&self) -> Result<(), &'static str> {
         let versioning = Versioning::try_from(self.versioning).map_err(|_| "unknown versioning state")?;
         if self.object_lock.is_some() && versioning != Versioning::Enabled {
-            return Err("versions could be replaced despite Object Lock");
+            return Err("Object Lock is set, but versioning is not enabled");
         }
         self.object_lock.map_or(Ok(()), |lock| lock.check())
     }

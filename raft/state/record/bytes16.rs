@@ -1,4 +1,4 @@
-//! Sixteen bytes: an id (UUIDv7) or an MD5.
+//! A 16-byte value type for the ids and MD5 digests in records.
 
 use std::fmt;
 
@@ -21,12 +21,12 @@ impl Bytes16 {
         ((u128::from(self.high) << 64) | u128::from(self.low)).to_be_bytes()
     }
 
-    /// From exactly sixteen bytes; `None` for any other length.
+    /// Converts exactly sixteen bytes; `None` for any other length.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(|bytes: [u8; 16]| Self::from(bytes))
     }
 
-    /// From 32 hexadecimal digits; `None` for anything else.
+    /// Parses 32 hexadecimal digits; `None` for anything else.
     pub fn from_hex(text: &str) -> Option<Self> {
         let mut bytes = [0; 16];
         hex::decode_to_slice(text, &mut bytes).ok().map(|()| Self::from(bytes))
@@ -43,7 +43,7 @@ impl Bytes16 {
         Self { high: !self.high, low: !self.low }
     }
 
-    /// In lower-case hexadecimal.
+    /// Formats the bytes as lower-case hexadecimal.
     pub fn to_hex(self) -> String {
         hex::encode(self.to_bytes())
     }

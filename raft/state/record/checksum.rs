@@ -1,4 +1,4 @@
-//! S3's additional checksums, as stored.
+//! The stored form of S3's additional checksums (`x-amz-checksum-*`).
 
 use engine::hash::ChecksumAlgorithm;
 
@@ -54,7 +54,7 @@ fn number_of(algorithm: ChecksumAlgorithm) -> i32 {
 }
 
 impl Checksum {
-    /// From a value and what it covers.
+    /// Creates a stored checksum from a value and its type.
     pub fn new(value: &engine::hash::Checksum, kind: ChecksumType) -> Self {
         Self { algorithm: number_of(value.algorithm()), kind: kind.into(), value: value.as_bytes().to_vec() }
     }
@@ -64,7 +64,7 @@ impl Checksum {
         ChecksumSpec { algorithm: self.algorithm, kind: self.kind }
     }
 
-    /// The value; `None` if this version does not know the algorithm.
+    /// The value; `None` if this release does not know the algorithm.
     pub fn value(&self) -> Option<engine::hash::Checksum> {
         engine::hash::Checksum::new(self.spec().algorithm()?, &self.value)
     }
@@ -76,15 +76,15 @@ impl Checksum {
 }
 
 impl ChecksumSpec {
-    /// What an object gets if its client asked for nothing: CRC-64/NVME of all its bytes.
+    /// The checksum used when the client requests none: CRC-64/NVME of the full object.
     pub const DEFAULT: ChecksumSpec = ChecksumSpec { algorithm: 3, kind: ChecksumType::FullObject as i32 };
 
-    /// From its parts.
+    /// Creates a spec from an algorithm and a type.
     pub fn new(algorithm: ChecksumAlgorithm, kind: ChecksumType) -> Self {
         Self { algorithm: number_of(algorithm), kind: kind.into() }
     }
 
-    /// The algorithm; `None` for one that this version does not know.
+    /// Returns the algorithm; `None` if this release does not know it.
     pub fn algorithm(self) -> Option<ChecksumAlgorithm> {
         ChecksumAlgorithm::ALL.into_iter().find(|&algorithm| number_of(algorithm) == self.algorithm)
     }
@@ -94,8 +94,8 @@ impl ChecksumSpec {
         Some((self.algorithm()?, self.kind()))
     }
 
-    /// Whether S3 has such checksums: CRC64NVME exists only for full objects, the hashes only as composites.
-    pub fn exists(self) -> bool {
+    /// Whether S3 supports this combination: CRC64NVME only for full objects, and the hashes only as composites.
+    pub fn is_supported(self) -> bool {
         self.known().is_some_and(|(algorithm, kind)| match algorithm {
             ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c => true,
             ChecksumAlgorithm::Crc64Nvme => kind == ChecksumType::FullObject,

@@ -1,43 +1,43 @@
-//! How blobs are encrypted: the `s/encryption` row, and the keys in the records of blobs.
+//! Encryption records: the cluster's settings (`s/encryption` row), and the wrapped data key of each encrypted blob.
 
 use engine::ids::DataId;
 
 use super::{BlobRecord, Bytes16, Record};
 
-/// How the cluster encrypts. There is no such row before it does.
+/// The cluster's encryption settings. The row exists only once encryption is enabled.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct EncryptionRecord {
-    /// The fingerprint of the master key that encrypts the keys of new blobs.
+    /// The fingerprint of the master key that wraps the data keys of new blobs.
     #[prost(fixed64, tag = "1")]
     pub master: u64,
-    /// That of the one before, for as long as records may name it.
+    /// The fingerprint of the previous master key, while records may still reference it.
     #[prost(fixed64, optional, tag = "2")]
     pub retiring: Option<u64>,
 }
 
 impl Record for EncryptionRecord {
-    const WHAT: &'static str = "encryption record";
+    const NAME: &'static str = "encryption record";
 }
 
-/// The key of an encrypted blob, which is itself encrypted.
+/// A blob's data key, wrapped (encrypted) by a master key or a client's key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct WrappedKey {
     /// The encrypted key with its nonce and tag, 60 bytes.
     #[prost(bytes = "vec", tag = "1")]
     pub bytes: Vec<u8>,
-    /// The fingerprint of the key that encrypts it.
+    /// The fingerprint of the wrapping key.
     #[prost(fixed64, tag = "2")]
     pub by: u64,
-    /// That key is a client's, which the cluster does not keep.
+    /// The wrapping key is a client's (SSE-C), which the cluster does not store.
     #[prost(bool, tag = "3")]
     pub by_client: bool,
-    /// The data id under which the blob was encrypted, if it has another one since.
+    /// The data id under which the blob was encrypted, if its id has changed since.
     #[prost(message, optional, tag = "4")]
     pub encrypted_as: Option<Bytes16>,
 }
 
 impl WrappedKey {
-    /// Whether a master key of the cluster encrypts it, and which.
+    /// Returns the fingerprint of the wrapping master key; `None` if a client's key wraps the data key.
     pub fn master(&self) -> Option<u64> {
         (!self.by_client).then_some(self.by)
     }

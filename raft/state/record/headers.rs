@@ -1,4 +1,4 @@
-//! The headers that are stored with an object and come back with it.
+//! The HTTP headers and user metadata that are stored with an object and returned with it.
 
 /// One entry of an object's user metadata.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]

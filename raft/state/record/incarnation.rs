@@ -1,4 +1,5 @@
-//! The `s/digest` row and the `s/process` rows: which entries and commands were applied.
+//! Records of which entries and commands were applied: a running hash of the log (`s/digest` row), and each node's
+//! latest incarnation (one start of the node) with its executed commands (`s/process` rows).
 
 use engine::ids::Origin;
 
@@ -19,16 +20,16 @@ pub struct DigestRecord {
 }
 
 impl Record for DigestRecord {
-    const WHAT: &'static str = "digest record";
+    const NAME: &'static str = "digest record";
 }
 
-/// The process of a node that proposes commands.
+/// A node's latest incarnation, which alone may propose commands for that node.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct ProcessRecord {
-    /// Its number: how often the node has started.
+pub struct IncarnationRecord {
+    /// The incarnation number: how many times the node has started.
     #[prost(uint32, tag = "1")]
     pub incarnation: u32,
-    /// As in the command that began it.
+    /// The nonce from the command that started this incarnation.
     #[prost(fixed64, tag = "2")]
     pub nonce: u64,
     /// Which of its commands were executed, by core.
@@ -37,43 +38,47 @@ pub struct ProcessRecord {
     // Tag 4 is reserved: it was the time at the node.
 }
 
-impl ProcessRecord {
-    /// Whether a command will never be executed from now on: it was, or its process has ended.
+impl IncarnationRecord {
+    /// Whether a command can no longer be executed: it already was, or its incarnation has ended.
     pub fn has_executed(&self, origin: Origin, number: u64) -> bool {
         self.incarnation != origin.incarnation
-            || self.cores.get(usize::from(origin.core)).is_some_and(|core| core.has(number))
+            || self.cores.get(usize::from(origin.core)).is_some_and(|core| core.contains(number))
     }
 }
 
-impl Record for ProcessRecord {
-    const WHAT: &'static str = "process record";
+impl Record for IncarnationRecord {
+    const NAME: &'static str = "incarnation record";
 
     fn check(&self) -> Result<(), &'static str> {
         let ascend = |core: &ExecutedCommands| {
             core.gaps.len().is_multiple_of(2) && core.gaps.is_sorted_by(|a, b| a < b)
         };
-        if self.cores.iter().all(ascend) { Ok(()) } else { Err("the gaps do not ascend") }
+        if self.cores.iter().all(ascend) {
+            Ok(())
+        } else {
+            Err("the gaps in the command numbers are not ascending pairs")
+        }
     }
 }
 
-/// The commands of one core that were executed. It numbers them in the order in which it proposes them.
+/// The set of one core's executed commands. A core numbers its commands in the order in which it proposes them.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ExecutedCommands {
-    /// No later command was executed.
+    /// One more than the highest executed command number.
     #[prost(uint64, tag = "1")]
     pub next: u64,
-    /// The ranges of earlier ones that were not: the first of each, and the one after its last.
+    /// The ranges of lower numbers that were not executed, as pairs of start (inclusive) and end (exclusive).
     #[prost(uint64, repeated, tag = "2")]
     pub gaps: Vec<u64>,
 }
 
 impl ExecutedCommands {
-    /// Whether a command was executed, or is too old to tell.
-    pub fn has(&self, number: u64) -> bool {
+    /// Whether a command was executed, or is older than the tracked gaps.
+    pub fn contains(&self, number: u64) -> bool {
         number < self.next && self.gaps.partition_point(|bound| *bound <= number).is_multiple_of(2)
     }
 
-    /// Adds a command. False if it was executed before, or is too old to tell.
+    /// Marks a command as executed. Returns false if it already was, or is older than the tracked gaps.
     pub fn add(&mut self, number: u64) -> bool {
         if number >= self.next {
             if number > self.next {
@@ -109,15 +114,15 @@ mod tests {
         fn each_command_counts_once_in_whatever_order(numbers in prop::collection::vec(0..40u64, 0..80)) {
             let (mut executed, mut seen) = (ExecutedCommands::default(), BTreeSet::new());
             for number in numbers {
-                prop_assert_eq!(executed.has(number), seen.contains(&number), "{} of {:?}", number, executed);
+                prop_assert_eq!(executed.contains(number), seen.contains(&number), "{} of {:?}", number, executed);
                 prop_assert_eq!(executed.add(number), seen.insert(number), "{} of {:?}", number, executed);
-                let record = ProcessRecord { cores: vec![executed.clone()], ..ProcessRecord::default() };
-                prop_assert_eq!(ProcessRecord::from_row(&record.to_row()), Ok(record));
+                let record = IncarnationRecord { cores: vec![executed.clone()], ..IncarnationRecord::default() };
+                prop_assert_eq!(IncarnationRecord::from_row(&record.to_row()), Ok(record));
             }
         }
     }
 
-    /// A command that is as old as that is refused rather than executed twice.
+    /// A command older than the tracked gaps is refused rather than executed twice.
     #[test]
     fn the_oldest_gaps_are_forgotten() {
         let mut executed = ExecutedCommands::default();

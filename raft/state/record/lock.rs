@@ -1,17 +1,17 @@
-//! Object Lock (AWS, "Locking objects with Object Lock"): what keeps a version from being deleted, and what a bucket gives to
-//! new ones.
+//! Object Lock records (AWS, "Locking objects with Object Lock"): a version's retention and legal hold, and a bucket's
+//! default retention.
 
-/// Who can lift a retention. Numbers are frozen.
+/// The retention mode. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum LockMode {
-    /// Who may bypass it.
+    /// A caller with bypass permission can lift the retention.
     Governance = 0,
-    /// Nobody.
+    /// No caller can lift the retention.
     Compliance = 1,
 }
 
-/// A version can't be deleted until a time.
+/// Prevents the deletion of a version until a given time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Retention {
     /// Read it with `mode()`.
@@ -22,7 +22,7 @@ pub struct Retention {
     pub until_ms: u64,
 }
 
-/// What protects a version.
+/// A version's retention and legal hold.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ObjectLock {
     /// Its retention, which may have ended.
@@ -34,7 +34,7 @@ pub struct ObjectLock {
 }
 
 impl ObjectLock {
-    /// Refuses an unknown mode: it may be a stricter one.
+    /// Refuses an unknown mode, which may be stricter than the known modes.
     pub(super) fn check(&self) -> Result<(), &'static str> {
         self.retention.map_or(Ok(()), |retention| check_mode(retention.mode))
     }
@@ -55,8 +55,8 @@ pub struct DefaultRetention {
 }
 
 impl DefaultRetention {
-    /// When a retention ends that starts at `start_ms`, milliseconds since 1970. Years that start on 29 February end on
-    /// 1 March, unless they end in a leap year.
+    /// Returns the end of a retention that starts at `start_ms`, in milliseconds since 1970. Years that start on 29
+    /// February end on 1 March, unless they end in a leap year.
     pub fn until_ms(&self, start_ms: u64) -> u64 {
         const DAY_MS: u64 = 24 * 60 * 60 * 1000;
         /// Days from 0000-03-01 to 1970-01-01. Years are counted from 1 March, so that the leap day comes last.
@@ -70,21 +70,21 @@ impl DefaultRetention {
     }
 }
 
-/// The Object Lock of a bucket, which has versioning on from then on.
+/// A bucket's Object Lock configuration. Versioning stays enabled once it is set.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct BucketLock {
-    /// What new versions get that bring no retention of their own.
+    /// The retention of new versions that specify none.
     #[prost(message, optional, tag = "1")]
     pub default: Option<DefaultRetention>,
 }
 
 impl BucketLock {
-    /// Refuses an unknown mode, and a length that is not one.
+    /// Refuses an unknown mode, and a period that does not set exactly one of days and years.
     pub fn check(&self) -> Result<(), &'static str> {
         let Some(default) = &self.default else { return Ok(()) };
         check_mode(default.mode)?;
         if (default.days == 0) == (default.years == 0) {
-            Err("a default retention has one length")
+            Err("a default retention must set either days or years")
         } else {
             Ok(())
         }
@@ -92,5 +92,5 @@ impl BucketLock {
 }
 
 fn check_mode(mode: i32) -> Result<(), &'static str> {
-    LockMode::try_from(mode).map(drop).map_err(|_| "unknown mode of retention")
+    LockMode::try_from(mode).map(drop).map_err(|_| "unknown retention mode")
 }

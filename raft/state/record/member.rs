@@ -1,18 +1,19 @@
-//! The `s/member` rows: the nodes of the cluster. And the `s/token` rows: which tokens were used.
+//! Membership records: the cluster's nodes (`s/member` rows), used join tokens (`s/token` rows), and the agreed root
+//! credential and region (`s/signing` row).
 
 use super::{Bytes16, Record};
 
-/// What a member does in the cluster. Numbers are frozen.
+/// The state of a member. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum MemberState {
     /// It holds shards and gets new ones.
     Active = 0,
-    /// It has been away for long: its shards are rebuilt elsewhere.
+    /// It has been down for so long that its shards are rebuilt elsewhere.
     Out = 1,
     /// Its shards move elsewhere.
     Draining = 2,
-    /// It belongs to the cluster no more, and its number is never given out again.
+    /// It has left the cluster, and its number is never reused.
     Removed = 3,
     /// It was admitted and has never served. It follows the log, and counts for neither quorum nor profile.
     Joining = 4,
@@ -24,10 +25,10 @@ pub struct MemberRecord {
     /// Its id, which its certificate names.
     #[prost(message, required, tag = "1")]
     pub node_id: Bytes16,
-    /// Its name, for people; no two members that are not removed have the same.
+    /// Its human-readable name, unique among the members that are not removed.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Where others reach its cluster port.
+    /// The address of its cluster port.
     #[prost(string, tag = "3")]
     pub address: String,
     /// Label: the machine.
@@ -42,10 +43,10 @@ pub struct MemberRecord {
     /// Number of its cores.
     #[prost(uint32, tag = "7")]
     pub cores: u32,
-    /// The version of its program.
+    /// Its software version.
     #[prost(string, tag = "8")]
     pub version: String,
-    /// The latest generation of formats that its program knows.
+    /// The latest format generation that its software supports.
     #[prost(uint32, tag = "9")]
     pub generation: u32,
     /// Read it with `state()`.
@@ -54,7 +55,7 @@ pub struct MemberRecord {
     /// When it joined, milliseconds since 1970. Apply decides this.
     #[prost(uint64, tag = "11")]
     pub joined_ms: u64,
-    /// The public key (Ed25519, 32 bytes) that its certificate must carry. Empty in records of earlier versions, until the
+    /// The public key (Ed25519, 32 bytes) that its certificate must carry. Empty in records of earlier releases, until the
     /// node's next start.
     #[prost(bytes = "vec", tag = "12")]
     pub public_key: Vec<u8>,
@@ -87,14 +88,14 @@ pub struct SigningRecord {
 }
 
 impl Record for SigningRecord {
-    const WHAT: &'static str = "signing record";
+    const NAME: &'static str = "signing record";
 }
 
 impl Record for MemberRecord {
-    const WHAT: &'static str = "member record";
+    const NAME: &'static str = "member record";
 
     fn check(&self) -> Result<(), &'static str> {
-        MemberState::try_from(self.state).map(drop).map_err(|_| "unknown state of a member")
+        MemberState::try_from(self.state).map(drop).map_err(|_| "unknown member state")
     }
 }
 
@@ -110,7 +111,7 @@ pub struct TokenRecord {
 }
 
 impl Record for TokenRecord {
-    const WHAT: &'static str = "token record";
+    const NAME: &'static str = "token record";
 }
 
 /// A member and its number.

@@ -1,11 +1,11 @@
-//! The records that rows of the metadata store hold.
+//! The records stored as row values in the metadata store, and their encoding.
 //!
-//! Promise: a stored value is one version byte (1) and a protobuf message. Field numbers are frozen: a new field
-//! gets a new number, and none is ever renumbered, retyped or reused; the golden bytes in the tests enforce this.
-//! Unknown fields are skipped. An unknown version byte, a message that does not parse, and a record that
-//! contradicts itself are refused as [`Error::Corrupt`](crate::Error::Corrupt).
+//! A stored value is one version byte (1) and a protobuf message. Field numbers are frozen: a new field gets a new
+//! number, and none is ever renumbered, retyped or reused; the golden bytes in the tests enforce this. Unknown fields
+//! are skipped. An unknown version byte, a message that does not parse, and an inconsistent record are refused as
+//! [`Error::Corrupt`](crate::Error::Corrupt).
 //!
-//! Absent here: row keys (`key`), commands (`command`), and any arithmetic on records except an ETag's text.
+//! Row keys are defined in `key`, and commands in `command`.
 
 mod blob;
 mod bucket;
@@ -30,7 +30,7 @@ pub use bytes16::Bytes16;
 pub use checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use encryption::{EncryptionRecord, WrappedKey};
 pub use headers::{ObjectHeaders, UserMetadata};
-pub use incarnation::{DigestRecord, ExecutedCommands, ProcessRecord};
+pub use incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
 pub use lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
 pub use member::{Member, MemberRecord, MemberState, SigningRecord, TokenRecord};
 pub use reclaim::{ReclaimRecord, Released, ReleasedBlob};
@@ -45,10 +45,10 @@ pub const RECORD_VERSION: u8 = 1;
 
 /// A message that is stored as a row's value.
 pub trait Record: prost::Message + Default {
-    /// What errors call it.
-    const WHAT: &'static str;
+    /// The record's name in error messages.
+    const NAME: &'static str;
 
-    /// Refuses a record that contradicts itself; `Err` says why.
+    /// Validates the record's internal consistency; `Err` gives the reason.
     fn check(&self) -> Result<(), &'static str> {
         Ok(())
     }
@@ -64,13 +64,13 @@ pub trait Record: prost::Message + Default {
     /// Decodes a row's value.
     fn from_row(row: &[u8]) -> crate::Result<Self> {
         let Some((&version, message)) = row.split_first() else {
-            return Err(corrupt(Self::WHAT, "empty value"));
+            return Err(corrupt(Self::NAME, "empty value"));
         };
         if version != RECORD_VERSION {
-            return Err(corrupt(Self::WHAT, "written by a later version of this program"));
+            return Err(corrupt(Self::NAME, "written by a later version of this program"));
         }
-        let record = Self::decode(message).map_err(|_| corrupt(Self::WHAT, "not a protobuf message"))?;
-        record.check().map_err(|why| corrupt(Self::WHAT, why))?;
+        let record = Self::decode(message).map_err(|_| corrupt(Self::NAME, "not a protobuf message"))?;
+        record.check().map_err(|why| corrupt(Self::NAME, why))?;
         Ok(record)
     }
 }

@@ -1,4 +1,4 @@
-//! The `g/` row: blobs that nothing refers to any more, released by one entry of the log.
+//! The records of the reclaim queue. Each `g/` row lists unreferenced blobs that one log entry released.
 
 use super::blob::is_held_by;
 use super::{BlobRecord, Bytes16, Record};
@@ -9,7 +9,7 @@ pub struct ReleasedBlob {
     /// The blob's data id, as in the row's key.
     #[prost(message, required, tag = "1")]
     pub data_id: Bytes16,
-    /// The partition it lies in.
+    /// The blob's partition.
     #[prost(uint32, tag = "2")]
     pub partition: u32,
     /// Data shards per stripe.
@@ -24,13 +24,13 @@ pub struct ReleasedBlob {
     /// The time of the command that released it, milliseconds since 1970.
     #[prost(uint64, tag = "6")]
     pub since_ms: u64,
-    /// The numbers of the nodes that may still hold shards; empty if only the founder may.
+    /// The numbers of the nodes that may still hold shards; empty if only the founding node may.
     #[prost(uint32, repeated, tag = "7")]
     pub nodes: Vec<u32>,
 }
 
 impl ReleasedBlob {
-    /// For a blob that was released at `since_ms`.
+    /// Creates the record for a blob that was released at `since_ms`.
     pub fn of(blob: &BlobRecord, since_ms: u64) -> Self {
         Self {
             data_id: blob.data_id,
@@ -48,14 +48,14 @@ impl ReleasedBlob {
         is_held_by(&self.nodes, node)
     }
 
-    /// Notes that a node holds nothing of it any more. Whether others may.
-    pub fn forget(&mut self, node: u16) -> bool {
+    /// Records that a node has deleted its shards. Returns whether other nodes may still hold shards.
+    pub fn remove_holder(&mut self, node: u16) -> bool {
         self.nodes.retain(|holder| *holder != u32::from(node));
         !self.nodes.is_empty()
     }
 }
 
-/// The row, which has the id of the first blob that was in it. Blobs leave it when their bytes are gone.
+/// A `g/` row, keyed by the id of its original first blob. Blobs are removed from it once their shards are deleted.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReclaimRecord {
     /// The blobs.
@@ -73,5 +73,5 @@ pub struct Released {
 }
 
 impl Record for ReclaimRecord {
-    const WHAT: &'static str = "reclaim record";
+    const NAME: &'static str = "reclaim record";
 }

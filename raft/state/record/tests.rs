@@ -73,36 +73,36 @@ fn one_tag() -> Option<Tags> {
     Some(Tags { all: vec![Tag { key: "k".into(), value: "v".into() }] })
 }
 
-fn holds<T: Record + PartialEq + std::fmt::Debug>(record: &T, golden: &str) {
-    assert_eq!(hex::encode(record.to_row()), golden, "the bytes of a {} have changed", T::WHAT);
+fn assert_golden<T: Record + PartialEq + std::fmt::Debug>(record: &T, golden: &str) {
+    assert_eq!(hex::encode(record.to_row()), golden, "the bytes of a {} have changed", T::NAME);
     assert_eq!(&T::from_row(&hex::decode(golden).unwrap()).unwrap(), record);
 }
 
 #[test]
 fn the_bytes_of_a_version_are_frozen() {
-    holds(&full_version(), GOLDEN_VERSION);
+    assert_golden(&full_version(), GOLDEN_VERSION);
     let marker = VersionRecord {
         version_id: id(1),
         kind: VersionKind::DeleteMarker.into(),
         modified_ms: 5,
         ..VersionRecord::default()
     };
-    holds(&marker, GOLDEN_MARKER);
+    assert_golden(&marker, GOLDEN_MARKER);
 }
 
 #[test]
 fn the_bytes_of_the_rows_beside_a_version_are_frozen() {
-    holds(&BlobListRecord { blobs: vec![full_blob()] }, GOLDEN_BLOB_LIST);
-    holds(&NullRecord { version_id: id(1) }, "010a12090101010101010101110101010101010101");
+    assert_golden(&BlobListRecord { blobs: vec![full_blob()] }, GOLDEN_BLOB_LIST);
+    assert_golden(&NullRecord { version_id: id(1) }, "010a12090101010101010101110101010101010101");
 }
 
 #[test]
-fn the_bytes_of_time_and_a_process_are_frozen() {
-    holds(&DigestRecord { index: 300, hash: 1 }, "0108ac02110100000000000000");
-    holds(&SigningRecord { credential: 1, region: "r".into() }, "01090100000000000000120172");
+fn the_bytes_of_digest_signing_and_incarnation_are_frozen() {
+    assert_golden(&DigestRecord { index: 300, hash: 1 }, "0108ac02110100000000000000");
+    assert_golden(&SigningRecord { credential: 1, region: "r".into() }, "01090100000000000000120172");
     let core = ExecutedCommands { next: 9, gaps: vec![3, 5] };
-    let process = ProcessRecord { incarnation: 1, nonce: 2, cores: vec![core] };
-    holds(&process, "0108011102000000000000001a06080912020305");
+    let process = IncarnationRecord { incarnation: 1, nonce: 2, cores: vec![core] };
+    assert_golden(&process, "0108011102000000000000001a06080912020305");
 }
 
 #[test]
@@ -114,15 +114,15 @@ fn the_bytes_of_a_bucket_are_frozen() {
         versioning: Versioning::Suspended.into(),
         ..BucketRecord::default()
     };
-    holds(&bucket, GOLDEN_BUCKET);
+    assert_golden(&bucket, GOLDEN_BUCKET);
 }
 
 #[test]
 fn the_bytes_of_locks_and_tags_are_frozen() {
     let version = VersionRecord { lock: full_lock(), tags: one_tag(), ..VersionRecord::default() };
-    holds(&version, GOLDEN_LOCKED_VERSION);
+    assert_golden(&version, GOLDEN_LOCKED_VERSION);
     let upload = UploadRecord { lock: full_lock(), tags: one_tag(), ..UploadRecord::default() };
-    holds(&upload, GOLDEN_LOCKED_UPLOAD);
+    assert_golden(&upload, GOLDEN_LOCKED_UPLOAD);
     let default = DefaultRetention { mode: LockMode::Compliance.into(), days: 2, years: 0 };
     let bucket = BucketRecord {
         versioning: Versioning::Enabled.into(),
@@ -130,23 +130,29 @@ fn the_bytes_of_locks_and_tags_are_frozen() {
         tags: one_tag(),
         ..BucketRecord::default()
     };
-    holds(&bucket, GOLDEN_LOCKED_BUCKET);
+    assert_golden(&bucket, GOLDEN_LOCKED_BUCKET);
 }
 
 #[test]
 fn the_bytes_of_encryption_are_frozen() {
-    holds(&EncryptionRecord { master: 1, retiring: Some(2) }, "01090100000000000000110200000000000000");
+    assert_golden(
+        &EncryptionRecord { master: 1, retiring: Some(2) },
+        "01090100000000000000110200000000000000",
+    );
     let key = WrappedKey { bytes: vec![1, 2], by: 3, by_client: true, encrypted_as: Some(id(4)) };
     let blob = BlobRecord { key: Some(key.into()), ..blob(1, 5) };
-    holds(&BlobListRecord { blobs: vec![blob] }, GOLDEN_ENCRYPTED_BLOB);
+    assert_golden(&BlobListRecord { blobs: vec![blob] }, GOLDEN_ENCRYPTED_BLOB);
     let upload = UploadRecord { client_key: Some(3), ..UploadRecord::default() };
-    holds(&upload, GOLDEN_ENCRYPTED_UPLOAD);
+    assert_golden(&upload, GOLDEN_ENCRYPTED_UPLOAD);
 }
 
-/// An upload that began without an object differs from one that does not say.
+/// An all-zero base version (there was no object) differs from an absent base version.
 #[test]
 fn the_bytes_of_a_base_version_are_frozen() {
-    holds(&UploadRecord { base_version: Some(Bytes16::default()), ..UploadRecord::default() }, "010a006200");
+    assert_golden(
+        &UploadRecord { base_version: Some(Bytes16::default()), ..UploadRecord::default() },
+        "010a006200",
+    );
 }
 
 #[test]
@@ -161,7 +167,7 @@ fn the_bytes_of_an_upload_and_its_parts_are_frozen() {
         storage_class: Some("X".into()),
         ..UploadRecord::default()
     };
-    holds(&upload, GOLDEN_UPLOAD);
+    assert_golden(&upload, GOLDEN_UPLOAD);
     let part = PartRecord {
         number: 3,
         blob: blob(0xd1, 9),
@@ -170,7 +176,7 @@ fn the_bytes_of_an_upload_and_its_parts_are_frozen() {
         modified_ms: 301,
         checksum: vec![1, 2],
     };
-    holds(&part, GOLDEN_PART);
+    assert_golden(&part, GOLDEN_PART);
 }
 
 #[test]
@@ -190,7 +196,7 @@ fn the_numbers_of_checksum_algorithms_are_frozen() {
 #[test]
 fn the_bytes_of_a_reclaim_record_are_frozen() {
     let blobs = vec![ReleasedBlob::of(&full_blob(), 300)];
-    holds(&ReclaimRecord { blobs }, GOLDEN_RECLAIM);
+    assert_golden(&ReclaimRecord { blobs }, GOLDEN_RECLAIM);
 }
 
 #[test]
@@ -234,7 +240,7 @@ fn records_that_contradict_themselves_are_refused() {
     assert!(!refused(|_| ()));
     assert!(refused(|v| v.kind = 2));
     assert!(refused(|v| v.size += 1));
-    assert!(refused(|v| v.blobs_apart = true));
+    assert!(refused(|v| v.has_blob_list = true));
     assert!(refused(|v| v.blobs[0].k = 0));
     assert!(refused(|v| v.blobs[0].m = u32::MAX));
     assert!(refused(|v| v.blobs[0].partition = 4096));
@@ -248,7 +254,8 @@ fn records_that_contradict_themselves_are_refused() {
     assert!(BucketRecord::from_row(&bucket.to_row()).is_err());
 }
 
-/// What a later version would protect in a stricter way must not pass for less, nor what is protected for replaceable.
+/// A stricter mode from a later release must not be read as a weaker one, and locked versions must not become
+/// replaceable.
 #[test]
 fn locks_that_are_not_understood_are_refused() {
     let retention =
@@ -321,14 +328,14 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn a_version_comes_back_as_it_was(version in any_version()) {
+    fn a_version_round_trips(version in any_version()) {
         prop_assert_eq!(VersionRecord::from_row(&version.to_row()).unwrap(), version.clone());
         let list = BlobListRecord { blobs: version.blobs };
         prop_assert_eq!(BlobListRecord::from_row(&list.to_row()).unwrap(), list);
     }
 
     #[test]
-    fn the_other_records_come_back_as_they_were(
+    fn the_other_records_round_trip(
         (name, key, owner) in (".{0,9}", ".{0,9}", ".{0,9}"), (upload_id, md5) in (any_id(), any_id()),
         created_ms: u64, versioning in 0..3i32, blob in any_blob(), number in 1..10_001u32,
     ) {

@@ -1,4 +1,4 @@
-//! The `u/` rows: a multipart upload in progress, and its parts.
+//! The records of a multipart upload in progress and of its parts (`u/` rows).
 
 use super::{BlobRecord, Bytes16, ChecksumSpec, ObjectHeaders, ObjectLock, Record, Tags};
 
@@ -20,15 +20,15 @@ pub struct UploadRecord {
     /// The headers that the object will have.
     #[prost(message, optional, tag = "5")]
     pub headers: Option<ObjectHeaders>,
-    /// The checksum that the client asked for. If there is one, every part must bring its value. If there is none,
-    /// the object gets [`ChecksumSpec::DEFAULT`] if every part brings that.
+    /// The checksum that the client requested, which every part must then have. If `None`, the object gets
+    /// [`ChecksumSpec::DEFAULT`], provided that every part has such a checksum.
     #[prost(message, optional, tag = "6")]
     pub checksum: Option<ChecksumSpec>,
     /// The storage class, if it is not STANDARD.
     #[prost(string, optional, tag = "7")]
     pub storage_class: Option<String>,
     // Tag 8 is reserved: it was the owner's id, always empty.
-    /// What will protect the object.
+    /// The retention and legal hold that the object will have.
     #[prost(message, optional, tag = "9")]
     pub lock: Option<ObjectLock>,
     /// The tags that the object will have.
@@ -43,7 +43,7 @@ pub struct UploadRecord {
 }
 
 impl Record for UploadRecord {
-    const WHAT: &'static str = "upload record";
+    const NAME: &'static str = "upload record";
 
     fn check(&self) -> Result<(), &'static str> {
         self.lock.as_ref().map_or(Ok(()), ObjectLock::check)?;
@@ -69,18 +69,18 @@ pub struct PartRecord {
     /// When it was written, milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub modified_ms: u64,
-    /// Its checksum by the upload's algorithm. If the upload asked for none, it is by the default algorithm and may
-    /// be empty.
+    /// Its checksum by the upload's algorithm. If the upload requested none, it uses the default algorithm and may be
+    /// empty.
     #[prost(bytes = "vec", tag = "6")]
     pub checksum: Vec<u8>,
 }
 
 impl Record for PartRecord {
-    const WHAT: &'static str = "part record";
+    const NAME: &'static str = "part record";
 
     fn check(&self) -> Result<(), &'static str> {
         if self.blob.size != self.size {
-            return Err("a part's size is not its blob's");
+            return Err("the part's size differs from its blob's size");
         }
         self.blob.check()
     }

@@ -1,8 +1,9 @@
-//! The `v/` row: one version of a key. And the rows beside it: `w/`, and `n/`.
+//! The records of object versions: the version itself (`v/` row), its blob list (`w/` row), and the pointer to a key's
+//! null version (`n/` row).
 
 use super::{BlobRecord, Bytes16, Checksum, ObjectHeaders, ObjectLock, Record, Tags};
 
-/// What a version is. Numbers are frozen.
+/// Whether a version is an object or a delete marker. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum VersionKind {
@@ -42,7 +43,7 @@ pub struct VersionRecord {
     /// Its additional checksum.
     #[prost(message, optional, tag = "9")]
     pub checksum: Option<Checksum>,
-    /// Its blobs, in order. None for an empty object that was stored without a blob, and none here if they are apart.
+    /// Its blobs, in order. Empty for an empty object that was stored without a blob, and if `has_blob_list` is set.
     #[prost(message, repeated, tag = "10")]
     pub blobs: Vec<BlobRecord>,
     /// The storage class, if it is not STANDARD.
@@ -50,14 +51,15 @@ pub struct VersionRecord {
     pub storage_class: Option<String>,
     // Tag 12 is reserved: it was the owner's id, always empty.
     // Tag 13 is reserved: it was the id that was proposed, if apply had to take a later one.
-    /// The upload that it was completed from, so that a repeated Complete is recognized. `None` for a PUT, and for
-    /// what was completed before this field existed.
+    /// The upload that it was completed from, so that a repeated Complete is recognised. `None` for a PUT, and for
+    /// versions completed before this field existed.
     #[prost(message, optional, tag = "14")]
     pub upload_id: Option<Bytes16>,
-    /// In its row: there are several blobs, which the `w/` row lists, so that listing keys does not read them.
+    /// Set in the stored row if the version has several blobs. They are then in a `w/` row, so that listings do not
+    /// read them.
     #[prost(bool, tag = "15")]
-    pub blobs_apart: bool,
-    /// What protects it.
+    pub has_blob_list: bool,
+    /// Its retention and legal hold.
     #[prost(message, optional, tag = "16")]
     pub lock: Option<ObjectLock>,
     /// Its tags.
@@ -99,7 +101,7 @@ pub struct BlobListRecord {
 }
 
 impl Record for BlobListRecord {
-    const WHAT: &'static str = "list of blobs";
+    const NAME: &'static str = "blob list record";
 
     fn check(&self) -> Result<(), &'static str> {
         self.blobs.iter().try_for_each(BlobRecord::check)
@@ -115,19 +117,19 @@ pub struct NullRecord {
 }
 
 impl Record for NullRecord {
-    const WHAT: &'static str = "null-version record";
+    const NAME: &'static str = "null-version record";
 }
 
 impl Record for VersionRecord {
-    const WHAT: &'static str = "version record";
+    const NAME: &'static str = "version record";
 
     fn check(&self) -> Result<(), &'static str> {
-        VersionKind::try_from(self.kind).map_err(|_| "unknown kind of version")?;
+        VersionKind::try_from(self.kind).map_err(|_| "unknown version kind")?;
         self.checksum.as_ref().map_or(Ok(()), Checksum::check)?;
         self.lock.as_ref().map_or(Ok(()), ObjectLock::check)?;
         self.blobs.iter().try_for_each(BlobRecord::check)?;
         let bytes = self.blobs.iter().try_fold(0u64, |sum, blob| sum.checked_add(blob.size));
-        if bytes != Some(if self.blobs_apart { 0 } else { self.size }) {
+        if bytes != Some(if self.has_blob_list { 0 } else { self.size }) {
             return Err("the blobs' sizes do not add up to the object's");
         }
         Ok(())

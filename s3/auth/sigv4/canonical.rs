@@ -1,4 +1,4 @@
-//! The canonical request: the text that client and server both derive from a request in order to sign it.
+//! Builds the SigV4 canonical request: the text that client and server both derive from a request in order to sign it.
 //!
 //! S3's rules differ from those of other services: the path is encoded once and not normalised.
 
@@ -6,22 +6,23 @@ use smallvec::SmallVec;
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{HEADERS_MAX, RequestHead};
-use crate::http::uri::{self, Set};
+use crate::http::uri::{self, EncodeSet};
 
-/// Refuses a request with a header that must be signed and is not: `host`, and every `x-amz-*` that is present. (The
-/// signature covers `x-amz-date` and, in header authentication, `x-amz-content-sha256` in any case.) The signed names
-/// are few and distinct, so that the canonical request is about as long as the head. Otherwise 64 KiB could name a long
-/// header with every other byte and make it 500 MiB.
+/// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature always covers
+/// `x-amz-date` and, in header authentication, `x-amz-content-sha256`.)
+///
+/// The signed names must be distinct and limited in number, so that the canonical request is about as long as the head.
+/// Otherwise a 64 KiB head could list one long header repeatedly and expand to 500 MiB.
 pub(crate) fn check_signed_headers(
     head: &RequestHead,
     signed: &[u8],
     presigned: bool,
 ) -> Result<(), S3Error> {
     let names = || signed.split(|b| *b == b';');
-    let once = |(at, name): (usize, &[u8])| {
+    let is_unique = |(at, name): (usize, &[u8])| {
         at < HEADERS_MAX && !names().take(at).any(|n| n.eq_ignore_ascii_case(name))
     };
-    if !names().enumerate().all(once) {
+    if !names().enumerate().all(is_unique) {
         return Err(Code::AccessDenied
             .with("SignedHeaders names a header twice, or more headers than a request may have."));
     }
@@ -36,22 +37,22 @@ pub(crate) fn check_signed_headers(
     }
     for (name, _) in head.sent_headers() {
         let is_amz = name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
-        let bound = name.eq_ignore_ascii_case(b"x-amz-date")
+        let always_signed = name.eq_ignore_ascii_case(b"x-amz-date")
             || (!presigned && name.eq_ignore_ascii_case(b"x-amz-content-sha256"));
-        if is_amz && !bound && !listed(name) {
+        if is_amz && !always_signed && !listed(name) {
             return refuse(String::from_utf8_lossy(name).to_ascii_lowercase());
         }
     }
     Ok(())
 }
 
-/// Appends the canonical request. That of a presigned request omits the signature parameter of the query.
+/// Appends the canonical request to `out`. For a presigned request, the signature query parameter is omitted.
 pub(crate) fn request(head: &RequestHead, signed: &[u8], payload: &[u8], presigned: bool, out: &mut Vec<u8>) {
     out.extend_from_slice(head.method_text());
     out.push(b'\n');
     match head.path() {
         b"" => out.push(b'/'),
-        path => uri::recode_into(path, Set::Path, false, out),
+        path => uri::recode_into(path, EncodeSet::Path, false, out),
     }
     out.push(b'\n');
     query(head, presigned, out);
@@ -89,26 +90,26 @@ fn collapse(value: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the parameters of the query, encoded again and sorted by name, then value.
+/// Appends the query parameters, re-encoded and sorted by name, then value.
 fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
     if head.query().raw().is_empty() {
         return;
     }
     // The parameters are written one after the other into one buffer, and their positions are sorted.
     let mut text = Vec::with_capacity(head.query().raw().len() + 64);
-    let mut places: SmallVec<[(usize, usize, usize); 16]> = SmallVec::new();
+    let mut spans: SmallVec<[(usize, usize, usize); 16]> = SmallVec::new();
     for (name, value) in head.query().pairs() {
         if presigned && uri::name_is(name, "X-Amz-Signature") {
             continue;
         }
         let start = text.len();
-        uri::recode_into(name, Set::Unreserved, true, &mut text);
+        uri::recode_into(name, EncodeSet::Unreserved, true, &mut text);
         let middle = text.len();
-        uri::recode_into(value, Set::Unreserved, true, &mut text);
-        places.push((start, middle, text.len()));
+        uri::recode_into(value, EncodeSet::Unreserved, true, &mut text);
+        spans.push((start, middle, text.len()));
     }
-    places.sort_by(|a, b| (&text[a.0..a.1], &text[a.1..a.2]).cmp(&(&text[b.0..b.1], &text[b.1..b.2])));
-    for (at, (start, middle, end)) in places.into_iter().enumerate() {
+    spans.sort_by(|a, b| (&text[a.0..a.1], &text[a.1..a.2]).cmp(&(&text[b.0..b.1], &text[b.1..b.2])));
+    for (at, (start, middle, end)) in spans.into_iter().enumerate() {
         if at > 0 {
             out.push(b'&');
         }

@@ -1,12 +1,13 @@
-//! The `aws-chunked` framing of bodies, signed or not, with or without trailers (AWS, "Signature calculations for the
-//! Authorization header: transferring payload in multiple chunks", and "… including trailing headers").
+//! Decodes `aws-chunked` request bodies, signed or unsigned, with or without trailers (AWS, "Signature calculations for
+//! the Authorization header: transferring payload in multiple chunks", and "… including trailing headers").
 //!
-//! A trailer ends in CR LF, as the AWS SDKs write it, or in LF with one CR LF after the last trailer, as AWS describes
-//! it and minio-go writes it. Nothing else is tolerated, and nothing may follow the empty line that ends the body.
+//! A trailer ends either in CR LF, as the AWS SDKs write it, or in LF with one CR LF after the last trailer, as AWS
+//! documents it and minio-go writes it. No other form is accepted, and no bytes may follow the empty line that ends the
+//! body.
 //!
-//! The decoder never hashes content: it reports where a chunk ends and is given the SHA-256 of the chunk later by
-//! [`AwsChunked::verify_chunk`], so that many chunks can be hashed in parallel. Content is passed on before its chunk
-//! is verified; only the commit has to wait for that: [`AwsChunked::verify_end`] fails while a chunk is unverified.
+//! The decoder never hashes content. It reports where each chunk ends, and the caller later passes the chunk's SHA-256
+//! to [`AwsChunked::verify_chunk`], so that many chunks can be hashed in parallel. Content is returned before its chunk
+//! is verified; only the commit has to wait: [`AwsChunked::verify_end`] fails while any chunk is unverified.
 
 use std::collections::VecDeque;
 
@@ -20,17 +21,17 @@ use crate::http::chunked::hex_size;
 use crate::http::head::RequestHead;
 use crate::http::{Line, LineBuffer, Step};
 
-/// The longest chunk header, bytes.
+/// The maximum length of a chunk header, in bytes.
 const LINE_BYTES_MAX: usize = 1024;
-/// The most bytes of trailers.
+/// The maximum total size of the trailers, in bytes.
 const TRAILER_BYTES_MAX: usize = 16 * 1024;
-/// The most chunks that may be unverified at a time.
+/// The maximum number of chunks awaiting verification.
 pub const PENDING_MAX: usize = 4096;
 
 /// The SHA-256 of the empty string, in hexadecimal.
 const EMPTY_SHA256: &[u8; 64] = b"e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-/// The chain of chunk signatures, each of which also covers the previous one.
+/// Verifies the chain of chunk signatures, each of which also covers the previous signature.
 #[derive(Debug)]
 pub struct ChunkVerifier {
     key: SigningKey,
@@ -93,7 +94,7 @@ pub struct AwsChunked {
     pending: VecDeque<[u8; 32]>,
     /// The claimed signature of the current chunk.
     signature: [u8; 32],
-    /// The announced length of the content, and the part of it that no chunk size has covered yet.
+    /// The declared length of the content, and the remainder that chunk sizes have not yet covered.
     decoded_length: u64,
     left: u64,
     /// The names announced by `x-amz-trailer`, in lower case.
@@ -111,7 +112,7 @@ pub struct AwsChunked {
 enum State {
     Size,
     Data(u64),
-    /// The content of a chunk is complete, which is still to be reported; `last` is the empty chunk.
+    /// A chunk's content is complete, but its end has not been reported yet; `last` marks the final, empty chunk.
     Ended {
         last: bool,
     },
@@ -131,9 +132,9 @@ fn malformed_trailer(what: &str) -> S3Error {
 /// How the content of a body is encoded.
 #[derive(Debug)]
 pub enum Coding {
-    /// Not encoded; the mode says what it must match.
+    /// Not encoded; the mode says how to verify the body.
     Plain(PayloadMode),
-    /// In aws-chunked, which verifies it.
+    /// aws-chunked; the decoder verifies the body.
     AwsChunked(Box<AwsChunked>),
 }
 
@@ -141,7 +142,7 @@ impl Coding {
     /// Determines the coding of a request whose signature has been verified.
     ///
     /// # Errors
-    /// If headers of aws-chunked are missing or wrong.
+    /// If the aws-chunked headers are missing or invalid.
     pub fn of(mode: PayloadMode, head: &RequestHead) -> Result<Coding, S3Error> {
         let (chain, wants_trailer_signature) = match mode {
             PayloadMode::SignedChunks { chain, trailer } => (Some(chain), trailer),
@@ -157,12 +158,12 @@ impl Coding {
         let mut announced = SmallVec::new();
         for value in head.header_all("x-amz-trailer") {
             let value =
-                std::str::from_utf8(value).map_err(|_| malformed_trailer("x-amz-trailer is not text."))?;
+                std::str::from_utf8(value).map_err(|_| malformed_trailer("x-amz-trailer is not UTF-8."))?;
             let names = value.split(',').map(|name| name.trim().to_ascii_lowercase());
             announced.extend(names.filter(|name| !name.is_empty()));
         }
-        let wanted = chain.is_none() || wants_trailer_signature;
-        if !wanted && !announced.is_empty() {
+        let allows_trailers = chain.is_none() || wants_trailer_signature;
+        if !allows_trailers && !announced.is_empty() {
             return Err(Code::InvalidRequest
                 .with("x-amz-trailer needs an x-amz-content-sha256 that ends in -TRAILER."));
         }
@@ -186,7 +187,7 @@ impl Coding {
 }
 
 impl AwsChunked {
-    /// The announced length of the content: both more and less are refused.
+    /// The declared length of the content. Longer and shorter bodies are rejected.
     pub fn decoded_length(&self) -> u64 {
         self.decoded_length
     }
@@ -201,7 +202,7 @@ impl AwsChunked {
         self.pending.len()
     }
 
-    /// The number of bytes that come next and are content of the current chunk.
+    /// The number of content bytes remaining in the current chunk.
     pub fn content_left(&self) -> u64 {
         match self.state {
             State::Data(left) => left,
@@ -209,18 +210,18 @@ impl AwsChunked {
         }
     }
 
-    /// Notes that `count` bytes of content, at most [`Self::content_left`], went past the decoder.
-    pub fn passed(&mut self, count: u64) {
+    /// Advances over `count` content bytes, at most [`Self::content_left`], that the caller read without the decoder.
+    pub fn skip_content(&mut self, count: u64) {
         if let State::Data(left) = self.state {
             debug_assert!(count <= left);
             self.state = if left == count { State::Ended { last: false } } else { State::Data(left - count) };
         }
     }
 
-    /// Decodes the next bytes; see [`Step`]. Returns at most `room` bytes of content at a time. If chunks are signed,
-    /// each one, including the empty last one, is followed by a `ChunkEnd`, for which the caller must call
-    /// `verify_chunk` before [`PENDING_MAX`] of them are open.
-    pub fn feed(&mut self, input: &[u8], room: usize) -> Result<Step, S3Error> {
+    /// Decodes the next bytes; see [`Step`]. Returns at most `max_len` bytes of content at a time. If chunks are
+    /// signed, each chunk, including the final empty one, is followed by a `ChunkEnd`. The caller must call
+    /// `verify_chunk` for each, leaving at most [`PENDING_MAX`] unverified.
+    pub fn feed(&mut self, input: &[u8], max_len: usize) -> Result<Step, S3Error> {
         let mut at = 0;
         loop {
             let rest = &input[at..];
@@ -230,7 +231,7 @@ impl AwsChunked {
                     self.state = if last { State::Trailers } else { State::DataEnd };
                     if self.chain.is_some() {
                         if self.pending.len() == PENDING_MAX {
-                            return Err(Code::InternalError.with("Too many chunks wait to be verified."));
+                            return Err(Code::InternalError.with("Too many chunks await verification."));
                         }
                         self.pending.push_back(self.signature);
                         return Ok(Step::ChunkEnd(at));
@@ -238,8 +239,8 @@ impl AwsChunked {
                 }
                 _ if rest.is_empty() => return Ok(Step::NeedMore),
                 State::Data(left) => {
-                    let len = left.min(rest.len().min(room) as u64);
-                    self.passed(len);
+                    let len = left.min(rest.len().min(max_len) as u64);
+                    self.skip_content(len);
                     return Ok(Step::Data(at..at + len as usize));
                 }
                 State::Size | State::DataEnd | State::Trailers => match self.take_line(rest)? {
@@ -283,7 +284,7 @@ impl AwsChunked {
         }
     }
 
-    /// `size` or `size;chunk-signature=hex`.
+    /// Parses a chunk header: `size` or `size;chunk-signature=hex`.
     fn chunk_header(&mut self, line: &[u8]) -> Result<(), S3Error> {
         let at = memchr::memchr(b';', line);
         let size = hex_size(&line[..at.unwrap_or(line.len())])
@@ -307,7 +308,7 @@ impl AwsChunked {
         Ok(())
     }
 
-    /// `name:value`, or the empty line that ends the body.
+    /// Parses a `name:value` trailer, or the empty line that ends the body.
     fn trailer_line(&mut self, line: Line<'_>) -> Result<(), S3Error> {
         self.trailer_bytes += line.text.len() + 2;
         if self.trailer_bytes > TRAILER_BYTES_MAX {
@@ -321,7 +322,8 @@ impl AwsChunked {
             }
             return Ok(());
         }
-        let text = std::str::from_utf8(line.text).map_err(|_| malformed_trailer("A trailer is not text."))?;
+        let text =
+            std::str::from_utf8(line.text).map_err(|_| malformed_trailer("A trailer is not UTF-8."))?;
         let (name, value) =
             text.split_once(':').ok_or_else(|| malformed_trailer("A trailer has no colon."))?;
         let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
@@ -338,7 +340,7 @@ impl AwsChunked {
         let twice = self.trailers.iter().any(|(n, _)| *n == name);
         if twice || self.trailer_signature.is_some() || !self.announced.contains(&name) {
             return Err(malformed_trailer(
-                "A trailer came twice, after the signature, or was not announced.",
+                "A trailer is repeated, follows the signature, or is not listed in x-amz-trailer.",
             ));
         }
         self.trailers.push((name, value.to_owned()));
@@ -356,11 +358,11 @@ impl AwsChunked {
                 Ok(())
             }
             (Some(chain), Some(signature)) => chain.chunk(content_sha256, &signature),
-            _ => Err(Code::InternalError.with("No chunk waits to be verified.")),
+            _ => Err(Code::InternalError.with("No chunk is awaiting signature verification.")),
         }
     }
 
-    /// Must be called when the body has ended, by [`Step::Done`] or because the request has no more bytes.
+    /// Checks that the framing is complete. Call it after [`Step::Done`], or when the request has no more bytes.
     pub fn finish(&mut self) -> Result<(), S3Error> {
         // Some clients omit the last empty line if there are no trailers.
         let bare_end = self.state == State::Trailers && self.announced.is_empty() && self.trailer_bytes == 0;
@@ -369,7 +371,7 @@ impl AwsChunked {
         }
         self.state = State::Done;
         if self.trailers.len() != self.announced.len() {
-            return Err(malformed_trailer("A trailer that x-amz-trailer announces is missing."));
+            return Err(malformed_trailer("A trailer listed in x-amz-trailer is missing."));
         }
         if self.wants_trailer_signature && self.trailer_signature.is_none() {
             return Err(malformed_trailer("The trailers have no x-amz-trailer-signature."));

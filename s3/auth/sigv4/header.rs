@@ -1,4 +1,4 @@
-//! Authentication by the Authorization header.
+//! Verifies SigV4 signatures sent in the Authorization header.
 
 use super::{ALGORITHM, Claim, ContentSha256, SKEW_SECONDS_MAX, Verified, Verifier, hex32, scope};
 use crate::error::{Code, S3Error};
@@ -7,13 +7,13 @@ use crate::http::time;
 use crate::iam::access::Principal;
 
 impl Verifier {
-    pub(super) fn by_header(
+    pub(super) fn verify_header(
         &mut self,
         head: &RequestHead,
         authorization: &[u8],
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        let (credential, signed_headers, signature) = fields(authorization)?;
+        let (credential, signed_headers, signature) = parse_authorization(authorization)?;
         if head.header("x-amz-security-token").is_some() {
             return Err(Code::NotImplemented.with("Temporary credentials are not implemented."));
         }
@@ -26,12 +26,15 @@ impl Verifier {
         let content = ContentSha256::parse(payload_text)?;
         let claim = Claim { scope, timestamp, signed_headers, signature, payload_text, presigned: false };
         let (access_key, key) = self.check(head, &claim)?;
-        Ok(Verified { principal: Principal::Root(access_key), payload: self.payload(content, key, &claim) })
+        Ok(Verified {
+            principal: Principal::Root(access_key),
+            payload: self.payload_mode(content, key, &claim),
+        })
     }
 }
 
-/// The time of the request in the format of `x-amz-date`, checked against the allowed skew.
-fn timestamp<'a>(head: &'a RequestHead, space: &'a mut [u8; 16], now_s: u64) -> Result<&'a [u8], S3Error> {
+/// Returns the request time in `x-amz-date` format, after checking it against the allowed clock skew.
+fn timestamp<'a>(head: &'a RequestHead, buffer: &'a mut [u8; 16], now_s: u64) -> Result<&'a [u8], S3Error> {
     let refuse = || Code::AccessDenied.with("AWS authentication requires a valid Date or x-amz-date header");
     let (text, unix_s) = match head.header("x-amz-date") {
         Some(text) => (text, time::parse_amz_date(text).ok_or_else(refuse)?),
@@ -39,8 +42,8 @@ fn timestamp<'a>(head: &'a RequestHead, space: &'a mut [u8; 16], now_s: u64) -> 
             let date = head.header("date").ok_or_else(refuse)?;
             let unix_s =
                 time::parse_amz_date(date).or_else(|| time::parse_http_date(date)).ok_or_else(refuse)?;
-            *space = time::amz_date(unix_s);
-            (&space[..], unix_s)
+            *buffer = time::amz_date(unix_s);
+            (&buffer[..], unix_s)
         }
     };
     if unix_s.abs_diff(now_s) > SKEW_SECONDS_MAX {
@@ -54,7 +57,7 @@ fn timestamp<'a>(head: &'a RequestHead, space: &'a mut [u8; 16], now_s: u64) -> 
 
 /// Parses Credential, SignedHeaders and Signature of an Authorization header. It works on bytes, since searching a
 /// `str` for a character takes several times as long in std as with memchr.
-fn fields(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), S3Error> {
+fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), S3Error> {
     let malformed = |what: &str| Code::AuthorizationHeaderMalformed.with(what);
     let (algorithm, mut rest) = split_at(authorization, b' ').unwrap_or((authorization, b""));
     if algorithm == b"AWS" || algorithm != ALGORITHM.as_bytes() && !algorithm.starts_with(b"AWS4-") {
@@ -72,13 +75,13 @@ fn fields(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), S3Error> {
         let (field, more) = split_at(rest, b',').map_or((rest, None), |(field, more)| (field, Some(more)));
         let (name, value) = split_at(field.trim_ascii(), b'=')
             .ok_or_else(|| malformed("The authorization header is malformed; a field has no '='."))?;
-        let place = match name {
+        let slot = match name {
             b"Credential" => Some(&mut credential),
             b"SignedHeaders" => Some(&mut signed_headers),
             b"Signature" => Some(&mut signature),
             _ => None,
         };
-        if place.is_some_and(|place| place.replace(value).is_some()) {
+        if slot.is_some_and(|place| place.replace(value).is_some()) {
             return Err(malformed("The authorization header is malformed; a field is given twice."));
         }
         match more {
@@ -92,7 +95,7 @@ fn fields(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), S3Error> {
     let signed_headers = signed_headers.ok_or_else(|| missing("SignedHeaders"))?;
     let signature = signature.ok_or_else(|| missing("Signature"))?;
     let credential =
-        std::str::from_utf8(credential).map_err(|_| malformed("The Authorization header is not text."))?;
+        std::str::from_utf8(credential).map_err(|_| malformed("The Authorization header is not UTF-8."))?;
     // A malformed signature matches nothing.
     let signature = hex32(signature).ok_or(Code::SignatureDoesNotMatch)?;
     Ok((credential, signed_headers, signature))

@@ -1,11 +1,10 @@
-//! Credentials, and the signing keys derived from them.
+//! Holds the access keys and their secrets, and caches the SigV4 signing keys derived from them.
 //!
-//! Secrets and keys are wiped when dropped and never printed. A signature computed here leaves this module only as the
-//! result of `matches`, so every comparison takes constant time.
+//! Secrets and keys are zeroised on drop and never printed. A signature computed here leaves this module only as the
+//! result of `matches`, so every comparison is constant-time.
 //!
-//! The table of credentials may be replaced while the node runs. Each core works with a snapshot and checks at every
-//! request whether there is a newer one. So once [`Credentials::replace`] has returned, no request that arrives is
-//! verified against the old table.
+//! The credential table may be replaced while the node runs. Each core uses a snapshot and checks for a newer one on
+//! every request, so no request that arrives after [`Credentials::replace`] returns is verified against the old table.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,12 +27,12 @@ impl Secret {
         Secret(Arc::new(Zeroizing::new(secret.into())))
     }
 
-    /// Its bytes, for deriving keys.
+    /// Returns the secret's bytes, for key derivation.
     pub fn expose(&self) -> &[u8] {
         self.0.as_bytes()
     }
 
-    /// Whether both are equal, in a time that depends only on their lengths.
+    /// Compares two secrets in a time that depends only on their lengths.
     fn equals(&self, other: &Secret) -> bool {
         Arc::ptr_eq(&self.0, &other.0) || self.expose().ct_eq(other.expose()).into()
     }
@@ -45,26 +44,26 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// The known access keys with their secrets, at one moment.
+/// An immutable map from access key to secret.
 #[derive(Debug, Default)]
-pub struct Table(BTreeMap<Arc<str>, Secret>);
+pub struct CredentialTable(BTreeMap<Arc<str>, Secret>);
 
-impl Table {
-    /// The secret of an access key, and the key in shared form.
+impl CredentialTable {
+    /// Looks up an access key; returns a shared copy of the key, and its secret.
     pub fn get(&self, access_key: &str) -> Option<(Arc<str>, &Secret)> {
         self.0.get_key_value(access_key).map(|(key, secret)| (key.clone(), secret))
     }
 }
 
-/// The table of a node. Clones share it, and all of them see a replacement.
+/// A node's replaceable credential table. Clones share the table and all see a replacement.
 #[derive(Debug, Clone, Default)]
 pub struct Credentials(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Counts replacements, so that a check takes no lock.
+    /// Incremented on each replacement, so that checking for a new table takes no lock.
     version: AtomicU64,
-    table: Mutex<Arc<Table>>,
+    table: Mutex<Arc<CredentialTable>>,
 }
 
 /// A table and its version.
@@ -72,7 +71,7 @@ struct Shared {
 pub struct Snapshot {
     version: u64,
     /// The table.
-    pub table: Arc<Table>,
+    pub table: Arc<CredentialTable>,
 }
 
 impl Credentials {
@@ -88,15 +87,15 @@ impl Credentials {
         Credentials::new([(access_key.into(), secret)])
     }
 
-    /// Replaces the whole table at once.
+    /// Replaces the whole table atomically.
     pub fn replace(&self, pairs: impl IntoIterator<Item = (String, Secret)>) {
         let table = pairs.into_iter().map(|(key, secret)| (Arc::from(key), secret)).collect();
         let mut current = self.0.table.lock().unwrap_or_else(PoisonError::into_inner);
-        *current = Arc::new(Table(table));
+        *current = Arc::new(CredentialTable(table));
         self.0.version.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// The table as it is now.
+    /// Returns a snapshot of the current table.
     pub fn snapshot(&self) -> Snapshot {
         let current = self.0.table.lock().unwrap_or_else(PoisonError::into_inner);
         Snapshot { version: self.0.version.load(Ordering::SeqCst), table: current.clone() }
@@ -130,7 +129,7 @@ impl SigningKey {
         SigningKey(new_mac(&key[..]))
     }
 
-    /// A MAC to be fed with the data to sign.
+    /// Returns a MAC initialised with this key.
     pub(crate) fn mac(&self) -> HmacSha256 {
         self.0.clone()
     }
@@ -160,17 +159,17 @@ pub(crate) fn update(mac: &mut HmacSha256, pieces: &[&[u8]]) {
     }
 }
 
-/// Whether `claimed` is the MAC of the data fed, in a time that does not reveal how much of it is right.
+/// Compares `claimed` with the MAC's result in constant time.
 pub(crate) fn matches(mac: HmacSha256, claimed: &[u8; 32]) -> bool {
     let ours: [u8; 32] = mac.finalize().into_bytes().into();
     ours.ct_eq(claimed).into()
 }
 
-/// The signing keys in use: one per access key and day, for the one region of this endpoint. A key is found only by the
-/// secret from which it was derived. Only known access keys and days within the lifetime of a presigned URL get a key,
-/// but their number is limited all the same.
+/// A cache of signing keys: one per access key and day, for this endpoint's region. A lookup must also match the secret
+/// from which the key was derived. Only known access keys and days within the lifetime of a presigned URL get an entry,
+/// but the cache is bounded anyway.
 #[derive(Debug, Default)]
-pub struct SigningKeys {
+pub struct SigningKeyCache {
     recent: Vec<Entry>,
     next: usize,
 }
@@ -184,11 +183,11 @@ struct Entry {
     key: SigningKey,
 }
 
-impl SigningKeys {
-    /// The number of keys kept.
+impl SigningKeyCache {
+    /// The maximum number of cached keys.
     pub const MAX: usize = 64;
 
-    /// The key for this access key and day, derived unless it is cached.
+    /// Returns the key for this access key and day, deriving it on a cache miss.
     pub fn get(&mut self, access_key: &Arc<str>, secret: &Secret, day: &str, region: &str) -> SigningKey {
         let hit = |e: &Entry| {
             e.day == day && e.access_key == *access_key && e.region == region && e.secret.equals(secret)
@@ -213,8 +212,8 @@ impl SigningKeys {
         key
     }
 
-    /// Drops the keys of pairs that are not in the table.
-    pub fn retain_current(&mut self, table: &Table) {
+    /// Evicts the keys whose access key and secret are no longer in `table`.
+    pub fn retain_current(&mut self, table: &CredentialTable) {
         self.recent.retain(|entry| {
             table.get(&entry.access_key).is_some_and(|(_, secret)| secret.equals(&entry.secret))
         });
@@ -242,7 +241,7 @@ mod tests {
     #[test]
     fn nothing_that_holds_a_secret_prints_it() {
         let secret = Secret::new(SECRET);
-        let mut keys = SigningKeys::default();
+        let mut keys = SigningKeyCache::default();
         let key = keys.get(&Arc::from("ID"), &secret, "20130524", "us-east-1");
         let credentials = Credentials::single("ID", secret.clone());
         let snapshot = credentials.snapshot();
@@ -254,12 +253,11 @@ mod tests {
         assert!(!shown.contains(&SECRET[..8]) && !shown.contains("119, 74"), "{shown}");
     }
 
-    /// The cache looked keys up by access key, day and region only. A changed secret would have been used with the key
-    /// derived from the old one for the rest of the day: the old secret would still have signed, and the new one could
-    /// not.
+    /// Regression test: the cache was keyed by access key, day and region only. After a secret changed, the key derived
+    /// from the old secret stayed in use for the rest of the day: the old secret was accepted and the new one rejected.
     #[test]
     fn a_changed_secret_never_uses_a_key_derived_from_the_old_one() {
-        let (id, mut keys) = (Arc::from("ID"), SigningKeys::default());
+        let (id, mut keys) = (Arc::from("ID"), SigningKeyCache::default());
         let mac = |key: SigningKey| <[u8; 32]>::from(key.mac().finalize().into_bytes());
         let mut of = |secret: &str| mac(keys.get(&id, &Secret::new(secret), "20130524", "us-east-1"));
         let (old, new) = (of(SECRET), of("another-secret"));
@@ -276,7 +274,7 @@ mod tests {
         let (elsewhere, mut snapshot) = (credentials.clone(), credentials.snapshot());
         assert!(!elsewhere.refresh(&mut snapshot));
         credentials.replace([("OTHER".to_owned(), Secret::new("s"))]);
-        assert!(snapshot.table.get("ID").is_some(), "a request ends with the table with which it began");
+        assert!(snapshot.table.get("ID").is_some(), "a snapshot keeps its table until refreshed");
         assert!(elsewhere.refresh(&mut snapshot) && !elsewhere.refresh(&mut snapshot));
         assert!(snapshot.table.get("ID").is_none() && snapshot.table.get("OTHER").is_some());
     }

@@ -1,10 +1,10 @@
 //! AWS Signature Version 4 (AWS, "Authenticating Requests (AWS Signature Version 4)"): verifies who sent a request and
 //! determines how its body must be checked.
 //!
-//! Promise: a principal other than the anonymous one is returned only for a request whose signature covers its method,
+//! Guarantee: a non-anonymous principal is returned only for a request whose signature covers its method,
 //! path, query, host and every `x-amz-*` header, and was made within the last 15 minutes (or within the lifetime of a
-//! presigned URL). The comparison takes the same time wherever signatures differ. The caller checks the body as
-//! [`PayloadMode`] says.
+//! presigned URL). Signatures are compared in constant time. The caller must check the body as [`PayloadMode`]
+//! specifies.
 //!
 //! There is one [`Verifier`] per core. It keeps scratch space and the signing keys of the day, so that in steady state
 //! a verification costs one SHA-256 and one HMAC and allocates nothing.
@@ -17,14 +17,14 @@ mod query;
 
 use std::sync::Arc;
 
-use keys::{Credentials, SigningKey, SigningKeys, Snapshot};
+use keys::{Credentials, SigningKey, SigningKeyCache, Snapshot};
 use sha2::{Digest, Sha256};
 
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::iam::access::Principal;
 
-/// How far the time of a request may differ from ours.
+/// The maximum clock skew between a request's timestamp and this node's clock.
 pub const SKEW_SECONDS_MAX: u64 = 15 * 60;
 /// The longest lifetime of a presigned URL: seven days.
 pub const EXPIRES_SECONDS_MAX: u64 = 604_800;
@@ -40,7 +40,7 @@ pub struct Verified {
     pub payload: PayloadMode,
 }
 
-/// How the body of a request is framed, and what it must match.
+/// How the body of a request is framed and verified.
 #[derive(Debug)]
 pub enum PayloadMode {
     /// Not covered by the signature.
@@ -115,8 +115,8 @@ struct Scope<'a> {
 pub struct Verifier {
     region: String,
     credentials: Credentials,
-    known: Snapshot,
-    keys: SigningKeys,
+    snapshot: Snapshot,
+    keys: SigningKeyCache,
     scratch: Vec<u8>,
 }
 
@@ -127,8 +127,8 @@ impl Verifier {
         Verifier {
             region: region.into(),
             credentials,
-            known,
-            keys: SigningKeys::default(),
+            snapshot: known,
+            keys: SigningKeyCache::default(),
             scratch: Vec::new(),
         }
     }
@@ -138,15 +138,15 @@ impl Verifier {
         &self.region
     }
 
-    /// Verifies a request. `host_bucket` is the bucket if the host names one; `now_s` is in seconds since 1970.
+    /// Verifies a request. `host_bucket` is the bucket of a virtual-hosted request; `now_s` is Unix time in seconds.
     pub fn verify(
         &mut self,
         head: &RequestHead,
         host_bucket: Option<&str>,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        if self.credentials.refresh(&mut self.known) {
-            self.keys.retain_current(&self.known.table);
+        if self.credentials.refresh(&mut self.snapshot) {
+            self.keys.retain_current(&self.snapshot.table);
         }
         let by_query = head.query().has("X-Amz-Algorithm") || head.query().has("X-Amz-Signature");
         let by_v2_query = !by_query && head.query().has("AWSAccessKeyId") && head.query().has("Signature");
@@ -159,10 +159,10 @@ impl Verifier {
             (Some(_), false) if authorizations.next().is_some() => {
                 Err(Code::AuthorizationHeaderMalformed.with("There is more than one Authorization header."))
             }
-            (Some(authorization), false) => self.by_header(head, authorization, now_s),
-            (None, _) if by_query => self.by_query(head, now_s),
+            (Some(authorization), false) => self.verify_header(head, authorization, now_s),
+            (None, _) if by_query => self.verify_query(head, now_s),
             (None, true) => {
-                let access_key = super::sigv2::verify(head, host_bucket, &self.known.table, now_s)?;
+                let access_key = super::sigv2::verify(head, host_bucket, &self.snapshot.table, now_s)?;
                 Ok(Verified { principal: Principal::Root(access_key), payload: PayloadMode::Unsigned })
             }
             (None, false) => {
@@ -195,7 +195,7 @@ impl Verifier {
         }
         canonical::check_signed_headers(head, claim.signed_headers, claim.presigned)?;
         let (access_key, secret) = self
-            .known
+            .snapshot
             .table
             .get(scope.access_key)
             .ok_or_else(|| Code::InvalidAccessKeyId.field("AWSAccessKeyId", scope.access_key))?;
@@ -220,8 +220,8 @@ impl Verifier {
         }
     }
 
-    /// How to check the body of a request with this `x-amz-content-sha256`.
-    fn payload(&self, content: ContentSha256, key: SigningKey, claim: &Claim<'_>) -> PayloadMode {
+    /// Returns the payload mode for this `x-amz-content-sha256`.
+    fn payload_mode(&self, content: ContentSha256, key: SigningKey, claim: &Claim<'_>) -> PayloadMode {
         match content {
             ContentSha256::Unsigned => PayloadMode::Unsigned,
             ContentSha256::Hash(hash) => PayloadMode::Signed(hash),

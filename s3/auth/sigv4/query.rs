@@ -1,4 +1,4 @@
-//! Authentication by the query: presigned URLs.
+//! Verifies SigV4 signatures sent in the query string (presigned URLs).
 
 use super::{
     ALGORITHM, Claim, ContentSha256, EXPIRES_SECONDS_MAX, SKEW_SECONDS_MAX, Verified, Verifier, hex32, scope,
@@ -13,18 +13,18 @@ fn malformed(what: &str) -> S3Error {
 }
 
 impl Verifier {
-    pub(super) fn by_query(&mut self, head: &RequestHead, now_s: u64) -> Result<Verified, S3Error> {
-        const ALL: &str = "Query-string authentication version 4 requires the X-Amz-Algorithm, X-Amz-Credential, \
+    pub(super) fn verify_query(&mut self, head: &RequestHead, now_s: u64) -> Result<Verified, S3Error> {
+        const MISSING_PARAMETER: &str = "Query-string authentication version 4 requires the X-Amz-Algorithm, X-Amz-Credential, \
             X-Amz-Signature, X-Amz-Date, X-Amz-SignedHeaders, and X-Amz-Expires parameters.";
         let query = head.query();
-        let get = |name| query.get(name)?.ok_or_else(|| malformed(ALL));
+        let get = |name| query.get(name)?.ok_or_else(|| malformed(MISSING_PARAMETER));
         if get("X-Amz-Algorithm")? != ALGORITHM {
             return Err(malformed("X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\""));
         }
         let (credential, date) = (get("X-Amz-Credential")?, get("X-Amz-Date")?);
         let (expires, signed_headers) = (get("X-Amz-Expires")?, get("X-Amz-SignedHeaders")?);
         let signature = get("X-Amz-Signature")?;
-        // There are no temporary credentials here, and an unchecked token must not look like a checked one.
+        // Temporary credentials are not supported. Reject the token rather than appear to have checked it.
         if query.has("X-Amz-Security-Token") {
             return Err(Code::NotImplemented.with("Temporary credentials are not implemented."));
         }
@@ -32,7 +32,7 @@ impl Verifier {
         let signed_s = time::parse_amz_date(date.as_bytes()).ok_or_else(|| {
             malformed("X-Amz-Date must be in the ISO8601 Long Format \"yyyyMMdd'T'HHmmss'Z'\"")
         })?;
-        in_time(signed_s, &expires, now_s)?;
+        check_expiry(signed_s, &expires, now_s)?;
         let payload_value = query.get("X-Amz-Content-Sha256")?;
         let payload_text = match (&payload_value, head.header("x-amz-content-sha256")) {
             (Some(value), _) => value.as_bytes(),
@@ -49,12 +49,15 @@ impl Verifier {
             presigned: true,
         };
         let (access_key, key) = self.check(head, &claim)?;
-        Ok(Verified { principal: Principal::Root(access_key), payload: self.payload(content, key, &claim) })
+        Ok(Verified {
+            principal: Principal::Root(access_key),
+            payload: self.payload_mode(content, key, &claim),
+        })
     }
 }
 
-/// Refuses a URL before the start and after the end of its lifetime.
-fn in_time(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error> {
+/// Rejects a URL that is not yet valid or has expired.
+fn check_expiry(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error> {
     let digits = !expires.is_empty() && expires.bytes().all(|b| b.is_ascii_digit());
     let expires: u64 = match expires.parse() {
         Ok(0) => return Err(malformed("X-Amz-Expires must be at least 1 second")),

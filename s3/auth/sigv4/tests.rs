@@ -1,4 +1,4 @@
-//! The published examples for version 4 from AWS, and one refusal for each way to be wrong.
+//! Tests SigV4 against AWS's published examples, and checks that each kind of invalid request is rejected.
 
 use super::keys::Secret;
 use super::*;
@@ -158,9 +158,8 @@ fn a_request_without_a_signature_is_anonymous() {
     assert_eq!(verify(&unsigned).unwrap().principal, Principal::Anonymous);
 }
 
-/// A header whose whole name is the prefix was not treated as one that must be signed. A changed bit could turn the
-/// signed, empty `x-amz-acl: ` into `x-amz-:cl: `, and the signature still held. Found by the fuzz target
-/// `sigv4_header`.
+/// Regression test, found by the fuzz target `sigv4_header`: a header named just `x-amz-` did not have to be signed. A
+/// bit flip could turn the signed, empty `x-amz-acl: ` into `x-amz-:cl: `, and the signature still verified.
 #[test]
 fn a_header_named_by_the_prefix_alone_must_be_signed_too() {
     let request = example_get().replace("Range:", "X-Amz-: b\r\nRange:");
@@ -209,9 +208,9 @@ fn header_values_are_trimmed_joined_and_collapsed() {
 
 #[test]
 fn signing_keys_are_cached_and_limited_in_number() {
-    let mut keys = SigningKeys::default();
+    let mut keys = SigningKeyCache::default();
     let (key, secret): (Arc<str>, _) = (Arc::from(KEY), Secret::new(SECRET));
-    for day in 0..SigningKeys::MAX * 2 {
+    for day in 0..SigningKeyCache::MAX * 2 {
         keys.get(&key, &secret, &day.to_string(), "r");
     }
     let text = |key: SigningKey| hmac::Mac::finalize(key.mac()).into_bytes();
@@ -223,14 +222,15 @@ fn signing_keys_are_cached_and_limited_in_number() {
 fn a_verifier_uses_the_current_credentials() {
     let credentials = Credentials::single(KEY, Secret::new(SECRET));
     let mut verifier = Verifier::new("us-east-1", credentials.clone());
-    let mut ask = || verifier.verify(&head(&example_get()), None, THEN).map(|_| ()).map_err(|e| e.code());
-    assert_eq!(ask(), Ok(()));
+    let mut verify_example =
+        || verifier.verify(&head(&example_get()), None, THEN).map(|_| ()).map_err(|e| e.code());
+    assert_eq!(verify_example(), Ok(()));
     credentials.replace([(KEY.to_owned(), Secret::new("another-secret"))]);
-    assert_eq!(ask(), Err(Code::SignatureDoesNotMatch), "the old secret signs no more");
+    assert_eq!(verify_example(), Err(Code::SignatureDoesNotMatch), "the old secret is rejected");
     credentials.replace([]);
-    assert_eq!(ask(), Err(Code::InvalidAccessKeyId));
+    assert_eq!(verify_example(), Err(Code::InvalidAccessKeyId));
     credentials.replace([(KEY.to_owned(), Secret::new(SECRET)), ("OTHER".to_owned(), Secret::new("s"))]);
-    assert_eq!(ask(), Ok(()));
+    assert_eq!(verify_example(), Ok(()));
 }
 
 #[test]
@@ -252,8 +252,7 @@ fn presigned_urls_of_version_2_verify_and_expire() {
     assert_eq!(at(&url.replace("NN7", "NN8"), Some("johnsmith"), 0), Err(Code::InvalidAccessKeyId));
     assert_eq!(at(&url.replace("&Expires=1", "&Expires=x"), Some("johnsmith"), 0), Err(Code::AccessDenied));
     assert!(verifier().verify(&head(url), Some("johnsmith"), 0).is_ok());
-    // A parameter that would select another operation must be signed or is refused; one that selects nothing is
-    // ignored.
+    // A parameter that would select another operation must be signed or is rejected; other parameters are ignored.
     for name in crate::route::selecting_parameters() {
         let code = at(&url.replace("?AWS", &format!("?{name}&AWS")), Some("johnsmith"), 0).unwrap_err();
         assert!(matches!(code, Code::SignatureDoesNotMatch | Code::AccessDenied), "{name}: {code:?}");
@@ -278,17 +277,17 @@ fn only_hexadecimal_digits_are_accepted_in_either_case() {
     }
 }
 
-/// A single unauthenticated request of 62 KB produced a canonical request of 340 MB and kept a core busy for two
-/// seconds: every other byte of its SignedHeaders named a long header.
+/// Regression test: a single unauthenticated request of 62 KB produced a canonical request of 340 MB and kept a core
+/// busy for two seconds, because its SignedHeaders listed one long header repeatedly.
 #[test]
-fn signed_headers_cannot_multiply_a_request() {
+fn signed_headers_cannot_amplify_a_request() {
     let value = "v".repeat(30_000);
     for names in ["x;".repeat(15_000), (0..200).map(|n| format!("n{n};")).collect()] {
         let request = get("/", &format!("X: {value}\r\n"), &format!("{names}host"), &"0".repeat(64));
         let mut verifier = verifier();
         let error = verifier.verify(&head(&request), None, THEN).map(|_| ()).unwrap_err();
         assert_eq!(error.code(), Code::AccessDenied);
-        assert!(verifier.scratch.capacity() == 0, "nothing was computed of it");
+        assert!(verifier.scratch.capacity() == 0, "no canonical request was built");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Objects of more parts than the window, against a whole node.
+//! Tests of streaming objects with more parts than the window, against an in-process node.
 
 use std::rc::Rc;
 
@@ -8,7 +8,7 @@ use engine::ids::DataId;
 use engine::io::unix_ms;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::shard::Placement;
-use raft::state::command::{Kind, PutVersion};
+use raft::state::command::{CommandKind, PutVersion};
 use raft::state::record::VersionKind;
 
 use super::*;
@@ -16,7 +16,7 @@ use crate::service::Service;
 use crate::test_support::{Client, on_a_node};
 
 const PARTS: usize = 2 * WINDOW + 20;
-/// The least that is stored as an extent.
+/// The smallest size that is stored as an extent.
 const PART_BYTES: usize = SMALL_BLOB_BYTES + 1;
 const PARTITION: u16 = 7;
 
@@ -29,7 +29,7 @@ async fn stored(service: Rc<Service>, part: usize) -> BlobRecord {
     let id = service.metadata.new_data_id();
     let (size, plan) = (Some(PART_BYTES as u64), hash::Plan::default());
     let mut writer =
-        BlobWriter::new(bytes, Placement::here(bytes), &holder, PARTITION, id, size, plan).unwrap();
+        BlobWriter::new(bytes, Placement::local(bytes), &holder, PARTITION, id, size, plan).unwrap();
     let content = content(part);
     while writer.received() < size.unwrap() {
         let from = writer.received() as usize;
@@ -50,7 +50,7 @@ async fn stored(service: Rc<Service>, part: usize) -> BlobRecord {
     }
 }
 
-/// A version of so many parts, which no key has.
+/// Stores `parts` blobs and returns a version of them that is not committed under any key.
 async fn object(service: &Rc<Service>, parts: usize) -> Arc<VersionRecord> {
     let writes: Vec<_> = (0..parts).map(|part| spawn(stored(service.clone(), part))).collect();
     let mut blobs = Vec::new();
@@ -71,7 +71,7 @@ async fn open(service: &Service, version: &Arc<VersionRecord>, range: Range<u64>
     let holder = service.bytes.budget().holder();
     let mut reclaimed = Reclaimed::default();
     let opened = ObjectStream::open(
-        (&service.bytes, &service.fleet, Opener::new(&service.keys, None)),
+        (&service.bytes, &service.cluster, KeyResolver::new(&service.keys, None)),
         &holder,
         &mut reclaimed,
         version.clone(),
@@ -98,22 +98,22 @@ async fn read(stream: &mut ObjectStream, count: usize) -> (Vec<u8>, Option<S3Err
     (all, None)
 }
 
-/// As after the object was replaced.
+/// Deletes the blobs, as reclaim does after an object is replaced.
 async fn reclaim(service: &Service, blobs: &[BlobRecord]) {
     let ids = blobs.iter().map(|blob| DataId(blob.data_id.to_bytes())).collect();
     service.bytes.delete(PARTITION, ids).await.unwrap();
 }
 
-/// The number of parts whose bytes are in place.
-fn in_place(service: &Service) -> usize {
+/// Returns the number of parts that are still stored.
+fn stored_parts(service: &Service) -> usize {
     let home = service.bytes.home();
-    home.settle();
+    home.release_leases();
     let framed = (PART_BYTES + 3 * engine::limits::BLOCK_TRAILER_BYTES).next_multiple_of(4096);
     home.segments().stats().extent_live_bytes as usize / framed
 }
 
-/// Whether nobody holds any memory.
-fn all_is_free(service: &Service) -> bool {
+/// Whether all body memory has been released.
+fn memory_is_free(service: &Service) -> bool {
     let budget = service.bytes.budget();
     budget.held(Class::Small) + budget.held(Class::Large) == 0
 }
@@ -132,7 +132,7 @@ fn a_long_object_is_read_through_several_windows() {
             assert!(error.is_none() && bytes == whole[range.clone()], "{range:?}: {error:?}");
             assert!(stream.located.is_empty(), "nothing is located that is not read");
             drop(stream);
-            assert!(all_is_free(&service));
+            assert!(memory_is_free(&service));
         }
     });
 }
@@ -142,16 +142,16 @@ fn a_long_object_is_read_through_several_windows() {
 fn no_more_parts_than_the_window_are_held() {
     on_a_node(async |service, _| {
         let version = object(&service, PARTS).await;
-        assert_eq!(in_place(&service), PARTS);
+        assert_eq!(stored_parts(&service), PARTS);
         let mut stream = open(&service, &version, 0..version.size).await;
         let locations = WINDOW * size_of::<LocatedShard>() + PARTS * size_of::<BlobRecord>();
-        assert_eq!(stream.held.as_ref().map(Held::bytes), Some(locations));
+        assert_eq!(stream.held.as_ref().map(BudgetPermit::bytes), Some(locations));
         read(&mut stream, WINDOW * PART_BYTES).await;
         reclaim(&service, &version.blobs).await;
-        let held = in_place(&service);
+        let held = stored_parts(&service);
         assert!((WINDOW / 2..=WINDOW).contains(&held), "{held} parts are held");
         drop(stream);
-        assert!(in_place(&service) == 0 && all_is_free(&service));
+        assert!(stored_parts(&service) == 0 && memory_is_free(&service));
     });
 }
 
@@ -166,7 +166,7 @@ fn an_object_that_fits_the_window_is_read_to_its_end_even_if_it_is_replaced() {
             let (bytes, error) = read(&mut stream, usize::MAX).await;
             assert!(error.is_none() && bytes == whole[range.clone()], "{range:?}: {error:?}");
             drop(stream);
-            assert!(in_place(&service) == 0 && all_is_free(&service));
+            assert!(stored_parts(&service) == 0 && memory_is_free(&service));
         }
     });
 }
@@ -179,16 +179,20 @@ fn a_part_that_was_reclaimed_before_the_window_reached_it_ends_the_read() {
         reclaim(&service, &version.blobs).await;
         for _ in 0..2 {
             let (bytes, error) = read(&mut stream, usize::MAX).await;
-            assert_eq!(error.map(|error| error.code()), Some(Code::InternalError), "again and again");
+            assert_eq!(
+                error.map(|error| error.code()),
+                Some(Code::InternalError),
+                "every retry must fail too"
+            );
             assert!(bytes.len() <= WINDOW * PART_BYTES && stream.left() > 0);
         }
         drop(stream);
-        assert!(in_place(&service) == 0 && all_is_free(&service));
+        assert!(stored_parts(&service) == 0 && memory_is_free(&service));
     });
 }
 
 #[test]
-fn a_download_whose_later_parts_are_gone_is_broken_off() {
+fn a_download_whose_later_parts_were_reclaimed_is_aborted() {
     on_a_node(async |service, address| {
         let version = object(&service, PARTS).await;
         let put = PutVersion {
@@ -197,20 +201,20 @@ fn a_download_whose_later_parts_are_gone_is_broken_off() {
             version: VersionRecord::clone(&version),
             precondition: None,
         };
-        service.metadata.commit(Kind::PutVersion(Box::new(put))).await.unwrap();
+        service.metadata.commit(CommandKind::PutVersion(Box::new(put))).await.unwrap();
         reclaim(&service, &version.blobs[WINDOW..]).await;
         let mut client = Client::connect(address).await;
         client.send("GET /bucket/long", &[], "").await;
         let head = client.head().await;
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
         assert!(head.contains(&format!("Content-Length: {}\r\n", version.size)), "{head}");
-        let body = client.rest().await.into_bytes();
+        let body = client.read_to_end().await.into_bytes();
         assert!(body.len() >= WINDOW / 2 * PART_BYTES && body.len() <= WINDOW * PART_BYTES, "{}", body.len());
         assert!(body == (0..WINDOW).flat_map(content).take(body.len()).collect::<Vec<_>>());
         while service.counters.connections.get() > 1 {
             engine::io::yield_now().await;
         }
         reclaim(&service, &version.blobs).await;
-        assert!(in_place(&service) == 0 && all_is_free(&service));
+        assert!(stored_parts(&service) == 0 && memory_is_free(&service));
     });
 }

@@ -7,27 +7,27 @@ use futures_lite::future;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::*;
-use crate::service::balancer::{Destination, Spread};
+use crate::service::balancer::{Balancer, Destination};
 use crate::service::deadline::Deadlines;
 
 const STALL: Duration = Duration::from_secs(60);
 
-fn slot_of(deadlines: &Deadlines, accepted: Accepted) -> (Rc<Slot>, Stream) {
-    let (spread, _inbox) = Spread::over(1, 1).pop().unwrap();
-    let Destination::Here(assigned) = spread.place(accepted) else { panic!("there is one core") };
-    (deadlines.register(STALL, assigned.seat), assigned.connection.into_stream())
+fn register(deadlines: &Deadlines, accepted: Accepted) -> (Rc<Deadline>, Stream) {
+    let (balancer, _inbox) = Balancer::for_cores(1, 1).pop().unwrap();
+    let Destination::Local(assigned) = balancer.assign(accepted) else { panic!("there is one core") };
+    (deadlines.register(STALL, assigned.permit), assigned.connection.into_stream())
 }
 
-/// A connection whose memory is of `budget`, and the client's end of it.
+/// Returns a connection that is charged to `budget`, and the client's end of it.
 async fn connected(budget: &Budget) -> (Wire, Stream) {
     let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap();
     let (client, accepted) = future::zip(Stream::connect(address), listener.accept_unbound()).await;
-    let (slot, stream) = slot_of(&Deadlines::default(), accepted.unwrap());
+    let (slot, stream) = register(&Deadlines::default(), accepted.unwrap());
     (Wire::new(stream, slot, budget.holder(), STALL), client.unwrap())
 }
 
-/// Lets the client send so much, and buffers it.
+/// Sends `count` bytes from the client and buffers them in `wire`.
 async fn receive(wire: &mut Wire, client: &mut Stream, count: usize) {
     let wanted = wire.buffered().len() + count;
     let received = async {
@@ -62,7 +62,7 @@ fn silent_tls_client(
     until
 }
 
-/// The goodbye of TLS waited without a deadline where the client had left no room for it.
+/// Regression: sending TLS close_notify had no deadline when the socket's send buffer was full.
 #[test]
 fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
     block_on(async {
@@ -73,7 +73,7 @@ fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let client = silent_tls_client(listener.local_addr().unwrap(), made.cert.der().clone());
         let (deadlines, budget) = (Deadlines::default(), Budget::new());
-        let (slot, stream) = slot_of(&deadlines, listener.accept_unbound().await.unwrap());
+        let (slot, stream) = register(&deadlines, listener.accept_unbound().await.unwrap());
         let stream = stream.accept_tls(config).await.unwrap();
         let mut wire = Wire::new(stream, slot, budget.holder(), STALL);
         let bytes = vec![0; 1 << 20];
@@ -83,7 +83,10 @@ fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
             engine::io::yield_now().await;
         }
         let mut closed = pin!(wire.linger(0, STALL));
-        assert!(future::poll_once(closed.as_mut()).await.is_none(), "there is no room");
+        assert!(
+            future::poll_once(closed.as_mut()).await.is_none(),
+            "closing must block on the full send buffer"
+        );
         deadlines.expire_all();
         assert!(timeout(Duration::from_secs(10), closed).await.is_ok());
         drop(client);
@@ -91,7 +94,7 @@ fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
     .unwrap();
 }
 
-/// The buffer was cut to what it held at each byte, and copied to double it for the next one.
+/// Regression: the buffer was shrunk to fit after each byte, and reallocated for the next.
 #[test]
 fn a_long_head_that_comes_byte_by_byte_is_not_copied_for_each() {
     block_on(async {
@@ -109,10 +112,10 @@ fn a_long_head_that_comes_byte_by_byte_is_not_copied_for_each() {
     .unwrap();
 }
 
-/// A connection that had received a long head or the start of a body accounted for it until its end: a hundred idle
-/// ones slowed everybody's input down.
+/// Regression: a long head or the start of a body stayed charged until the connection closed, so a hundred idle
+/// connections slowed down input for all clients.
 #[test]
-fn input_that_was_used_is_accounted_for_no_longer() {
+fn consumed_input_is_released_from_the_budget() {
     block_on(async {
         let budget = Budget::new();
         let (mut wire, mut client) = connected(&budget).await;
@@ -122,7 +125,7 @@ fn input_that_was_used_is_accounted_for_no_longer() {
         wire.begin(20_000).unwrap();
         assert!(budget.held(Class::Input) >= 60_000);
         wire.consume(40_000);
-        assert_eq!(budget.held(Class::Input), 20_000, "the head is still there");
+        assert_eq!(budget.held(Class::Input), 20_000, "the head must still be charged");
         wire.end_request();
         assert_eq!(budget.held(Class::Input), 0);
     })
@@ -131,18 +134,18 @@ fn input_that_was_used_is_accounted_for_no_longer() {
 
 #[test]
 fn a_client_below_the_minimum_rate_runs_out_of_time() {
-    // A pause is made up for by as many bytes as the rate asks for; a byte now and then is not enough.
-    let mut pace = Pace::default();
+    // Enough bytes at the minimum rate make up for a pause; an occasional byte does not.
+    let mut rate = RateMeter::default();
     for _ in 0..1000 {
-        assert_eq!(pace.patience(STALL, Duration::ZERO), STALL);
-        pace.waited += Duration::from_secs(15);
-        pace.bytes += 15 * BODY_BYTES_PER_SECOND;
+        assert_eq!(rate.timeout(STALL, Duration::ZERO), STALL);
+        rate.waited += Duration::from_secs(15);
+        rate.bytes += 15 * BODY_BYTES_PER_SECOND;
     }
-    let mut pace = Pace::default();
+    let mut rate = RateMeter::default();
     let mut waited = 0;
-    while pace.patience(STALL, Duration::ZERO) > Duration::ZERO {
-        pace.waited += Duration::from_secs(1);
-        pace.bytes += 1;
+    while rate.timeout(STALL, Duration::ZERO) > Duration::ZERO {
+        rate.waited += Duration::from_secs(1);
+        rate.bytes += 1;
         waited += 1;
     }
     assert!((60..=61).contains(&waited), "{waited}");

@@ -48,7 +48,7 @@ fn an_absolute_target_names_the_host_that_the_header_names() {
     assert_eq!(parse("GET k HTTP/1.1\r\nHost: h\r\n\r\n").unwrap_err().code(), Code::InvalidURI);
 }
 
-/// A presigned URL for `http://one.example/k` was also valid for `/k` in the bucket `two`: if it was sent with the
+/// Regression test: a presigned URL for `http://one.example/k` was also valid for `/k` in the bucket `two`. With the
 /// absolute target `http://two.example/k`, the signature was checked against the Host header, but the bucket was taken
 /// from the target.
 #[test]
@@ -128,7 +128,7 @@ fn anything_that_could_smuggle_a_request_is_refused() {
 }
 
 #[test]
-fn heads_that_are_not_http_1_are_refused_at_once() {
+fn heads_that_are_not_http_1_are_refused_immediately() {
     let code = |bytes: &[u8]| RequestHead::new().parse(bytes).unwrap_err().code();
     assert_eq!(code(b"\x16\x03\x01"), Code::BadRequest);
     assert_eq!(code(b"GET / HTTP/1.1\n"), Code::BadRequest);
@@ -182,7 +182,7 @@ fn the_memory_of_a_usual_head_is_kept_and_that_of_a_long_one_freed() {
         let mut head = parse(&text).unwrap();
         head.trim();
         assert_eq!(head.bytes.capacity() > 0, kept);
-        assert!(head.parse(text.as_bytes()).unwrap().is_some(), "it goes on being of use");
+        assert!(head.parse(text.as_bytes()).unwrap().is_some(), "the head is reusable after trim");
     }
 }
 
@@ -240,8 +240,8 @@ fn a_header_is_found_in_any_case_and_among_many_others() {
     assert!(names.iter().all(|name| head.header(name).is_none()));
 }
 
-/// A presigned URL whose query contained `x-amz-meta-*`, `x-amz-acl` or `x-amz-copy-source` was accepted, but these
-/// parameters were dropped. The SDKs for JavaScript and Java and boto3's version 2 put headers there.
+/// Regression test: `x-amz-meta-*`, `x-amz-acl` and `x-amz-copy-source` in a presigned query were silently dropped. The
+/// SDKs for JavaScript and Java and boto3's version 2 signer put headers there.
 #[test]
 fn headers_in_a_presigned_query_count_as_sent() {
     let presigned = |query: &str, headers: &str| {

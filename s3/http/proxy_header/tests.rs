@@ -18,20 +18,20 @@ fn client(text: &str) -> Option<SocketAddr> {
 #[test]
 fn both_versions_name_the_client() {
     let line = b"PROXY TCP4 192.0.2.1 198.51.100.7 50000 443\r\nGET / HTTP/1.1\r\n";
-    assert_eq!(parse(line), Ok(Preamble::Header(45, client("192.0.2.1:50000"))));
+    assert_eq!(parse(line), Ok(ProxyHeader::Complete(45, client("192.0.2.1:50000"))));
     let line = b"PROXY TCP6 2001:db8::1 ::1 1 0\r\n";
-    assert_eq!(parse(line), Ok(Preamble::Header(line.len(), client("[2001:db8::1]:1"))));
+    assert_eq!(parse(line), Ok(ProxyHeader::Complete(line.len(), client("[2001:db8::1]:1"))));
     let header = tcp4(b"");
-    assert_eq!(parse(&header), Ok(Preamble::Header(28, client("192.0.2.1:50000"))));
+    assert_eq!(parse(&header), Ok(ProxyHeader::Complete(28, client("192.0.2.1:50000"))));
     let mut body = [0; 36];
     (body[15], body[33]) = (1, 80);
-    assert_eq!(parse(&binary(0x21, 0x21, &body)), Ok(Preamble::Header(52, client("[::1]:80"))));
+    assert_eq!(parse(&binary(0x21, 0x21, &body)), Ok(ProxyHeader::Complete(52, client("[::1]:80"))));
 }
 
 #[test]
-fn a_proxy_that_speaks_for_itself_or_for_no_address_names_no_client() {
+fn local_and_unknown_headers_name_no_client() {
     for line in ["PROXY UNKNOWN\r\n", "PROXY UNKNOWN ffff:: ffff:: 1 2\r\n"] {
-        assert_eq!(parse(line.as_bytes()), Ok(Preamble::Header(line.len(), None)));
+        assert_eq!(parse(line.as_bytes()), Ok(ProxyHeader::Complete(line.len(), None)));
     }
     for (command, family, body) in [
         (0x20, 0x00, &b""[..]),
@@ -42,17 +42,17 @@ fn a_proxy_that_speaks_for_itself_or_for_no_address_names_no_client() {
         (0x21, 0x31, &[7; 216]),
     ] {
         let header = binary(command, family, body);
-        assert_eq!(parse(&header), Ok(Preamble::Header(header.len(), None)), "{command:x} {family:x}");
+        assert_eq!(parse(&header), Ok(ProxyHeader::Complete(header.len(), None)), "{command:x} {family:x}");
     }
 }
 
 #[test]
 fn requests_and_handshakes_are_not_headers() {
     for bytes in ["GET / HTTP/1.1\r\n", "PUT /b/k HTTP/1.1", "PROPFIND ", "\r\nGET /", "\x16\x03\x01", "PX"] {
-        assert_eq!(parse(bytes.as_bytes()), Ok(Preamble::Absent), "{bytes:?}");
+        assert_eq!(parse(bytes.as_bytes()), Ok(ProxyHeader::Absent), "{bytes:?}");
     }
     for bytes in ["", "P", "PROXY", "PROXY ", "PROXY TCP4 1.2.3.4", "\r", "\r\n\r\n\0\r\nQUIT\n", "\r\n"] {
-        assert_eq!(parse(bytes.as_bytes()), Ok(Preamble::Partial), "{bytes:?}");
+        assert_eq!(parse(bytes.as_bytes()), Ok(ProxyHeader::Partial), "{bytes:?}");
     }
 }
 
@@ -80,12 +80,12 @@ fn lines_that_two_parsers_could_understand_differently_are_malformed() {
     }
     let endless = [b"PROXY UNKNOWN ".to_vec(), vec![b'x'; LINE_BYTES_MAX]].concat();
     assert_eq!(parse(&endless), Err(Malformed));
-    assert_eq!(parse(&endless[..LINE_BYTES_MAX - 1]), Ok(Preamble::Partial));
+    assert_eq!(parse(&endless[..LINE_BYTES_MAX - 1]), Ok(ProxyHeader::Partial));
 }
 
 #[test]
 fn binary_headers_that_deviate_from_the_specification_are_malformed() {
-    let long = [0; PREAMBLE_BYTES_MAX];
+    let long = [0; PROXY_HEADER_BYTES_MAX];
     for (command, family, body) in [
         (0x11, 0x11, &[0; 12][..]),
         (0x22, 0x11, &[0; 12]),
@@ -105,7 +105,7 @@ fn binary_headers_that_deviate_from_the_specification_are_malformed() {
 #[test]
 fn extensions_must_fill_their_space_and_a_checksum_must_match() {
     let plain = tcp4(&[0x04, 0, 2, 0, 0, 0xea, 0, 1, 7]);
-    assert_eq!(parse(&plain), Ok(Preamble::Header(plain.len(), client("192.0.2.1:50000"))));
+    assert_eq!(parse(&plain), Ok(ProxyHeader::Complete(plain.len(), client("192.0.2.1:50000"))));
     for cut in [&[0x04][..], &[0x04, 0], &[0x04, 0, 2, 0], &[0x04, 0, 0, 9]] {
         assert_eq!(parse(&tcp4(cut)), Err(Malformed), "{cut:?}");
     }
@@ -113,7 +113,7 @@ fn extensions_must_fill_their_space_and_a_checksum_must_match() {
     let checksum = Checksum::of(ChecksumAlgorithm::Crc32c, &header);
     let at = header.len() - 4;
     header[at..].copy_from_slice(checksum.as_bytes());
-    assert!(matches!(parse(&header), Ok(Preamble::Header(_, Some(_)))));
+    assert!(matches!(parse(&header), Ok(ProxyHeader::Complete(_, Some(_)))));
     header[at] ^= 1;
     assert_eq!(parse(&header), Err(Malformed));
 }
@@ -131,10 +131,10 @@ proptest! {
     ) {
         let whole = [header, after].concat();
         let last = parse(&whole);
-        let first = (0..=whole.len()).map(|end| parse(&whole[..end])).find(|read| *read != Ok(Preamble::Partial));
-        prop_assert_eq!(first.unwrap_or(Ok(Preamble::Partial)), last);
-        if let Ok(Preamble::Header(length, _)) = last {
-            prop_assert!(length <= whole.len() && length <= PREAMBLE_BYTES_MAX);
+        let first = (0..=whole.len()).map(|end| parse(&whole[..end])).find(|read| *read != Ok(ProxyHeader::Partial));
+        prop_assert_eq!(first.unwrap_or(Ok(ProxyHeader::Partial)), last);
+        if let Ok(ProxyHeader::Complete(length, _)) = last {
+            prop_assert!(length <= whole.len() && length <= PROXY_HEADER_BYTES_MAX);
         }
     }
 }

@@ -6,19 +6,19 @@ const KEY: &str = "pO3upElrwuEXSoFwCfnZPdSsmt/xWeFa0N9KgDijwVs=";
 const KEY_MD5: &str = "DWygnHRtgiJ77HCm+1rvHw==";
 
 fn key_headers(algorithm: &str, key: &str, md5: &str) -> String {
-    [(OF_OBJECT.algorithm, algorithm), (OF_OBJECT.key, key), (OF_OBJECT.md5, md5)]
+    [(OBJECT_KEY_HEADERS.algorithm, algorithm), (OBJECT_KEY_HEADERS.key, key), (OBJECT_KEY_HEADERS.md5, md5)]
         .into_iter()
         .filter(|(_, value)| !value.is_empty())
         .map(|(name, value)| format!("{name}: {value}\r\n"))
         .collect()
 }
 
-fn sent(headers: &str, may_travel: bool) -> Result<Option<ClientKey>, Code> {
-    ClientKey::from_head(&head(headers), &OF_OBJECT, may_travel).map_err(|error| error.code())
+fn sent(headers: &str, key_allowed: bool) -> Result<Option<ClientKey>, Code> {
+    ClientKey::from_head(&head(headers), &OBJECT_KEY_HEADERS, key_allowed).map_err(|error| error.code())
 }
 
 #[test]
-fn a_clients_key_is_complete_and_right_and_does_not_travel_in_plain_text() {
+fn a_client_key_must_be_complete_valid_and_sent_securely() {
     let good = key_headers("AES256", KEY, KEY_MD5);
     assert_eq!(sent(&good, true).unwrap().unwrap().md5, KEY_MD5);
     assert!(sent("", false).unwrap().is_none());
@@ -43,9 +43,9 @@ fn a_clients_key_is_complete_and_right_and_does_not_travel_in_plain_text() {
 }
 
 #[test]
-fn the_method_of_encryption_is_one_that_the_cluster_has() {
+fn only_supported_encryption_methods_are_accepted() {
     let wanted = |headers: &str, has_client_key, encrypts| {
-        check_wanted(&head(headers), has_client_key, encrypts).map_err(|error| error.code())
+        check_requested(&head(headers), has_client_key, encrypts).map_err(|error| error.code())
     };
     let method = |name: &str| format!("{METHOD}: {name}\r\n");
     assert_eq!(wanted("", false, false), Ok(()));
@@ -93,21 +93,22 @@ fn an_object_is_read_with_its_own_key_only() {
 }
 
 #[test]
-fn a_blobs_key_follows_the_master_key() {
+fn a_data_key_is_rewrapped_with_the_new_master_key() {
     let ring = Arc::new(KeyRing::new([1, 2].map(|byte| WrappingKey::new(&[byte; KEY_BYTES])).to_vec()));
     let [old, new]: [u64; 2] = ring.fingerprints().collect::<Vec<_>>().try_into().unwrap();
     let id = DataId([7; 16]);
-    let (_, key) = new_blob_key(&ring, Some(old), None, id).unwrap().unwrap();
+    let (_, key) = new_data_key(&ring, Some(old), None, id).unwrap().unwrap();
     let mut blob = BlobRecord { data_id: id.0.into(), key: Some(key), ..BlobRecord::default() };
-    let opens = |blob: &BlobRecord, ring: &Arc<KeyRing>| Opener::new(ring, None).key_of(blob).is_ok();
-    assert!(opens(&blob, &ring));
+    let unwraps =
+        |blob: &BlobRecord, ring: &Arc<KeyRing>| KeyResolver::new(ring, None).data_key(blob).is_ok();
+    assert!(unwraps(&blob, &ring));
     rewrap(&ring, new, &mut blob);
     assert_eq!(blob.key.as_ref().and_then(|key| key.master()), Some(new));
     let [only_old, only_new] =
         [1, 2].map(|byte| Arc::new(KeyRing::new(vec![WrappingKey::new(&[byte; KEY_BYTES])])));
-    assert!(opens(&blob, &only_new) && !opens(&blob, &only_old));
-    assert_eq!(new_blob_key(&only_old, Some(new), None, id).err().unwrap().code(), Code::ServiceUnavailable);
-    // Without both keys it stays as it is.
+    assert!(unwraps(&blob, &only_new) && !unwraps(&blob, &only_old));
+    assert_eq!(new_data_key(&only_old, Some(new), None, id).err().unwrap().code(), Code::ServiceUnavailable);
+    // Rewrapping needs both master keys; otherwise the record is unchanged.
     let before = blob.clone();
     rewrap(&only_new, old, &mut blob);
     assert!(blob == before);

@@ -40,7 +40,7 @@ fn overrides_replace_stored_values_and_cannot_inject_headers() {
     assert_eq!(written(&ObjectHeaders::default(), ""), "Content-Type: binary/octet-stream\r\n");
 }
 
-/// "gzip, br" came back as "gzip,br": the codings were joined again.
+/// Regression test: "gzip, br" came back as "gzip,br", because the codings were split and rejoined.
 #[test]
 fn a_content_encoding_comes_back_as_it_was_sent_without_aws_chunked() {
     for (sent, kept) in [
@@ -72,7 +72,7 @@ fn metadata_is_bounded() {
 
 const ME: Owner<'static> = Owner { id: "me", account_id: "123456789012" };
 
-/// Only the canonical user id was compared, which no client sends: the header names an account by its twelve digits.
+/// Regression test: only the canonical user id was compared, but clients send the twelve-digit account id.
 #[test]
 fn the_expected_owner_is_an_account() {
     for header in ["x-amz-expected-bucket-owner", "X-Amz-Source-Expected-Bucket-Owner"] {
@@ -89,7 +89,7 @@ fn the_expected_owner_is_an_account() {
     }
 }
 
-/// Every class except STANDARD was refused, although backup programs are configured with others.
+/// Regression test: every class except STANDARD was rejected, although backup programs are configured with others.
 #[test]
 fn storage_classes_keep_their_name_and_standard_is_not_stored() {
     let of = |class: &str| {

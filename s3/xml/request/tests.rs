@@ -89,8 +89,8 @@ fn a_delete_has_limits_and_must_be_complete() {
     assert_eq!(code(delete(b"<Delete>\xff</Delete>")), Code::MalformedXML);
 }
 
-/// Keys with control characters were deleted if the document named them, although XML 1.0 has no way to write them. The
-/// response then repeated them in a form that no parser accepts.
+/// Regression test: a Delete could name keys with control characters, although XML 1.0 cannot represent them. The
+/// response then echoed them in a form that no parser accepts.
 #[test]
 fn characters_that_xml_forbids_are_refused() {
     for key in
@@ -151,11 +151,11 @@ fn a_completion_yields_its_parts_in_order() {
     assert_eq!(of(&all).unwrap().len(), 10_000);
 }
 
-/// A document of 10,000 parts kept its core busy for 10 ms, one that was made for it for 50.
+/// Regression test: a document of 10,000 parts kept its core busy for 10 ms, and a crafted document for 50 ms.
 #[test]
 fn a_long_document_lets_other_tasks_run() {
     let part = |number: usize| format!("<Part><ETag>a</ETag><PartNumber>{number}</PartNumber></Part>");
-    for (inner, at_once) in [
+    for (inner, in_one_poll) in [
         ((1..=100).map(part).collect::<String>(), true),
         ((1..=10_000).map(part).collect(), false),
         ("<!---->".repeat(10_000) + &part(1), false),
@@ -163,12 +163,13 @@ fn a_long_document_lets_other_tasks_run() {
     ] {
         let document = format!("<CompleteMultipartUpload>{inner}</CompleteMultipartUpload>");
         let polled = block_on(poll_once(super::complete(document.as_bytes())));
-        assert_eq!(polled.is_some(), at_once, "{} bytes", document.len());
+        assert_eq!(polled.is_some(), in_one_poll, "{} bytes", document.len());
         assert!(complete(document.as_bytes()).is_ok());
     }
 }
 
-/// Clients that write an element for each algorithm, empty if they have no value, could complete no upload.
+/// Regression test: clients that write an element for each algorithm, empty if they have no value, could not complete
+/// any upload.
 #[test]
 fn an_empty_checksum_of_a_completed_part_is_ignored() {
     let of = |inner: &str| {

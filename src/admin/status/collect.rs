@@ -8,15 +8,16 @@ use prost::Message;
 use raft::state::record;
 
 use super::{
-    Class, Core, DiskFault, Encryption, IoBackend, Member, MemberRole, MemberState, Named, Raft, Status,
+    ClassLatency, Core, DiskFault, Encryption, IoBackend, Member, MemberRole, MemberState, NamedCount, Raft,
+    Status,
 };
 use crate::admin::Admin;
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
 use crate::cluster::RpcResult;
-use crate::cluster::peer_pool::Neighbours;
-use crate::config::master_keys::shown;
+use crate::cluster::peer_pool::PeerPool;
+use crate::config::master_keys::format_fingerprint;
 use crate::identity::NodeRecord;
-use crate::telemetry::metrics::{Board, CoreStats, Latency, Span};
+use crate::telemetry::metrics::{CoreStats, Latency, StatsRegistry, StatsWindow};
 
 /// Handles [`GetStatus`].
 pub async fn get(admin: &Admin, request: StatusRequest) -> RpcResult<Status> {
@@ -24,9 +25,9 @@ pub async fn get(admin: &Admin, request: StatusRequest) -> RpcResult<Status> {
 }
 
 /// Returns the members as this node sees them. With `fetch`, includes the own status of each peer that responds in time.
-pub async fn members(peers: &Neighbours, fetch: bool) -> Vec<Member> {
+pub async fn members(peers: &PeerPool, fetch: bool) -> Vec<Member> {
     let start_call = |member: record::Member| {
-        let is_called = fetch && member.number != peers.number() && peers.fleet.is_reachable(member.number);
+        let is_called = fetch && member.number != peers.number() && peers.cluster.is_reachable(member.number);
         let call = is_called.then(|| {
             let (dialler, record) = (peers.dialler(), member.record.clone());
             let request =
@@ -49,7 +50,7 @@ pub async fn members(peers: &Neighbours, fetch: bool) -> Vec<Member> {
             record::MemberState::Draining => MemberState::Draining,
             record::MemberState::Removed => continue,
         };
-        let disk_fault = peers.fleet.disk_fault(number).map(|fault| match fault {
+        let disk_fault = peers.cluster.disk_fault(number).map(|fault| match fault {
             io::DiskFault::Hung => DiskFault::Hung,
             io::DiskFault::Failing => DiskFault::Failing,
         });
@@ -65,7 +66,7 @@ pub async fn members(peers: &Neighbours, fetch: bool) -> Vec<Member> {
             role: MemberRole::Learner.into(),
             number: number.into(),
             version: record.version,
-            reachable: peers.fleet.is_reachable(number),
+            reachable: peers.cluster.is_reachable(number),
             disk_fault: disk_fault.map(Into::into),
             status,
         });
@@ -73,9 +74,9 @@ pub async fn members(peers: &Neighbours, fetch: bool) -> Vec<Member> {
     members
 }
 
-/// The status of the node that `record` describes, with the members that it knows: none before its group has started.
-fn gather(record: &NodeRecord, board: &Board, mut members: Vec<Member>) -> Status {
-    let (raft, keys) = (board.raft(), board.keys());
+/// Builds this node's status. `members` is empty until the Raft group has started; then only this node is listed.
+fn gather(record: &NodeRecord, registry: &StatsRegistry, mut members: Vec<Member>) -> Status {
+    let (raft, keys) = (registry.raft(), registry.keys());
     if members.is_empty() {
         members.push(Member {
             node_id: record.node_id().to_string(),
@@ -92,8 +93,8 @@ fn gather(record: &NodeRecord, board: &Board, mut members: Vec<Member>) -> Statu
     }
     for member in &mut members {
         let number = Some(u64::from(member.number));
-        let votes = raft.voters.iter().any(|voter| Some(*voter) == number);
-        let follower = if votes { MemberRole::Voter } else { MemberRole::Learner };
+        let is_voter = raft.voters.iter().any(|voter| Some(*voter) == number);
+        let follower = if is_voter { MemberRole::Voter } else { MemberRole::Learner };
         member.set_role(if raft.leader == number { MemberRole::Leader } else { follower });
     }
     Status {
@@ -101,13 +102,13 @@ fn gather(record: &NodeRecord, board: &Board, mut members: Vec<Member>) -> Statu
         cluster_id: record.cluster_id().to_string(),
         cluster_name: record.cluster_name.clone(),
         number: record.number().into(),
-        uptime_ms: board.uptime().as_millis() as u64,
-        waits_for: board.waits_for(),
-        warnings: board.health().warnings,
+        uptime_ms: registry.uptime().as_millis() as u64,
+        waits_for: registry.waits_for(),
+        warnings: registry.health().warnings,
         io: if Fallback::Epoll.is_enabled() { IoBackend::Epoll } else { IoBackend::IoUring }.into(),
         members,
-        cores: (0..board.cores())
-            .filter_map(|core| board.span(core).map(|span| of_core(core, &span)))
+        cores: (0..registry.cores())
+            .filter_map(|core| registry.window(core).map(|span| core_status(core, &span)))
             .collect(),
         raft: Some(Raft {
             state: raft.state.into(),
@@ -117,17 +118,17 @@ fn gather(record: &NodeRecord, board: &Board, mut members: Vec<Member>) -> Statu
             applied: raft.applied,
             snapshot: raft.snapshot,
         }),
-        encryption: keys.record.map(|record| Encryption::of(record, keys.left)),
-        master_keys: keys.held.into_iter().map(shown).collect(),
+        encryption: keys.record.map(|record| Encryption::new(record, keys.pending_blobs)),
+        master_keys: keys.held.into_iter().map(format_fingerprint).collect(),
     }
 }
 
-fn of_core(core: u16, span: &Span) -> Core {
-    let latest = &*span.latest;
-    let nothing = CoreStats::default();
-    let earlier = span.earlier.as_deref().unwrap_or(&nothing);
+fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
+    let latest = &*snapshots.latest;
+    let zero = CoreStats::default();
+    let earlier = snapshots.earlier.as_deref().unwrap_or(&zero);
     // Without an earlier snapshot the window begins with the process.
-    let window = span.earlier.as_ref().map_or(latest.total, |earlier| latest.at - earlier.at);
+    let window = snapshots.earlier.as_ref().map_or(latest.total, |earlier| latest.at - earlier.at);
     let seconds = window.as_secs_f64().max(1e-3);
     let rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds;
 
@@ -135,7 +136,7 @@ fn of_core(core: u16, span: &Span) -> Core {
     let mut classes = Vec::new();
     for latency in &latest.latency {
         let recent = since(latency, earlier);
-        classes.push(Class {
+        classes.push(ClassLatency {
             class: latency.class.to_owned(),
             requests_per_second: recent.len() as f64 / seconds,
             p50_us: recent.value_at_quantile(0.5),
@@ -151,7 +152,7 @@ fn of_core(core: u16, span: &Span) -> Core {
     let busy = latest.busy.saturating_sub(earlier.busy).as_secs_f64();
     Core {
         core: u32::from(core),
-        requests_per_second: rate(finished(latest), finished(earlier)),
+        requests_per_second: rate(request_count(latest), request_count(earlier)),
         bytes_in_per_second: rate(latest.bytes_in, earlier.bytes_in),
         bytes_out_per_second: rate(latest.bytes_out, earlier.bytes_out),
         p50_us: quantile(0.5),
@@ -162,36 +163,36 @@ fn of_core(core: u16, span: &Span) -> Core {
         segments: named(&latest.segments),
         live_bytes: latest.live_bytes,
         dead_bytes: latest.dead_bytes,
-        requests_total: finished(latest),
-        repair_pending_blobs: latest.repair.waiting.blobs,
-        repair_pending_bytes: latest.repair.waiting.bytes,
+        requests_total: request_count(latest),
+        repair_pending_blobs: latest.repair.pending.blobs,
+        repair_pending_bytes: latest.repair.pending.bytes,
         repaired_bytes_per_second: rate(latest.repair.repaired.bytes, earlier.repair.repaired.bytes),
-        degraded_blobs: latest.repair.reduced.blobs,
-        degraded_bytes: latest.repair.reduced.bytes,
+        degraded_blobs: latest.repair.degraded.blobs,
+        degraded_bytes: latest.repair.degraded.bytes,
         critical_blobs: latest.repair.critical.blobs,
         critical_bytes: latest.repair.critical.bytes,
         classes,
     }
 }
 
-/// The latencies that a class recorded since an earlier snapshot.
+/// Returns the latencies that a class has recorded since an earlier snapshot.
 fn since(latency: &Latency, earlier: &CoreStats) -> Histogram<u64> {
     let mut recent = latency.histogram.clone();
     if let Some(before) = earlier.latency.iter().find(|before| before.class == latency.class)
         && recent.subtract(&before.histogram).is_err()
     {
-        // The histograms don't match; then all latencies since the start are the better answer.
+        // The histograms are incompatible: fall back to all latencies since the start.
         recent.clone_from(&latency.histogram);
     }
     recent
 }
 
-fn finished(stats: &CoreStats) -> u64 {
+fn request_count(stats: &CoreStats) -> u64 {
     stats.requests.iter().map(|request| request.count).sum()
 }
 
-fn named(pairs: &[(&'static str, u64)]) -> Vec<Named> {
-    pairs.iter().map(|(name, count)| Named { name: (*name).to_owned(), count: *count }).collect()
+fn named(pairs: &[(&'static str, u64)]) -> Vec<NamedCount> {
+    pairs.iter().map(|(name, count)| NamedCount { name: (*name).to_owned(), count: *count }).collect()
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use raft::Role;
 use raft::state::record::EncryptionRecord;
 use serde::{Serialize, Serializer};
 
-use crate::config::master_keys::shown;
+use crate::config::master_keys::format_fingerprint;
 
 /// A member's role in the Raft group. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
@@ -69,10 +69,10 @@ fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, S: Serializ
     (*number).into().and_then(|number| E::try_from(number).ok()).serialize(out)
 }
 
-/// A node's answer to the status call. Field numbers are frozen.
+/// A node's response to the status call. Field numbers are frozen.
 #[derive(Clone, PartialEq, prost::Message, Serialize)]
 pub struct Status {
-    /// The version that runs.
+    /// The running version.
     #[prost(string, tag = "1")]
     pub version: String,
     /// The cluster's id.
@@ -84,7 +84,7 @@ pub struct Status {
     /// Milliseconds since the node started.
     #[prost(uint64, tag = "4")]
     pub uptime_ms: u64,
-    /// What the node waits for before it is ready.
+    /// The conditions that keep the node from being ready.
     #[prost(string, repeated, tag = "5")]
     pub waits_for: Vec<String>,
     /// The members of the cluster.
@@ -99,7 +99,7 @@ pub struct Status {
     /// This node's number in the cluster.
     #[prost(uint32, tag = "9")]
     pub number: u32,
-    /// How the cluster encrypts; absent if it does not.
+    /// The cluster's encryption settings; absent if encryption is off.
     #[prost(message, optional, tag = "10")]
     pub encryption: Option<Encryption>,
     /// The fingerprints of the master keys that this node has.
@@ -114,25 +114,29 @@ pub struct Status {
     pub warnings: Vec<String>,
 }
 
-/// How the cluster encrypts. Master keys are named by their fingerprints.
+/// The cluster's encryption settings. Master keys are identified by their fingerprints.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
 pub struct Encryption {
     /// The master key for new blobs.
     #[prost(string, tag = "1")]
     pub master_key: String,
-    /// The one before, while blobs may still need it.
+    /// The previous master key, while blobs may still need it.
     #[prost(string, tag = "2")]
     pub retiring_key: String,
-    /// How many blobs needed that one at the last look, at the node that leads the group.
+    /// The number of blobs that still needed the previous key at the last scan. Only the leader reports it.
     #[prost(uint64, tag = "3")]
     pub pending_blobs: u64,
 }
 
 impl Encryption {
-    /// As a record has it.
-    pub fn of(record: EncryptionRecord, left: u64) -> Encryption {
-        let retiring = record.retiring.map(shown).unwrap_or_default();
-        Encryption { master_key: shown(record.master), retiring_key: retiring, pending_blobs: left }
+    /// Builds the report from the stored record and the number of blobs that still need the previous key.
+    pub fn new(record: EncryptionRecord, left: u64) -> Encryption {
+        let retiring = record.retiring.map(format_fingerprint).unwrap_or_default();
+        Encryption {
+            master_key: format_fingerprint(record.master),
+            retiring_key: retiring,
+            pending_blobs: left,
+        }
     }
 }
 
@@ -167,18 +171,18 @@ pub struct Member {
     /// The version that it last started with.
     #[prost(string, tag = "9")]
     pub version: String,
-    /// What it does in the cluster: joining, active, out or draining.
+    /// Its state: joining, active, out or draining.
     #[prost(enumeration = "MemberState", tag = "15")]
     #[serde(serialize_with = "by_name::<MemberState, _, _>")]
     pub state: i32,
-    /// Whether the node that answers can reach it.
+    /// Whether the reporting node can reach it.
     #[prost(bool, tag = "11")]
     pub reachable: bool,
-    /// `hung` or `failing` while its disk takes no writes.
+    /// `hung` or `failing` while its disk accepts no writes.
     #[prost(enumeration = "DiskFault", optional, tag = "16")]
     #[serde(serialize_with = "by_name::<DiskFault, _, _>")]
     pub disk_fault: Option<i32>,
-    /// What it says of itself; absent where it was not asked, or did not answer in time.
+    /// Its own status report; absent if it was not requested, or did not arrive in time.
     #[prost(message, optional, boxed, tag = "12")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<Box<Status>>,
@@ -216,10 +220,10 @@ pub struct Core {
     pub connections: u64,
     /// Current length of each queue.
     #[prost(message, repeated, tag = "9")]
-    pub queues: Vec<Named>,
+    pub queues: Vec<NamedCount>,
     /// Current number of segments by class.
     #[prost(message, repeated, tag = "10")]
-    pub segments: Vec<Named>,
+    pub segments: Vec<NamedCount>,
     /// Bytes of records that are still needed.
     #[prost(uint64, tag = "11")]
     pub live_bytes: u64,
@@ -231,23 +235,23 @@ pub struct Core {
     pub requests_total: u64,
     /// Latency by class of operation.
     #[prost(message, repeated, tag = "14")]
-    pub classes: Vec<Class>,
+    pub classes: Vec<ClassLatency>,
     /// Blobs that wait for repair by this core.
     #[prost(uint64, tag = "15")]
     pub repair_pending_blobs: u64,
     /// Their bytes.
     #[prost(uint64, tag = "16")]
     pub repair_pending_bytes: u64,
-    /// Bytes of blobs repaired a second.
+    /// Bytes of blobs repaired per second.
     #[prost(double, tag = "17")]
     pub repaired_bytes_per_second: f64,
-    /// Blobs of this core's partitions, wherever they are, that lack shards but can lose another one.
+    /// Blobs of this core's partitions, on any node, that are degraded but can still lose another shard.
     #[prost(uint64, tag = "18")]
     pub degraded_blobs: u64,
     /// Their bytes.
     #[prost(uint64, tag = "19")]
     pub degraded_bytes: u64,
-    /// Those that can't lose another one.
+    /// Blobs of this core's partitions that have no redundancy left.
     #[prost(uint64, tag = "20")]
     pub critical_blobs: u64,
     /// Their bytes.
@@ -257,7 +261,7 @@ pub struct Core {
 
 /// A named number.
 #[derive(Clone, PartialEq, prost::Message, Serialize)]
-pub struct Named {
+pub struct NamedCount {
     /// The name.
     #[prost(string, tag = "1")]
     pub name: String,
@@ -268,7 +272,7 @@ pub struct Named {
 
 /// The latency of a class of operations on one core.
 #[derive(Clone, PartialEq, prost::Message, Serialize)]
-pub struct Class {
+pub struct ClassLatency {
     /// The class.
     #[prost(string, tag = "1")]
     pub class: String,
@@ -308,7 +312,7 @@ pub struct Raft {
 }
 
 impl Status {
-    /// How many blobs needed the old master key at the last look of a rotation.
+    /// Returns the number of blobs that still needed the old master key at the last scan of a key rotation.
     pub fn keys_left(&self) -> u64 {
         self.all()
             .filter_map(|status| status.encryption.as_ref())
@@ -317,7 +321,7 @@ impl Status {
             .unwrap_or(0)
     }
 
-    /// The statuses of all nodes that have answered.
+    /// Returns the statuses of this node and of all members that responded.
     pub fn all(&self) -> impl Iterator<Item = &Status> {
         [self].into_iter().chain(self.members.iter().filter_map(|member| member.status.as_deref()))
     }

@@ -4,7 +4,7 @@ pub mod table;
 
 use std::path::PathBuf;
 
-use super::{Out, say};
+use super::{Out, print_line};
 use crate::admin::{api, client};
 use crate::config;
 use crate::error::{Error, Result};
@@ -26,7 +26,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     if flags.json {
         let json = serde_json::to_string_pretty(&status)
             .map_err(|error| Error::failed(format!("cannot encode the status: {error}")))?;
-        return say(out, format_args!("{json}"));
+        return print_line(out, format_args!("{json}"));
     }
-    say(out, format_args!("{}", table::table(&status).trim_end()))
+    print_line(out, format_args!("{}", table::table(&status).trim_end()))
 }

@@ -4,9 +4,9 @@ use std::fmt::Write;
 
 use serde::Serialize;
 
-use crate::admin::status::{Core, Encryption, Member, MemberState, Named, Status};
+use crate::admin::status::{Core, Encryption, Member, MemberState, NamedCount, Status};
 
-/// The status as text for people.
+/// Formats the status as human-readable text.
 pub fn table(status: &Status) -> String {
     let mut out = String::new();
     let ready = match status.waits_for.as_slice() {
@@ -68,7 +68,7 @@ pub fn table(status: &Status) -> String {
     out
 }
 
-/// The nodes that are not ready, and the warnings of all nodes that have answered.
+/// Writes the nodes that are not ready, and the warnings of all nodes that responded.
 fn problems(out: &mut String, status: &Status) {
     for node in status.all() {
         let member = status.members.iter().find(|member| member.number == node.number);
@@ -82,7 +82,7 @@ fn problems(out: &mut String, status: &Status) {
     }
 }
 
-/// How the cluster encrypts, and which nodes can't take part in it.
+/// Writes the encryption state, and the nodes that lack a required master key.
 fn keys(out: &mut String, status: &Status) {
     let Some(Encryption { master_key: master, retiring_key: retiring, .. }) = &status.encryption else {
         return;
@@ -102,7 +102,7 @@ fn keys(out: &mut String, status: &Status) {
     }
 }
 
-/// Blobs that are not as wide as they should be, and what is left to repair on all nodes that have answered, if anything.
+/// Writes the counts of degraded and critical blobs, and the repair backlog of all nodes that responded. Omits zeros.
 fn repair(out: &mut String, status: &Status) {
     let sum = |value: fn(&Core) -> u64| status.cores.iter().map(value).sum::<u64>();
     for (name, blobs, left) in [
@@ -126,25 +126,25 @@ fn repair(out: &mut String, status: &Status) {
 }
 
 fn member_row(status: &Status, member: &Member) -> Vec<String> {
-    // Whoever answers says nothing of itself in its own row.
+    // The queried node's own entry has no nested status; its status is the top-level one.
     let own = member.status.as_deref().unwrap_or(status);
-    let answers = member.status.is_some() || status.number == member.number;
-    let cores = if answers { &own.cores[..] } else { &[] };
+    let responded = member.status.is_some() || status.number == member.number;
+    let cores = if responded { &own.cores[..] } else { &[] };
     let sum = |value: fn(&Core) -> f64| {
-        if answers { format!("{:.3}", cores.iter().map(value).sum::<f64>()) } else { "-".to_owned() }
+        if responded { format!("{:.3}", cores.iter().map(value).sum::<f64>()) } else { "-".to_owned() }
     };
     let others = |other: &&Status| other.number != member.number;
-    let witnesses: Vec<&Status> = status.all().filter(others).collect();
-    let reaches = |witness: &&&Status| {
-        witness.members.iter().any(|seen| seen.number == member.number && seen.reachable)
+    let observers: Vec<&Status> = status.all().filter(others).collect();
+    let reaches = |observer: &&&Status| {
+        observer.members.iter().any(|seen| seen.number == member.number && seen.reachable)
     };
     let committed = status.raft.as_ref().map_or(0, |raft| raft.committed);
     let applied = own.raft.as_ref().map_or(0, |raft| raft.applied);
-    let seen = match witnesses.len() {
+    let seen = match observers.len() {
         0 => "-".to_owned(),
-        all => format!("{} of {all}", witnesses.iter().filter(reaches).count()),
+        all => format!("{} of {all}", observers.iter().filter(reaches).count()),
     };
-    let unless_silent = |text: String| if answers { text } else { "-".to_owned() };
+    let if_responded = |text: String| if responded { text } else { "-".to_owned() };
     vec![
         member.number.to_string(),
         member.name.clone(),
@@ -161,20 +161,20 @@ fn member_row(status: &Status, member: &Member) -> Vec<String> {
             None => "down".to_owned(),
         },
         seen,
-        unless_silent(committed.saturating_sub(applied).to_string()),
-        unless_silent(format!("{:.0}", cores.iter().map(|core| core.requests_per_second).sum::<f64>())),
+        if_responded(committed.saturating_sub(applied).to_string()),
+        if_responded(format!("{:.0}", cores.iter().map(|core| core.requests_per_second).sum::<f64>())),
         sum(|core| core.bytes_in_per_second / 1e9),
         sum(|core| core.bytes_out_per_second / 1e9),
-        unless_silent(format!(
+        if_responded(format!(
             "{:.0} %",
             100.0 * cores.iter().map(|core| core.utilization).sum::<f64>() / cores.len().max(1) as f64
         )),
-        unless_silent(bytes(cores.iter().map(|core| core.live_bytes).sum())),
+        if_responded(bytes(cores.iter().map(|core| core.live_bytes).sum())),
     ]
 }
 
 fn core_row(core: &Core) -> Vec<String> {
-    let list = |list: &[Named]| match list {
+    let list = |list: &[NamedCount]| match list {
         [] => "-".to_owned(),
         list => list.iter().map(|one| format!("{} {}", one.name, one.count)).collect::<Vec<_>>().join(", "),
     };
@@ -199,7 +199,7 @@ fn name(value: impl Serialize) -> String {
     serde_json::json!(value).as_str().unwrap_or_default().to_owned()
 }
 
-/// Left-aligned columns, two spaces apart, as wide as their longest cell.
+/// Writes left-aligned columns, two spaces apart, each as wide as its longest cell.
 fn columns(out: &mut String, heads: &[&str], rows: Vec<Vec<String>>) {
     let heads = heads.iter().map(|head| (*head).to_owned()).collect::<Vec<_>>();
     let width =
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_shows_who_reaches_a_member_and_what_it_does() {
+    fn the_table_shows_the_reachability_and_load_of_each_member() {
         let node = |number: u32, reached: [bool; 3]| Status {
             number,
             members: (1..)

@@ -1,10 +1,12 @@
-//! Decides which connections become links.
+//! Authorises the connections between members before they become links.
 //!
-//! Before a Raft link carries a message, each end has checked the other's pinned key, has compared the other's witness with its
-//! own data directory, and has no link to another process of the same node. A link for shards needs such a Raft link.
+//! Before a Raft link carries a message, each end has checked three things: the peer has its pinned key; the peer's
+//! witness (its last known state of this node) does not show the local data directory to be stale; and no other process
+//! of the peer's node is connected. A data link requires such a Raft link.
 //!
-//! A node that was down may not know the current leader. It accepts an unknown peer as a *guest* if a known member vouches for the
-//! peer; or if it has no quorum and knows of no removal, so that only members can have signed the peer's certificate.
+//! A node that was down may not know the current leader. It accepts an unknown peer as a *guest* if a known member
+//! vouches for the peer; or if it has no quorum and knows of no removal, so that only members can have signed the
+//! peer's certificate.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,20 +16,23 @@ use std::time::Duration;
 use engine::ids::NodeId;
 use engine::io::{Instant, Stream, now, sleep, spawn};
 use raft::state::record::{MemberRecord, MemberState};
-use raft::{Answers, Witness};
+use raft::{RpcHandler, Witness};
 
-use super::Neighbours;
+use super::PeerPool;
 use crate::cluster::roster::{PeerId, REMOVED, Verdict};
-use crate::cluster::server::in_time;
-use crate::cluster::{ErrorCode, Hello, Kind, MemberList, PURPOSE_CONTROL, PURPOSE_RAFT, RpcResult, encode};
+use crate::cluster::server::with_timeout;
+use crate::cluster::{
+    ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_RAFT, RpcKind, RpcResult, encode,
+};
 use crate::error::Error;
 use crate::fatal;
 
-/// The deadline of a dial, with its handshake.
+/// The time limit of a dial, including the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a link for shards waits for the Raft link to the same process, and how often it checks.
+/// How long a data link waits for the Raft link to the same process, and how often it checks.
 const RAFT_LINK_WAIT: (Duration, Duration) = (Duration::from_millis(1500), Duration::from_millis(5));
-/// A starting process gives up when a peer reports another process of its node for this long. A dead process's links end sooner.
+/// A starting process exits if a peer reports another process of its node for this long. The links of a dead process
+/// time out sooner.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A guest that is still unknown this long after this node has caught up is disconnected.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,23 +42,24 @@ const UNKNOWN: &str = "the cluster has no member with this id";
 /// The state of the Raft core's handshakes, by member.
 #[derive(Default)]
 pub struct Handshakes {
-    /// The nonce of the process at the other end of the Raft link.
-    processes: RefCell<BTreeMap<u16, u64>>,
-    /// The guests, and the last moment at which this node could not be expected to know them.
+    /// The nonce of the process at the other end of each Raft link.
+    nonces: RefCell<BTreeMap<u16, u64>>,
+    /// The guests, each with the last time at which this node was too far behind to know it.
     guests: RefCell<BTreeMap<u16, (PeerId, Instant)>>,
-    /// The error of the last dial, and since when it has been the same.
+    /// The error of the last dial, and when that error first occurred.
     failures: RefCell<BTreeMap<u16, (String, Instant)>>,
-    /// This process has committed its start.
+    /// Whether this process has committed its incarnation.
     has_started: Cell<bool>,
 }
 
-impl Neighbours {
-    /// Notes that this process has committed its start: any other process of this node is the stale one.
+impl PeerPool {
+    /// Records that this process has committed its incarnation, which makes any other process of this node stale.
     pub fn set_started(&self) {
         self.handshakes.has_started.set(true);
     }
 
-    /// The identity in a hello. Commands send no number, and use the key of the node that they call.
+    /// Returns the identity that a hello claims. CLI commands send no number, and use the key of the node that they
+    /// call.
     pub(super) fn peer_id(&self, hello: &Hello, key: Vec<u8>) -> PeerId {
         let is_command = hello.purpose == PURPOSE_CONTROL && hello.number == 0;
         let number = if is_command { self.number } else { u16::try_from(hello.number).unwrap_or_default() };
@@ -72,7 +78,7 @@ impl Neighbours {
             (Verdict::Member, PURPOSE_CONTROL) => Ok(Hello::default()),
             (_, PURPOSE_CONTROL) => return Err(ErrorCode::Denied.with(UNKNOWN)),
             (_, PURPOSE_RAFT) => self.accept_raft(&peer, hello).await,
-            _ => return self.await_raft_link(&peer, hello.process).await,
+            _ => return self.await_raft_link(&peer, hello.nonce).await,
         };
         reply.map_err(|error| {
             tracing::warn!("refused a connection from node {}: \"{error}\"", peer.node);
@@ -80,8 +86,8 @@ impl Neighbours {
         })
     }
 
-    fn raft(&self) -> io::Result<&Answers> {
-        Ok(self.answers.get().ok_or(io::ErrorKind::NotConnected)?)
+    fn raft(&self) -> io::Result<&RpcHandler> {
+        Ok(self.raft_handler.get().ok_or(io::ErrorKind::NotConnected)?)
     }
 
     async fn accept_raft(&self, peer: &PeerId, hello: &Hello) -> io::Result<Hello> {
@@ -90,7 +96,7 @@ impl Neighbours {
         if is_guest {
             let is_ca_trusted = !self.roster.borrow().has_removed();
             if is_ca_trusted {
-                // A copy from before the cluster grew has a quorum of its own, and knows none of the members.
+                // A directory copied before the cluster grew forms a quorum alone, and knows none of the members.
                 raft.check_witness(&hello.witness.unwrap_or_default(), false).await?;
             }
             let is_accepted = is_ca_trusted && !raft.is_current() || self.is_vouched_for(peer).await;
@@ -98,26 +104,28 @@ impl Neighbours {
                 return Err(io::Error::other(UNKNOWN));
             }
             if self.handshakes.guests.borrow_mut().insert(peer.number, (peer.clone(), now())).is_some() {
-                self.group.close(peer.number);
+                self.raft_links.close(peer.number);
             }
         }
         let witness = raft.witness(peer.number).await?;
-        let duplicate = self.is_duplicate(peer.number, hello.process, &witness);
+        let duplicate = self.is_duplicate(peer.number, hello.nonce, &witness);
         if !duplicate {
             raft.check_witness(&hello.witness.unwrap_or_default(), !is_guest).await?;
         }
-        Ok(Hello { process: self.process, witness: Some(witness), duplicate, ..Hello::default() })
+        Ok(Hello { nonce: self.nonce, witness: Some(witness), duplicate, ..Hello::default() })
     }
 
     /// Whether a connected member lists the peer as a member.
     async fn is_vouched_for(&self, peer: &PeerId) -> bool {
         let members = self.roster.borrow().members().clone().into_iter();
         let connected = members.filter(|(number, record)| {
-            record.state() != MemberState::Removed && self.group.link(*number).is_some()
+            record.state() != MemberState::Removed && self.raft_links.link(*number).is_some()
         });
         let list_members = |(_, member): (u16, MemberRecord)| {
-            let (dialler, request) = (self.dialler(), encode(Kind::ListMembers, &()));
-            spawn(async move { dialler.call::<MemberList>(&member, &request, Kind::MemberList as u16).await })
+            let (dialler, request) = (self.dialler(), encode(RpcKind::ListMembers, &()));
+            spawn(
+                async move { dialler.call::<MemberList>(&member, &request, RpcKind::MemberList as u16).await },
+            )
         };
         let calls: Vec<_> = connected.map(list_members).collect();
         let is_peer =
@@ -131,29 +139,29 @@ impl Neighbours {
         self.verdict(peer) == Verdict::Member
     }
 
-    /// Whether another process of a member is connected, and `process` is not the member's committed incarnation.
-    fn is_duplicate(&self, member: u16, process: u64, witness: &Witness) -> bool {
-        let connected = self.handshakes.processes.borrow().get(&member).copied();
-        let is_another = connected.is_some_and(|connected| ![0, connected, witness.nonce].contains(&process));
-        is_another && self.group.link(member).is_some()
+    /// Whether another process of a member is connected, and `nonce` is not that of the member's committed incarnation.
+    fn is_duplicate(&self, member: u16, nonce: u64, witness: &Witness) -> bool {
+        let connected = self.handshakes.nonces.borrow().get(&member).copied();
+        let is_another = connected.is_some_and(|connected| ![0, connected, witness.nonce].contains(&nonce));
+        is_another && self.raft_links.link(member).is_some()
     }
 
-    /// Makes `process` the only process of a member to which this node has a Raft link.
-    pub(super) fn bind_process(&self, member: u16, process: u64) {
+    /// Records the nonce of a member's process, and closes the Raft link to any other process of that member.
+    pub(super) fn bind_process(&self, member: u16, nonce: u64) {
         self.handshakes.failures.borrow_mut().remove(&member);
-        if process != 0 && self.handshakes.processes.borrow_mut().insert(member, process) != Some(process) {
-            self.group.close(member);
+        if nonce != 0 && self.handshakes.nonces.borrow_mut().insert(member, nonce) != Some(nonce) {
+            self.raft_links.close(member);
         }
     }
 
-    async fn await_raft_link(&self, peer: &PeerId, process: u64) -> RpcResult<Hello> {
+    async fn await_raft_link(&self, peer: &PeerId, nonce: u64) -> RpcResult<Hello> {
         let (limit, interval) = RAFT_LINK_WAIT;
         let deadline = now() + limit;
         while now() < deadline {
-            // The peer answers pings only after it has checked this node's witness.
-            let is_linked = self.group.link(peer.number).is_some_and(|link| link.round_trip().is_some())
-                && self.handshakes.processes.borrow().get(&peer.number) == Some(&process);
-            if (is_linked || process == 0) && self.verdict(peer) == Verdict::Member {
+            // The peer responds to pings only after it has checked this node's witness.
+            let is_linked = self.raft_links.link(peer.number).is_some_and(|link| link.round_trip().is_some())
+                && self.handshakes.nonces.borrow().get(&peer.number) == Some(&nonce);
+            if (is_linked || nonce == 0) && self.verdict(peer) == Verdict::Member {
                 return Ok(Hello::default());
             }
             sleep(interval).await;
@@ -162,8 +170,8 @@ impl Neighbours {
     }
 
     /// Disconnects the guests that have turned out not to be members.
-    pub fn review_guests(&self) {
-        let is_current = self.raft().is_ok_and(Answers::is_current);
+    pub fn evict_guests(&self) {
+        let is_current = self.raft().is_ok_and(RpcHandler::is_current);
         self.handshakes.guests.borrow_mut().retain(|number, (peer, since)| {
             if !is_current {
                 *since = now();
@@ -171,7 +179,7 @@ impl Neighbours {
             match self.verdict(peer) {
                 Verdict::Unknown if since.elapsed() < GUEST_TIMEOUT => return true,
                 Verdict::Member => {}
-                _ => self.group.close(*number),
+                _ => self.raft_links.close(*number),
             }
             false
         });
@@ -180,13 +188,13 @@ impl Neighbours {
     /// Connects to a member.
     pub(super) async fn dial(&self, member: u16, address: &str, purpose: u32) -> io::Result<Stream> {
         if purpose != PURPOSE_RAFT {
-            let dialled = in_time(DIAL_TIMEOUT, self.connect_to(member, address, purpose, None)).await;
-            // Without a Raft link the failure is expected, and logged already.
-            if self.group.link(member).is_some_and(|link| link.round_trip().is_some())
-                && self.bytes.link(member).is_none()
+            let dialled = with_timeout(DIAL_TIMEOUT, self.connect_to(member, address, purpose, None)).await;
+            // Without a Raft link the failure is expected, and has already been logged.
+            if self.raft_links.link(member).is_some_and(|link| link.round_trip().is_some())
+                && self.data_links.link(member).is_none()
                 && let Err(error) = &dialled
             {
-                tracing::warn!("cannot open a link for shards to member {member} at {address}: {error}");
+                tracing::warn!("cannot open a data link to member {member} at {address}: {error}");
             }
             return Ok(dialled?.0);
         }
@@ -194,15 +202,15 @@ impl Neighbours {
         let dialled = async {
             let witness = raft.witness(member).await?;
             let connect = self.connect_to(member, address, purpose, Some(witness));
-            let (stream, hello) = in_time(DIAL_TIMEOUT, connect).await?;
-            if self.is_duplicate(member, hello.process, &witness) {
-                return Err(io::Error::other("a second process of that member listens there"));
+            let (stream, hello) = with_timeout(DIAL_TIMEOUT, connect).await?;
+            if self.is_duplicate(member, hello.nonce, &witness) {
+                return Err(io::Error::other("a duplicate process of that member listens at this address"));
             }
             raft.check_witness(&hello.witness.unwrap_or_default(), true).await?;
             if hello.duplicate {
                 return Err(io::Error::other(DUPLICATE));
             }
-            self.bind_process(member, hello.process);
+            self.bind_process(member, hello.nonce);
             Ok(stream)
         };
         dialled.await.inspect_err(|error| self.report_failure(member, address, error))
@@ -216,10 +224,11 @@ impl Neighbours {
         witness: Option<Witness>,
     ) -> io::Result<(Stream, Hello)> {
         let record = self.roster.borrow().members().get(&member).cloned().ok_or(io::ErrorKind::NotFound)?;
-        self.connect.connect(address, &record, purpose, witness).await
+        self.dialler.connect(address, &record, purpose, witness).await
     }
 
-    /// Logs each new reason for which a member cannot be dialled. Ends the process if it has no place in the cluster.
+    /// Logs a failed dial unless the error is unchanged. Exits if this node was removed, or if this process is a
+    /// duplicate.
     fn report_failure(&self, member: u16, address: &str, error: &io::Error) {
         let reason = error.to_string();
         if reason == REMOVED {

@@ -1,5 +1,6 @@
-//! The links of one core to the other members: those that carry the bytes of objects, and on the Raft core also those that
-//! carry the group's messages.
+//! One core's pool of links (long-lived, multiplexed connections) to the other members.
+//!
+//! Every core has data links, which carry shards. The Raft core also has Raft links.
 
 mod handshake;
 
@@ -12,87 +13,87 @@ use std::time::Duration;
 
 use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn};
 use engine::placement::layout::{Layout, LayoutNode};
-use engine::shard::{ByteStore, Fleet, serve};
+use engine::shard::{ByteStore, ClusterView, serve};
 use engine::transport::link::{Channel, Message};
 use engine::transport::links::{Links, Peer, Serve};
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
 use raft::state::record::{Member, MemberRecord, MemberState};
-use raft::{Answers, Peers};
+use raft::{Peers, RpcHandler};
 
-use super::members::Members;
+use super::members::Dialler;
 use super::roster::{REMOVED, Roster, Verdict};
-use super::server::in_time;
+use super::server::with_timeout;
 use super::tls::{self, ClusterKeys};
-use super::{Hello, LocalNode, MemberList, PURPOSE_BYTES, PURPOSE_RAFT};
+use super::{Hello, LocalNode, MemberList, PURPOSE_DATA, PURPOSE_RAFT};
 use crate::error::Error;
 use crate::fatal;
 use crate::telemetry::metrics::PeerStats;
 
-/// How long a core may take to bind a connection that another one has accepted.
-const HANDOVER_PATIENCE: Duration = Duration::from_secs(1);
+/// The time limit for a core to take over a connection that another core has accepted.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Connections that may wait for a core to take them.
-const HANDED_CONNECTIONS: usize = 64;
+/// The maximum number of connections queued for one core.
+const HANDOVER_QUEUE_MAX: usize = 64;
 
-/// A member's connection for another core than the one that has accepted it.
-pub struct Handed {
+/// A member's connection in transit from the accepting core to the core that will use it.
+pub struct ParkedConnection {
     hello: Hello,
     connection: Parked,
 }
 
-/// The way from the core that accepts connections to the others.
+/// One core's mailboxes for moving accepted connections between cores.
 pub struct Handover {
     core: usize,
-    inboxes: Arc<[Sender<Handed>]>,
-    inbox: Receiver<Handed>,
+    inboxes: Arc<[Sender<ParkedConnection>]>,
+    inbox: Receiver<ParkedConnection>,
 }
 
 impl Handover {
-    /// The parts of all cores.
-    pub fn over(cores: usize) -> Vec<Handover> {
-        let (senders, inboxes) = mailboxes(cores, HANDED_CONNECTIONS);
+    /// Creates one `Handover` per core.
+    pub fn for_cores(cores: usize) -> Vec<Handover> {
+        let (senders, inboxes) = mailboxes(cores, HANDOVER_QUEUE_MAX);
         let senders: Arc<[_]> = senders.into();
         let part = |(core, inbox)| Handover { core, inboxes: senders.clone(), inbox };
         inboxes.into_iter().enumerate().map(part).collect()
     }
 }
 
-/// The links of a core.
-pub struct Neighbours {
+/// A core's links to the other members, and its view of the membership.
+pub struct PeerPool {
     number: u16,
     core: usize,
-    inboxes: Arc<[Sender<Handed>]>,
+    inboxes: Arc<[Sender<ParkedConnection>]>,
     keys: Arc<ClusterKeys>,
     /// The nonce of this process.
-    process: u64,
+    nonce: u64,
     roster: RefCell<Roster>,
     handshakes: Handshakes,
-    group: Links,
-    bytes: Links,
-    connect: Rc<Members>,
-    /// Those that are left.
+    raft_links: Links,
+    data_links: Links,
+    dialler: Rc<Dialler>,
+    /// The members that have not been removed.
     members: RefCell<Vec<Member>>,
-    /// Answers the group's messages, on the Raft core.
-    answers: Rc<OnceCell<Answers>>,
-    /// The nodes that hold shards.
-    pub fleet: Fleet,
+    /// Handles Raft messages. Set only on the Raft core.
+    raft_handler: Rc<OnceCell<RpcHandler>>,
+    /// The cluster view, through which this core reads and writes shards.
+    pub cluster: ClusterView,
 }
 
-impl Neighbours {
+impl PeerPool {
     /// Starts the links of a core with this byte store. `gc_trigger` counts the responses that did not reach a peer, each
     /// of which may leave an orphaned shard here.
     pub fn start(
-        ports: &LocalNode,
+        local: &LocalNode,
         handover: Handover,
         bytes: &ByteStore,
         gc_trigger: &Arc<AtomicU64>,
-        process: u64,
-    ) -> Rc<Neighbours> {
+        nonce: u64,
+    ) -> Rc<PeerPool> {
         let Handover { core, inboxes, inbox } = handover;
-        let keys = ports.cluster_tls.clone();
-        let connect = Rc::new(Members::new(keys.clone(), &ports.record, core, inboxes.len(), process));
-        let links = |this: &Weak<Neighbours>, purpose, serve: Serve| {
+        let keys = local.cluster_tls.clone();
+        let dialler = Rc::new(Dialler::new(keys.clone(), &local.record, core, inboxes.len(), nonce));
+        let links = |this: &Weak<PeerPool>, purpose, serve: Serve| {
             let this = this.clone();
             let dial = move |number, address: String| -> BoxedLocal<io::Result<Stream>> {
                 let this = this.upgrade();
@@ -102,43 +103,43 @@ impl Neighbours {
             };
             Links::new(Box::new(dial), serve)
         };
-        let answers: Rc<OnceCell<Answers>> = Rc::default();
-        let answerer = answers.clone();
-        let to_group = move |member, channel| {
-            if let Some(answers) = answerer.get() {
-                spawn(answer(answers.clone(), member, channel));
+        let raft_handler: Rc<OnceCell<RpcHandler>> = Rc::default();
+        let handler_cell = raft_handler.clone();
+        let serve_raft = move |member, channel| {
+            if let Some(handler) = handler_cell.get() {
+                spawn(handle_raft_request(handler.clone(), member, channel));
             }
         };
-        let (store, unheard) = (bytes.clone(), gc_trigger.clone());
-        let to_bytes = move |_, channel| {
-            let (served, unheard) = (serve(store.clone(), channel), unheard.clone());
+        let (store, gc_trigger) = (bytes.clone(), gc_trigger.clone());
+        let serve_data = move |_, channel| {
+            let (served, gc_trigger) = (serve(store.clone(), channel), gc_trigger.clone());
             spawn(async move {
                 if !served.await {
-                    unheard.fetch_add(1, Ordering::AcqRel);
+                    gc_trigger.fetch_add(1, Ordering::AcqRel);
                 }
             });
         };
-        let number = ports.record.number();
-        let neighbours = Rc::new_cyclic(|this| {
-            let byte_links = links(this, PURPOSE_BYTES, Box::new(to_bytes));
-            Neighbours {
+        let number = local.record.number();
+        let pool = Rc::new_cyclic(|this| {
+            let data_links = links(this, PURPOSE_DATA, Box::new(serve_data));
+            PeerPool {
                 number,
                 core,
                 inboxes,
                 keys,
-                process,
-                roster: RefCell::new(first_roster(ports)),
+                nonce,
+                roster: RefCell::new(initial_roster(local)),
                 handshakes: Handshakes::default(),
-                group: links(this, PURPOSE_RAFT, Box::new(to_group)),
-                fleet: Fleet::new(number, bytes.clone(), byte_links.clone()),
-                bytes: byte_links,
-                connect,
+                raft_links: links(this, PURPOSE_RAFT, Box::new(serve_raft)),
+                cluster: ClusterView::new(number, bytes.clone(), data_links.clone()),
+                data_links,
+                dialler,
                 members: RefCell::default(),
-                answers,
+                raft_handler,
             }
         });
-        spawn(neighbours.clone().receive(inbox));
-        neighbours
+        spawn(pool.clone().receive(inbox));
+        pool
     }
 
     /// This node's number.
@@ -146,19 +147,19 @@ impl Neighbours {
         self.number
     }
 
-    /// The group's way to the other members.
+    /// Returns the transport through which Raft calls the other members.
     pub fn peers(&self) -> Rc<dyn Peers> {
-        Rc::new(GroupLinks { own: self.number, links: self.group.clone() })
+        Rc::new(RaftLinks { own: self.number, links: self.raft_links.clone() })
     }
 
-    /// Lets `answers` answer the group's messages. Before that, members get no answer.
-    pub fn answer_with(&self, answers: Answers) {
-        self.answers.get_or_init(|| answers);
-        self.follow_roster();
+    /// Sets the handler of Raft messages and dials the Raft links. Until then, Raft requests get no response.
+    pub fn set_raft_handler(&self, handler: RpcHandler) {
+        self.raft_handler.get_or_init(|| handler);
+        self.sync_links();
     }
 
-    /// Takes over a connection that another member has opened, or gives it to the core that it is for. One that this core
-    /// can't give away ends, and the member dials again.
+    /// Takes over a connection that another member has opened, or hands it to its target core. If the handover fails,
+    /// the connection is closed and the member dials again.
     pub fn adopt(&self, hello: Hello, stream: Stream) {
         let peer = self.peer_id(&hello, tls::peer_key(&stream));
         // The member may have been removed since the handshake.
@@ -168,50 +169,52 @@ impl Neighbours {
         let number = peer.number;
         let core = hello.core as usize % self.inboxes.len();
         if hello.purpose == PURPOSE_RAFT {
-            self.bind_process(number, hello.process);
-            self.group.adopt(number, stream);
+            self.bind_process(number, hello.nonce);
+            self.raft_links.adopt(number, stream);
         } else if core == self.core {
-            self.bytes.adopt(number, stream);
+            self.data_links.adopt(number, stream);
         } else if let Ok(connection) = stream.park() {
-            let _ = self.inboxes[core].try_send(Handed { hello, connection });
+            let _ = self.inboxes[core].try_send(ParkedConnection { hello, connection });
         }
     }
 
-    /// Takes over the connections that another core has accepted for this one.
-    async fn receive(self: Rc<Self>, mut inbox: Receiver<Handed>) {
-        while let Some(handed) = inbox.recv().await {
-            spawn(self.clone().take_over(handed));
+    /// Takes over the connections that other cores hand to this core.
+    async fn receive(self: Rc<Self>, mut inbox: Receiver<ParkedConnection>) {
+        while let Some(parked) = inbox.recv().await {
+            spawn(self.clone().take_over(parked));
         }
     }
 
-    async fn take_over(self: Rc<Self>, Handed { hello, connection }: Handed) {
-        let bound = in_time(HANDOVER_PATIENCE, connection.into_stream(self.keys.server.clone()));
+    async fn take_over(self: Rc<Self>, ParkedConnection { hello, connection }: ParkedConnection) {
+        let bound = with_timeout(HANDOVER_TIMEOUT, connection.into_stream(self.keys.server.clone()));
         let Ok(stream) = bound.await else { return };
         engine::reach!("link-handed-over");
         self.adopt(hello, stream);
     }
 
-    /// Learns who the members are.
-    pub fn learn(&self, members: &[Member]) {
-        let is_left = |member: &&Member| member.record.state() != MemberState::Removed;
+    /// Applies a new member list to the roster, the links and the placement layout. Exits if this node was removed.
+    pub fn update_members(&self, members: &[Member]) {
+        let is_member = |member: &&Member| member.record.state() != MemberState::Removed;
         members.iter().for_each(|member| self.roster.borrow_mut().update(member.number, &member.record));
-        if members.iter().any(|member| member.number == self.number && !is_left(&member)) {
+        if members.iter().any(|member| member.number == self.number && !is_member(&member)) {
             fatal::exit(&Error::refused(REMOVED));
         }
-        self.review_guests();
-        self.follow_roster();
-        self.fleet.set_layout(layout(members));
-        *self.members.borrow_mut() = members.iter().filter(is_left).cloned().collect();
+        self.evict_guests();
+        self.sync_links();
+        self.cluster.set_layout(layout(members));
+        *self.members.borrow_mut() = members.iter().filter(is_member).cloned().collect();
     }
 
     /// Dials the members, and disconnects those that were removed.
-    fn follow_roster(&self) {
+    fn sync_links(&self) {
         let roster = self.roster.borrow();
         for (number, record) in roster.members().iter().filter(|(number, _)| **number != self.number) {
-            for links in self.answers.get().map(|_| &self.group).into_iter().chain([&self.bytes]) {
+            for links in
+                self.raft_handler.get().map(|_| &self.raft_links).into_iter().chain([&self.data_links])
+            {
                 match record.state() {
                     MemberState::Removed => links.forget(*number),
-                    _ => links.locate(*number, &record.address),
+                    _ => links.set_address(*number, &record.address),
                 }
             }
         }
@@ -222,7 +225,7 @@ impl Neighbours {
         self.members.borrow().clone()
     }
 
-    /// Returns the same members for another node.
+    /// Returns [`Self::members`] as a message for another node.
     pub fn member_list(&self) -> MemberList {
         MemberList {
             members: self.members().into_iter().map(|member| (member.number.into(), member.record)).collect(),
@@ -230,25 +233,25 @@ impl Neighbours {
     }
 
     /// Returns the dialler for control calls to other members.
-    pub fn dialler(&self) -> Rc<Members> {
-        self.connect.clone()
+    pub fn dialler(&self) -> Rc<Dialler> {
+        self.dialler.clone()
     }
 
-    /// What this core's links know of the other members.
+    /// Returns the statistics of this core's links, per member.
     pub fn stats(&self) -> Vec<PeerStats> {
         let members = self.members.borrow();
         let name =
             |node: u16| members.iter().find(|member| member.number == node).map(|it| it.record.name.clone());
-        let of = |carries: &'static str, links: &Links| {
-            let describe = |peer: Peer| name(peer.node).map(|name| PeerStats { name, carries, peer });
+        let stats_of = |carries: &'static str, links: &Links| {
+            let describe = |peer: Peer| name(peer.node).map(|name| PeerStats { name, link: carries, peer });
             links.peers().into_iter().filter_map(describe).collect::<Vec<_>>()
         };
-        [of("data", &self.bytes), of("raft", &self.group)].concat()
+        [stats_of("data", &self.data_links), stats_of("raft", &self.raft_links)].concat()
     }
 }
 
-/// The members that a node knows before it has read its metadata: itself, and those that the cluster named when it joined.
-fn first_roster(LocalNode { record, public_key, .. }: &LocalNode) -> Roster {
+/// Returns the roster that a node uses until it has read its metadata: itself, and the members at the time of its join.
+fn initial_roster(LocalNode { record, public_key, .. }: &LocalNode) -> Roster {
     let mut roster = Roster::default();
     for (number, member) in &record.members {
         roster.update(u16::try_from(*number).unwrap_or_default(), member);
@@ -258,9 +261,9 @@ fn first_roster(LocalNode { record, public_key, .. }: &LocalNode) -> Roster {
     roster
 }
 
-/// Where new shards go.
+/// Returns the placement layout for new shards.
 fn layout(members: &[Member]) -> Layout {
-    // One that is out can't be reached, but counts for the profile, which does not depend on health.
+    // A member that is out is unreachable but still counts, because the profile does not depend on health.
     let takes_shards = |member: &&Member| {
         if engine::canary!("removed-member-counted") {
             return member.record.state() != MemberState::Joining;
@@ -277,32 +280,32 @@ fn layout(members: &[Member]) -> Layout {
     Layout::new(members.iter().filter(takes_shards).map(node).collect())
 }
 
-/// Answers a message of the group.
-async fn answer(answers: Answers, member: u16, mut channel: Channel) {
-    let Ok(question) = channel.receive().await else { return };
-    // If it can't be answered, the member learns it from the end of the channel.
-    let kind = question.kind;
-    match answers.answer(member, question).await {
+/// Handles the Raft request on one channel.
+async fn handle_raft_request(handler: RpcHandler, member: u16, mut channel: Channel) {
+    let Ok(request) = channel.receive().await else { return };
+    // If the request fails, the member sees the channel close without a response.
+    let kind = request.kind;
+    match handler.handle(member, request).await {
         // The member retries if the response does not reach it.
-        Ok(answer) => drop(channel.finish(answer).await),
+        Ok(response) => drop(channel.finish(response).await),
         Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-            tracing::debug!("cannot answer a Raft message of kind {kind} from member {member} now: {error}");
+            tracing::debug!("cannot handle a Raft message of kind {kind} from member {member} now: {error}");
         }
         Err(error) => tracing::warn!("refused a Raft message of kind {kind} from member {member}: {error}"),
     }
 }
 
-struct GroupLinks {
+struct RaftLinks {
     own: u16,
     links: Links,
 }
 
-impl Peers for GroupLinks {
-    fn ask(&self, member: u64, question: Message) -> BoxedLocal<io::Result<Message>> {
+impl Peers for RaftLinks {
+    fn call(&self, member: u64, request: Message) -> BoxedLocal<io::Result<Message>> {
         let links = self.links.clone();
         Box::pin(async move {
             let number = u16::try_from(member).map_err(|_| io::ErrorKind::NotConnected)?;
-            links.ask(number, question).await
+            links.call(number, request).await
         })
     }
 

@@ -1,4 +1,4 @@
-//! Metric families under construction, and their text form.
+//! A builder of Prometheus metric families, and their encoding in the text format.
 
 use ::prometheus::proto::{
     Bucket, Counter, Gauge, Histogram as Buckets, LabelPair, Metric, MetricFamily, MetricType,
@@ -6,15 +6,15 @@ use ::prometheus::proto::{
 use ::prometheus::{Encoder, TextEncoder};
 use hdrhistogram::Histogram;
 
-/// The families of one scrape, in the order in which they were begun.
+/// The families of one scrape, in the order in which they were added.
 #[derive(Default)]
 pub struct Families(Vec<Family>);
 
 /// A metric and its samples.
 pub struct Family {
-    /// Its name.
+    /// The metric name.
     pub name: &'static str,
-    /// What it means, in a few words.
+    /// The help text.
     pub help: &'static str,
     /// The names of its labels; samples give the values in the same order.
     pub labels: &'static [&'static str],
@@ -24,37 +24,37 @@ pub struct Family {
 }
 
 impl Families {
-    /// Begins a counter.
+    /// Adds a counter.
     pub fn counter(
         &mut self,
         name: &'static str,
         help: &'static str,
         labels: &'static [&'static str],
     ) -> &mut Family {
-        self.begin(name, help, labels, MetricType::COUNTER)
+        self.add(name, help, labels, MetricType::COUNTER)
     }
 
-    /// Begins a gauge.
+    /// Adds a gauge.
     pub fn gauge(
         &mut self,
         name: &'static str,
         help: &'static str,
         labels: &'static [&'static str],
     ) -> &mut Family {
-        self.begin(name, help, labels, MetricType::GAUGE)
+        self.add(name, help, labels, MetricType::GAUGE)
     }
 
-    /// Begins a histogram.
+    /// Adds a histogram.
     pub fn histogram(
         &mut self,
         name: &'static str,
         help: &'static str,
         labels: &'static [&'static str],
     ) -> &mut Family {
-        self.begin(name, help, labels, MetricType::HISTOGRAM)
+        self.add(name, help, labels, MetricType::HISTOGRAM)
     }
 
-    fn begin(
+    fn add(
         &mut self,
         name: &'static str,
         help: &'static str,
@@ -62,16 +62,16 @@ impl Families {
         kind: MetricType,
     ) -> &mut Family {
         self.0.push(Family { name, help, labels, kind, samples: Vec::new() });
-        self.0.last_mut().expect("one was just pushed")
+        self.0.last_mut().expect("a family was just pushed")
     }
 
-    /// Every family, those without samples too.
+    /// Returns all families, including those without samples.
     #[cfg(test)]
     pub fn all(&self) -> &[Family] {
         &self.0
     }
 
-    /// The Prometheus text format, version 0.0.4.
+    /// Encodes the families in the Prometheus text format, version 0.0.4.
     pub fn text(self) -> String {
         // The encoder refuses a family without samples.
         let families: Vec<MetricFamily> =
@@ -88,7 +88,7 @@ impl Family {
     /// Adds a sample of a counter or gauge.
     pub fn sample(&mut self, labels: &[&str], value: f64) {
         let kind = self.kind;
-        let sample = self.begin_sample(labels);
+        let sample = self.add_sample(labels);
         if kind == MetricType::COUNTER {
             let mut counter = Counter::default();
             counter.set_value(value);
@@ -100,14 +100,14 @@ impl Family {
         }
     }
 
-    /// Adds a sample of a histogram. `bounds` are upper bounds of its buckets in the unit that was recorded;
-    /// `per_unit` of them make one base unit.
+    /// Adds a sample of a histogram. `bounds` are the upper bounds of its buckets, in the recorded unit. `per_unit` is
+    /// the number of recorded units per base unit, such as 1e6 for microseconds.
     pub fn buckets(&mut self, labels: &[&str], recorded: &Histogram<u64>, bounds: &[u64], per_unit: f64) {
         let mut counts = vec![0; bounds.len()];
         let mut sum = 0.0;
         for value in recorded.iter_recorded() {
             sum += value.value_iterated_to() as f64 * value.count_at_value() as f64 / per_unit;
-            // A value stands for a range of its histogram's precision; it goes where the range begins.
+            // A recorded value stands for a range, by the histogram's precision. Its lower end selects the bucket.
             let low = recorded.lowest_equivalent(value.value_iterated_to());
             if let Some(bucket) = bounds.iter().position(|bound| low <= *bound) {
                 counts[bucket] += value.count_at_value();
@@ -125,11 +125,11 @@ impl Family {
         histogram.set_bucket(buckets.collect());
         histogram.set_sample_count(recorded.len());
         histogram.set_sample_sum(sum);
-        self.begin_sample(labels).set_histogram(histogram);
+        self.add_sample(labels).set_histogram(histogram);
     }
 
-    fn begin_sample(&mut self, values: &[&str]) -> &mut Metric {
-        assert_eq!(values.len(), self.labels.len(), "labels of {}", self.name);
+    fn add_sample(&mut self, values: &[&str]) -> &mut Metric {
+        assert_eq!(values.len(), self.labels.len(), "wrong number of labels for {}", self.name);
         let labels = self.labels.iter().zip(values).map(|(name, value)| {
             let mut label = LabelPair::default();
             label.set_name((*name).to_owned());
@@ -137,7 +137,7 @@ impl Family {
             label
         });
         self.samples.push(Metric::from_label(labels.collect()));
-        self.samples.last_mut().expect("one was just pushed")
+        self.samples.last_mut().expect("a sample was just pushed")
     }
 
     fn encoded(self) -> MetricFamily {

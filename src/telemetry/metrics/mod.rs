@@ -1,8 +1,9 @@
-//! What a node counts: plain snapshots that each core publishes, gathered on one board.
+//! A node's statistics: the snapshots that each core publishes, and the [`StatsRegistry`] that holds them.
 //!
-//! A core counts in its own cells and publishes a [`CoreStats`] about once a second. The admin port and the cluster
-//! port read the last snapshot published and never touch a core. All counts start with the process. Rates and
-//! percentiles of `status` cover a window of the last `WINDOW_MARKS` marks.
+//! Each core updates its own counters, and publishes a [`CoreStats`] about once a second. The admin port and the
+//! cluster port read the latest snapshot and never touch a core. All counters start at zero with the process. The rates
+//! and percentiles of `status` cover a sliding window, which starts at the oldest of `WINDOW_SAMPLES` retained
+//! snapshots.
 //!
 //! Metrics, dashboard, alert rules and `docs/MONITORING.md` must agree: `monitoring_tests.rs` compares them.
 
@@ -22,12 +23,12 @@ use hdrhistogram::Histogram;
 pub use prometheus::render;
 use raft::state::record::{BlobRecord, EncryptionRecord};
 
-/// A snapshot is kept as the start of a window this often.
-const MARK_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of marks kept: a window is 5 to 10 seconds long.
-const WINDOW_MARKS: usize = 2;
+/// How often a snapshot is retained, to become the start of a window.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of retained snapshots: a window is 5 to 10 seconds long.
+const WINDOW_SAMPLES: usize = 2;
 
-/// What one core counted since the process started.
+/// A snapshot of one core's gauges, and of its counters since the process started.
 #[derive(Clone, Debug, Default)]
 pub struct CoreStats {
     /// When the snapshot was taken.
@@ -42,11 +43,11 @@ pub struct CoreStats {
     pub bytes_out: u64,
     /// Connections open now.
     pub connections_open: u64,
-    /// Connections refused at the cap.
+    /// Connections refused at the connection limit.
     pub connections_refused: u64,
-    /// How often memory or disk space for requests was short.
+    /// How often requests ran short of memory or disk space.
     pub shortages: Shortages,
-    /// Bytes of heads, and of what came behind a request, that are accounted for.
+    /// Bytes of incomplete request heads and pipelined requests that are charged to the memory budget.
     pub input_used_bytes: u64,
     /// Bytes of disk space that are reserved for bodies in progress and not yet written.
     pub reserved_bytes: u64,
@@ -64,7 +65,7 @@ pub struct CoreStats {
     pub segments: Vec<(&'static str, u64)>,
     /// Bytes of records that are still needed.
     pub live_bytes: u64,
-    /// The part of them that is in extents.
+    /// The part of `live_bytes` that is in extents.
     pub extent_live_bytes: u64,
     /// Bytes of log records that wait to be reclaimed.
     pub dead_bytes: u64,
@@ -72,8 +73,8 @@ pub struct CoreStats {
     pub extent_free_bytes: u64,
     /// Log segments rewritten to reclaim their dead bytes.
     pub compactions: u64,
-    /// Blobs that a crash left behind, deleted at the start.
-    pub swept_blobs: u64,
+    /// Blobs deleted by orphan garbage collection.
+    pub orphans_deleted: u64,
     /// Entries of the index.
     pub index_entries: u64,
     /// Memory of the index, bytes.
@@ -84,34 +85,34 @@ pub struct CoreStats {
     pub buffers_limit_bytes: u64,
     /// Time in which the core ran tasks.
     pub busy: Duration,
-    /// Time since the core began.
+    /// Time since the core started.
     pub total: Duration,
     /// Blocks read whose checksum does not match.
     pub corrupt_reads: u64,
-    /// Damaged places found in segments, at start and since.
+    /// Damaged regions found in segments, at start-up or later.
     pub damaged: u64,
     /// Rows found in the row cache.
     pub cache_hits: u64,
-    /// Rows that the metadata store was asked for.
+    /// Rows read from the metadata store.
     pub cache_misses: u64,
-    /// Small objects sent from memory.
-    pub memory_reads: u64,
-    /// What repair has found and done.
+    /// Small objects served from the blob cache.
+    pub blob_cache_hits: u64,
+    /// The repair job's counters.
     pub repair: RepairCounts,
-    /// The other nodes, as this core's links know them.
+    /// The state of this core's links to the other nodes.
     pub peers: Vec<PeerStats>,
 }
 
-/// Some blobs.
+/// A number of blobs and their total size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amount {
-    /// Their number.
+pub struct BlobCount {
+    /// The number of blobs.
     pub blobs: u64,
-    /// Their bytes, as clients sent them.
+    /// Their total size, as clients sent them.
     pub bytes: u64,
 }
 
-impl Amount {
+impl BlobCount {
     /// Counts a blob.
     pub fn add(&mut self, blob: &BlobRecord) {
         self.blobs += 1;
@@ -119,27 +120,27 @@ impl Amount {
     }
 }
 
-/// What repair has found and done on one core.
+/// The counters of one core's repair job.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RepairCounts {
-    /// Blobs of this core's partitions that could lose another shard at the last look, but had fewer than they should.
-    pub reduced: Amount,
-    /// Those that could not lose another one.
-    pub critical: Amount,
-    /// Blobs whose repair falls to this core and that wait for it.
-    pub waiting: Amount,
+    /// Blobs of this core's partitions that were degraded at the last scan, but could still lose another shard.
+    pub degraded: BlobCount,
+    /// Blobs of this core's partitions that had no redundancy left at the last scan.
+    pub critical: BlobCount,
+    /// Blobs that are waiting for this core to repair them.
+    pub pending: BlobCount,
     /// Blobs that were repaired since the start.
-    pub repaired: Amount,
+    pub repaired: BlobCount,
 }
 
-/// Links of a core to another node.
+/// The statistics of a core's links to another node.
 #[derive(Clone, Debug)]
 pub struct PeerStats {
     /// The node's name.
     pub name: String,
-    /// What the links carry: object `data`, or the messages of the group (`raft`).
-    pub carries: &'static str,
-    /// What is known of them.
+    /// The kind of link: `data` for object data, `raft` for Raft messages.
+    pub link: &'static str,
+    /// Reachability, round-trip time and traffic.
     pub peer: Peer,
 }
 
@@ -150,7 +151,7 @@ pub struct RequestCount {
     pub operation: &'static str,
     /// The HTTP status.
     pub status: u16,
-    /// How many.
+    /// The number of requests.
     pub count: u64,
 }
 
@@ -163,32 +164,32 @@ pub struct Latency {
     pub histogram: Histogram<u64>,
 }
 
-/// A histogram for tests: 1 to 10⁹, two digits.
+/// Creates a histogram for tests: 1 to 10⁹, two significant digits.
 #[cfg(test)]
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_max(1_000_000_000, 2).expect("the bounds are in order")
 }
 
-/// What the process takes of its machine; `None` where that can't be measured.
+/// The disk and memory usage of the process; `None` where a value cannot be measured.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct System {
+pub struct SystemStats {
     /// Bytes left on the file system of the data directory.
     pub disk_available_bytes: Option<u64>,
-    /// Why that file system takes no writes.
+    /// The fault, if any, that keeps that file system from accepting writes.
     pub disk_fault: Option<engine::io::DiskFault>,
     /// Resident memory of the process.
     pub memory_bytes: Option<u64>,
 }
 
-/// The master keys of this node, and how the cluster encrypts.
+/// This node's master keys, and the cluster's encryption settings.
 #[derive(Clone, Debug, Default)]
 pub struct KeyStats {
     /// The fingerprints of the keys that this node has.
     pub held: Vec<u64>,
-    /// How the cluster encrypts; `None` if it does not.
+    /// The cluster's encryption settings; `None` if encryption is off.
     pub record: Option<EncryptionRecord>,
-    /// How many blobs needed the old key at the last look of a rotation.
-    pub left: u64,
+    /// The number of blobs that still needed the old master key at the last scan of a key rotation.
+    pub pending_blobs: u64,
 }
 
 /// The problems of this node, each a phrase with the next step.
@@ -196,15 +197,15 @@ pub struct KeyStats {
 pub struct Health {
     /// The things that the node needs before it can serve S3.
     pub waits_for: Vec<String>,
-    /// Problems that do not stop it.
+    /// Problems that do not keep the node from serving.
     pub warnings: Vec<String>,
 }
 
-/// Where cores publish and others read.
-pub struct Board {
+/// Holds a node's latest statistics and health. Cores publish to it; metrics, status and health checks read it.
+pub struct StatsRegistry {
     cores: Vec<Mutex<Window>>,
     raft: Mutex<raft::consensus::node::Stats>,
-    system: Mutex<System>,
+    system: Mutex<SystemStats>,
     keys: Mutex<KeyStats>,
     waits_for: Mutex<Vec<String>>,
     health: Mutex<Health>,
@@ -215,20 +216,20 @@ pub struct Board {
 #[derive(Default)]
 struct Window {
     latest: Option<Arc<CoreStats>>,
-    marks: VecDeque<Arc<CoreStats>>,
+    samples: VecDeque<Arc<CoreStats>>,
 }
 
-/// A core's latest snapshot and the one that its window starts with (the same one at first).
+/// A core's latest snapshot, and the snapshot at the start of its window.
 #[derive(Clone, Debug)]
-pub struct Span {
+pub struct StatsWindow {
     /// The start of the window; `None` where the window starts with the process.
     pub earlier: Option<Arc<CoreStats>>,
     /// The end of the window.
     pub latest: Arc<CoreStats>,
 }
 
-impl Board {
-    /// A board for `cores` cores. The node is not ready yet.
+impl StatsRegistry {
+    /// Creates a registry for `cores` cores, which reports the node as not ready.
     pub fn new(cores: u16) -> Arc<Self> {
         Arc::new(Self {
             cores: (0..cores).map(|_| Mutex::default()).collect(),
@@ -246,10 +247,10 @@ impl Board {
     pub fn publish(&self, core: u16, stats: CoreStats) {
         let stats = Arc::new(stats);
         let mut window = lock(&self.cores[usize::from(core)]);
-        if window.marks.back().is_none_or(|mark| stats.at - mark.at >= MARK_INTERVAL) {
-            window.marks.push_back(Arc::clone(&stats));
-            if window.marks.len() > WINDOW_MARKS {
-                window.marks.pop_front();
+        if window.samples.back().is_none_or(|sample| stats.at - sample.at >= SAMPLE_INTERVAL) {
+            window.samples.push_back(Arc::clone(&stats));
+            if window.samples.len() > WINDOW_SAMPLES {
+                window.samples.pop_front();
             }
         }
         window.latest = Some(stats);
@@ -260,12 +261,12 @@ impl Board {
         *lock(&self.raft) = stats;
     }
 
-    /// Publishes what the process takes of its machine.
-    pub fn publish_system(&self, system: System) {
+    /// Publishes the disk and memory usage.
+    pub fn publish_system(&self, system: SystemStats) {
         *lock(&self.system) = system;
     }
 
-    /// Publishes what the node knows of master keys.
+    /// Publishes the state of the master keys.
     pub fn publish_keys(&self, keys: KeyStats) {
         *lock(&self.keys) = keys;
     }
@@ -281,11 +282,11 @@ impl Board {
     }
 
     /// Sets the steps of the node's start or shutdown that keep it from being ready.
-    pub fn set_waits_for(&self, what: Vec<String>) {
-        *lock(&self.waits_for) = what;
+    pub fn set_waits_for(&self, steps: Vec<String>) {
+        *lock(&self.waits_for) = steps;
     }
 
-    /// What the node waits for before it is ready.
+    /// Returns the conditions that keep the node from being ready; empty if it is ready.
     pub fn waits_for(&self) -> Vec<String> {
         let steps = lock(&self.waits_for).clone();
         [steps, self.health().waits_for].concat()
@@ -297,11 +298,11 @@ impl Board {
     }
 
     /// A core's window; `None` before its first snapshot.
-    pub fn span(&self, core: u16) -> Option<Span> {
+    pub fn window(&self, core: u16) -> Option<StatsWindow> {
         let window = lock(&self.cores[usize::from(core)]);
         let latest = window.latest.clone()?;
-        let earlier = window.marks.front().filter(|mark| mark.at < latest.at).cloned();
-        Some(Span { earlier, latest })
+        let earlier = window.samples.front().filter(|sample| sample.at < latest.at).cloned();
+        Some(StatsWindow { earlier, latest })
     }
 
     /// The Raft group's state.
@@ -309,12 +310,12 @@ impl Board {
         lock(&self.raft).clone()
     }
 
-    /// What the process takes of its machine.
-    pub fn system(&self) -> System {
+    /// The disk and memory usage.
+    pub fn system(&self) -> SystemStats {
         *lock(&self.system)
     }
 
-    /// What the node knows of master keys.
+    /// The state of the master keys.
     pub fn keys(&self) -> KeyStats {
         lock(&self.keys).clone()
     }
@@ -349,24 +350,24 @@ mod tests {
 
     #[test]
     fn a_window_is_five_to_ten_seconds_long() {
-        let board = Board::new(1);
-        assert!(board.span(0).is_none());
+        let registry = StatsRegistry::new(1);
+        assert!(registry.window(0).is_none());
         for second in 100..130 {
-            board.publish(0, at(second));
-            let span = board.span(0).unwrap();
-            assert_eq!(span.latest.bytes_in, second);
+            registry.publish(0, at(second));
+            let window = registry.window(0).unwrap();
+            assert_eq!(window.latest.bytes_in, second);
             if second > 105 {
-                let length = second - span.earlier.unwrap().bytes_in;
+                let length = second - window.earlier.unwrap().bytes_in;
                 assert!((5..=10).contains(&length), "{length} s at {second}");
             }
         }
     }
 
     #[test]
-    fn a_board_is_not_ready_until_it_waits_for_nothing() {
-        let board = Board::new(1);
-        assert_eq!(board.waits_for(), ["start"]);
-        board.set_waits_for(vec![]);
-        assert!(board.waits_for().is_empty());
+    fn a_node_is_not_ready_until_it_waits_for_nothing() {
+        let registry = StatsRegistry::new(1);
+        assert_eq!(registry.waits_for(), ["start"]);
+        registry.set_waits_for(vec![]);
+        assert!(registry.waits_for().is_empty());
     }
 }

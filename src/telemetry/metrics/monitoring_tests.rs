@@ -1,24 +1,25 @@
-//! The dashboard, the alert rules and `docs/MONITORING.md` against the metrics that a node has.
+//! Checks that the Grafana dashboard, the alert rules and `docs/MONITORING.md` agree with the metrics that a node
+//! exports.
 
 use std::collections::BTreeSet;
 
 use ::prometheus::proto::MetricType;
 
-use super::Board;
+use super::StatsRegistry;
 use super::families::Family;
 use super::prometheus::gather;
 
-/// Metrics that neither the dashboard nor a rule shows, and why.
+/// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
 const NOT_SHOWN: [(&str, &str); 5] = [
     ("hamster_log_dropped_total", "explains a gap in the event log; for reading by hand"),
-    ("hamster_key_rotation_pending_blobs", "for the time of a rotation; `hamster status` shows it"),
+    ("hamster_key_rotation_pending_blobs", "only relevant during a rotation; `hamster status` shows it"),
     ("hamster_peer_disk_fault", "the alert comes from the node that has the disk"),
     ("hamster_raft_term", "grows only by elections; for reading by hand"),
-    ("hamster_orphans_deleted_total", "grows only at starts after a crash; for reading by hand"),
+    ("hamster_orphans_deleted_total", "grows only after crashes and abandoned writes; for reading by hand"),
 ];
 /// Labels that Prometheus adds.
 const LABELS_ADDED: [&str; 3] = ["instance", "job", "le"];
-/// Rules are written for this job.
+/// The scrape job that the rules assume.
 const SCRAPED_AS: &str = "up{job=\"hamster\"}";
 
 fn file(path: &str) -> String {
@@ -28,8 +29,8 @@ fn file(path: &str) -> String {
 
 /// A query of the dashboard or a rule.
 struct Query {
-    /// Where it is: a panel's title or an alert's name.
-    place: String,
+    /// The title of its panel, or the name of its alert.
+    source: String,
     expr: String,
     /// Labels that its legend or summary names.
     shown: Vec<String>,
@@ -44,19 +45,19 @@ fn panels(dashboard: &serde_json::Value) -> &[serde_json::Value] {
 }
 
 fn dashboard_queries() -> Vec<Query> {
-    let of_panel = |panel: &serde_json::Value| {
-        let place = panel["title"].as_str().expect("a title").to_owned();
+    let panel_queries = |panel: &serde_json::Value| {
+        let source = panel["title"].as_str().expect("a title").to_owned();
         let targets = panel["targets"].as_array().cloned().unwrap_or_default();
         targets.into_iter().map(move |target| Query {
-            place: place.clone(),
+            source: source.clone(),
             expr: target["expr"].as_str().expect("an expression").to_owned(),
             shown: braced(target["legendFormat"].as_str().expect("a legend")),
         })
     };
-    panels(&dashboard()).iter().flat_map(of_panel).collect()
+    panels(&dashboard()).iter().flat_map(panel_queries).collect()
 }
 
-/// What is inside `{{…}}`.
+/// Returns the contents of each `{{…}}`.
 fn braced(text: &str) -> Vec<String> {
     text.split("{{")
         .skip(1)
@@ -79,7 +80,7 @@ impl Rule {
     fn query(&self) -> Query {
         let labels = braced(self.field("summary")).into_iter();
         let shown = labels.filter_map(|word| word.strip_prefix("$labels.").map(str::to_owned)).collect();
-        Query { place: self.name.clone(), expr: self.field("expr").to_owned(), shown }
+        Query { source: self.name.clone(), expr: self.field("expr").to_owned(), shown }
     }
 }
 
@@ -96,7 +97,7 @@ fn rules() -> Vec<Rule> {
     rules
 }
 
-/// The metric that `name` is a series of: a histogram has three.
+/// Finds the family that the series `name` belongs to. A histogram has three series.
 fn metric<'a>(all: &'a [Family], name: &str) -> Option<&'a Family> {
     all.iter().find(|family| match family.kind {
         MetricType::HISTOGRAM => {
@@ -127,7 +128,7 @@ fn selectors(expr: &str) -> Vec<Selector> {
             let (name, rest) = rest.split_at(end);
             let matchers = rest.strip_prefix('{').and_then(|rest| rest.split_once('}'));
             let (matchers, rest) = matchers.unwrap_or(("", rest));
-            // Between quotes are values; before them a name and an operator.
+            // Label values are in quotes; each is preceded by a label name and an operator.
             let before_values = matchers.split('"').step_by(2);
             let names = before_values.map(|text| text.trim_matches(|c| !is_name(c)).to_owned());
             let labels = names.filter(|name| !name.is_empty()).collect();
@@ -142,8 +143,8 @@ fn grouped_by(expr: &str) -> Vec<String> {
     lists.flat_map(|rest| rest.split(')').next().unwrap_or_default().split(", ")).map(str::to_owned).collect()
 }
 
-/// What is wrong with a query, in words.
-fn faults(all: &[Family], query: &Query) -> Vec<String> {
+/// Returns a description of each error in a query.
+fn query_errors(all: &[Family], query: &Query) -> Vec<String> {
     let mut found = Vec::new();
     let mut known: BTreeSet<&str> = LABELS_ADDED.into();
     for selector in selectors(&query.expr) {
@@ -154,7 +155,7 @@ fn faults(all: &[Family], query: &Query) -> Vec<String> {
         known.extend(family.labels);
         if selector.ranged != (family.kind != MetricType::GAUGE) && !in_gauge_function(&query.expr) {
             found.push(format!(
-                "{}: counters are read by rate() or increase(), gauges as they are",
+                "{}: use rate() or increase() on counters, and no range on gauges",
                 selector.name
             ));
         }
@@ -168,12 +169,12 @@ fn faults(all: &[Family], query: &Query) -> Vec<String> {
     found.extend(
         labels
             .filter(|label| !known.contains(label.as_str()))
-            .map(|label| format!("nothing has the label {label}")),
+            .map(|label| format!("no metric has the label {label}")),
     );
-    found.into_iter().map(|fault| format!("{}: {fault} in {}", query.place, query.expr)).collect()
+    found.into_iter().map(|fault| format!("{}: {fault} in {}", query.source, query.expr)).collect()
 }
 
-/// Functions over a gauge's history.
+/// Whether a query uses a function that takes a range of a gauge.
 fn in_gauge_function(expr: &str) -> bool {
     ["predict_linear(", "resets("].iter().any(|function| expr.contains(function))
 }
@@ -188,18 +189,18 @@ fn all_queries() -> Vec<Query> {
 
 #[test]
 fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
-    let metrics = gather(&Board::new(1));
+    let metrics = gather(&StatsRegistry::new(1));
     let queries = all_queries();
     assert!(queries.len() > 60, "{} queries found", queries.len());
-    assert_none(queries.iter().flat_map(|query| faults(metrics.all(), query)).collect());
+    assert_none(queries.iter().flat_map(|query| query_errors(metrics.all(), query)).collect());
     for query in queries.iter().filter(|query| selectors(&query.expr).is_empty()) {
-        assert!(query.expr.contains(SCRAPED_AS), "{}: {}", query.place, query.expr);
+        assert!(query.expr.contains(SCRAPED_AS), "{}: {}", query.source, query.expr);
     }
 }
 
 #[test]
 fn every_metric_is_shown_or_listed_as_not_shown() {
-    let metrics = gather(&Board::new(1));
+    let metrics = gather(&StatsRegistry::new(1));
     let names: Vec<String> =
         all_queries().iter().flat_map(|query| selectors(&query.expr)).map(|selector| selector.name).collect();
     let shown: BTreeSet<&str> =
@@ -217,7 +218,7 @@ fn the_document_has_every_metric_as_it_is_and_no_other() {
         let labels = family.labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
         format!("| `{}` | {} | {labels} | {} |", family.name, kind(family), family.help)
     };
-    let metrics = gather(&Board::new(1));
+    let metrics = gather(&StatsRegistry::new(1));
     let wanted: Vec<String> = metrics.all().iter().map(row).collect();
     let document = file("docs/MONITORING.md");
     let written: Vec<&str> = document.lines().filter(|line| line.starts_with("| `hamster_")).collect();
@@ -252,7 +253,7 @@ fn panels_do_not_overlap_and_have_units() {
     let mut ids = BTreeSet::new();
     for panel in panels(&dashboard) {
         let title = &panel["title"];
-        assert!(ids.insert(panel["id"].as_u64().expect("an id")), "{title}: an id twice");
+        assert!(ids.insert(panel["id"].as_u64().expect("an id")), "{title}: duplicate id");
         let (x, y, w, h) = (number(panel, "x"), number(panel, "y"), number(panel, "w"), number(panel, "h"));
         assert!(x + w <= 24, "{title}: wider than the grid");
         for cell in (x..x + w).flat_map(|x| (y..y + h).map(move |y| (x, y))) {
@@ -266,11 +267,11 @@ fn panels_do_not_overlap_and_have_units() {
 }
 
 #[test]
-fn faults_in_queries_are_seen() {
-    let metrics = gather(&Board::new(1));
+fn errors_in_queries_are_detected() {
+    let metrics = gather(&StatsRegistry::new(1));
     let count = |expr: &str, shown: &str| {
-        let query = Query { place: String::new(), expr: expr.to_owned(), shown: braced(shown) };
-        faults(metrics.all(), &query).len()
+        let query = Query { source: String::new(), expr: expr.to_owned(), shown: braced(shown) };
+        query_errors(metrics.all(), &query).len()
     };
     for (expr, shown, wanted) in [
         ("sum by (core) (rate(hamster_requests_total{status=~\"5..\"}[5m]))", "{{core}}", 0),

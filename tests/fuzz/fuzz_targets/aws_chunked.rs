@@ -1,5 +1,5 @@
-//! aws-chunked bodies, signed and not, with and without trailers: in pieces they decode as they do whole, what a
-//! plain signer framed decodes, and a signed body with a changed bit never passes as content.
+//! Fuzzes the aws-chunked decoder, signed and unsigned, with and without trailers. Split input decodes like whole
+//! input, bodies from the reference signer decode, and a modified signed body never verifies with different content.
 #![no_main]
 
 use hamster_fuzz::signing::{REGION, SECRET, TIMESTAMP, hmac, scope, sha256, signing_key};
@@ -53,12 +53,13 @@ struct Decoded {
     trailers: Result<Vec<(String, String)>, String>,
 }
 
-/// `past` says that content goes past the decoder where it can, as it does from a socket straight into its place.
-fn decode(mode: Mode, length: usize, pieces: &[&[u8]], room: usize, past: bool) -> Decoded {
+/// Decodes a body. With `bypass`, content skips the decoder where possible, as when it is read from a socket directly
+/// into its buffer.
+fn decode(mode: Mode, length: usize, pieces: &[&[u8]], room: usize, bypass: bool) -> Decoded {
     let mut decoder = decoder(mode, length);
     let mut decoded = Decoded { content: Vec::new(), passed: Vec::new(), left: 0, trailers: Ok(Vec::new()) };
-    let end = feed(&mut decoder, pieces, room, past, &mut decoded).and_then(|()| decoder.finish());
-    assert_eq!(decoder.trailers().count(), 0, "trailers before they are verified");
+    let end = feed(&mut decoder, pieces, room, bypass, &mut decoded).and_then(|()| decoder.finish());
+    assert_eq!(decoder.trailers().count(), 0, "trailers were exposed before verification");
     decoded.trailers = match end.and_then(|()| decoder.verify_end()) {
         Ok(()) => Ok(decoder.trailers().map(|(n, v)| (n.to_owned(), v.to_owned())).collect()),
         Err(error) => Err(error.message().to_owned()),
@@ -70,19 +71,19 @@ fn feed(
     decoder: &mut AwsChunked,
     pieces: &[&[u8]],
     room: usize,
-    past: bool,
+    bypass: bool,
     decoded: &mut Decoded,
 ) -> Result<(), S3Error> {
     let mut hash = Sha256::new();
     for mut piece in pieces.iter().copied() {
         loop {
             let count = usize::try_from(decoder.content_left()).unwrap_or(usize::MAX).min(piece.len());
-            if past && count > 0 {
+            if bypass && count > 0 {
                 let content;
                 (content, piece) = piece.split_at(count);
                 decoded.content.extend_from_slice(content);
                 hash.update(content);
-                decoder.passed(count as u64);
+                decoder.skip_content(count as u64);
                 continue;
             }
             let step = decoder.feed(piece, room)?;
@@ -108,12 +109,12 @@ fn feed(
     Ok(())
 }
 
-/// Whether a caller may believe the content: every chunk passed, and the body ends correctly.
-fn believed(decoded: &Decoded) -> bool {
+/// Whether the content can be trusted: every chunk verified, and the body ends correctly.
+fn is_verified(decoded: &Decoded) -> bool {
     decoded.trailers.is_ok() && decoded.passed.iter().all(|passed| *passed)
 }
 
-/// A body with `content` in chunks, by AWS's description.
+/// Encodes `content` as an aws-chunked body, following AWS's documentation.
 fn framed(mode: Mode, content: &[u8], sizes: &[u8]) -> Vec<u8> {
     let key = signing_key();
     let mut previous = hex::encode(SEED);
@@ -147,7 +148,7 @@ fn framed(mode: Mode, content: &[u8], sizes: &[u8]) -> Vec<u8> {
     body
 }
 
-/// Arbitrary bytes.
+/// Checks arbitrary bytes as a body.
 fn raw(mode: Mode, source: &mut Source<'_>) {
     let length = usize::from(source.u16());
     let (cuts, room) = (source.short(), usize::from(source.byte()) + 1);
@@ -156,26 +157,26 @@ fn raw(mode: Mode, source: &mut Source<'_>) {
     assert_eq!(decode(mode, length, &pieces(body, cuts), room, cuts.len() % 2 == 1), whole);
     assert_eq!(decode(mode, length, &pieces(body, &[]), usize::MAX, false), whole, "byte by byte");
     if whole.trailers.is_ok() {
-        assert_eq!(whole.content.len(), length, "another length than was announced");
+        assert_eq!(whole.content.len(), length, "the content length differs from the declared length");
         assert_eq!(whole.trailers.map_or(0, |trailers| trailers.len()), usize::from(mode.trailer));
     }
 }
 
-/// A good body, and the same with one byte changed.
+/// Checks a valid generated body, then the same body with one byte changed.
 fn made(mode: Mode, source: &mut Source<'_>) {
     let (sizes, cuts, room) = (source.short(), source.short(), usize::from(source.byte()) + 1);
     let (at, flip) = (usize::from(source.u16()), source.byte());
     let content = source.rest();
     let mut body = framed(mode, content, sizes);
     let decoded = decode(mode, content.len(), &pieces(&body, cuts), room, cuts.len() % 2 == 1);
-    assert!(believed(&decoded) && decoded.left == 0, "a good body was refused: {:?}", decoded.trailers);
+    assert!(is_verified(&decoded) && decoded.left == 0, "a good body was refused: {:?}", decoded.trailers);
     assert_eq!(decoded.content, content);
     let at = at % body.len();
     body[at] ^= flip;
     let changed = decode(mode, content.len(), &[&body], usize::MAX, false);
-    if mode.signed && believed(&changed) {
-        assert_eq!(changed.content, decoded.content, "changed content was believed");
-        assert_eq!(changed.trailers, decoded.trailers, "changed trailers were believed");
+    if mode.signed && is_verified(&changed) {
+        assert_eq!(changed.content, decoded.content, "modified content was accepted");
+        assert_eq!(changed.trailers, decoded.trailers, "modified trailers were accepted");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Chunked bodies: in pieces they decode as they do whole, and as a plain decoder decodes them.
+//! Fuzzes the HTTP chunked decoder. Split input decodes like whole input, and a reference decoder agrees.
 #![no_main]
 
 use hamster_fuzz::{Source, bounded, pieces};
@@ -44,8 +44,8 @@ fn line<'a>(input: &mut Source<'a>, max: usize) -> Result<&'a [u8], End> {
     if line.contains(&b'\r') { Err(End::Refused) } else { Ok(line) }
 }
 
-/// The plain decoder, over the whole body.
-fn twin(body: &[u8], content: &mut Vec<u8>) -> Result<usize, End> {
+/// The reference decoder, which takes the whole body.
+fn reference(body: &[u8], content: &mut Vec<u8>) -> Result<usize, End> {
     let mut input = Source(body);
     // Bytes of extensions and trailers.
     let mut extra = 0;
@@ -89,11 +89,11 @@ fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
     let cuts = source.short();
     let body = source.rest();
-    // Content is reported by its place in the input; only a line is kept in memory.
+    // Content is reported as a range of the input; only a line is kept in memory.
     let whole = bounded(2 * body.len() + 4096, || decode(&[body]));
     assert_eq!(decode(&pieces(body, cuts)), whole);
     assert_eq!(decode(&pieces(body, &[])), whole, "byte by byte");
     let mut content = Vec::new();
-    let end = twin(body, &mut content).map_or_else(|end| end, |left| End::Done { left });
+    let end = reference(body, &mut content).map_or_else(|end| end, |left| End::Done { left });
     assert_eq!((content, end), whole);
 });

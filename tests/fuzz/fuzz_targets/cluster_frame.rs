@@ -1,20 +1,20 @@
-//! Frames of the cluster port, and the records in a node's files, which are framed in the same way: a head never
-//! asks for more memory than its limit, what was encoded decodes, and a changed bit is always detected.
+//! Fuzzes the frames of the cluster port and the similarly framed records in a node's files. A frame header never
+//! requests more memory than its limit, encoded messages decode, and a flipped bit is always detected.
 #![no_main]
 
 use std::path::Path;
 
 use engine::transport::wire::{self, Fault, HEAD_BYTES, Head};
-use hamster::cluster::{CALL_BYTES_MAX, Hello, Kind, MemberList, RpcError, encode};
+use hamster::cluster::{CALL_BYTES_MAX, Hello, MemberList, RpcError, RpcKind, encode};
 use hamster::data_dir::record;
 use hamster_fuzz::{Source, bounded, crc32c, put_u32};
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 
-const KIND: record::Kind = record::Kind { tag: *b"fuzz", version: 3 };
+const KIND: record::RecordType = record::RecordType { tag: *b"fuzz", version: 3 };
 
-/// A frame with its body, as a reader takes it from a stream.
-fn read(bytes: &[u8]) -> Result<(Kind, &[u8]), Fault> {
+/// Reads one frame and its body, as a stream reader would.
+fn read(bytes: &[u8]) -> Result<(RpcKind, &[u8]), Fault> {
     let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(Fault::Body)?;
     let head = Head::decode(*head, CALL_BYTES_MAX)?;
     assert!(head.length <= CALL_BYTES_MAX);
@@ -23,7 +23,7 @@ fn read(bytes: &[u8]) -> Result<(Kind, &[u8]), Fault> {
     Ok((wire::kind(head.kind)?, body))
 }
 
-fn message<M: Message + Default + PartialEq>(kind: Kind, body: &[u8]) {
+fn message<M: Message + Default + PartialEq>(kind: RpcKind, body: &[u8]) {
     let Ok(message) = bounded(512 * body.len() + 4096, || M::decode(body)) else { return };
     let frame = encode(kind, &message);
     if frame.len() > HEAD_BYTES + CALL_BYTES_MAX {
@@ -77,9 +77,9 @@ fuzz_target!(|data: &[u8]| {
     let (choice, at, bit) = (source.byte(), usize::from(source.u16()), source.byte() % 8);
     let rest = source.rest();
     match choice % 5 {
-        0 => message::<Hello>(Kind::Hello, rest),
-        1 => message::<RpcError>(Kind::Error, rest),
-        2 => message::<MemberList>(Kind::MemberList, rest),
+        0 => message::<Hello>(RpcKind::Hello, rest),
+        1 => message::<RpcError>(RpcKind::Error, rest),
+        2 => message::<MemberList>(RpcKind::MemberList, rest),
         3 => raw(rest.to_vec(), at, bit),
         _ => file_record(rest.to_vec(), at, bit),
     }

@@ -1,5 +1,5 @@
-//! Commands of the log: what decodes survives a round trip. Whatever a command holds, apply returns an outcome and
-//! leaves rows that it can read, and the rows are the same whether commands come in one batch or one by one.
+//! Fuzzes Raft log commands and the state machine. Decoded commands survive a round trip. Applying any command returns
+//! an outcome and leaves readable rows, and the rows do not depend on how commands are batched.
 #![no_main]
 
 use std::ops::ControlFlow;
@@ -8,7 +8,7 @@ use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
 use raft::consensus::proposal::{MAX_ENTRY_BYTES, Proposal};
 use raft::state::apply::Applier;
-use raft::state::command::{Command, Kind, Outcome, Selector};
+use raft::state::command::{Command, CommandKind, Outcome, Selector};
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
@@ -30,7 +30,7 @@ fn store() -> MemoryKv {
     kv
 }
 
-/// Reduces names and ids to a few, by their first byte, so that commands meet. Names that no row can have stay.
+/// Maps names and ids to a few values, so that commands hit the same rows. Invalid names are left unchanged.
 fn squeeze(command: &mut Command) {
     let name = |text: &mut String| {
         if let Some(first) = text.bytes().next().filter(|_| !text.contains('\0') && text.len() < 300) {
@@ -39,59 +39,59 @@ fn squeeze(command: &mut Command) {
     };
     let id = |id: &mut Bytes16| *id = Bytes16::from([id.to_bytes()[7] % 4; 16]);
     match &mut command.kind {
-        Some(Kind::CreateBucket(c)) => name(&mut c.name),
-        Some(Kind::DeleteBucket(c)) => name(&mut c.name),
-        Some(Kind::ChangeBucket(c)) => name(&mut c.name),
-        Some(Kind::PutVersion(c)) => {
+        Some(CommandKind::CreateBucket(c)) => name(&mut c.name),
+        Some(CommandKind::DeleteBucket(c)) => name(&mut c.name),
+        Some(CommandKind::ChangeBucket(c)) => name(&mut c.name),
+        Some(CommandKind::PutVersion(c)) => {
             (name(&mut c.bucket), name(&mut c.key), id(&mut c.version.version_id));
             c.version.blobs.iter_mut().for_each(|blob| id(&mut blob.data_id));
         }
-        Some(Kind::DeleteVersion(c)) => {
+        Some(CommandKind::DeleteVersion(c)) => {
             (name(&mut c.bucket), name(&mut c.key), id(&mut c.marker_version_id));
             if let Some(Selector::Id(version)) = &mut c.selector {
                 id(version);
             }
         }
-        Some(Kind::ChangeVersion(c)) => {
+        Some(CommandKind::ChangeVersion(c)) => {
             (name(&mut c.bucket), name(&mut c.key));
             if let Some(Selector::Id(version)) = &mut c.selector {
                 id(version);
             }
         }
-        Some(Kind::CreateUpload(c)) => {
+        Some(CommandKind::CreateUpload(c)) => {
             (name(&mut c.upload.bucket), name(&mut c.upload.key), id(&mut c.upload.upload_id));
         }
-        Some(Kind::PutPart(c)) => {
+        Some(CommandKind::PutPart(c)) => {
             (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id), id(&mut c.part.md5));
             c.part.number = if c.part.number < 100 { c.part.number % 4 } else { c.part.number };
             id(&mut c.part.blob.data_id);
         }
-        Some(Kind::AbortUpload(c)) => (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id)).0,
-        Some(Kind::CompleteUpload(c)) => {
+        Some(CommandKind::AbortUpload(c)) => (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id)).0,
+        Some(CommandKind::CompleteUpload(c)) => {
             (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id), id(&mut c.version_id));
             for part in &mut c.parts {
                 part.number = if part.number < 100 { part.number % 4 } else { part.number };
                 id(&mut part.md5);
             }
         }
-        Some(Kind::Reclaimed(c)) => c.data_ids.iter_mut().chain(&mut c.rows).for_each(id),
-        Some(Kind::StartProcess(c)) => c.node %= 2,
-        Some(Kind::Join(c)) => {
+        Some(CommandKind::Reclaimed(c)) => c.data_ids.iter_mut().chain(&mut c.rows).for_each(id),
+        Some(CommandKind::StartIncarnation(c)) => c.node %= 2,
+        Some(CommandKind::Join(c)) => {
             if let Some(member) = &mut c.member {
                 (name(&mut member.name), id(&mut member.node_id)).0
             }
         }
-        Some(Kind::ChangeBlob(c)) => {
+        Some(CommandKind::ChangeBlob(c)) => {
             (name(&mut c.bucket), name(&mut c.key));
             (id(&mut c.old.data_id), id(&mut c.new.data_id));
         }
-        Some(Kind::ChangeMember(c)) => c.number %= 4,
-        Some(Kind::ChangeKeys(c)) => {
+        Some(CommandKind::ChangeMember(c)) => c.number %= 4,
+        Some(CommandKind::RewrapKeys(c)) => {
             (name(&mut c.bucket), name(&mut c.key));
             c.keys.iter_mut().for_each(|new| id(&mut new.data_id));
         }
-        Some(Kind::ChangeEncryption(c)) => c.to.master %= 4,
-        Some(Kind::TellTime(_)) | None => {}
+        Some(CommandKind::ChangeEncryption(c)) => c.to.master %= 4,
+        Some(CommandKind::Noop(_)) | None => {}
     }
 }
 
@@ -100,7 +100,7 @@ fn commands(entry: &[u8]) -> Option<Vec<Command>> {
     let decode =
         |entry: &[u8]| Proposal::from_bytes(entry.to_vec()).take_commands().ok().map(|entry| entry.commands);
     let commands = bounded(512 * entry.len() + 4096, || decode(entry))?;
-    // Unknown fields are dropped, so they never grow by more than the shortest forms of their numbers.
+    // Unknown fields are dropped and numbers use their shortest form, so the re-encoded entry stays within the limit.
     let bytes = Proposal::of(u64::MAX, commands.clone()).bytes().to_vec();
     assert!(bytes.len() <= MAX_ENTRY_BYTES);
     let mut again = decode(&bytes).expect("ours decodes");
@@ -112,7 +112,7 @@ fn commands(entry: &[u8]) -> Option<Vec<Command>> {
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Applies the commands in batches of this many.
+/// Applies the commands in batches of `batch`.
 fn apply(commands: &[Command], batch: usize) -> (Vec<Option<Outcome>>, Rows) {
     let (kv, mut applier, mut outcomes) = (store(), Applier::new(), Vec::new());
     for some in commands.chunks(batch) {
@@ -134,7 +134,7 @@ fn apply(commands: &[Command], batch: usize) -> (Vec<Option<Outcome>>, Rows) {
     (outcomes, rows)
 }
 
-/// Every row can be read, versions are in order, and what lies beside them belongs to one.
+/// Checks that every row decodes, versions are in order, and blob lists and null-version rows each belong to a version.
 fn check(rows: &Rows) {
     let mut above: Option<(String, String, VersionRecord)> = None;
     let (mut apart, mut blob_lists) = (Vec::new(), Vec::new());
@@ -152,7 +152,7 @@ fn check(rows: &Rows) {
             }
             found @ (RowKey::Newest(name) | RowKey::Version(name, _)) => {
                 let version = VersionRecord::from_row(value).expect("a version");
-                if version.blobs_apart {
+                if version.has_blob_list {
                     apart.push(name.blob_list(version.version_id));
                 }
                 let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
@@ -179,14 +179,14 @@ fn check(rows: &Rows) {
                     "{id:?}"
                 );
             }
-            // Time and processes.
+            // Cluster time and incarnations.
             RowKey::Cluster(_) => {}
             other => panic!("apply wrote {other:?}"),
         }
     }
     apart.sort();
-    assert_eq!(blob_lists, apart, "blobs are not listed where there are several");
-    assert_eq!(nulls, older_nulls, "a null version below others is not found");
+    assert_eq!(blob_lists, apart, "blob list rows do not match the versions that need them");
+    assert_eq!(nulls, older_nulls, "null-version rows do not match the non-current null versions");
 }
 
 fuzz_target!(|data: &[u8]| {
@@ -198,6 +198,6 @@ fuzz_target!(|data: &[u8]| {
     }
     let alone = apply(&commands, 1);
     check(&alone.1);
-    assert_eq!(apply(&commands, 7), alone, "batches make a difference");
-    assert_eq!(apply(&commands, usize::MAX), alone, "one batch makes a difference");
+    assert_eq!(apply(&commands, 7), alone, "batches of 7 change the result");
+    assert_eq!(apply(&commands, usize::MAX), alone, "a single batch changes the result");
 });

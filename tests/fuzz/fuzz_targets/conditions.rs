@@ -1,5 +1,5 @@
-//! Conditional requests: headers that are written from a plan decide as RFC 9110, 13.2.2, says about that plan, and no
-//! header makes a check panic.
+//! Fuzzes conditional request headers. Generated headers are evaluated as RFC 9110, 13.2.2 specifies, and no header
+//! causes a panic.
 #![no_main]
 
 use hamster_fuzz::Source;
@@ -8,14 +8,14 @@ use s3::error::S3Error;
 use s3::http::head::RequestHead;
 use s3::request::condition::{Conditions, if_range_holds};
 
-/// The object's tag, and tags that are not.
+/// The object's ETag, and tags that do not match it.
 const TAG: &str = "d41d8cd98f00b204e9800998ecf8427e-2";
 const OTHERS: [&str; 4] = ["x", "", "d41d8cd98f00b204e9800998ecf8427e", "D41D8CD98F00B204E9800998ECF8427E-2"];
 const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 /// [`DATE`], seconds since 1970.
 const DATE_S: u64 = 784_111_777;
 
-/// What a header of tags says.
+/// The meaning of a generated If-Match or If-None-Match header.
 #[derive(Clone, Copy)]
 enum Tags {
     Any,
@@ -26,7 +26,7 @@ enum Tags {
     },
 }
 
-/// Writes a header of tags, perhaps; its list may have several lines.
+/// Optionally writes a header with a list of tags, which may span several lines.
 fn tags(plan: &mut Source<'_>, name: &str, lines: &mut String) -> Option<Tags> {
     match plan.byte() % 4 {
         0 => return None,
@@ -55,7 +55,7 @@ fn tags(plan: &mut Source<'_>, name: &str, lines: &mut String) -> Option<Tags> {
     Some(Tags::These { strongly, weakly })
 }
 
-/// Writes a header with a date, perhaps; an invalid one is ignored.
+/// Optionally writes a date header. Returns `None` for an invalid date, which must be ignored.
 fn date(plan: &mut Source<'_>, name: &str, lines: &mut String) -> Option<u64> {
     let choice = plan.byte() % 3;
     if choice > 0 {
@@ -74,7 +74,7 @@ fn status(result: Result<(), S3Error>) -> u16 {
     result.map_or_else(|error| error.status(), |()| 200)
 }
 
-/// A plan and its answers.
+/// The generated conditions; the methods give the expected status codes.
 struct Planned {
     matches: Option<Tags>,
     none_match: Option<Tags>,
@@ -158,7 +158,7 @@ fn range(plan: &mut Source<'_>) {
     assert_eq!(if_range_holds(&head, TAG, modified_ms), holds, "{lines}");
 }
 
-/// Headers of any form: there is no panic, and the checks agree with each other.
+/// Checks that arbitrary headers cause no panic, and that the checks agree with each other.
 fn raw(lines: &[u8]) {
     let Some(head) = parse(lines) else { return };
     for conditions in [Conditions::from_head(&head), Conditions::from_copy_source(&head)] {

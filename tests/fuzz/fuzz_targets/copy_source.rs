@@ -1,5 +1,5 @@
-//! `x-amz-copy-source`: a plain reader finds the same object, and an object's name reaches the handler however a client
-//! encodes it.
+//! Fuzzes the `x-amz-copy-source` parser. A reference parser finds the same object, and every encoding that clients use
+//! yields the same name.
 #![no_main]
 
 use hamster_fuzz::{Source, bounded, percent_decode, percent_encode};
@@ -10,7 +10,7 @@ use s3::request::name::{BucketName, ObjectKey};
 
 type Named = (String, String, Option<String>);
 
-/// What the product takes the header for; `None` if no head can carry it.
+/// Parses `source` with the server's parser; `None` if `source` is not a valid header value.
 fn parsed(source: &[u8]) -> Option<Result<Named, u16>> {
     let bytes = [b"PUT /b/k HTTP/1.1\r\nHost: h\r\nx-amz-copy-source: ", source, b"\r\n\r\n"].concat();
     let mut head = RequestHead::new();
@@ -28,8 +28,8 @@ fn text(raw: &[u8]) -> Option<String> {
     String::from_utf8(percent_decode(raw, true)?).ok()
 }
 
-/// Bucket, key and version, cut out from the back; `None` if the source names no object.
-fn twin(source: &[u8]) -> Option<Named> {
+/// The reference parser. Returns bucket, key and version, or `None` if the source names no object.
+fn reference(source: &[u8]) -> Option<Named> {
     const QUERY: &[u8] = b"?versionId=";
     let source = source.trim_ascii();
     let query = (0..source.len()).rev().find(|at| source[*at..].starts_with(QUERY));
@@ -70,7 +70,7 @@ fuzz_target!(|data: &[u8]| {
     if plan.flag() {
         let source = plan.rest();
         let Some(result) = parsed(source) else { return };
-        assert_eq!(result.clone().ok(), twin(source), "{}", source.escape_ascii());
+        assert_eq!(result.clone().ok(), reference(source), "{}", source.escape_ascii());
         match result {
             Ok(named) => {
                 for source in written(&named) {

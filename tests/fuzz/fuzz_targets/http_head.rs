@@ -1,5 +1,5 @@
-//! Request heads: byte by byte they parse as they do whole, what was accepted is what a plain reader sees, and
-//! nothing is accepted that two readers could understand differently.
+//! Fuzzes the HTTP request head parser. Split input parses like whole input, a reference parser agrees on every
+//! accepted head, and no ambiguous head is accepted.
 #![no_main]
 
 use hamster_fuzz::{bounded, percent_decode, percent_encode};
@@ -17,7 +17,7 @@ fn plain(result: Result<Option<usize>, S3Error>) -> Parsed {
     result.map_err(|error| (error.code() as u16, error.message().to_owned()))
 }
 
-/// The same bytes, `step` more at a time, until there is an answer.
+/// Feeds the input `step` bytes at a time until the parser accepts or rejects it.
 fn in_pieces(input: &[u8], step: usize) -> (RequestHead, Parsed) {
     let mut head = RequestHead::new();
     let mut given = 0;
@@ -53,7 +53,10 @@ fn plain_reader(head: &RequestHead, bytes: &[u8]) {
     assert_eq!(head.method_text(), method);
     assert!(matches!(version, b"HTTP/1.1" | b"HTTP/1.0"));
     let rebuilt = [head.path(), b"?", head.query().raw()].concat();
-    assert!([&rebuilt[..], head.path(), b""].iter().any(|end| target.ends_with(end)), "not the target's");
+    assert!(
+        [&rebuilt[..], head.path(), b""].iter().any(|end| target.ends_with(end)),
+        "path or query differs"
+    );
 
     assert!(lines.len() - 1 <= HEADERS_MAX);
     let token = |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
@@ -82,7 +85,8 @@ fn plain_reader(head: &RequestHead, bytes: &[u8]) {
     assert!(all("host").len() <= 1 && (version == b"HTTP/1.0" || all("host").len() == 1));
 }
 
-/// Uses an accepted head: there is no panic, and a key that is encoded again names the same object.
+/// Runs an accepted head through routing and the header parsers: none panics, and a re-encoded key names the same
+/// object.
 fn use_it(head: &RequestHead) {
     let domains = ["s3.example.com".to_owned(), "h".to_owned()];
     if let Ok(Route { bucket: Some(bucket), key: Some(key), virtual_host, .. }) = Route::of(head, &domains) {
@@ -117,7 +121,7 @@ fuzz_target!(|input: &[u8]| {
         assert!(end <= input.len());
         plain_reader(&whole, &input[..end]);
         use_it(&whole);
-        // What follows a head does not change it; nor does an earlier head of the connection.
+        // Neither trailing bytes nor an earlier head on the connection affect the result.
         let again = plain(whole.parse(&input[..end]));
         assert_eq!(again, Ok(Some(end)));
         assert_eq!(parts(&whole), parts(&in_pieces(&input[..end], end).0));

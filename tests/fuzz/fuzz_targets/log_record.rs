@@ -1,10 +1,10 @@
-//! Records of the Raft log: with a corrected checksum they decode, or are recognized as a later program's; what
-//! decodes survives a round trip, and a changed bit or a cut is always detected.
+//! Fuzzes Raft log records. With a corrected checksum, a record decodes or is recognised as a newer format. Decoded
+//! records survive a round trip, and a flipped bit or truncation is always detected.
 #![no_main]
 
 use hamster_fuzz::{Source, bounded, crc32c, put_u32};
 use libfuzzer_sys::fuzz_target;
-use raft::consensus::wal::record::{Fault, HEADER_BYTES, LogRecord, frame};
+use raft::consensus::wal::record::{HEADER_BYTES, LogRecord, RecordError, frame};
 
 fuzz_target!(|data: &[u8]| {
     let mut source = Source(data);
@@ -35,12 +35,14 @@ fuzz_target!(|data: &[u8]| {
             let same = LogRecord::decode(salt, sequence, &again).expect("ours decodes");
             assert_eq!((same.record, same.ends_batch), (found.record, found.ends_batch));
         }
-        Err(fault) => assert!(matches!(fault, Fault::Unknown(_)), "a correct checksum was not recognized"),
+        Err(fault) => {
+            assert!(matches!(fault, RecordError::Unknown(_)), "a correct checksum was not recognized")
+        }
     }
-    assert_eq!(LogRecord::decode(salt + 1, sequence, &bytes), Err(Fault::Absent));
-    assert_eq!(LogRecord::decode(salt, sequence + 1, &bytes), Err(Fault::Absent));
+    assert_eq!(LogRecord::decode(salt + 1, sequence, &bytes), Err(RecordError::Absent));
+    assert_eq!(LogRecord::decode(salt, sequence + 1, &bytes), Err(RecordError::Absent));
     let at = at % bytes.len();
-    assert_eq!(LogRecord::decode(salt, sequence, &bytes[..at]), Err(Fault::Absent));
+    assert_eq!(LogRecord::decode(salt, sequence, &bytes[..at]), Err(RecordError::Absent));
     bytes[at] ^= 1 << bit;
-    assert_eq!(LogRecord::decode(salt, sequence, &bytes), Err(Fault::Absent));
+    assert_eq!(LogRecord::decode(salt, sequence, &bytes), Err(RecordError::Absent));
 });

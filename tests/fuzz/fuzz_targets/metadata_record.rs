@@ -1,10 +1,10 @@
-//! Keys and values of rows of the metadata store: what decodes survives a round trip, with the same bytes once we
-//! have written it, and takes no more memory than its bytes account for.
+//! Fuzzes the row keys and values of the metadata store. Decoded rows survive a round trip, re-encoding is stable, and
+//! decoding uses memory proportional to the row's size.
 #![no_main]
 
 use hamster_fuzz::bounded;
 use libfuzzer_sys::fuzz_target;
-use raft::fuzz::Mark;
+use raft::fuzz::AppliedState;
 use raft::state::key::{self, RowKey};
 use raft::state::record::{
     BlobListRecord, BucketRecord, PartRecord, ReclaimRecord, Record, UploadRecord, VersionKind, VersionRecord,
@@ -15,7 +15,7 @@ fn record<T: Record + PartialEq>(row: &[u8]) -> Option<T> {
     let record = bounded(512 * row.len() + 4096, || T::from_row(row).ok())?;
     let written = record.to_row();
     let again = T::from_row(&written).expect("ours decodes");
-    assert!(again == record, "a {} changed in the round trip", T::WHAT);
+    assert!(again == record, "a {} changed in the round trip", T::NAME);
     assert_eq!(again.to_row(), written);
     assert_eq!(written.len(), 1 + record.encoded_len());
     Some(record)
@@ -24,7 +24,7 @@ fn record<T: Record + PartialEq>(row: &[u8]) -> Option<T> {
 fn version(row: &[u8]) {
     let Some(version) = record::<VersionRecord>(row) else { return };
     let blobs_bytes = version.blobs.iter().map(|blob| u128::from(blob.size)).sum::<u128>();
-    assert_eq!(blobs_bytes, if version.blobs_apart { 0 } else { u128::from(version.size) });
+    assert_eq!(blobs_bytes, if version.has_blob_list { 0 } else { u128::from(version.size) });
     assert_eq!(version.is_delete_marker(), version.kind() == VersionKind::DeleteMarker);
     assert!(version.checksum.as_ref().is_none_or(|checksum| checksum.value().is_some()));
 }
@@ -50,10 +50,10 @@ fn row_key(row: &[u8]) {
 }
 
 fn mark(row: &[u8]) {
-    let Ok(mark) = bounded(64 * row.len() + 4096, || Mark::from_row(row)) else { return };
+    let Ok(mark) = bounded(64 * row.len() + 4096, || AppliedState::from_row(row)) else { return };
     let written = mark.to_row();
-    assert_eq!(Mark::from_row(&written).as_ref(), Ok(&mark));
-    assert!(Mark::from_row(&[&written[..], &[0]].concat()).is_err());
+    assert_eq!(AppliedState::from_row(&written).as_ref(), Ok(&mark));
+    assert!(AppliedState::from_row(&[&written[..], &[0]].concat()).is_err());
 }
 
 fuzz_target!(|data: &[u8]| {

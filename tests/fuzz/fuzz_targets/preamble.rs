@@ -1,17 +1,17 @@
-//! What a proxy sends in front of a connection: in pieces it parses as it does whole, a plain reader of the
-//! specification finds the same client, and only what trusted proxies wrote in `X-Forwarded-For` counts.
+//! Fuzzes the PROXY header and `X-Forwarded-For` parsers. Split input parses like whole input, a reference parser finds
+//! the same client, and only entries written by trusted proxies are used.
 #![no_main]
 
 use std::net::{IpAddr, SocketAddr};
 
 use hamster_fuzz::bounded;
 use libfuzzer_sys::fuzz_target;
-use s3::http::proxies::Proxies;
-use s3::http::proxy_header::{Malformed, Preamble, parse};
-use s3::limits::PREAMBLE_BYTES_MAX;
+use s3::http::proxies::TrustedProxies;
+use s3::http::proxy_header::{Malformed, ProxyHeader, parse};
+use s3::limits::PROXY_HEADER_BYTES_MAX;
 
-/// The client that an accepted header names, read word by word or field by field.
-fn twin(header: &[u8]) -> Option<SocketAddr> {
+/// The reference parser: returns the client that an accepted header names.
+fn reference(header: &[u8]) -> Option<SocketAddr> {
     if let Some(line) = header.strip_prefix(b"PROXY ") {
         let line = std::str::from_utf8(line).unwrap().strip_suffix("\r\n").unwrap();
         assert!(header.len() <= 107 && !line.contains(['\r', '\n']));
@@ -41,19 +41,22 @@ fn twin(header: &[u8]) -> Option<SocketAddr> {
 }
 
 fuzz_target!(|input: &[u8]| {
-    let whole: Result<Preamble, Malformed> = bounded(8 * PREAMBLE_BYTES_MAX, || parse(input));
-    let first = (0..=input.len()).map(|end| parse(&input[..end])).find(|read| *read != Ok(Preamble::Partial));
-    assert_eq!(first.unwrap_or(Ok(Preamble::Partial)), whole, "in pieces");
+    let whole: Result<ProxyHeader, Malformed> = bounded(8 * PROXY_HEADER_BYTES_MAX, || parse(input));
+    let first =
+        (0..=input.len()).map(|end| parse(&input[..end])).find(|read| *read != Ok(ProxyHeader::Partial));
+    assert_eq!(first.unwrap_or(Ok(ProxyHeader::Partial)), whole, "in pieces");
     match whole {
-        Ok(Preamble::Partial) => assert!(input.len() < PREAMBLE_BYTES_MAX, "the wait has an end"),
-        Ok(Preamble::Header(length, client)) => {
-            assert!(length <= PREAMBLE_BYTES_MAX);
-            assert_eq!(client, twin(&input[..length]));
+        Ok(ProxyHeader::Partial) => {
+            assert!(input.len() < PROXY_HEADER_BYTES_MAX, "still partial at the size limit")
         }
-        Ok(Preamble::Absent) | Err(Malformed) => {}
+        Ok(ProxyHeader::Complete(length, client)) => {
+            assert!(length <= PROXY_HEADER_BYTES_MAX);
+            assert_eq!(client, reference(&input[..length]));
+        }
+        Ok(ProxyHeader::Absent) | Err(Malformed) => {}
     }
 
-    let proxies = Proxies::new(vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()]);
+    let proxies = TrustedProxies::new(vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()]);
     let values = || input.split(|byte| *byte == b'\n');
     for stranger in ["203.0.113.9:1", "[2001:db8::1]:2", "[::ffff:11.0.0.1]:3"] {
         let stranger: SocketAddr = stranger.parse().unwrap();

@@ -1,12 +1,13 @@
-//! The Range header, checked against a reader of RFC 9110's grammar and by counting the bytes of a small object.
+//! Fuzzes the Range header against a reference parser of RFC 9110's grammar, and by enumerating the bytes of a small
+//! object.
 #![no_main]
 
 use hamster_fuzz::Source;
 use libfuzzer_sys::fuzz_target;
-use s3::request::range::{ByteRange, Extent};
+use s3::request::range::{ByteRange, ResolvedRange};
 
-/// What a single range asks for: first and last position, or how many of the last bytes.
-fn twin(header: &[u8]) -> Option<(Option<u64>, Option<u64>)> {
+/// The reference parser. Returns the first and last position of a single range, or `None` and a suffix length.
+fn reference(header: &[u8]) -> Option<(Option<u64>, Option<u64>)> {
     let equals = header.iter().position(|byte| *byte == b'=')?;
     if !header[..equals].eq_ignore_ascii_case(b"bytes") {
         return None;
@@ -27,7 +28,7 @@ fn twin(header: &[u8]) -> Option<(Option<u64>, Option<u64>)> {
     valid.then_some(both)
 }
 
-/// The positions meant, found by looking at each one. The last bytes of an empty object are all of it.
+/// Resolves a range by testing every position. A suffix range of an empty object selects the whole object.
 fn count(range: (Option<u64>, Option<u64>), size: u64) -> Option<(u64, u64)> {
     if let (None, Some(1..)) = range
         && size == 0
@@ -48,7 +49,7 @@ fuzz_target!(|data: &[u8]| {
     let (small, large) = (u64::from(source.byte()), source.u64());
     let header = source.rest();
     let parsed = ByteRange::parse(header);
-    let expected = twin(header);
+    let expected = reference(header);
     let seen = parsed.map(|range| match range {
         ByteRange::From(first) => (Some(first), None),
         ByteRange::FromTo(first, last) => (Some(first), Some(last)),
@@ -57,14 +58,14 @@ fuzz_target!(|data: &[u8]| {
     assert_eq!(seen, expected);
     let (Some(range), Some(expected)) = (parsed, expected) else { return };
 
-    let extent = range.resolve(small).ok().map(|Extent { start, length }| (start, length));
+    let extent = range.resolve(small).ok().map(|ResolvedRange { start, length }| (start, length));
     assert_eq!(extent, count(expected, small));
-    if let Ok(Extent { start, length }) = range.resolve(large) {
+    if let Ok(ResolvedRange { start, length }) = range.resolve(large) {
         assert!((length > 0 || large == 0) && u128::from(start) + u128::from(length) <= u128::from(large));
     }
     if let Ok(source_range) = ByteRange::parse_copy_source(header) {
         assert!(header.starts_with(b"bytes=") && source_range == range);
-        if let Ok(Extent { length, .. }) = source_range.resolve_copy_source(large) {
+        if let Ok(ResolvedRange { length, .. }) = source_range.resolve_copy_source(large) {
             let (Some(first), Some(last)) = expected else { panic!("a copy of an open range") };
             assert!(last < large && length == last - first + 1);
         }

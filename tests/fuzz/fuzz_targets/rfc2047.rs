@@ -1,5 +1,5 @@
-//! Encoded words in metadata: a value that is encoded decodes to itself, words of every kind that a plain writer wrote
-//! are read as it meant them, and what is no word stays as it is.
+//! Fuzzes RFC 2047 encoded words. Values survive a round trip, every kind of word from a reference encoder decodes
+//! correctly, and other text is unchanged.
 #![no_main]
 
 use hamster_fuzz::{Source, base64, bounded};
@@ -17,7 +17,7 @@ fn round_trip(value: &str) {
     let encoded = encode(value);
     assert!(is_plain(&encoded), "not fit for a header: {encoded:?}");
     assert_eq!(decode(&encoded), value);
-    // What looks like an encoded word is sent as another.
+    // Text that looks like an encoded word must itself be encoded.
     if is_plain(value) && decode(value) == value {
         assert_eq!(encoded, value);
         return;
@@ -31,7 +31,7 @@ fn round_trip(value: &str) {
     }
 }
 
-/// In Q: letters as they are if `some`, all other bytes by their numbers.
+/// Encodes bytes in the Q encoding: letters and digits literally if `some`, a space as `_`, all other bytes in hex.
 fn quoted(bytes: &[u8], some: bool) -> String {
     let one = |byte: &u8| match byte {
         b' ' => "_".to_owned(),
@@ -41,7 +41,7 @@ fn quoted(bytes: &[u8], some: bool) -> String {
     bytes.iter().map(one).collect()
 }
 
-/// Words and text between them, and what they mean.
+/// Generates a mix of encoded words and plain text; returns it and its expected decoding.
 fn written(plan: &mut Source<'_>) -> (String, String) {
     let (mut sent, mut meant, mut between, mut after_word) =
         (String::new(), String::new(), String::new(), false);

@@ -1,25 +1,25 @@
-//! Recovery of a log segment: a plan says which batches are written and how they are damaged. Only what was written
-//! comes back, and nothing of an untouched batch is lost.
+//! Fuzzes the recovery of a log segment: the input chooses which batches are written and how they are corrupted.
+//! Recovery returns only entries that were written, and loses nothing from an intact batch.
 #![no_main]
 
 use engine::format::*;
 use engine::hash::crc32c;
 use engine::ids::DataId;
 use engine::limits::MAX_BATCH_BYTES;
-use engine::segment::{BatchAt, Verdict, judge, later_batch, read_batch};
+use engine::segment::{BatchAction, ParsedBatch, decide, later_batch, read_batch};
 use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
 
 const SALT: Salt = Salt { segment: 9, generation: 4 };
 
-/// One batch of the plan: where it lies, and what its replay returns.
+/// One generated batch: its byte range, and the entries that its replay must return.
 struct Batch {
     start: usize,
     end: usize,
     entries: Vec<SegmentEntry>,
 }
 
-/// Writes one record; returns what its replay returns. Padding is left to the caller.
+/// Writes one record and returns its expected entries. The caller pads the batch.
 fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentEntry> {
     let at = out.len();
     let (kind, extent, last) = (plan.byte() % 3, u16::from(plan.byte()), plan.flag());
@@ -31,10 +31,10 @@ fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentE
     let (kind, body) = match kind {
         0 => {
             let length = usize::from(plan.u16() % 6000);
-            (Kind::Blob, plan.take(length).to_vec())
+            (RecordKind::Blob, plan.take(length).to_vec())
         }
-        1 => (Kind::Delete, encode_tombstones(&tombstones)),
-        _ => (Kind::Publish, place.encode().to_vec()),
+        1 => (RecordKind::Delete, encode_tombstones(&tombstones)),
+        _ => (RecordKind::Publish, place.encode().to_vec()),
     };
     let header = RecordHeader {
         kind,
@@ -51,15 +51,15 @@ fn record(plan: &mut Source<'_>, number: u32, out: &mut Vec<u8>) -> Vec<SegmentE
     let record = at as u64;
     let entry = |kind| vec![SegmentEntry { data_id, shard: 0, extent, last, record, kind }];
     match kind {
-        Kind::Blob => entry(EntryKind::Blob { length: body.len() as u32 }),
-        Kind::Publish => entry(EntryKind::Publish(place)),
-        Kind::Delete => {
+        RecordKind::Blob => entry(EntryKind::Blob { length: body.len() as u32 }),
+        RecordKind::Publish => entry(EntryKind::Publish(place)),
+        RecordKind::Delete => {
             tombstones.into_iter().map(|tombstone| SegmentEntry::tombstone(tombstone, record)).collect()
         }
     }
 }
 
-/// What a scan of the whole segment finds, as `engine/segment/open.rs` does it over a file.
+/// Scans a whole segment, as `engine/segment/open.rs` does with a file.
 fn scan(bytes: &[u8]) -> (Vec<SegmentEntry>, usize, bool) {
     let (mut entries, mut damaged, mut number) = (Vec::new(), 0, 0);
     let mut at = PAGE_BYTES;
@@ -67,20 +67,20 @@ fn scan(bytes: &[u8]) -> (Vec<SegmentEntry>, usize, bool) {
         let window = &bytes[at..bytes.len().min(at + MAX_BATCH_BYTES)];
         let Ok(found) = read_batch(window, at as u64, SALT) else { return (entries, damaged, false) };
         let above = match &found {
-            BatchAt::Partial { number: there, .. } => number.max(*there),
+            ParsedBatch::Partial { number: there, .. } => number.max(*there),
             _ => number,
         };
         let later = bytes.get(at + PAGE_BYTES..);
         let later = later.and_then(|rest| later_batch(rest, (at + PAGE_BYTES) as u64, SALT, above));
-        match judge(found, at as u64, SALT.segment, number, later) {
-            Verdict::Replay { number: there, entries: more, bad, next } => {
+        match decide(found, at as u64, SALT.segment, number, later) {
+            BatchAction::Replay { number: there, entries: more, bad, next } => {
                 assert!(next as usize > at, "recovery makes no progress");
-                assert!(there >= number, "batches go back");
+                assert!(there >= number, "batch numbers decrease");
                 (number, at) = (there, next as usize);
                 damaged += bad.len();
                 entries.extend(more);
             }
-            Verdict::End { torn } => return (entries, damaged, torn),
+            BatchAction::End { torn } => return (entries, damaged, torn),
         }
     }
     (entries, damaged, false)

@@ -1,10 +1,10 @@
-//! The formats of segments: the checksum of each structure is corrected, so that the code behind the check is
-//! reached. What decodes survives a round trip, and a changed bit is always detected.
+//! Fuzzes the on-disk formats of segments. Each structure's checksum is corrected first, so that the code after the
+//! check is reached. Decoded structures survive a round trip, and a flipped bit is always detected.
 #![no_main]
 
 use engine::error::{Corrupt, Error};
 use engine::format::*;
-use engine::frame::{BlockPlace, Content, block_len, frame, verify_block};
+use engine::frame::{BlockId, Content, block_len, frame, verify_block};
 use engine::ids::DataId;
 use engine::limits::{MAX_BATCH_BYTES, MAX_RECORD_BODY_BYTES};
 use hamster_fuzz::{Source, bounded, crc32c as plain_crc, put_u32};
@@ -104,7 +104,7 @@ fn lists(bytes: &[u8]) {
 }
 
 fn block(source: &mut Source<'_>) {
-    let place = BlockPlace { data_id: DataId(source.array()), shard: source.byte(), block: 0 };
+    let place = BlockId { data_id: DataId(source.array()), shard: source.byte(), block: 0 };
     let (at, bit) = (usize::from(source.u16()), source.byte() % 8);
     let payload = source.rest();
     let mut framed = frame(payload, place.data_id, place.shard);
@@ -114,7 +114,7 @@ fn block(source: &mut Source<'_>) {
         return;
     }
     assert_eq!(verify_block(&framed, place), Ok(Content { payload, tag: None }));
-    assert!(verify_block(&framed, BlockPlace { block: 1, ..place }).is_err());
+    assert!(verify_block(&framed, BlockId { block: 1, ..place }).is_err());
     // With a corrected checksum, a trailer of any content is refused or gives no more than the block holds.
     let trailer = framed.len() - 32;
     let at = at % framed.len();

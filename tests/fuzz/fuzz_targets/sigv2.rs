@@ -1,11 +1,11 @@
-//! Presigned URLs of version 2: what a plain signer signed is accepted, whatever is accepted, the plain signer would
-//! have signed in the same way, and nothing that selects another operation can be added to a URL.
+//! Fuzzes Signature Version 2 presigned URLs. URLs from the reference signer are accepted, every accepted URL has the
+//! reference signature, and no parameter that selects another operation can be added.
 #![no_main]
 
 use std::collections::BTreeMap;
 
 use hamster_fuzz::checked::{parameter, parse, verify};
-use hamster_fuzz::signing::{ACCESS_KEY, Made, NOW_S, SECRET};
+use hamster_fuzz::signing::{ACCESS_KEY, GeneratedRequest, NOW_S, SECRET};
 use hamster_fuzz::{Source, base64, percent_decode, percent_encode};
 use hmac::{Hmac, KeyInit, Mac};
 use libfuzzer_sys::fuzz_target;
@@ -50,7 +50,7 @@ const SIGNED: [&str; 33] = [
     "website",
 ];
 
-/// The headers as they were sent, and those that a presigned query brings along.
+/// Returns the request's headers, including those in a presigned query.
 fn headers(head: &RequestHead) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut all: Vec<_> =
         head.sent_headers().map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec())).collect();
@@ -100,24 +100,25 @@ fn signature(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8]) -> S
 }
 
 /// Whether a parameter that the signature does not cover selects the operation.
-fn is_led_astray(head: &RequestHead) -> bool {
+fn has_unsigned_selector(head: &RequestHead) -> bool {
     selecting_parameters().any(|name| !SIGNED.contains(&name) && parameter(head, name).is_some())
 }
 
-/// Whether the signature is right, in time, and covers what selects the operation.
-fn stands(head: &RequestHead, host_bucket: Option<&str>) -> bool {
+/// Whether the signature is correct, unexpired, and covers the parameters that select the operation.
+fn is_valid(head: &RequestHead, host_bucket: Option<&str>) -> bool {
     let get = |name: &str| parameter(head, name);
     let check = || {
         let (key, expires, given) = (get("AWSAccessKeyId")?, get("Expires")?, get("Signature")?);
         let until: u64 = std::str::from_utf8(&expires).ok()?.parse().ok()?;
         let right = signature(head, host_bucket, &expires).into_bytes();
-        Some(key == ACCESS_KEY.as_bytes() && until >= NOW_S && given == right && !is_led_astray(head))
+        Some(key == ACCESS_KEY.as_bytes() && until >= NOW_S && given == right && !has_unsigned_selector(head))
     };
     check().unwrap_or(false)
 }
 
-/// Whether it is accepted; `None` if it is no request, or is not signed by version 2 in its query.
-fn judge(bytes: &[u8], host_bucket: Option<&str>) -> Option<bool> {
+/// Returns whether the server accepts the request, and panics if it does so wrongly. `None` if the request is malformed
+/// or uses another signature scheme.
+fn validate(bytes: &[u8], host_bucket: Option<&str>) -> Option<bool> {
     let head = parse(bytes)?;
     let query = head.query();
     if query.has("X-Amz-Algorithm") || query.has("X-Amz-Signature") || head.header("authorization").is_some()
@@ -126,7 +127,7 @@ fn judge(bytes: &[u8], host_bucket: Option<&str>) -> Option<bool> {
     }
     let accepted = verify(&head, host_bucket).is_some();
     assert!(
-        !accepted || stands(&head, host_bucket),
+        !accepted || is_valid(&head, host_bucket),
         "a wrong signature was accepted: {}",
         bytes.escape_ascii()
     );
@@ -134,8 +135,8 @@ fn judge(bytes: &[u8], host_bucket: Option<&str>) -> Option<bool> {
 }
 
 /// A presigned request; `None` if its own parameters collide with those of the signature.
-fn made(plan: &mut Source<'_>, host_bucket: Option<&str>) -> Option<Made> {
-    let mut made = Made::from_plan(plan);
+fn made(plan: &mut Source<'_>, host_bucket: Option<&str>) -> Option<GeneratedRequest> {
+    let mut made = GeneratedRequest::from_plan(plan);
     let own = parse(&made.head())?;
     let collides = |name: &[u8]| {
         let name = name.to_ascii_lowercase();
@@ -154,9 +155,9 @@ fn made(plan: &mut Source<'_>, host_bucket: Option<&str>) -> Option<Made> {
     if plan.flag() {
         made.query = format!("{}&x-amz-meta-in-query={}", made.query, percent_encode(plan.short(), b""));
     }
-    // The empty signature is no part of what is signed, but makes the query a presigned one, whose headers count.
+    // The empty signature is not signed, but marks the query as presigned, so that its headers are included.
     made.query = format!("{}&AWSAccessKeyId={ACCESS_KEY}&Expires={expires}", made.query);
-    let unsigned = Made { query: format!("{}&Signature=", made.query), ..made.clone() };
+    let unsigned = GeneratedRequest { query: format!("{}&Signature=", made.query), ..made.clone() };
     let signature = signature(&parse(&unsigned.head())?, host_bucket, expires.as_bytes());
     made.query = format!("{}&Signature={}", made.query, percent_encode(signature.as_bytes(), b""));
     Some(made)
@@ -167,27 +168,27 @@ fuzz_target!(|data: &[u8]| {
     let choice = plan.byte();
     let host_bucket = (choice & 2 != 0).then_some("bucket");
     if choice & 1 != 0 {
-        judge(plan.rest(), host_bucket);
+        validate(plan.rest(), host_bucket);
         return;
     }
     let Some(made) = made(&mut plan, host_bucket) else { return };
     let mut head = made.head();
-    let Some(right) = judge(&head, host_bucket) else { return };
-    let astray = parse(&head).is_none_or(|head| is_led_astray(&head));
-    assert_eq!(right, !astray, "a right signature: {}", head.escape_ascii());
+    let Some(right) = validate(&head, host_bucket) else { return };
+    let astray = parse(&head).is_none_or(|head| has_unsigned_selector(&head));
+    assert_eq!(right, !astray, "wrong result for a correct signature: {}", head.escape_ascii());
 
     let more = [&head[..head.len() - 2], b"X-Amz-Not-Signed: 1\r\n\r\n"].concat();
-    assert_ne!(judge(&more, host_bucket), Some(true), "a header was added to what was signed");
+    assert_ne!(validate(&more, host_bucket), Some(true), "a header was added to what was signed");
     let names: Vec<&str> = selecting_parameters().collect();
     let name = names[usize::from(plan.byte()) % names.len()];
     if parse(&head).is_some_and(|head| parameter(&head, name).is_none()) {
-        let more = Made { query: format!("{}&{name}", made.query), ..made.clone() };
-        assert_ne!(judge(&more.head(), host_bucket), Some(true), "{name} was added to what was signed");
+        let more = GeneratedRequest { query: format!("{}&{name}", made.query), ..made.clone() };
+        assert_ne!(validate(&more.head(), host_bucket), Some(true), "{name} was added to what was signed");
     }
     while !plan.is_empty() {
         let (at, flip) = (usize::from(plan.u16()) % head.len(), plan.byte());
         head[at] ^= flip;
-        judge(&head, host_bucket);
+        validate(&head, host_bucket);
         head[at] ^= flip;
     }
 });

@@ -1,13 +1,13 @@
-//! Signature version 4 in a header: what a plain signer signed is accepted, and whatever is accepted, the plain
-//! signer would have signed in the same way.
+//! Fuzzes Signature Version 4 in the Authorization header. Requests from the reference signer are accepted, and every
+//! accepted request has the reference signature.
 #![no_main]
 
 use hamster_fuzz::Source;
-use hamster_fuzz::checked::{header_stands, parse, verify};
-use hamster_fuzz::signing::{ACCESS_KEY, Made, TIMESTAMP, scope, sha256};
+use hamster_fuzz::checked::{header_is_valid, parse, verify};
+use hamster_fuzz::signing::{ACCESS_KEY, GeneratedRequest, TIMESTAMP, scope, sha256};
 use libfuzzer_sys::fuzz_target;
 
-fn judge(bytes: &[u8]) -> Option<bool> {
+fn validate(bytes: &[u8]) -> Option<bool> {
     let head = parse(bytes)?;
     let accepted = verify(&head, None).is_some();
     let by_query =
@@ -15,12 +15,12 @@ fn judge(bytes: &[u8]) -> Option<bool> {
     if by_query {
         return None;
     }
-    assert!(!accepted || header_stands(&head), "a wrong signature was accepted: {}", bytes.escape_ascii());
+    assert!(!accepted || header_is_valid(&head), "a wrong signature was accepted: {}", bytes.escape_ascii());
     Some(accepted)
 }
 
 fn made(plan: &mut Source<'_>) -> Vec<u8> {
-    let mut made = Made::from_plan(plan);
+    let mut made = GeneratedRequest::from_plan(plan);
     let payload = match plan.byte() % 4 {
         0 => "UNSIGNED-PAYLOAD".to_owned(),
         1 => "STREAMING-AWS4-HMAC-SHA256-PAYLOAD".to_owned(),
@@ -44,18 +44,18 @@ fn made(plan: &mut Source<'_>) -> Vec<u8> {
 fuzz_target!(|data: &[u8]| {
     let mut plan = Source(data);
     if plan.flag() {
-        judge(plan.rest());
+        validate(plan.rest());
         return;
     }
     let mut head = made(&mut plan);
-    let right = judge(&head);
-    assert_ne!(right, Some(false), "a right signature was refused");
+    let right = validate(&head);
+    assert_ne!(right, Some(false), "a correct signature was refused");
     let more = [&head[..head.len() - 2], b"X-Amz-Not-Signed: 1\r\n\r\n"].concat();
-    assert_eq!(judge(&more), right.map(|_| false), "a header that has to be signed was not");
+    assert_eq!(validate(&more), right.map(|_| false), "an unsigned x-amz header was accepted");
     while !plan.is_empty() {
         let (at, flip) = (usize::from(plan.u16()) % head.len(), plan.byte());
         head[at] ^= flip;
-        judge(&head);
+        validate(&head);
         head[at] ^= flip;
     }
 });

@@ -1,27 +1,27 @@
-//! Presigned URLs: what a plain signer signed is accepted, and whatever is accepted, the plain signer would have
-//! signed in the same way.
+//! Fuzzes Signature Version 4 presigned URLs. URLs from the reference signer are accepted, and every accepted URL has
+//! the reference signature.
 #![no_main]
 
-use hamster_fuzz::checked::{parse, query_stands, verify};
-use hamster_fuzz::signing::{ACCESS_KEY, Made, TIMESTAMP, scope};
+use hamster_fuzz::checked::{parse, query_is_valid, verify};
+use hamster_fuzz::signing::{ACCESS_KEY, GeneratedRequest, TIMESTAMP, scope};
 use hamster_fuzz::{Source, percent_encode};
 use libfuzzer_sys::fuzz_target;
 
-fn judge(bytes: &[u8]) -> Option<bool> {
+fn validate(bytes: &[u8]) -> Option<bool> {
     let head = parse(bytes)?;
     let accepted = verify(&head, None).is_some();
     let query = head.query();
-    // Version 2 has a signer of its own; a header beside the query is refused.
+    // Version 2 has its own fuzz target. A presigned request that also has an Authorization header is rejected.
     if !query.has("X-Amz-Algorithm") && !query.has("X-Amz-Signature") {
         return None;
     }
-    assert!(!accepted || query_stands(&head), "a wrong signature was accepted: {}", bytes.escape_ascii());
+    assert!(!accepted || query_is_valid(&head), "a wrong signature was accepted: {}", bytes.escape_ascii());
     Some(accepted)
 }
 
 /// A presigned request; `None` if its own parameters collide with those of the signature.
 fn made(plan: &mut Source<'_>) -> Option<Vec<u8>> {
-    let mut made = Made::from_plan(plan);
+    let mut made = GeneratedRequest::from_plan(plan);
     let plain = made.head();
     let own = parse(&plain)?;
     if own.query().pairs().any(|(name, _)| {
@@ -56,18 +56,18 @@ fn made(plan: &mut Source<'_>) -> Option<Vec<u8>> {
 fuzz_target!(|data: &[u8]| {
     let mut plan = Source(data);
     if plan.flag() {
-        judge(plan.rest());
+        validate(plan.rest());
         return;
     }
     let Some(mut head) = made(&mut plan) else { return };
-    let right = judge(&head);
-    assert_ne!(right, Some(false), "a right signature was refused");
+    let right = validate(&head);
+    assert_ne!(right, Some(false), "a correct signature was refused");
     let more = [&head[..head.len() - 2], b"X-Amz-Not-Signed: 1\r\n\r\n"].concat();
-    assert_eq!(judge(&more), right.map(|_| false), "a header that has to be signed was not");
+    assert_eq!(validate(&more), right.map(|_| false), "an unsigned x-amz header was accepted");
     while !plan.is_empty() {
         let (at, flip) = (usize::from(plan.u16()) % head.len(), plan.byte());
         head[at] ^= flip;
-        judge(&head);
+        validate(&head);
         head[at] ^= flip;
     }
 });

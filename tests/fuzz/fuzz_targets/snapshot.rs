@@ -1,4 +1,5 @@
-//! Streams of rows: an installed stream is exported again with the same bytes; a damaged one changes nothing.
+//! Fuzzes Raft snapshot streams. An installed snapshot exports to the same bytes; a corrupt snapshot leaves the store
+//! unchanged.
 #![no_main]
 
 use std::io::{Cursor, Write};
@@ -7,11 +8,11 @@ use std::sync::{Arc, Mutex};
 
 use hamster_fuzz::{Source, bounded, crc32c};
 use libfuzzer_sys::fuzz_target;
-use raft::fuzz::{Mark, export, install};
+use raft::fuzz::{AppliedState, export, install};
 use raft::state::key::APPLIED;
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 
-/// What a row's key and value may take in memory, with the buffers around them.
+/// The memory allowed for one row's key and value, including I/O buffers.
 const MEMORY: usize = (2 * 8 << 20) + (1 << 20);
 
 #[derive(Clone, Default)]
@@ -48,7 +49,7 @@ fn store() -> MemoryKv {
     kv
 }
 
-/// Installs a stream; returns the rows that there are then, or `None` if it was refused.
+/// Installs a stream and returns the resulting rows, or `None` if the stream was rejected.
 fn installed(stream: &[u8]) -> Option<Rows> {
     let kv = store();
     let before = rows(&kv);
@@ -58,7 +59,10 @@ fn installed(stream: &[u8]) -> Option<Rows> {
             let out = Shared::default();
             export(&kv.snapshot(), Box::new(out.clone())).expect("what was installed can be exported");
             let exported = std::mem::take(&mut *out.0.lock().expect("not poisoned"));
-            assert!(stream.starts_with(&exported) && !exported.is_empty(), "it is exported with other bytes");
+            assert!(
+                stream.starts_with(&exported) && !exported.is_empty(),
+                "the export differs from the stream"
+            );
             Some(rows(&kv))
         }
         Err(_) => {
@@ -95,12 +99,12 @@ fn made(plan: &mut Source<'_>) {
         planned.sort();
         planned.dedup_by(|a, b| a.0 == b.0);
         planned.retain(|(key, _)| key.first().is_some_and(|tag| (1..0xff).contains(tag)));
-        planned.retain(|(key, value)| key != APPLIED || Mark::from_row(value).is_ok());
+        planned.retain(|(key, value)| key != APPLIED || AppliedState::from_row(value).is_ok());
     }
     let mut stream = written(&planned);
     let found = installed(&stream);
     assert!(found.is_some() || !sorted, "a good stream was refused");
-    assert!(found.is_none_or(|found| found == planned), "other rows than the stream's");
+    assert!(found.is_none_or(|found| found == planned), "the installed rows differ from the stream's");
     let at = at % stream.len();
     assert_eq!(installed(&stream[..at]), None, "a truncated stream");
     stream[at] ^= 1 << bit;

@@ -1,26 +1,26 @@
-//! Percent-encoding and query strings, checked against plain second implementations and by round trips.
+//! Fuzzes percent-encoding and query strings against reference implementations and by round trips.
 #![no_main]
 
 use hamster_fuzz::{Source, bounded, percent_decode, percent_encode};
 use libfuzzer_sys::fuzz_target;
-use s3::http::uri::{Query, Set, decode, decode_str, encode_into, name_is, recode_into};
+use s3::http::uri::{EncodeSet, Query, decode, decode_str, encode_into, name_is, recode_into};
 
-fn encoded(bytes: &[u8], set: Set) -> Vec<u8> {
+fn encoded(bytes: &[u8], set: EncodeSet) -> Vec<u8> {
     let mut out = Vec::new();
     encode_into(bytes, set, &mut out);
     out
 }
 
-fn recoded(raw: &[u8], set: Set, plus_is_space: bool) -> Vec<u8> {
+fn recoded(raw: &[u8], set: EncodeSet, plus_is_space: bool) -> Vec<u8> {
     let mut out = Vec::new();
     recode_into(raw, set, plus_is_space, &mut out);
     out
 }
 
 fn one_text(raw: &[u8]) {
-    assert_eq!(encoded(raw, Set::Unreserved), percent_encode(raw, b"").into_bytes());
-    assert_eq!(encoded(raw, Set::Path), percent_encode(raw, b"/").into_bytes());
-    for set in [Set::Unreserved, Set::Path, Set::ListEncoding] {
+    assert_eq!(encoded(raw, EncodeSet::Unreserved), percent_encode(raw, b"").into_bytes());
+    assert_eq!(encoded(raw, EncodeSet::Path), percent_encode(raw, b"/").into_bytes());
+    for set in [EncodeSet::Unreserved, EncodeSet::Path, EncodeSet::ListEncoding] {
         for plus_is_space in [false, true] {
             let ours = encoded(raw, set);
             let decoded = decode(&ours, plus_is_space).expect("ours is well-formed");
@@ -32,7 +32,7 @@ fn one_text(raw: &[u8]) {
         assert_eq!(decoded, percent_decode(raw, plus));
         let text = decode_str(raw, plus).ok().map(|text| text.into_owned());
         assert_eq!(text, decoded.clone().and_then(|bytes| String::from_utf8(bytes).ok()));
-        for set in [Set::Unreserved, Set::Path] {
+        for set in [EncodeSet::Unreserved, EncodeSet::Path] {
             let once = recoded(raw, set, plus);
             assert_eq!(recoded(&once, set, plus), once, "the canonical form is not stable");
             if let Some(decoded) = &decoded {
@@ -61,7 +61,7 @@ fn raw_query(raw: &[u8]) {
     }
 }
 
-/// A query written from names and values returns them.
+/// Checks that names and values survive a round trip through a query string.
 fn written_query(source: &mut Source<'_>) {
     let mut pairs: Vec<(String, String)> = Vec::new();
     while !source.is_empty() && pairs.len() < 20 {

@@ -1,5 +1,5 @@
-//! CompleteMultipartUpload: however the document is written, it says the same, and what was accepted is ordered,
-//! bounded, and the same when written plainly.
+//! Fuzzes the CompleteMultipartUpload parser. Equivalent XML serialisations parse alike, and an accepted part list is
+//! ordered, bounded and survives a round trip.
 #![no_main]
 
 use futures_lite::future::block_on;

@@ -1,4 +1,4 @@
-//! CreateBucketConfiguration: however the document is written, it names the same location.
+//! Fuzzes the CreateBucketConfiguration parser. Equivalent XML serialisations yield the same location.
 #![no_main]
 
 use futures_lite::future::block_on;

@@ -1,5 +1,5 @@
-//! Delete (of many objects): however the document is written, it says the same, and what was accepted is bounded
-//! and the same when written plainly.
+//! Fuzzes the DeleteObjects request parser. Equivalent XML serialisations parse alike, and an accepted request is
+//! bounded and survives a round trip.
 #![no_main]
 
 use futures_lite::future::block_on;
@@ -44,7 +44,7 @@ fn raw(document: &[u8]) {
     }
 }
 
-/// Trimmed text, which the reader takes as it is.
+/// Returns trimmed text, which the parser leaves unchanged.
 fn token(bytes: &[u8]) -> Option<String> {
     Some(text(bytes).trim().to_owned()).filter(|text| !text.is_empty())
 }

@@ -1,51 +1,51 @@
-//! Committed means durable, at every moment. An audit takes snapshots of all disks at once, as a loss of power would leave
-//! them, and recovers each on a spare machine. Every shard that a record names must be there, and a quorum of the logs must
-//! have the last applied entry and a vote for its leader. The cluster runs on undisturbed.
+//! Checks that committed data is durable at every moment. An audit snapshots all disks at the same instant, as a power
+//! loss would leave them, and recovers each on a spare machine. Every shard that a record refers to must exist, and a
+//! quorum of the Raft logs must have the last applied entry and a vote for its leader. The cluster is not disturbed.
 
 use engine::io::sim::control::DiskImage;
 use raft::consensus::wal::Wal;
 use raft::state::kv::MemoryKv;
 
-use super::blobs::{self, Left};
-use super::replicas::mark;
-use super::{in_a_process, index};
+use super::blobs::{self, StopState};
+use super::replicas::applied_state;
+use super::{index, run_in_process};
 use crate::machine::Machine;
 
-/// What a loss of power would leave of a node.
-pub struct Remains {
+/// The state of a node as a power loss would leave it.
+pub struct CrashImage {
     number: u16,
     disk: DiskImage,
     kv: MemoryKv,
     checks_shards: bool,
 }
 
-impl Remains {
-    /// The remains of a machine now.
-    pub fn of(machine: &Machine, checks_shards: bool) -> Remains {
+impl CrashImage {
+    /// Takes the crash image of a machine.
+    pub fn of(machine: &Machine, checks_shards: bool) -> CrashImage {
         let (disk, kv) = (DiskImage::of(machine.id).crashed(), machine.kv().crash(0));
-        Remains { number: machine.number, disk, kv, checks_shards }
+        CrashImage { number: machine.number, disk, kv, checks_shards }
     }
 }
 
-/// Compares the remains of nodes with the newest `rows` of the same moment.
+/// Compares the crash images of nodes with the newest `rows` of the same moment.
 ///
 /// # Errors
 /// A shard or a log entry was not durable.
-pub async fn check(spare: &Machine, rows: &MemoryKv, remains: Vec<Remains>) -> Result<(), String> {
-    let applied = mark(rows);
+pub async fn check(spare: &Machine, rows: &MemoryKv, images: Vec<CrashImage>) -> Result<(), String> {
+    let applied = applied_state(rows);
     let mut lacking = Vec::new();
-    for Remains { number, disk, kv, checks_shards } in remains {
-        let failed = |what: String| format!("audit: after a loss of power at node {number}: {what}");
+    for CrashImage { number, disk, kv, checks_shards } in images {
+        let failed = |what: String| format!("audit: after a power loss at node {number}: {what}");
         disk.install(spare.id);
         if checks_shards && let Some(recovered) = index::recover(spare).await {
-            let left = Left { settled: false, tidy: false };
+            let left = StopState { settled: false, clean: false };
             recovered.and_then(|recovered| blobs::check(rows, number, &recovered, left)).map_err(failed)?;
         }
         let config = spare.group().wal;
         let opened = async { Wal::open(config, |_| {}).await.map(|wal| (wal.last(), wal.vote())) };
-        let Some(opened) = in_a_process(spare, opened).await else { continue };
+        let Some(opened) = run_in_process(spare, opened).await else { continue };
         let (last, vote) = opened.map_err(|error| failed(error.to_string()))?;
-        let has_entry = [last, mark(&kv).last]
+        let has_entry = [last, applied_state(&kv).last]
             .into_iter()
             .flatten()
             .any(|last| applied.last.is_none_or(|applied| last >= applied && last.index >= applied.index));
@@ -53,7 +53,7 @@ pub async fn check(spare: &Machine, rows: &MemoryKv, remains: Vec<Remains>) -> R
             lacking.push(u64::from(number));
         }
     }
-    // The entry may have been committed by the second set alone.
+    // During a joint configuration, the entry may have been committed by the second voter set alone.
     let mut sets = applied.membership.membership().get_joint_config().iter();
     if !sets.any(|voters| 2 * lacking.iter().filter(|node| voters.contains(node)).count() < voters.len()) {
         return Err(format!("audit: {:?} is applied, but not durable at nodes {lacking:?}", applied.last));

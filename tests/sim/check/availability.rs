@@ -1,5 +1,6 @@
-//! A cluster serves whenever it can: once a quorum and k shards have been healthy for a few seconds, every request at a
-//! healthy node succeeds. A fault excuses failures only when it begins and when it ends, or while it is intermittent.
+//! Checks the availability of a cluster: once a quorum and k shards have been healthy for a few seconds, every request
+//! at a healthy node must succeed. A fault excuses failures only when it begins and when it ends, or while it is
+//! intermittent.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -9,24 +10,24 @@ use engine::io::sim::control;
 use engine::io::{Instant, now};
 
 use super::refusals::{has_lost_its_spill, needs_no_fault};
-use crate::client::{Answer, Failed, Request, element};
+use crate::client::{Failed, Request, Response, element};
 
 /// The time that a cluster gets to notice that a node went down or came back, and to elect a leader.
 pub const RECOVERY: Duration = Duration::from_secs(7);
-/// The same for a disk that hangs or fails, which may take 10 s to notice.
+/// The recovery time after a disk hangs or fails, which may take 10 s to detect.
 pub const DISK_RECOVERY: Duration = Duration::from_secs(14);
 
-/// The requests that the cluster had to serve.
+/// Counts of the requests that the cluster had to serve.
 #[derive(Clone, Copy, Default)]
-pub struct Owed {
+pub struct Required {
     pub requests: u64,
-    /// Those that it refused for overload.
+    /// Requests refused for overload.
     pub overloaded: u64,
-    /// Those whose answers it broke off.
-    pub broken_off: u64,
+    /// Requests whose responses the server aborted.
+    pub aborted: u64,
 }
 
-/// When the cluster has to serve. It follows from the injected faults, not from what nodes report.
+/// Tracks when the cluster must serve, based on the injected faults and not on what nodes report.
 #[derive(Default)]
 pub struct Availability {
     /// A request that begins before this time may fail.
@@ -35,15 +36,15 @@ pub struct Availability {
     servers: RefCell<Vec<SocketAddr>>,
     /// The last time at which a blob had fewer than k shards on healthy nodes.
     pub lacked_shards_at: Cell<Instant>,
-    /// Until this time, a clock is off by more than ordinary skew, or other nodes may still think so.
+    /// Until this time, a clock is off by more than ordinary skew, or other nodes may still believe it is.
     pub wrong_clock_until: Cell<Instant>,
-    /// So many clients write at once that a command may outwait a simulated node's timeout of a second.
+    /// Set while concurrent writers are numerous enough that a command may exceed a simulated node's 1 s timeout.
     pub is_flooded: Cell<bool>,
-    owed: Cell<Owed>,
+    required: Cell<Required>,
 }
 
 impl Availability {
-    /// Excuses the requests that are under way, and those that begin within `duration`.
+    /// Excuses failures of the requests in flight, and of requests that begin within `duration`.
     pub fn excuse(&self, duration: Duration) {
         self.excused_until.set(self.excused_until.get().max(now() + duration));
     }
@@ -54,7 +55,7 @@ impl Availability {
     }
 
     /// Waits until nothing excuses a failure.
-    pub async fn steady(&self) {
+    pub async fn wait_until_steady(&self) {
         while !self.is_steady_since(now()) {
             engine::io::sleep(Duration::from_millis(100)).await;
         }
@@ -69,9 +70,9 @@ impl Availability {
         }
     }
 
-    /// The requests that the cluster had to serve so far.
-    pub fn owed(&self) -> Owed {
-        self.owed.get()
+    /// Returns the counts of the requests that the cluster had to serve so far.
+    pub fn required(&self) -> Required {
+        self.required.get()
     }
 
     /// Checks the outcome of a request that began at `invoked`.
@@ -83,7 +84,7 @@ impl Availability {
         server: SocketAddr,
         request: &Request,
         invoked: Instant,
-        outcome: &Result<Answer, Failed>,
+        outcome: &Result<Response, Failed>,
     ) -> Result<(), String> {
         let is_copy = request.headers.iter().any(|(name, _)| name == "x-amz-copy-source");
         let lacks_shards =
@@ -91,35 +92,35 @@ impl Availability {
         if !self.is_steady_since(invoked) || !self.servers.borrow().contains(&server) || lacks_shards {
             return Ok(());
         }
-        let mut owed = self.owed.get();
+        let mut owed = self.required.get();
         owed.requests += 1;
         let failure = match outcome {
-            Ok(answer) => server_error(answer).filter(|message| {
+            Ok(response) => server_error(response).filter(|message| {
                 let has_timed_out =
                     self.is_flooded.get() && message.contains("outcome of the write is unknown");
                 let is_overload =
-                    matches!(answer.status, 200 | 503) && (needs_no_fault(message) || has_timed_out);
+                    matches!(response.status, 200 | 503) && (needs_no_fault(message) || has_timed_out);
                 owed.overloaded += u64::from(is_overload);
                 !is_overload && !has_lost_its_spill(message)
             }),
-            Err(Failed::Silent) => Some("no answer".to_owned()),
+            Err(Failed::TimedOut) => Some("no response".to_owned()),
             Err(failed) => {
-                owed.broken_off += u64::from(*failed == Failed::BrokenOff);
-                (owed.broken_off > control::ended_for_memory()).then(|| "broken off".to_owned())
+                owed.aborted += u64::from(*failed == Failed::Aborted);
+                (owed.aborted > control::evictions()).then(|| "aborted".to_owned())
             }
         };
-        self.owed.set(owed);
+        self.required.set(owed);
         let Request { method, path, .. } = request;
         failure.map_or(Ok(()), |why| Err(format!("availability: {method} {path} failed at {server}: {why}")))
     }
 }
 
-/// The message of a server's error. A long copy or completion reports it behind the status 200.
-fn server_error(answer: &Answer) -> Option<String> {
-    if answer.status >= 500 {
-        return Some(answer.message());
+/// Returns the message of a server-side error. A long copy or completion reports it in the body of a 200 response.
+fn server_error(response: &Response) -> Option<String> {
+    if response.status >= 500 {
+        return Some(response.message());
     }
-    let text = answer.header("transfer-encoding").map(|_| answer.text())?;
+    let text = response.header("transfer-encoding").map(|_| response.text())?;
     let is_servers = matches!(element(&text, "Code")?, "InternalError" | "SlowDown" | "ServiceUnavailable");
     element(&text, "Message").filter(|_| is_servers).map(str::to_owned)
 }

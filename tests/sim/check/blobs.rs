@@ -1,5 +1,6 @@
-//! Bytes and metadata match: every blob that metadata refers to is in its core's segments, and every blob in the segments
-//! is referred to or waits for reclaim. Once a node has settled, nothing waits.
+//! Checks that metadata and segments agree. Every blob (the bytes of one PUT or part) that metadata refers to is in its
+//! core's segments, and every stored blob is referenced or queued for reclaim. Once a node has settled, the reclaim
+//! queue is empty.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +17,16 @@ use super::index::Recovered;
 /// A blob with its home core.
 type Blob = (usize, [u8; 16]);
 
-/// The blobs of which a node holds shards: those that versions and parts refer to, and those that wait for reclaim.
+/// Returns the blobs of which a node holds shards, as two sets: referenced by a version or part, and queued for
+/// reclaim.
 fn known(kv: &MemoryKv, node: u16, cores: usize) -> Result<(BTreeSet<Blob>, BTreeSet<Blob>), String> {
     let (mut referred, mut queued) = (BTreeSet::new(), BTreeSet::new());
     let home = |partition: u32| home_core(u16::try_from(partition).unwrap_or_default(), cores);
     each_row(kv, |key, value| {
         let mut refer = |blob: &BlobRecord| {
             // An empty part has a record and no bytes, and a short blob leaves some shards empty.
-            let place = blob.holders().iter().position(|holder| *holder == u32::from(node));
-            if place.is_none_or(|place| shard_bytes(blob, place) == 0) {
+            let index = blob.holders().iter().position(|holder| *holder == u32::from(node));
+            if index.is_none_or(|place| shard_bytes(blob, place) == 0) {
                 return;
             }
             referred.insert((home(blob.partition), blob.data_id.to_bytes()));
@@ -47,13 +49,13 @@ fn known(kv: &MemoryKv, node: u16, cores: usize) -> Result<(BTreeSet<Blob>, BTre
     Ok((referred, queued))
 }
 
-/// Payload bytes in the shard at a place among the blob's holders.
-fn shard_bytes(blob: &BlobRecord, place: usize) -> u64 {
+/// Returns the number of payload bytes in the shard with this index.
+fn shard_bytes(blob: &BlobRecord, index: usize) -> u64 {
     if blob.size <= SMALL_BLOB_BYTES as u64 {
         return blob.size;
     }
     let profile = Profile { k: blob.k as u8, m: blob.m as u8 };
-    Layout { profile, size: blob.size }.shard_payload(place as u8)
+    Layout { profile, size: blob.size }.shard_payload(index as u8)
 }
 
 /// Calls `with` for each blob that a version or a part refers to.
@@ -71,20 +73,20 @@ pub fn each_blob(kv: &MemoryKv, mut with: impl FnMut(&BlobRecord)) -> Result<(),
     })
 }
 
-/// How a node was left.
+/// The condition in which a node stopped.
 #[derive(Clone, Copy, Debug)]
-pub struct Left {
+pub struct StopState {
     /// It had time to reclaim.
     pub settled: bool,
-    /// It said at its end that it left nothing to sweep.
-    pub tidy: bool,
+    /// It reported at shutdown that it left no orphans.
+    pub clean: bool,
 }
 
 /// Compares the rows of a node that was shut down with what recovery found in its segments.
 ///
 /// # Errors
-/// A blob that is missing or left over.
-pub fn check(kv: &MemoryKv, node: u16, recovered: &[Recovered], left: Left) -> Result<(), String> {
+/// A blob is missing or orphaned.
+pub fn check(kv: &MemoryKv, node: u16, recovered: &[Recovered], left: StopState) -> Result<(), String> {
     let (referred, queued) = known(kv, node, recovered.len())?;
     let of_core = |(core, found): (usize, &Recovered)| -> Vec<Blob> {
         found.blobs.iter().map(|id| (core, *id)).collect()
@@ -92,15 +94,15 @@ pub fn check(kv: &MemoryKv, node: u16, recovered: &[Recovered], left: Left) -> R
     let stored: BTreeSet<Blob> = recovered.iter().enumerate().flat_map(of_core).collect();
     if let Some((core, id)) = referred.difference(&stored).next() {
         let id = hex::encode(id);
-        return Err(format!("blob {id} is referred to but missing from the segments of core {core}"));
+        return Err(format!("blob {id} is referenced but missing from the segments of core {core}"));
     }
     if left.settled && !queued.is_empty() {
-        return Err(format!("{} blobs still wait for reclaim", queued.len()));
+        return Err(format!("{} blobs are still queued for reclaim", queued.len()));
     }
     let unknown = |blob: &&Blob| !referred.contains(*blob) && !queued.contains(*blob);
-    match stored.iter().find(unknown).filter(|_| left.tidy) {
+    match stored.iter().find(unknown).filter(|_| left.clean) {
         Some((core, id)) => {
-            Err(format!("blob {} in the segments of core {core} is left over", hex::encode(id)))
+            Err(format!("blob {} in the segments of core {core} is an orphan", hex::encode(id)))
         }
         None => Ok(()),
     }

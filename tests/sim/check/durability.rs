@@ -1,85 +1,99 @@
-//! Every value that a reader sees was written by some client, and every byte and every header of it is as written.
-//! Together with the histories (`linearizability.rs`) this implies that nothing acknowledged is missing, and that what
-//! was not acknowledged exists wholly or not at all: a value is its ETag, which stands for all its bytes, and its
-//! headers.
+//! Checks the integrity of reads: every value that a reader sees was written by some client, and all its bytes and
+//! headers are as written. With `linearizability.rs`, this implies that no acknowledged write is lost and that
+//! unacknowledged writes are atomic, since a value is identified by its headers and its ETag, which covers all its
+//! bytes.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use engine::hash::{Checksum, ChecksumAlgorithm};
 use s3::request::checksum;
 
-use crate::client::{Answer, Request, element};
-use crate::headers::{REPLACEABLE, REPLACEMENT};
+use crate::client::{Request, Response, element};
+use crate::headers::{OVERRIDABLE, OVERRIDE};
 use crate::value::{Contents, ValueId, Values};
 
-/// The value that an answer shows.
+/// Identifies the value in a response by its ETag and headers.
 ///
 /// # Errors
 /// No client wrote it.
-fn shown(values: &Values, key: &str, answer: &Answer) -> Result<ValueId, String> {
-    let etag = answer.header("etag").unwrap_or_default();
+fn identify(values: &Values, key: &str, response: &Response) -> Result<ValueId, String> {
+    let etag = response.header("etag").unwrap_or_default();
     let first = values.by_etag(etag);
-    let first = first.ok_or_else(|| format!("{key:?} was shown with the ETag {etag}, which no value has"))?;
-    let found = values.alike(first).iter().find(|id| values.get(**id).headers.are_in(answer));
-    found.copied().ok_or_else(|| format!("{key:?} was shown with headers of another: {:?}", answer.headers))
+    let first =
+        first.ok_or_else(|| format!("{key:?} was returned with the ETag {etag}, which no value has"))?;
+    let found = values.same_etag(first).iter().find(|id| values.get(**id).headers.are_in(response));
+    found
+        .copied()
+        .ok_or_else(|| format!("{key:?} was returned with the wrong headers: {:?}", response.headers))
 }
 
-/// Checks that an answer shows those headers replaced that its request names, and no others.
+/// Checks that a response overrides exactly the headers that its request names in `response-*` parameters.
 ///
 /// # Errors
-/// It does not.
-pub fn replaced(request: &Request, answer: &Answer) -> Result<(), String> {
+/// An override is missing or was not requested.
+pub fn check_overrides(request: &Request, response: &Response) -> Result<(), String> {
     let asked =
         |name: &str| request.query.iter().any(|(other, _)| other.strip_prefix("response-") == Some(name));
-    match REPLACEABLE.iter().find(|name| asked(name) != (answer.header(name) == Some(REPLACEMENT))) {
+    match OVERRIDABLE.iter().find(|name| asked(name) != (response.header(name) == Some(OVERRIDE))) {
         None => Ok(()),
-        Some(name) => Err(format!("{name} is {:?}, asked for by {:?}", answer.header(name), request.query)),
+        Some(name) => {
+            Err(format!("{name} is {:?}, but the query was {:?}", response.header(name), request.query))
+        }
     }
 }
 
-/// The checksum of contents as headers show it.
+/// Returns the Base64 checksum of `contents`, as in a header.
 pub fn checksum(contents: &Contents, algorithm: ChecksumAlgorithm) -> String {
     STANDARD.encode(Checksum::of(algorithm, &contents.bytes()).as_bytes())
 }
 
-/// Checks the checksum of a whole object that an answer shows, which has one if it was `asked` for. Only objects from
-/// uploads may lack it.
+/// Checks the whole-object checksum in a response, which must be present if and only if it was `requested`. Only
+/// objects from multipart uploads may lack it.
 ///
 /// # Errors
-/// It is wrong, or by another algorithm than its client chose.
-pub fn summed(values: &Values, id: ValueId, asked: bool, answer: &Answer) -> Result<(), String> {
+/// The checksum is wrong or missing, or its algorithm is not the one that the writer chose.
+pub fn check_checksum(
+    values: &Values,
+    id: ValueId,
+    requested: bool,
+    response: &Response,
+) -> Result<(), String> {
     let value = values.get(id);
-    let shown = |algorithm: &ChecksumAlgorithm| answer.header(checksum::header(*algorithm));
+    let shown = |algorithm: &ChecksumAlgorithm| response.header(checksum::header(*algorithm));
     let found = ChecksumAlgorithm::ALL.into_iter().find(|algorithm| shown(algorithm).is_some());
     let right = match found {
-        None => !asked || value.etag.contains('-'),
+        None => !requested || value.etag.contains('-'),
         Some(algorithm) => {
-            let is_composite = answer.header("x-amz-checksum-type") == Some("COMPOSITE");
-            asked
+            let is_composite = response.header("x-amz-checksum-type") == Some("COMPOSITE");
+            requested
                 && value.headers.algorithm().is_none_or(|chosen| chosen == algorithm)
                 && (is_composite || shown(&algorithm) == Some(&self::checksum(&value.contents, algorithm)))
         }
     };
-    let what =
-        || format!("{:?} has a wrong checksum or none (asked: {asked}): {:?}", value.etag, answer.headers);
+    let what = || {
+        format!(
+            "{:?} has a wrong checksum or none (requested: {requested}): {:?}",
+            value.etag, response.headers
+        )
+    };
     right.then_some(()).ok_or_else(what)
 }
 
-/// The part of an object that a client asks for.
+/// The byte range of an object that a client requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Span {
-    /// All of it.
+    /// The whole object.
     All,
     /// From one byte up to another, exclusively.
     Between(usize, usize),
     /// From a byte to the end.
     From(usize),
-    /// That many bytes at its end.
+    /// This many bytes at the end.
     Last(usize),
 }
 
 impl Span {
-    /// The range header that asks for it.
+    /// Returns the value of the Range header.
     pub fn header(self) -> String {
         match self {
             Span::All => "bytes=0-".to_owned(),
@@ -89,16 +103,16 @@ impl Span {
         }
     }
 
-    /// The length of the longest object that has no byte of it, and for which it is refused.
-    pub fn misses_up_to(self) -> Option<usize> {
+    /// Returns the largest object length for which the range is unsatisfiable, if any.
+    pub fn unsatisfiable_up_to(self) -> Option<usize> {
         match self {
             Span::All | Span::Last(_) => None,
             Span::Between(from, _) | Span::From(from) => Some(from),
         }
     }
 
-    /// Whether an object of this length is shown whole, although a part is asked for: an empty one, for its end.
-    pub fn shows_all_of(self, length: usize) -> bool {
+    /// Whether the server returns the whole object despite the range: a suffix range of an empty object.
+    pub fn returns_whole(self, length: usize) -> bool {
         matches!(self, Span::Last(_)) && length == 0
     }
 
@@ -112,80 +126,84 @@ impl Span {
     }
 }
 
-/// The value that an answer shows, whose bytes it must have.
+/// Identifies the value in a GET response, and checks its body and Content-Range.
 ///
 /// # Errors
-/// They are no value's bytes.
-pub fn read(values: &Values, key: &str, answer: &Answer, span: Span) -> Result<ValueId, String> {
-    let id = shown(values, key, answer)?;
+/// The response matches no value that a client wrote.
+pub fn check_get(values: &Values, key: &str, response: &Response, span: Span) -> Result<ValueId, String> {
+    let id = identify(values, key, response)?;
     let whole = values.get(id).contents.bytes();
     let (from, to) = span.of(whole.len());
     let wanted = &whole[from..to];
-    if answer.body[..] != *wanted {
-        let at = answer.body.iter().zip(wanted).position(|(a, b)| a != b);
+    if response.body[..] != *wanted {
+        let at = response.body.iter().zip(wanted).position(|(a, b)| a != b);
         return Err(format!(
-            "wrong bytes: {key:?} {span:?} of {} bytes, {} bytes came, the first wrong one at {at:?}",
+            "wrong bytes: {key:?} {span:?} of {} bytes, received {} bytes, first mismatch at {at:?}",
             whole.len(),
-            answer.body.len()
+            response.body.len()
         ));
     }
     let place = (span != Span::All).then(|| format!("bytes {from}-{}/{}", to.wrapping_sub(1), whole.len()));
-    if answer.header("content-range") != place.as_deref() {
+    if response.header("content-range") != place.as_deref() {
         return Err(format!(
-            "{key:?} {span:?} of {} bytes was answered as {:?}",
+            "{key:?} {span:?} of {} bytes was returned with the Content-Range {:?}",
             whole.len(),
-            answer.header("content-range")
+            response.header("content-range")
         ));
     }
     Ok(id)
 }
 
-/// Checks what came of an answer that was broken off: of an object, it is the beginning of the range that it names.
+/// Checks that the partial body of an aborted response is a prefix of the range that its headers name.
 ///
 /// # Errors
-/// It is not.
-pub fn begins(values: &Values, begun: &Answer) -> Result<(), String> {
-    let Some(value) = begun.header("etag").and_then(|etag| values.by_etag(etag)) else { return Ok(()) };
+/// The received bytes are wrong.
+pub fn check_prefix(values: &Values, partial: &Response) -> Result<(), String> {
+    let Some(value) = partial.header("etag").and_then(|etag| values.by_etag(etag)) else { return Ok(()) };
     let place =
-        begun.header("content-range").and_then(|place| place.strip_prefix("bytes ")?.split('-').next());
+        partial.header("content-range").and_then(|place| place.strip_prefix("bytes ")?.split('-').next());
     let from = place.map_or(Ok(0), str::parse::<usize>).map_err(|error| error.to_string())?;
     let whole = values.get(value).contents.bytes();
-    if whole.get(from..).is_some_and(|rest| rest.starts_with(&begun.body)) {
+    if whole.get(from..).is_some_and(|rest| rest.starts_with(&partial.body)) {
         return Ok(());
     }
-    Err(format!("wrong bytes: {} came of {:?} before it was broken off", begun.body.len(), begun.headers))
+    Err(format!(
+        "wrong bytes: received {} bytes of {:?} before the abort",
+        partial.body.len(),
+        partial.headers
+    ))
 }
 
-/// The value that the answer to a HEAD describes.
+/// Identifies the value in a HEAD response, and checks its length.
 ///
 /// # Errors
 /// There is no such value.
-pub fn described(values: &Values, key: &str, answer: &Answer) -> Result<ValueId, String> {
-    let id = shown(values, key, answer)?;
+pub fn check_head(values: &Values, key: &str, response: &Response) -> Result<ValueId, String> {
+    let id = identify(values, key, response)?;
     let length = values.get(id).contents.len().to_string();
-    if answer.header("content-length") != Some(&length) {
-        return Err(format!("HEAD of {key:?} shows {} of another length", values.get(id).etag));
+    if response.header("content-length") != Some(&length) {
+        return Err(format!("HEAD of {key:?} returned {} with the wrong length", values.get(id).etag));
     }
     Ok(id)
 }
 
-/// Checks that an answer acknowledges the bytes that have this ETag.
+/// Checks that the response to a write has the expected ETag.
 ///
 /// # Errors
-/// It acknowledges other bytes.
-pub fn acknowledged(key: &str, etag: &str, answer: &Answer) -> Result<(), String> {
-    let shown = answer.header("etag").unwrap_or_default();
+/// The ETag differs.
+pub fn check_etag(key: &str, etag: &str, response: &Response) -> Result<(), String> {
+    let shown = response.header("etag").unwrap_or_default();
     if shown != format!("\"{etag}\"") {
-        return Err(format!("PUT of {key:?} was answered with the ETag {shown}"));
+        return Err(format!("PUT of {key:?} returned the wrong ETag {shown}"));
     }
     Ok(())
 }
 
-/// The values that the answer to GetObjectAttributes may describe; it does not show their other headers.
+/// Returns the values that match a GetObjectAttributes response, which omits the other stored headers.
 ///
 /// # Errors
 /// There is no such value.
-pub fn attributes(values: &Values, key: &str, text: &str) -> Result<Vec<ValueId>, String> {
+pub fn check_attributes(values: &Values, key: &str, text: &str) -> Result<Vec<ValueId>, String> {
     let describes = |id: &ValueId| {
         let value = values.get(*id);
         let parts = value.etag.split_once('-').map(|(_, count)| count);
@@ -199,7 +217,7 @@ pub fn attributes(values: &Values, key: &str, text: &str) -> Result<Vec<ValueId>
             && shown == sum.as_deref()
     };
     let first = element(text, "ETag").and_then(|etag| values.by_etag(etag));
-    let mut found = first.map_or(Vec::new(), |first| values.alike(first).to_vec());
+    let mut found = first.map_or(Vec::new(), |first| values.same_etag(first).to_vec());
     found.retain(describes);
     if found.is_empty() { Err(format!("no value has the attributes of {key:?}: {text}")) } else { Ok(found) }
 }

@@ -1,4 +1,4 @@
-//! Once a rotation has ended, no record names the old master key.
+//! Checks that no record refers to the old master key once a key rotation has finished.
 
 use raft::state::kv::MemoryKv;
 use raft::state::record::EncryptionRecord;
@@ -6,25 +6,25 @@ use raft::state::record::EncryptionRecord;
 use super::blobs::each_blob;
 use crate::operator;
 
-/// How far the replacement of the master key is.
+/// The progress of the master key rotation.
 pub enum Rotation {
     /// It has not begun.
     None,
-    Runs,
-    Ended,
+    Running,
+    Finished,
 }
 
-/// How far it is by the rows of a node.
+/// Reads the progress of the rotation from a node's metadata.
 ///
 /// # Errors
-/// They can't be read.
+/// The metadata cannot be read.
 pub fn rotation(kv: &MemoryKv) -> Result<Rotation, String> {
     let record = raft::state::read::encryption(&raft::state::kv::Kv::snapshot(kv))
         .map_err(|error| error.to_string())?;
     let new = operator::keys(true).fingerprints().next();
     Ok(match record {
-        Some(EncryptionRecord { retiring: Some(_), .. }) => Rotation::Runs,
-        Some(EncryptionRecord { master, .. }) if Some(master) == new => Rotation::Ended,
+        Some(EncryptionRecord { retiring: Some(_), .. }) => Rotation::Running,
+        Some(EncryptionRecord { master, .. }) if Some(master) == new => Rotation::Finished,
         _ => Rotation::None,
     })
 }
@@ -32,9 +32,9 @@ pub fn rotation(kv: &MemoryKv) -> Result<Rotation, String> {
 /// Checks all records.
 ///
 /// # Errors
-/// A blob that would be lost with the old key.
+/// A blob still needs the old key.
 pub fn check(kv: &MemoryKv) -> Result<(), String> {
-    let Rotation::Ended = rotation(kv)? else { return Ok(()) };
+    let Rotation::Finished = rotation(kv)? else { return Ok(()) };
     let (new, mut stale) = (operator::keys(true).fingerprints().next(), None);
     each_blob(kv, |blob| {
         if blob.key.as_ref().and_then(|key| key.master()).is_some_and(|master| Some(master) != new) {

@@ -1,15 +1,15 @@
-//! The index matches the segments: recovery rebuilds what the cores had in memory and finds no damage. Readers check
-//! that what the index says about each blob is right.
+//! Checks that each core's index matches its segments: recovery rebuilds the index that the core had in memory, and
+//! finds no corruption. Client reads check the individual entries.
 
 use std::collections::BTreeSet;
 
 use engine::io::DiskSpace;
 use engine::segment::{Config, Sizes, Store};
 
-use super::in_a_process;
+use super::run_in_process;
 use crate::machine::{DATA_DIR, Machine, Setup};
 
-/// What a core stores.
+/// The amount of data that a core stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
     /// Entries of its index.
@@ -18,12 +18,12 @@ pub struct Stored {
     pub extent_bytes: u64,
 }
 
-/// What recovery finds in a core's segments.
+/// The result of recovering a core's segments.
 pub struct Recovered {
     /// The blobs.
     pub blobs: BTreeSet<[u8; 16]>,
     stored: Stored,
-    /// Damage that it reported.
+    /// The corruption that recovery reported.
     damage: Option<String>,
 }
 
@@ -40,13 +40,13 @@ async fn open(core: usize, sizes: Sizes) -> Result<Recovered, String> {
     })
 }
 
-/// Opens the segments of each core of a node that was shut down. `None` if a fault ends that.
+/// Opens the segments of each core of a stopped node. `None` if a fault kills the recovering process.
 ///
 /// # Errors
-/// They can't be opened.
+/// The segments cannot be opened.
 pub async fn recover(machine: &Machine) -> Option<Result<Vec<Recovered>, String>> {
     let Setup { cores, sizes, .. } = machine.setup;
-    let recovered = in_a_process(machine, async move {
+    let recovered = run_in_process(machine, async move {
         let mut recovered = Vec::new();
         for core in 0..cores {
             recovered.push(open(core, sizes).await?);
@@ -56,14 +56,14 @@ pub async fn recover(machine: &Machine) -> Option<Result<Vec<Recovered>, String>
     recovered.await
 }
 
-/// Compares what was recovered with what each core last reported.
+/// Compares the recovered state with each core's last reported stats.
 ///
 /// # Errors
-/// Where they differ.
+/// They differ, or recovery found corruption.
 pub fn check(recovered: &[Recovered], reported: &[Option<Stored>]) -> Result<(), String> {
     for (core, found) in recovered.iter().enumerate() {
         if let Some(damage) = &found.damage {
-            return Err(format!("core {core} reports damage: {damage}"));
+            return Err(format!("core {core} reports corruption: {damage}"));
         }
         match reported.get(core).copied().flatten() {
             Some(reported) if reported != found.stored => {

@@ -1,31 +1,31 @@
-//! Memory, reserved space and queues stay within their limits while a node works, and are empty when it is idle: every request,
-//! even one that was broken off, returns what it took.
+//! Checks resource limits and leaks. Memory, reserved disk space and queues stay within their limits under load, and
+//! drop to zero when the node is idle: every request, even an aborted one, releases its resources.
 
 use engine::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES, SPACE_BUDGET_BYTES};
 use hamster::telemetry::metrics::CoreStats;
 
 use super::index::Stored;
 use crate::machine::Machine;
-use crate::scenario::disturbed;
+use crate::scenario::had_disk_fault;
 
 /// Maximum number of log segments of one core. With more, reclaim is not working: runs write far less.
 const LOG_SEGMENTS_MAX: u64 = 40;
 
 fn each(machine: &Machine, check: impl Fn(&CoreStats) -> Result<(), String>) -> Result<(), String> {
-    let Some(board) = machine.board() else { return Ok(()) };
-    for core in 0..board.cores() {
-        if let Some(span) = board.span(core) {
+    let Some(registry) = machine.registry() else { return Ok(()) };
+    for core in 0..registry.cores() {
+        if let Some(span) = registry.window(core) {
             check(&span.latest).map_err(|what| format!("limits: core {core}: {what}"))?;
         }
     }
     Ok(())
 }
 
-/// Checks a node at work.
+/// Checks the limits of a node under load.
 ///
 /// # Errors
 /// A limit is exceeded.
-pub fn working(machine: &Machine) -> Result<(), String> {
+pub fn check_busy(machine: &Machine) -> Result<(), String> {
     each(machine, |core| {
         let segments = core.segments.iter().find(|(kind, _)| *kind == "log").map_or(0, |(_, count)| *count);
         let (buffers, input, reserved) =
@@ -45,15 +45,15 @@ pub fn working(machine: &Machine) -> Result<(), String> {
 /// Checks an idle node.
 ///
 /// # Errors
-/// Something is still held.
-pub fn resting(machine: &Machine) -> Result<(), String> {
+/// A resource has leaked.
+pub fn check_idle(machine: &Machine) -> Result<(), String> {
     each(machine, |core| {
         let waiting: u64 = core.queues.iter().map(|(_, depth)| depth).sum();
         let memory = core.buffers_used_bytes + core.input_used_bytes;
         let reserved = core.reserved_bytes;
         if memory > 0 || reserved > 0 || waiting > 0 || core.connections_open > 0 {
             return Err(format!(
-                "at rest it holds {memory} bytes of memory, {reserved} reserved on disk, {} connections, queues {:?}",
+                "while idle it holds {memory} bytes of memory, {reserved} reserved on disk, {} connections, queues {:?}",
                 core.connections_open, core.queues
             ));
         }
@@ -61,27 +61,27 @@ pub fn resting(machine: &Machine) -> Result<(), String> {
     })
 }
 
-/// Checks how many blobs the last start swept: not more than `unsettled` writes can have left behind, unless the disk
-/// failed to delete others.
+/// Checks that the last start collected at most one orphan per write with unknown outcome, unless a disk fault left
+/// more behind.
 ///
 /// # Errors
-/// There were more.
-pub fn swept(machine: &Machine, unsettled: u64) -> Result<(), String> {
-    let Some(board) = machine.board() else { return Ok(()) };
-    let spans = (0..board.cores()).filter_map(|core| board.span(core));
-    let swept: u64 = spans.map(|span| span.latest.swept_blobs).sum();
-    if swept > unsettled && !disturbed() {
+/// It collected more.
+pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), String> {
+    let Some(registry) = machine.registry() else { return Ok(()) };
+    let spans = (0..registry.cores()).filter_map(|core| registry.window(core));
+    let swept: u64 = spans.map(|span| span.latest.orphans_deleted).sum();
+    if swept > unknown_writes && !had_disk_fault() {
         return Err(format!(
-            "the start swept {swept} blobs, but only {unsettled} writes ended without an answer"
+            "the start collected {swept} orphans, but only {unknown_writes} writes had an unknown outcome"
         ));
     }
     Ok(())
 }
 
-/// What each core last reported to store.
+/// Returns the amount of data that each core last reported.
 pub fn stored(machine: &Machine) -> Vec<Option<Stored>> {
-    let Some(board) = machine.board() else { return Vec::new() };
+    let Some(registry) = machine.registry() else { return Vec::new() };
     let stored =
         |core: &CoreStats| Stored { entries: core.index_entries, extent_bytes: core.extent_live_bytes };
-    (0..board.cores()).map(|core| board.span(core).map(|span| stored(&span.latest))).collect()
+    (0..registry.cores()).map(|core| registry.window(core).map(|span| stored(&span.latest))).collect()
 }

@@ -1,11 +1,11 @@
-//! Every key's history is linearizable as a register: each operation takes effect at one moment between its start and
-//! its end (Wing and Gong's search with Lowe's memoization).
+//! Checks that every key's history is linearizable as a register: each operation takes effect at one moment between its
+//! start and its end (Wing and Gong's search with Lowe's memoization).
 //!
-//! An operation of unknown outcome need not have happened, so the search may leave it out. It is placed only directly
-//! before an operation that depends on the state. That loses no history: take an order that explains one and has as few
-//! of unknown outcome as possible. If one of them is the last, or the one after it overwrites what it left, the order
-//! explains the history without it, too, and was not the shortest. Nor is a value that never comes back overwritten
-//! before all that need it are placed.
+//! An operation of unknown outcome need not have happened, so the search may omit it, and places it only directly
+//! before an operation that depends on the state. This pruning is safe: take a valid order with as few unknown
+//! operations as possible. If an unknown operation is last, or the next operation overwrites its result, the order is
+//! also valid without it, and so was not minimal. Likewise, a value that is never written again is not overwritten
+//! until all operations that require it are placed.
 //!
 //! This implies that nothing acknowledged is lost, even by a crash: the reads after it are part of the history.
 
@@ -22,26 +22,26 @@ pub const ENTRIES_MAX: usize = 128;
 /// Configurations after which the search gives up.
 const TRIED_MAX: usize = 400_000;
 
-/// Checks every key. Returns how many could not be decided.
+/// Checks every key. Returns the number of keys that could not be decided.
 ///
 /// # Errors
-/// A key with a history that no order explains.
+/// A key's history is not linearizable.
 pub fn check(history: &History, values: &Values) -> Result<usize, String> {
     let mut undecided = 0;
     for (key, entries) in &history.keys {
         let entries = shortened(with_copies(history, entries, values));
-        match judge(&entries) {
+        match decide(&entries) {
             Some(true) => {}
-            Some(false) => return Err(story(key, &entries)),
+            Some(false) => return Err(describe(key, &entries)),
             None => undecided += 1,
         }
     }
     Ok(undecided)
 }
 
-/// A history that is too long is judged without the last of its reads, which is a weaker judgment, but a sound one.
+/// Drops the last reads of a history that is too long. This weakens the check, but keeps it sound.
 fn shortened(mut entries: Vec<Entry>) -> Vec<Entry> {
-    while let Some(last) = entries.iter().rposition(|entry| entry.action.only_looks())
+    while let Some(last) = entries.iter().rposition(|entry| entry.action.is_read_only())
         && entries.len() > ENTRIES_MAX
     {
         entries.remove(last);
@@ -49,7 +49,7 @@ fn shortened(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries
 }
 
-/// The values by which some client told the key's state.
+/// Returns the values that some operation observed or tested for.
 fn observed(entries: &[Entry]) -> BTreeSet<ValueId> {
     let mut found = BTreeSet::new();
     for entry in entries {
@@ -65,8 +65,7 @@ fn observed(entries: &[Entry]) -> BTreeSet<ValueId> {
     found
 }
 
-/// The values that a key may ever have had: those written there, and those of the sources of copies with unknown
-/// outcome.
+/// Returns the values that a key may ever have had: written directly, or through copies with unknown outcome.
 fn possible(history: &History, key: &str) -> BTreeSet<ValueId> {
     let (mut keys, mut next) = (BTreeSet::new(), vec![key]);
     let mut found = BTreeSet::new();
@@ -84,8 +83,8 @@ fn possible(history: &History, key: &str) -> BTreeSet<ValueId> {
     found
 }
 
-/// A copy with unknown outcome may have set any value that its source ever had. Of the values that nobody found here,
-/// one stands for all.
+/// Expands each copy with unknown outcome into writes of every value that its source ever had. One value represents all
+/// values that were never observed at this key.
 fn with_copies(history: &History, entries: &[Entry], values: &Values) -> Vec<Entry> {
     let observed = observed(entries);
     let mut all = Vec::new();
@@ -95,7 +94,7 @@ fn with_copies(history: &History, entries: &[Entry], values: &Values) -> Vec<Ent
             continue;
         };
         let flat: BTreeSet<ValueId> =
-            possible(history, source).into_iter().map(|value| values.get(value).flat).collect();
+            possible(history, source).into_iter().map(|value| values.get(value).copy).collect();
         let (found, not_found): (Vec<_>, Vec<_>) =
             flat.into_iter().partition(|value| observed.contains(value));
         let possible = found.into_iter().chain(not_found.into_iter().next());
@@ -112,9 +111,9 @@ fn written(entry: &Entry) -> Option<ValueId> {
     }
 }
 
-/// Whether an order explains the entries; `None` if that was not decided. Operations of unknown outcome need not have
-/// happened. So an order without those whose value nobody found is tried first: they are what makes the search long.
-fn judge(entries: &[Entry]) -> Option<bool> {
+/// Whether the entries are linearizable; `None` if undecided. First tries without the writes of unknown outcome whose
+/// value was never observed: they need not have happened, and they make the search slow.
+fn decide(entries: &[Entry]) -> Option<bool> {
     let observed = observed(entries);
     let telling = |entry: &&Entry| {
         entry.returned.is_some() || written(entry).is_none_or(|value| observed.contains(&value))
@@ -127,13 +126,13 @@ fn is_unknown(entry: &Entry) -> bool {
     entry.returned.is_none()
 }
 
-/// The state that an entry leaves, if it changes the key.
-fn made(entry: &Entry) -> Option<Option<ValueId>> {
-    (!entry.action.only_looks()).then(|| written(entry))
+/// Returns the state that an entry produces, if it changes the key.
+fn produced(entry: &Entry) -> Option<Option<ValueId>> {
+    (!entry.action.is_read_only()).then(|| written(entry))
 }
 
-/// The only state that an entry can have met, if it certainly happened.
-fn needed(entry: &Entry) -> Option<Option<ValueId>> {
+/// Returns the single state that an entry with known outcome requires, if there is one.
+fn required(entry: &Entry) -> Option<Option<ValueId>> {
     match &entry.action {
         _ if is_unknown(entry) => None,
         Action::Read(found) => Some(*found),
@@ -146,19 +145,19 @@ fn needed(entry: &Entry) -> Option<Option<ValueId>> {
 /// A set of entries: bit *n* is entry *n*.
 type Entries = u128;
 
-/// The entries that leave a state, and those that need it.
+/// The entries that produce a state, and the entries that require it.
 #[derive(Clone, Copy, Default)]
 struct Related {
-    making: Entries,
-    needing: Entries,
+    producers: Entries,
+    consumers: Entries,
 }
 
-/// What the search asks about the entries at every step.
+/// Lookup tables that the search uses at every step.
 struct Relations {
-    /// The ends of those with a known outcome, the earliest first.
+    /// The end times of the entries with a known outcome, earliest first.
     ends: Vec<(u64, Entries)>,
     by_state: BTreeMap<Option<ValueId>, Related>,
-    /// For each entry of unknown outcome, those before it that are equal to it.
+    /// For each entry of unknown outcome, the earlier entries that are equal to it.
     twins: Vec<Entries>,
 }
 
@@ -167,11 +166,11 @@ impl Relations {
         let mut by_state: BTreeMap<_, Related> = BTreeMap::new();
         let mut ends = Vec::new();
         for (at, entry) in entries.iter().enumerate() {
-            if let Some(state) = made(entry) {
-                by_state.entry(state).or_default().making |= 1 << at;
+            if let Some(state) = produced(entry) {
+                by_state.entry(state).or_default().producers |= 1 << at;
             }
-            if let Some(state) = needed(entry) {
-                by_state.entry(state).or_default().needing |= 1 << at;
+            if let Some(state) = required(entry) {
+                by_state.entry(state).or_default().consumers |= 1 << at;
             }
             ends.extend(entry.returned.map(|end| (end, 1 << at)));
         }
@@ -190,33 +189,33 @@ impl Relations {
         self.by_state.get(&state).copied().unwrap_or_default()
     }
 
-    /// When the first of some entries ended.
+    /// Returns the earliest end time among some entries.
     fn first_end(&self, among: Entries) -> Option<u64> {
         self.ends.iter().find(|(_, entry)| among & entry != 0).map(|(end, _)| *end)
     }
 }
 
-/// How far an order has got.
+/// A configuration of the search: the operations placed so far, and the resulting state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct SearchState {
     /// The entries placed.
     done: Entries,
     held: Option<ValueId>,
-    /// The last one placed is of unknown outcome: the next one must depend on what it left.
+    /// The last entry placed has an unknown outcome, so the next entry must depend on its result.
     unknown: bool,
 }
 
-/// Whether an order explains the entries, which are sorted by their beginning; `None` if that was not decided.
+/// Searches for a linearization of the entries, which are sorted by start time; `None` if undecided.
 fn search(entries: &[Entry]) -> Option<bool> {
     if entries.len() > ENTRIES_MAX {
         return None;
     }
     let relations = Relations::of(entries);
     let certain = relations.ends.iter().fold(0, |all, (_, entry)| all | entry);
-    let mut tried: BTreeSet<Place> = BTreeSet::new();
-    let mut open = vec![Place { done: 0, held: None, unknown: false }];
+    let mut tried: BTreeSet<SearchState> = BTreeSet::new();
+    let mut open = vec![SearchState { done: 0, held: None, unknown: false }];
     while let Some(place) = open.pop() {
-        let Place { done, held, unknown } = place;
+        let SearchState { done, held, unknown } = place;
         if done & certain == certain {
             return Some(true);
         }
@@ -228,8 +227,8 @@ fn search(entries: &[Entry]) -> Option<bool> {
         }
         let left = !done;
         let end = relations.first_end(left).unwrap_or(u64::MAX);
-        let Related { making, needing } = relations.to(held);
-        // A state that never comes back must stay for those that need it.
+        let Related { producers: making, consumers: needing } = relations.to(held);
+        // A state that no remaining entry produces must be kept for the entries that require it.
         let must_wait = |at: usize| left & making == 0 && left & needing & !(1 << at) != 0;
         let may_be_next = |at: &usize| {
             // Of equal operations of unknown outcome, the one that began first is placed first.
@@ -240,74 +239,74 @@ fn search(entries: &[Entry]) -> Option<bool> {
         let mut next: Vec<usize> = begun.filter(may_be_next).collect();
         // A read that matches the current state can be placed here without ruling out any order.
         let looks =
-            |at: &&usize| entries[**at].action.only_looks() && entries[**at].action.after(held).is_some();
+            |at: &&usize| entries[**at].action.is_read_only() && entries[**at].action.after(held).is_some();
         if let Some(at) = next.iter().find(looks) {
-            open.push(Place { done: done | 1 << at, held, unknown: false });
+            open.push(SearchState { done: done | 1 << at, held, unknown: false });
             continue;
         }
-        // The most urgent is tried first, so pushed last: the one that ended first, or whose effect was found first.
+        // The most urgent entry is tried first, so pushed last: it ended first, or its effect was observed first.
         let urgency = |at: &usize| {
-            let finding = relations.to(written(&entries[*at])).needing;
+            let finding = relations.to(written(&entries[*at])).consumers;
             relations.first_end(left & finding | 1 << at).unwrap_or(u64::MAX)
         };
         next.retain(|at| !must_wait(*at));
         next.sort_by_cached_key(|at| Reverse(urgency(at)));
         for at in next {
             if let Some(held) = entries[at].action.after(held) {
-                open.push(Place { done: done | 1 << at, held, unknown: is_unknown(&entries[at]) });
+                open.push(SearchState { done: done | 1 << at, held, unknown: is_unknown(&entries[at]) });
             }
         }
     }
     Some(false)
 }
 
-fn story(key: &str, entries: &[Entry]) -> String {
+fn describe(key: &str, entries: &[Entry]) -> String {
     let lines = entries.iter().map(|entry| {
         let returned = entry.returned.map_or("?".to_owned(), |at| at.to_string());
         format!("  {:>5} .. {:>5}  client {}  {:?}", entry.invoked, returned, entry.client, entry.action)
     });
     let lines: Vec<String> = lines.collect();
-    format!("no order explains what was done to key {key:?} and found there:\n{}", lines.join("\n"))
+    format!("the history of key {key:?} is not linearizable:\n{}", lines.join("\n"))
 }
 
-/// Histories that the search must accept, and others that it must reject.
+/// Tests the search on histories that it must accept and histories that it must reject.
 pub fn self_test() {
     let mut values = Values::default();
     let mut random = Random::new(1);
     let [a, b] = [0, 1].map(|_| values.make(16, &mut random));
     let (write, read) = (Action::Write, Action::Read);
     // A stale read, a lost write, and a value from nowhere.
-    assert_eq!(judge(&[entry(write(a), 1, Some(2)), entry(read(None), 3, Some(4))]), Some(false));
+    assert_eq!(decide(&[entry(write(a), 1, Some(2)), entry(read(None), 3, Some(4))]), Some(false));
     assert_eq!(
-        judge(&[entry(write(a), 1, Some(2)), entry(write(b), 3, Some(4)), entry(read(Some(a)), 5, Some(6))]),
+        decide(&[entry(write(a), 1, Some(2)), entry(write(b), 3, Some(4)), entry(read(Some(a)), 5, Some(6))]),
         Some(false)
     );
-    assert_eq!(judge(&[entry(read(Some(a)), 1, Some(2))]), Some(false));
+    assert_eq!(decide(&[entry(read(Some(a)), 1, Some(2))]), Some(false));
     // Two creates of one key.
     assert_eq!(
-        judge(&[entry(Action::Create(a), 1, Some(4)), entry(Action::Create(b), 2, Some(3))]),
+        decide(&[entry(Action::Create(a), 1, Some(4)), entry(Action::Create(b), 2, Some(3))]),
         Some(false)
     );
-    // An operation without an answer may have happened, even late, but not before it began.
+    // An operation without a response may have happened, even late, but not before it began.
     assert_eq!(
-        judge(&[entry(write(a), 1, None), entry(read(None), 2, Some(3)), entry(read(Some(a)), 4, Some(5))]),
+        decide(&[entry(write(a), 1, None), entry(read(None), 2, Some(3)), entry(read(Some(a)), 4, Some(5))]),
         Some(true)
     );
-    assert_eq!(judge(&[entry(read(Some(a)), 1, Some(2)), entry(write(a), 3, None)]), Some(false));
-    // The same if its value was never found: something created the key or removed its value.
-    assert_eq!(judge(&[entry(write(a), 1, None), entry(Action::Exists, 2, Some(3))]), Some(true));
+    assert_eq!(decide(&[entry(read(Some(a)), 1, Some(2)), entry(write(a), 3, None)]), Some(false));
+    // This also holds if its value was never read: some write created the key or replaced its value.
+    assert_eq!(decide(&[entry(write(a), 1, None), entry(Action::Exists, 2, Some(3))]), Some(true));
     assert_eq!(
-        judge(&[entry(write(a), 1, Some(2)), entry(write(b), 3, None), entry(Action::IsNot(a), 4, Some(5))]),
+        decide(&[entry(write(a), 1, Some(2)), entry(write(b), 3, None), entry(Action::IsNot(a), 4, Some(5))]),
         Some(true)
     );
-    assert_eq!(judge(&[entry(Action::Exists, 1, Some(2)), entry(write(a), 3, None)]), Some(false));
+    assert_eq!(decide(&[entry(Action::Exists, 1, Some(2)), entry(write(a), 3, None)]), Some(false));
     assert_eq!(
-        judge(&[entry(write(a), 1, Some(5)), entry(write(b), 2, Some(6)), entry(read(Some(a)), 7, Some(8))]),
+        decide(&[entry(write(a), 1, Some(5)), entry(write(b), 2, Some(6)), entry(read(Some(a)), 7, Some(8))]),
         Some(true)
     );
     test_unknown_outcomes(a, b);
     compare_with_exhaustive(&[a, b], &mut random);
-    // Copies of copies, all without an answer.
+    // Copies of copies, all without a response.
     let mut history = History::default();
     let copy = |source: &str, invoked| entry(Action::CopyOf(source.to_owned()), invoked, None);
     history.add("first", entry(write(a), 1, Some(2)));
@@ -317,7 +316,7 @@ pub fn self_test() {
     history.add("third", entry(read(Some(a)), 6, Some(7)));
     assert_eq!(check(&history, &values), Ok(0));
     history.add("third", entry(read(Some(b)), 8, Some(9)));
-    assert!(check(&history, &values).is_err(), "nobody wrote that");
+    assert!(check(&history, &values).is_err(), "no client wrote the value that was read");
 }
 
 fn entry(action: Action, invoked: u64, returned: Option<u64>) -> Entry {
@@ -336,12 +335,12 @@ fn test_unknown_outcomes(a: ValueId, b: ValueId) {
         entry(Action::Create(a), 9, Some(10)),
         entry(read(None), 11, Some(12)),
     ];
-    assert_eq!(judge(&found_gone_found), Some(true));
+    assert_eq!(decide(&found_gone_found), Some(true));
     let once_deleted: Vec<Entry> = [&found_gone_found[..2], &found_gone_found[3..]].concat();
-    assert_eq!(judge(&once_deleted), Some(false));
+    assert_eq!(decide(&once_deleted), Some(false));
     // Conditional operations of unknown outcome explain each other.
     assert_eq!(
-        judge(&[
+        decide(&[
             entry(Action::Create(a), 1, None),
             entry(Action::Replace(a, b), 2, None),
             entry(read(Some(b)), 3, Some(4)),
@@ -350,7 +349,7 @@ fn test_unknown_outcomes(a: ValueId, b: ValueId) {
         Some(false)
     );
     assert_eq!(
-        judge(&[
+        decide(&[
             entry(Action::Create(a), 1, None),
             entry(Action::Replace(a, b), 2, None),
             entry(read(Some(a)), 3, Some(4)),
@@ -360,19 +359,19 @@ fn test_unknown_outcomes(a: ValueId, b: ValueId) {
     );
 }
 
-/// Judges short random histories in both ways.
+/// Compares the search with an exhaustive search on short random histories.
 fn compare_with_exhaustive(values: &[ValueId], random: &mut Random) {
     let mut verdicts = [0; 2];
     for _ in 0..400 {
         let entries = random_history(values, random);
-        let explained = is_explained(&entries, 0, None);
-        assert_eq!(judge(&entries), Some(explained), "{}", story("random", &entries));
+        let explained = is_linearizable(&entries, 0, None);
+        assert_eq!(decide(&entries), Some(explained), "{}", describe("random", &entries));
         verdicts[usize::from(explained)] += 1;
     }
-    assert!(verdicts.iter().all(|count| *count > 50), "histories of one kind are rare: {verdicts:?}");
+    assert!(verdicts.iter().all(|count| *count > 50), "too few accepted or rejected histories: {verdicts:?}");
 }
 
-/// Up to six operations that overlap.
+/// Draws up to six overlapping operations.
 fn random_history(values: &[ValueId], random: &mut Random) -> Vec<Entry> {
     let mut entries: Vec<Entry> = (0..2 + random.index(5))
         .map(|client| {
@@ -391,7 +390,7 @@ fn random_history(values: &[ValueId], random: &mut Random) -> Vec<Entry> {
                 10 => Action::Remove(value),
                 _ => Action::Read(Some(value)),
             };
-            let unknown = !action.only_looks() && random.one_in(2);
+            let unknown = !action.is_read_only() && random.one_in(2);
             // No two of these times are equal.
             let invoked = random.below(8) * 32 + client as u64 * 2;
             let returned = (!unknown).then(|| invoked + 1 + random.below(4) * 32);
@@ -403,12 +402,12 @@ fn random_history(values: &[ValueId], random: &mut Random) -> Vec<Entry> {
 }
 
 /// Tries every order of the entries that are not `done`.
-fn is_explained(entries: &[Entry], done: u32, held: Option<ValueId>) -> bool {
+fn is_linearizable(entries: &[Entry], done: u32, held: Option<ValueId>) -> bool {
     let left = |at: &usize| done & 1 << at == 0;
     let end = (0..entries.len()).filter(left).filter_map(|at| entries[at].returned).min();
     let Some(end) = end else { return true };
     (0..entries.len()).filter(left).filter(|at| entries[*at].invoked < end).any(|at| {
         let after = entries[at].action.after(held);
-        after.is_some_and(|after| is_explained(entries, done | 1 << at, after))
+        after.is_some_and(|after| is_linearizable(entries, done | 1 << at, after))
     })
 }

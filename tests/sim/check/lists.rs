@@ -1,6 +1,6 @@
-//! Pages of a list are in order, continue where the last one ended, and show what some client wrote. A page is a read of
-//! every key in its range, which the key's history must explain: nothing acknowledged before is missing, and nothing
-//! deleted before is shown.
+//! Checks object listings: pages are sorted, continue where the previous page ended, and show only values that some
+//! client wrote. A page counts as a read of every key in its range and enters the key's history, so it cannot omit an
+//! earlier acknowledged write or show a key deleted earlier.
 
 use std::collections::BTreeMap;
 
@@ -13,36 +13,36 @@ use crate::workload::BUCKET;
 
 /// The operations that list keys.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Call {
+pub enum ListApi {
     /// ListObjects, whose markers are keys.
-    First,
+    V1,
     /// ListObjectsV2, whose markers are tokens.
-    Second,
+    V2,
     /// ListObjectVersions. Each key has one version, `null`.
     Versions,
 }
 
-/// What a list asks for.
+/// The parameters of a listing.
 #[derive(Clone, Copy, Debug)]
 pub struct Query {
     /// Keys begin with it.
     pub prefix: &'static str,
-    /// Keys that share the text up to it are shown as one; empty if each is shown.
+    /// The delimiter that groups keys into common prefixes; empty for none.
     pub delimiter: &'static str,
     /// Maximum number of entries on a page.
     pub max: usize,
     /// The operation.
-    pub call: Call,
-    /// The second one shows owners only if they are asked for; the others always do.
+    pub api: ListApi,
+    /// Whether to send `fetch-owner`. ListObjectsV2 shows owners only then; the other operations always do.
     pub owners: bool,
-    /// Pages of the second one begin after this key, whatever token they have beside it.
+    /// The `start-after` parameter of ListObjectsV2, sent with every page, even beside a token.
     pub start: &'static str,
     /// Keys are shown percent-encoded, as boto3 always wants them.
     pub encoded: bool,
 }
 
 impl Query {
-    /// The request for the page after a key, or for the page that a token names.
+    /// Builds the request for the page after a key, or for the page that a token names.
     pub fn request(&self, bucket: &str, after: &str, token: Option<&str>) -> Request {
         let mut request = Request::new("GET", format!("/{bucket}"))
             .query("prefix", self.prefix)
@@ -56,20 +56,20 @@ impl Query {
         if self.encoded {
             request = request.query("encoding-type", "url");
         }
-        match self.call {
-            Call::First => request.query("marker", after),
-            Call::Second => {
+        match self.api {
+            ListApi::V1 => request.query("marker", after),
+            ListApi::V2 => {
                 let request = request.query("list-type", "2").query("start-after", self.start);
                 token.into_iter().fold(request, |request, token| request.query("continuation-token", token))
             }
-            Call::Versions => request
+            ListApi::Versions => request
                 .query("versions", "")
                 .query("key-marker", after)
                 .query("version-id-marker", token.unwrap_or_default()),
         }
     }
 
-    /// The key, or the part of one, that an element contains.
+    /// Decodes the key or key prefix in an element.
     pub fn key_in(&self, text: &str, name: &str) -> Option<String> {
         let key = text_of(text, name)?;
         if !self.encoded {
@@ -79,10 +79,10 @@ impl Query {
         Some(percent_decode_str(&spaced).decode_utf8_lossy().into_owned())
     }
 
-    /// Checks that the answer repeats what was asked.
+    /// Checks that the response echoes the request's parameters.
     ///
     /// # Errors
-    /// It says something else.
+    /// A parameter differs.
     fn check_echo(&self, text: &str) -> Result<(), String> {
         let delimiter = Some(self.delimiter.to_owned()).filter(|delimiter| !delimiter.is_empty());
         let is_right = element(text, "Name") == Some(BUCKET)
@@ -90,11 +90,11 @@ impl Query {
             && self.key_in(text, "Delimiter") == delimiter
             && element(text, "MaxKeys") == Some(&self.max.to_string())
             && element(text, "EncodingType") == self.encoded.then_some("url");
-        if is_right { Ok(()) } else { Err(format!("the answer to {self:?} repeats something else: {text}")) }
+        if is_right { Ok(()) } else { Err(format!("the response to {self:?} echoes wrong values: {text}")) }
     }
 
-    /// The common prefix that stands for a key.
-    pub fn group<'a>(&self, key: &'a str) -> Option<&'a str> {
+    /// Returns the common prefix that a key is rolled up into, if any.
+    pub fn common_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
         let rest = key.strip_prefix(self.prefix).filter(|_| !self.delimiter.is_empty())?;
         let end = rest.find(self.delimiter)? + self.delimiter.len();
         Some(&key[..self.prefix.len() + end])
@@ -105,52 +105,52 @@ impl Query {
 pub struct Page {
     query: Query,
     /// The keys that it shows, each with the values that its entry describes.
-    shown: BTreeMap<String, Vec<ValueId>>,
+    listed: BTreeMap<String, Vec<ValueId>>,
     /// The times at which they were last modified, in seconds since 1970.
     pub times: Vec<(String, i64)>,
     /// The common prefixes that it shows.
-    groups: Vec<String>,
+    prefixes: Vec<String>,
     /// It begins after this key or common prefix.
     after: String,
     /// It ends with this key or common prefix, which is `after` if it is empty.
     pub last: String,
-    /// There is more.
+    /// More pages follow.
     pub truncated: bool,
     /// Where the next page begins.
     pub token: Option<String>,
 }
 
 impl Page {
-    /// Parses the answer to a request for what comes after `after`.
+    /// Parses and validates the page that follows `after`.
     ///
     /// # Errors
     /// The page is malformed.
     pub fn read(text: &str, query: Query, after: String, values: &Values) -> Result<Page, String> {
         query.check_echo(text)?;
         let truncated = element(text, "IsTruncated") == Some("true");
-        let next = match query.call {
-            Call::First => query.key_in(text, "NextMarker"),
-            Call::Second => text_of(text, "NextContinuationToken"),
-            Call::Versions => query.key_in(text, "NextKeyMarker"),
+        let next = match query.api {
+            ListApi::V1 => query.key_in(text, "NextMarker"),
+            ListApi::V2 => text_of(text, "NextContinuationToken"),
+            ListApi::Versions => query.key_in(text, "NextKeyMarker"),
         };
         let version = text_of(text, "NextVersionIdMarker");
-        let token = if query.call == Call::Versions { version } else { next.clone() };
+        let token = if query.api == ListApi::Versions { version } else { next.clone() };
         let (shown, times, groups) = (BTreeMap::new(), Vec::new(), Vec::new());
         let last = String::new();
-        let mut page = Page { query, shown, times, groups, after, last, truncated, token };
+        let mut page = Page { query, listed: shown, times, prefixes: groups, after, last, truncated, token };
         page.read_keys(text, values)?;
-        page.read_groups(text)?;
-        page.last = page.shown.keys().chain(&page.groups).max().unwrap_or(&page.after).clone();
-        let count = page.shown.len() + page.groups.len();
+        page.read_prefixes(text)?;
+        page.last = page.listed.keys().chain(&page.prefixes).max().unwrap_or(&page.after).clone();
+        let count = page.listed.len() + page.prefixes.len();
         if count > query.max || truncated && count < query.max {
             return Err(format!("a page of {} has {count} entries (truncated: {truncated})", query.max));
         }
-        if query.call == Call::Second && element(text, "KeyCount") != Some(&count.to_string()) {
+        if query.api == ListApi::V2 && element(text, "KeyCount") != Some(&count.to_string()) {
             return Err(format!("a page of {count} entries shows {:?}", element(text, "KeyCount")));
         }
-        // The first operation shows a marker only with a delimiter: the last key is one.
-        let has_next = truncated && !(query.call == Call::First && query.delimiter.is_empty());
-        let right = query.call == Call::Second || next.as_ref().is_none_or(|next| *next == page.last);
+        // ListObjects returns NextMarker only with a delimiter; otherwise the last key is the marker.
+        let has_next = truncated && !(query.api == ListApi::V1 && query.delimiter.is_empty());
+        let right = query.api == ListApi::V2 || next.as_ref().is_none_or(|next| *next == page.last);
         if has_next != next.is_some() || !right {
             return Err(format!("a list that is truncated ({truncated}) continues at {next:?}"));
         }
@@ -159,27 +159,28 @@ impl Page {
 
     fn read_keys(&mut self, text: &str, values: &Values) -> Result<(), String> {
         let mut last = self.after.clone();
-        let is_of_versions = self.query.call == Call::Versions;
+        let is_of_versions = self.query.api == ListApi::Versions;
         if !elements(text, "DeleteMarker").is_empty() {
             return Err("a list shows delete markers in a bucket without versions".to_owned());
         }
         for entry in elements(text, if is_of_versions { "Version" } else { "Contents" }) {
             let key = self.query.key_in(entry, "Key").unwrap_or_default();
             let etag = element(entry, "ETag").unwrap_or_default().replace("&quot;", "");
-            let mut found = values.by_etag(&etag).map_or(Vec::new(), |first| values.alike(first).to_vec());
+            let mut found =
+                values.by_etag(&etag).map_or(Vec::new(), |first| values.same_etag(first).to_vec());
             found.retain(|id| describes(entry, values.get(*id)));
             let owner = element(entry, "Owner").and_then(|owner| element(owner, "ID"));
-            let has_owner = self.query.call != Call::Second || self.query.owners;
+            let has_owner = self.query.api != ListApi::V2 || self.query.owners;
             let version = is_of_versions.then_some(("null", "true"));
             let is_whole = !found.is_empty()
                 && owner == has_owner.then_some(s3::OWNER_ID)
                 && element(entry, "VersionId").zip(element(entry, "IsLatest")) == version;
-            let is_alone = self.query.group(&key).is_none();
+            let is_alone = self.query.common_prefix(&key).is_none();
             let time = element(entry, "LastModified").and_then(|time| time.parse::<jiff::Timestamp>().ok());
             match time {
                 Some(time) if is_whole && key > last && key.starts_with(self.query.prefix) && is_alone => {
                     last.clone_from(&key);
-                    self.shown.insert(key.clone(), found);
+                    self.listed.insert(key.clone(), found);
                     self.times.push((key, time.as_second()));
                 }
                 _ => return Err(format!("a list after {last:?} shows {entry}")),
@@ -188,29 +189,30 @@ impl Page {
         Ok(())
     }
 
-    fn read_groups(&mut self, text: &str) -> Result<(), String> {
+    fn read_prefixes(&mut self, text: &str) -> Result<(), String> {
         let mut last = self.after.clone();
         for entry in elements(text, "CommonPrefixes") {
             let group = self.query.key_in(entry, "Prefix").unwrap_or_default();
             let follows = group > last;
-            if self.query.group(&group) != Some(&group) || !follows || self.groups.contains(&group) {
+            if self.query.common_prefix(&group) != Some(&group) || !follows || self.prefixes.contains(&group)
+            {
                 return Err(format!("a list after {last:?} shows the common prefix {group:?}"));
             }
             last.clone_from(&group);
-            self.groups.push(group);
+            self.prefixes.push(group);
         }
         Ok(())
     }
 
-    /// What it says about each key that clients use.
+    /// Returns the observation that the page implies for each key that clients use.
     ///
     /// # Errors
-    /// It shows a key that clients don't use.
-    pub fn of<'a>(&self, keys: &[&'a str]) -> Result<Vec<(&'a str, Action)>, String> {
-        if let Some(unknown) = self.shown.keys().find(|key| !keys.contains(&key.as_str())) {
-            return Err(format!("a list shows {unknown:?}, which nobody wrote"));
+    /// The page shows a key or common prefix that clients do not use.
+    pub fn observations<'a>(&self, keys: &[&'a str]) -> Result<Vec<(&'a str, Action)>, String> {
+        if let Some(unknown) = self.listed.keys().find(|key| !keys.contains(&key.as_str())) {
+            return Err(format!("a list shows {unknown:?}, which no client wrote"));
         }
-        let group = |key: &str| self.query.group(key).map(str::to_owned);
+        let group = |key: &str| self.query.common_prefix(key).map(str::to_owned);
         let passed = |key: &str, place: &str| {
             key <= place || group(key).is_some_and(|group| place.starts_with(&group))
         };
@@ -221,17 +223,17 @@ impl Page {
             .filter(|key| !self.truncated || passed(key, &self.last))
             .collect();
         if let Some(empty) =
-            self.groups.iter().find(|shown| !within.iter().any(|key| group(key).as_ref() == Some(*shown)))
+            self.prefixes.iter().find(|shown| !within.iter().any(|key| group(key).as_ref() == Some(*shown)))
         {
             return Err(format!("a list shows the common prefix {empty:?}, which no key has"));
         }
         let alone =
             |shown: &String| within.iter().filter(|key| group(key).as_ref() == Some(shown)).count() == 1;
         let said = within.iter().filter_map(|key| match group(key) {
-            Some(shown) if !self.groups.contains(&shown) => Some((*key, Action::Read(None))),
-            // Which of several keys are there, it does not say.
+            Some(shown) if !self.prefixes.contains(&shown) => Some((*key, Action::Read(None))),
+            // A common prefix of several keys does not reveal which of them exist.
             Some(shown) => alone(&shown).then_some((*key, Action::Exists)),
-            None => Some((*key, self.shown.get(*key).cloned().map_or(Action::Read(None), Action::held))),
+            None => Some((*key, self.listed.get(*key).cloned().map_or(Action::Read(None), Action::held))),
         });
         Ok(said.collect())
     }

@@ -1,12 +1,13 @@
-//! The log matches the state: executed on the durable rows, it yields the rows that the node had.
+//! Checks that applying the Raft log is deterministic: replayed on the durable rows, it yields the rows that the node
+//! had.
 
 use std::sync::Arc;
 
 use raft::consensus::wal::{Wal, WalConfig};
 use raft::state::kv::{Kv, MemoryKv};
-use raft::{Mark, replay};
+use raft::{AppliedState, replay};
 
-use super::{each_row, in_a_process};
+use super::{each_row, run_in_process};
 use crate::machine::Machine;
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
@@ -33,20 +34,18 @@ async fn entries(config: WalConfig, from: u64) -> Result<Vec<raft::Entry>, Strin
 pub async fn check(machine: &Machine) -> Result<(), String> {
     let before = machine.kv();
     let after = Arc::new(before.crash(0));
-    let mark = |kv: &MemoryKv| Mark::read(&kv.snapshot()).map_err(|error| error.to_string());
+    let mark = |kv: &MemoryKv| AppliedState::read(&kv.snapshot()).map_err(|error| error.to_string());
     let from = mark(&after)?.last.map_or(0, |id| id.index + 1);
     let upto = mark(&before)?.last.map_or(0, |id| id.index);
-    let Some(entries) = in_a_process(machine, entries(machine.group().wal, from)).await else {
+    let Some(entries) = run_in_process(machine, entries(machine.group().wal, from)).await else {
         return Ok(());
     };
     let mut entries = entries?;
     entries.retain(|entry| entry.log_id.index <= upto);
-    replay(after.clone(), &entries)
-        .await
-        .map_err(|error| format!("the log can't be executed again: {error}"))?;
+    replay(after.clone(), &entries).await.map_err(|error| format!("the log can't be replayed: {error}"))?;
     if rows(&before)? != rows(&after)? {
         return Err(format!(
-            "the log from {from} to {upto}, executed again, makes other rows than the node had"
+            "replaying the log from {from} to {upto} yields rows that differ from the node's"
         ));
     }
     Ok(())

@@ -1,9 +1,9 @@
 //! The invariants of a run, one file each.
 
-pub mod answers;
 pub mod audit;
 pub mod availability;
 pub mod blobs;
+pub mod corruption;
 pub mod durability;
 pub mod encryption;
 pub mod index;
@@ -16,7 +16,7 @@ pub mod parts;
 pub mod placement;
 pub mod refusals;
 pub mod replicas;
-pub mod rot;
+pub mod responses;
 pub mod uploads;
 pub mod versions;
 pub mod voters;
@@ -43,8 +43,8 @@ pub fn each_row(
     scanned.map_err(|error| format!("the metadata can't be read: {error}"))
 }
 
-/// Runs a task in a new process on a machine without one, and ends that process. `None` if something else ended it.
-async fn in_a_process<T: 'static>(machine: &Machine, work: impl Future<Output = T> + 'static) -> Option<T> {
+/// Runs a task in a new process on a stopped machine, then kills the process. `None` if the process died first.
+async fn run_in_process<T: 'static>(machine: &Machine, work: impl Future<Output = T> + 'static) -> Option<T> {
     let done: Rc<RefCell<Option<T>>> = Rc::default();
     let result_cell = done.clone();
     control::start(machine.id, || {
@@ -63,16 +63,16 @@ async fn in_a_process<T: 'static>(machine: &Machine, work: impl Future<Output = 
     None
 }
 
-/// Checks what a node left on disk when it was shut down; its cores reported what they `stored`. With damaged bytes
-/// the check is only that the node opens them.
+/// Checks the disk and metadata of a node that was shut down; `stored` is what its cores last reported. If the disk is
+/// `damaged`, the segments only have to open.
 ///
 /// # Errors
 /// The invariant that does not hold.
-pub async fn rest(
+pub async fn stopped_node(
     machine: &Machine,
     damaged: bool,
     stored: &[Option<index::Stored>],
-    left: blobs::Left,
+    left: blobs::StopState,
 ) -> Result<(), String> {
     let kv = machine.kv();
     versions::check(&kv)?;
@@ -83,7 +83,7 @@ pub async fn rest(
     if damaged {
         return Ok(());
     }
-    // A batch that failed may be found all the same.
-    index::check(&recovered, if left.tidy { stored } else { &[] })?;
+    // Recovery may find a batch whose write was reported as failed.
+    index::check(&recovered, if left.clean { stored } else { &[] })?;
     blobs::check(&kv, machine.number, &recovered, left)
 }

@@ -1,4 +1,4 @@
-//! Parts belong to uploads in progress: an upload that ended left none behind.
+//! Checks that every part belongs to a multipart upload in progress: a completed or aborted upload leaves no part rows.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
-//! Shards are where they protect their blob: each on a node of its own, at least k+1 of them, and in a healthy cluster all of
-//! the profile, spread over zones and hosts. The rules are stated here again, so that a bug in the product's can't hide.
+//! Checks shard placement. Each shard of a blob is on a different node, and at least k+1 exist. In a healthy cluster
+//! every blob is fully redundant and spread over zones and hosts. The rules are implemented again here, so that a bug
+//! in the server's version cannot hide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -11,7 +12,7 @@ use raft::state::record::BlobRecord;
 use super::blobs::each_blob;
 use crate::machine::Machine;
 
-/// The blobs that have bytes, by data id.
+/// The non-empty blobs, by data id.
 pub type Blobs = BTreeMap<[u8; 16], BlobRecord>;
 
 /// The blobs that versions and parts refer to.
@@ -23,7 +24,7 @@ pub fn blobs(kv: &MemoryKv) -> Blobs {
     blobs
 }
 
-/// The data and parity shards of a large blob in a cluster of so many members.
+/// Returns the numbers of data and parity shards of a large blob in a cluster with this many members.
 pub fn profile(members: usize) -> (u32, u32) {
     [(1, 0), (1, 1), (2, 1), (2, 1), (3, 2), (4, 2)][members.clamp(1, 6) - 1]
 }
@@ -45,11 +46,11 @@ pub fn survives_one_loss(blob: &BlobRecord) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that a blob is as redundant as the `live` ones of so many `members` allow.
+/// Checks that a blob is as redundant as the `live` nodes allow in a cluster of size `members`.
 ///
 /// # Errors
 /// It is degraded.
-pub fn is_redundant(blob: &BlobRecord, live: &[u16], members: usize) -> Result<(), String> {
+pub fn check_redundancy(blob: &BlobRecord, live: &[u16], members: usize) -> Result<(), String> {
     let (k, m) = profile(members);
     let wanted = (if blob.size <= SMALL_BLOB_BYTES as u64 { 1 } else { k }, m);
     // Nothing is re-encoded while there are too few nodes for the profile.
@@ -63,8 +64,8 @@ pub fn is_redundant(blob: &BlobRecord, live: &[u16], members: usize) -> Result<(
 /// Checks that the `chosen` machines are spread evenly over zones, and within each zone over hosts.
 ///
 /// # Errors
-/// Exchanging one of them would spread them better.
-pub fn is_spread(machines: &[Rc<Machine>], chosen: impl Fn(u16) -> bool) -> Result<(), String> {
+/// Swapping a chosen machine for another would spread them better.
+pub fn check_spread(machines: &[Rc<Machine>], chosen: impl Fn(u16) -> bool) -> Result<(), String> {
     let (chosen, others): (Vec<_>, Vec<_>) = machines.iter().partition(|machine| chosen(machine.number));
     let in_zone = |of: &Machine| chosen.iter().filter(|machine| machine.zone == of.zone).count();
     let on_host = |of: &Machine| chosen.iter().filter(|machine| machine.host == of.host).count();

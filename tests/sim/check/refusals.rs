@@ -1,95 +1,97 @@
-//! A refusal has a reason. Clients send well-formed, signed requests for what exists, so every answer other than those
-//! that the state explains (`workload.rs` says which) follows from a fault, from a shortage, or from a stop of the node.
+//! Checks that every unexpected error response has a cause. Clients send well-formed, signed requests, so any response
+//! that the stored state does not explain (the workload lists those) must follow from a fault, a resource shortage or a
+//! shutdown.
 
 use std::time::Duration;
 
 use engine::io::sim::{Fault, NodeId, control};
 
-use crate::client::Answer;
+use crate::client::Response;
 use crate::machine::Machine;
 
-/// An error of the disk may fail requests for so long after it: those that wait for the same batch or file.
-const DISK_ERROR_LASTS: Duration = Duration::from_secs(10);
+/// How long after a disk error requests may still fail, because they wait for the same batch or file.
+const DISK_ERROR_WINDOW: Duration = Duration::from_secs(10);
 
 /// The only machine.
 const NODE: NodeId = 0;
-/// A disk with less room than that may be full for a crowd.
+/// Many concurrent uploads may fill a disk that has less free space than this.
 const FULL_BELOW_BYTES: u64 = 40 << 20;
 
-/// Checks the answer to a request that was sent `ago`.
+/// Checks the response to a request that was sent `ago`.
 ///
 /// # Errors
 /// Nothing explains it.
-pub fn check(answer: &Answer, ago: Duration) -> Result<(), String> {
-    let (code, message) = (answer.code(), answer.message());
-    let explained = match answer.status {
-        // A node that loses the only copy of the log's end can't know what was there.
+pub fn check(response: &Response, ago: Duration) -> Result<(), String> {
+    let (code, message) = (response.code(), response.message());
+    let explained = match response.status {
+        // A node that loses the tail of its only Raft log cannot detect the loss.
         404 | 400 | 412 if Machine::is_only_log_damaged() => true,
         // A URL may have expired.
         403 if matches!(&code[..], "RequestTimeTooSkewed" | "AccessDenied" | "") => any(&[Fault::Clock]),
         400 if matches!(&code[..], "RequestTimeout" | "") => {
             any(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash])
         }
-        500 => is_disk_to_blame(ago),
-        // `availability.rs` says when a cluster has to serve.
+        500 => explains_500(ago),
+        // `availability.rs` decides when a cluster must serve.
         503 if control::nodes() > 1 => true,
-        503 => is_later_to_blame(&message),
-        // Each upload of a crowd takes an extent, which is much of a small disk.
+        503 => explains_503(&message),
+        // Each concurrent upload takes an extent, which is a large share of a small disk.
         507 => any(&[Fault::NoSpace]) || control::least_free_bytes(NODE, ago) < FULL_BELOW_BYTES,
         _ => false,
     };
     if explained {
         return Ok(());
     }
-    Err(format!("no reason for the answer {} {code}: {message}", answer.status))
+    Err(format!("no fault explains the response {} {code}: {message}", response.status))
 }
 
-/// Checks that something explains why a server fell silent in the middle of an exchange.
+/// Checks that a fault explains why a server stopped responding in the middle of an exchange.
 ///
 /// # Errors
-/// Nothing does.
-pub fn silence() -> Result<(), String> {
+/// No such fault was injected.
+pub fn check_timeout() -> Result<(), String> {
     let explained = any(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash, Fault::SlowDisk]);
-    explained.then_some(()).ok_or_else(|| "the server fell silent".to_owned())
+    explained.then_some(()).ok_or_else(|| "the server stopped responding without a fault".to_owned())
 }
 
 fn any(faults: &[Fault]) -> bool {
-    faults.iter().any(|fault| control::counted(*fault) > 0)
+    faults.iter().any(|fault| control::fault_count(*fault) > 0)
 }
 
-/// Whether a fault happened since a time, or so shortly before that it still has effects.
-fn lately(fault: Fault, ago: Duration) -> bool {
-    control::age(fault).is_some_and(|age| age <= ago + DISK_ERROR_LASTS)
+/// Whether a fault occurred within the last `ago`, or recently enough before that to still have effects.
+fn is_recent(fault: Fault, ago: Duration) -> bool {
+    control::time_since(fault).is_some_and(|age| age <= ago + DISK_ERROR_WINDOW)
 }
 
-fn is_disk_to_blame(ago: Duration) -> bool {
-    // What is damaged stays so, and what could not be read at a start is taken for damaged until the next one.
+fn explains_500(ago: Duration) -> bool {
+    // Corruption is permanent, and data that was unreadable at a start counts as corrupt until the next start.
     any(&[Fault::MisdirectedWrite, Fault::BitRot, Fault::ReadError])
         || [Fault::WriteError, Fault::SyncError, Fault::NoSpace, Fault::ReadOnlyDisk]
             .into_iter()
-            .any(|fault| lately(fault, ago))
+            .any(|fault| is_recent(fault, ago))
 }
 
-/// Whether a 503 with this message needs no fault. `answers.rs` bounds how often that happens.
+/// Whether a 503 with this message needs no fault. `responses.rs` bounds how often that happens.
 pub fn needs_no_fault(message: &str) -> bool {
     match message {
-        // A client was slow, so that memory or space was short, or HEAD does not say.
+        // A slow client caused a shortage of memory or disk space, or this is a HEAD response, which has no message.
         "" | "Please reduce your request rate." | "The memory for responses is in use." => true,
         "the disk space for bodies in progress is reserved" => true,
-        // An operator has just begun to encrypt, or with another key.
+        // An operator has just enabled encryption or changed the key.
         "The cluster has just begun to encrypt with another key. Try again." => true,
         _ => false,
     }
 }
 
-/// Whether a fault has destroyed the bytes that a stalled upload had put on its node's disk. No other node has them.
+/// Whether a fault has destroyed the bytes that a stalled upload had spilled to its node's disk. No other node has
+/// them.
 pub fn has_lost_its_spill(message: &str) -> bool {
-    message == SPILL_LOST && is_later_to_blame(message)
+    message == SPILL_LOST && explains_503(message)
 }
 
-const SPILL_LOST: &str = "what had arrived of the body was lost on disk";
+const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
 
-fn is_later_to_blame(message: &str) -> bool {
+fn explains_503(message: &str) -> bool {
     match message {
         _ if needs_no_fault(message) => true,
         // An operator may stop the node at any time.

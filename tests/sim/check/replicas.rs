@@ -1,19 +1,19 @@
-//! Replicas never diverge: all nodes that have applied the log up to one index have applied the same entry there, and
-//! have the same rows.
+//! Checks that metadata replicas never diverge: all nodes that have applied the Raft log up to the same index have the
+//! same entry there, and the same rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crc_fast::CrcAlgorithm;
-use raft::Mark;
+use raft::AppliedState;
 use raft::state::kv::{Kv, MemoryKv};
 
 use super::each_row;
 use crate::machine::Machine;
 
-/// The last entry and the last membership that a store has applied.
-pub fn mark(kv: &MemoryKv) -> Mark {
-    Mark::read(&kv.snapshot()).expect("the applied row is valid")
+/// Returns the last entry and the last membership that a store has applied.
+pub fn applied_state(kv: &MemoryKv) -> AppliedState {
+    AppliedState::read(&kv.snapshot()).expect("the applied row is valid")
 }
 
 /// The states that nodes were seen in.
@@ -38,13 +38,13 @@ impl Replicas {
     /// The node has diverged.
     pub fn observe(&mut self, machine: &Machine) -> Result<(), String> {
         let (kv, number) = (machine.kv(), machine.number);
-        let Some(last) = mark(&kv).last else { return Ok(()) };
+        let Some(last) = applied_state(&kv).last else { return Ok(()) };
         if self.seen.insert(number, last.index) == Some(last.index) {
             return Ok(());
         }
-        let newest = mark(&self.newest).last;
+        let newest = applied_state(&self.newest).last;
         if let Some(newest) = newest.filter(|newest| last.cmp(newest) != last.index.cmp(&newest.index)) {
-            return Err(format!("replicas diverge: node {number} has applied {last}, another one {newest}"));
+            return Err(format!("replicas diverge: node {number} has applied {last}, another node {newest}"));
         }
         if Some(last) > newest {
             self.newest = Arc::new(kv.fork());

@@ -1,11 +1,11 @@
-//! What is shown of uploads and of parts: pages are in order, continue where the last one ended, and show parts as some
-//! client sent them; a read by part number has exactly that part. What a list shows and leaves out are reads of the
-//! uploads and of their parts, which their histories must explain.
+//! Checks listings of multipart uploads and of their parts: pages are sorted, continue where the previous page ended,
+//! and show parts as some client sent them. A read by part number must return exactly that part. Listed and omitted
+//! entries count as reads in the histories of the uploads and their parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::lists::Query;
-use crate::client::{Answer, element, elements, text_of};
+use crate::client::{Response, element, elements, text_of};
 use crate::history::Action;
 use crate::value::{Value, ValueId, Values};
 
@@ -13,17 +13,17 @@ use crate::value::{Value, ValueId, Values};
 pub struct Uploads {
     query: Query,
     /// The uploads that they show, by key and id.
-    shown: BTreeSet<(String, String)>,
+    listed: BTreeSet<(String, String)>,
     /// The common prefixes that they show.
-    groups: BTreeSet<String>,
+    prefixes: BTreeSet<String>,
     /// The key and the upload after which the next page begins, if there is one.
     pub next: Option<(String, String)>,
 }
 
 impl Uploads {
-    /// Before the first page.
+    /// Creates the state before the first page.
     pub fn new(query: Query) -> Uploads {
-        Uploads { query, shown: BTreeSet::new(), groups: BTreeSet::new(), next: None }
+        Uploads { query, listed: BTreeSet::new(), prefixes: BTreeSet::new(), next: None }
     }
 
     /// Parses the next page.
@@ -37,15 +37,16 @@ impl Uploads {
         let mut count = 0;
         for entry in elements(text, "Upload") {
             let place = (key(entry, "Key"), id(entry, "UploadId"));
-            let is_alone = place.0.starts_with(self.query.prefix) && self.query.group(&place.0).is_none();
-            if !is_alone || place.0 < last.0 || !self.shown.insert(place.clone()) {
+            let is_alone =
+                place.0.starts_with(self.query.prefix) && self.query.common_prefix(&place.0).is_none();
+            if !is_alone || place.0 < last.0 || !self.listed.insert(place.clone()) {
                 return Err(format!("a list of uploads after {last:?} shows {entry}"));
             }
             (last, count) = (place, count + 1);
         }
         for entry in elements(text, "CommonPrefixes") {
             let group = key(entry, "Prefix");
-            if self.query.group(&group) != Some(&group) || !self.groups.insert(group.clone()) {
+            if self.query.common_prefix(&group) != Some(&group) || !self.prefixes.insert(group.clone()) {
                 return Err(format!("a list of uploads shows the common prefix {group:?}"));
             }
             last = last.max((group, String::new()));
@@ -60,13 +61,13 @@ impl Uploads {
         Ok(())
     }
 
-    /// What all pages together say about an upload, if anything.
-    pub fn of(&self, key: &str, id: &str) -> Option<Action> {
-        let group = self.query.group(key);
-        if !key.starts_with(self.query.prefix) || group.is_some_and(|group| self.groups.contains(group)) {
+    /// Returns the observation that all pages together imply for an upload, if any.
+    pub fn observation(&self, key: &str, id: &str) -> Option<Action> {
+        let group = self.query.common_prefix(key);
+        if !key.starts_with(self.query.prefix) || group.is_some_and(|group| self.prefixes.contains(group)) {
             return None;
         }
-        let is_shown = self.shown.contains(&(key.to_owned(), id.to_owned()));
+        let is_shown = self.listed.contains(&(key.to_owned(), id.to_owned()));
         Some(if is_shown { Action::Read(Some(ValueId::OPEN)) } else { Action::IsNot(ValueId::OPEN) })
     }
 }
@@ -83,16 +84,16 @@ fn check_length(text: &str, count: usize, max: usize) -> Result<bool, String> {
 /// A page of an upload's parts.
 pub struct Parts {
     /// The parts that it shows, by number.
-    pub shown: BTreeMap<usize, ValueId>,
+    pub listed: BTreeMap<usize, ValueId>,
     /// The part after which the next page begins, if there is one.
     pub next: Option<usize>,
 }
 
 impl Parts {
-    /// Parses the answer to a request for at most `max` parts after one.
+    /// Parses and validates a page of at most `max` parts that follow the part number `after`.
     ///
     /// # Errors
-    /// The page is malformed, or shows what nobody sent.
+    /// The page is malformed, or shows a part that no client sent.
     pub fn read(text: &str, after: usize, max: usize, values: &Values) -> Result<Parts, String> {
         let mut shown = BTreeMap::new();
         let mut last = after;
@@ -113,15 +114,15 @@ impl Parts {
         if truncated && element(text, "NextPartNumberMarker") != Some(&last.to_string()) {
             return Err(format!("a page of parts that ends with {last} continues elsewhere: {text}"));
         }
-        Ok(Parts { shown, next: truncated.then_some(last) })
+        Ok(Parts { listed: shown, next: truncated.then_some(last) })
     }
 }
 
-/// Checks the answer to a GET or HEAD of one part of a value.
+/// Checks the response to a GET or HEAD of one part of a value.
 ///
 /// # Errors
-/// It shows something else.
-pub fn part(value: &Value, number: usize, answer: &Answer, is_head: bool) -> Result<(), String> {
+/// The status, headers or body do not match the part.
+pub fn check_part(value: &Value, number: usize, response: &Response, is_head: bool) -> Result<(), String> {
     let before = value.parts.iter().take_while(|(other, _)| *other != number);
     let from: usize = before.map(|(_, length)| length).sum();
     let length = value.parts.iter().find(|(other, _)| *other == number).map(|(_, length)| *length);
@@ -130,18 +131,18 @@ pub fn part(value: &Value, number: usize, answer: &Answer, is_head: bool) -> Res
         .map(|length| format!("bytes {from}-{}/{}", from + length - 1, value.contents.len()));
     let parts = value.etag.contains('-').then(|| value.parts.len().to_string());
     let is_right = match length {
-        None => answer.status == 416,
+        None => response.status == 416,
         Some(length) => {
-            answer.status == if place.is_some() { 206 } else { 200 }
-                && answer.header("content-range") == place.as_deref()
-                && answer.header("x-amz-mp-parts-count") == parts.as_deref()
-                && answer.header("content-length") == Some(&length.to_string())
-                && (is_head || answer.body[..] == value.contents.bytes()[from..from + length])
+            response.status == if place.is_some() { 206 } else { 200 }
+                && response.header("content-range") == place.as_deref()
+                && response.header("x-amz-mp-parts-count") == parts.as_deref()
+                && response.header("content-length") == Some(&length.to_string())
+                && (is_head || response.body[..] == value.contents.bytes()[from..from + length])
         }
     };
     if is_right {
         return Ok(());
     }
-    let (parts, status, headers) = (&value.parts, answer.status, &answer.headers);
-    Err(format!("part {number} of {parts:?} was answered with {status}, {headers:?}"))
+    let (parts, status, headers) = (&value.parts, response.status, &response.headers);
+    Err(format!("part {number} of {parts:?} returned {status}, {headers:?}"))
 }

@@ -1,5 +1,5 @@
-//! A key's versions are in order, and at most one of them is the null version. In a bucket that never kept versions there is no
-//! other. A version of several blobs has a list of them, and nothing else has one.
+//! Checks the version rows. A key's versions are in order, and at most one is the null version. A key in an unversioned
+//! bucket has only one version. Exactly the versions that store their blobs separately have a blob list row.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use super::each_row;
 pub fn check(kv: &MemoryKv) -> Result<(), String> {
     let mut wrong = None;
     let (mut apart, mut lists, mut keeping) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-    // The version before the row, whether its key has a null version so far.
+    // The id of the previous version, and whether its key has had a null version so far.
     let mut last = None;
     each_row(kv, |row, value| {
         match decode(row)? {
@@ -27,7 +27,7 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
             }
             RowKey::Newest(name) | RowKey::Version(name, _) => {
                 let version = VersionRecord::from_row(value)?;
-                if version.blobs_apart {
+                if version.has_blob_list {
                     apart.insert((name.blob_list(version.version_id), version.size));
                 }
                 let newer = last.take().filter(|_| matches!(decode(row), Ok(RowKey::Version(..))));
@@ -37,7 +37,7 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
                     newer_id.is_none_or(|id| id > version.version_id && keeping.contains(name.bucket()));
                 if !follows || had_null && version.null_version {
                     wrong.get_or_insert_with(|| {
-                        format!("{}/{} has another version {version:?}", name.bucket(), name.key())
+                        format!("{}/{} has the unexpected version {version:?}", name.bucket(), name.key())
                     });
                 }
                 last = Some((version.version_id, had_null || version.null_version));
@@ -51,7 +51,7 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
         Ok(())
     })?;
     if let Some((row, _)) = apart.symmetric_difference(&lists).next() {
-        wrong.get_or_insert_with(|| format!("the blobs listed in {row:?} are not those of its version"));
+        wrong.get_or_insert_with(|| format!("the blobs listed in {row:?} do not match its version"));
     }
     wrong.map_or(Ok(()), Err)
 }

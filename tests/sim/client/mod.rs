@@ -1,108 +1,108 @@
 //! An S3 client over the simulated network: real requests, byte for byte.
 //!
-//! It may send several before it reads the first answer, and it spoils some on purpose: it cuts them off where a piece
-//! of their framing ends, changes a byte that a signature or checksum covers, or uses a URL that has expired. None of
-//! these may be executed.
+//! The client may pipeline requests, and it sabotages some on purpose: it truncates them at a framing boundary, changes
+//! a byte that a signature or checksum covers, or uses an expired presigned URL. The server must not execute a
+//! sabotaged request.
 
-mod answer;
 mod exchange;
 mod message;
 mod request;
+mod response;
 
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub use answer::{Answer, element, elements, http_date, text_of};
-use engine::io::sim::control::{self, count, counted};
+use engine::io::sim::control::{self, fault_count, record_fault};
 use engine::io::sim::{Fault, Random};
 use engine::io::{Stream, timeout, unix_ms};
-use exchange::{Exchange, Manner};
+use exchange::{Exchange, Pacing};
 use message::{Code, Message};
-use request::Proof;
+use request::Auth;
 pub use request::{Payload, Request};
+pub use response::{Response, element, elements, http_date, text_of};
 
 use crate::machine::{machine_at, serving};
 
-/// How long a client waits while the server neither takes nor sends anything.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// How long a client waits while the server neither reads nor sends anything.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Usually one request in this many is slow.
 pub const SLOW_ONE_IN: u64 = 8;
-/// A slow client sends so much at a time.
-const DRIBBLE_BYTES: usize = 16 << 10;
-/// A body of so many bytes may take longer than a server waits for one that stalls.
+/// The number of bytes that a slow client sends at a time.
+const SLOW_SEND_BYTES: usize = 16 << 10;
+/// A request larger than this may be sent slowly but steadily, for longer than the server's stall timeout.
 const STEADY_BYTES: usize = 100 << 10;
 const STEADY_STOPS: usize = 25;
-/// Usually one request in this many is damaged, one is cut off, and one has a client that soon gives up.
-pub const SPOILT_ONE_IN: u64 = 50;
-/// At most so much is sent byte by byte.
-const SINGLE_BYTES: usize = 1500;
-/// A URL that is to be valid has so many seconds left: more than all answers of a connection take.
+/// By default, one request in this many is corrupted, one is truncated, and one has a very short timeout.
+pub const SABOTAGE_ONE_IN: u64 = 50;
+/// The maximum number of bytes that are sent one at a time.
+const BYTEWISE_MAX: usize = 1500;
+/// The minimum remaining lifetime of a valid URL, in seconds: longer than all responses of a connection take.
 const URL_LEFT_S: u64 = 1000;
 /// The longest lifetime of a URL.
 const URL_VALID_S: u64 = 7 * 24 * 3600;
-/// The code of the refusal of an expired URL.
+/// The error code for an expired URL.
 const EXPIRED: Code = "AccessDenied";
 
-/// Why there is no answer.
+/// Why a request has no usable response.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Failed {
-    /// What came is not one answer, or not one to this request.
-    Garbled(String),
+    /// The received bytes are malformed, or are not a valid response to this request.
+    Malformed(String),
     /// Nothing was sent, so the request was not executed.
     NotSent,
-    /// The request can't have been executed: it was spoilt on purpose, or followed the last one that the server read.
+    /// The request cannot have been executed: it was sabotaged, or followed the last request that the server read.
     NotExecuted,
     /// The request may have been executed.
     Lost,
-    /// The request may have been executed, and the server ended the connection before or within its answer.
-    BrokenOff,
-    /// The request may have been executed, and the server fell silent.
-    Silent,
+    /// The request may have been executed, and the server closed the connection before or during its response.
+    Aborted,
+    /// The request may have been executed, and the server stopped responding.
+    TimedOut,
 }
 
-/// A request whose answer is still to come.
+/// A request whose response is outstanding.
 #[derive(Clone, Copy)]
 struct Awaited {
     head_only: bool,
-    /// 100 Continue may come before it.
+    /// 100 Continue may precede the response.
     expects: bool,
-    /// It was spoilt, so that it must be refused with this code, or with any if this one is empty.
+    /// If the request was sabotaged, the error code that it must get; an empty code accepts any error.
     refusal: Option<Code>,
 }
 
 /// A client's connection, reopened after it is lost.
 pub struct Client {
-    /// The servers, of which it uses any.
+    /// The servers to choose from for each connection.
     servers: Vec<SocketAddr>,
     stream: Option<Stream>,
     random: Random,
-    /// How far the server's clock is ahead of the client's, from what the server last said.
+    /// How far the server's clock is ahead of the client's, from the Date of the last 403 response.
     skew_seconds: i64,
-    /// What the server's clock showed when it was sent the requests.
+    /// The server's clock when the requests were sent.
     clock: Clock,
-    /// The id of the last answer.
+    /// The request id in the last response.
     last_id: String,
     exchange: Option<Exchange>,
     awaited: VecDeque<Awaited>,
-    patience: Duration,
-    /// What became of the requests that are still awaited when the connection has ended.
-    rest: Failed,
-    /// Where it is connected, and the process there, unless that was stopping.
+    timeout: Duration,
+    /// The outcome of the requests that are still outstanding when the connection closes.
+    on_close: Failed,
+    /// The server's address, and the number of its process unless that process was stopping.
     server: (SocketAddr, Option<u64>),
-    /// What came of the last answer, if it was broken off.
-    pub begun: Option<Answer>,
-    /// Whether it sometimes half-closes the connection and waits for its answer.
+    /// The received part of the last response, if it was aborted.
+    pub partial: Option<Response>,
+    /// Whether the client sometimes half-closes the connection and then waits for the response.
     pub half_closes: bool,
-    /// One request in this many is spoilt in each way; `None`: none is spoilt on purpose.
-    pub spoils_one_in: Option<u64>,
-    /// One request in this many is sent slowly, and one answer in this many is read slowly.
+    /// Each kind of sabotage hits one request in this many; `None` disables sabotage.
+    pub sabotage_one_in: Option<u64>,
+    /// One request in this many is sent slowly, and one response in this many is read slowly.
     pub slow_one_in: u64,
 }
 
 impl Client {
-    /// A client of the servers at these addresses.
+    /// Creates a client of the servers at these addresses.
     pub fn new(servers: Vec<SocketAddr>, random: Random) -> Client {
         Client {
             server: (servers[0], None),
@@ -114,11 +114,11 @@ impl Client {
             last_id: String::new(),
             exchange: None,
             awaited: VecDeque::new(),
-            patience: PATIENCE,
-            rest: Failed::NotSent,
-            begun: None,
+            timeout: IDLE_TIMEOUT,
+            on_close: Failed::NotSent,
+            partial: None,
             half_closes: false,
-            spoils_one_in: None,
+            sabotage_one_in: None,
             slow_one_in: SLOW_ONE_IN,
         }
     }
@@ -126,11 +126,11 @@ impl Client {
     /// Opens a connection if there is none. False if the server does not accept it.
     pub async fn connect(&mut self) -> bool {
         if self.stream.is_none() {
-            // With one server, nothing is drawn, so that old seeds stay what they were.
+            // With one server, no random number is drawn, so that old seeds replay unchanged.
             let place = if self.servers.len() > 1 { self.random.index(self.servers.len()) } else { 0 };
             let address = self.servers[place];
             self.server = (address, serving(address));
-            let connected = timeout(PATIENCE, Stream::connect(address)).await;
+            let connected = timeout(IDLE_TIMEOUT, Stream::connect(address)).await;
             self.stream = connected.ok().and_then(Result::ok);
         }
         self.stream.is_some()
@@ -141,13 +141,13 @@ impl Client {
         self.server.0
     }
 
-    /// Whether the process that accepted the connection goes on.
+    /// Whether the process that accepted the connection is still serving.
     fn is_served(&self) -> bool {
         let (address, process) = self.server;
         process.is_some() && process == serving(address)
     }
 
-    /// Begins to send requests, one behind the other. [`Client::answer`] returns the answer to each, in order.
+    /// Begins to send pipelined requests. [`Client::receive`] returns their responses in order.
     pub async fn send(&mut self, requests: &[Request]) {
         self.exchange = None;
         self.awaited.clear();
@@ -157,94 +157,98 @@ impl Client {
         let mut cut = false;
         for (at, request) in requests.iter().enumerate() {
             let (mut message, mut refusal) = self.sign(request);
-            if refusal.is_none() && self.spoils() {
-                refusal = self.damage(&mut message);
+            if refusal.is_none() && self.sabotages() {
+                refusal = self.corrupt(&mut message);
             }
-            cut = at + 1 == requests.len() && self.spoils();
-            if cut && self.cut(&mut message) {
+            cut = at + 1 == requests.len() && self.sabotages();
+            if cut && self.truncate(&mut message) {
                 refusal = Some("");
             }
             let (head_only, expects) = (request.method == "HEAD", request.expect);
             self.awaited.push_back(Awaited { head_only, expects, refusal });
             out.append(&message, 0..message.bytes.len());
         }
-        let manner = self.manner(&out, cut);
+        let manner = self.pacing(&out, cut);
         self.clock = Clock::at(self.server());
-        // Some clients give up almost at once.
-        let hasty = self.spoils() || cut && !manner.ends;
-        self.patience = if hasty { Duration::from_millis(self.random.between(1, 200)) } else { PATIENCE };
-        // Who sends more at once does not wait for a 100 Continue.
+        // Some clients time out almost immediately.
+        let hasty = self.sabotages() || cut && !manner.half_close;
+        self.timeout = if hasty { Duration::from_millis(self.random.between(1, 200)) } else { IDLE_TIMEOUT };
+        // A client that pipelines does not wait for 100 Continue.
         let waits = requests.len() == 1 && requests[0].expect;
         self.exchange = Some(Exchange::new(stream, out.bytes, waits, manner));
     }
 
-    /// The answer to the first request that has none yet.
-    pub async fn answer(&mut self) -> Result<Answer, Failed> {
+    /// Receives the response to the oldest outstanding request.
+    pub async fn receive(&mut self) -> Result<Response, Failed> {
         let Some(awaited) = self.awaited.pop_front() else { return Err(Failed::NotSent) };
-        let Some(mut exchange) = self.exchange.take() else { return Err(self.rest.clone()) };
+        let Some(mut exchange) = self.exchange.take() else { return Err(self.on_close.clone()) };
         let last = self.awaited.is_empty();
         let answered = loop {
-            let moved = exchange.moved;
-            let answered = timeout(self.patience, exchange.next(awaited, last)).await;
-            if answered.is_ok() || self.patience < PATIENCE || exchange.moved == moved {
+            let moved = exchange.transferred;
+            let answered = timeout(self.timeout, exchange.next(awaited, last)).await;
+            if answered.is_ok() || self.timeout < IDLE_TIMEOUT || exchange.transferred == moved {
                 break answered;
             }
         };
-        let answer = match answered {
-            Ok(Ok(answer)) => answer,
+        let response = match answered {
+            Ok(Ok(response)) => response,
             failed => {
-                self.rest = Failed::Lost;
-                self.begun = exchange.begun();
-                if failed.is_err() && self.patience == PATIENCE {
-                    return Err(Failed::Silent);
+                self.on_close = Failed::Lost;
+                self.partial = exchange.partial();
+                if failed.is_err() && self.timeout == IDLE_TIMEOUT {
+                    return Err(Failed::TimedOut);
                 }
                 let error = failed.ok().and_then(Result::err);
                 let begun = error.as_ref().is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof);
-                return Err(match awaited.without_answer(error) {
-                    // A server may end a connection on which nothing was sent, and one that stops ends others.
-                    Failed::BrokenOff if exchange.moved == 0 => Failed::NotSent,
-                    Failed::BrokenOff if !begun && !self.is_served() => Failed::Lost,
+                return Err(match awaited.failure(error) {
+                    // A server may close a connection on which nothing was sent, and a stopping server may close any.
+                    Failed::Aborted if exchange.transferred == 0 => Failed::NotSent,
+                    Failed::Aborted if !begun && !self.is_served() => Failed::Lost,
                     failed => failed,
                 });
             }
         };
-        self.judge_head(&answer).map_err(Failed::Garbled)?;
+        self.validate_head(&response).map_err(Failed::Malformed)?;
         // As the SDKs do: adopt the server's time.
-        if answer.status == 403
-            && let Some(date) = answer.header("date").and_then(http_date)
+        if response.status == 403
+            && let Some(date) = response.header("date").and_then(http_date)
         {
             self.skew_seconds = date - unix_seconds();
         }
-        if answer.closes() {
+        if response.closes() {
             // The server reads no further (RFC 9112, 9.6).
-            self.rest = Failed::NotExecuted;
+            self.on_close = Failed::NotExecuted;
         } else if !last {
             self.exchange = Some(exchange);
-        } else if exchange.is_done() && !self.random.one_in(if self.servers.len() > 1 { 3 } else { 20 }) {
+        } else if exchange.is_reusable() && !self.random.one_in(if self.servers.len() > 1 { 3 } else { 20 }) {
             self.stream = Some(exchange.stream);
         }
-        awaited.judge(answer)
+        awaited.validate(response)
     }
 
-    /// Checks what every answer says about itself: when it was made, and its id.
-    fn judge_head(&mut self, answer: &Answer) -> Result<(), String> {
+    /// Validates the Date and the request id, which every response must have.
+    fn validate_head(&mut self, response: &Response) -> Result<(), String> {
         let (before, after) = (self.clock, Clock::at(self.server()));
-        let date = answer.header("date").and_then(http_date);
+        let date = response.header("date").and_then(http_date);
         if before.moves == after.moves
             && !date.is_some_and(|date| (before.unix_s..=after.unix_s).contains(&date))
         {
-            return Err(format!("an answer made between {before:?} and {after:?} has the date {date:?}"));
+            return Err(format!("a response made between {before:?} and {after:?} has the date {date:?}"));
         }
-        let id = answer.header("x-amz-request-id").unwrap_or_default();
-        let repeated = answer.of_error("RequestId");
+        let id = response.header("x-amz-request-id").unwrap_or_default();
+        let repeated = response.error_element("RequestId");
         if id.is_empty() || id == self.last_id || !["", id].contains(&repeated.as_str()) {
-            return Err(format!("an answer after {} has the id {id:?}: {}", self.last_id, answer.text()));
+            return Err(format!(
+                "the response after {} has the id {id:?}: {}",
+                self.last_id,
+                response.text()
+            ));
         }
         id.clone_into(&mut self.last_id);
         Ok(())
     }
 
-    /// Signs a request, some in their URL. One that has expired must be refused.
+    /// Signs a request, sometimes as a presigned URL. Also returns the expected error code if that URL has expired.
     fn sign(&mut self, request: &Request) -> (Message, Option<Code>) {
         // The clients of a cluster know the clock of each node, so that their requests reach a node whose clock is wrong.
         let now_s = if control::nodes() > 1 {
@@ -253,74 +257,73 @@ impl Client {
             unix_seconds() + self.skew_seconds
         };
         if request.payload != Payload::Unsigned || !self.random.one_in(6) {
-            return (request.encode(now_s, Proof::Header), None);
+            return (request.encode(now_s, Auth::Header), None);
         }
         let valid_s = self.random.between(URL_LEFT_S + 1, URL_VALID_S);
-        let expired = self.spoils_one_in.is_some() && self.random.one_in(6);
+        let expired = self.sabotage_one_in.is_some() && self.random.one_in(6);
         let age_s = if expired { valid_s + 1 } else { self.random.below(valid_s - URL_LEFT_S) };
-        let proof = Proof::Url { age_s: age_s.cast_signed(), valid_s: valid_s.cast_signed() };
+        let proof = Auth::Url { age_s: age_s.cast_signed(), valid_s: valid_s.cast_signed() };
         (request.encode(now_s, proof), expired.then_some(EXPIRED))
     }
 
-    /// Whether the next request is to be spoilt in some way.
-    fn spoils(&mut self) -> bool {
-        self.spoils_one_in.is_some_and(|count| self.random.one_in(count))
+    /// Draws whether to apply one kind of sabotage.
+    fn sabotages(&mut self) -> bool {
+        self.sabotage_one_in.is_some_and(|count| self.random.one_in(count))
     }
 
-    /// Changes a byte on its way, if there is one that must not change.
-    fn damage(&mut self, message: &mut Message) -> Option<Code> {
-        let (at, code) = *message.seals.get(self.random.index(message.seals.len()))?;
+    /// Changes a protected byte, if there is one. Returns the error code that the server must respond with.
+    fn corrupt(&mut self, message: &mut Message) -> Option<Code> {
+        let (at, code) = *message.protected.get(self.random.index(message.protected.len()))?;
         let byte = &mut message.bytes[at];
-        // Digits stay digits.
+        // Hexadecimal and Base64 digits stay valid digits.
         *byte = if *byte == b'a' { b'b' } else { b'a' };
         Some(code)
     }
 
-    /// Cuts a request off where a piece of its framing ends, or a byte before or after that. Returns whether it is
-    /// incomplete.
-    fn cut(&mut self, message: &mut Message) -> bool {
-        let seam = message.seams[self.random.index(message.seams.len())];
-        let end = seam + self.random.index(3) - 1;
-        let incomplete = end + message.spare < message.bytes.len();
+    /// Truncates a request within one byte of a framing boundary. Returns whether the request is now incomplete.
+    fn truncate(&mut self, message: &mut Message) -> bool {
+        let boundary = message.boundaries[self.random.index(message.boundaries.len())];
+        let end = boundary + self.random.index(3) - 1;
+        let incomplete = end + message.optional_tail < message.bytes.len();
         if incomplete {
             message.bytes.truncate(end);
         }
         incomplete
     }
 
-    /// How to send `out`, and how to read the answers.
-    fn manner(&mut self, out: &Message, cut: bool) -> Manner {
+    /// Draws the pacing for sending `out` and reading the responses.
+    fn pacing(&mut self, out: &Message, cut: bool) -> Pacing {
         let length = out.bytes.len();
         let slow = if self.random.one_in(self.slow_one_in) { self.random.between(1, 800) } else { 0 };
         let (stops, pause_us) = match self.random.below(60) {
             // Byte by byte.
-            0 => ((1..length.min(SINGLE_BYTES)).collect(), self.random.below(1000)),
-            // Where a piece of framing ends, or a byte before or after that.
+            0 => ((1..length.min(BYTEWISE_MAX)).collect(), self.random.below(1000)),
+            // Within one byte of each framing boundary.
             1..6 => {
-                let (few, beside) = (out.seams.len() < 50, self.random.index(3));
+                let (few, beside) = (out.boundaries.len() < 50, self.random.index(3));
                 // A client that stalls there may lose its buffers when they are neither full nor empty.
                 let longest_us = if few && self.random.one_in(4) { 400_000 } else { 2000 };
-                (out.seams.iter().map(|seam| seam + beside - 1).collect(), self.random.below(longest_us))
+                (out.boundaries.iter().map(|seam| seam + beside - 1).collect(), self.random.below(longest_us))
             }
-            // It takes more than a minute, but is never too slow.
+            // Takes more than a minute, but never stalls long enough to time out.
             _ if length > STEADY_BYTES && self.random.one_in(4 * self.slow_one_in) => {
                 ((0..length).step_by(length / STEADY_STOPS).collect(), 1000 * self.random.between(3000, 4000))
             }
             _ if self.random.one_in(self.slow_one_in) => {
-                ((0..length).step_by(DRIBBLE_BYTES).collect(), 1000 * self.random.between(1, 400))
+                ((0..length).step_by(SLOW_SEND_BYTES).collect(), 1000 * self.random.between(1, 400))
             }
             _ => (VecDeque::new(), 0),
         };
         let half_closes = self.half_closes && self.random.one_in(4);
         if half_closes {
-            count(Fault::HalfClose, "a client");
+            record_fault(Fault::HalfClose, "a client");
         }
-        Manner {
+        Pacing {
             stops,
             pause: Duration::from_micros(pause_us),
-            slow: Duration::from_millis(slow),
-            ends: half_closes || cut && self.random.one_in(2),
-            cut,
+            read_pause: Duration::from_millis(slow),
+            half_close: half_closes || cut && self.random.one_in(2),
+            truncated: cut,
         }
     }
 }
@@ -336,34 +339,34 @@ struct Clock {
 impl Clock {
     fn at(server: SocketAddr) -> Clock {
         let (unix_ms, ahead_ms) = control::wall_clock(machine_at(server));
-        Clock { unix_s: (unix_ms / 1000).cast_signed(), moves: (counted(Fault::Clock), ahead_ms) }
+        Clock { unix_s: (unix_ms / 1000).cast_signed(), moves: (fault_count(Fault::Clock), ahead_ms) }
     }
 }
 
 impl Awaited {
-    /// What became of it if there is no answer, but perhaps an error.
-    fn without_answer(self, error: Option<Error>) -> Failed {
+    /// Classifies a request that got no response, from the I/O error if there was one.
+    fn failure(self, error: Option<Error>) -> Failed {
         match error {
-            Some(error) if error.kind() == ErrorKind::InvalidData => Failed::Garbled(error.to_string()),
-            // By a clock that jumps, an expired URL may be valid again.
+            Some(error) if error.kind() == ErrorKind::InvalidData => Failed::Malformed(error.to_string()),
+            // After a clock jump, an expired URL may be valid again.
             _ if self.refusal.is_some_and(|code| code != EXPIRED) => Failed::NotExecuted,
-            Some(_) => Failed::BrokenOff,
+            Some(_) => Failed::Aborted,
             None => Failed::Lost,
         }
     }
 
-    /// The answer, unless it is the refusal that the request was spoilt for.
-    fn judge(self, answer: Answer) -> Result<Answer, Failed> {
-        let Some(code) = self.refusal else { return Ok(answer) };
-        if code == EXPIRED && counted(Fault::Clock) > 0 {
-            return Ok(answer);
+    /// Returns the response, or `NotExecuted` if it is the error expected for a sabotaged request.
+    fn validate(self, response: Response) -> Result<Response, Failed> {
+        let Some(code) = self.refusal else { return Ok(response) };
+        if code == EXPIRED && fault_count(Fault::Clock) > 0 {
+            return Ok(response);
         }
-        if answer.status < 400 {
+        if response.status < 400 {
             let what = if code.is_empty() { "IncompleteBody" } else { code };
-            return Err(Failed::Garbled(format!("answered {} instead of {what}", answer.status)));
+            return Err(Failed::Malformed(format!("got {} instead of {what}", response.status)));
         }
-        let fits = code.is_empty() || code == answer.code() || self.head_only && answer.status == 403;
-        if fits { Err(Failed::NotExecuted) } else { Ok(answer) }
+        let fits = code.is_empty() || code == response.code() || self.head_only && response.status == 403;
+        if fits { Err(Failed::NotExecuted) } else { Ok(response) }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Requests, and how they are signed and framed.
+//! Builds S3 requests, and signs and encodes them for the wire.
 
 use std::rc::Rc;
 
@@ -14,7 +14,7 @@ use crate::value::md5_of_body;
 pub enum Payload {
     /// Unsigned.
     Unsigned,
-    /// By its SHA-256.
+    /// Signed by its SHA-256.
     Signed,
     /// In signed chunks.
     SignedChunks,
@@ -24,10 +24,10 @@ pub enum Payload {
 
 /// Where the signature of a request is.
 #[derive(Clone, Copy)]
-pub enum Proof {
+pub enum Auth {
     /// In the Authorization header.
     Header,
-    /// In its URL, which was signed so many seconds ago and is valid for so many.
+    /// In a presigned URL, which was signed `age_s` seconds ago and is valid for `valid_s` seconds.
     Url { age_s: i64, valid_s: i64 },
 }
 
@@ -42,12 +42,12 @@ pub struct Request {
     pub body: Rc<[u8]>,
     pub payload: Payload,
     pub expect: bool,
-    /// The body is transferred in chunks of so many bytes, and its length is not said first.
+    /// If set, the body uses chunked transfer encoding with this chunk size, instead of a Content-Length.
     pub chunk_bytes: Option<usize>,
 }
 
 impl Request {
-    /// A request without a body.
+    /// Creates a request without a body.
     pub fn new(method: &'static str, path: String) -> Request {
         Request {
             method,
@@ -79,11 +79,11 @@ impl Request {
         self.header("content-md5", sum)
     }
 
-    /// The request as it is sent at `now_s`, seconds since 1970.
-    pub fn encode(&self, now_s: i64, proof: Proof) -> Message {
-        let signed_s = match proof {
-            Proof::Header => now_s,
-            Proof::Url { age_s, .. } => now_s - age_s,
+    /// Signs and encodes the request at `now_s`, in seconds since 1970.
+    pub fn encode(&self, now_s: i64, auth: Auth) -> Message {
+        let signed_s = match auth {
+            Auth::Header => now_s,
+            Auth::Url { age_s, .. } => now_s - age_s,
         };
         let time = jiff::Timestamp::from_second(signed_s).unwrap_or_default();
         let time = time.strftime("%Y%m%dT%H%M%SZ").to_string();
@@ -95,31 +95,31 @@ impl Request {
         };
         let mut headers = self.signed_headers();
         let mut query = self.query.clone();
-        match proof {
-            Proof::Header => {
+        match auth {
+            Auth::Header => {
                 headers.push(("x-amz-date".to_owned(), time.clone()));
                 headers.push(("x-amz-content-sha256".to_owned(), payload.clone()));
                 headers.sort();
             }
-            Proof::Url { valid_s, .. } => {
+            Auth::Url { valid_s, .. } => {
                 headers.sort();
                 query.extend(sign::parameters(&headers, &time, valid_s));
             }
         }
         let (path, query) = (sign::encode_path(&self.path), sign::encode_query(&query));
         let signed = sign::sign(self.method, &path, &query, &headers, &payload, &time);
-        let question = if query.is_empty() { "" } else { "?" };
+        let request = if query.is_empty() { "" } else { "?" };
         let mut message = Message::default();
-        message.add(format!("{} {path}{question}{query}", self.method));
-        if let Proof::Url { .. } = proof {
-            message.add_sealed(format!("&X-Amz-Signature={}", signed.signature), "SignatureDoesNotMatch");
+        message.add(format!("{} {path}{request}{query}", self.method));
+        if let Auth::Url { .. } = auth {
+            message.add_protected(format!("&X-Amz-Signature={}", signed.signature), "SignatureDoesNotMatch");
         }
         message.add(" HTTP/1.1\r\n");
         let lines: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         message.add(lines);
-        if let Proof::Header = proof {
+        if let Auth::Header = auth {
             let line = format!("authorization: {}", signed.authorization);
-            message.add_sealed(line, "SignatureDoesNotMatch");
+            message.add_protected(line, "SignatureDoesNotMatch");
             message.add("\r\n");
         }
         if self.expect {
@@ -150,7 +150,7 @@ impl Request {
         headers
     }
 
-    /// Adds the last header, which says how long the body is, and the body.
+    /// Adds the Content-Length or Transfer-Encoding header, and the body.
     fn add_body(&self, message: &mut Message, signed: &Signed) {
         let body = self.coded_body(signed);
         let Some(size) = self.chunk_bytes else {
@@ -162,10 +162,10 @@ impl Request {
         message.append(&body, 0..body.bytes.len());
         // A body is complete once its last chunk has begun (RFC 9112, 8).
         message.add("\r\n");
-        message.spare = 2;
+        message.optional_tail = 2;
     }
 
-    /// The body, framed by aws-chunked if its payload says so.
+    /// Returns the body, in aws-chunked encoding if the payload mode requires it.
     fn coded_body(&self, signed: &Signed) -> Message {
         let has_md5 = self.headers.iter().any(|(name, _)| name == "content-md5");
         let code: Option<Code> = match self.payload {
@@ -190,8 +190,8 @@ impl Request {
                 let mut body = content.in_chunks(48 << 10, |_| None);
                 let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, &self.body) as u32;
                 let crc = STANDARD.encode(crc.to_be_bytes());
-                // Of its last character, some bits are not used.
-                body.add_sealed(format!("x-amz-checksum-crc32:{}", &crc[..1]), "BadDigest");
+                // Protect the first Base64 character: the last one has unused bits.
+                body.add_protected(format!("x-amz-checksum-crc32:{}", &crc[..1]), "BadDigest");
                 body.add(format!("{}\r\n\r\n", &crc[1..]));
                 body
             }

@@ -1,6 +1,8 @@
-//! The faults of a cluster. They come in rounds of up to three that overlap, on any nodes, so quorum may be lost.
+//! Fault injection for multi-node runs. Faults come in rounds of up to three that overlap, on any nodes, so quorum may
+//! be lost.
 //!
-//! Only two limits apply, beyond which no cluster can be right: one node loses data, and one clock at a time is far off.
+//! Only two limits apply, beyond which no cluster can be correct: at most one node loses data, and at most one clock at
+//! a time is far off.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,13 +11,13 @@ use engine::io::sim::control::PartitionKind;
 use engine::io::sim::{Fault, NetworkRates, Random, control};
 use engine::io::{now, sleep, spawn, timeout};
 
-use super::{Cluster, Node, TURNING_POINT, mistakes};
+use super::{Cluster, FAULT_BOUNDARY, Node, mistakes};
 use crate::check::availability::{DISK_RECOVERY, RECOVERY};
 use crate::check::placement;
 use crate::machine::WAL_DIR;
-use crate::scenario::wait_to_strike;
+use crate::scenario::wait_to_inject;
 
-/// The faults that find most, which runs draw more often than the others.
+/// The faults that find the most bugs. Runs draw them more often than the others.
 const FREQUENT: [Fault; 10] = [
     Fault::Crash,
     Fault::Crash,
@@ -28,10 +30,10 @@ const FREQUENT: [Fault; 10] = [
     Fault::WrongDirectory,
     Fault::Membership,
 ];
-/// The time within which a node exits when it is told to, with or without a quorum. No fault lasts that long.
-pub const STOPS_WITHIN: Duration = Duration::from_secs(120);
-/// The time within which all nodes know that a disk has room again.
-const ROOM_KNOWN_WITHIN: Duration = Duration::from_secs(25);
+/// The time within which a node must shut down, with or without a quorum. No fault lasts that long.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
+/// The time within which all nodes learn that a full disk has free space again.
+const SPACE_RECOVERY: Duration = Duration::from_secs(25);
 const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// Draws the faults of a run.
@@ -46,12 +48,12 @@ pub async fn round(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random)
     match faults[random.index(faults.len())] {
         Fault::WrongDirectory => mistakes::wrong_directory(cluster, random).await?,
         Fault::Membership => mistakes::change_members(cluster, faults, random).await?,
-        Fault::BitRot if random.one_in(4) => mistakes::damage_log(cluster, random).await?,
+        Fault::BitRot if random.one_in(4) => mistakes::corrupt_log(cluster, random).await?,
         first => {
-            let mut strikes = vec![spawn(strike(cluster.clone(), first))];
+            let mut strikes = vec![spawn(inject(cluster.clone(), first))];
             for _ in 0..[0, 0, 1, 2][random.index(4)] {
                 sleep(up_to(&[1, 2000, 2000, 30_000], random)).await;
-                strikes.push(spawn(strike(cluster.clone(), faults[random.index(faults.len())])));
+                strikes.push(spawn(inject(cluster.clone(), faults[random.index(faults.len())])));
             }
             for strike in strikes {
                 strike.await;
@@ -62,38 +64,38 @@ pub async fn round(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random)
     Ok(())
 }
 
-/// A random time below one of these limits.
+/// Draws a duration below a randomly chosen limit.
 pub fn up_to(limits_ms: &[u64], random: &mut Random) -> Duration {
     let limit_ms = limits_ms[random.index(limits_ms.len())];
     Duration::from_micros(random.between(1, 1000 * limit_ms))
 }
 
-/// Waits for the end of a fault, and has clients at work by then.
-async fn last(duration: Duration) {
+/// Sleeps for the duration of a fault, and wakes the clients just before it ends.
+async fn wait_out(duration: Duration) {
     let lead = duration.min(Duration::from_millis(50));
     sleep(duration - lead).await;
-    control::reach(TURNING_POINT);
+    control::reach(FAULT_BOUNDARY);
     sleep(lead).await;
 }
 
-/// Injects one fault at a telling moment, and returns when it has ended.
-pub async fn strike(cluster: Rc<Cluster>, fault: Fault) {
+/// Injects one fault at a sensitive moment, and returns when it has ended.
+pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
     let random = &mut control::random();
-    control::reach(TURNING_POINT);
-    wait_to_strike(random).await;
+    control::reach(FAULT_BOUNDARY);
+    wait_to_inject(random).await;
     let node = cluster.victim(random);
     for _ in 0..random.index(2) * random.index(12) {
-        let _ = timeout(Duration::from_millis(300), control::sent(node.id)).await;
+        let _ = timeout(Duration::from_millis(300), control::wait_for_send(node.id)).await;
     }
     let short = up_to(&[20, 300, 3000, 3000, 15_000], random);
-    // Long enough for the others to have to serve, and often for the node to go out and its shards to be rebuilt.
+    // Long enough that the other nodes must serve, and often that this node is marked out and its shards are rebuilt.
     let any = if random.one_in(4) { Duration::from_millis(random.between(15_000, 40_000)) } else { short };
     match fault {
         Fault::Crash if random.one_in(5) => shut_down(&cluster, &node, any).await,
         Fault::Crash | Fault::TornWrite | Fault::LostWrite => crash(&cluster, node, any, random).await,
         Fault::CrashInRecovery => {
             for _ in 0..2 + random.index(3) {
-                control::count(
+                control::record_fault(
                     if node.is_ready() { Fault::Crash } else { fault },
                     "a node crashes repeatedly",
                 );
@@ -126,15 +128,15 @@ pub async fn strike(cluster: Rc<Cluster>, fault: Fault) {
             cluster.impair(&[node], any, DISK_RECOVERY).await;
         }
         Fault::ReadOnlyDisk => {
-            // A node that can't write its Raft log ends. One that can stays, and must get no shards.
+            // A node that cannot write its Raft log exits. Otherwise it keeps running, and must get no shards.
             control::make_read_only(node.id, any, random.one_in(2).then_some(WAL_DIR));
-            node.may_end_until.set(node.may_end_until.get().max(now() + any + DISK_RECOVERY));
+            node.may_exit_until.set(node.may_exit_until.get().max(now() + any + DISK_RECOVERY));
             cluster.impair(&[node], any, DISK_RECOVERY).await;
         }
         Fault::NoSpace => {
             control::fill_disk(node.id, Some(random.below(12 << 20)));
-            node.may_end_until.set(node.may_end_until.get().max(now() + short + DISK_RECOVERY));
-            cluster.intermittent(short, ROOM_KNOWN_WITHIN).await;
+            node.may_exit_until.set(node.may_exit_until.get().max(now() + short + DISK_RECOVERY));
+            cluster.intermittent(short, SPACE_RECOVERY).await;
             control::fill_disk(node.id, None);
         }
         Fault::SlowDisk => {
@@ -148,7 +150,7 @@ pub async fn strike(cluster: Rc<Cluster>, fault: Fault) {
                 disk_errors(&cluster, &node, fault, short, random).await;
             }
         }
-        // Clients cause the first two throughout a run. The others take a round of their own.
+        // Clients cause the first two throughout a run. The others get a round of their own.
         Fault::HalfClose | Fault::Garbage | Fault::WrongDirectory | Fault::Membership => {}
     }
 }
@@ -176,11 +178,11 @@ impl Cluster {
         }
     }
 
-    /// Waits out a fault that keeps these nodes from serving. The others have to serve after `recovery`.
+    /// Waits out a fault that keeps `nodes` from serving. The other nodes must serve after `recovery`.
     async fn impair(&self, nodes: &[Rc<Node>], duration: Duration, recovery: Duration) {
         nodes.iter().for_each(|node| node.impaired.update(|count| count + 1));
         self.availability.excuse(recovery);
-        last(duration).await;
+        wait_out(duration).await;
         nodes.iter().for_each(|node| node.impaired.update(|count| count - 1));
         self.availability.excuse(recovery);
     }
@@ -188,10 +190,11 @@ impl Cluster {
     /// Waits out a fault under which any request may fail.
     async fn intermittent(&self, duration: Duration, recovery: Duration) {
         self.availability.excuse(duration + recovery);
-        last(duration).await;
+        wait_out(duration).await;
     }
 
-    /// The node that may lose data now: the one that has done so before, or else this one if no blob depends on it.
+    /// Returns the node that may lose data now: the node that already has, or else `wanted`. `None` if a blob depends
+    /// on that node or a member is lost.
     pub(super) fn expendable(&self, wanted: Rc<Node>) -> Option<Rc<Node>> {
         let nodes = self.nodes();
         let node = nodes.iter().find(|node| node.damaged.get()).cloned().unwrap_or(wanted);
@@ -203,13 +206,13 @@ impl Cluster {
     }
 }
 
-/// Crashes a node, and sometimes several or all at the same moment. They return one by one.
+/// Crashes a node, and sometimes several or all at the same moment. They restart one by one.
 async fn crash(cluster: &Cluster, node: Rc<Node>, duration: Duration, random: &mut Random) {
     let mut victims = cluster.others(&node, random);
     victims.truncate([0, 0, 0, 1, victims.len() / 2, victims.len()][random.index(6)]);
     victims.insert(random.index(victims.len() + 1), node);
     for victim in &victims {
-        control::count(Fault::Crash, "a node crashes");
+        control::record_fault(Fault::Crash, "a node crashes");
         cluster.stop(victim, random);
     }
     let Some((slowest, others)) = victims.split_last() else { return };
@@ -217,24 +220,25 @@ async fn crash(cluster: &Cluster, node: Rc<Node>, duration: Duration, random: &m
         sleep(up_to(&[10, 1000, 5000], random)).await;
         cluster.release(victim);
     }
-    last(duration).await;
+    wait_out(duration).await;
     cluster.release(slowest);
 }
 
 async fn shut_down(cluster: &Cluster, node: &Node, duration: Duration) {
-    control::count(Fault::Crash, "a node is shut down");
+    control::record_fault(Fault::Crash, "a node is shut down");
     cluster.hold(node);
     let began = now();
-    node.shut_down(STOPS_WITHIN).await;
-    if began.elapsed() > STOPS_WITHIN {
+    node.shut_down(SHUTDOWN_TIMEOUT).await;
+    if began.elapsed() > SHUTDOWN_TIMEOUT {
         cluster.shared.violation(format!("liveness: node {} does not shut down", node.number));
     }
     cluster.availability.excuse(RECOVERY);
-    last(duration).await;
+    wait_out(duration).await;
     cluster.release(node);
 }
 
-/// Cuts a node or a group off from the others in one or both directions, or cuts some routes, or those of the clients.
+/// Partitions a node or a group from the rest in one or both directions, or cuts random routes, or cuts off the
+/// clients.
 async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random: &mut Random) {
     let mut others = cluster.others(&node, random);
     let mut group =
@@ -249,7 +253,7 @@ async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random
     for (inside, outside) in group.iter().flat_map(|one| others.iter().map(|other| (one.id, other.id))) {
         for (from, to, open_in) in [(inside, outside, 3), (outside, inside, 4)] {
             if way != open_in && !(is_partial && random.one_in(2)) {
-                control::cut_off(from, to, duration);
+                control::partition_one_way(from, to, duration);
             }
         }
     }
@@ -260,7 +264,7 @@ async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random
     cluster.impair(if group.len() > others.len() { &others } else { &group }, duration, RECOVERY).await;
 }
 
-/// Delays the messages from a node, or those to it.
+/// Delays the messages from a node, or the messages to it.
 async fn delay(cluster: &Cluster, node: &Node, duration: Duration, random: &mut Random) {
     let (latency, outwards) = (up_to(&[100, 500, 1000, 4000], random), random.one_in(2));
     let others = cluster.others(node, random);
@@ -291,7 +295,7 @@ async fn move_clock(cluster: &Cluster, node: &Node, duration: Duration, random: 
     control::move_clock(node.id, if random.one_in(3) { -by_ms } else { by_ms });
     // The node may hand over its leadership, but it goes on serving.
     cluster.availability.excuse(RECOVERY);
-    last(duration).await;
+    wait_out(duration).await;
     let nodes = cluster.nodes();
     let is_outvoted = nodes.len() >= 3 && nodes.iter().all(|node| node.is_healthy()) && by_ms > 60_000;
     if is_outvoted
@@ -304,7 +308,7 @@ async fn move_clock(cluster: &Cluster, node: &Node, duration: Duration, random: 
     control::reset_clock(node.id);
 }
 
-/// Lets some operations of a disk fail or do damage.
+/// Makes a fraction of a disk's operations fail or corrupt data.
 async fn disk_errors(cluster: &Cluster, node: &Node, fault: Fault, duration: Duration, random: &mut Random) {
     let mut rates = node.usual_rates;
     *match fault {
@@ -318,10 +322,10 @@ async fn disk_errors(cluster: &Cluster, node: &Node, fault: Fault, duration: Dur
     let duration = duration + Duration::from_secs(1);
     control::set_rates(node.id, rates);
     if fault.damages() {
-        // The other shards make up for it at once.
-        last(duration).await;
+        // The other shards mask corruption immediately, so no failure is excused.
+        wait_out(duration).await;
     } else {
-        node.may_end_until.set(node.may_end_until.get().max(now() + duration + DISK_RECOVERY));
+        node.may_exit_until.set(node.may_exit_until.get().max(now() + duration + DISK_RECOVERY));
         cluster.intermittent(duration, DISK_RECOVERY).await;
     }
     control::set_rates(node.id, node.usual_rates);

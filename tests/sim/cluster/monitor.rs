@@ -1,5 +1,5 @@
-//! Watches a cluster throughout its run: restarts nodes, works out which of them have to serve, and checks every invariant
-//! that holds at all times.
+//! Monitors a cluster throughout its run: restarts nodes, determines which nodes must serve, and checks the invariants
+//! that hold at all times.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use raft::state::kv::MemoryKv;
 use raft::state::record::MemberState;
 
 use super::{Cluster, Node};
-use crate::check::audit::Remains;
+use crate::check::audit::CrashImage;
 use crate::check::availability::RECOVERY;
 use crate::check::placement::{self, Blobs};
 use crate::check::{self, voters};
@@ -19,10 +19,10 @@ use crate::machine::Machine;
 use crate::reach;
 
 const INTERVAL: Duration = Duration::from_millis(100);
-/// A node that lacks more log entries is still catching up.
+/// A node that lags by more log entries than this is still catching up.
 const FAR_BEHIND: u64 = 50;
 
-/// Runs until the world ends.
+/// Monitors the cluster until the run ends or finds a violation.
 pub async fn run(cluster: Rc<Cluster>) {
     let (mut rows, mut blobs, mut random) = (cluster.rows(), Blobs::new(), control::random());
     // The number of intervals since two nodes first served.
@@ -31,28 +31,28 @@ pub async fn run(cluster: Rc<Cluster>) {
         sleep(INTERVAL).await;
         let (newest, nodes) = (cluster.rows(), cluster.nodes());
         if !Arc::ptr_eq(&rows, &newest) {
-            cluster.shared.holds(voters::check_change(&rows, &newest));
+            cluster.shared.verify(voters::check_change(&rows, &newest));
             let before = std::mem::replace(&mut blobs, placement::blobs(&newest));
             let is_placed = |id, holders| before.get(id).is_none_or(|old| old.holders() != holders);
             for (id, blob) in &blobs {
                 if is_placed(id, blob.holders()) && (blob.m > 0 || several_for > 10) {
-                    cluster.shared.holds(placement::survives_one_loss(blob));
+                    cluster.shared.verify(placement::survives_one_loss(blob));
                 }
             }
             rows = newest;
         }
         several_for += u32::from(several_for > 0 || nodes.iter().filter(|node| node.is_ready()).count() > 1);
         for node in &nodes {
-            cluster.shared.holds(supervise(&cluster, node, &mut random));
+            cluster.shared.verify(supervise(&cluster, node, &mut random));
         }
-        cluster.shared.holds(update_availability(&cluster, &rows, &blobs));
+        cluster.shared.verify(update_availability(&cluster, &rows, &blobs));
     }
 }
 
-/// Checks a node that runs, and restarts one that has ended itself.
+/// Checks a running node, or restarts a node that has exited.
 fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
     // The time that a starting node needs grows with the log that it has to apply.
-    let index = |kv: &MemoryKv| check::replicas::mark(kv).last.map_or(0, |last| last.index);
+    let index = |kv: &MemoryKv| check::replicas::applied_state(kv).last.map_or(0, |last| last.index);
     let applied = index(&node.kv());
     if node.applied.replace(applied) < applied
         && !node.is_ready()
@@ -62,15 +62,15 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
     }
     // Recovery reads a segment with read errors page by page.
     let opens_segments =
-        || node.board().is_some_and(|board| board.waits_for().contains(&"segments".to_owned()));
+        || node.registry().is_some_and(|registry| registry.waits_for().contains(&"segments".to_owned()));
     if node.damaged.get() && control::is_running(node.id) && opens_segments() {
         cluster.availability.excuse(RECOVERY);
     }
     if control::is_running(node.id) || node.held.get() > 0 {
-        return check::limits::working(node).and_then(|()| check::rot::check(node));
+        return check::limits::check_busy(node).and_then(|()| check::corruption::check(node));
     }
-    if let Some(why) = control::ended(node.id).filter(|_| now() > node.may_end_until.get()) {
-        return Err(format!("node {} ended itself: {why}", node.number));
+    if let Some(why) = control::exit_message(node.id).filter(|_| now() > node.may_exit_until.get()) {
+        return Err(format!("node {} exited without a disk fault: {why}", node.number));
     }
     if node.impaired.get() == 0 {
         cluster.availability.excuse(RECOVERY);
@@ -81,7 +81,7 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
     Ok(())
 }
 
-/// Tells the availability check which nodes have to serve, and checks what nodes say of their readiness.
+/// Passes the nodes that must serve to the availability check, and checks the readiness that nodes report.
 fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Result<(), String> {
     let mut healthy = cluster.nodes();
     let members = healthy.len() + usize::from(cluster.lost.get().is_some());
@@ -102,15 +102,16 @@ fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Res
     };
     let lacks_quorum =
         voters::sets(rows).iter().all(|voters| 2 * voters.iter().filter(runs).count() <= voters.len());
-    let is_ready =
-        |node: &Node| node.is_ready() && node.board().is_some_and(|board| board.waits_for().is_empty());
+    let is_ready = |node: &Node| {
+        node.is_ready() && node.registry().is_some_and(|registry| registry.waits_for().is_empty())
+    };
     if lacks_quorum
         && cluster.availability.is_steady_since(now())
         && let Some(node) = healthy
             .iter()
             .find(|node| is_ready(node) && cluster.nodes().iter().all(|other| other.impaired.get() == 0))
     {
-        return Err(format!("node {} says that it is ready without a quorum", node.number));
+        return Err(format!("node {} reports that it is ready without a quorum", node.number));
     }
     healthy.retain(|_| has_quorum);
     cluster.availability.set_servers(healthy.iter().map(|node| node.address()).collect());
@@ -119,7 +120,7 @@ fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Res
         // A node whose clock is far off serves, but asks load balancers to avoid it.
         let has_excuse = node.is_ready() && now() < cluster.availability.wrong_clock_until.get();
         if !(is_ready(node) || has_excuse) || state != Some(MemberState::Active) {
-            let waits_for = node.board().map(|board| board.waits_for());
+            let waits_for = node.registry().map(|registry| registry.waits_for());
             return Err(format!(
                 "availability: the healthy node {number} is {state:?} and waits for {waits_for:?}"
             ));
@@ -128,7 +129,7 @@ fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Res
     Ok(())
 }
 
-/// Audits the disks now and then until the clients stop, mostly just after a write or a repair.
+/// Runs durability audits at random times until the clients stop, mostly just after a write or a repair.
 pub async fn audit(cluster: Rc<Cluster>) {
     let (spare, mut random) = (Machine::new(cluster.setup, 0), control::random());
     while !cluster.shared.stop.get() {
@@ -142,7 +143,7 @@ pub async fn audit(cluster: Rc<Cluster>) {
         let (rows, nodes) = (cluster.rows(), cluster.nodes());
         let current = nodes.iter().filter(|node| !node.stale.get());
         let remains =
-            current.map(|node| Remains::of(node, !node.damaged.get() && random.one_in(2))).collect();
-        cluster.shared.holds(check::audit::check(&spare, &rows, remains).await);
+            current.map(|node| CrashImage::of(node, !node.damaged.get() && random.one_in(2))).collect();
+        cluster.shared.verify(check::audit::check(&spare, &rows, remains).await);
     }
 }

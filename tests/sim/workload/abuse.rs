@@ -1,5 +1,5 @@
-//! A client that sends garbage, breaks a request off, or falls silent in the middle of one, and many that send long heads
-//! slowly.
+//! Misbehaving clients: they send garbage, abandon a request or stall in the middle of it, or slowly send many long
+//! request heads.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use engine::limits::INPUT_BUDGET_BYTES;
 use super::{Shared, object};
 use crate::sign::encode_path;
 
-/// Bytes of a long head: less than what is refused for its length.
+/// The size of a long head, below the server's limit.
 const LONG_HEAD_BYTES: usize = 60_000;
 
 /// Sends the beginning of a long head, and later its end.
@@ -27,14 +27,14 @@ async fn send_long_head(shared: Rc<Shared>, mut random: Random) {
     sleep(Duration::from_millis(random.below(700))).await;
 }
 
-/// Does so until the run stops.
+/// Sends malformed requests until the run stops.
 pub async fn abuse(shared: Rc<Shared>, mut random: Random) {
     while !shared.stop.get() {
         sleep(Duration::from_micros(random.between(1000, 400_000))).await;
         let Ok(mut stream) = Stream::connect(shared.any_address(&mut random)).await else { continue };
-        control::count(Fault::Garbage, "a client");
+        control::record_fault(Fault::Garbage, "a client");
         if random.one_in(20) {
-            // Together they want more memory than there is for the heads of a core.
+            // Together these heads exceed a core's input budget.
             for _ in 0..3 * INPUT_BUDGET_BYTES / LONG_HEAD_BYTES {
                 spawn(send_long_head(shared.clone(), control::random()));
             }

@@ -1,7 +1,7 @@
-//! A second bucket, which clients create and delete while others use the only key in it. The bucket has a history, too:
-//! it holds [`ValueId::OPEN`] while it exists.
+//! Creates and deletes a second bucket while other clients use the only key in it. The bucket has a history like a
+//! key's: it holds [`ValueId::OPEN`] while it exists.
 
-use super::{Expected, Fate, GONE, NO_KEY, OK, Worker};
+use super::{Expected, NO_CONTENT, NO_KEY, OK, Outcome, Worker};
 use crate::check::durability::{self, Span};
 use crate::client::{Request, elements};
 use crate::history::Action;
@@ -13,7 +13,7 @@ const NO_BUCKET: Expected = (404, "NoSuchBucket");
 const NOT_EMPTY: Expected = (409, "BucketNotEmpty");
 
 impl Worker {
-    /// Does a few things to the bucket and its key.
+    /// Performs a few random operations on the bucket and its key.
     pub(super) async fn use_bucket(&mut self) {
         for _ in 0..1 + self.random.index(5) {
             if !self.shared.has_room(BUCKET) || !self.shared.has_room(KEY) {
@@ -33,24 +33,24 @@ impl Worker {
 
     async fn create_bucket(&mut self) {
         let invoked = self.shared.tick();
-        let (fate, _) = self.ask(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
-        self.note(BUCKET, Action::Write(ValueId::OPEN), invoked, fate);
+        let (outcome, _) = self.call(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
+        self.record(BUCKET, Action::Write(ValueId::OPEN), invoked, outcome);
     }
 
     async fn delete_bucket(&mut self) {
         let invoked = self.shared.tick();
         let request = Request::new("DELETE", BUCKET.to_owned());
-        let (fate, answer) = self.ask(&request, &[GONE, NO_BUCKET, NOT_EMPTY]).await;
-        match answer.filter(|_| fate == Fate::Done).map(|answer| answer.status) {
-            Some(404) => self.note(BUCKET, Action::Read(None), invoked, fate),
+        let (outcome, response) = self.call(&request, &[NO_CONTENT, NO_BUCKET, NOT_EMPTY]).await;
+        match response.filter(|_| outcome == Outcome::Done).map(|response| response.status) {
+            Some(404) => self.record(BUCKET, Action::Read(None), invoked, outcome),
             Some(409) => {
-                self.note(BUCKET, Action::Read(Some(ValueId::OPEN)), invoked, fate);
-                self.note(KEY, Action::Exists, invoked, fate);
+                self.record(BUCKET, Action::Read(Some(ValueId::OPEN)), invoked, outcome);
+                self.record(KEY, Action::Exists, invoked, outcome);
             }
             deleted => {
-                self.note(BUCKET, Action::Remove(ValueId::OPEN), invoked, fate);
+                self.record(BUCKET, Action::Remove(ValueId::OPEN), invoked, outcome);
                 if deleted.is_some() {
-                    self.note(KEY, Action::Read(None), invoked, fate);
+                    self.record(KEY, Action::Read(None), invoked, outcome);
                 }
             }
         }
@@ -58,63 +58,63 @@ impl Worker {
 
     async fn head_bucket(&mut self) {
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&Request::new("HEAD", BUCKET.to_owned()), &[OK, NO_BUCKET]).await;
-        let exists = answer.is_some_and(|answer| answer.status == 200);
-        self.note_read(exists, invoked, fate);
+        let (outcome, response) = self.call(&Request::new("HEAD", BUCKET.to_owned()), &[OK, NO_BUCKET]).await;
+        let exists = response.is_some_and(|response| response.status == 200);
+        self.record_exists(exists, invoked, outcome);
     }
 
     async fn list_buckets(&mut self) {
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&Request::new("GET", "/".to_owned()), &[OK]).await;
-        let text = answer.map(|answer| answer.text()).unwrap_or_default();
+        let (outcome, response) = self.call(&Request::new("GET", "/".to_owned()), &[OK]).await;
+        let text = response.map(|response| response.text()).unwrap_or_default();
         let listed = elements(&text, "Name");
-        self.note_read(listed.contains(&"other"), invoked, fate);
-        if fate == Fate::Done && !listed.contains(&super::BUCKET) {
+        self.record_exists(listed.contains(&"other"), invoked, outcome);
+        if outcome == Outcome::Done && !listed.contains(&super::BUCKET) {
             self.shared.violation(format!("a list of all buckets shows only {listed:?}"));
         }
     }
 
-    /// Records what an answer says of the bucket.
-    fn note_read(&self, exists: bool, invoked: u64, fate: Fate) {
-        if fate == Fate::Done {
-            self.note(BUCKET, Action::Read(exists.then_some(ValueId::OPEN)), invoked, fate);
+    /// Records whether a response showed that the bucket exists.
+    fn record_exists(&self, exists: bool, invoked: u64, outcome: Outcome) {
+        if outcome == Outcome::Done {
+            self.record(BUCKET, Action::Read(exists.then_some(ValueId::OPEN)), invoked, outcome);
         }
     }
 
     async fn put_inside(&mut self) {
         let value = self.value();
         let body = self.shared.values.borrow().get(value).contents.bytes();
-        let request = self.write("PUT", KEY.to_owned(), body);
+        let request = self.body_request("PUT", KEY.to_owned(), body);
         self.change(&request, Action::Write(value), OK).await;
     }
 
     async fn delete_inside(&mut self) {
-        self.change(&Request::new("DELETE", KEY.to_owned()), Action::Delete, GONE).await;
+        self.change(&Request::new("DELETE", KEY.to_owned()), Action::Delete, NO_CONTENT).await;
     }
 
     /// Changes the key, if the bucket exists.
     async fn change(&mut self, request: &Request, action: Action, done: Expected) {
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(request, &[done, NO_BUCKET]).await;
-        let exists = answer.is_none_or(|answer| answer.status != 404);
+        let (outcome, response) = self.call(request, &[done, NO_BUCKET]).await;
+        let exists = response.is_none_or(|response| response.status != 404);
         if exists {
-            self.note(KEY, action, invoked, fate);
+            self.record(KEY, action, invoked, outcome);
         }
-        self.note_read(exists, invoked, fate);
+        self.record_exists(exists, invoked, outcome);
     }
 
     async fn get_inside(&mut self) {
         let invoked = self.shared.tick();
         let request = Request::new("GET", KEY.to_owned());
-        let (fate, answer) = self.ask(&request, &[OK, NO_KEY, NO_BUCKET]).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
+        let (outcome, response) = self.call(&request, &[OK, NO_KEY, NO_BUCKET]).await;
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
         let mut found = None;
-        if answer.status == 200 {
-            let read = durability::read(&self.shared.values.borrow(), KEY, &answer, Span::All);
-            found = self.shared.holds(read);
+        if response.status == 200 {
+            let read = durability::check_get(&self.shared.values.borrow(), KEY, &response, Span::All);
+            found = self.shared.verify(read);
         }
-        let exists = answer.code() != NO_BUCKET.1;
-        self.note_read(exists, invoked, fate);
-        self.note(KEY, Action::Read(found), invoked, fate);
+        let exists = response.code() != NO_BUCKET.1;
+        self.record_exists(exists, invoked, outcome);
+        self.record(KEY, Action::Read(found), invoked, outcome);
     }
 }

@@ -1,11 +1,13 @@
-//! Requests under conditions on what the client saw at a key before, and reads that ask for more than the object.
+//! Conditional requests, based on the value last seen at a key, and reads with header overrides, checksums or
+//! attributes.
 
 use super::{
-    CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, UNCHANGED, Worker, object, quoted,
+    CONFLICT, Expected, FAILED_CONDITION, NO_CONTENT, NO_KEY, NOT_MODIFIED, OK, Outcome, Worker, object,
+    quoted,
 };
 use crate::check::durability::{self, Span};
-use crate::client::{Answer, Request, http_date};
-use crate::headers::{REPLACEABLE, REPLACEMENT};
+use crate::client::{Request, Response, http_date};
+use crate::headers::{OVERRIDABLE, OVERRIDE};
 use crate::history::Action;
 use crate::value::{ValueId, Values};
 
@@ -14,16 +16,16 @@ use crate::value::{ValueId, Values};
 pub(super) enum Condition {
     /// It has the ETag of this value.
     Is(ValueId),
-    /// It has another. A time comes with it, as browsers send it, and does not count.
+    /// It has a different ETag. If-Modified-Since is sent too, as browsers do, and must be ignored.
     IsNot(ValueId, i64),
     /// It was modified after this second.
     ModifiedSince(i64),
-    /// It was not.
+    /// It was not modified after this second.
     UnmodifiedSince(i64),
 }
 
 impl Condition {
-    /// Adds it to a request, in headers whose names begin with `prefix`.
+    /// Adds the condition to a request, in headers whose names begin with `prefix`.
     pub(super) fn add_to(self, request: Request, prefix: &str, values: &Values) -> Request {
         let tag = |id| quoted(&values.get(id).etag);
         let date = |seconds| {
@@ -44,27 +46,27 @@ impl Condition {
         }
     }
 
-    /// What a read is answered if it does not hold.
+    /// Returns the response that a read gets if the condition fails.
     fn refusal(self) -> Expected {
         match self {
             Condition::Is(_) | Condition::UnmodifiedSince(_) => FAILED_CONDITION,
-            Condition::IsNot(..) | Condition::ModifiedSince(_) => UNCHANGED,
+            Condition::IsNot(..) | Condition::ModifiedSince(_) => NOT_MODIFIED,
         }
     }
 
-    /// What a refusal says about the key.
+    /// Returns the observation that a failed condition implies.
     pub(super) fn refused(self, values: &Values) -> Action {
         match self {
             Condition::Is(known) => Action::HoldsAnother(known),
-            Condition::IsNot(known, _) => Action::held(values.alike(known).to_vec()),
+            Condition::IsNot(known, _) => Action::held(values.same_etag(known).to_vec()),
             Condition::ModifiedSince(_) | Condition::UnmodifiedSince(_) => Action::Exists,
         }
     }
 
-    /// Whether it holds for the object that an answer describes.
-    fn holds(self, values: &Values, answer: &Answer) -> bool {
-        let is = |known| answer.header("etag") == Some(&quoted(&values.get(known).etag));
-        let modified_s = answer.header("last-modified").and_then(http_date);
+    /// Whether the condition holds for the object that a response describes.
+    fn holds(self, values: &Values, response: &Response) -> bool {
+        let is = |known| response.header("etag") == Some(&quoted(&values.get(known).etag));
+        let modified_s = response.header("last-modified").and_then(http_date);
         match self {
             Condition::Is(known) => is(known),
             Condition::IsNot(known, _) => !is(known),
@@ -75,10 +77,10 @@ impl Condition {
 }
 
 impl Worker {
-    /// Draws a condition on what the client saw at a key; `None` if it saw nothing there.
+    /// Draws a condition on the value last seen at a key; `None` if none was seen.
     pub(super) fn condition(&mut self, key: &'static str) -> Option<Condition> {
         let known = self.shared.seen.borrow().get(key).copied()?;
-        let time = self.shared.history.borrow().sights.get(key)?.last()?.modified_s;
+        let time = self.shared.history.borrow().observations.get(key)?.last()?.modified_s;
         Some(match self.random.below(4) {
             0 => Condition::Is(known),
             1 => Condition::IsNot(known, time),
@@ -87,15 +89,16 @@ impl Worker {
         })
     }
 
-    /// What a conflict says about a key: the condition held, which asked for the ETag of this value, or for no object.
+    /// Returns the observation that a 409 conflict implies: the condition held, so the key had the ETag of `wanted`, or
+    /// was absent.
     pub(super) fn conflicted(&self, wanted: Option<ValueId>) -> Action {
         wanted.map_or(Action::Read(None), |value| {
-            Action::held(self.shared.values.borrow().alike(value).to_vec())
+            Action::held(self.shared.values.borrow().same_etag(value).to_vec())
         })
     }
 
-    /// Deletes a key if it still holds what the client saw there.
-    pub(super) async fn delete_known(&mut self, key: &'static str) {
+    /// Deletes a key if it still holds the value last seen there.
+    pub(super) async fn delete_if_match(&mut self, key: &'static str) {
         let Some(known) = self.shared.seen.borrow().get(key).copied() else { return };
         let (request, varies) = {
             let values = self.shared.values.borrow();
@@ -103,8 +106,9 @@ impl Worker {
             (Condition::Is(known).add_to(request, "", &values), values.varies(known))
         };
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[GONE, NO_KEY, FAILED_CONDITION, CONFLICT]).await;
-        let action = match answer.map(|answer| answer.status) {
+        let (outcome, response) =
+            self.call(&request, &[NO_CONTENT, NO_KEY, FAILED_CONDITION, CONFLICT]).await;
+        let action = match response.map(|response| response.status) {
             Some(404) => Action::Read(None),
             Some(409) => self.conflicted(Some(known)),
             Some(412) => Action::HoldsAnother(known),
@@ -112,15 +116,15 @@ impl Worker {
             _ if varies => Action::Delete,
             _ => Action::Remove(known),
         };
-        self.note(key, action, invoked, fate);
+        self.record(key, action, invoked, outcome);
     }
 
-    /// Reads a key by GET or HEAD, which must say the same.
-    pub(super) async fn inquire(&mut self, key: &'static str) {
+    /// Reads a key by GET or HEAD, with random conditions, overrides and checksum mode. Both methods must behave alike.
+    pub(super) async fn get_or_head(&mut self, key: &'static str) {
         let mut request = Request::new(["GET", "HEAD"][self.random.index(2)], object(key));
-        for name in REPLACEABLE {
+        for name in OVERRIDABLE {
             if self.random.one_in(10) {
-                request = request.query(&format!("response-{name}"), REPLACEMENT);
+                request = request.query(&format!("response-{name}"), OVERRIDE);
             }
         }
         let is_summed = self.random.one_in(2);
@@ -133,60 +137,65 @@ impl Worker {
         }
         let refusal = condition.map_or(OK, Condition::refusal);
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK, NO_KEY, refusal]).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
-        let action = match (answer.status, condition) {
+        let (outcome, response) = self.call(&request, &[OK, NO_KEY, refusal]).await;
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let action = match (response.status, condition) {
             (404, _) => Action::Read(None),
-            (200, _) => Action::Read(self.described(key, &request, &answer, invoked)),
+            (200, _) => Action::Read(self.verify_read(key, &request, &response, invoked)),
             (_, Some(condition)) => condition.refused(&self.shared.values.borrow()),
             _ => return,
         };
         // A 412 does not describe the object.
         if let Some(condition) = condition
-            && answer.header("etag").is_some()
-            && condition.holds(&self.shared.values.borrow(), &answer) != (answer.status == 200)
+            && response.header("etag").is_some()
+            && condition.holds(&self.shared.values.borrow(), &response) != (response.status == 200)
         {
-            let (status, headers) = (answer.status, &answer.headers);
-            self.shared.violation(format!("{key:?} was answered {status} under {condition:?}: {headers:?}"));
+            let (status, headers) = (response.status, &response.headers);
+            self.shared.violation(format!("{key:?} returned {status} under {condition:?}: {headers:?}"));
         }
-        self.note(key, action, invoked, Fate::Done);
+        self.record(key, action, invoked, Outcome::Done);
     }
 
-    /// Asks for what a key's record says of its object.
-    pub(super) async fn describe(&mut self, key: &'static str) {
+    /// Sends GetObjectAttributes and validates the response.
+    pub(super) async fn get_attributes(&mut self, key: &'static str) {
         const WANTED: &str = "ETag,Checksum,ObjectParts,StorageClass,ObjectSize";
         let request = Request::new("GET", object(key))
             .query("attributes", "")
             .header("x-amz-object-attributes", WANTED.to_owned());
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK, NO_KEY]).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
-        if answer.status != 200 {
-            return self.note(key, Action::Read(None), invoked, Fate::Done);
+        let (outcome, response) = self.call(&request, &[OK, NO_KEY]).await;
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        if response.status != 200 {
+            return self.record(key, Action::Read(None), invoked, Outcome::Done);
         }
-        self.note_time(key, &answer, invoked);
-        let found = durability::attributes(&self.shared.values.borrow(), key, &answer.text());
-        if let Some(found) = self.shared.holds(found) {
-            self.note(key, Action::held(found), invoked, Fate::Done);
+        self.record_modified(key, &response, invoked);
+        let found = durability::check_attributes(&self.shared.values.borrow(), key, &response.text());
+        if let Some(found) = self.shared.verify(found) {
+            self.record(key, Action::held(found), invoked, Outcome::Done);
         }
     }
 
-    /// The value that an answer describes, whose headers and checksum it must show as the request asks.
-    fn described(
+    /// Returns the value in a response, and checks the header overrides and the checksum that the request asked for.
+    fn verify_read(
         &self,
         key: &'static str,
         request: &Request,
-        answer: &Answer,
+        response: &Response,
         invoked: u64,
     ) -> Option<ValueId> {
-        self.note_time(key, answer, invoked);
+        self.record_modified(key, response, invoked);
         let found = match request.method {
-            "GET" => self.seen(key, answer, Span::All)?,
-            _ => self.shared.holds(durability::described(&self.shared.values.borrow(), key, answer))?,
+            "GET" => self.verify_body(key, response, Span::All)?,
+            _ => self.shared.verify(durability::check_head(&self.shared.values.borrow(), key, response))?,
         };
-        self.shared.holds(durability::replaced(request, answer));
+        self.shared.verify(durability::check_overrides(request, response));
         let is_summed = request.headers.iter().any(|(name, _)| name == "x-amz-checksum-mode");
-        self.shared.holds(durability::summed(&self.shared.values.borrow(), found, is_summed, answer));
+        self.shared.verify(durability::check_checksum(
+            &self.shared.values.borrow(),
+            found,
+            is_summed,
+            response,
+        ));
         Some(found)
     }
 }

@@ -1,16 +1,16 @@
-//! Copies: of a key as it is, or with new headers; also onto itself, which only the second kind may be.
+//! CopyObject, with the same headers or new headers. Copying a key onto itself is valid only with new headers.
 
 use std::collections::BTreeSet;
 
 use super::conditions::Condition;
-use super::{CONFLICT, FAILED_CONDITION, Fate, INVALID, NO_KEY, OK, Worker, object, quoted};
+use super::{CONFLICT, FAILED_CONDITION, INVALID, NO_KEY, OK, Outcome, Worker, object, quoted};
 use crate::client::{Request, element};
 use crate::history::Action;
 use crate::value::ValueId;
 
 const PREFIX: &str = "x-amz-copy-source-";
 
-/// What the key must hold that an object is copied to.
+/// The precondition on the destination key.
 #[derive(Clone, Copy)]
 enum Target {
     Anything,
@@ -18,19 +18,19 @@ enum Target {
     Is(ValueId),
 }
 
-/// A copy that is asked for.
+/// A copy request.
 struct Copy {
     source: &'static str,
     request: Request,
     target: Target,
-    /// On the source.
+    /// The condition on the source.
     condition: Option<Condition>,
-    /// What it is, if that follows from the request.
+    /// The resulting value, if the request determines it.
     value: Option<ValueId>,
 }
 
 impl Worker {
-    /// Copies some key to this one.
+    /// Copies a random key to `key`.
     pub(super) async fn copy(&mut self, key: &'static str) {
         let source = self.shared.keys[self.random.index(self.shared.keys.len())];
         if !self.shared.has_room(source) {
@@ -41,15 +41,15 @@ impl Worker {
         let known = self.shared.seen.borrow().get(source).copied();
         let varies = |id: &ValueId| {
             let values = self.shared.values.borrow();
-            values.get(values.get(*id).flat).varies
+            values.get(values.get(*id).copy).varies
         };
         if let Some(known) = known.filter(varies).filter(|_| source == key || self.random.one_in(2)) {
             let copy = self.with_new_headers(source, request, known);
-            return self.ask_to_copy(key, copy).await;
+            return self.send_copy(key, copy).await;
         }
         if source == key {
             // Nothing would change.
-            drop(self.ask(&request, &[INVALID]).await);
+            drop(self.call(&request, &[INVALID]).await);
             return;
         }
         let condition = self.condition(source).filter(|_| self.random.one_in(3));
@@ -59,10 +59,10 @@ impl Worker {
                 (condition.add_to(request, PREFIX, &self.shared.values.borrow()), Target::Anything)
             }
         };
-        self.ask_to_copy(key, Copy { source, request, target, condition, value: None }).await;
+        self.send_copy(key, Copy { source, request, target, condition, value: None }).await;
     }
 
-    /// Some copies must not replace anything, or only what their client knows.
+    /// Sometimes adds a precondition: the destination is absent, or holds the value last seen there.
     fn with_target(&mut self, key: &'static str, request: Request) -> (Request, Target) {
         let known = self.shared.seen.borrow().get(key).copied();
         match (self.random.below(4), known) {
@@ -75,7 +75,8 @@ impl Worker {
         }
     }
 
-    /// Only if the source still is what the client knows, it can say what the copy is.
+    /// Builds a copy with new headers. It requires that the source still holds `known`, so that the result is
+    /// predictable.
     fn with_new_headers(&mut self, source: &'static str, request: Request, known: ValueId) -> Copy {
         let mut values = self.shared.values.borrow_mut();
         let value = values.with_other_headers(known, &mut self.random);
@@ -90,43 +91,43 @@ impl Worker {
         Copy { source, request, target: Target::Anything, condition: Some(condition), value: Some(value) }
     }
 
-    async fn ask_to_copy(&mut self, key: &'static str, copy: Copy) {
+    async fn send_copy(&mut self, key: &'static str, copy: Copy) {
         let Copy { source, request, target, condition, value } = copy;
         let is_free = condition.is_none() && matches!(target, Target::Anything);
         let refusal = if is_free { OK } else { FAILED_CONDITION };
         let conflict = if matches!(target, Target::Is(_)) { CONFLICT } else { OK };
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK, NO_KEY, refusal, conflict]).await;
-        let answer = answer.filter(|_| fate == Fate::Done);
-        let text = answer.as_ref().map(|answer| answer.text()).unwrap_or_default();
+        let (outcome, response) = self.call(&request, &[OK, NO_KEY, refusal, conflict]).await;
+        let response = response.filter(|_| outcome == Outcome::Done);
+        let text = response.as_ref().map(|response| response.text()).unwrap_or_default();
         let unknown = value.map_or(Action::CopyOf(source.to_owned()), Action::Write);
-        let refused = match (answer.map(|answer| answer.status), condition) {
-            // It does not say which of the two holds nothing.
+        let refused = match (response.map(|response| response.status), condition) {
+            // The response does not say whether the source or the destination is absent.
             (Some(404), _) if matches!(target, Target::Is(_)) => return,
             (Some(404), _) => Action::Read(None),
-            (Some(409), _) => return self.note(key, Action::Exists, invoked, Fate::Done),
+            (Some(409), _) => return self.record(key, Action::Exists, invoked, Outcome::Done),
             (Some(412), Some(condition)) => condition.refused(&self.shared.values.borrow()),
             (Some(412), None) => {
                 let held = match target {
                     Target::Is(known) => Action::HoldsAnother(known),
                     _ => Action::Exists,
                 };
-                return self.note(key, held, invoked, Fate::Done);
+                return self.record(key, held, invoked, Outcome::Done);
             }
             (Some(_), _) => {
-                // A copy may fail after its answer has begun.
+                // A copy may fail after its response has begun.
                 let Some(etag) = element(&text, "ETag") else {
-                    return self.note(key, unknown, invoked, Fate::Unknown);
+                    return self.record(key, unknown, invoked, Outcome::Unknown);
                 };
-                return self.note_copy(key, source, (target, value), &etag.replace("&quot;", ""), invoked);
+                return self.record_copy(key, source, (target, value), &etag.replace("&quot;", ""), invoked);
             }
-            (None, _) => return self.note(key, unknown, invoked, fate),
+            (None, _) => return self.record(key, unknown, invoked, outcome),
         };
-        self.note(source, refused, invoked, Fate::Done);
+        self.record(source, refused, invoked, Outcome::Done);
     }
 
     /// Records a copy with this ETag, which was a read of its source, too.
-    fn note_copy(
+    fn record_copy(
         &self,
         key: &str,
         source: &str,
@@ -136,7 +137,7 @@ impl Worker {
     ) {
         let values = self.shared.values.borrow();
         let sources = values.copied_as(etag);
-        let copies: BTreeSet<ValueId> = sources.iter().map(|source| values.get(*source).flat).collect();
+        let copies: BTreeSet<ValueId> = sources.iter().map(|source| values.get(*source).copy).collect();
         let is_right = value.is_none_or(|value| values.get(value).etag == etag);
         if sources.is_empty() || !is_right {
             return self.shared.violation(format!("a copy of {source:?} has the ETag {etag}"));
@@ -149,11 +150,11 @@ impl Worker {
                     Target::Is(known) if !values.varies(known) => Action::Replace(known, value),
                     _ => Action::Write(value),
                 };
-                self.note(key, action, invoked, Fate::Done);
+                self.record(key, action, invoked, Outcome::Done);
             }
             // It is one of several values with the same ETag.
-            None => self.note(key, Action::CopyOf(source.to_owned()), invoked, Fate::Unknown),
+            None => self.record(key, Action::CopyOf(source.to_owned()), invoked, Outcome::Unknown),
         }
-        self.note(source, Action::held(sources), invoked, Fate::Done);
+        self.record(source, Action::held(sources), invoked, Outcome::Done);
     }
 }

@@ -1,14 +1,14 @@
-//! Deletes, of one key or of many.
+//! The DeleteObject and DeleteObjects operations of the workload.
 
-use super::{BUCKET, Fate, GONE, OK, Worker, object};
+use super::{BUCKET, NO_CONTENT, OK, Outcome, Worker, object};
 use crate::client::{Request, elements, text_of};
 use crate::history::Action;
 
 impl Worker {
     pub(super) async fn delete(&mut self, key: &'static str) {
         let invoked = self.shared.tick();
-        let (fate, _) = self.ask(&Request::new("DELETE", object(key)), &[GONE]).await;
-        self.note(key, Action::Delete, invoked, fate);
+        let (outcome, _) = self.call(&Request::new("DELETE", object(key)), &[NO_CONTENT]).await;
+        self.record(key, Action::Delete, invoked, outcome);
     }
 
     pub(super) async fn delete_many(&mut self) {
@@ -24,13 +24,13 @@ impl Worker {
             .query("delete", "")
             .with_md5();
         let invoked = self.shared.tick();
-        let (fate, answer) = self.ask(&request, &[OK]).await;
-        let text = answer.map(|answer| answer.text()).unwrap_or_default();
+        let (outcome, response) = self.call(&request, &[OK]).await;
+        let text = response.map(|response| response.text()).unwrap_or_default();
         let deleted: Vec<String> =
             elements(&text, "Deleted").iter().filter_map(|entry| text_of(entry, "Key")).collect();
         for key in keys {
-            let is_known = fate != Fate::Done || deleted.iter().any(|shown| shown == key);
-            self.note(key, Action::Delete, invoked, if is_known { fate } else { Fate::Unknown });
+            let is_known = outcome != Outcome::Done || deleted.iter().any(|shown| shown == key);
+            self.record(key, Action::Delete, invoked, if is_known { outcome } else { Outcome::Unknown });
         }
     }
 }

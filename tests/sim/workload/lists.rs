@@ -1,7 +1,7 @@
-//! Lists of keys, a page at a time.
+//! Paginated object listings with random parameters.
 
-use super::{BUCKET, Fate, OK, Worker};
-use crate::check::lists::{Call, Page, Query};
+use super::{BUCKET, OK, Outcome, Worker};
+use crate::check::lists::{ListApi, Page, Query};
 
 impl Worker {
     /// Lists the bucket page by page. Each page is a read of all keys in its range.
@@ -12,7 +12,7 @@ impl Worker {
             prefix: ["", "", "b/", "b/2", "z"][self.random.index(5)],
             delimiter: ["", "", "/", "/2", "-"][self.random.index(5)],
             max: [1, 2, 3, 1000][self.random.index(4)],
-            call: [Call::First, Call::Second, Call::Second, Call::Versions][self.random.index(4)],
+            api: [ListApi::V1, ListApi::V2, ListApi::V2, ListApi::Versions][self.random.index(4)],
             owners: self.random.one_in(3),
             start,
             encoded: self.random.one_in(2),
@@ -22,19 +22,20 @@ impl Worker {
         for _ in 0..20 {
             let request = query.request(BUCKET, &after, token.as_deref());
             let invoked = self.shared.tick();
-            let (fate, answer) = self.ask(&request, &[OK]).await;
-            let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
-            let page = Page::read(&answer.text(), query, after, &self.shared.values.borrow());
-            let Some(page) = self.shared.holds(page) else { return };
+            let (outcome, response) = self.call(&request, &[OK]).await;
+            let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+            let page = Page::read(&response.text(), query, after, &self.shared.values.borrow());
+            let Some(page) = self.shared.verify(page) else { return };
             for (key, modified_s) in &page.times {
-                self.shared.history.borrow_mut().saw(key, *modified_s, invoked);
+                self.shared.history.borrow_mut().add_modified(key, *modified_s, invoked);
             }
-            for (key, action) in self.shared.holds(page.of(&self.shared.keys)).unwrap_or_default() {
+            for (key, action) in self.shared.verify(page.observations(&self.shared.keys)).unwrap_or_default()
+            {
                 if self.shared.has_room(key) {
-                    self.note(key, action, invoked, Fate::Done);
+                    self.record(key, action, invoked, Outcome::Done);
                 }
             }
-            // As clients do that compare or copy a bucket, read keys that were listed, or would have been.
+            // Read some keys between pages, as clients do that compare or copy a bucket.
             for _ in 0..self.random.index(4) {
                 let key = self.shared.keys[self.random.index(self.shared.keys.len())];
                 if self.shared.has_room(key) {
@@ -46,6 +47,6 @@ impl Worker {
             }
             (after, token) = (page.last, page.token);
         }
-        self.shared.violation("a list of a few keys has no end".to_owned());
+        self.shared.violation("a list of a few keys does not end after 20 pages".to_owned());
     }
 }

@@ -1,20 +1,20 @@
-//! How often clients do what.
+//! The operation mix: the kinds of client operations and their weights.
 
 use engine::io::sim::Random;
 
 /// The kinds of operations.
 #[derive(Clone, Copy, Debug)]
-pub enum Kind {
+pub enum Op {
     Pipeline,
     Put,
     Create,
     Replace,
     Get,
     GetRange,
-    Inquire,
-    Describe,
+    GetOrHead,
+    GetAttributes,
     Delete,
-    DeleteKnown,
+    DeleteIfMatch,
     DeleteMany,
     List,
     Copy,
@@ -24,28 +24,28 @@ pub enum Kind {
 }
 
 /// Each kind with its weight.
-const MIX: [(Kind, u64); 16] = [
-    (Kind::Pipeline, 9),
-    (Kind::Put, 26),
-    (Kind::Create, 6),
-    (Kind::Replace, 6),
-    (Kind::Get, 16),
-    (Kind::GetRange, 6),
-    (Kind::Inquire, 6),
-    (Kind::Describe, 2),
-    (Kind::Delete, 5),
-    (Kind::DeleteKnown, 3),
-    (Kind::DeleteMany, 3),
-    (Kind::List, 9),
-    (Kind::Copy, 3),
-    (Kind::Multipart, 9),
-    (Kind::UseBucket, 2),
-    (Kind::UseVersions, 3),
+const MIX: [(Op, u64); 16] = [
+    (Op::Pipeline, 9),
+    (Op::Put, 26),
+    (Op::Create, 6),
+    (Op::Replace, 6),
+    (Op::Get, 16),
+    (Op::GetRange, 6),
+    (Op::GetOrHead, 6),
+    (Op::GetAttributes, 2),
+    (Op::Delete, 5),
+    (Op::DeleteIfMatch, 3),
+    (Op::DeleteMany, 3),
+    (Op::List, 9),
+    (Op::Copy, 3),
+    (Op::Multipart, 9),
+    (Op::UseBucket, 2),
+    (Op::UseVersions, 3),
 ];
 
-impl Kind {
-    /// Draws one by its weight.
-    pub fn draw(random: &mut Random) -> Kind {
+impl Op {
+    /// Draws an operation by weight.
+    pub fn draw(random: &mut Random) -> Op {
         let mut left = random.below(MIX.iter().map(|(_, weight)| weight).sum());
         for (kind, weight) in MIX {
             if left < weight {
@@ -53,11 +53,11 @@ impl Kind {
             }
             left -= weight;
         }
-        Kind::Put
+        Op::Put
     }
 
-    /// Draws one, each as often as the others.
-    pub fn any(random: &mut Random) -> Kind {
+    /// Draws an operation uniformly.
+    pub fn any(random: &mut Random) -> Op {
         MIX[random.index(MIX.len())].0
     }
 }

@@ -1,22 +1,22 @@
-//! Pipelining: several requests on one connection, which are sent without waiting for the answers to those before.
+//! HTTP pipelining: several requests on one connection, sent without waiting for the earlier responses.
 
 use engine::io::now;
 
-use super::{Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, Worker, object};
+use super::{Expected, FAILED_CONDITION, NO_CONTENT, NO_KEY, OK, Outcome, Worker, object};
 use crate::client::Request;
 use crate::history::Action;
 
-/// One of them.
+/// One request of a pipeline.
 struct Step {
     key: &'static str,
-    /// What it does if it succeeds; `None` if it reads.
+    /// Its effect if it succeeds; `None` for a read.
     action: Option<Action>,
     expected: [Expected; 2],
     invoked: u64,
 }
 
 impl Worker {
-    /// Sends a few requests for any keys at once, then reads their answers.
+    /// Sends a few requests for random keys back to back, then reads their responses.
     pub(super) async fn pipeline(&mut self) {
         let (mut steps, mut requests) = (Vec::new(), Vec::new());
         for _ in 0..2 + self.random.index(4) {
@@ -27,11 +27,11 @@ impl Worker {
             let (request, action, expected) = match self.random.below(8) {
                 0..3 => (Request::new("GET", object(key)), None, [OK, NO_KEY]),
                 3 => (Request::new("HEAD", object(key)), None, [OK, NO_KEY]),
-                4 => (Request::new("DELETE", object(key)), Some(Action::Delete), [GONE; 2]),
+                4 => (Request::new("DELETE", object(key)), Some(Action::Delete), [NO_CONTENT; 2]),
                 kind => {
                     let value = self.value();
                     let body = self.shared.values.borrow().get(value).contents.bytes();
-                    let request = self.write("PUT", object(key), body);
+                    let request = self.body_request("PUT", object(key), body);
                     if kind == 5 {
                         // It may be refused before its body was read.
                         let request = request.header("if-none-match", "*");
@@ -48,21 +48,21 @@ impl Worker {
         self.send(&requests).await;
         for (step, request) in steps.into_iter().zip(&requests) {
             let Step { key, action, expected, invoked } = step;
-            let (fate, answer) = self.hear(request, &expected, began).await;
-            let action = match (action, answer) {
-                (Some(_), Some(answer)) if answer.status == 412 => Action::Exists,
-                (Some(action), answer) => {
+            let (outcome, response) = self.receive(request, &expected, began).await;
+            let action = match (action, response) {
+                (Some(_), Some(response)) if response.status == 412 => Action::Exists,
+                (Some(action), response) => {
                     if let Action::Write(value) | Action::Create(value) = action {
-                        self.check_etag(key, value, fate, answer.as_ref());
+                        self.check_etag(key, value, outcome, response.as_ref());
                     }
                     action
                 }
-                (None, Some(answer)) if fate == Fate::Done => {
-                    Action::Read(self.found(key, request, &answer, invoked))
+                (None, Some(response)) if outcome == Outcome::Done => {
+                    Action::Read(self.value_in(key, request, &response, invoked))
                 }
                 (None, _) => continue,
             };
-            self.note(key, action, invoked, fate);
+            self.record(key, action, invoked, outcome);
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Probes: well-behaved clients that write and read at every node of a cluster all the time, whatever earlier requests wait
-//! for. They find stale reads in short windows, and keep objects alive through many faults. Some use SSE-C.
+//! Probes: well-behaved clients that continuously write and read at every node of a cluster, without waiting for
+//! earlier requests. They find stale reads in short windows, and keep objects alive through many faults. Some use
+//! SSE-C.
 //!
-//! Their histories are too long to search for a linearization. Every value is unique, so each read is judged at once: a value
-//! is stale if it was visible before another write began, which was itself visible before the read began.
+//! Their histories are too long to search for a linearization. Every value is unique, so each read is validated
+//! immediately: a value is stale if it was visible before another write began, which was itself visible before the read
+//! began.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -17,18 +19,18 @@ use engine::limits::SMALL_BLOB_BYTES;
 use md5::{Digest, Md5};
 
 use super::versions::LOCKED;
-use super::{Fate, INVALID, NO_KEY, OK, PARTIAL, Shared, Worker};
+use super::{INVALID, NO_KEY, OK, Outcome, PARTIAL, Shared, Worker};
 use crate::check::availability::Availability;
 use crate::check::modified::ORDINARY_SKEW;
-use crate::client::{Answer, Request, element, http_date};
+use crate::client::{Request, Response, element, http_date};
 
 const BUCKET: &str = "/probes";
-/// The number of keys. The first one changes most; every third one has a key of its client.
+/// The number of keys. The first key changes most often; every third key uses SSE-C.
 const KEYS: usize = 18;
-/// The number of clients that read one object at once: several times as many as any pool has permits.
+/// The number of clients that read one object concurrently: several times as many as any pool has permits.
 const STAMPEDE: usize = 24;
 
-/// A write. Its length identifies it among those of its key; the length 0 stands for the absent key.
+/// A write, identified among the writes of its key by its length. Length 0 stands for the absent key.
 struct Write {
     length: usize,
     /// When it began, in logical time, in virtual time, and by the true wall clock.
@@ -57,11 +59,11 @@ fn path(key: usize) -> String {
     format!("{BUCKET}/{key:02}")
 }
 
-fn has_client_key(key: usize) -> bool {
+fn uses_sse_c(key: usize) -> bool {
     key % 3 == 2
 }
 
-fn with_client_key(request: Request, secret: [u8; 32]) -> Request {
+fn with_sse_c(request: Request, secret: [u8; 32]) -> Request {
     request
         .header("x-amz-server-side-encryption-customer-algorithm", "AES256")
         .header("x-amz-server-side-encryption-customer-key", STANDARD.encode(secret))
@@ -70,11 +72,11 @@ fn with_client_key(request: Request, secret: [u8; 32]) -> Request {
 
 fn request(method: &'static str, key: usize) -> Request {
     let request = Request::new(method, path(key));
-    if has_client_key(key) { with_client_key(request, [100 + key as u8; 32]) } else { request }
+    if uses_sse_c(key) { with_sse_c(request, [100 + key as u8; 32]) } else { request }
 }
 
 impl Probes {
-    /// Probes whose keys are all absent.
+    /// Creates probes whose keys are all absent.
     pub fn new(shared: &Rc<Shared>, availability: &Rc<Availability>) -> Rc<Probes> {
         let absent = || Write { length: 0, invoked: 0, began: now(), unix_ms: 0, visible: Some(0) };
         let writes = std::array::from_fn(|_| RefCell::new(vec![absent()]));
@@ -89,11 +91,13 @@ impl Probes {
     /// Creates their bucket.
     pub async fn create_bucket(&self) -> Result<(), String> {
         let mut worker = Worker::plain(&self.shared, self.shared.any_address(&mut control::random()));
-        let (fate, _) = worker.ask(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
-        (fate == Fate::Done).then_some(()).ok_or_else(|| "a new cluster creates no bucket".to_owned())
+        let (outcome, _) = worker.call(&Request::new("PUT", BUCKET.to_owned()), &[OK]).await;
+        (outcome == Outcome::Done)
+            .then_some(())
+            .ok_or_else(|| "CreateBucket failed on a new cluster".to_owned())
     }
 
-    /// Probes until the clients stop: writes a key at some node, then reads it at all nodes at once.
+    /// Runs until the clients stop: writes a key at some node, then reads it at all nodes concurrently.
     pub async fn run(self: Rc<Self>) {
         let mut random = control::random();
         let pause_ms = [500, 1000, 2000][random.index(3)];
@@ -156,20 +160,20 @@ impl Probes {
         let index = self.writes[key].borrow().len();
         self.writes[key].borrow_mut().push(write);
         let request = Request { body: body(key, length).into(), ..request("PUT", key) };
-        (worker.ask(&request, &[OK]).await.0 == Fate::Done).then(|| {
+        (worker.call(&request, &[OK]).await.0 == Outcome::Done).then(|| {
             self.writes[key].borrow_mut()[index].visible.get_or_insert(self.shared.tick());
             length
         })
     }
 
-    /// Reads a key at a node in some way.
+    /// Reads a key at a node by GET, HEAD or listing, or checks that a missing or wrong SSE-C key is refused.
     pub async fn inspect(&self, key: usize, server: SocketAddr) {
         let mut worker = Worker::plain(&self.shared, server);
         let keyless = Request::new("GET", path(key));
         let request = match worker.random.index(10) {
-            0 if has_client_key(key) => return drop(worker.ask(&keyless, &[INVALID, NO_KEY]).await),
-            1 if has_client_key(key) => {
-                return drop(worker.ask(&with_client_key(keyless, [0; 32]), &[LOCKED, NO_KEY]).await);
+            0 if uses_sse_c(key) => return drop(worker.call(&keyless, &[INVALID, NO_KEY]).await),
+            1 if uses_sse_c(key) => {
+                return drop(worker.call(&with_sse_c(keyless, [0; 32]), &[LOCKED, NO_KEY]).await);
             }
             2..4 => Request::new("GET", BUCKET.to_owned()).query("prefix", format!("{key:02}")),
             4..7 => request("HEAD", key),
@@ -189,34 +193,40 @@ impl Probes {
         Ok(())
     }
 
-    /// Sends a GET, a HEAD or a list of one key, and judges the answer. Returns whether there was one.
+    /// Sends a GET, a HEAD or a listing of one key, and validates the response. Returns whether the request succeeded.
     async fn read(&self, worker: &mut Worker, key: usize, request: &Request) -> bool {
         let invoked = self.shared.tick();
-        let (Fate::Done, Some(answer)) = worker.ask(request, &[OK, NO_KEY]).await else { return false };
-        if let Err(what) = self.judge(key, request, &answer, invoked) {
+        let (Outcome::Done, Some(response)) = worker.call(request, &[OK, NO_KEY]).await else { return false };
+        if let Err(what) = self.validate(key, request, &response, invoked) {
             let server = worker.client.server();
             self.shared.violation(format!("{} {} at {server}: {what}", request.method, request.path));
         }
         true
     }
 
-    fn judge(&self, key: usize, request: &Request, answer: &Answer, invoked: u64) -> Result<(), String> {
+    fn validate(
+        &self,
+        key: usize,
+        request: &Request,
+        response: &Response,
+        invoked: u64,
+    ) -> Result<(), String> {
         let number = |text: Option<&str>| text.and_then(|text| text.parse().ok()).unwrap_or(0);
         let is_list = request.path == BUCKET;
-        let length = match answer.status {
-            200 if is_list => number(element(&answer.text(), "Size")),
-            200 => number(answer.header("content-length")),
+        let length = match response.status {
+            200 if is_list => number(element(&response.text(), "Size")),
+            200 => number(response.header("content-length")),
             _ => 0,
         };
-        if length > 0 && request.method == "GET" && !is_list && answer.body != body(key, length) {
+        if length > 0 && request.method == "GET" && !is_list && response.body != body(key, length) {
             return Err(format!("wrong bytes in the value of {length} bytes"));
         }
         let mut writes = self.writes[key].borrow_mut();
         let found = writes.iter_mut().find(|write| write.length == length);
         let found = found.ok_or_else(|| format!("no client wrote a value of {length} bytes"))?;
         let visible = *found.visible.get_or_insert(self.shared.tick());
-        // A wrong clock leaves no trace in what is written after it was corrected.
-        if let Some(modified_s) = answer.header("last-modified").and_then(http_date)
+        // Once a wrong clock is corrected, it must not affect later writes.
+        if let Some(modified_s) = response.header("last-modified").and_then(http_date)
             && found.began > self.availability.wrong_clock_until.get()
         {
             let possible = found.unix_ms / 1000 - 2..=unix_ms() / 1000 + ORDINARY_SKEW.as_secs() + 2;
@@ -234,11 +244,11 @@ impl Probes {
         }
     }
 
-    /// Many fast clients read ranges of one large object at one node of an idle cluster. All must succeed.
+    /// Checks that many concurrent range reads of one large object at one node of an idle cluster all succeed.
     pub async fn stampede(&self) -> Result<(), String> {
         let mut random = control::random();
         let (key, server) = (random.index(KEYS), self.shared.any_address(&mut random));
-        let length = self.write(key, true).await.ok_or("liveness: an idle cluster takes no write")?;
+        let length = self.write(key, true).await.ok_or("liveness: a write to an idle cluster failed")?;
         let whole: Rc<[u8]> = body(key, length).into();
         let mut readers = Vec::new();
         for _ in 0..STAMPEDE {
@@ -247,8 +257,8 @@ impl Probes {
             let last = (first + random.index(20_000)).min(length - 1);
             let request = request("GET", key).header("range", format!("bytes={first}-{last}"));
             readers.push(spawn(async move {
-                let (_, answer) = worker.ask(&request, &[PARTIAL]).await;
-                answer.is_some_and(|answer| answer.body == whole[first..=last])
+                let (_, response) = worker.call(&request, &[PARTIAL]).await;
+                response.is_some_and(|response| response.body == whole[first..=last])
             }));
         }
         for reader in readers {

@@ -1,7 +1,9 @@
-//! Retentions that end while a cluster runs. A client locks versions for seconds or for an hour, and keeps trying to delete
-//! them and to change their retention, at any node, with and without the bypass of GOVERNANCE.
+//! Tests Object Lock retention periods that expire during a multi-node run. A client locks versions for seconds or for
+//! an hour, and keeps trying to delete them and to change their retention, at any node, with and without the GOVERNANCE
+//! bypass.
 //!
-//! It judges by the true time: no clock of a node ends a retention early, and one that has ended protects nothing.
+//! Responses are validated against the true time: no node's clock may end a retention early, and an expired retention
+//! protects nothing.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,13 +12,13 @@ use engine::io::sim::{Random, control};
 use engine::io::{now, sleep, unix_ms};
 
 use super::versions::LOCKED;
-use super::{Expected, Fate, GONE, OK, Shared, Worker};
+use super::{Expected, NO_CONTENT, OK, Outcome, Shared, Worker};
 use crate::check::availability::Availability;
 use crate::client::Request;
 
 const BUCKET: &str = "/retained";
 const OWNED: Expected = (409, "BucketAlreadyOwnedByYou");
-/// A date has passed by the clock of the node, or while the request waited.
+/// The retain-until date has passed by the node's clock, or passed while the request waited.
 const PAST_DATE: Expected = (400, "InvalidArgument");
 /// The number of versions that are locked at a time.
 const VERSIONS: usize = 3;
@@ -49,20 +51,20 @@ struct Locked {
 }
 
 /// Runs until the clients stop.
-pub async fn retain(shared: Rc<Shared>, availability: Rc<Availability>) {
+pub async fn test_retention(shared: Rc<Shared>, availability: Rc<Availability>) {
     let (mut random, mut has_bucket, mut versions) = (control::random(), false, Vec::new());
     while !shared.stop.get() {
         let mut worker = Worker::plain(&shared, shared.any_address(&mut random));
         if !has_bucket {
             let create =
                 Request::new("PUT", BUCKET.to_owned()).header("x-amz-bucket-object-lock-enabled", "true");
-            has_bucket = worker.ask(&create, &[OK, OWNED]).await.0 == Fate::Done;
+            has_bucket = worker.call(&create, &[OK, OWNED]).await.0 == Outcome::Done;
         } else if versions.len() < VERSIONS {
             versions.extend(worker.put_locked().await);
         } else {
             let version = versions.swap_remove(random.index(VERSIONS));
-            // Versions that are locked for long make room for others.
-            versions.extend(worker.challenge(version, &availability).await.filter(|_| !random.one_in(30)));
+            // Occasionally drop a version, so that long retentions do not occupy every slot.
+            versions.extend(worker.try_modify(version, &availability).await.filter(|_| !random.one_in(30)));
         }
         sleep(Duration::from_millis(random.below(if versions.len() < VERSIONS { 200 } else { 1200 }))).await;
     }
@@ -75,12 +77,12 @@ impl Worker {
         let request = Request { body: Rc::from(*b"locked"), ..Request::new("PUT", path.clone()) }
             .header("x-amz-object-lock-mode", retention.mode)
             .header("x-amz-object-lock-retain-until-date", retention.date());
-        let (_, answer) = self.ask(&request.with_md5(), &[OK, PAST_DATE]).await;
-        Some(Locked { path, id: answer?.header("x-amz-version-id")?.to_owned(), retention })
+        let (_, response) = self.call(&request.with_md5(), &[OK, PAST_DATE]).await;
+        Some(Locked { path, id: response?.header("x-amz-version-id")?.to_owned(), retention })
     }
 
     /// Tries to delete a version or to change its retention. Returns the version if it is still there in a known state.
-    async fn challenge(&mut self, version: Locked, availability: &Availability) -> Option<Locked> {
+    async fn try_modify(&mut self, version: Locked, availability: &Availability) -> Option<Locked> {
         let (old, new) =
             (version.retention, self.random.one_in(3).then(|| Retention::draw(&mut self.random)));
         let mut request = Request::new("DELETE", version.path.clone()).query("versionId", &version.id);
@@ -99,8 +101,8 @@ impl Worker {
         let extends = new.is_some_and(|new| new.mode == old.mode && new.until_s >= old.until_s);
         let is_allowed = extends || bypasses && old.mode == "GOVERNANCE";
         let (began, has_ended) = (now(), unix_ms() / 1000 > old.until_s + LATE_S);
-        let (fate, answer) = self.ask(&request, &[OK, GONE, LOCKED, PAST_DATE]).await;
-        let status = answer.filter(|_| fate == Fate::Done).map(|answer| answer.status);
+        let (outcome, response) = self.call(&request, &[OK, NO_CONTENT, LOCKED, PAST_DATE]).await;
+        let status = response.filter(|_| outcome == Outcome::Done).map(|response| response.status);
         let is_calm = availability.is_steady_since(began) && began > availability.wrong_clock_until.get();
         let now_s = unix_ms() / 1000;
         let is_wrong = match status {
@@ -116,7 +118,7 @@ impl Worker {
         }
         match status {
             Some(200 | 204) => new.map(|retention| Locked { retention, ..version }),
-            _ => (fate != Fate::Unknown).then_some(version),
+            _ => (outcome != Outcome::Unknown).then_some(version),
         }
     }
 }

@@ -1,16 +1,16 @@
-//! Uploads as several clients know them, and what clients read of them: lists of uploads and of parts, and the parts of
-//! the objects that they became.
+//! The clients' shared view of multipart uploads, and the reads that check it: listings of uploads and of parts, and
+//! reads of completed objects by part number.
 //!
-//! An upload has a history like that of a key, and so has each of its parts: the checks find an order that explains what
-//! clients did to them and found there. Racing requests need no other rules.
+//! Each upload and each part has a history like a key's, which the linearizability check validates. Racing requests
+//! need no other rules.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::multipart::Said;
-use super::{BUCKET, FAILED_CONDITION, Fate, NO_KEY, NO_PART_NUMBER, OK, PARTIAL, Worker, object, quoted};
-use crate::check::lists::{Call, Query};
+use super::multipart::Reply;
+use super::{BUCKET, FAILED_CONDITION, NO_KEY, NO_PART_NUMBER, OK, Outcome, PARTIAL, Worker, object, quoted};
+use crate::check::lists::{ListApi, Query};
 use crate::check::uploads::{self, Parts, Uploads};
 use crate::client::Request;
 use crate::headers::Headers;
@@ -19,14 +19,14 @@ use crate::value::ValueId;
 
 /// The largest number of a part.
 pub const NUMBER_MAX: usize = 9;
-/// The most uploads that are ended after the faults.
-const ENDED_AT_LAST: usize = 4;
+/// The maximum number of open uploads that are completed after the faults.
+const FINAL_UPLOADS_MAX: usize = 4;
 
 /// An upload that some client began.
 pub struct Upload {
     pub id: String,
     pub key: &'static str,
-    /// What is stored with its object.
+    /// The headers stored with its object.
     pub headers: Headers,
     /// Whether other clients take part in it.
     pub shared: bool,
@@ -49,14 +49,14 @@ impl Upload {
 }
 
 impl Worker {
-    /// Records what was found, unless the history is long enough.
-    pub(super) fn look(&self, name: &str, found: Action, invoked: u64) {
+    /// Records a read, unless the history is full.
+    pub(super) fn observe(&self, name: &str, found: Action, invoked: u64) {
         if self.shared.has_room(name) {
-            self.note(name, found, invoked, Fate::Done);
+            self.record(name, found, invoked, Outcome::Done);
         }
     }
 
-    /// One of the latest uploads in which clients take part, which has usually not ended.
+    /// Draws one of the latest shared uploads, usually one that is still open.
     pub(super) fn shared_upload(&mut self) -> Option<Rc<Upload>> {
         let ended_too = self.random.one_in(8);
         let uploads = self.shared.uploads.borrow();
@@ -78,18 +78,20 @@ impl Worker {
             let request = Request::new("GET", object(upload.key))
                 .query("max-parts", max.to_string())
                 .query("part-number-marker", after.to_string());
-            let (invoked, Said::Done(answer)) = self.ask_upload(upload, request, &[]).await else { return };
-            self.look(&upload.name(), Action::Read(Some(ValueId::OPEN)), invoked);
-            let page = Parts::read(&answer.text(), after, max, &self.shared.values.borrow());
-            let Some(page) = self.shared.holds(page) else { return };
+            let (invoked, Reply::Done(response)) = self.call_upload(upload, request, &[]).await else {
+                return;
+            };
+            self.observe(&upload.name(), Action::Read(Some(ValueId::OPEN)), invoked);
+            let page = Parts::read(&response.text(), after, max, &self.shared.values.borrow());
+            let Some(page) = self.shared.verify(page) else { return };
             for number in after + 1..=page.next.unwrap_or(NUMBER_MAX) {
-                let found = page.shown.get(&number).copied();
+                let found = page.listed.get(&number).copied();
                 let name = upload.part(number);
                 if found.is_some() || self.shared.history.borrow().keys.contains_key(&name) {
-                    self.look(&name, Action::Read(found), invoked);
+                    self.observe(&name, Action::Read(found), invoked);
                 }
             }
-            upload.parts.borrow_mut().extend(page.shown);
+            upload.parts.borrow_mut().extend(page.listed);
             next = page.next;
         }
     }
@@ -100,7 +102,7 @@ impl Worker {
             prefix: ["", "", "b/", "z"][self.random.index(4)],
             delimiter: ["", "", "/"][self.random.index(3)],
             max: [1, 2, 1000][self.random.index(3)],
-            call: Call::Second,
+            api: ListApi::V2,
             owners: false,
             start: "",
             encoded: self.random.one_in(2),
@@ -117,15 +119,15 @@ impl Worker {
                 .query("key-marker", key)
                 .query("upload-id-marker", id)
                 .query("encoding-type", if query.encoded { "url" } else { "" });
-            let (fate, answer) = self.ask(&request, &[OK]).await;
-            let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
-            if self.shared.holds(pages.add(&answer.text())).is_none() {
+            let (outcome, response) = self.call(&request, &[OK]).await;
+            let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+            if self.shared.verify(pages.add(&response.text())).is_none() {
                 return;
             }
             if pages.next.is_none() {
                 for upload in self.shared.uploads.borrow().iter() {
-                    if let Some(found) = pages.of(upload.key, &upload.id) {
-                        self.look(&upload.name(), found, begun);
+                    if let Some(found) = pages.observation(upload.key, &upload.id) {
+                        self.observe(&upload.name(), found, begun);
                     }
                 }
                 return;
@@ -133,7 +135,7 @@ impl Worker {
         }
     }
 
-    /// Reads a part of the value that a key had last, of one with several parts if there is any.
+    /// Reads one part of a key's last seen value, preferring values with several parts.
     pub(super) async fn get_part(&mut self) {
         let (key, known, etag, number) = {
             let (seen, values) = (self.shared.seen.borrow(), self.shared.values.borrow());
@@ -155,29 +157,30 @@ impl Worker {
             .header("if-match", etag);
         let invoked = self.shared.tick();
         let expected = [OK, PARTIAL, NO_KEY, FAILED_CONDITION, NO_PART_NUMBER];
-        let (fate, answer) = self.ask(&request, &expected).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
-        let found = match answer.status {
+        let (outcome, response) = self.call(&request, &expected).await;
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let found = match response.status {
             404 => Action::Read(None),
             412 => Action::HoldsAnother(known),
             _ => {
-                let checked = uploads::part(self.shared.values.borrow().get(known), number, &answer, is_head);
-                self.shared.holds(checked.map_err(|what| format!("{key:?}: {what}")));
-                Action::held(self.shared.values.borrow().alike(known).to_vec())
+                let checked =
+                    uploads::check_part(self.shared.values.borrow().get(known), number, &response, is_head);
+                self.shared.verify(checked.map_err(|what| format!("{key:?}: {what}")));
+                Action::held(self.shared.values.borrow().same_etag(known).to_vec())
             }
         };
-        self.look(key, found, invoked);
+        self.observe(key, found, invoked);
     }
 
-    /// Completes some uploads that are still open. Their parts must have outlived the faults.
-    pub async fn end_uploads(&mut self) {
+    /// Completes some uploads that are still open. Their parts must have survived the faults.
+    pub async fn finish_uploads(&mut self) {
         self.list_uploads().await;
         let uploads = self.shared.uploads.borrow().clone();
         let open = uploads.iter().rev().filter(|upload| upload.ended.get().is_none());
-        for upload in open.take(ENDED_AT_LAST) {
+        for upload in open.take(FINAL_UPLOADS_MAX) {
             self.list_parts(upload).await;
             if self.shared.has_room(upload.key) {
-                self.end(upload).await;
+                self.finish_upload(upload).await;
             }
         }
     }

@@ -1,14 +1,14 @@
-//! Buckets that keep versions. One client at a time uses each, so what it must hold is known exactly: every version under
-//! its id, in order, with its tags and its lock. After a change of unknown outcome, the bucket is left alone.
+//! Tests versioned buckets against an exact model. One client at a time uses each bucket, so every version is known:
+//! its id, order, tags and lock. After a change of unknown outcome, the bucket is abandoned.
 
 use std::collections::BTreeMap;
 
 use engine::io::sim::Random;
 use raft::state::record::Versioning;
 
-use super::{CONFLICT, Expected, FAILED_CONDITION, Fate, GONE, NO_KEY, OK, Worker};
+use super::{CONFLICT, Expected, FAILED_CONDITION, NO_CONTENT, NO_KEY, OK, Outcome, Worker};
 use crate::check::durability::{self, Span};
-use crate::client::{Answer, Request, element, elements, text_of};
+use crate::client::{Request, Response, element, elements, text_of};
 use crate::headers::Headers;
 use crate::machine::Machine;
 use crate::value::ValueId;
@@ -20,7 +20,7 @@ pub(super) const LOCKED: Expected = (403, "AccessDenied");
 /// Every object is retained for longer than the clock of a single node jumps.
 const RETAIN_ALL: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
     <Mode>COMPLIANCE</Mode><Years>1</Years></DefaultRetention></Rule></ObjectLockConfiguration>";
-/// The most versions that a key gets, the longest of them, and the most buckets: disks are small, and versions stay.
+/// Limits on versions per key, version size and bucket count: disks are small, and versions accumulate.
 const VERSIONS_MAX: usize = 6;
 const VERSION_BYTES_MAX: usize = 200 << 10;
 const BUCKETS_MAX: usize = 5;
@@ -41,13 +41,13 @@ struct Version {
 #[derive(Clone, Copy, PartialEq)]
 enum Locks {
     None,
-    /// Those with a legal hold.
-    Held,
+    /// Versions with a legal hold.
+    LegalHold,
     /// All objects.
     All,
 }
 
-/// A bucket that keeps versions.
+/// The model of a versioned bucket.
 pub struct VersionedBucket {
     path: String,
     state: Versioning,
@@ -63,7 +63,7 @@ impl VersionedBucket {
         format!("{}/{key}", self.path)
     }
 
-    /// The places of the versions that are no markers.
+    /// Returns the indices of the versions that are not delete markers.
     fn objects(&self, key: &str) -> Vec<usize> {
         let versions = self.versions(key).iter().enumerate();
         versions.filter(|(_, version)| version.value.is_some()).map(|(place, _)| place).collect()
@@ -77,16 +77,16 @@ impl VersionedBucket {
         self.versions(key).first().is_some_and(|newest| newest.value.is_some())
     }
 
-    /// The id that readers are told.
-    fn shown<'a>(&self, id: &'a str) -> Option<&'a str> {
+    /// Returns the version id that reads report: none while the bucket is unversioned.
+    fn reported_id<'a>(&self, id: &'a str) -> Option<&'a str> {
         Some(id).filter(|_| self.state != Versioning::Unversioned)
     }
 
-    /// Adds the version that an answer acknowledges with this id.
+    /// Adds the version that a response acknowledged with this id.
     fn add(&mut self, key: &'static str, id: Option<&str>, value: Option<ValueId>) -> Result<(), String> {
         let keeps = self.state == Versioning::Enabled;
         let versions = self.keys.entry(key).or_default();
-        // Only those who delete are told `null`.
+        // Only the response to a delete reports the id `null`.
         let known = id.filter(|id| *id != "null" || value.is_some());
         if known.is_some() != keeps || versions.iter().any(|version| Some(version.id.as_str()) == known) {
             return Err(format!("a new version of {key:?} got the id {id:?} while {:?}", self.state));
@@ -104,7 +104,7 @@ fn any_of<'a, T>(all: &'a [T], random: &mut Random) -> Option<&'a T> {
 }
 
 impl Worker {
-    /// Does a few things to a bucket that keeps versions.
+    /// Performs a few random operations on a versioned bucket.
     pub(super) async fn use_versions(&mut self) {
         let known = self.shared.versioned.borrow_mut().pop();
         let Some(mut bucket) = (match known {
@@ -123,7 +123,7 @@ impl Worker {
                 1..4 if has_room => self.put_version(&mut bucket, key).await,
                 4 if has_room => self.upload_version(&mut bucket, key).await,
                 1..7 => self.delete_version(&mut bucket, key).await,
-                7 => self.hide(&mut bucket, key).await,
+                7 => self.delete_current(&mut bucket, key).await,
                 8 if has_room => self.restore_version(&mut bucket, key).await,
                 9 => {
                     self.list_versions(&bucket).await;
@@ -142,7 +142,7 @@ impl Worker {
         self.shared.versioned.borrow_mut().push(bucket);
     }
 
-    /// Reads everything that these buckets hold.
+    /// Reads every version of every versioned bucket, and compares it with the model.
     pub async fn check_versions(&mut self) {
         let buckets = self.shared.versioned.take();
         for bucket in &buckets {
@@ -157,9 +157,9 @@ impl Worker {
         self.shared.versioned.replace(buckets);
     }
 
-    /// Reports that a node shows something else than it acknowledged. One that loses the only copy of the log's end can't
-    /// know that there was more.
-    fn differs(&self, what: String) {
+    /// Records a difference from the model as a violation, unless the only Raft log was corrupted: a node cannot detect
+    /// the loss of its tail.
+    fn mismatch(&self, what: String) {
         if !Machine::is_only_log_damaged() {
             self.shared.violation(what);
         }
@@ -174,11 +174,11 @@ impl Worker {
         &self,
         bucket: &mut VersionedBucket,
         key: &'static str,
-        answer: &Answer,
+        response: &Response,
         value: Option<ValueId>,
     ) {
-        if let Err(what) = bucket.add(key, answer.header("x-amz-version-id"), value) {
-            self.differs(what);
+        if let Err(what) = bucket.add(key, response.header("x-amz-version-id"), value) {
+            self.mismatch(what);
         }
     }
 
@@ -189,18 +189,18 @@ impl Worker {
         }
         self.shared.versioned_made.set(number);
         let path = format!("/versions-{number}");
-        let locks = [Locks::None, Locks::None, Locks::Held, Locks::All][self.random.index(4)];
+        let locks = [Locks::None, Locks::None, Locks::LegalHold, Locks::All][self.random.index(4)];
         let mut request = Request::new("PUT", path.clone());
         if locks != Locks::None {
             request = request.header("x-amz-bucket-object-lock-enabled", "true");
         }
-        if self.ask(&request, &[OK]).await.0 != Fate::Done {
+        if self.call(&request, &[OK]).await.0 != Outcome::Done {
             return None;
         }
         if locks == Locks::All {
             let body = RETAIN_ALL.as_bytes().into();
-            let request = self.write("PUT", path.clone(), body).query("object-lock", "");
-            if self.ask(&request, &[OK]).await.0 != Fate::Done {
+            let request = self.body_request("PUT", path.clone(), body).query("object-lock", "");
+            if self.call(&request, &[OK]).await.0 != Outcome::Done {
                 return None;
             }
         }
@@ -213,45 +213,50 @@ impl Worker {
             [(Versioning::Enabled, "Enabled"), (Versioning::Suspended, "Suspended")][self.random.index(2)];
         let body = format!("<VersioningConfiguration><Status>{name}</Status></VersioningConfiguration>");
         let request =
-            self.write("PUT", bucket.path.clone(), body.into_bytes().into()).query("versioning", "");
-        let (fate, _) = self.ask(&request, &[OK]).await;
-        if fate == Fate::Done {
+            self.body_request("PUT", bucket.path.clone(), body.into_bytes().into()).query("versioning", "");
+        let (outcome, _) = self.call(&request, &[OK]).await;
+        if outcome == Outcome::Done {
             bucket.state = state;
             let request = Request::new("GET", bucket.path.clone()).query("versioning", "");
-            if let (Fate::Done, Some(answer)) = self.ask(&request, &[OK]).await
-                && element(&answer.text(), "Status") != Some(name)
+            if let (Outcome::Done, Some(response)) = self.call(&request, &[OK]).await
+                && element(&response.text(), "Status") != Some(name)
             {
-                self.differs(format!("versioning was {name}, and is shown as {}", answer.text()));
+                self.mismatch(format!("versioning was {name}, and is shown as {}", response.text()));
             }
         }
-        fate != Fate::Unknown
+        outcome != Outcome::Unknown
     }
 
     async fn put_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let value = self.short_value();
         let body = self.shared.values.borrow().get(value).contents.bytes();
-        let mut request = self.write("PUT", bucket.object(key), body);
+        let mut request = self.body_request("PUT", bucket.object(key), body);
         let creates = self.random.one_in(3);
         if creates {
             request = request.header("if-none-match", "*");
         }
         let is_refused = creates && bucket.has_object(key);
-        let (fate, answer) = self.ask(&request, &[if is_refused { FAILED_CONDITION } else { OK }]).await;
-        if let Some(answer) = answer.filter(|_| fate == Fate::Done && !is_refused) {
-            self.add_version(bucket, key, &answer, Some(value));
+        let (outcome, response) =
+            self.call(&request, &[if is_refused { FAILED_CONDITION } else { OK }]).await;
+        if let Some(response) = response.filter(|_| outcome == Outcome::Done && !is_refused) {
+            self.add_version(bucket, key, &response, Some(value));
         }
-        fate != Fate::Unknown
+        outcome != Outcome::Unknown
     }
 
-    /// Makes a version of one part. Sometimes it deletes the key meanwhile, and completes on condition that there is no object.
+    /// Creates a version by a one-part upload. Sometimes deletes the key meanwhile, and completes with `If-None-Match:
+    /// *`.
     async fn upload_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let begin = Request::new("POST", bucket.object(key)).query("uploads", "");
-        let (Fate::Done, Some(begun)) = self.ask(&begin, &[OK]).await else { return true };
+        let (Outcome::Done, Some(begun)) = self.call(&begin, &[OK]).await else { return true };
         let id = element(&begun.text(), "UploadId").unwrap_or_default().to_owned();
         let part = self.short_value();
         let body = self.shared.values.borrow().get(part).contents.bytes();
-        let put = self.write("PUT", bucket.object(key), body).query("uploadId", &id).query("partNumber", "1");
-        let (Fate::Done, Some(stored)) = self.ask(&put, &[OK]).await else { return true };
+        let put = self
+            .body_request("PUT", bucket.object(key), body)
+            .query("uploadId", &id)
+            .query("partNumber", "1");
+        let (Outcome::Done, Some(stored)) = self.call(&put, &[OK]).await else { return true };
         let etag = stored.header("etag").unwrap_or_default();
         let list = format!(
             "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
@@ -260,53 +265,58 @@ impl Worker {
         let mut complete =
             Request { body, ..Request::new("POST", bucket.object(key)) }.query("uploadId", &id);
         let had_object = bucket.has_object(key);
-        if self.random.one_in(3) && !self.hide(bucket, key).await {
+        if self.random.one_in(3) && !self.delete_current(bucket, key).await {
             return false;
         }
         if !bucket.has_object(key) {
             complete = complete.header("if-none-match", "*");
         }
-        let (fate, answer) = self.ask(&complete, &[OK, CONFLICT]).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return fate != Fate::Unknown };
-        // An answer that began early can't say which version it made.
-        if answer.header("transfer-encoding").is_some() {
+        let (outcome, response) = self.call(&complete, &[OK, CONFLICT]).await;
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return outcome != Outcome::Unknown;
+        };
+        // A response whose head was sent early cannot report the new version id.
+        if response.header("transfer-encoding").is_some() {
             return false;
         }
         let conflicts = had_object && !bucket.has_object(key);
-        if conflicts != (answer.status == CONFLICT.0) {
-            self.differs(format!(
-                "an upload of {key:?} was answered {}; conflict: {conflicts}",
-                answer.status
+        if conflicts != (response.status == CONFLICT.0) {
+            self.mismatch(format!(
+                "an upload of {key:?} returned {}; conflict: {conflicts}",
+                response.status
             ));
             return false;
         }
         if conflicts {
             let abort = Request::new("DELETE", bucket.object(key)).query("uploadId", &id);
-            self.ask(&abort, &[GONE]).await;
+            self.call(&abort, &[NO_CONTENT]).await;
             return true;
         }
         let value = self.shared.values.borrow_mut().of_parts(&id, Headers::NONE, &[(1, part)]);
         // Another upload may have the same ETag.
         let Some(value) = value else { return false };
-        self.add_version(bucket, key, &answer, Some(value));
+        self.add_version(bucket, key, &response, Some(value));
         true
     }
 
     /// Puts a legal hold on a version, or lifts it.
     async fn hold_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
         let objects: Vec<usize> = bucket.objects(key);
-        let Some(place) = any_of(&objects, &mut self.random).filter(|_| bucket.locks == Locks::Held) else {
+        let Some(place) = any_of(&objects, &mut self.random).filter(|_| bucket.locks == Locks::LegalHold)
+        else {
             return true;
         };
         let version = &mut bucket.keys.entry(key).or_default()[*place];
         let status = if version.is_locked { "OFF" } else { "ON" };
         let body = format!("<LegalHold><Status>{status}</Status></LegalHold>").into_bytes();
         let path = format!("{}/{key}", bucket.path);
-        let request =
-            self.write("PUT", path, body.into()).query("legal-hold", "").query("versionId", &version.id);
-        let (fate, _) = self.ask(&request, &[OK]).await;
-        version.is_locked ^= fate == Fate::Done;
-        fate != Fate::Unknown
+        let request = self
+            .body_request("PUT", path, body.into())
+            .query("legal-hold", "")
+            .query("versionId", &version.id);
+        let (outcome, _) = self.call(&request, &[OK]).await;
+        version.is_locked ^= outcome == Outcome::Done;
+        outcome != Outcome::Unknown
     }
 
     async fn tag_version(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
@@ -319,29 +329,29 @@ impl Worker {
         let body = format!("<Tagging><TagSet>{tags}</TagSet></Tagging>").into_bytes();
         let path = format!("{}/{key}", bucket.path);
         let request =
-            self.write("PUT", path, body.into()).query("tagging", "").query("versionId", &version.id);
-        let (fate, _) = self.ask(&request, &[OK]).await;
-        if fate == Fate::Done {
+            self.body_request("PUT", path, body.into()).query("tagging", "").query("versionId", &version.id);
+        let (outcome, _) = self.call(&request, &[OK]).await;
+        if outcome == Outcome::Done {
             version.tags = count;
         }
-        fate != Fate::Unknown
+        outcome != Outcome::Unknown
     }
 
-    /// Deletes a key without saying which version.
-    async fn hide(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
-        let (fate, answer) = self.ask(&Request::new("DELETE", bucket.object(key)), &[GONE]).await;
-        if let Some(answer) = answer.filter(|_| fate == Fate::Done) {
-            let marks = answer.header("x-amz-delete-marker") == Some("true");
+    /// Deletes a key without a version id, which adds a delete marker unless the bucket is unversioned.
+    async fn delete_current(&mut self, bucket: &mut VersionedBucket, key: &'static str) -> bool {
+        let (outcome, response) = self.call(&Request::new("DELETE", bucket.object(key)), &[NO_CONTENT]).await;
+        if let Some(response) = response.filter(|_| outcome == Outcome::Done) {
+            let marks = response.header("x-amz-delete-marker") == Some("true");
             if marks != (bucket.state != Versioning::Unversioned) {
-                self.differs(format!("a delete while {:?} was answered {:?}", bucket.state, answer.headers));
+                self.mismatch(format!("a delete while {:?} returned {:?}", bucket.state, response.headers));
             }
             if marks {
-                self.add_version(bucket, key, &answer, None);
+                self.add_version(bucket, key, &response, None);
             } else {
                 bucket.keys.remove(key);
             }
         }
-        fate != Fate::Unknown
+        outcome != Outcome::Unknown
     }
 
     /// Deletes any version by its id.
@@ -349,17 +359,18 @@ impl Worker {
         let version = any_of(bucket.versions(key), &mut self.random).cloned();
         let Some(version) = version else { return true };
         let request = Request::new("DELETE", bucket.object(key)).query("versionId", version.id.as_str());
-        let (fate, answer) = self.ask(&request, &[if version.is_locked { LOCKED } else { GONE }]).await;
-        if let Some(answer) = answer.filter(|_| fate == Fate::Done && !version.is_locked) {
-            let marked = answer.header("x-amz-delete-marker").is_some();
-            let id = answer.header("x-amz-version-id");
+        let (outcome, response) =
+            self.call(&request, &[if version.is_locked { LOCKED } else { NO_CONTENT }]).await;
+        if let Some(response) = response.filter(|_| outcome == Outcome::Done && !version.is_locked) {
+            let marked = response.header("x-amz-delete-marker").is_some();
+            let id = response.header("x-amz-version-id");
             if marked != version.value.is_none() || id != Some(&version.id) {
-                self.differs(format!("the delete of {} was answered {:?}", version.id, answer.headers));
+                self.mismatch(format!("the delete of {} returned {:?}", version.id, response.headers));
             }
             bucket.keys.entry(key).or_default().retain(|other| other.id != version.id);
             bucket.deleted = Some((key, version.id)).filter(|(_, id)| id != "null");
         }
-        fate != Fate::Unknown
+        outcome != Outcome::Unknown
     }
 
     /// Copies an older version, which becomes the newest.
@@ -369,24 +380,26 @@ impl Worker {
         let Version { id, value, tags, .. } = bucket.versions(key)[*place].clone();
         let source = format!("{}?versionId={id}", crate::sign::encode_path(&bucket.object(key)));
         let request = Request::new("PUT", bucket.object(key)).header("x-amz-copy-source", source);
-        let value = value.map(|value| self.shared.values.borrow().get(value).flat);
-        let (fate, answer) = self.ask(&request, &[OK]).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return fate != Fate::Unknown };
-        // A copy that takes long may fail after its answer has begun, and the answer can't say which version it made.
-        let is_done = answer.header("transfer-encoding").is_none();
+        let value = value.map(|value| self.shared.values.borrow().get(value).copy);
+        let (outcome, response) = self.call(&request, &[OK]).await;
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else {
+            return outcome != Outcome::Unknown;
+        };
+        // A long copy may fail after its response has begun, and that response cannot report the new version id.
+        let is_done = response.header("transfer-encoding").is_none();
         if is_done {
-            self.add_version(bucket, key, &answer, value);
+            self.add_version(bucket, key, &response, value);
             bucket.keys.entry(key).or_default()[0].tags = tags;
         }
         is_done
     }
 
-    /// Reads the current object, a version, or one that is gone.
+    /// Reads the current object, a version, or a deleted version.
     async fn read_version(&mut self, bucket: &VersionedBucket, key: &'static str) {
         match (self.random.below(4), &bucket.deleted) {
             (0, Some((key, id))) => {
                 let request = Request::new("GET", bucket.object(key)).query("versionId", id.as_str());
-                self.ask(&request, &[NO_VERSION]).await;
+                self.call(&request, &[NO_VERSION]).await;
             }
             (1, _) => self.get_version(bucket, key, None).await,
             _ => {
@@ -396,7 +409,7 @@ impl Worker {
         }
     }
 
-    /// Reads a version by its id, or the current object, and checks what the answer shows.
+    /// Reads a version by its id, or the current object, and validates the response.
     async fn get_version(&mut self, bucket: &VersionedBucket, key: &'static str, by_id: Option<&Version>) {
         let mut request = Request::new("GET", bucket.object(key));
         if let Some(version) = by_id {
@@ -408,24 +421,29 @@ impl Worker {
             Some(None) if by_id.is_some() => IS_MARKER,
             _ => NO_KEY,
         };
-        let (fate, answer) = self.ask(&request, &[expected]).await;
-        let (Some(answer), Some(version)) = (answer.filter(|_| fate == Fate::Done), named) else { return };
-        let is_marked = answer.header("x-amz-delete-marker") == Some("true");
-        if answer.header("x-amz-version-id") != bucket.shown(&version.id)
+        let (outcome, response) = self.call(&request, &[expected]).await;
+        let (Some(response), Some(version)) = (response.filter(|_| outcome == Outcome::Done), named) else {
+            return;
+        };
+        let is_marked = response.header("x-amz-delete-marker") == Some("true");
+        if response.header("x-amz-version-id") != bucket.reported_id(&version.id)
             || is_marked != version.value.is_none()
         {
-            self.differs(format!("{key:?} {} was answered {:?}", version.id, answer.headers));
+            self.mismatch(format!("{key:?} {} returned {:?}", version.id, response.headers));
         }
         if let Some(value) = version.value {
-            let tags = answer.header("x-amz-tagging-count").map_or(Ok(0), str::parse);
-            let has_lock = answer.header("x-amz-object-lock-mode") == Some("COMPLIANCE");
+            let tags = response.header("x-amz-tagging-count").map_or(Ok(0), str::parse);
+            let has_lock = response.header("x-amz-object-lock-mode") == Some("COMPLIANCE");
             if tags != Ok(version.tags) || has_lock != (bucket.locks == Locks::All) {
-                self.differs(format!("{key:?} {} has other tags or locks: {:?}", version.id, answer.headers));
+                self.mismatch(format!(
+                    "{key:?} {} has wrong tags or locks: {:?}",
+                    version.id, response.headers
+                ));
             }
-            let read = durability::read(&self.shared.values.borrow(), key, &answer, Span::All);
-            let found = self.shared.holds(read);
-            if found.is_some_and(|found| !self.shared.values.borrow().alike(value).contains(&found)) {
-                self.differs(format!("{key:?} {} holds {found:?} instead of {value:?}", version.id));
+            let read = durability::check_get(&self.shared.values.borrow(), key, &response, Span::All);
+            let found = self.shared.verify(read);
+            if found.is_some_and(|found| !self.shared.values.borrow().same_etag(value).contains(&found)) {
+                self.mismatch(format!("{key:?} {} holds {found:?} instead of {value:?}", version.id));
             }
         }
     }
@@ -433,14 +451,14 @@ impl Worker {
     /// Lists the keys that have an object.
     async fn list_keys(&mut self, bucket: &VersionedBucket) {
         let request = Request::new("GET", bucket.path.clone()).query("list-type", "2");
-        let (fate, answer) = self.ask(&request, &[OK]).await;
-        let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
-        let text = answer.text();
+        let (outcome, response) = self.call(&request, &[OK]).await;
+        let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+        let text = response.text();
         let expected: Vec<&str> = KEYS.into_iter().filter(|key| bucket.has_object(key)).collect();
         let listed: Vec<&str> =
             elements(&text, "Contents").iter().filter_map(|entry| element(entry, "Key")).collect();
         if listed != expected {
-            self.differs(format!("{} has objects under {expected:?}, and lists {listed:?}", bucket.path));
+            self.mismatch(format!("{} has objects under {expected:?}, and lists {listed:?}", bucket.path));
         }
     }
 
@@ -450,8 +468,8 @@ impl Worker {
         let mut expected = Vec::new();
         for (key, versions) in &bucket.keys {
             for (place, version) in versions.iter().enumerate() {
-                // Of values with the same ETag, the first stands for all.
-                let value = version.value.map(|value| self.shared.values.borrow().alike(value)[0]);
+                // The first value with an ETag represents all values with that ETag.
+                let value = version.value.map(|value| self.shared.values.borrow().same_etag(value)[0]);
                 expected.push((*key, version.id.clone(), place == 0, value));
             }
         }
@@ -462,13 +480,13 @@ impl Worker {
                 .query("max-keys", max.to_string())
                 .query("key-marker", markers.0)
                 .query("version-id-marker", markers.1);
-            let (fate, answer) = self.ask(&request, &[OK]).await;
-            let Some(answer) = answer.filter(|_| fate == Fate::Done) else { return };
-            let text = answer.text();
+            let (outcome, response) = self.call(&request, &[OK]).await;
+            let Some(response) = response.filter(|_| outcome == Outcome::Done) else { return };
+            let text = response.text();
             let page = self.entries(&text);
             let wanted = &expected[listed.min(expected.len())..(listed + max).min(expected.len())];
             if !page.iter().eq(wanted) {
-                return self.differs(format!("{} holds {wanted:?}, and lists {text}", bucket.path));
+                return self.mismatch(format!("{} holds {wanted:?}, and lists {text}", bucket.path));
             }
             listed += page.len();
             if element(&text, "IsTruncated") != Some("true") {
@@ -478,11 +496,11 @@ impl Worker {
             markers = (marker("NextKeyMarker"), marker("NextVersionIdMarker"));
         }
         if listed != expected.len() {
-            self.differs(format!("{} lists {listed} versions of {expected:?}", bucket.path));
+            self.mismatch(format!("{} lists {listed} versions of {expected:?}", bucket.path));
         }
     }
 
-    /// The versions and markers on a page, in order.
+    /// Parses the versions and delete markers on a page, in order.
     fn entries(&self, text: &str) -> Vec<(&'static str, String, bool, Option<ValueId>)> {
         let values = self.shared.values.borrow();
         let read = |entry: &str| {

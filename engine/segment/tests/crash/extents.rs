@@ -1,4 +1,4 @@
-//! The rows about extent segments.
+//! Crash recovery tests for the rows about extent segments in `open.rs`.
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn an_extent_segment_of_length_0_grows_when_needed() {
     });
 }
 
-/// S21: shorter than what is published in it.
+/// S21: too short for its published extents.
 #[test]
 fn whole_extents_of_a_truncated_segment_are_read_and_the_others_fail() {
     run(async |data| {
@@ -44,7 +44,7 @@ fn whole_extents_of_a_truncated_segment_are_read_and_the_others_fail() {
     });
 }
 
-/// S22: lost, and its id was the highest. The id used to be given to a new segment, which ended the process.
+/// S22: lost, and its id was the highest. The id used to be given to a new segment, which crashed the process.
 #[test]
 fn the_id_of_a_lost_extent_segment_is_not_reused() {
     run(async |data| {
@@ -70,7 +70,7 @@ fn the_id_of_a_lost_extent_segment_is_not_reused() {
 
 /// S24: publishing was interrupted.
 #[test]
-fn a_blob_without_its_last_extent_cannot_be_read_and_is_swept() {
+fn a_blob_without_its_last_extent_cannot_be_read_and_is_deleted_as_an_orphan() {
     run(async |data| {
         let store = open(data).await;
         let at = store.reserve(8192).await.expect("reserve");
@@ -79,7 +79,7 @@ fn a_blob_without_its_last_extent_cannot_be_read_and_is_swept() {
         store.publish(&[PublishItem { blob: first, at, length: 8000 }]).await.expect("publish");
         let store = reopen(store, data).await;
         assert_eq!(store.locate(id(1), 0), Err(Error::Corrupt(Corrupt::Field("extents"))));
-        store.sweep(&store.unmarked().await).await.expect("deletes");
+        store.delete_orphans(&store.unmarked().await).await.expect("deletes");
         assert_eq!(store.reserve(8192).await, Ok(at), "its space is free again");
         store.shutdown().await;
     });
@@ -115,7 +115,7 @@ fn a_publish_that_a_later_one_overlaps_is_dropped() {
         write_extent(&store, at, &body(1, 8000)).await;
         store.shared().fail.set(Some(Fail::Sync));
         assert!(store.publish(&[PublishItem { blob: blob(1), at, length: 8000 }]).await.is_err());
-        // Its record is on disk. Give its space to another blob, as no process would within one life.
+        // Its record is on disk. Give its space to another blob, which never happens without a restart.
         store.shared().state.borrow_mut().extents.forget(at);
         let again = store.reserve(8192).await.expect("reserve");
         assert_eq!(again.offset, at.offset);
@@ -128,7 +128,7 @@ fn a_publish_that_a_later_one_overlaps_is_dropped() {
     });
 }
 
-/// S19, after damage: the space of a blob whose record can't be read used to be given to others, or punched out.
+/// S19, after damage: the space of a blob whose record can't be read used to be reused, or punched out.
 #[test]
 fn a_large_blob_survives_a_start_that_can_not_read_its_record() {
     run(async |data| {
@@ -139,7 +139,7 @@ fn a_large_blob_survives_a_start_that_can_not_read_its_record() {
         store.shutdown().await;
         let path = segment_path(data, 3, Class::Log, log);
         let kept = std::fs::read(&path).expect("reads");
-        scribble(data, Class::Log, log, PAGE_BYTES as u64, &[0; PAGE_BYTES]).await;
+        overwrite(data, Class::Log, log, PAGE_BYTES as u64, &[0; PAGE_BYTES]).await;
 
         let store = open(data).await;
         assert!(!store.mark(id(1)) && store.withholds_space());

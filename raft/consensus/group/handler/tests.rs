@@ -1,4 +1,4 @@
-//! A real node, with its log and its apply thread, answers generated messages.
+//! Tests of the RPC handler on a real node, with its log and apply thread, including randomly generated messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -7,15 +7,18 @@ use engine::ids::{Origin, mix64};
 use engine::io::{DiskSpace, run_executors, sleep};
 
 use super::*;
-use crate::consensus::group::Fate;
+use crate::consensus::group::ProposalResult;
 use crate::consensus::group::message::{PeerState, Voters};
-use crate::consensus::node::{GroupConfig, Nobody, assemble};
+use crate::consensus::node::{GroupConfig, NoPeers, assemble};
 use crate::consensus::types::{Entry, Membership, Payload, log_id};
 use crate::state::command::{self, Command};
 use crate::state::kv::MemoryKv;
 
 /// Runs `test` on a new node: 1 founds a group and leads it, and 2 waits for a leader.
-fn on_node<F: Future<Output = ()> + 'static>(id: u64, test: impl Fn(Answers) -> F + Clone + Send + 'static) {
+fn on_node<F: Future<Output = ()> + 'static>(
+    id: u64,
+    test: impl Fn(RpcHandler) -> F + Clone + Send + 'static,
+) {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
     let fatal = Arc::new(Mutex::new(Vec::new()));
     let reported = fatal.clone();
@@ -23,13 +26,13 @@ fn on_node<F: Future<Output = ()> + 'static>(id: u64, test: impl Fn(Answers) -> 
     let mut config =
         GroupConfig::new(id, directory.path().join("raft"), DiskSpace::new(directory.path()), 1, on_fatal);
     (config.founds, config.wal.segment_bytes) = (id == 1, 256 << 10);
-    let seed = Arc::new(Mutex::new(Some(assemble(config, Arc::new(MemoryKv::new())).expect("assembles").0)));
+    let init = Arc::new(Mutex::new(Some(assemble(config, Arc::new(MemoryKv::new())).expect("assembles").0)));
     let executors = run_executors(1, move |_| {
-        let (seed, test) = (seed.lock().expect("lock").take().expect("one core"), test.clone());
+        let (init, test) = (init.lock().expect("lock").take().expect("one core"), test.clone());
         async move {
-            let starting = seed.open(async { Ok(()) }, Rc::new(Nobody)).await.expect("opens");
-            test(starting.answers()).await;
-            starting.answers().0.line.group.is_initialized().await.expect("Raft still runs");
+            let starting = init.open(async { Ok(()) }, Rc::new(NoPeers)).await.expect("opens");
+            test(starting.rpc_handler()).await;
+            starting.rpc_handler().0.raft.group.is_initialized().await.expect("Raft still runs");
             starting.node().stop().await.expect("stops");
         }
     });
@@ -39,18 +42,18 @@ fn on_node<F: Future<Output = ()> + 'static>(id: u64, test: impl Fn(Answers) -> 
     assert!(fatal.iter().all(|why| why.contains("diverged")), "{fatal:?}");
 }
 
-/// Tells the node of the only voter, member 3, with this term and log.
-fn open_fence(answers: &Answers, term: u64, last: Option<LogId>) {
+/// Opens the node's fence by reporting member 3 as the only voter, with this term and log.
+fn open_fence(handler: &RpcHandler, term: u64, last: Option<LogId>) {
     let (vote, voters) = (Vote::new(term, 3).into(), vec![Voters { members: vec![3] }]);
     let state =
         PeerState { vote, voters, last: last.map(Into::into), confirmed: true, ..PeerState::default() };
-    answers.0.line.shared.fence.try_open(&BTreeMap::from([(3, state)]));
+    handler.0.raft.shared.fence.try_open(&BTreeMap::from([(3, state)]));
 }
 
-async fn is_granted(answers: &Answers, term: u64, last: Option<LogId>) -> bool {
-    let request = message(Kind::Vote, &Ballot::from(VoteRequest::new(Vote::new(term, 3), last)), &[]);
-    let response = answers.answer(3, request).await.expect("answers");
-    VoteResponse::from(decode::<Voted>(&response.body).expect("reads")).vote_granted
+async fn is_granted(handler: &RpcHandler, term: u64, last: Option<LogId>) -> bool {
+    let request = message(RpcKind::Vote, &RequestVote::from(VoteRequest::new(Vote::new(term, 3), last)), &[]);
+    let response = handler.handle(3, request).await.expect("answers");
+    VoteResponse::from(decode::<VoteReply>(&response.body).expect("reads")).vote_granted
 }
 
 fn append(
@@ -60,50 +63,50 @@ fn append(
     leader_commit: Option<LogId>,
 ) -> Message {
     let (head, entries) = Append::encode(&AppendEntriesRequest { vote, prev_log_id, entries, leader_commit });
-    message(Kind::Append, &head, &entries)
+    message(RpcKind::Append, &head, &entries)
 }
 
-/// The leader may count on what it answered before, and still read without asking anybody.
+/// The leader may still serve reads under a lease that the member's previous incarnation acknowledged.
 #[test]
-fn a_member_that_has_just_started_votes_for_nobody() {
-    on_node(2, async |answers| {
-        open_fence(&answers, 0, None);
-        assert!(!is_granted(&answers, 5, None).await);
-        sleep(VOTES_AFTER).await;
-        assert!(is_granted(&answers, 6, None).await);
+fn a_member_that_has_just_started_withholds_its_vote() {
+    on_node(2, async |handler| {
+        open_fence(&handler, 0, None);
+        assert!(!is_granted(&handler, 5, None).await);
+        sleep(VOTE_DELAY).await;
+        assert!(is_granted(&handler, 6, None).await);
     });
 }
 
 #[test]
 fn an_unconfirmed_member_acts_as_if_it_had_the_vote_and_the_log_of_its_peers() {
-    on_node(2, async |answers| {
+    on_node(2, async |handler| {
         let (short, long) = (Some(log_id(1, 3, 8)), Some(log_id(1, 3, 9)));
         let follows = async |term| {
-            answers.answer(3, append(Vote::new_committed(term, 3), None, vec![], None)).await.is_ok()
+            handler.handle(3, append(Vote::new_committed(term, 3), None, vec![], None)).await.is_ok()
         };
-        sleep(VOTES_AFTER).await;
-        assert!(!is_granted(&answers, 6, long).await && !follows(6).await);
-        open_fence(&answers, 5, long);
+        sleep(VOTE_DELAY).await;
+        assert!(!is_granted(&handler, 6, long).await && !follows(6).await);
+        open_fence(&handler, 5, long);
         assert!(
-            !is_granted(&answers, 4, long).await
-                && !is_granted(&answers, 6, short).await
+            !is_granted(&handler, 4, long).await
+                && !is_granted(&handler, 6, short).await
                 && !follows(4).await
         );
-        assert!(is_granted(&answers, 6, long).await && follows(6).await);
+        assert!(is_granted(&handler, 6, long).await && follows(6).await);
     });
 }
 
 #[test]
 fn a_follower_stops_when_the_leader_replaces_a_committed_entry() {
-    on_node(2, async |answers| {
-        open_fence(&answers, 0, None);
+    on_node(2, async |handler| {
+        open_fence(&handler, 0, None);
         let first_entry = |term| {
             let entry = Entry { log_id: log_id(term, 3, 0), payload: Payload::Blank };
             append(Vote::new_committed(term, 3), None, vec![entry], Some(log_id(term, 3, 0)))
         };
-        answers.answer(3, first_entry(1)).await.expect("appends");
-        answers.0.line.group.wait(None).applied_index(Some(0), "applied").await.expect("applies");
-        let error = answers.answer(3, first_entry(2)).await.expect_err("stops");
+        handler.handle(3, first_entry(1)).await.expect("appends");
+        handler.0.raft.group.wait(None).applied_index(Some(0), "applied").await.expect("applies");
+        let error = handler.handle(3, first_entry(2)).await.expect_err("stops");
         assert!(error.to_string().contains("diverged"), "{error}");
     });
 }
@@ -117,7 +120,7 @@ impl Generator {
         self.0 % bound
     }
 
-    /// Mostly `value`; else a neighbour or an extreme.
+    /// Returns `value` most of the time, otherwise an adjacent or extreme value.
     fn near(&mut self, value: u64) -> u64 {
         let others = [0, value.saturating_add(1), value.saturating_sub(1), u64::MAX];
         others.get(self.below(60) as usize).copied().unwrap_or(value)
@@ -138,7 +141,10 @@ impl Generator {
         let mut all = command::tests::one_of_each();
         // These would end the sender's membership, and apply would ignore its other commands.
         all.retain(|command| {
-            !matches!(command.kind, Some(command::Kind::Join(_) | command::Kind::StartProcess(_)))
+            !matches!(
+                command.kind,
+                Some(command::CommandKind::Join(_) | command::CommandKind::StartIncarnation(_))
+            )
         });
         all.push(Command::default());
         let mut command = all.swap_remove(self.below(all.len() as u64) as usize);
@@ -162,7 +168,7 @@ impl Generator {
         }
     }
 
-    /// A message of member 3 for a node in this state.
+    /// Generates a message from member 3 to a node in this state.
     fn message(&mut self, state: &PeerState) -> Message {
         let term = self.near(Vote::from(state.vote).leader_id.term.max(1));
         let (leader, last) = (Vote::new_committed(term, self.near(3)), self.id(state.last.map(LogId::from)));
@@ -180,15 +186,19 @@ impl Generator {
             kind @ (6 | 7) => {
                 let request =
                     VoteRequest { vote: Vote::new(term, 3), last_log_id: last, leadership_transfer: true };
-                message(if kind == 6 { Kind::Vote } else { Kind::PreVote }, &Ballot::from(request), &[])
+                message(
+                    if kind == 6 { RpcKind::Vote } else { RpcKind::PreVote },
+                    &RequestVote::from(request),
+                    &[],
+                )
             }
             8 => message(
-                Kind::Transfer,
-                &Handover::from(TransferLeaderRequest::new(leader, self.near(1), last)),
+                RpcKind::Transfer,
+                &TransferLeader::from(TransferLeaderRequest::new(leader, self.near(1), last)),
                 &[],
             ),
             9 => {
-                let mark = Mark {
+                let applied = AppliedState {
                     last,
                     membership: crate::consensus::types::StoredMembership::new(
                         last,
@@ -199,29 +209,38 @@ impl Generator {
                     ),
                 };
                 let (length, offset) = (self.near(8), self.near(0));
-                let piece =
-                    Piece { vote: leader.into(), number: self.0, mark: mark.to_row(), length, offset };
-                message(Kind::Snapshot, &piece, b"HWSN\x01\0\0\0")
+                let chunk = SnapshotChunk {
+                    vote: leader.into(),
+                    number: self.0,
+                    applied: applied.to_row(),
+                    length,
+                    offset,
+                };
+                message(RpcKind::Snapshot, &chunk, b"HWSN\x01\0\0\0")
             }
-            _ => {
-                Message { kind: 30 + self.below(20) as u16, ..message(Kind::Propose, &(), &self.commands()) }
-            }
+            _ => Message {
+                kind: 30 + self.below(20) as u16,
+                ..message(RpcKind::Propose, &(), &self.commands())
+            },
         };
         self.damage(&mut message.body);
         message
     }
 }
 
-/// A forwarded command of an unknown kind was committed, and stopped every node at every start.
+/// Regression: a forwarded command of an unknown kind was committed, and stopped every node at every start.
 #[test]
 fn no_forwarded_command_stops_the_leader() {
-    on_node(1, async |answers| {
-        answers.0.line.group.wait(None).current_leader(1, "leads").await.expect("leads");
+    on_node(1, async |handler| {
+        handler.0.raft.group.wait(None).current_leader(1, "leads").await.expect("leads");
         let (mut generator, mut committed, mut refused) = (Generator(1), 0, 0);
         for _ in 0..1500 {
-            match answers.answer(3, message(Kind::Propose, &(), &generator.commands())).await {
+            match handler.handle(3, message(RpcKind::Propose, &(), &generator.commands())).await {
                 Ok(response) => {
-                    assert_eq!(decode::<Proposed>(&response.body).expect("reads").fate(), Fate::Committed);
+                    assert_eq!(
+                        decode::<ProposeReply>(&response.body).expect("reads").result(),
+                        ProposalResult::Committed
+                    );
                     committed += 1;
                 }
                 Err(_) => refused += 1,
@@ -234,11 +253,11 @@ fn no_forwarded_command_stops_the_leader() {
 #[test]
 fn no_raft_message_makes_a_node_panic() {
     for seed in 0..200 {
-        on_node(1 + seed % 2, move |answers| async move {
-            open_fence(&answers, 0, None);
+        on_node(1 + seed % 2, move |handler| async move {
+            open_fence(&handler, 0, None);
             let (mut generator, mut answered) = (Generator(seed), 0);
             for _ in 0..200 {
-                let request = answers.answer(3, generator.message(&answers.0.monitor.state()));
+                let request = handler.handle(3, generator.message(&handler.0.monitor.state()));
                 answered +=
                     u32::from(matches!(timeout(Duration::from_millis(100), request).await, Ok(Ok(_))));
             }

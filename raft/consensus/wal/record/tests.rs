@@ -42,13 +42,13 @@ fn the_bytes_of_every_kind_are_frozen() {
 #[test]
 fn a_record_of_another_segment_or_batch_or_with_a_changed_bit_is_absent() {
     let bytes = encoded(&entry(6, Payload::Normal(Proposal::from_bytes(b"cmd".to_vec()))));
-    assert_eq!(LogRecord::decode(8, 9, &bytes), Err(Fault::Absent));
-    assert_eq!(LogRecord::decode(7, 8, &bytes), Err(Fault::Absent));
+    assert_eq!(LogRecord::decode(8, 9, &bytes), Err(RecordError::Absent));
+    assert_eq!(LogRecord::decode(7, 8, &bytes), Err(RecordError::Absent));
     for byte in 0..bytes.len() {
         let mut changed = bytes.clone();
         changed[byte] ^= 1;
-        assert_eq!(LogRecord::decode(7, 9, &changed), Err(Fault::Absent), "byte {byte}");
-        assert_eq!(LogRecord::decode(7, 9, &bytes[..byte]), Err(Fault::Absent), "cut at {byte}");
+        assert_eq!(LogRecord::decode(7, 9, &changed), Err(RecordError::Absent), "byte {byte}");
+        assert_eq!(LogRecord::decode(7, 9, &bytes[..byte]), Err(RecordError::Absent), "cut at {byte}");
     }
 }
 
@@ -59,12 +59,12 @@ fn a_record_of_a_later_version_or_kind_is_distinguished_from_a_torn_one() {
         bytes[byte] = value;
         let crc = checksum(7, &bytes);
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
-        assert!(matches!(LogRecord::decode(7, 9, &bytes), Err(Fault::Unknown(_))));
+        assert!(matches!(LogRecord::decode(7, 9, &bytes), Err(RecordError::Unknown(_))));
     }
 }
 
 #[test]
-fn an_empty_membership_survives() {
+fn an_empty_membership_round_trips() {
     let empty = StoredMembership::default();
     let mut out = Vec::new();
     put_membership(&mut out, empty.membership());
@@ -73,7 +73,7 @@ fn an_empty_membership_survives() {
 
 proptest! {
     #[test]
-    fn what_is_encoded_decodes(term: u64, node: u64, index: u64, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn an_entry_round_trips(term: u64, node: u64, index: u64, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
         let record = LogRecord::Entry(Entry {
             log_id: log_id(term, node, index),
             payload: Payload::Normal(Proposal::from_bytes(bytes)),

@@ -1,11 +1,15 @@
 use super::*;
 
-fn create(name: &str, owner: &str) -> Kind {
-    Kind::CreateBucket(CreateBucket { name: name.into(), owner: owner.into(), ..CreateBucket::default() })
+fn create(name: &str, owner: &str) -> CommandKind {
+    CommandKind::CreateBucket(CreateBucket {
+        name: name.into(),
+        owner: owner.into(),
+        ..CreateBucket::default()
+    })
 }
 
-fn remove(name: &str) -> Kind {
-    Kind::DeleteBucket(DeleteBucket { name: name.into(), ..Default::default() })
+fn remove(name: &str) -> CommandKind {
+    CommandKind::DeleteBucket(DeleteBucket { name: name.into(), ..Default::default() })
 }
 
 #[test]
@@ -73,7 +77,7 @@ fn deleting_a_bucket_ends_its_uploads() {
             key: "k".into(),
             ..Default::default()
         };
-        world.run(Kind::CreateUpload(Box::new(CreateUpload { upload })));
+        world.run(CommandKind::CreateUpload(Box::new(CreateUpload { upload })));
         let part = PartRecord {
             number: 1,
             blob: BlobRecord { data_id: id(number), ..blob(0, 1) },
@@ -81,7 +85,7 @@ fn deleting_a_bucket_ends_its_uploads() {
             ..Default::default()
         };
         let put = PutPart { bucket: bucket.into(), key: "k".into(), upload_id: id(number), part };
-        assert_eq!(world.run(Kind::PutPart(Box::new(put))), Outcome::Done);
+        assert_eq!(world.run(CommandKind::PutPart(Box::new(put))), Outcome::Done);
     }
     assert_eq!(world.run(remove("b")), Outcome::Done);
     assert_eq!(world.reclaimed_now(), [id(1)]);
@@ -96,7 +100,7 @@ fn a_command_of_an_unknown_kind_stops_the_node() {
     let mut session = world.applier.begin(&snapshot);
     let command = Command { kind: None, ..Default::default() };
     assert!(matches!(session.apply(command, &mut Vec::new()), Err(Error::Refused(_))));
-    let command = Command::new([0; 16], Kind::DeleteVersion(DeleteVersion::default()));
+    let command = Command::new([0; 16], CommandKind::DeleteVersion(DeleteVersion::default()));
     assert!(matches!(session.apply(command, &mut Vec::new()), Err(Error::Refused(_))));
     assert!(session.finish().is_empty());
 }

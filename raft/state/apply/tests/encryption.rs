@@ -4,18 +4,18 @@ use crate::state::record::WrappedKey;
 const OLD: u64 = 1;
 const NEW: u64 = 2;
 
-fn change(from: Option<(u64, Option<u64>)>, to: (u64, Option<u64>)) -> Kind {
+fn change(from: Option<(u64, Option<u64>)>, to: (u64, Option<u64>)) -> CommandKind {
     let record = |(master, retiring)| EncryptionRecord { master, retiring };
-    Kind::ChangeEncryption(ChangeEncryption { from: from.map(record), to: record(to) })
+    CommandKind::ChangeEncryption(ChangeEncryption { from: from.map(record), to: record(to) })
 }
 
-/// Writes `k` with a blob whose key this one encrypts.
+/// Writes `k` with a blob whose data key is wrapped by `by`: a fingerprint, and whether it is a client's key.
 fn put_with(world: &mut World, number: u64, by: Option<(u64, bool)>) -> Outcome {
     let key = by.map(|(by, by_client)| WrappedKey { by, by_client, ..WrappedKey::default() }.into());
     let mut version = version(number);
     version.blobs[0].key = key;
     let (bucket, key) = ("b".to_owned(), "k".to_owned());
-    world.run(Kind::PutVersion(Box::new(PutVersion { bucket, key, version, precondition: None })))
+    world.run(CommandKind::PutVersion(Box::new(PutVersion { bucket, key, version, precondition: None })))
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn encryption_changes_one_step_at_a_time_and_only_from_the_expected_state() {
     assert_eq!(world.changes, [Change::Encryption(EncryptionRecord { master: OLD, retiring: None })]);
     assert_eq!(world.run(change(None, (NEW, None))), Outcome::PreconditionFailed);
     let from = Some((OLD, None));
-    assert_eq!(world.run(change(from, (NEW, None))), Outcome::InvalidRecord, "blobs still need the old one");
+    assert_eq!(world.run(change(from, (NEW, None))), Outcome::InvalidRecord, "blobs still need the old key");
     assert_eq!(world.run(change(from, (OLD, Some(OLD)))), Outcome::InvalidRecord);
     assert_eq!(world.run(change(from, (NEW, Some(OLD)))), Outcome::Done);
     let from = Some((NEW, Some(OLD)));
@@ -34,11 +34,15 @@ fn encryption_changes_one_step_at_a_time_and_only_from_the_expected_state() {
     assert_eq!(world.run(change(from, (OLD, None))), Outcome::InvalidRecord);
     assert_eq!(world.run(change(from, (NEW, None))), Outcome::Done);
     world.applier.reset();
-    assert_eq!(world.run(change(Some((NEW, None)), (OLD, Some(NEW)))), Outcome::Done, "it is in its row");
+    assert_eq!(
+        world.run(change(Some((NEW, None)), (OLD, Some(NEW)))),
+        Outcome::Done,
+        "the settings were stored"
+    );
 }
 
 #[test]
-fn what_is_not_encrypted_as_it_has_to_be_is_refused_and_released() {
+fn blobs_that_violate_the_encryption_settings_are_refused_and_released() {
     let mut world = World::with_bucket(Versioning::Unversioned);
     assert!(matches!(put_with(&mut world, 1, None), Outcome::Written { .. }));
     world.run(change(None, (OLD, None)));
@@ -47,13 +51,13 @@ fn what_is_not_encrypted_as_it_has_to_be_is_refused_and_released() {
     assert!(matches!(put_with(&mut world, 3, Some((OLD, false))), Outcome::Written { .. }));
     world.run(change(Some((OLD, None)), (NEW, Some(OLD))));
     assert_eq!(put_with(&mut world, 4, Some((OLD, false))), Outcome::NotEncrypted);
-    assert!(matches!(put_with(&mut world, 5, Some((OLD, true))), Outcome::Written { .. }), "a client's own");
+    assert!(matches!(put_with(&mut world, 5, Some((OLD, true))), Outcome::Written { .. }), "a client's key");
     let upload =
         UploadRecord { upload_id: id(9), bucket: "b".into(), key: "k".into(), ..UploadRecord::default() };
-    world.run(Kind::CreateUpload(Box::new(CreateUpload { upload })));
+    world.run(CommandKind::CreateUpload(Box::new(CreateUpload { upload })));
     let part = PartRecord { number: 1, blob: blob(7, 5), size: 5, ..PartRecord::default() };
     let (bucket, key, upload_id) = ("b".to_owned(), "k".to_owned(), id(9));
-    let put_part = Kind::PutPart(Box::new(PutPart { bucket, key, upload_id, part }));
+    let put_part = CommandKind::PutPart(Box::new(PutPart { bucket, key, upload_id, part }));
     assert_eq!(world.run(put_part), Outcome::NotEncrypted);
 }
 
@@ -68,15 +72,15 @@ fn a_rotation_replaces_the_keys_of_all_blobs_in_a_row_that_still_have_the_old_on
         vec![blob(12, OLD, false), blob(11, OLD, true), blob(13, NEW, false), blob(10, OLD, false)];
     version.size = 20;
     let put = PutVersion { bucket: "b".into(), key: "k".into(), version, precondition: None };
-    world.run(Kind::PutVersion(Box::new(put)));
+    world.run(CommandKind::PutVersion(Box::new(put)));
     let name = Name::new("b", "k").unwrap();
-    let new = |number| NewKey {
+    let new = |number| RewrappedKey {
         data_id: id(number),
         key: WrappedKey { by: NEW, bytes: vec![number as u8], ..WrappedKey::default() },
     };
     let change = |row| {
         let (bucket, key, keys) = ("b".into(), "k".into(), vec![new(13), new(12), new(11), new(10), new(9)]);
-        Kind::ChangeKeys(ChangeKeys { bucket, key, row, retiring: OLD, keys })
+        CommandKind::RewrapKeys(RewrapKeys { bucket, key, row, retiring: OLD, keys })
     };
     assert_eq!(world.run(change(name.newest())), Outcome::Done);
     assert_eq!(world.changes, [], "its blobs are in another row");

@@ -1,4 +1,4 @@
-//! The work of a command does not depend on the history of its key or bucket.
+//! Tests that the cost of a command does not depend on the history of its key or bucket.
 
 use std::cell::Cell;
 
@@ -22,7 +22,7 @@ impl<R: Reader> Reader for Counting<R> {
     }
 }
 
-fn run_bounded(world: &mut World, kind: Kind) -> Outcome {
+fn run_bounded(world: &mut World, kind: CommandKind) -> Outcome {
     let reader = Counting(world.kv.snapshot(), Cell::new(0));
     let mut session = world.applier.begin(&reader);
     let outcome = session.apply(Command::new([0; 16], kind), &mut Vec::new()).unwrap().unwrap();
@@ -44,12 +44,15 @@ fn remove(world: &mut World, numbers: impl IntoIterator<Item = u64>) {
     }
 }
 
-fn fence(number: u64) -> Kind {
-    Kind::ChangeBucket(ChangeBucket { name: "b".into(), setting: Some(Setting::DeleteFence(id(number))) })
+fn fence(number: u64) -> CommandKind {
+    CommandKind::ChangeBucket(ChangeBucket {
+        name: "b".into(),
+        setting: Some(Setting::DeleteFence(id(number))),
+    })
 }
 
-fn delete_bucket(fence: u64) -> Kind {
-    Kind::DeleteBucket(DeleteBucket { name: "b".into(), fence: Some(id(fence)), uploads: Vec::new() })
+fn delete_bucket(fence: u64) -> CommandKind {
+    CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), fence: Some(id(fence)), uploads: Vec::new() })
 }
 
 /// Deleting newest first was quadratic: each delete stepped over the tombstones of all earlier ones.
@@ -71,7 +74,10 @@ fn a_repeated_complete_skips_deleted_versions() {
     let mut world = with_versions(100);
     remove(&mut world, 2..100);
     let complete = CompleteUpload { bucket: "b".into(), key: "k".into(), ..Default::default() };
-    assert_eq!(run_bounded(&mut world, Kind::CompleteUpload(Box::new(complete))), Outcome::NoSuchUpload);
+    assert_eq!(
+        run_bounded(&mut world, CommandKind::CompleteUpload(Box::new(complete))),
+        Outcome::NoSuchUpload
+    );
 }
 
 #[test]
@@ -89,10 +95,10 @@ fn versions_stored_without_links_mix_with_linked_ones() {
 #[test]
 fn a_write_after_the_emptiness_check_keeps_the_bucket() {
     let upload = UploadRecord { bucket: "b".into(), key: "k".into(), ..Default::default() };
-    let upload = Kind::CreateUpload(Box::new(CreateUpload { upload }));
+    let upload = CommandKind::CreateUpload(Box::new(CreateUpload { upload }));
     for write in [put("k", 1, None), delete("k", Selector::Current(true), 1), upload] {
         let outcomes = with_versions(0).run_all(vec![fence(1), write, fence(2), delete_bucket(1)]);
-        assert_eq!(outcomes[3], Outcome::Overtaken);
+        assert_eq!(outcomes[3], Outcome::Superseded);
     }
     assert_eq!(with_versions(0).run_all(vec![fence(1), fence(2), delete_bucket(1)])[2], Outcome::Done);
 }
@@ -103,8 +109,8 @@ fn a_version_id_that_the_client_knows_is_kept_or_the_write_is_refused() {
         |number| put("k", number, Some(Precondition { keeps_version_id: true, ..Default::default() }));
     let mut world = with_versions(1);
     assert_eq!(written(&world.run(known(5))).version_id, id(5));
-    assert_eq!(world.run(known(4)), Outcome::Overtaken);
+    assert_eq!(world.run(known(4)), Outcome::Superseded);
     assert_eq!(world.reclaimed_now(), [id(4)]);
     world.run(change_versioning("b", Versioning::Suspended));
-    assert_eq!(world.run(known(6)), Outcome::Overtaken);
+    assert_eq!(world.run(known(6)), Outcome::Superseded);
 }

@@ -2,13 +2,17 @@ use engine::ids::Origin;
 
 use super::*;
 
-/// Starts the next process of node 1.
+/// Starts the next incarnation of node 1.
 fn start(world: &mut World, nonce: u64) -> Outcome {
-    world.run(Kind::StartProcess(StartProcess { node: 1, nonce, ..StartProcess::default() }))
+    world.run(CommandKind::StartIncarnation(StartIncarnation {
+        node: 1,
+        nonce,
+        ..StartIncarnation::default()
+    }))
 }
 
 /// Applies a command that core 2 of node 1 proposed as its `number`th.
-fn apply(world: &mut World, incarnation: u32, number: u64, kind: Kind) -> Option<Outcome> {
+fn apply(world: &mut World, incarnation: u32, number: u64, kind: CommandKind) -> Option<Outcome> {
     let snapshot = world.kv.snapshot();
     let mut session = world.applier.begin(&snapshot);
     world.changes.clear();
@@ -20,8 +24,8 @@ fn apply(world: &mut World, incarnation: u32, number: u64, kind: Kind) -> Option
     outcome
 }
 
-/// A repetition of the first of two PUTs found its blob neither in a version nor in the queue of reclaim, since its bytes
-/// were gone by then, and made it the object again.
+/// Regression: the first of two PUTs was repeated after its blob had been reclaimed. Apply found the blob neither in a
+/// version nor in the reclaim queue, and made it the current object again.
 #[test]
 fn a_repeated_command_does_not_bring_back_a_blob_whose_bytes_are_gone() {
     let mut world = World::with_bucket(Versioning::Unversioned);
@@ -29,8 +33,13 @@ fn a_repeated_command_does_not_bring_back_a_blob_whose_bytes_are_gone() {
     written(&apply(&mut world, 1, 0, put("k", 1, None)).unwrap());
     written(&apply(&mut world, 1, 1, put("k", 2, None)).unwrap());
     assert_eq!(world.reclaimed_now(), [id(1)]);
-    apply(&mut world, 1, 2, Kind::Reclaimed(Reclaimed { data_ids: vec![id(1)], rows: vec![id(1)], node: 0 }))
-        .unwrap();
+    apply(
+        &mut world,
+        1,
+        2,
+        CommandKind::Reclaimed(Reclaimed { data_ids: vec![id(1)], rows: vec![id(1)], node: 0 }),
+    )
+    .unwrap();
     for restarted in [false, true] {
         if restarted {
             world.applier.reset();
@@ -41,34 +50,40 @@ fn a_repeated_command_does_not_bring_back_a_blob_whose_bytes_are_gone() {
 }
 
 #[test]
-fn a_command_of_an_ended_process_is_ignored() {
+fn a_command_of_a_superseded_incarnation_is_ignored() {
     let mut world = World::with_bucket(Versioning::Unversioned);
-    assert_eq!(apply(&mut world, 1, 0, put("k", 1, None)), None, "it has not begun");
+    assert_eq!(apply(&mut world, 1, 0, put("k", 1, None)), None, "the incarnation has not started");
     start(&mut world, 7);
     start(&mut world, 7);
-    written(&apply(&mut world, 1, 0, put("k", 1, None)).expect("it began once"));
+    written(&apply(&mut world, 1, 0, put("k", 1, None)).expect("the incarnation started once"));
     start(&mut world, 8);
     assert_eq!(apply(&mut world, 1, 1, put("k", 2, None)), None);
     written(&apply(&mut world, 2, 0, put("k", 3, None)).unwrap());
-    assert_eq!(crate::state::read::process(&world.kv.snapshot(), 1).unwrap().unwrap().incarnation, 2);
+    assert_eq!(crate::state::read::incarnation(&world.kv.snapshot(), 1).unwrap().unwrap().incarnation, 2);
 }
 
-/// Its log may lack what the node has acknowledged.
+/// The log in such a directory may lack entries that the node has acknowledged.
 #[test]
-fn a_process_on_an_emptied_or_older_data_directory_does_not_begin() {
+fn an_incarnation_on_an_emptied_or_older_data_directory_is_refused() {
     let mut world = World::new();
     let mut start = |nonce: u64, known: &[u64]| {
-        let start = StartProcess { node: 1, nonce, known: known.to_vec(), remembers: true, member: None };
-        world.run(Kind::StartProcess(start))
+        let start = StartIncarnation {
+            node: 1,
+            nonce,
+            known_nonces: known.to_vec(),
+            check_known: true,
+            member: None,
+        };
+        world.run(CommandKind::StartIncarnation(start))
     };
-    assert_eq!(start(5, &[]), Outcome::Done, "the first one");
-    assert_eq!(start(5, &[]), Outcome::Done, "its answer got lost");
+    assert_eq!(start(5, &[]), Outcome::Done, "the first start");
+    assert_eq!(start(5, &[]), Outcome::Done, "a retry after a lost response");
     assert_eq!(start(6, &[]), Outcome::PreconditionFailed, "emptied");
     assert_eq!(start(7, &[4, 5]), Outcome::Done);
     assert_eq!(start(8, &[5]), Outcome::PreconditionFailed, "an older copy");
 }
 
-/// A version had the time at which its request began. A PUT with a slow body, or one on a core whose clock had
+/// Regression: a version had its request's start time. A PUT with a slow body, or one on a core whose clock had
 /// jumped back, made an object look older than the one it replaced, and If-Modified-Since hid it.
 #[test]
 fn last_modified_goes_back_only_after_a_wrong_clock() {

@@ -1,4 +1,4 @@
-//! Object Lock: no command gets round it.
+//! Tests that no command can circumvent Object Lock.
 
 use super::*;
 use crate::state::record::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention, Tag, Tags};
@@ -10,7 +10,7 @@ const CURRENT: Selector = Selector::Current(true);
 fn locking() -> World {
     let mut world = World::new();
     let create = CreateBucket { name: "b".into(), object_lock: true, ..CreateBucket::default() };
-    assert_eq!(world.run(Kind::CreateBucket(create)), Outcome::Done);
+    assert_eq!(world.run(CommandKind::CreateBucket(create)), Outcome::Done);
     world
 }
 
@@ -18,9 +18,9 @@ fn until(mode: LockMode, until_ms: u64) -> Option<Retention> {
     Some(Retention { mode: mode.into(), until_ms })
 }
 
-fn put_locked(number: u64, lock: ObjectLock) -> Kind {
+fn put_locked(number: u64, lock: ObjectLock) -> CommandKind {
     let version = VersionRecord { lock: Some(lock), ..version(number) };
-    Kind::PutVersion(Box::new(PutVersion {
+    CommandKind::PutVersion(Box::new(PutVersion {
         bucket: "b".into(),
         key: "k".into(),
         version,
@@ -28,8 +28,8 @@ fn put_locked(number: u64, lock: ObjectLock) -> Kind {
     }))
 }
 
-fn change(selector: Selector, change: VersionChange) -> Kind {
-    Kind::ChangeVersion(ChangeVersion {
+fn change(selector: Selector, change: VersionChange) -> CommandKind {
+    CommandKind::ChangeVersion(ChangeVersion {
         bucket: "b".into(),
         key: "k".into(),
         selector: Some(selector),
@@ -37,19 +37,21 @@ fn change(selector: Selector, change: VersionChange) -> Kind {
     })
 }
 
-fn retain(retention: Option<Retention>, bypasses_governance: bool) -> Kind {
+fn retain(retention: Option<Retention>, bypasses_governance: bool) -> CommandKind {
     change(CURRENT, VersionChange::Retention(ChangeRetention { retention, bypasses_governance }))
 }
 
-fn delete_version(number: u64, bypasses_governance: bool) -> Kind {
-    let Kind::DeleteVersion(delete) = delete("k", Selector::Id(id(number)), 99) else { unreachable!() };
-    Kind::DeleteVersion(DeleteVersion { bypasses_governance, ..delete })
+fn delete_version(number: u64, bypasses_governance: bool) -> CommandKind {
+    let CommandKind::DeleteVersion(delete) = delete("k", Selector::Id(id(number)), 99) else {
+        unreachable!()
+    };
+    CommandKind::DeleteVersion(DeleteVersion { bypasses_governance, ..delete })
 }
 
-fn set_default(mode: LockMode, days: u32) -> Kind {
+fn set_default(mode: LockMode, days: u32) -> CommandKind {
     let default = Some(DefaultRetention { mode: mode.into(), days, years: 0 });
     let setting = Some(Setting::ObjectLock(BucketLock { default }));
-    Kind::ChangeBucket(ChangeBucket { name: "b".into(), setting })
+    CommandKind::ChangeBucket(ChangeBucket { name: "b".into(), setting })
 }
 
 #[test]
@@ -58,7 +60,7 @@ fn no_command_deletes_what_compliance_retains() {
     let lock = ObjectLock { retention: until(LockMode::Compliance, 5000), legal_hold: None };
     written(&world.run(put_locked(1, lock)));
     world.at_ms = 4999;
-    let mut refused = |kind: Kind, outcome: Outcome| assert_eq!(world.run(kind), outcome);
+    let mut refused = |kind: CommandKind, outcome: Outcome| assert_eq!(world.run(kind), outcome);
     refused(delete_version(1, false), Outcome::ObjectLocked);
     refused(delete_version(1, true), Outcome::ObjectLocked);
     refused(retain(None, true), Outcome::ObjectLocked);
@@ -66,10 +68,10 @@ fn no_command_deletes_what_compliance_retains() {
     refused(retain(until(LockMode::Governance, 9000), true), Outcome::ObjectLocked);
     refused(change_versioning("b", Versioning::Suspended), Outcome::LockNeedsVersioning);
     refused(
-        Kind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
+        CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
         Outcome::BucketNotEmpty,
     );
-    // These hide it, or stand before it.
+    // These commands add versions on top of the locked version, but do not remove it.
     world.put("k", 2);
     world.run(delete("k", Selector::Null(true), 3));
     world.run(delete("k", CURRENT, 3));
@@ -80,7 +82,7 @@ fn no_command_deletes_what_compliance_retains() {
 }
 
 #[test]
-fn governance_yields_to_those_who_may_bypass_it() {
+fn governance_mode_can_be_bypassed() {
     let mut world = locking();
     let lock = ObjectLock { retention: until(LockMode::Governance, 5000), legal_hold: None };
     written(&world.run(put_locked(1, lock)));
@@ -93,13 +95,13 @@ fn governance_yields_to_those_who_may_bypass_it() {
 }
 
 #[test]
-fn a_legal_hold_has_no_end_and_no_way_round() {
+fn a_legal_hold_never_expires_and_cannot_be_bypassed() {
     let mut world = locking();
     world.put("k", 1);
     written(&world.run(change(CURRENT, VersionChange::LegalHold(true))));
     world.at_ms = u64::MAX;
     assert_eq!(world.run(delete_version(1, true)), Outcome::ObjectLocked);
-    // A retention beside it does not lift it.
+    // Changing the retention does not lift the hold.
     written(&world.run(retain(None, true)));
     assert_eq!(world.run(delete_version(1, true)), Outcome::ObjectLocked);
     written(&world.run(change(Selector::Id(id(1)), VersionChange::LegalHold(false))));
@@ -118,7 +120,7 @@ fn new_objects_get_the_default_retention_unless_they_bring_their_own() {
     assert_eq!(written(&kept).lock, Some(ObjectLock { retention: default, legal_hold: Some(true) }));
     let own = until(LockMode::Governance, 7000);
     assert_eq!(retention(&world.run(put_locked(3, ObjectLock { retention: own, legal_hold: None }))), own);
-    // A delete marker is no object.
+    // A delete marker is not an object.
     world.run(delete("k", CURRENT, 4));
     assert!(matches!(world.run(delete_version(4, false)), Outcome::Deleted { delete_marker: true, .. }));
 }
@@ -135,16 +137,16 @@ fn a_completed_upload_gets_the_lock_of_its_beginning_or_the_default() {
             lock,
             ..UploadRecord::default()
         };
-        assert_eq!(world.run(Kind::CreateUpload(Box::new(CreateUpload { upload }))), Outcome::Done);
+        assert_eq!(world.run(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))), Outcome::Done);
         let blob = BlobRecord { data_id: id(7), ..blob(0, 9) };
         let part = PartRecord { number: 1, blob, size: 9, md5: id(7), ..PartRecord::default() };
         let (bucket, key, upload_id) = ("b".to_owned(), "k".to_owned(), id(50));
         let put = PutPart { bucket: bucket.clone(), key: key.clone(), upload_id, part };
-        assert_eq!(world.run(Kind::PutPart(Box::new(put))), Outcome::Done);
+        assert_eq!(world.run(CommandKind::PutPart(Box::new(put))), Outcome::Done);
         let parts = vec![CompletedPart { number: 1, md5: id(7), checksum: Vec::new() }];
         let complete =
             CompleteUpload { bucket, key, upload_id, parts, version_id: id(60), ..CompleteUpload::default() };
-        let completed = world.run(Kind::CompleteUpload(Box::new(complete)));
+        let completed = world.run(CommandKind::CompleteUpload(Box::new(complete)));
         let expected = lock.and_then(|lock| lock.retention).or(until(LockMode::Compliance, 1000 + DAY_MS));
         assert_eq!(written(&completed).lock.and_then(|lock| lock.retention), expected);
         assert_eq!(world.run(delete_version(60, false)), Outcome::ObjectLocked);
@@ -163,7 +165,7 @@ fn only_a_bucket_with_versioning_can_have_locks() {
     assert_eq!(world.run(change(CURRENT, VersionChange::LegalHold(true))), Outcome::NoObjectLock);
     world.run(change_versioning("b", Versioning::Enabled));
     assert_eq!(world.run(set_default(LockMode::Governance, 1)), Outcome::Done);
-    // What was there before can be locked, too.
+    // Versions written before Object Lock was enabled can be locked too.
     written(&world.run(change(Selector::Null(true), VersionChange::LegalHold(true))));
     assert_eq!(world.run(delete("k", Selector::Null(true), 9)), Outcome::ObjectLocked);
     world.put("k", 3);

@@ -1,11 +1,17 @@
 use super::*;
 use crate::state::record::{MemberRecord, MemberState, SigningRecord};
 
-/// Has node `node` join with token `token`, which expires at 5000.
+/// Joins node `node` with token `token`, which expires at 5000.
 fn join(world: &mut World, token: u64, node: u64, name: &str) -> Outcome {
     let member = MemberRecord { node_id: id(node), name: name.into(), ..MemberRecord::default() };
     let (token_id, replaces) = (id(token), None);
-    world.run(Kind::Join(Join { token_id, expires_ms: 5000, member: Some(member), replaces, issuer: vec![] }))
+    world.run(CommandKind::Join(Join {
+        token_id,
+        expires_ms: 5000,
+        member: Some(member),
+        replaces,
+        issuer: vec![],
+    }))
 }
 
 #[test]
@@ -15,7 +21,7 @@ fn a_node_takes_the_place_and_the_name_of_the_member_that_it_replaces() {
     let mut replace = |token: u64, node: u64, replaced: u64| {
         let member = Some(MemberRecord { node_id: id(node), name: "a".into(), ..MemberRecord::default() });
         let replaces = Some(id(replaced));
-        world.run(Kind::Join(Join {
+        world.run(CommandKind::Join(Join {
             token_id: id(token),
             expires_ms: 5000,
             member,
@@ -23,9 +29,13 @@ fn a_node_takes_the_place_and_the_name_of_the_member_that_it_replaces() {
             issuer: vec![],
         }))
     };
-    assert_eq!(replace(2, 11, 12), Outcome::JoinRefused(JoinRefusal::ReplacesNobody));
+    assert_eq!(replace(2, 11, 12), Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
     assert_eq!(replace(2, 11, 10), Outcome::Joined { number: 2 });
-    assert_eq!(replace(3, 12, 10), Outcome::JoinRefused(JoinRefusal::ReplacesNobody), "it has been replaced");
+    assert_eq!(
+        replace(3, 12, 10),
+        Outcome::JoinRefused(JoinRefusal::ReplacesNonMember),
+        "it has been replaced"
+    );
     let states = crate::state::read::members(&world.kv.snapshot()).unwrap();
     let states: Vec<MemberState> = states.iter().map(|member| member.record.state()).collect();
     assert_eq!(states, [MemberState::Removed, MemberState::Joining]);
@@ -35,7 +45,7 @@ fn a_node_takes_the_place_and_the_name_of_the_member_that_it_replaces() {
 fn a_token_admits_one_node_once_and_in_time() {
     let mut world = World::new();
     assert_eq!(join(&mut world, 1, 10, "a"), Outcome::Joined { number: 1 });
-    assert_eq!(join(&mut world, 1, 10, "a"), Outcome::Joined { number: 1 }, "the answer got lost");
+    assert_eq!(join(&mut world, 1, 10, "a"), Outcome::Joined { number: 1 }, "a retry after a lost response");
     assert_eq!(join(&mut world, 1, 11, "b"), Outcome::JoinRefused(JoinRefusal::TokenUsed));
     assert_eq!(join(&mut world, 2, 11, "a"), Outcome::JoinRefused(JoinRefusal::NameTaken));
     assert_eq!(join(&mut world, 2, 11, "b"), Outcome::Joined { number: 2 }, "a refusal does not use it up");
@@ -49,7 +59,7 @@ fn a_members_state_changes_only_from_the_expected_one_and_its_number_is_never_gi
     join(&mut world, 1, 10, "a");
     serve(&mut world, 1, 0);
     let change = |world: &mut World, from: MemberState, to: MemberState| {
-        world.run(Kind::ChangeMember(ChangeMember { number: 1, from: from.into(), to: to.into() }))
+        world.run(CommandKind::ChangeMember(ChangeMember { number: 1, from: from.into(), to: to.into() }))
     };
     let (active, out, removed) = (MemberState::Active, MemberState::Out, MemberState::Removed);
     assert_eq!(change(&mut world, active, out), Outcome::Done);
@@ -64,7 +74,12 @@ fn a_members_state_changes_only_from_the_expected_one_and_its_number_is_never_gi
 fn serve(world: &mut World, node: u32, credential: u64) {
     let signing = Some(SigningRecord { credential, region: "r".into() });
     let member = Some(MemberRecord { signing, ..MemberRecord::default() });
-    world.run(Kind::StartProcess(StartProcess { node, nonce: 1, member, ..StartProcess::default() }));
+    world.run(CommandKind::StartIncarnation(StartIncarnation {
+        node,
+        nonce: 1,
+        member,
+        ..StartIncarnation::default()
+    }));
 }
 
 /// A request of node `node` with the one-byte key `key`.
@@ -74,28 +89,28 @@ fn request(token: u64, node: u64, key: u8) -> Join {
     Join { token_id: id(token), expires_ms: 5000, member, ..Join::default() }
 }
 
-/// A used token and a member's id got a stranger that member's certificate.
+/// Regression: with a used token and a member's id, an attacker could obtain that member's certificate.
 #[test]
 fn a_members_id_is_admitted_only_with_its_key() {
     let mut world = World::new();
-    let mut ask = |token, node, key| world.run(Kind::Join(request(token, node, key)));
-    assert_eq!(ask(1, 10, 1), Outcome::Joined { number: 1 });
-    assert_eq!(ask(1, 10, 9), Outcome::JoinRefused(JoinRefusal::TokenUsed));
-    assert_eq!(ask(2, 10, 9), Outcome::JoinRefused(JoinRefusal::IdTaken));
-    assert_eq!(ask(2, 10, 1), Outcome::Joined { number: 1 }, "a retry with a new token");
-    assert_eq!(ask(2, 11, 2), Outcome::JoinRefused(JoinRefusal::TokenUsed));
+    let mut join = |token, node, key| world.run(CommandKind::Join(request(token, node, key)));
+    assert_eq!(join(1, 10, 1), Outcome::Joined { number: 1 });
+    assert_eq!(join(1, 10, 9), Outcome::JoinRefused(JoinRefusal::TokenUsed));
+    assert_eq!(join(2, 10, 9), Outcome::JoinRefused(JoinRefusal::IdTaken));
+    assert_eq!(join(2, 10, 1), Outcome::Joined { number: 1 }, "a retry with a new token");
+    assert_eq!(join(2, 11, 2), Outcome::JoinRefused(JoinRefusal::TokenUsed));
 }
 
 #[test]
 fn the_tokens_and_commands_of_a_removed_member_are_refused() {
     let mut world = World::with_bucket(Versioning::Unversioned);
     let from = |proposer| Stamp { proposer, ..Stamp::at(1000) };
-    world.run(Kind::Join(request(1, 10, 1)));
+    world.run(CommandKind::Join(request(1, 10, 1)));
     assert!(world.run_stamped(from(1), put("k", 1, None)).is_some());
     let replacement = Join { replaces: Some(id(10)), issuer: vec![1], ..request(2, 11, 2) };
-    assert_eq!(world.run(Kind::Join(replacement)), Outcome::Joined { number: 2 });
+    assert_eq!(world.run(CommandKind::Join(replacement)), Outcome::Joined { number: 2 });
     let late = Join { issuer: vec![1], ..request(3, 12, 3) };
-    assert_eq!(world.run(Kind::Join(late)), Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
+    assert_eq!(world.run(CommandKind::Join(late)), Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
     for (proposer, is_executed) in [(1, false), (7, false), (2, true)] {
         assert_eq!(world.run_stamped(from(proposer), put("k", 2, None)).is_some(), is_executed);
     }
@@ -126,16 +141,22 @@ fn a_repaired_blob_takes_its_place_only_where_the_record_is_still_the_same() {
     let (row, old) = only_blob(&world);
     let change = |old: &BlobRecord, new: &BlobRecord| {
         let (bucket, key) = ("b".to_owned(), "k".to_owned());
-        Kind::ChangeBlob(ChangeBlob { bucket, key, row: row.clone(), old: old.clone(), new: new.clone() })
+        CommandKind::ChangeBlob(ChangeBlob {
+            bucket,
+            key,
+            row: row.clone(),
+            old: old.clone(),
+            new: new.clone(),
+        })
     };
     let moved = BlobRecord { nodes: vec![3], ..old.clone() };
     assert_eq!(world.run(change(&old, &moved)), Outcome::Done);
     assert_eq!((only_blob(&world).1, world.reclaimed_now()), (moved.clone(), vec![]));
-    let anew = BlobRecord { data_id: id(7), ..moved.clone() };
-    // It was proposed before the other one, and what it brings is not needed.
-    assert_eq!(world.run(change(&old, &anew)), Outcome::PreconditionFailed);
+    let reencoded = BlobRecord { data_id: id(7), ..moved.clone() };
+    // This command was proposed before the previous one took effect, so its new blob is released.
+    assert_eq!(world.run(change(&old, &reencoded)), Outcome::PreconditionFailed);
     assert_eq!((only_blob(&world).1, world.reclaimed_now()), (moved.clone(), vec![id(7)]));
-    let anew = BlobRecord { data_id: id(8), ..moved.clone() };
-    assert_eq!(world.run(change(&moved, &anew)), Outcome::Done);
-    assert_eq!((only_blob(&world).1, world.reclaimed_now()), (anew, vec![id(1)]));
+    let reencoded = BlobRecord { data_id: id(8), ..moved.clone() };
+    assert_eq!(world.run(change(&moved, &reencoded)), Outcome::Done);
+    assert_eq!((only_blob(&world).1, world.reclaimed_now()), (reencoded, vec![id(1)]));
 }

@@ -1,4 +1,4 @@
-//! Tests of apply: each command's outcomes, and random histories against what must always hold.
+//! Tests of apply: the outcomes of each command, and random histories checked against the invariants.
 
 mod buckets;
 mod encryption;
@@ -28,9 +28,9 @@ fn id(number: u64) -> Bytes16 {
     u128::from(number).to_be_bytes().into()
 }
 
-fn change_versioning(bucket: &str, state: Versioning) -> Kind {
+fn change_versioning(bucket: &str, state: Versioning) -> CommandKind {
     let setting = Some(Setting::Versioning(state.into()));
-    Kind::ChangeBucket(ChangeBucket { name: bucket.into(), setting })
+    CommandKind::ChangeBucket(ChangeBucket { name: bucket.into(), setting })
 }
 
 /// A store and an applier over it.
@@ -47,7 +47,7 @@ impl World {
         Self { kv: MemoryKv::new(), applier: Applier::new(), at_ms: 1000, changes: Vec::new() }
     }
 
-    /// With bucket `b` in this versioning state.
+    /// Creates a world with bucket `b` in this versioning state.
     fn with_bucket(versioning: Versioning) -> Self {
         let mut world = Self::new();
         world.set_bucket("b", versioning);
@@ -62,18 +62,18 @@ impl World {
         self.applier.reset();
     }
 
-    fn run(&mut self, kind: Kind) -> Outcome {
+    fn run(&mut self, kind: CommandKind) -> Outcome {
         self.run_all(vec![kind]).remove(0)
     }
 
-    /// Executes commands as one batch; `self.changes` then holds what they changed.
-    fn run_all(&mut self, kinds: Vec<Kind>) -> Vec<Outcome> {
+    /// Executes commands as one batch; `self.changes` then holds their changes.
+    fn run_all(&mut self, kinds: Vec<CommandKind>) -> Vec<Outcome> {
         let at_ms = self.at_ms;
         self.run_at(kinds.into_iter().map(|kind| (at_ms, kind)).collect())
     }
 
     /// Executes commands, each at its time, as one batch.
-    fn run_at(&mut self, commands: Vec<(u64, Kind)>) -> Vec<Outcome> {
+    fn run_at(&mut self, commands: Vec<(u64, CommandKind)>) -> Vec<Outcome> {
         let snapshot = self.kv.snapshot();
         let mut session = self.applier.begin(&snapshot);
         self.changes.clear();
@@ -93,7 +93,7 @@ impl World {
     }
 
     /// Executes a command under a stamp; `None` if apply ignores the command.
-    fn run_stamped(&mut self, stamp: Stamp, kind: Kind) -> Option<Outcome> {
+    fn run_stamped(&mut self, stamp: Stamp, kind: CommandKind) -> Option<Outcome> {
         let snapshot = self.kv.snapshot();
         let mut session = self.applier.begin(&snapshot);
         session.begin_entry(stamp).unwrap();
@@ -118,7 +118,7 @@ impl World {
     fn versions(&self, key: &str) -> String {
         let query = list::Query { prefix: key, max: 1000, ..Default::default() };
         let page =
-            list::all_turns(|cursor| list::versions(&self.kv.snapshot(), "b", query, None, cursor)).unwrap();
+            list::run_to_end(|cursor| list::versions(&self.kv.snapshot(), "b", query, None, cursor)).unwrap();
         let text = |entry: &list::Listed<list::ListedVersion>| match entry {
             list::Listed::Row(row) => {
                 let number = u128::from_be_bytes(row.version.version_id.to_bytes());
@@ -154,13 +154,13 @@ fn version(number: u64) -> VersionRecord {
     }
 }
 
-fn put(key: &str, number: u64, precondition: Option<Precondition>) -> Kind {
+fn put(key: &str, number: u64, precondition: Option<Precondition>) -> CommandKind {
     let (bucket, key) = ("b".to_owned(), key.to_owned());
-    Kind::PutVersion(Box::new(PutVersion { bucket, key, version: version(number), precondition }))
+    CommandKind::PutVersion(Box::new(PutVersion { bucket, key, version: version(number), precondition }))
 }
 
-fn delete(key: &str, selector: Selector, marker: u64) -> Kind {
-    Kind::DeleteVersion(DeleteVersion {
+fn delete(key: &str, selector: Selector, marker: u64) -> CommandKind {
+    CommandKind::DeleteVersion(DeleteVersion {
         bucket: "b".into(),
         key: key.into(),
         selector: Some(selector),
@@ -176,9 +176,9 @@ fn written(outcome: &Outcome) -> &VersionRecord {
     }
 }
 
-/// Checks what is true of the rows after every batch: a key with versions has a newest one; ids and times never ascend
-/// in its list; the null version below others is found; blobs are apart where there are several; a blob has one place; a
-/// bucket that never kept versions has only null versions; and every row has a bucket.
+/// Checks the invariants that hold after every batch: a key with versions has a newest one; ids and times never ascend
+/// in its list; an older null version has an `n/` row; exactly the versions with several blobs have a blob list row;
+/// each blob is referenced once; an unversioned bucket has only null versions; and every row has a bucket.
 ///
 /// Returns all blobs that rows refer to.
 fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
@@ -193,7 +193,7 @@ fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
                 found @ (RowKey::Newest(name) | RowKey::Version(name, _)) => {
                     let version = VersionRecord::from_row(value)?;
                     blobs.extend(version.blobs.iter().map(|blob| blob.data_id));
-                    if version.blobs_apart {
+                    if version.has_blob_list {
                         apart.push((names(name), version.version_id));
                     }
                     let bucket: BucketRecord =
@@ -252,12 +252,12 @@ fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
             Ok(ControlFlow::Continue(()))
         })
         .unwrap();
-    assert_eq!(nulls, older_nulls, "the null version below others is found");
+    assert_eq!(nulls, older_nulls, "each older null version has an `n/` row");
     apart.sort();
     assert_eq!(blob_lists, apart, "blobs are listed where there are several");
     let count = blobs.len();
     blobs.sort();
     blobs.dedup();
-    assert_eq!(blobs.len(), count, "a blob has one place");
+    assert_eq!(blobs.len(), count, "each blob is referenced once");
     blobs
 }

@@ -9,9 +9,9 @@ use crate::state::record::{Checksum, ChecksumSpec, ChecksumType};
 const MIN: u64 = MIN_PART_BYTES;
 const UPLOAD: u64 = 1_000_000;
 
-fn create(checksum: Option<ChecksumSpec>) -> Kind {
+fn create(checksum: Option<ChecksumSpec>) -> CommandKind {
     let headers = ObjectHeaders { content_type: Some("a/b".into()), ..Default::default() };
-    Kind::CreateUpload(Box::new(CreateUpload {
+    CommandKind::CreateUpload(Box::new(CreateUpload {
         upload: UploadRecord {
             upload_id: id(UPLOAD),
             bucket: "b".into(),
@@ -30,8 +30,13 @@ fn part(number: u32, content: u64, size: u64) -> PartRecord {
     PartRecord { number, blob, size, md5: id(content), ..Default::default() }
 }
 
-fn put_part(part: PartRecord) -> Kind {
-    Kind::PutPart(Box::new(PutPart { bucket: "b".into(), key: "k".into(), upload_id: id(UPLOAD), part }))
+fn put_part(part: PartRecord) -> CommandKind {
+    CommandKind::PutPart(Box::new(PutPart {
+        bucket: "b".into(),
+        key: "k".into(),
+        upload_id: id(UPLOAD),
+        part,
+    }))
 }
 
 fn complete(parts: &[(u32, u64)]) -> CompleteUpload {
@@ -46,8 +51,8 @@ fn complete(parts: &[(u32, u64)]) -> CompleteUpload {
     }
 }
 
-fn abort() -> Kind {
-    Kind::AbortUpload(AbortUpload { bucket: "b".into(), key: "k".into(), upload_id: id(UPLOAD) })
+fn abort() -> CommandKind {
+    CommandKind::AbortUpload(AbortUpload { bucket: "b".into(), key: "k".into(), upload_id: id(UPLOAD) })
 }
 
 /// Bucket `b` with an upload of these parts.
@@ -64,7 +69,7 @@ fn uploading(parts: Vec<PartRecord>) -> World {
 fn a_complete_assembles_the_parts_it_lists_and_releases_the_rest() {
     let mut world = uploading(vec![part(1, 11, MIN), part(2, 12, MIN), part(4, 14, MIN), part(7, 17, 3)]);
     world.put("k", 1);
-    let outcome = world.run(Kind::CompleteUpload(Box::new(complete(&[(1, 11), (4, 14), (7, 17)]))));
+    let outcome = world.run(CommandKind::CompleteUpload(Box::new(complete(&[(1, 11), (4, 14), (7, 17)]))));
     let version = written(&outcome).clone();
     assert_eq!((version.version_id, version.size, version.part_count), (id(500), 2 * MIN + 3, 3));
     assert_eq!((version.modified_ms, version.null_version), (1000, true));
@@ -84,23 +89,23 @@ fn a_complete_assembles_the_parts_it_lists_and_releases_the_rest() {
     assert_eq!(world.reclaimed_now(), [id(19)], "a late part leaves nothing behind");
 }
 
-/// When the answer to a Complete was lost and the client sent it again, the answer was NoSuchUpload. The client
-/// took a finished upload for a failed one, and uploaded everything again.
+/// Regression: a client that retried a Complete after a lost response got NoSuchUpload. It treated the finished upload
+/// as failed, and uploaded everything again.
 #[test]
-fn a_repeated_complete_gets_the_first_answer_while_its_version_exists() {
+fn a_repeated_complete_gets_the_first_outcome_while_its_version_exists() {
     for versioning in [Versioning::Unversioned, Versioning::Enabled, Versioning::Suspended] {
         let mut world = uploading(vec![part(1, 11, MIN), part(2, 12, 3)]);
         world.set_bucket("b", versioning);
         world.put("k", 1);
         let absent = Some(Precondition { if_match: vec![version(1).etag()], ..Default::default() });
         let first = CompleteUpload { precondition: absent, ..complete(&[(1, 11), (2, 12)]) };
-        let outcome = world.run(Kind::CompleteUpload(Box::new(first.clone())));
+        let outcome = world.run(CommandKind::CompleteUpload(Box::new(first.clone())));
         written(&outcome);
         // Each time with a new version id, as when a client repeats it; and unchanged, as when a proposer does.
         let size = Some(MIN + 3);
         for version_id in [500, 501] {
             let again = CompleteUpload { version_id: id(version_id), expected_size: size, ..first.clone() };
-            assert_eq!(world.run(Kind::CompleteUpload(Box::new(again))), outcome);
+            assert_eq!(world.run(CommandKind::CompleteUpload(Box::new(again))), outcome);
             assert_eq!(world.changes, [], "nothing is done twice");
         }
         for other in [
@@ -111,7 +116,7 @@ fn a_repeated_complete_gets_the_first_answer_while_its_version_exists() {
             CompleteUpload { upload_id: id(UPLOAD + 1), ..first.clone() },
         ] {
             assert_eq!(
-                world.run(Kind::CompleteUpload(Box::new(other))),
+                world.run(CommandKind::CompleteUpload(Box::new(other))),
                 Outcome::NoSuchUpload,
                 "it made no such object"
             );
@@ -123,9 +128,17 @@ fn a_repeated_complete_gets_the_first_answer_while_its_version_exists() {
         world.put("k", 600);
         let kept = versioning == Versioning::Enabled;
         let expected = if kept { outcome.clone() } else { Outcome::NoSuchUpload };
-        assert_eq!(world.run(Kind::CompleteUpload(Box::new(first.clone()))), expected, "it was replaced");
+        assert_eq!(
+            world.run(CommandKind::CompleteUpload(Box::new(first.clone()))),
+            expected,
+            "it was replaced"
+        );
         world.run(delete("k", Selector::Id(id(500)), 601));
-        assert_eq!(world.run(Kind::CompleteUpload(Box::new(first))), Outcome::NoSuchUpload, "it is gone");
+        assert_eq!(
+            world.run(CommandKind::CompleteUpload(Box::new(first))),
+            Outcome::NoSuchUpload,
+            "it is gone"
+        );
     }
 }
 
@@ -141,7 +154,7 @@ fn an_object_without_a_requested_checksum_gets_the_default_one_if_all_parts_have
             ..part(at as u32 + 1, at as u64 + 11, bodies[at].len() as u64)
         });
         let mut world = uploading(parts.into());
-        let outcome = world.run(Kind::CompleteUpload(Box::new(complete(&[(1, 11), (2, 12)]))));
+        let outcome = world.run(CommandKind::CompleteUpload(Box::new(complete(&[(1, 11), (2, 12)]))));
         assert_eq!(written(&outcome).checksum, expected);
     }
 }
@@ -153,7 +166,7 @@ fn the_etag_of_a_known_upload_is_the_same_as_at_aws() {
     let mut world = uploading(vec![PartRecord { md5: empty, ..part(1, 11, 0) }]);
     let mut command = complete(&[(1, 11)]);
     command.parts[0].md5 = empty;
-    let outcome = world.run(Kind::CompleteUpload(Box::new(command)));
+    let outcome = world.run(CommandKind::CompleteUpload(Box::new(command)));
     assert_eq!(written(&outcome).etag(), "59adb24ef3cdbe0297f05b395827453f-1");
 }
 
@@ -182,11 +195,14 @@ fn a_refused_complete_leaves_the_upload_as_it_was() {
         (CompleteUpload { key: "".into(), ..full.clone() }, Outcome::InvalidKey),
     ];
     for (command, refusal) in cases {
-        assert_eq!(world.run(Kind::CompleteUpload(Box::new(command))), refusal);
+        assert_eq!(world.run(CommandKind::CompleteUpload(Box::new(command))), refusal);
         assert_eq!((world.changes.len(), world.rows(key::TAG_UPLOAD)), (0, 4));
     }
     written(
-        &world.run(Kind::CompleteUpload(Box::new(CompleteUpload { expected_size: Some(2 * MIN), ..full }))),
+        &world.run(CommandKind::CompleteUpload(Box::new(CompleteUpload {
+            expected_size: Some(2 * MIN),
+            ..full
+        }))),
     );
 }
 
@@ -194,11 +210,11 @@ fn a_refused_complete_leaves_the_upload_as_it_was() {
 fn an_object_has_a_maximum_size() {
     let most = MAX_OBJECT_BYTES;
     let mut world = uploading(vec![part(1, 11, most), part(2, 12, 1), part(3, 13, u64::MAX)]);
-    let refused = world.run(Kind::CompleteUpload(Box::new(complete(&[(1, 11), (2, 12)]))));
+    let refused = world.run(CommandKind::CompleteUpload(Box::new(complete(&[(1, 11), (2, 12)]))));
     assert_eq!(refused, Outcome::EntityTooLarge);
-    let refused = world.run(Kind::CompleteUpload(Box::new(complete(&[(1, 11), (3, 13)]))));
+    let refused = world.run(CommandKind::CompleteUpload(Box::new(complete(&[(1, 11), (3, 13)]))));
     assert_eq!(refused, Outcome::EntityTooLarge);
-    written(&world.run(Kind::CompleteUpload(Box::new(complete(&[(1, 11)])))));
+    written(&world.run(CommandKind::CompleteUpload(Box::new(complete(&[(1, 11)])))));
 }
 
 #[test]
@@ -206,7 +222,7 @@ fn a_replaced_part_is_released() {
     let mut world = uploading(vec![part(1, 11, 5)]);
     assert_eq!(world.run(put_part(part(1, 12, 6))), Outcome::Done);
     assert_eq!(world.reclaimed_now(), [id(11)]);
-    written(&world.run(Kind::CompleteUpload(Box::new(complete(&[(1, 12)])))));
+    written(&world.run(CommandKind::CompleteUpload(Box::new(complete(&[(1, 12)])))));
 }
 
 #[test]
@@ -221,7 +237,7 @@ fn invalid_parts_are_refused_and_released() {
     assert_eq!(world.reclaimed_now(), [id(12)]);
     let put = |bucket: &str, key: &str, content| {
         let part = part(1, content, 5);
-        Kind::PutPart(Box::new(PutPart {
+        CommandKind::PutPart(Box::new(PutPart {
             bucket: bucket.into(),
             key: key.into(),
             upload_id: id(UPLOAD),
@@ -241,9 +257,13 @@ fn invalid_uploads_are_refused() {
     world.set_bucket("b", Versioning::Unversioned);
     let unknown = ChecksumSpec { algorithm: 99, kind: 0 };
     assert_eq!(world.run(create(Some(unknown))), Outcome::InvalidRecord);
-    assert_eq!(world.run(Kind::CreateUpload(Box::default())), Outcome::InvalidKey);
+    assert_eq!(world.run(CommandKind::CreateUpload(Box::default())), Outcome::InvalidKey);
     let abort_in = |bucket: &str, key: &str| {
-        Kind::AbortUpload(AbortUpload { bucket: bucket.into(), key: key.into(), upload_id: id(UPLOAD) })
+        CommandKind::AbortUpload(AbortUpload {
+            bucket: bucket.into(),
+            key: key.into(),
+            upload_id: id(UPLOAD),
+        })
     };
     assert_eq!(world.run(abort_in("x", "k")), Outcome::NoSuchBucket);
     assert_eq!(world.run(abort_in("b", "")), Outcome::InvalidKey);
@@ -278,15 +298,18 @@ fn the_parts_checksums_make_up_that_of_the_object() {
         let mut command = complete(&[(1, 11), (2, 12)]);
         command.parts[0].checksum = sums[0].to_vec();
         let wrong = Checksum { value: vec![0; 4], ..expected.clone() };
-        let refused = world.run(Kind::CompleteUpload(Box::new(CompleteUpload {
+        let refused = world.run(CommandKind::CompleteUpload(Box::new(CompleteUpload {
             expected_checksum: Some(wrong),
             ..command.clone()
         })));
         assert_eq!(refused, Outcome::BadChecksum);
         let without = complete(&[(1, 11), (3, 13)]);
-        assert_eq!(world.run(Kind::CompleteUpload(Box::new(without))), Outcome::InvalidPart { number: 3 });
+        assert_eq!(
+            world.run(CommandKind::CompleteUpload(Box::new(without))),
+            Outcome::InvalidPart { number: 3 }
+        );
         command.expected_checksum = Some(expected.clone());
-        let outcome = world.run(Kind::CompleteUpload(Box::new(command)));
+        let outcome = world.run(CommandKind::CompleteUpload(Box::new(command)));
         let version = written(&outcome);
         assert_eq!(version.checksum, Some(expected));
         assert_eq!(version.blobs[1].checksum, sums[1]);

@@ -20,9 +20,9 @@ fn if_absent() -> Option<Precondition> {
     Some(Precondition { if_none_match_any: true, ..Default::default() })
 }
 
-fn delete_if(key: &str, selector: Selector, precondition: Option<Precondition>) -> Kind {
-    let Kind::DeleteVersion(delete) = delete(key, selector, 99) else { unreachable!() };
-    Kind::DeleteVersion(DeleteVersion { precondition, ..delete })
+fn delete_if(key: &str, selector: Selector, precondition: Option<Precondition>) -> CommandKind {
+    let CommandKind::DeleteVersion(delete) = delete(key, selector, 99) else { unreachable!() };
+    CommandKind::DeleteVersion(DeleteVersion { precondition, ..delete })
 }
 
 fn tag(number: u64) -> String {
@@ -45,7 +45,11 @@ fn a_put_replaces_the_only_version_and_releases_its_blob() {
     let ReleasedBlob { data_id, partition, since_ms, .. } = rows[0].blob;
     assert_eq!((rows.len(), data_id, partition, since_ms), (1, id(2), 7, 1000));
     assert!(crate::state::read::reclaim_queue(&world.kv.snapshot(), Some(id(2)), 9).unwrap().0.is_empty());
-    world.run(Kind::Reclaimed(Reclaimed { data_ids: vec![id(2), id(77)], rows: vec![id(2)], node: 0 }));
+    world.run(CommandKind::Reclaimed(Reclaimed {
+        data_ids: vec![id(2), id(77)],
+        rows: vec![id(2)],
+        node: 0,
+    }));
     assert_eq!(world.rows(key::TAG_RECLAIM), 0);
 }
 
@@ -53,16 +57,20 @@ fn a_put_replaces_the_only_version_and_releases_its_blob() {
 fn blobs_that_one_entry_releases_share_rows() {
     let mut world = World::with_bucket(Versioning::Unversioned);
     let upload = UploadRecord { upload_id: id(1), bucket: "b".into(), key: "k".into(), ..Default::default() };
-    world.run(Kind::CreateUpload(Box::new(CreateUpload { upload })));
+    world.run(CommandKind::CreateUpload(Box::new(CreateUpload { upload })));
     for number in 1..=4 {
         let blob = BlobRecord { data_id: id(number), ..blob(0, 1) };
         let part = PartRecord { number: number as u32, blob, size: 1, ..Default::default() };
         let (bucket, key) = ("b".into(), "k".into());
-        world.run(Kind::PutPart(Box::new(PutPart { bucket, key, upload_id: id(1), part })));
+        world.run(CommandKind::PutPart(Box::new(PutPart { bucket, key, upload_id: id(1), part })));
     }
-    world.run(Kind::AbortUpload(AbortUpload { bucket: "b".into(), key: "k".into(), upload_id: id(1) }));
+    world.run(CommandKind::AbortUpload(AbortUpload {
+        bucket: "b".into(),
+        key: "k".into(),
+        upload_id: id(1),
+    }));
     assert_eq!((world.reclaimed_now().len(), world.rows(key::TAG_RECLAIM)), (4, 2));
-    let reclaimed = |data_ids, rows| Kind::Reclaimed(Reclaimed { data_ids, rows, node: 0 });
+    let reclaimed = |data_ids, rows| CommandKind::Reclaimed(Reclaimed { data_ids, rows, node: 0 });
     world.run(reclaimed(vec![id(3), id(4), id(1)], vec![id(1), id(4)]));
     let left = crate::state::read::reclaim_queue(&world.kv.snapshot(), None, 9).unwrap().0;
     assert_eq!(left.iter().map(|left| (left.row, left.blob.data_id)).collect::<Vec<_>>(), [(id(1), id(2))]);
@@ -70,19 +78,23 @@ fn blobs_that_one_entry_releases_share_rows() {
     assert_eq!(world.rows(key::TAG_RECLAIM), 0);
 }
 
-/// One that was away still has its shard when it returns.
+/// A node that was down still has its shard when it returns.
 #[test]
 fn a_released_blob_is_known_until_each_of_its_nodes_has_deleted_it() {
     let mut world = World::with_bucket(Versioning::Unversioned);
     let upload = UploadRecord { upload_id: id(1), bucket: "b".into(), key: "k".into(), ..Default::default() };
-    world.run(Kind::CreateUpload(Box::new(CreateUpload { upload })));
+    world.run(CommandKind::CreateUpload(Box::new(CreateUpload { upload })));
     let blob = BlobRecord { data_id: id(1), m: 1, nodes: vec![1, 2], ..blob(0, 1) };
     let part = PartRecord { number: 1, blob, size: 1, ..Default::default() };
     let (bucket, key) = ("b".into(), "k".into());
-    world.run(Kind::PutPart(Box::new(PutPart { bucket, key, upload_id: id(1), part })));
-    world.run(Kind::AbortUpload(AbortUpload { bucket: "b".into(), key: "k".into(), upload_id: id(1) }));
+    world.run(CommandKind::PutPart(Box::new(PutPart { bucket, key, upload_id: id(1), part })));
+    world.run(CommandKind::AbortUpload(AbortUpload {
+        bucket: "b".into(),
+        key: "k".into(),
+        upload_id: id(1),
+    }));
     for (node, left) in [(2, 1), (2, 1), (1, 0)] {
-        world.run(Kind::Reclaimed(Reclaimed { data_ids: vec![id(1)], rows: vec![id(1)], node }));
+        world.run(CommandKind::Reclaimed(Reclaimed { data_ids: vec![id(1)], rows: vec![id(1)], node }));
         assert_eq!(world.rows(key::TAG_RECLAIM), left);
     }
 }
@@ -123,10 +135,10 @@ fn a_refused_put_leaves_nothing_behind() {
         VersionRecord { size: 11, ..version(2) },
         VersionRecord { kind: VersionKind::DeleteMarker.into(), ..version(2) },
         VersionRecord { kind: 77, ..version(2) },
-        VersionRecord { blobs_apart: true, size: 0, ..version(2) },
+        VersionRecord { has_blob_list: true, size: 0, ..version(2) },
     ] {
         let put = PutVersion { bucket: "b".into(), key: "k".into(), version: wrong, precondition: None };
-        assert_eq!(world.run(Kind::PutVersion(Box::new(put))), Outcome::InvalidRecord);
+        assert_eq!(world.run(CommandKind::PutVersion(Box::new(put))), Outcome::InvalidRecord);
         assert_eq!(world.reclaimed_now(), [id(2)]);
     }
     assert_eq!(world.rows(key::TAG_VERSION), 0);
@@ -178,7 +190,7 @@ fn preconditions_of_a_delete_apply_to_what_it_deletes() {
 }
 
 #[test]
-fn a_bucket_that_never_kept_versions_deletes_for_good() {
+fn an_unversioned_bucket_deletes_permanently() {
     for selector in [CURRENT, NULL] {
         let mut world = World::with_bucket(Versioning::Unversioned);
         world.put("k", 1);
@@ -213,7 +225,7 @@ fn clients_cannot_use_the_id_of_the_null_version() {
 }
 
 #[test]
-fn a_bucket_that_keeps_versions_adds_and_hides_and_uncovers() {
+fn a_versioned_bucket_adds_and_removes_versions_and_delete_markers() {
     let mut world = World::with_bucket(Versioning::Enabled);
     world.put("k", 1);
     world.put("k", 2);
@@ -250,8 +262,8 @@ fn a_suspended_bucket_replaces_the_null_version_only() {
     assert_eq!(world.versions("k"), "2");
 }
 
-/// It was the id after the newest, and so that of a version that had been deleted: whoever still knew that one read another
-/// object.
+/// Regression: apply used the id directly after the newest, which could be that of a deleted version. A client that
+/// still had that id then read a different object.
 #[test]
 fn an_id_from_a_slow_clock_is_moved_after_the_newest_and_not_given_out_twice() {
     let mut world = World::with_bucket(Versioning::Enabled);

@@ -1,5 +1,5 @@
-//! Random histories: the invariants hold after every batch, versions are as in a plain model, no blob is lost or
-//! leaked, and the rows are the same whether commands come in one batch or one by one.
+//! Property tests over random command histories: the invariants hold after every batch, versions match a simple model,
+//! no blob is lost or leaked, and batching does not affect the rows.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ struct ModelVersion {
     marker: bool,
 }
 
-/// S3's rules in plain form; it also makes the next commands.
+/// A reference model of S3's rules, which also generates the commands.
 struct Model {
     versioning: Versioning,
     keys: BTreeMap<String, Vec<ModelVersion>>,
@@ -83,7 +83,7 @@ impl Model {
         (!self.uploads.is_empty()).then(|| usize::from(upload) % self.uploads.len())
     }
 
-    fn put(&mut self, key: &str, content: u64, if_absent: bool) -> Kind {
+    fn put(&mut self, key: &str, content: u64, if_absent: bool) -> CommandKind {
         self.introduced.insert(id(content));
         if !(if_absent && self.has_object(key)) {
             self.add(key, vec![content]);
@@ -92,7 +92,7 @@ impl Model {
         super::put(key, content, Some(precondition))
     }
 
-    fn delete(&mut self, key: &str) -> Kind {
+    fn delete(&mut self, key: &str) -> CommandKind {
         let content = self.next(0);
         if self.versioning == Versioning::Unversioned {
             self.keys.remove(key);
@@ -103,13 +103,13 @@ impl Model {
     }
 
     /// Finds the version by the id in the store, since apply may have moved the proposed one.
-    fn delete_nth(&mut self, key: &str, nth: u8, world: &World) -> Option<Kind> {
+    fn delete_nth(&mut self, key: &str, nth: u8, world: &World) -> Option<CommandKind> {
         let list = self.keys.get_mut(key).filter(|list| usize::from(nth) < list.len())?;
         let seen = list.remove(nth.into());
         if seen.null {
             return Some(super::delete(key, Selector::Null(true), 1));
         }
-        let page = list::all_turns(|cursor| {
+        let page = list::run_to_end(|cursor| {
             list::versions(
                 &world.kv.snapshot(),
                 "b",
@@ -124,7 +124,7 @@ impl Model {
         Some(super::delete(key, Selector::Id(row.version.version_id), 1))
     }
 
-    fn put_part(&mut self, upload: u8, number: u8) -> Option<Kind> {
+    fn put_part(&mut self, upload: u8, number: u8) -> Option<CommandKind> {
         let content = self.next(0);
         let at = self.upload(upload)?;
         self.introduced.insert(id(content));
@@ -138,7 +138,7 @@ impl Model {
             md5: id(content),
             ..Default::default()
         };
-        Some(Kind::PutPart(Box::new(PutPart {
+        Some(CommandKind::PutPart(Box::new(PutPart {
             bucket: "b".into(),
             key: key.clone(),
             upload_id: id(*upload),
@@ -146,7 +146,7 @@ impl Model {
         })))
     }
 
-    fn complete(&mut self, upload: u8, chosen: u8) -> Option<Kind> {
+    fn complete(&mut self, upload: u8, chosen: u8) -> Option<CommandKind> {
         let content = self.next(0);
         let at = self.upload(upload)?;
         let (key, upload, parts) = self.uploads[at].clone();
@@ -160,7 +160,7 @@ impl Model {
             md5: id(parts.get(&number).copied().unwrap_or(0)),
             checksum: Vec::new(),
         };
-        Some(Kind::CompleteUpload(Box::new(CompleteUpload {
+        Some(CommandKind::CompleteUpload(Box::new(CompleteUpload {
             bucket: "b".into(),
             key,
             upload_id: id(upload),
@@ -171,7 +171,7 @@ impl Model {
     }
 
     /// The command for `op`, if one can be made now.
-    fn command(&mut self, op: &Op, world: &mut World) -> Option<Kind> {
+    fn command(&mut self, op: &Op, world: &mut World) -> Option<CommandKind> {
         let name = |key: u8| format!("k{key}");
         match *op {
             Op::Put { key, clock, if_absent } => {
@@ -197,13 +197,13 @@ impl Model {
                     key: name(key),
                     ..Default::default()
                 };
-                Some(Kind::CreateUpload(Box::new(CreateUpload { upload: record })))
+                Some(CommandKind::CreateUpload(Box::new(CreateUpload { upload: record })))
             }
             Op::PutPart { upload, number } => self.put_part(upload, number),
             Op::Complete { upload, parts } => self.complete(upload, parts),
             Op::Abort { upload } => {
                 let (key, upload, _) = self.uploads.remove(self.upload(upload)?);
-                Some(Kind::AbortUpload(AbortUpload { bucket: "b".into(), key, upload_id: id(upload) }))
+                Some(CommandKind::AbortUpload(AbortUpload { bucket: "b".into(), key, upload_id: id(upload) }))
             }
             Op::Reclaim => {
                 let mut queue =
@@ -212,7 +212,7 @@ impl Model {
                 let data_ids: Vec<_> = queue.iter().map(|released| released.blob.data_id).collect();
                 let rows = queue.iter().map(|released| released.row).collect();
                 self.introduced.retain(|id| !data_ids.contains(id));
-                Some(Kind::Reclaimed(Reclaimed { data_ids, rows, node: 0 }))
+                Some(CommandKind::Reclaimed(Reclaimed { data_ids, rows, node: 0 }))
             }
         }
     }
@@ -220,7 +220,7 @@ impl Model {
 
 fn stored(world: &World) -> BTreeMap<String, Vec<ModelVersion>> {
     let rows = world.kv.snapshot();
-    let page = list::all_turns(|cursor| {
+    let page = list::run_to_end(|cursor| {
         list::versions(&rows, "b", list::Query { max: 100_000, ..Default::default() }, None, cursor)
     });
     let mut keys: BTreeMap<String, Vec<ModelVersion>> = BTreeMap::new();
@@ -285,7 +285,7 @@ proptest! {
             let blobs: BTreeSet<_> = check_invariants(&world.kv.snapshot()).into_iter().collect();
             prop_assert_eq!(&blobs, &model.introduced, "a blob is lost or leaked after {:?}", op);
         }
-        // Once more, in the largest possible batches.
+        // Replay the history in the largest possible batches.
         let mut again = World::with_bucket(Versioning::Unversioned);
         let mut batch = Vec::new();
         for step in history {

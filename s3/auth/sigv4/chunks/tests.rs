@@ -300,8 +300,8 @@ impl Recorded {
     }
 }
 
-/// minio-go ends the trailers of an unsigned body with LF and two CR LF. The first empty line was taken for the end of
-/// the body and the second for surplus, so minio-go could upload nothing over TLS.
+/// Regression test: minio-go ends the trailers of an unsigned body with LF and two CR LF. The first empty line was
+/// taken for the end of the body and the second for excess data, so every minio-go upload over TLS failed.
 #[test]
 fn the_framing_of_each_sdk_decodes_however_it_is_split() {
     for recorded in RECORDED {

@@ -24,13 +24,13 @@ fn stats(second: u64, requests: u64, micros: u64) -> CoreStats {
 
 #[test]
 fn rates_and_percentiles_are_those_of_the_window() {
-    let board = Board::new(1);
-    board.publish(0, stats(10, 100, 1000));
+    let registry = StatsRegistry::new(1);
+    registry.publish(0, stats(10, 100, 1000));
     let mut later = stats(18, 100, 1000);
     later.requests[0].count = 900;
     later.latency[0].histogram.saturating_record_n(50, 800);
-    board.publish(0, later);
-    let status = gather(&NodeRecord::default(), &board, Vec::new());
+    registry.publish(0, later);
+    let status = gather(&NodeRecord::default(), &registry, Vec::new());
     let core = &status.cores[0];
     assert_eq!(core.requests_per_second, 100.0);
     assert_eq!((core.p50_us, core.p99_us), (50, 50));
@@ -39,11 +39,11 @@ fn rates_and_percentiles_are_those_of_the_window() {
 }
 
 #[test]
-fn the_wire_keeps_everything_and_json_names_enums() {
-    let board = Board::new(2);
-    board.publish(0, stats(10, 100, 1000));
-    board.publish(1, stats(10, 0, 1));
-    let status = gather(&NodeRecord::default(), &board, Vec::new());
+fn protobuf_round_trips_and_json_names_enums() {
+    let registry = StatsRegistry::new(2);
+    registry.publish(0, stats(10, 100, 1000));
+    registry.publish(1, stats(10, 0, 1));
+    let status = gather(&NodeRecord::default(), &registry, Vec::new());
     assert_eq!((status.cores.len(), &status.waits_for[0][..]), (2, "start"));
     assert_eq!(Status::decode(status.encode_to_vec().as_slice()).unwrap(), status);
     let json = serde_json::to_string(&status).unwrap();

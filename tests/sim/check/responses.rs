@@ -1,0 +1,51 @@
+//! Bounds the number of failed responses. Few may be 503 (`refusals.rs` validates each individually). A response that
+//! has begun must be finished, even during a shutdown's drain period, unless a fault aborted it or its client was slow
+//! under memory pressure.
+
+use engine::io::sim::{Fault, control};
+
+use super::availability::Required;
+use crate::history::History;
+
+/// Any run may have this many 503 responses, plus a fifth of all responses.
+const BUSY_ALLOWANCE: u64 = 10;
+
+/// Faults that never abort a response.
+const HARMLESS: [Fault; 5] =
+    [Fault::Clock, Fault::NoSpace, Fault::SlowDisk, Fault::HalfClose, Fault::Garbage];
+
+/// Checks all responses of a run.
+///
+/// # Errors
+/// More responses failed than faults and memory pressure explain.
+pub fn check(history: &History) -> Result<(), String> {
+    let happened = |fault: &Fault| control::fault_count(*fault) > 0;
+    let (busy, all) =
+        (history.responses.get(&503).copied().unwrap_or(0), history.responses.values().sum::<u64>());
+    // Each slow disk operation explains one write timeout, but no other 503.
+    let unknown = |(what, _): &(&String, &u64)| what.contains("The outcome of the write is unknown");
+    let unknown: u64 = history.refusals.iter().filter(unknown).map(|(_, count)| *count).sum();
+    let unexplained = busy.saturating_sub(unknown.min(control::fault_count(Fault::SlowDisk)));
+    if unexplained > BUSY_ALLOWANCE + all / 5 && control::fault_count(Fault::SyncError) == 0 {
+        return Err(format!("{busy} of {all} requests were refused with 503"));
+    }
+    let harmful = |fault: &Fault| !HARMLESS.contains(fault) && happened(fault);
+    let (broken_off, ended) = (history.aborted, control::evictions());
+    if broken_off > ended && !history.drain_timed_out && !Fault::ALL.iter().any(harmful) {
+        return Err(format!(
+            "{broken_off} responses were aborted without a fault; memory pressure explains only {ended}"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the responses to the requests that a cluster had to serve. No fault excuses their failure.
+///
+/// # Errors
+/// Too many were refused for overload.
+pub fn check_required(Required { requests, overloaded, .. }: Required) -> Result<(), String> {
+    if overloaded > BUSY_ALLOWANCE + requests / 5 {
+        return Err(format!("{overloaded} of {requests} requests were refused for overload"));
+    }
+    Ok(())
+}
