@@ -4,7 +4,7 @@ rule_files: [prometheus-alerts.yml]
 evaluation_interval: 1m
 
 tests:
-  # A healthy node raises nothing.
+  # A healthy node raises no alerts.
   - interval: 1m
     input_series:
       - {series: 'up{job="hamster",instance="a"}', values: '1x60'}
@@ -30,12 +30,12 @@ tests:
       - {alertname: HamsterDamagedSegment, eval_time: 60m, exp_alerts: []}
       - {alertname: HamsterFailedCommit, eval_time: 60m, exp_alerts: []}
       - {alertname: HamsterDiskFull, eval_time: 60m, exp_alerts: []}
-      - {alertname: HamsterDiskFillsUp, eval_time: 60m, exp_alerts: []}
+      - {alertname: HamsterDiskFillingUp, eval_time: 60m, exp_alerts: []}
       - {alertname: HamsterNoLeader, eval_time: 60m, exp_alerts: []}
       - {alertname: HamsterApplyLag, eval_time: 60m, exp_alerts: []}
       - {alertname: HamsterCoreBusy, eval_time: 60m, exp_alerts: []}
 
-  # One node is down, another waits for something, a third restarts every ten minutes.
+  # One node is down, another is not ready, and a third restarts every ten minutes.
   - interval: 1m
     input_series:
       - {series: 'up{job="hamster",instance="a"}', values: '1x10 0x10'}
@@ -56,12 +56,12 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: critical, instance: b}
-            exp_annotations: {summary: b runs but does not serve, runbook_url: docs/MONITORING.md#hamsternotready}
+            exp_annotations: {summary: b is running but not ready, runbook_url: docs/MONITORING.md#hamsternotready}
       - alertname: HamsterMasterKeyMissing
         eval_time: 15m
         exp_alerts:
           - exp_labels: {severity: critical, instance: b}
-            exp_annotations: {summary: b does not have a master key with which the cluster encrypts, runbook_url: docs/MONITORING.md#hamstermasterkeymissing}
+            exp_annotations: {summary: b is missing a master key that the cluster uses, runbook_url: docs/MONITORING.md#hamstermasterkeymissing}
       - alertname: HamsterDiskFault
         eval_time: 15m
         exp_alerts:
@@ -78,7 +78,7 @@ tests:
           - exp_labels: {severity: warning, instance: c}
             exp_annotations: {summary: c restarted 3 times within an hour, runbook_url: docs/MONITORING.md#hamsterrestarts}
 
-  # A disk that fails: rot, a sync error, and one request in a hundred ends with 500.
+  # A failing disk: corruption, a sync error, blobs without redundancy, and some requests that fail with 500.
   - interval: 1m
     input_series:
       - {series: 'hamster_corrupt_reads_total{instance="a",core="0"}', values: '0x10 1x20'}
@@ -95,29 +95,29 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: a read other bytes from a disk than were written, runbook_url: docs/MONITORING.md#hamstercorruptread}
+            exp_annotations: {summary: a read a block with a checksum mismatch, runbook_url: docs/MONITORING.md#hamstercorruptread}
       - alertname: HamsterFailedCommit
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations: {summary: a could not write or sync a group commit, runbook_url: docs/MONITORING.md#hamsterfailedcommit}
-      - alertname: HamsterCriticalBlobs
+      - alertname: HamsterNoRedundancy
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: 'The loss of one more node would destroy 7 blobs, says a', runbook_url: docs/MONITORING.md#hamstercriticalblobs}
+            exp_annotations: {summary: 'a reports 7 blobs with no redundancy left', runbook_url: docs/MONITORING.md#hamsternoredundancy}
       - alertname: HamsterDamagedSegment
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
-            exp_annotations: {summary: a found 3 damaged places in its segments, runbook_url: docs/MONITORING.md#hamsterdamagedsegment}
+            exp_annotations: {summary: a found 3 damaged regions in its segments, runbook_url: docs/MONITORING.md#hamsterdamagedsegment}
       - alertname: HamsterServerErrors
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations: {summary: 0.6667% of the requests to a fail with a server error, runbook_url: docs/MONITORING.md#hamsterservererrors}
 
-  # A disk fills up within a day, another one is full.
+  # One disk is slow and will be full within a day. Another is already full.
   - interval: 1m
     input_series:
       - {series: 'hamster_disk_available_bytes{instance="a"}', values: '1e10-1e7x120'}
@@ -130,28 +130,28 @@ tests:
       - {series: 'hamster_commit_duration_seconds_bucket{instance="a",core="0",le="0.5"}', values: '0+100x120'}
       - {series: 'hamster_commit_duration_seconds_bucket{instance="a",core="0",le="+Inf"}', values: '0+100x120'}
     alert_rule_test:
-      - alertname: HamsterDiskFillsUp
+      - alertname: HamsterDiskFillingUp
         eval_time: 90m
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: The disk of a will be full within a day, runbook_url: docs/MONITORING.md#hamsterdiskfillsup}
+            exp_annotations: {summary: The disk of a will be full within a day, runbook_url: docs/MONITORING.md#hamsterdiskfillingup}
       - alertname: HamsterDiskFull
         eval_time: 90m
         exp_alerts:
           - exp_labels: {severity: critical, instance: b}
-            exp_annotations: {summary: 'b refuses writes: its disk has 256MiB left', runbook_url: docs/MONITORING.md#hamsterdiskfull}
+            exp_annotations: {summary: 'b cannot store new data: its disk has 256MiB left', runbook_url: docs/MONITORING.md#hamsterdiskfull}
       - alertname: HamsterApplyLag
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: a is 30000 entries behind its Raft log, runbook_url: docs/MONITORING.md#hamsterapplylag}
+            exp_annotations: {summary: a has 30000 unapplied Raft log entries, runbook_url: docs/MONITORING.md#hamsterapplylag}
       - alertname: HamsterSlowDisk
         eval_time: 60m
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: One in a hundred group commits of a takes over 475ms, runbook_url: docs/MONITORING.md#hamsterslowdisk}
+            exp_annotations: {summary: The p99 group commit time of a is 475ms, runbook_url: docs/MONITORING.md#hamsterslowdisk}
 
-  # Overload: 503 for one request in twenty, a busy core, full buffers, refused connections, lost log lines.
+  # Overload: 503 for one request in twenty, a busy core, full buffers, refused connections, dropped log lines.
   - interval: 1m
     input_series:
       - {series: 'hamster_requests_total{instance="a",core="0",operation="PutObject",status="200"}', values: '0+95x60'}
@@ -167,7 +167,7 @@ tests:
         eval_time: 50m
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: a answers 5% of its requests with 503, runbook_url: docs/MONITORING.md#hamsterslowdown}
+            exp_annotations: {summary: a rejects 5% of its requests with 503, runbook_url: docs/MONITORING.md#hamsterslowdown}
       - alertname: HamsterCoreBusy
         eval_time: 50m
         exp_alerts:
@@ -177,13 +177,15 @@ tests:
         eval_time: 50m
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, core: '0'}
-            exp_annotations: {summary: Bodies wait for buffers on core 0 of a, runbook_url: docs/MONITORING.md#hamsterbuffersfull}
+            exp_annotations: {summary: Body buffers are over 90% full on core 0 of a, runbook_url: docs/MONITORING.md#hamsterbuffersfull}
       - alertname: HamsterConnectionsRefused
         eval_time: 50m
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: a closes new connections at its limit, runbook_url: docs/MONITORING.md#hamsterconnectionsrefused}
+            exp_annotations: {summary: a is refusing connections at its connection limit, runbook_url: docs/MONITORING.md#hamsterconnectionsrefused}
       - {alertname: HamsterAccessLogDropped, eval_time: 49m, exp_alerts: []}
+
+  # One node has a skewed clock and keeps logging errors. Another is healthy.
   - interval: 1m
     input_series:
       - {series: 'hamster_clock_skew_seconds{instance="a"}', values: '-40x60'}

@@ -1,7 +1,7 @@
-# Alert rules for Prometheus. What to do about each is in docs/MONITORING.md under its name.
+# Alert rules for Prometheus. docs/MONITORING.md has a runbook for each alert.
 #
-# They expect that the admin ports are scraped under `job_name: hamster`. A rule is one line per field, so that
-# src/telemetry/metrics/monitoring_tests.rs can compare it with the metrics that a node has.
+# Scrape the admin ports under `job_name: hamster`. Keep each field of a rule on one line:
+# src/telemetry/metrics/monitoring_tests.rs parses this file and checks it against the exported metrics.
 
 groups:
   - name: hamster-availability
@@ -18,14 +18,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} runs but does not serve"
+          summary: "{{ $labels.instance }} is running but not ready"
           runbook_url: docs/MONITORING.md#hamsternotready
       - alert: HamsterMasterKeyMissing
         expr: hamster_master_key_missing == 1
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not have a master key with which the cluster encrypts"
+          summary: "{{ $labels.instance }} is missing a master key that the cluster uses"
           runbook_url: docs/MONITORING.md#hamstermasterkeymissing
       - alert: HamsterPeerUnreachable
         expr: hamster_peer_up == 0
@@ -59,14 +59,14 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} answers {{ $value | humanizePercentage }} of its requests with 503"
+          summary: "{{ $labels.instance }} rejects {{ $value | humanizePercentage }} of its requests with 503"
           runbook_url: docs/MONITORING.md#hamsterslowdown
       - alert: HamsterConnectionsRefused
         expr: sum by (instance) (rate(hamster_connections_refused_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} closes new connections at its limit"
+          summary: "{{ $labels.instance }} is refusing connections at its connection limit"
           runbook_url: docs/MONITORING.md#hamsterconnectionsrefused
 
   - name: hamster-data
@@ -75,13 +75,13 @@ groups:
         expr: sum by (instance) (increase(hamster_corrupt_reads_total[1h])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} read other bytes from a disk than were written"
+          summary: "{{ $labels.instance }} read a block with a checksum mismatch"
           runbook_url: docs/MONITORING.md#hamstercorruptread
       - alert: HamsterDamagedSegment
         expr: sum by (instance) (hamster_damaged_regions) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} found {{ $value }} damaged places in its segments"
+          summary: "{{ $labels.instance }} found {{ $value }} damaged regions in its segments"
           runbook_url: docs/MONITORING.md#hamsterdamagedsegment
       - alert: HamsterFailedCommit
         expr: sum by (instance) (increase(hamster_failed_commits_total[15m])) > 0
@@ -89,13 +89,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} could not write or sync a group commit"
           runbook_url: docs/MONITORING.md#hamsterfailedcommit
-      - alert: HamsterCriticalBlobs
+      - alert: HamsterNoRedundancy
         expr: sum by (instance) (hamster_degraded_blobs{state="critical"}) > 0
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "The loss of one more node would destroy {{ $value }} blobs, says {{ $labels.instance }}"
-          runbook_url: docs/MONITORING.md#hamstercriticalblobs
+          summary: "{{ $labels.instance }} reports {{ $value }} blobs with no redundancy left"
+          runbook_url: docs/MONITORING.md#hamsternoredundancy
 
   - name: hamster-disk
     rules:
@@ -104,29 +104,29 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes: its disk has {{ $value | humanize1024 }}B left"
+          summary: "{{ $labels.instance }} cannot store new data: its disk has {{ $value | humanize1024 }}B left"
           runbook_url: docs/MONITORING.md#hamsterdiskfull
-      - alert: HamsterDiskFillsUp
+      - alert: HamsterDiskFillingUp
         expr: predict_linear(hamster_disk_available_bytes[6h], 24 * 3600) < hamster_disk_reserve_bytes and hamster_disk_available_bytes > hamster_disk_reserve_bytes
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within a day"
-          runbook_url: docs/MONITORING.md#hamsterdiskfillsup
+          runbook_url: docs/MONITORING.md#hamsterdiskfillingup
       - alert: HamsterSlowDisk
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(hamster_commit_duration_seconds_bucket[10m]))) > 0.25
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred group commits of {{ $labels.instance }} takes over {{ $value | humanizeDuration }}"
+          summary: "The p99 group commit time of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           runbook_url: docs/MONITORING.md#hamsterslowdisk
-      - alert: HamsterReclaimBehind
+      - alert: HamsterCompactionLag
         expr: sum by (instance) (hamster_dead_bytes) > 1e9 and sum by (instance) (hamster_dead_bytes) > 2 * sum by (instance) (hamster_live_bytes)
         for: 2h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} holds {{ $value | humanize1024 }}B that should have been reclaimed"
-          runbook_url: docs/MONITORING.md#hamsterreclaimbehind
+          summary: "{{ $labels.instance }} holds {{ $value | humanize1024 }}B of dead data that compaction has not reclaimed"
+          runbook_url: docs/MONITORING.md#hamstercompactionlag
 
   - name: hamster-metadata
     rules:
@@ -135,7 +135,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no Raft leader: nothing can be written"
+          summary: "{{ $labels.instance }} has no Raft leader with a quorum: reads and writes fail"
           runbook_url: docs/MONITORING.md#hamsternoleader
       - alert: HamsterClockSkew
         expr: hamster_clock_skew_seconds > 2 or hamster_clock_skew_seconds < -2
@@ -156,22 +156,22 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is {{ $value }} entries behind its Raft log"
+          summary: "{{ $labels.instance }} has {{ $value }} unapplied Raft log entries"
           runbook_url: docs/MONITORING.md#hamsterapplylag
-      - alert: HamsterSnapshotLate
+      - alert: HamsterSnapshotOverdue
         expr: hamster_raft_applied_index - hamster_raft_snapshot_index > 500000
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "The last snapshot of {{ $labels.instance }} is {{ $value }} entries old"
-          runbook_url: docs/MONITORING.md#hamstersnapshotlate
-      - alert: HamsterStoreStalls
+          runbook_url: docs/MONITORING.md#hamstersnapshotoverdue
+      - alert: HamsterMetadataStoreStalls
         expr: rate(hamster_metadata_store_stalls_total[10m]) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "The metadata store of {{ $labels.instance }} stalls {{ $value | humanize }} times a second"
-          runbook_url: docs/MONITORING.md#hamsterstorestalls
+          runbook_url: docs/MONITORING.md#hamstermetadatastorestalls
 
   - name: hamster-load
     rules:
@@ -187,7 +187,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Bodies wait for buffers on core {{ $labels.core }} of {{ $labels.instance }}"
+          summary: "Body buffers are over 90% full on core {{ $labels.core }} of {{ $labels.instance }}"
           runbook_url: docs/MONITORING.md#hamsterbuffersfull
       - alert: HamsterAccessLogDropped
         expr: increase(hamster_access_log_dropped_total[15m]) > 0
