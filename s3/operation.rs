@@ -3,7 +3,7 @@
 //! and the handler for it. [`crate::route`], `dispatch` in `op`, metrics, authorisation and the refusal of
 //! headers all use this table, so a new operation is a row here and a file in `op/`.
 //!
-//! All of AWS's operations are listed. `refused::not_implemented` handles the operations that Hamster lacks, so a
+//! All of AWS's operations are listed. `not_implemented::not_implemented` handles the operations that Hamster lacks, so a
 //! subresource is never mistaken for the plain request.
 //!
 //! Source: AWS, "Amazon S3 API Reference", "Actions"; "Actions, resources, and condition keys for Amazon S3".
@@ -100,84 +100,84 @@ pub struct Row {
 macro_rules! operations {
     ($then:ident) => {
         $then! {
-            ListDirectoryBuckets Service Get ["directory-buckets"] "s3express:ListAllMyDirectoryBuckets" Other [] refused::not_implemented;
+            ListDirectoryBuckets Service Get ["directory-buckets"] "s3express:ListAllMyDirectoryBuckets" Other [] not_implemented::not_implemented;
             ListBuckets Service Get [] "s3:ListAllMyBuckets" List [] buckets::list;
-            WriteGetObjectResponse Service Post [] "s3-object-lambda:WriteGetObjectResponse" Other [] refused::not_implemented;
+            WriteGetObjectResponse Service Post [] "s3-object-lambda:WriteGetObjectResponse" Other [] not_implemented::not_implemented;
 
             PreflightRequest Any Options [] "" Other [] browser::preflight;
 
             GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] unconfigured::response;
-            PutBucketAccelerateConfiguration Bucket Put ["accelerate"] "s3:PutAccelerateConfiguration" Other [] refused::not_implemented;
+            PutBucketAccelerateConfiguration Bucket Put ["accelerate"] "s3:PutAccelerateConfiguration" Other [] not_implemented::not_implemented;
             GetBucketAcl Bucket Get ["acl"] "s3:GetBucketAcl" Other [] acl::get;
             PutBucketAcl Bucket Put ["acl"] "s3:PutBucketAcl" Other [] acl::put;
             GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::response;
             ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::response;
-            PutBucketAnalyticsConfiguration Bucket Put ["analytics"] "s3:PutAnalyticsConfiguration" Other [] refused::not_implemented;
-            DeleteBucketAnalyticsConfiguration Bucket Delete ["analytics"] "s3:PutAnalyticsConfiguration" Other [] refused::not_implemented;
-            GetBucketAbac Bucket Get ["abac"] "s3:GetBucketAbac" Other [] refused::not_implemented;
-            PutBucketAbac Bucket Put ["abac"] "s3:PutBucketAbac" Other [] refused::not_implemented;
+            PutBucketAnalyticsConfiguration Bucket Put ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketAnalyticsConfiguration Bucket Delete ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
+            GetBucketAbac Bucket Get ["abac"] "s3:GetBucketAbac" Other [] not_implemented::not_implemented;
+            PutBucketAbac Bucket Put ["abac"] "s3:PutBucketAbac" Other [] not_implemented::not_implemented;
             GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] unconfigured::response;
-            PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] refused::not_implemented;
-            DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] refused::not_implemented;
-            GetBucketDefaultStorageClass Bucket Get ["default-storage-class"] "s3:GetBucketDefaultStorageClass" Other [] refused::not_implemented;
-            PutBucketDefaultStorageClass Bucket Put ["default-storage-class"] "s3:PutBucketDefaultStorageClass" Other [] refused::not_implemented;
+            PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] not_implemented::not_implemented;
+            DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] not_implemented::not_implemented;
+            GetBucketDefaultStorageClass Bucket Get ["default-storage-class"] "s3:GetBucketDefaultStorageClass" Other [] not_implemented::not_implemented;
+            PutBucketDefaultStorageClass Bucket Put ["default-storage-class"] "s3:PutBucketDefaultStorageClass" Other [] not_implemented::not_implemented;
             GetBucketEncryption Bucket Get ["encryption"] "s3:GetEncryptionConfiguration" Other [] encryption::get;
             PutBucketEncryption Bucket Put ["encryption"] "s3:PutEncryptionConfiguration" Other [] encryption::put;
             DeleteBucketEncryption Bucket Delete ["encryption"] "s3:PutEncryptionConfiguration" Other [] encryption::delete;
             GetBucketIntelligentTieringConfiguration Bucket Get ["intelligent-tiering", "id"] "s3:GetIntelligentTieringConfiguration" Other [] unconfigured::response;
             ListBucketIntelligentTieringConfigurations Bucket Get ["intelligent-tiering"] "s3:GetIntelligentTieringConfiguration" Other [] unconfigured::response;
-            PutBucketIntelligentTieringConfiguration Bucket Put ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] refused::not_implemented;
-            DeleteBucketIntelligentTieringConfiguration Bucket Delete ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] refused::not_implemented;
+            PutBucketIntelligentTieringConfiguration Bucket Put ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketIntelligentTieringConfiguration Bucket Delete ["intelligent-tiering"] "s3:PutIntelligentTieringConfiguration" Other [] not_implemented::not_implemented;
             GetBucketInventoryConfiguration Bucket Get ["inventory", "id"] "s3:GetInventoryConfiguration" Other [] unconfigured::response;
             ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] unconfigured::response;
-            PutBucketInventoryConfiguration Bucket Put ["inventory"] "s3:PutInventoryConfiguration" Other [] refused::not_implemented;
-            DeleteBucketInventoryConfiguration Bucket Delete ["inventory"] "s3:PutInventoryConfiguration" Other [] refused::not_implemented;
+            PutBucketInventoryConfiguration Bucket Put ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketInventoryConfiguration Bucket Delete ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
             GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] unconfigured::response;
-            PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] refused::not_implemented;
-            DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] refused::not_implemented;
+            PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] not_implemented::not_implemented;
             GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] unconfigured::response;
-            PutBucketLogging Bucket Put ["logging"] "s3:PutBucketLogging" Other [] refused::not_implemented;
-            GetBucketMetadataConfiguration Bucket Get ["metadataConfiguration"] "s3:GetBucketMetadataTableConfiguration" Other [] refused::not_implemented;
-            CreateBucketMetadataConfiguration Bucket Post ["metadataConfiguration"] "s3:CreateBucketMetadataTableConfiguration" Other [] refused::not_implemented;
-            DeleteBucketMetadataConfiguration Bucket Delete ["metadataConfiguration"] "s3:DeleteBucketMetadataTableConfiguration" Other [] refused::not_implemented;
-            UpdateBucketMetadataAnnotationTableConfiguration Bucket Put ["metadataAnnotationTable"] "s3:UpdateBucketMetadataAnnotationTableConfiguration" Other [] refused::not_implemented;
-            UpdateBucketMetadataInventoryTableConfiguration Bucket Put ["metadataInventoryTable"] "s3:UpdateBucketMetadataInventoryTableConfiguration" Other [] refused::not_implemented;
-            UpdateBucketMetadataJournalTableConfiguration Bucket Put ["metadataJournalTable"] "s3:UpdateBucketMetadataJournalTableConfiguration" Other [] refused::not_implemented;
-            GetBucketMetadataTableConfiguration Bucket Get ["metadataTable"] "s3:GetBucketMetadataTableConfiguration" Other [] refused::not_implemented;
-            CreateBucketMetadataTableConfiguration Bucket Post ["metadataTable"] "s3:CreateBucketMetadataTableConfiguration" Other [] refused::not_implemented;
-            DeleteBucketMetadataTableConfiguration Bucket Delete ["metadataTable"] "s3:DeleteBucketMetadataTableConfiguration" Other [] refused::not_implemented;
+            PutBucketLogging Bucket Put ["logging"] "s3:PutBucketLogging" Other [] not_implemented::not_implemented;
+            GetBucketMetadataConfiguration Bucket Get ["metadataConfiguration"] "s3:GetBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
+            CreateBucketMetadataConfiguration Bucket Post ["metadataConfiguration"] "s3:CreateBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketMetadataConfiguration Bucket Delete ["metadataConfiguration"] "s3:DeleteBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
+            UpdateBucketMetadataAnnotationTableConfiguration Bucket Put ["metadataAnnotationTable"] "s3:UpdateBucketMetadataAnnotationTableConfiguration" Other [] not_implemented::not_implemented;
+            UpdateBucketMetadataInventoryTableConfiguration Bucket Put ["metadataInventoryTable"] "s3:UpdateBucketMetadataInventoryTableConfiguration" Other [] not_implemented::not_implemented;
+            UpdateBucketMetadataJournalTableConfiguration Bucket Put ["metadataJournalTable"] "s3:UpdateBucketMetadataJournalTableConfiguration" Other [] not_implemented::not_implemented;
+            GetBucketMetadataTableConfiguration Bucket Get ["metadataTable"] "s3:GetBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
+            CreateBucketMetadataTableConfiguration Bucket Post ["metadataTable"] "s3:CreateBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketMetadataTableConfiguration Bucket Delete ["metadataTable"] "s3:DeleteBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
             GetBucketMetricsConfiguration Bucket Get ["metrics", "id"] "s3:GetMetricsConfiguration" Other [] unconfigured::response;
             ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] unconfigured::response;
-            PutBucketMetricsConfiguration Bucket Put ["metrics"] "s3:PutMetricsConfiguration" Other [] refused::not_implemented;
-            DeleteBucketMetricsConfiguration Bucket Delete ["metrics"] "s3:PutMetricsConfiguration" Other [] refused::not_implemented;
+            PutBucketMetricsConfiguration Bucket Put ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketMetricsConfiguration Bucket Delete ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
             GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] unconfigured::response;
-            PutBucketNotificationConfiguration Bucket Put ["notification"] "s3:PutBucketNotification" Other [] refused::not_implemented;
+            PutBucketNotificationConfiguration Bucket Put ["notification"] "s3:PutBucketNotification" Other [] not_implemented::not_implemented;
             GetObjectLockConfiguration Bucket Get ["object-lock"] "s3:GetBucketObjectLockConfiguration" Other [] locking::get_configuration;
             PutObjectLockConfiguration Bucket Put ["object-lock"] "s3:PutBucketObjectLockConfiguration" Other [] locking::put_configuration;
             GetBucketOwnershipControls Bucket Get ["ownershipControls"] "s3:GetBucketOwnershipControls" Other [] acl::get_ownership;
             PutBucketOwnershipControls Bucket Put ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] acl::put_ownership;
-            DeleteBucketOwnershipControls Bucket Delete ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] refused::not_implemented;
+            DeleteBucketOwnershipControls Bucket Delete ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] not_implemented::not_implemented;
             GetBucketPolicy Bucket Get ["policy"] "s3:GetBucketPolicy" Other [] unconfigured::response;
-            PutBucketPolicy Bucket Put ["policy"] "s3:PutBucketPolicy" Other [] refused::not_implemented;
-            DeleteBucketPolicy Bucket Delete ["policy"] "s3:DeleteBucketPolicy" Other [] refused::not_implemented;
+            PutBucketPolicy Bucket Put ["policy"] "s3:PutBucketPolicy" Other [] not_implemented::not_implemented;
+            DeleteBucketPolicy Bucket Delete ["policy"] "s3:DeleteBucketPolicy" Other [] not_implemented::not_implemented;
             GetBucketPolicyStatus Bucket Get ["policyStatus"] "s3:GetBucketPolicyStatus" Other [] unconfigured::response;
             GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] unconfigured::response;
-            PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] refused::not_implemented;
-            DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] refused::not_implemented;
+            PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] not_implemented::not_implemented;
+            DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] not_implemented::not_implemented;
             GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] unconfigured::response;
-            PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] refused::not_implemented;
-            DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] refused::not_implemented;
+            PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
+            DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
             GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] unconfigured::response;
-            PutBucketRequestPayment Bucket Put ["requestPayment"] "s3:PutBucketRequestPayment" Other [] refused::not_implemented;
-            CreateSession Bucket Get ["session"] "s3express:CreateSession" Other [] refused::not_implemented;
+            PutBucketRequestPayment Bucket Put ["requestPayment"] "s3:PutBucketRequestPayment" Other [] not_implemented::not_implemented;
+            CreateSession Bucket Get ["session"] "s3express:CreateSession" Other [] not_implemented::not_implemented;
             GetBucketTagging Bucket Get ["tagging"] "s3:GetBucketTagging" Other [] tagging::get_of_bucket;
             PutBucketTagging Bucket Put ["tagging"] "s3:PutBucketTagging" Other [] tagging::put_of_bucket;
             DeleteBucketTagging Bucket Delete ["tagging"] "s3:PutBucketTagging" Other [] tagging::delete_of_bucket;
             GetBucketVersioning Bucket Get ["versioning"] "s3:GetBucketVersioning" Other [] versioning::get;
             PutBucketVersioning Bucket Put ["versioning"] "s3:PutBucketVersioning" Other [] versioning::put;
             GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] unconfigured::response;
-            PutBucketWebsite Bucket Put ["website"] "s3:PutBucketWebsite" Other [] refused::not_implemented;
-            DeleteBucketWebsite Bucket Delete ["website"] "s3:DeleteBucketWebsite" Other [] refused::not_implemented;
+            PutBucketWebsite Bucket Put ["website"] "s3:PutBucketWebsite" Other [] not_implemented::not_implemented;
+            DeleteBucketWebsite Bucket Delete ["website"] "s3:DeleteBucketWebsite" Other [] not_implemented::not_implemented;
             GetBucketLocation Bucket Get ["location"] "s3:GetBucketLocation" Other [] buckets::location;
             ListMultipartUploads Bucket Get ["uploads"] "s3:ListBucketMultipartUploads" List [] list_uploads::uploads;
             ListObjectVersions Bucket Get ["versions"] "s3:ListBucketVersions" List [] list_versions::list;
@@ -191,31 +191,31 @@ macro_rules! operations {
 
             GetObjectAcl Object Get ["acl"] "s3:GetObjectAcl" Other [] acl::get;
             PutObjectAcl Object Put ["acl"] "s3:PutObjectAcl" Other [] acl::put;
-            GetObjectAnnotation Object Get ["annotation", "annotationName"] "s3:GetObjectAnnotation" Other [] refused::not_implemented;
-            ListObjectAnnotations Object Get ["annotation"] "s3:ListObjectAnnotations" Other [] refused::not_implemented;
-            PutObjectAnnotation Object Put ["annotation"] "s3:PutObjectAnnotation" Other [] refused::not_implemented;
-            DeleteObjectAnnotation Object Delete ["annotation"] "s3:DeleteObjectAnnotation" Other [] refused::not_implemented;
+            GetObjectAnnotation Object Get ["annotation", "annotationName"] "s3:GetObjectAnnotation" Other [] not_implemented::not_implemented;
+            ListObjectAnnotations Object Get ["annotation"] "s3:ListObjectAnnotations" Other [] not_implemented::not_implemented;
+            PutObjectAnnotation Object Put ["annotation"] "s3:PutObjectAnnotation" Other [] not_implemented::not_implemented;
+            DeleteObjectAnnotation Object Delete ["annotation"] "s3:DeleteObjectAnnotation" Other [] not_implemented::not_implemented;
             GetObjectAttributes Object Get ["attributes"] "s3:GetObjectAttributes" Other [ClientKey] attributes::get;
-            UpdateObjectEncryption Object Put ["encryption"] "s3:UpdateObjectEncryption" Other [] refused::not_implemented;
+            UpdateObjectEncryption Object Put ["encryption"] "s3:UpdateObjectEncryption" Other [] not_implemented::not_implemented;
             GetObjectLegalHold Object Get ["legal-hold"] "s3:GetObjectLegalHold" Other [] locking::get_legal_hold;
             PutObjectLegalHold Object Put ["legal-hold"] "s3:PutObjectLegalHold" Other [] locking::put_legal_hold;
-            RenameObject Object Put ["renameObject"] "s3express:CreateSession" Other [] refused::not_implemented;
-            RestoreObject Object Post ["restore"] "s3:RestoreObject" Other [] refused::not_implemented;
+            RenameObject Object Put ["renameObject"] "s3express:CreateSession" Other [] not_implemented::not_implemented;
+            RestoreObject Object Post ["restore"] "s3:RestoreObject" Other [] not_implemented::not_implemented;
             GetObjectRetention Object Get ["retention"] "s3:GetObjectRetention" Other [] locking::get_retention;
             PutObjectRetention Object Put ["retention"] "s3:PutObjectRetention" Other [] locking::put_retention;
-            SelectObjectContent Object Post ["select"] "s3:GetObject" Other [] refused::not_implemented;
+            SelectObjectContent Object Post ["select"] "s3:GetObject" Other [] not_implemented::not_implemented;
             GetObjectTagging Object Get ["tagging"] "s3:GetObjectTagging" Other [] tagging::get_of_object;
             PutObjectTagging Object Put ["tagging"] "s3:PutObjectTagging" Other [] tagging::put_of_object;
             DeleteObjectTagging Object Delete ["tagging"] "s3:DeleteObjectTagging" Other [] tagging::delete_of_object;
-            GetObjectTorrent Object Get ["torrent"] "s3:GetObjectTorrent" Other [] refused::not_implemented;
+            GetObjectTorrent Object Get ["torrent"] "s3:GetObjectTorrent" Other [] not_implemented::not_implemented;
             CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [ClientKey, Encryption, ObjectLock, Tags] multipart::create;
-            GetPart Object Get ["uploadId", "part"] "s3:GetObject" Other [] refused::not_implemented;
+            GetPart Object Get ["uploadId", "part"] "s3:GetObject" Other [] not_implemented::not_implemented;
             ListParts Object Get ["uploadId"] "s3:ListMultipartUploadParts" List [ClientKey] list_uploads::parts;
             UploadPartCopy Object Put ["uploadId", "partNumber", "x-amz-copy-source"] "s3:PutObject" Put [ClientKey] copy::part;
             UploadPart Object Put ["uploadId", "partNumber"] "s3:PutObject" Put [ClientKey] multipart::upload_part;
             CompleteMultipartUpload Object Post ["uploadId"] "s3:PutObject" Other [ClientKey, Encryption] complete::complete;
             AbortMultipartUpload Object Delete ["uploadId"] "s3:AbortMultipartUpload" Other [] multipart::abort;
-            AppendObject Object Put ["append"] "s3:PutObject" Other [] refused::not_implemented;
+            AppendObject Object Put ["append"] "s3:PutObject" Other [] not_implemented::not_implemented;
             GetObject Object Get [] "s3:GetObject" Get [ClientKey] get_object::get;
             HeadObject Object Head [] "s3:GetObject" Get [ClientKey] get_object::head;
             CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [ClientKey, Encryption, ObjectLock, Tags] copy::object;

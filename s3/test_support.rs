@@ -7,7 +7,7 @@ use std::sync::Arc;
 use engine::io::{DiskSpace, Listener, Stream, block_on, unix_ms};
 use engine::segment::{Config, Files};
 use engine::shard::{self, ByteStore, ClusterView, Home};
-use engine::transport::links::Links;
+use engine::transport::link_pool::Links;
 use hmac::Mac;
 use raft::GroupConfig;
 use raft::state::kv::MemoryKv;

@@ -17,8 +17,8 @@
 
 #![allow(unsafe_code)]
 
+use super::autotune::Autotuner;
 use super::blocks::BLOCK;
-use super::faster::Autotuner;
 #[cfg(target_arch = "x86_64")]
 use super::lanes::x86::{Avx2, Avx512};
 use super::lanes::{Cpu, Lanes, Vectors, gather, scatter};

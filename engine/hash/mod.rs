@@ -7,9 +7,9 @@
 //! Guarantees: a digest does not depend on how the bytes were split or on the other streams. A lone stream never waits.
 //! Comparing digests is up to the caller.
 
+mod autotune;
 mod blocks;
 mod crc32c;
-mod faster;
 mod lanes;
 mod md5;
 mod service;

@@ -14,7 +14,7 @@ mod health;
 #[cfg(not(sim))]
 mod host;
 mod mailbox;
-mod pace;
+mod pacer;
 #[cfg(sim)]
 pub mod sim;
 mod space;
@@ -35,7 +35,7 @@ pub use machine::{
     spawn_worker, sync_dir, unix_ms, yield_if_needed,
 };
 pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
-pub use pace::{Pacer, Writer, Writers};
+pub use pacer::{Pacer, Writer, Writers};
 #[cfg(sim)]
 use sim as machine;
 pub use space::{Claim, DiskSpace};

@@ -2,13 +2,13 @@
 //!
 //! Compaction appends a segment's live records to the log through ordinary group commits. The segment is reused only
 //! when all copies are durable and its last reader has finished. In the meantime it is shadowed, and extends the range
-//! of new tombstones ([`super::logs`]).
+//! of new tombstones ([`super::log_usage`]).
 
 use std::rc::Rc;
 
 use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
 use super::log::Shared;
-use super::logs::Stage;
+use super::log_usage::Stage;
 use super::open::ReadRange;
 use super::recovery::Damage;
 use super::state::{blob_slot, key_of};

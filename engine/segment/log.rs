@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use super::batch::{Batch, BatchLocation, NewRecord, Outcome, Queue, Ticket};
-use super::files::Files;
-use super::logs::Stage;
+use super::file_cache::Files;
+use super::log_usage::Stage;
 use super::prepare::{Pool, PreparedSegment};
 use super::recovery::Report;
 use super::state::State;

@@ -18,10 +18,10 @@
 mod batch;
 mod compact;
 mod extent;
-mod files;
+mod file_cache;
 mod index;
 mod log;
-mod logs;
+mod log_usage;
 mod names;
 mod open;
 mod prepare;
@@ -35,7 +35,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use extent::Reservation;
-pub use files::Files;
+pub use file_cache::Files;
 pub use index::{Index, Key, Slot};
 pub use names::{core_dir, segment_path};
 #[cfg(fuzzing)]

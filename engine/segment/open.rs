@@ -39,7 +39,7 @@ use std::rc::Rc;
 
 use super::extent::Extents;
 use super::log::{ActiveSegment, Shared};
-use super::logs::Stage;
+use super::log_usage::Stage;
 use super::names::{self, Role, file_name};
 use super::prepare::PreparedSegment;
 use super::recovery::{BatchAction, Damage, ParsedBatch, Report, decide, later_batch, read_batch};

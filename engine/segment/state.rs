@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::batch::{Moved, PendingEntry};
 use super::extent::Extents;
 use super::index::{Index, Key, Slot};
-use super::logs::Logs;
+use super::log_usage::Logs;
 use crate::format::{EntryKind, HEADER_BYTES, Publish, SegmentEntry, UNIT_BYTES, record_bytes};
 use crate::ids::DataId;
 

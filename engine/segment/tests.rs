@@ -3,7 +3,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use super::log::Fail;
-use super::logs::Stage;
+use super::log_usage::Stage;
 use super::*;
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error};
@@ -554,29 +554,6 @@ fn without_space_new_data_is_refused_and_deletes_free_space() {
 }
 
 #[test]
-fn orphan_gc_deletes_unmarked_blobs_from_before_the_start() {
-    run(async |data| {
-        let store = open(data).await;
-        for n in 0..20 {
-            put(&store, n, 100).await;
-        }
-        store.shutdown().await;
-        let store = open(data).await;
-        for n in 20..30 {
-            put(&store, n, 100).await;
-        }
-        for n in (0..20).step_by(3) {
-            assert!(store.mark(id(n)));
-        }
-        store.delete_orphans(&store.unmarked().await).await.expect("deletes");
-        for n in 0..30 {
-            assert_eq!(get(&store, n).await.is_some(), n % 3 == 0 || n >= 20, "blob {n}");
-        }
-        store.shutdown().await;
-    });
-}
-
-#[test]
 fn damage_found_by_compaction_is_reported_and_the_segment_is_left_alone() {
     run(async |data| {
         let store = open(data).await;
@@ -598,4 +575,5 @@ fn damage_found_by_compaction_is_reported_and_the_segment_is_left_alone() {
 }
 
 mod crash;
+mod orphans;
 mod syncs;

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use crate::FixedState;
 use crate::ids::DataId;
 use crate::limits::{HOT_BLOB_BYTES, HOT_BLOBS_BYTES};
-use crate::recent::LruCache;
+use crate::lru::LruCache;
 
 /// Slots in the admission filter, which remembers recent reads; a power of two.
 const FILTER_SLOTS: usize = if cfg!(sim) { 64 } else { 8192 };

@@ -23,7 +23,7 @@ use crate::ids::DataId;
 use crate::limits::{PEER_TIMEOUT, SMALL_BLOB_BYTES};
 use crate::placement::Partition;
 use crate::transport::link::{Channel, End, Link, Message};
-use crate::transport::links::Links;
+use crate::transport::link_pool::Links;
 
 /// Maximum number of data ids in one request.
 const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };

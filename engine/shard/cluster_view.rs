@@ -18,7 +18,7 @@ use crate::ids::DataId;
 use crate::io::{DiskFault, sleep};
 use crate::placement::layout::{Layout, Nodes};
 use crate::placement::{Partition, Profile};
-use crate::transport::links::Links;
+use crate::transport::link_pool::Links;
 
 /// How often the disk faults of peers are checked for the log.
 const LOG_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 60 } else { 1 });

@@ -16,7 +16,7 @@ use crate::format::BlobHeader;
 use crate::ids::DataId;
 use crate::limits::PIECE_BLOCKS;
 use crate::placement::Partition;
-use crate::transport::links::HEDGE_DELAY_MAX;
+use crate::transport::link_pool::HEDGE_DELAY_MAX;
 
 /// A node that holds shards.
 #[derive(Clone)]

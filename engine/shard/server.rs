@@ -13,7 +13,7 @@
 //! Guarantees: field numbers and message kinds never change; every field and length is validated before use; a stored
 //! shard is not overwritten. Block checksums are not verified here.
 
-use super::local::ALREADY_STORED;
+use super::home::ALREADY_STORED;
 use super::pin::ShardName;
 use super::reader::read_located;
 use super::writer::LocalWriter;

@@ -1,6 +1,6 @@
 //! Messaging between the cores of a node ([`mesh`]) and between nodes ([`link`]).
 
 pub mod link;
-pub mod links;
+pub mod link_pool;
 pub mod mesh;
 pub mod wire;

@@ -35,7 +35,7 @@ use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::wal::{Wal, WalConfig, WalStats};
 use crate::metadata::feed::{Feed, Progress};
-use crate::metadata::reads::{self, Readers};
+use crate::metadata::reader_pool::{self, Readers};
 use crate::metadata::{LocalIncarnation, Metadata, MetadataInit, Submission};
 use crate::state::command::{Command, CommandKind, StartIncarnation};
 use crate::state::kv::Kv;
@@ -135,7 +135,7 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec
     let process = Arc::new(LocalIncarnation { node, nonce: random_u64().max(1), number: OnceLock::new() });
     let (disk, on_fatal) = (config.wal.disk.clone(), config.on_fatal.clone());
     let (applier, store) = applier::start(node, kv.clone(), disk, feeds.clone(), progress.clone(), on_fatal)?;
-    let readers = reads::start(kv)?;
+    let readers = reader_pool::start(kv)?;
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers

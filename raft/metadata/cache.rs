@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use engine::FixedState;
-use engine::recent::LruCache;
+use engine::lru::LruCache;
 use hashbrown::HashMap;
 
 /// A key's value (`None` if absent), and the log index at which it is known to be valid.

@@ -139,8 +139,9 @@ impl Metadata {
             return Ok(Some(known));
         }
         let (bucket, key, selector) = (bucket.to_owned(), key.to_owned(), selector.clone());
-        let read =
-            move |view: &super::reads::View<'_>| read::version(view, Name::new(&bucket, &key)?, &selector);
+        let read = move |view: &super::reader_pool::View<'_>| {
+            read::version(view, Name::new(&bucket, &key)?, &selector)
+        };
         Ok(self.read_local(read).await?.1.map(Arc::new))
     }
 
@@ -151,8 +152,9 @@ impl Metadata {
         }
         with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().begin_read(key));
         let (owned_bucket, owned_key) = (bucket.to_owned(), key.to_owned());
-        let read =
-            move |view: &super::reads::View<'_>| read::current(view, Name::new(&owned_bucket, &owned_key)?);
+        let read = move |view: &super::reader_pool::View<'_>| {
+            read::current(view, Name::new(&owned_bucket, &owned_key)?)
+        };
         let found = self.0.readers.read(read).await;
         with_cache_key(bucket, key, |key| {
             let mut rows = self.0.rows.borrow_mut();

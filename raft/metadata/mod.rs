@@ -9,14 +9,14 @@
 //!
 //! Pending commands, cached rows and buckets, and the in-memory reclaim queue are all bounded.
 
-mod bytes;
+mod blobs;
 pub mod cache;
 mod delete_bucket;
 pub(crate) mod feed;
 mod home;
 mod listing;
 mod read_index;
-pub mod reads;
+pub mod reader_pool;
 mod reclaim;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -26,7 +26,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-pub use bytes::Resolved;
+pub use blobs::Resolved;
 use cache::{Cache, CacheStats};
 use engine::FixedState;
 use engine::ids::{DataId, Origin};
@@ -36,7 +36,7 @@ use engine::shard::{ByteStore, Lane, Responder, SmallBlob};
 use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
 pub use listing::ListQuery;
-use reads::Readers;
+use reader_pool::Readers;
 pub use reclaim::{BlobUsage, Reclaimer};
 
 use crate::state::apply::Applier;
@@ -372,7 +372,7 @@ impl Metadata {
     /// # Errors
     /// The read barrier fails, or the store can't be read.
     pub async fn incarnations(&self) -> Result<BTreeMap<u16, u32>> {
-        let read = |view: &reads::View<'_>| Ok(Some((read::incarnations(view)?, read::members(view)?)));
+        let read = |view: &reader_pool::View<'_>| Ok(Some((read::incarnations(view)?, read::members(view)?)));
         let (mut processes, members) = self.scan_store(read).await?;
         let removed = members.iter().filter(|member| member.record.state() == MemberState::Removed);
         removed.for_each(|member| {
@@ -388,7 +388,7 @@ impl Metadata {
     pub async fn preview_join(&self, join: Join) -> Result<Option<Outcome>> {
         let command = Command::new([0; 16], CommandKind::Join(join));
         let preview =
-            move |view: &reads::View<'_>| Applier::new().begin(view).apply(command, &mut Vec::new());
+            move |view: &reader_pool::View<'_>| Applier::new().begin(view).apply(command, &mut Vec::new());
         Ok(self.read_store(preview).await?.1)
     }
 
@@ -481,7 +481,7 @@ impl Metadata {
     /// Reads the store after a read barrier, so the read sees every write acknowledged before this call.
     pub(crate) async fn read_store<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&reads::View<'_>) -> Result<T> + Send + 'static,
+        read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
         self.read_barrier().await?;
         self.read_local(read).await
@@ -490,7 +490,7 @@ impl Metadata {
     /// Like [`Metadata::read_store`] for a scan; see [`Readers::scan`].
     async fn scan_store<T: Send + 'static>(
         &self,
-        chunk: impl FnMut(&reads::View<'_>) -> Result<Option<T>> + Send + 'static,
+        chunk: impl FnMut(&reader_pool::View<'_>) -> Result<Option<T>> + Send + 'static,
     ) -> Result<T> {
         self.read_barrier().await?;
         let found = self.0.readers.scan(chunk).await?;
@@ -502,7 +502,7 @@ impl Metadata {
     /// behind the change feed.
     async fn read_local<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&reads::View<'_>) -> Result<T> + Send + 'static,
+        read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
         let found = self.0.readers.read(read).await?;
         self.publish(found).await

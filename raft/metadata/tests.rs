@@ -185,7 +185,7 @@ async fn overwrite_concurrently(core: usize, metadata: &Metadata) {
         }
         let known = metadata.resolve("b", &key, current()).await.expect("reads").expect("is there");
         let name = key.clone();
-        let stored = move |view: &reads::View<'_>| read::current(view, Name::new("b", &name)?);
+        let stored = move |view: &reader_pool::View<'_>| read::current(view, Name::new("b", &name)?);
         let (_, stored) = metadata.read_store(stored).await.expect("reads");
         assert_eq!(Some(&*known), stored.as_ref());
     }

@@ -2,7 +2,7 @@
 //! ownership of objects and disabling ACLs for your bucket").
 
 use super::get_object::existing_object;
-use super::{Exchange, OWNER, document};
+use super::{Exchange, OWNER, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml::acl as xml;
@@ -24,7 +24,7 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles PutBucketAcl and PutObjectAcl. Accepts only full control for the owner, which changes nothing. `dispatch`
 /// has already rejected headers that grant more.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     check_exists(ex).await?;
     let has_canned_acl = ex.head.header("x-amz-acl").is_some();
     if has_canned_acl || xml::is_full_control_of(OWNER, &document).await? {
@@ -41,7 +41,7 @@ pub(super) async fn get_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
 
 /// Handles PutBucketOwnershipControls: objects belong to the bucket's owner, and this can't be changed.
 pub(super) async fn put_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     check_exists(ex).await?;
     match xml::parse_ownership(&document).await?.as_str() {
         "BucketOwnerEnforced" => Ok(Reply::empty(200)),

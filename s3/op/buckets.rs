@@ -2,8 +2,8 @@
 
 use raft::state::command::{CommandKind, CreateBucket};
 
-use super::listing::{limit, read_token, write_token};
-use super::{Exchange, OWNER, document, no_such_bucket, outcome};
+use super::list_params::{limit, read_token, write_token};
+use super::{Exchange, OWNER, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml;
@@ -44,7 +44,7 @@ pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Handles CreateBucket (AWS, "CreateBucket").
 pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     let own_region = ex.service.region();
     let (region, tags) = xml::request::create_bucket(&document).await?;
     if let Some(region) = region.filter(|region| *region != own_region) {

@@ -8,9 +8,9 @@ use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome};
 use raft::state::read::UploadState;
 use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
 
-use super::document::Document;
 use super::multipart::{commit, missing_upload, upload_id};
-use super::{Exchange, document, headers};
+use super::xml_body::Document;
+use super::{Exchange, headers, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::uri;
@@ -88,7 +88,7 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Reads the body. Its checksum headers describe the object; only Content-MD5 describes the body.
 async fn read_document(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     let content_md5 = ex.head.header("content-md5").map(checksum::parse_content_md5).transpose()?;
-    document::read_with_digests(ex, &DeclaredDigests { content_md5, ..DeclaredDigests::default() }).await
+    xml_body::read_with_digests(ex, &DeclaredDigests { content_md5, ..DeclaredDigests::default() }).await
 }
 
 /// Checks the part list of an upload that was created with a checksum: its numbers have no gaps, and for a composite

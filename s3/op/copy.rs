@@ -22,7 +22,7 @@ use crate::http::response::ResponseHead;
 use crate::request::condition::Conditions;
 use crate::request::copy_source::CopySource;
 use crate::request::encryption::{self, ClientKey, KeyResolver};
-use crate::request::meta::{self, MetadataDirective};
+use crate::request::object_headers::{self, MetadataDirective};
 use crate::request::range::ByteRange;
 use crate::request::{checksum, tags};
 use crate::{limits, xml};
@@ -32,8 +32,8 @@ const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
 
 /// Handles CopyObject.
 pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let directive = meta::metadata_directive(ex.head)?;
-    let storage_class = meta::storage_class(ex.head)?;
+    let directive = object_headers::metadata_directive(ex.head)?;
+    let storage_class = object_headers::storage_class(ex.head)?;
     let requested =
         ex.head.header_str("x-amz-checksum-algorithm").map(checksum::parse_algorithm).transpose()?;
     let new_tags = tags::for_copy(ex.head)?;
@@ -70,7 +70,7 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let source_id = source.id.clone();
     let headers = match directive {
         MetadataDirective::Copy => source.version.headers.clone(),
-        MetadataDirective::Replace => Some(meta::stored_headers(ex.head)?),
+        MetadataDirective::Replace => Some(object_headers::stored_headers(ex.head)?),
     };
     let tags = new_tags.unwrap_or_else(|| source.version.tags.clone());
     let copied_class = || source.version.storage_class.clone().filter(|_| engine::canary!("class-copied"));

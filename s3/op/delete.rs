@@ -8,7 +8,7 @@ use raft::state::record::public_id;
 
 use super::get_object::{parse_version_id, version_selector};
 use super::locking::{self, BYPASS};
-use super::{Exchange, document, headers, no_such_bucket, outcome};
+use super::{Exchange, headers, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::{self, Principal, Resource};
@@ -84,7 +84,7 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         // A body damaged in transit could delete objects other than the intended ones.
         return Err(Code::InvalidRequest.with("Missing required header for this request: Content-MD5"));
     }
-    let document = document::read_with_digests(ex, &declared).await?;
+    let document = xml_body::read_with_digests(ex, &declared).await?;
     let request = request::delete(&document).await?;
     ex.bucket_for_write().await?;
     let bucket = ex.route.bucket.clone().ok_or(Code::InvalidBucketName)?;

@@ -6,7 +6,7 @@
 
 use raft::state::command::Setting;
 
-use super::{Exchange, document};
+use super::{Exchange, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::xml::encryption as xml;
@@ -22,7 +22,7 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Handles PutBucketEncryption.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     xml::check_default(&document).await?;
     ex.existing_bucket().await?;
     match ex.service.master_key() {

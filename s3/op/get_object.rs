@@ -19,7 +19,7 @@ use crate::http::time::http_date_string;
 use crate::http::uri::Query;
 use crate::request::condition::{Conditions, if_range_holds};
 use crate::request::encryption::{self, ClientKey, KeyResolver};
-use crate::request::meta::{self, Overrides};
+use crate::request::object_headers::{self, Overrides};
 use crate::request::part_number::PartNumber;
 use crate::request::range::{ByteRange, ResolvedRange};
 use crate::request::{checksum, object_lock};
@@ -231,7 +231,7 @@ impl<'h> ReadRequest<'h> {
         }
         let none = ObjectHeaders::default();
         let stored = version.headers.as_ref().unwrap_or(&none);
-        for (name, value) in meta::system_headers(stored, &self.overrides) {
+        for (name, value) in object_headers::system_headers(stored, &self.overrides) {
             if matches!(name, "Cache-Control" | "Expires") {
                 error = error.header(name, value);
             }
@@ -260,7 +260,7 @@ impl<'h> ReadRequest<'h> {
         }
         let none = ObjectHeaders::default();
         let stored = version.headers.as_ref().unwrap_or(&none);
-        meta::write_headers(stored, &self.overrides, &mut lines);
+        object_headers::write_headers(stored, &self.overrides, &mut lines);
         if let Some(class) = &version.storage_class {
             lines.header("x-amz-storage-class", class);
         }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::listing::{ListRequest, read_token, write_token};
+use super::list_params::{ListRequest, read_token, write_token};
 use super::{Exchange, OWNER};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};

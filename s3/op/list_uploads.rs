@@ -2,7 +2,7 @@
 
 use raft::state::record::Bytes16;
 
-use super::listing::{ListRequest, limit, url_encoding};
+use super::list_params::{ListRequest, limit, url_encoding};
 use super::multipart::{missing_upload, upload_id};
 use super::{Exchange, OWNER};
 use crate::conn::Reply;

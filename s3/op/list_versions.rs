@@ -5,7 +5,7 @@ use raft::state::command::Selector;
 use raft::state::list::VersionMarker;
 
 use super::get_object::parse_version_id;
-use super::listing::ListRequest;
+use super::list_params::ListRequest;
 use super::{Exchange, OWNER};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};

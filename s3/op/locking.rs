@@ -5,7 +5,7 @@ use raft::state::command::{ChangeRetention, Setting, VersionChange};
 use raft::state::record::ObjectLock;
 
 use super::get_object::existing_object;
-use super::{Exchange, document};
+use super::{Exchange, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::iam::access::{self, Resource};
@@ -22,7 +22,7 @@ pub(super) async fn get_configuration(ex: &mut Exchange<'_, '_>) -> S3Result<Rep
 
 /// Handles PutObjectLockConfiguration.
 pub(super) async fn put_configuration(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     let lock = xml::parse_configuration(&document).await?;
     ex.change_bucket(Setting::ObjectLock(lock), 200).await
 }
@@ -44,7 +44,7 @@ pub(super) async fn get_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
 
 /// Handles PutObjectRetention.
 pub(super) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     let retention = xml::parse_retention(&document).await?;
     if let Some(retention) = &retention {
         check_until(retention.until_ms, ex.now_ms)?;
@@ -62,7 +62,7 @@ pub(super) async fn get_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply>
 
 /// Handles PutObjectLegalHold.
 pub(super) async fn put_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     let on = xml::parse_legal_hold(&document).await?;
     ex.change_version(VersionChange::LegalHold(on), 200).await
 }

@@ -10,23 +10,23 @@ mod buckets;
 mod complete;
 mod copy;
 mod delete;
-mod document;
 mod encryption;
 mod get_object;
 mod headers;
 mod list_objects;
+mod list_params;
 mod list_uploads;
 mod list_versions;
-mod listing;
 mod locking;
 mod multipart;
+mod not_implemented;
 mod outcome;
 mod put_object;
 mod receive;
-mod refused;
 mod tagging;
 mod unconfigured;
 mod versioning;
+mod xml_body;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -51,7 +51,7 @@ use crate::iam::access::{self, Principal, Resource};
 use crate::operation::{Operation, operations};
 use crate::request::encryption::{ClientKey, KeyHeaders};
 use crate::request::name::{BucketName, ObjectKey};
-use crate::request::{encryption as sse, meta, object_lock};
+use crate::request::{encryption as sse, object_headers, object_lock};
 use crate::route::Route;
 use crate::service::Service;
 use crate::xml::Owner;
@@ -238,14 +238,14 @@ operations!(dispatch);
 /// Rejects headers of unsupported features, then runs the request's handler.
 pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let operation = ex.route.operation;
-    meta::refuse_unsupported(ex.head, operation.row().features, OWNER).map_err(|error| {
-        match error.code() {
+    object_headers::refuse_unsupported(ex.head, operation.row().features, OWNER).map_err(
+        |error| match error.code() {
             Code::AccessControlListNotSupported if operation == Operation::CreateBucket => {
                 Code::InvalidBucketAclWithObjectOwnership.into()
             }
             _ => error,
-        }
-    })?;
+        },
+    )?;
     handle(ex).await
 }
 

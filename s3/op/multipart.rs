@@ -12,14 +12,14 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::request::encryption::{self, ClientKey};
 use crate::request::part_number::PartNumber;
-use crate::request::{checksum, meta, tags};
+use crate::request::{checksum, object_headers, tags};
 use crate::xml;
 
 /// Handles CreateMultipartUpload.
 pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let requested = checksum::multipart_from_head(ex.head)?;
-    let headers = meta::stored_headers(ex.head)?;
-    let storage_class = meta::storage_class(ex.head)?;
+    let headers = object_headers::stored_headers(ex.head)?;
+    let storage_class = object_headers::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
     let client_key = ex.new_object_key()?;
     let current = ex.current_object().await?;

@@ -4,12 +4,12 @@ use super::receive::NewObject;
 use super::{Exchange, headers, receive};
 use crate::conn::Reply;
 use crate::error::S3Result;
-use crate::request::{checksum, encryption, meta, tags};
+use crate::request::{checksum, encryption, object_headers, tags};
 
 /// Handles PutObject.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let headers = Some(meta::stored_headers(ex.head)?);
-    let storage_class = meta::storage_class(ex.head)?;
+    let headers = Some(object_headers::stored_headers(ex.head)?);
+    let storage_class = object_headers::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
     let client_key = ex.new_object_key()?;
     let precondition = headers::write_precondition(ex).await?;

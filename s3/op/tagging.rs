@@ -5,7 +5,7 @@ use raft::state::command::{Setting, VersionChange};
 use raft::state::record::{Tag, Tags};
 
 use super::get_object::{FoundObject, existing_object};
-use super::{Exchange, document};
+use super::{Exchange, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::request::tags::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX};
@@ -27,7 +27,7 @@ pub(super) async fn get_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
 
 /// Handles PutObjectTagging.
 pub(super) async fn put_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     let tags = xml::tags::parse(&document, OBJECT_TAGS_MAX).await?;
     ex.change_version(VersionChange::Tags(tags), 200).await
 }
@@ -48,7 +48,7 @@ pub(super) async fn get_of_bucket(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
 
 /// Handles PutBucketTagging.
 pub(super) async fn put_of_bucket(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     let tags = xml::tags::parse(&document, BUCKET_TAGS_MAX).await?;
     ex.change_bucket(Setting::Tags(tags), 204).await
 }

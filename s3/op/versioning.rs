@@ -3,7 +3,7 @@
 use raft::state::command::Setting;
 use raft::state::record::Versioning;
 
-use super::{Exchange, document};
+use super::{Exchange, xml_body};
 use crate::conn::Reply;
 use crate::error::S3Result;
 use crate::xml;
@@ -16,7 +16,7 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Handles PutBucketVersioning.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = document::read(ex).await?;
+    let document = xml_body::read(ex).await?;
     let enabled = xml::request::versioning(&document).await?;
     let state = if enabled { Versioning::Enabled } else { Versioning::Suspended };
     ex.change_bucket(Setting::Versioning(state.into()), 200).await

@@ -10,7 +10,7 @@ use prost::Message;
 use super::status::{Encryption, Status};
 use super::{Admin, encryption, node, status};
 use crate::cluster::{ErrorCode, RpcResult};
-use crate::jobs::redundancy::Dependents;
+use crate::jobs::dependents::Dependents;
 use crate::limits::SCAN_TIMEOUT;
 
 /// The time limit of an operation that does not scan the metadata.

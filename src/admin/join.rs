@@ -1,13 +1,13 @@
-//! Commits a new member, which may replace a lost one. [`crate::cluster::admission`] has checked its token's signature.
+//! Commits a new member, which may replace a lost one. [`crate::cluster::join_server`] has checked its token's signature.
 
 use engine::ids::NodeId;
 use raft::state::command::{CommandKind, Join, JoinRefusal, Outcome};
 use raft::state::record::{Bytes16, Member, MemberRecord, MemberState};
 
 use super::{Admin, find_member};
-use crate::cluster::admission::{Admission, Candidate};
+use crate::cluster::join_server::{Admission, Candidate};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::jobs::redundancy;
+use crate::jobs::dependents;
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
     admin.wait_for_start().await?;
@@ -64,7 +64,7 @@ async fn check_replacement(admin: &Admin, member: &Member, force: bool) -> RpcRe
         return Err(ErrorCode::FailedPrecondition
             .with(format!("the node {name} is still up: stop it before it is replaced")));
     }
-    let risk = match redundancy::dependents(&admin.metadata, cluster, member.number.into()).await {
+    let risk = match dependents::dependents(&admin.metadata, cluster, member.number.into()).await {
         Ok(lost) if lost.blobs == 0 => return Ok(()),
         Ok(lost) => format!("replacing {name} loses {lost}"),
         Err(error) => format!("replacing {name} may lose data ({error})"),

@@ -21,7 +21,7 @@ use engine::ids::NodeId;
 use engine::io::{Stream, timeout};
 use raft::Metadata;
 
-use crate::cluster::admission::{Admission, Candidate};
+use crate::cluster::join_server::{Admission, Candidate};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Handler;
 use crate::cluster::{ErrorCode, Hello, MemberList, RpcResult};

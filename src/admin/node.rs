@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use super::Admin;
 use super::api::{DependentsRequest, Metrics, Settings};
 use crate::cluster::RpcResult;
-use crate::jobs::redundancy::{self, Dependents};
+use crate::jobs::dependents::{self, Dependents};
 use crate::telemetry::metrics::render;
 
 pub(super) async fn metrics(admin: &Admin, (): ()) -> RpcResult<Metrics> {
@@ -20,5 +20,5 @@ pub(super) async fn tune(admin: &Admin, request: Settings) -> RpcResult<Settings
 }
 
 pub(super) async fn dependents(admin: &Admin, request: DependentsRequest) -> RpcResult<Dependents> {
-    redundancy::dependents(&admin.metadata, &admin.peers.cluster, request.node).await
+    dependents::dependents(&admin.metadata, &admin.peers.cluster, request.node).await
 }

@@ -7,7 +7,7 @@ use crate::admin::status::{Member, MemberRole, MemberState, Status};
 use crate::admin::{api, client, find_member};
 use crate::config;
 use crate::error::{Error, Result};
-use crate::jobs::redundancy::Dependents;
+use crate::jobs::dependents::Dependents;
 
 /// The flags of `can-stop`.
 #[derive(clap::Args)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::init::Labels;
 use super::{Out, print_line};
-use crate::cluster::joining;
+use crate::cluster::join_client;
 use crate::config::{self, parse_address};
 use crate::data_dir::DataDir;
 use crate::data_dir::files::{self, Secrecy};
@@ -78,7 +78,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     })?;
     Token::parse(&token)?;
     let data = DataDir::lock(&flags.data_dir)?;
-    let record = joining::join(&data, &token, &record, flags.join.replaces.as_deref(), flags.join.force)?;
+    let record = join_client::join(&data, &token, &record, flags.join.replaces.as_deref(), flags.join.force)?;
     print_line(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
     print_line(
         out,

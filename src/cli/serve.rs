@@ -13,7 +13,7 @@ use super::init::Labels;
 use super::join::JoinFlags;
 use super::keys::KeyFlags;
 use super::{Out, print_line};
-use crate::cluster::joining::join;
+use crate::cluster::join_client::join;
 use crate::config::cpus::{self, CpuList};
 use crate::config::{self, Config, IoMode, TlsFiles, credentials, parse_address, parse_cores};
 use crate::data_dir::{Addresses, DataDir};

@@ -7,10 +7,10 @@
 //!
 //! A node that is not a member has no certificate. It can only send a join request, one per connection ([`admission`]).
 
-pub mod admission;
 pub mod client;
-pub mod joining;
-pub mod members;
+pub mod dialler;
+pub mod join_client;
+pub mod join_server;
 pub mod peer_pool;
 mod roster;
 mod rpc_error;
@@ -41,9 +41,9 @@ pub enum RpcKind {
     Hello = 1,
     /// [`RpcError`], instead of any response.
     Error = 2,
-    /// Requests membership: [`admission::Join`].
+    /// Requests membership: [`join_server::Join`].
     Join = 7,
-    /// [`admission::Joined`].
+    /// [`join_server::Joined`].
     Joined = 8,
     /// Requests the list of members: an empty body.
     ListMembers = 15,

@@ -10,7 +10,7 @@ use engine::io::{Listener, Stream, timeout};
 use engine::transport::wire;
 use prost::Message;
 
-use super::admission::{self, Admission, Candidate};
+use super::join_server::{self, Admission, Candidate};
 use super::tls::{self, ClusterKeys};
 use super::{
     CALL_BYTES_MAX, ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_DATA, PURPOSE_RAFT, RpcKind,
@@ -80,7 +80,7 @@ impl<H: Handler> Server<H> {
         let (kind, body) = with_timeout(EXCHANGE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
         if !is_member {
             let reply = match wire::kind(kind)? {
-                RpcKind::Join => admission::admit(&body, self).await,
+                RpcKind::Join => join_server::admit(&body, self).await,
                 _ => Err(ErrorCode::Denied.with("this call is for members only: join the cluster first")),
             };
             let reply = reply.inspect_err(|error| tracing::warn!("refused a request to join: {error}"));

@@ -11,10 +11,10 @@ use engine::io::{Listener, Stream, block_on, spawn, spawn_thread};
 use prost::Message;
 use raft::state::record::{Member, MemberRecord};
 
-use super::admission::{Admission, Candidate, Join};
 use super::client::call_at;
-use super::joining::join;
-use super::members::Dialler;
+use super::dialler::Dialler;
+use super::join_client::join;
+use super::join_server::{Admission, Candidate, Join};
 use super::server::{Handler, Server};
 use super::tls::{ClusterKeys, joining_client};
 use super::*;

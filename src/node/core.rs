@@ -22,8 +22,8 @@ use raft::{Metadata, NodeInit, RESTORE_ADVICE};
 use s3::service::{Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
-use super::collect;
 use super::health::HealthCheck;
+use super::stats;
 use crate::admin::Admin;
 use crate::admin::http::serve_admin;
 use crate::cluster::peer_pool::PeerPool;
@@ -63,7 +63,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         Err(error) => fatal::exit(&Error::refused(format!("cannot open the segments: {error}"))),
     };
     let store = home.segments().clone();
-    collect::log_damage(core, &store);
+    stats::log_damage(core, &store);
     shared.core_opened(store.stats().index_entries);
     let files = Rc::new(Files::new(&shared.plan.config.data_dir));
     let bytes = ByteStore::start(parts.bytes, home.clone(), files);
@@ -101,11 +101,11 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         create_bucket(&metadata, name.clone(), &shared.plan.shutdown).await;
     }
     service.iter().for_each(|service| service.set_starting(false));
-    spawn(collect::publish_every(
+    spawn(stats::publish_every(
         REPORT_INTERVAL,
         core,
         shared.clone(),
-        collect::Sources {
+        stats::Sources {
             service: service.clone(),
             bytes: bytes.clone(),
             metadata: metadata.clone(),
@@ -297,7 +297,7 @@ fn open_s3(
         credentials,
         keys: plan.keys.clone(),
         tls: Box::new(move || tls.as_ref().map(|tls| tls.current())),
-        log: Box::new(move |request| collect::log_request(logger.as_ref(), request)),
+        log: Box::new(move |request| stats::log_request(logger.as_ref(), request)),
         ready: Box::new(move || registry.waits_for().is_empty()),
         has_wrong_credential: shared.has_wrong_credential.clone(),
     };

@@ -1,11 +1,11 @@
 //! Runs a node: builds the state that its cores share, starts one executor thread per core, and shuts down in order.
 
 pub(crate) mod checks;
-mod collect;
 pub mod core;
 mod health;
 mod signals;
 pub(crate) mod startup;
+mod stats;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -170,15 +170,15 @@ def test_a_trusted_proxy_names_the_client_and_a_stranger_names_nobody(own_server
     log = own_log(own_server, ["--trust-proxy", f"{PROXY}/32", "--trust-proxy", "10.0.0.0/8"])
     raw, count = log.raw, 0
 
-    def remote(source, preamble=b"", headers=None, pieces=False):
+    def remote(source, header=b"", headers=None, pieces=False):
         nonlocal count
         with raw.connect(source=(source, 0)) as wire:
             if pieces:
-                for at in range(len(preamble)):
-                    wire.send(preamble[at:at + 1])
+                for at in range(len(header)):
+                    wire.send(header[at:at + 1])
                     time.sleep(0.002)
-                preamble = b""
-            wire.send(preamble + raw.prepare("GET", "/", headers=headers))
+                header = b""
+            wire.send(header + raw.prepare("GET", "/", headers=headers))
             reply = wire.final()
         count += 1
         return reply.status, log.last(count).rsplit(":", 1)[0]
@@ -196,8 +196,8 @@ def test_a_trusted_proxy_names_the_client_and_a_stranger_names_nobody(own_server
     assert remote(PROXY, line, headers=forwarded) == (200, "203.0.113.7")
     assert remote(PROXY, ipv4("10.0.0.3", 4000), headers=forwarded) == (200, "203.0.113.9")
     assert remote(HOST, headers=forwarded) == (200, HOST)
-    for preamble in (line, ipv4("203.0.113.8", 4000)):
-        status, client = remote(HOST, preamble)
+    for header in (line, ipv4("203.0.113.8", 4000)):
+        status, client = remote(HOST, header)
         assert status in (400, 505) and client == HOST
 
 
@@ -221,9 +221,9 @@ def test_a_proxy_header_precedes_the_handshake_of_tls(own_server, tmp_path):
     args = ["--tls-cert", str(tmp_path / "cert.pem"), "--tls-key", str(tmp_path / "key.pem"), "--trust-proxy", f"{PROXY}/32"]
     log = own_log(own_server, args)
     context = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))
-    for count, (preamble, expected) in enumerate([(ipv4("203.0.113.8", 9), "203.0.113.8"), (b"", PROXY)], 1):
+    for count, (header, expected) in enumerate([(ipv4("203.0.113.8", 9), "203.0.113.8"), (b"", PROXY)], 1):
         with log.raw.connect(source=(PROXY, 0)) as wire:
-            wire.send(preamble)
+            wire.send(header)
             wire.socket = context.wrap_socket(wire.socket, server_hostname=HOST)
             assert log.raw.request("GET", "/", wire=wire).status == 200
         assert log.last(count).rsplit(":", 1)[0] == expected

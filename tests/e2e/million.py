@@ -29,6 +29,7 @@ class Address:
     """The server attributes that a Session needs, in a form that can be sent to another process."""
 
     def __init__(self, server):
+        self.host = server.host
         self.s3_port, self.access_key, self.secret_key, self.region = server.s3_port, server.access_key, server.secret_key, server.region
 
 

@@ -22,7 +22,7 @@ const ENGINE_FOR_RAFT: [&str; 14] = [
     "buf",
     "error",
     "limits",
-    "recent",
+    "lru",
     "Error",
     "FixedState",
     "canary",

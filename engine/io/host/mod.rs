@@ -8,25 +8,25 @@
 #![allow(clippy::disallowed_methods)]
 
 mod blocking;
-mod clock;
 pub mod cores;
 mod directory;
 mod load;
+mod os;
 mod resolver;
 mod spool;
 pub mod stream;
 pub mod watchdog;
 
 pub use blocking::*;
-pub use clock::{
-    busy_share, end_process, fill_random, is_planted, log_line, now, preemption_point, spawn_thread,
-    spawn_worker, unix_ms,
-};
 pub use cores::Executors;
 pub use directory::{
     create_dir_all, file_exists, file_identity, free_bytes, read_dir, read_small_file, remove_file, rename,
     sync_dir,
 };
 pub use load::{RequestInFlight, begin_request, requests_in_flight};
+pub use os::{
+    busy_share, end_process, fill_random, is_planted, log_line, now, preemption_point, spawn_thread,
+    spawn_worker, unix_ms,
+};
 pub use resolver::resolve;
 pub use spool::Spool;

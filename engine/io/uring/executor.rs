@@ -21,8 +21,8 @@ use crossbeam::queue::SegQueue;
 use rustix::event::{EventfdFlags, eventfd};
 use slab::Slab;
 
+use super::batching::EventBatcher;
 use super::driver::{Driver, uses_epoll};
-use super::load::EventBatcher;
 use super::timer::Timers;
 use crate::io::Instant;
 use crate::io::host::cores::{self, Executor, Executors};

@@ -10,12 +10,12 @@
 
 #![allow(unsafe_code, clippy::disallowed_methods)]
 
+mod batching;
 mod descriptor;
 mod driver;
 mod epoll;
 mod executor;
 mod file;
-mod load;
 mod net;
 mod readiness;
 mod ring;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::segment::logs::Stage;
+use crate::segment::log_usage::Stage;
 
 const BLOB: DataId = DataId([1; 16]);
 

@@ -16,7 +16,7 @@ use crate::limits::{BODY_BUDGET_BYTES, PEER_TIMEOUT};
 use crate::shard::harness::{directory, fill, keep, on_one_core, pattern, start};
 use crate::shard::{BlobRef, Node, Placement, RemoteNode, mesh_inits};
 use crate::transport::link::Link;
-use crate::transport::links::Links;
+use crate::transport::link_pool::Links;
 
 /// Connects a peer whose channels are handled by `serve`. Returns it as a node, and both ends of its link.
 async fn peer(serve: impl Fn(Channel) + 'static) -> (Node, Link, Link) {

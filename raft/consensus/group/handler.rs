@@ -19,7 +19,7 @@ use super::message::{
     TransferLeader, VoteReply, Witness,
 };
 use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
-use super::transfer::Incoming;
+use super::snapshot_transfer::Incoming;
 use super::validate::Claims;
 use super::{Monitor, RaftHandle, validate};
 use crate::consensus::applier::AppliedState;
@@ -27,7 +27,7 @@ use crate::consensus::digest;
 use crate::consensus::proposal::Proposal;
 use crate::consensus::state_machine::SnapshotData;
 use crate::consensus::types::{LogId, TypeConfig, Vote};
-use crate::metadata::reads::Readers;
+use crate::metadata::reader_pool::Readers;
 use crate::state::{read, snapshot};
 
 /// A member withholds its vote for this long after a start: a leader's read lease may rely on its previous incarnation.

@@ -12,7 +12,7 @@ use super::{ProposalResult, RaftHandle};
 use crate::consensus::proposal::Proposal;
 use crate::consensus::runtime;
 use crate::consensus::types::Membership;
-use crate::metadata::reads::Readers;
+use crate::metadata::reader_pool::Readers;
 use crate::state::command::{ChangeMember, Command, CommandKind};
 use crate::state::read;
 use crate::state::record::{Member, MemberState};

@@ -8,7 +8,7 @@ mod membership;
 mod message;
 mod monitor;
 mod network;
-mod transfer;
+mod snapshot_transfer;
 mod validate;
 mod voters;
 
@@ -21,4 +21,4 @@ pub(crate) use monitor::Monitor;
 pub use monitor::Unavailable;
 pub use network::Peers;
 pub(crate) use network::{LEADER_RETRY_PAUSE, Network, RaftHandle, Shared};
-pub(crate) use transfer::Outbox;
+pub(crate) use snapshot_transfer::Outbox;

@@ -34,7 +34,7 @@ use super::message::{
     Append, AppendReply, ProposalResult, ProposeReply, ReadIndex, RequestVote, RpcKind, SnapshotAck,
     TransferLeader, VoteReply,
 };
-use super::transfer::Outbox;
+use super::snapshot_transfer::Outbox;
 use super::{Fence, validate};
 use crate::consensus::node::Group;
 use crate::consensus::proposal::{Proposal, Stamp};

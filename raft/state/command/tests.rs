@@ -40,11 +40,7 @@ pub(crate) fn one_of_each() -> Vec<Command> {
     let upload = UploadRecord { upload_id: id(4), bucket: "b".into(), key: "k".into(), ..Default::default() };
     let upload_id = id(4);
     [
-        CommandKind::CreateBucket(CreateBucket {
-            name: "b".into(),
-            owner: "o".into(),
-            ..CreateBucket::default()
-        }),
+        CommandKind::CreateBucket(CreateBucket { name: "b".into(), owner: "o".into(), ..Default::default() }),
         CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() }),
         CommandKind::PutVersion(Box::new(PutVersion {
             bucket: bucket.clone(),

@@ -15,13 +15,13 @@ use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn};
 use engine::placement::layout::{Layout, LayoutNode};
 use engine::shard::{ByteStore, ClusterView, serve};
 use engine::transport::link::{Channel, Message};
-use engine::transport::links::{Links, Peer, Serve};
+use engine::transport::link_pool::{Links, Peer, Serve};
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
 use raft::state::record::{Member, MemberRecord, MemberState};
 use raft::{Peers, RpcHandler};
 
-use super::members::Dialler;
+use super::dialler::Dialler;
 use super::roster::{REMOVED, Roster, Verdict};
 use super::server::with_timeout;
 use super::tls::{self, ClusterKeys};

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use engine::budget::Shortages;
 use engine::io::Instant;
-use engine::transport::links::Peer;
+use engine::transport::link_pool::Peer;
 use hdrhistogram::Histogram;
 pub use prometheus::render;
 use raft::state::record::{BlobRecord, EncryptionRecord};

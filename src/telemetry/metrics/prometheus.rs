@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use engine::transport::links::Peer;
+use engine::transport::link_pool::Peer;
 use raft::Role;
 
 use super::families::{Families, Family};

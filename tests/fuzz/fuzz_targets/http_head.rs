@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 use s3::error::S3Error;
 use s3::http::head::{HEAD_BYTES_MAX, HEADERS_MAX, RequestHead};
 use s3::request::copy_source::CopySource;
-use s3::request::meta;
+use s3::request::object_headers;
 use s3::route::Route;
 use s3::xml::Owner;
 
@@ -97,13 +97,13 @@ fn use_it(head: &RequestHead) {
     if let Ok(source) = CopySource::from_head(head) {
         assert!(!source.key.as_str().is_empty() && source.version_id.as_deref() != Some(""));
     }
-    if let Ok(stored) = meta::stored_headers(head) {
+    if let Ok(stored) = object_headers::stored_headers(head) {
         let bytes: usize = stored.user_metadata.iter().map(|e| e.name.len() + e.value.len()).sum();
-        assert!(bytes <= meta::USER_METADATA_BYTES_MAX);
+        assert!(bytes <= object_headers::USER_METADATA_BYTES_MAX);
         assert!(stored.content_encoding.is_none_or(|coding| !coding.eq_ignore_ascii_case("aws-chunked")));
     }
     let owner = Owner { id: "owner", account_id: "123456789012" };
-    let _ = meta::refuse_unsupported(head, &[], owner);
+    let _ = object_headers::refuse_unsupported(head, &[], owner);
 }
 
 fuzz_target!(|input: &[u8]| {

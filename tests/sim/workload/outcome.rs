@@ -65,9 +65,7 @@ impl Worker {
         if let Some(availability) = &self.shared.availability {
             self.shared.verify(availability.check(self.client.server(), request, invoked, &response));
         }
-        let settles = |response: &Response| {
-            response.status < 500 && element(&response.text(), "Code") != Some("InternalError")
-        };
+        let settles = |it: &Response| it.status < 500 && element(&it.text(), "Code") != Some("InternalError");
         if ["PUT", "POST"].contains(&request.method) && !response.as_ref().is_ok_and(settles) {
             self.shared.history.borrow_mut().unknown_writes += 1;
         }
@@ -89,10 +87,8 @@ impl Worker {
                 if let Err(what) = refusals::check(&response, now() - invoked) {
                     self.shared.violation(format!("{} {}: {what}", request.method, request.path));
                 }
-                (
-                    if (400..500).contains(&status) { Outcome::NotDone } else { Outcome::Unknown },
-                    Some(response),
-                )
+                let is_refusal = (400..500).contains(&status);
+                (if is_refusal { Outcome::NotDone } else { Outcome::Unknown }, Some(response))
             }
             Err(Failed::NotSent) => {
                 // The server is down. Come back later rather than use up the operations of this run.

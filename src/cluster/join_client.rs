@@ -9,8 +9,8 @@ use std::time::Duration;
 use engine::ids::NodeId;
 use engine::io::{now, unix_ms};
 
-use super::admission::{Join, Joined};
 use super::client::{Connection, Socket, dial};
+use super::join_server::{Join, Joined};
 use super::{RpcKind, encode, tls};
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
