@@ -146,6 +146,19 @@ pub const CLOSE_IDLE_FILES_MS: u64 = 10_000;
 /// Maximum number of damaged locations that a report lists; all of them are counted.
 pub const MAX_REPORTED_DAMAGE: usize = 1000;
 
+/// Maximum number of signed chunks that may end in bytes not yet hashed.
+pub const MAX_CHUNK_ENDS: usize = if cfg!(sim) { 3 } else { 64 };
+/// Number of hash tables in the index of a core.
+pub const INDEX_TABLES: usize = if cfg!(sim) { 1 } else { 64 };
+/// Slots in the blob cache's admission filter, which remembers recent reads; a power of two.
+pub const CACHE_FILTER_SLOTS: usize = if cfg!(sim) { 64 } else { 8192 };
+/// Maximum number of data ids in one request to another node.
+pub const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
+/// How often the disk faults of peers are checked for the log.
+pub const DISK_FAULT_LOG_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 60 } else { 1 });
+/// Whether hashing picks its kernels by timing them. The simulator must not depend on real time, and uses fixed ones.
+pub const TUNES_HASH_KERNELS: bool = !cfg!(sim);
+
 const _: () = assert!(BLOCK_BYTES == 65_536);
 const _: () =
     assert!(EXTENT_BLOCKS.is_multiple_of(PIECE_BLOCKS) && PIECE_BLOCKS.is_multiple_of(SLICE_BLOCKS));

@@ -7,6 +7,7 @@
 
 pub mod consensus;
 pub mod error;
+pub mod limits;
 pub mod metadata;
 pub mod state;
 

@@ -57,7 +57,7 @@ pub const LINGER: Duration = Duration::from_secs(5);
 /// Largest body of one PUT or one part, bytes.
 pub const OBJECT_PUT_BYTES_MAX: u64 = 5 << 30;
 /// Smallest part except the last, bytes.
-pub const PART_BYTES_MIN: u64 = raft::state::apply::MIN_PART_BYTES;
+pub const PART_BYTES_MIN: u64 = raft::limits::MIN_PART_BYTES;
 /// Highest part number.
 pub const PART_NUMBER_MAX: u32 = raft::state::key::MAX_PART_NUMBER;
 /// The most entries of one page of a list.
@@ -71,3 +71,10 @@ pub const SETTING_XML_BYTES_MAX: usize = 128 << 10;
 pub const DELETE_XML_BYTES_MAX: usize = 2 << 20;
 /// The most objects of a DeleteObjects.
 pub const DELETE_OBJECTS_MAX: usize = 1000;
+
+/// How many blobs of one object are located at the same time.
+pub const LOCATE_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 32 };
+/// A larger reply body is charged to the memory budget while it is sent. Smaller ones fit the connection's own allowance.
+pub const UNCHARGED_REPLY_BYTES: usize = if cfg!(sim) { 1 << 10 } else { engine::limits::FREE_INPUT_BYTES };
+/// The number of concurrent deletes per DeleteObjects request: enough to share group commits.
+pub const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };

@@ -1,11 +1,12 @@
 //! Key wrapping: encrypts the data key of each blob with the cluster's master key, or with a key that the client sends
-//! with its requests (SSE-C).
+//! with its requests (SSE-C). The cipher is AES-256-GCM from `aes-gcm`, which zeroes its round keys on drop.
 
-use hmac::{Hmac, KeyInit, Mac};
+use aes_gcm::{AeadInOut, Aes256Gcm, KeyInit};
+use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-use super::{Cipher, DataKey, Encryptor, KEY_BYTES, Tag};
+use super::{DataKey, Encryptor, KEY_BYTES, Tag};
 use crate::ids::DataId;
 use crate::io::fill_random;
 
@@ -52,8 +53,8 @@ impl WrappingKey {
 
     /// Derives the cipher that wraps a blob's data key. Another cluster may have the same master key and a blob with
     /// the same id, so the nonce must be random.
-    fn cipher_for(&self, blob: DataId) -> Cipher {
-        Cipher::new(&self.derive(b"hamster blob key", &blob.0))
+    fn cipher_for(&self, blob: DataId) -> Aes256Gcm {
+        Aes256Gcm::new((&*self.derive(b"hamster blob key", &blob.0)).into())
     }
 
     fn wrap(&self, blob: DataId, key: &[u8; KEY_BYTES]) -> [u8; WRAPPED_KEY_BYTES] {
@@ -64,15 +65,20 @@ impl WrappingKey {
         let (bytes, tag) = rest.split_at_mut(KEY_BYTES);
         front.copy_from_slice(&nonce);
         bytes.copy_from_slice(key);
-        tag.copy_from_slice(&self.cipher_for(blob).encrypt(nonce, &blob.0, bytes));
+        let computed = self.cipher_for(blob).encrypt_inout_detached(&nonce.into(), &blob.0, bytes.into());
+        tag.copy_from_slice(&computed.unwrap_or_else(|_| unreachable!("a key is shorter than GCM's limit")));
         wrapped
     }
 
     fn unwrap_bytes(&self, blob: DataId, wrapped: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
-        let (nonce, rest) = wrapped.split_first_chunk()?;
+        let (nonce, rest) = wrapped.split_first_chunk::<NONCE_BYTES>()?;
         let (bytes, tag) = rest.split_first_chunk()?;
         let mut key = Zeroizing::new(*bytes);
-        self.cipher_for(blob).decrypt(*nonce, &blob.0, &mut *key, 0, &tag.try_into().ok()?).then_some(key)
+        let cipher = self.cipher_for(blob);
+        cipher
+            .decrypt_inout_detached(nonce.into(), &blob.0, (&mut key[..]).into(), tag.try_into().ok()?)
+            .ok()?;
+        Some(key)
     }
 
     /// Generates a data key for a new blob. Returns its encryptor, and the wrapped key to store in the blob's record.

@@ -86,7 +86,7 @@ mod x86 {
         };
         is_x86_feature_detected!("sse4.2")
             && is_x86_feature_detected!("pclmulqdq")
-            && (cfg!(sim)
+            && (!crate::limits::TUNES_HASH_KERNELS
                 // SAFETY: the CPU has the instructions.
                 || shortest(&|bytes| _ = black_box(unsafe { update(0, bytes) }))
                     < shortest(&|bytes| black_box(Crc32c::new()).update_portable(bytes)))

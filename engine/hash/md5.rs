@@ -49,7 +49,7 @@ impl HashFunction for Function {
     }
 
     fn advance(cpu: Cpu, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]]) {
-        if cfg!(sim) {
+        if !crate::limits::TUNES_HASH_KERNELS {
             return simulate(states, inputs);
         }
         advance(cpu.vectors, states, inputs);

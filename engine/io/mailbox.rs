@@ -165,7 +165,8 @@ impl<T> Receiver<T> {
             return Poll::Ready(Some(message));
         }
         if self.0.senders.load(Ordering::Acquire) == 0 {
-            return Poll::Ready(None);
+            // The last sender may have pushed a message since the check above.
+            return Poll::Ready(self.try_recv());
         }
         Poll::Pending
     }

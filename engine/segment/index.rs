@@ -9,8 +9,8 @@
 use smallvec::SmallVec;
 
 use crate::ids::{DataId, mix64};
+use crate::limits::INDEX_TABLES;
 
-const TABLES: usize = if cfg!(sim) { 1 } else { 64 };
 const MIN_SLOTS: usize = 16;
 
 const USED: u8 = 1 << 0;
@@ -113,7 +113,7 @@ fn hash(id: &[u8; 16]) -> u64 {
 
 /// Selects the table by the top six bits of a hash. The slot in the table comes from the low 32.
 fn table_of(hash: u64) -> usize {
-    (hash >> 58) as usize & (TABLES - 1)
+    (hash >> 58) as usize & (INDEX_TABLES - 1)
 }
 
 impl Table {
@@ -204,7 +204,7 @@ impl Table {
 impl Index {
     /// Creates an empty index.
     pub fn new() -> Index {
-        Index { tables: (0..TABLES).map(|_| Table::default()).collect(), recovered: false }
+        Index { tables: (0..INDEX_TABLES).map(|_| Table::default()).collect(), recovered: false }
     }
 
     fn table(&self, hash: u64) -> &Table {
@@ -362,7 +362,7 @@ impl Index {
     /// Memory that the index takes, bytes.
     pub fn bytes(&self) -> usize {
         let slots: usize = self.tables.iter().map(|table| table.slots.capacity()).sum();
-        slots * size_of::<IndexEntry>() + TABLES * size_of::<Table>() + size_of::<Index>()
+        slots * size_of::<IndexEntry>() + INDEX_TABLES * size_of::<Table>() + size_of::<Index>()
     }
 }
 

@@ -10,11 +10,8 @@ use std::rc::Rc;
 
 use crate::FixedState;
 use crate::ids::DataId;
-use crate::limits::{HOT_BLOB_BYTES, HOT_BLOBS_BYTES};
+use crate::limits::{CACHE_FILTER_SLOTS, HOT_BLOB_BYTES, HOT_BLOBS_BYTES};
 use crate::lru::LruCache;
-
-/// Slots in the admission filter, which remembers recent reads; a power of two.
-const FILTER_SLOTS: usize = if cfg!(sim) { 64 } else { 8192 };
 
 /// Caches the payloads of blobs of at most [`HOT_BLOB_BYTES`].
 pub(crate) struct HotBlobs {
@@ -28,7 +25,7 @@ impl HotBlobs {
     pub(crate) fn new() -> HotBlobs {
         HotBlobs {
             blobs: RefCell::new(LruCache::new(HOT_BLOBS_BYTES)),
-            recent_reads: RefCell::new(vec![0; FILTER_SLOTS].into()),
+            recent_reads: RefCell::new(vec![0; CACHE_FILTER_SLOTS].into()),
             hits: Cell::new(0),
         }
     }
@@ -48,7 +45,7 @@ impl HotBlobs {
         }
         let hash = FixedState.hash_one(blob.0);
         let mut read = self.recent_reads.borrow_mut();
-        let place = &mut read[hash as usize % FILTER_SLOTS];
+        let place = &mut read[hash as usize % CACHE_FILTER_SLOTS];
         let mark = (hash >> 32) as u32;
         if replace(place, mark) == mark {
             self.blobs.borrow_mut().insert(key(&blob), payload.into(), payload.len(), |_| false);

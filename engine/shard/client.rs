@@ -20,13 +20,10 @@ use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
 use crate::ids::DataId;
-use crate::limits::{PEER_TIMEOUT, SMALL_BLOB_BYTES};
+use crate::limits::{IDS_PER_REQUEST, PEER_TIMEOUT, SMALL_BLOB_BYTES};
 use crate::placement::Partition;
 use crate::transport::link::{Channel, End, Link, Message};
 use crate::transport::link_pool::Links;
-
-/// Maximum number of data ids in one request.
-const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
 
 /// A client for the shards on another node.
 #[derive(Clone)]

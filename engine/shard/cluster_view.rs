@@ -8,7 +8,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
 use smallvec::SmallVec;
 
@@ -16,12 +15,10 @@ use super::{BlobRef, ByteStore, Node, Placement, RemoteNode};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io::{DiskFault, sleep};
+use crate::limits::DISK_FAULT_LOG_INTERVAL;
 use crate::placement::layout::{Layout, Nodes};
 use crate::placement::{Partition, Profile};
 use crate::transport::link_pool::Links;
-
-/// How often the disk faults of peers are checked for the log.
-const LOG_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 60 } else { 1 });
 
 struct Inner {
     /// This node's number.
@@ -133,7 +130,7 @@ impl ClusterView {
     pub async fn log_disk_faults(self) {
         let mut known = BTreeMap::new();
         loop {
-            sleep(LOG_INTERVAL).await;
+            sleep(DISK_FAULT_LOG_INTERVAL).await;
             for peer in self.0.links.peers().into_iter().filter(|peer| peer.round_trip.is_some()) {
                 if known.insert(peer.node, peer.disk_fault).flatten() == peer.disk_fault {
                     continue;

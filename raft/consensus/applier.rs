@@ -18,6 +18,7 @@ use super::proposal::{Commands, Stamp};
 use super::reconcile::StoreContents;
 use super::types::{Entry, LogId, Payload, StoredMembership};
 use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
+use crate::limits::APPLY_QUEUE;
 use crate::metadata::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::state::apply::{self, Change};
 use crate::state::command::{ChangeBlob, CommandKind};
@@ -26,8 +27,6 @@ use crate::state::kv::{Batch, Kv, Reader};
 use crate::state::record::{Member, Record};
 use crate::state::{read, snapshot};
 
-/// Maximum number of batches queued for the thread; openraft hands over one at a time.
-const MAX_QUEUED_JOBS: usize = if cfg!(sim) { 2 } else { 16 };
 /// A write to the store that takes longer than this counts as a stall, microseconds.
 const STALL_US: u64 = 10_000;
 /// The version of the applied-state row, and of the row layout as a whole. Version 1 had separate rows for current
@@ -185,7 +184,7 @@ pub fn start<K: Kv>(
     on_fatal: OnFatal,
 ) -> crate::Result<(ApplierHandle, StoreContents)> {
     let found = StoreContents::of(&kv.snapshot())?;
-    let (jobs, queue) = mailbox(MAX_QUEUED_JOBS);
+    let (jobs, queue) = mailbox(APPLY_QUEUE);
     let stats = Arc::new(ApplierStats::default());
     let thread = ApplyThread {
         node,

@@ -9,9 +9,7 @@ use openraft::{OptionalSend, RaftLogReader};
 
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wal::Wal;
-
-/// Maximum number of entries that one read for replication returns; the next read gets the rest.
-const MAX_READ_ENTRIES: u64 = if cfg!(sim) { 16 } else { 4096 };
+use crate::limits::MAX_READ_ENTRIES;
 
 /// Implements openraft's log storage traits on a [`Wal`].
 #[derive(Clone)]

@@ -34,6 +34,7 @@ use super::role::Role;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::wal::{Wal, WalConfig, WalStats};
+use crate::limits::FEED_MAILBOX;
 use crate::metadata::feed::{Feed, Progress};
 use crate::metadata::reader_pool::{self, Readers};
 use crate::metadata::{LocalIncarnation, Metadata, MetadataInit, Submission};
@@ -43,8 +44,6 @@ use crate::state::record::{MemberRecord, SigningRecord};
 use crate::state::{key, read};
 use crate::{Error, Result};
 
-/// Maximum number of messages queued for one core; each is at most one apply batch.
-const FEED_MAILBOX: usize = if cfg!(sim) { 4 } else { 256 };
 /// Maximum number of proposals queued for the Raft core.
 const SUBMIT_MAILBOX: usize = 8192;
 /// A snapshot is taken early once more segments than this are in use.

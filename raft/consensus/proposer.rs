@@ -11,16 +11,13 @@ use futures_lite::future::BoxedLocal;
 
 use super::group::{ProposalResult, RaftHandle};
 use super::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
+use crate::limits::{ENTRY_COMMANDS, MAX_ENTRIES_IN_FLIGHT};
 use crate::metadata::Submission;
 use crate::metadata::feed::Feed;
 use crate::state::record::Bytes16;
 
-/// Maximum number of commands in one entry.
-const ENTRY_COMMANDS: usize = if cfg!(sim) { 4 } else { 1024 };
 /// Maximum number of proposed commands whose result is pending.
 const MAX_IN_FLIGHT: usize = 16_384;
-/// Maximum number of entries in flight. They may commit out of order, and apply tracks a limited number of gaps.
-const MAX_ENTRIES_IN_FLIGHT: usize = if cfg!(sim) { 6 } else { 48 };
 /// Commands are refused once the group has had no leader for this long.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -126,7 +123,7 @@ async fn propose_until_resolved(
         match result.await {
             ProposalResult::Committed => {
                 // Simulate a lost response, after which the same commands are proposed again.
-                if cfg!(sim) && random_u64().is_multiple_of(16) {
+                if crate::limits::REPEATS_PROPOSALS && random_u64().is_multiple_of(16) {
                     let _ = raft.propose(proposal).await;
                 }
                 return true;

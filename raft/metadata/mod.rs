@@ -39,6 +39,7 @@ pub use listing::ListQuery;
 use reader_pool::Readers;
 pub use reclaim::{BlobUsage, Reclaimer};
 
+use crate::limits::OUTCOME_TIMEOUT;
 use crate::state::apply::Applier;
 use crate::state::command::{Command, CommandKind, Join, Outcome, Selector};
 use crate::state::key::Name;
@@ -51,8 +52,6 @@ use crate::{Error, Result};
 
 /// Maximum number of pending commands per core.
 const MAX_PENDING: usize = 8192;
-/// How long to wait for a command's outcome. The command may still be executed after the timeout.
-const OUTCOME_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 1 } else { 30 });
 /// How long a read waits for this node and its cores to catch up with the change feed.
 const FEED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Memory for the buckets that each core caches, bytes.

@@ -12,11 +12,9 @@ use engine::limits::DISK_TIMEOUT;
 use tokio::sync::oneshot;
 
 use crate::consensus::applier::AppliedState;
+use crate::limits::READ_QUEUE;
 use crate::state::kv::{Kv, Reader, Slice, Visit};
 use crate::{Error, Result};
-
-/// Maximum number of reads in each queue; further reads wait for space.
-const QUEUE: usize = if cfg!(sim) { 4 } else { 1024 };
 
 /// A consistent view of a store of any kind.
 pub struct View<'a>(&'a dyn Reader);
@@ -120,7 +118,7 @@ struct Pool(flume::Sender<Job>);
 
 impl Pool {
     fn start<K: Kv>(kv: &Arc<K>, name: &str, threads: usize) -> Result<Pool> {
-        let (jobs, queue) = flume::bounded::<Job>(QUEUE);
+        let (jobs, queue) = flume::bounded::<Job>(READ_QUEUE);
         for number in 0..threads {
             let (kv, queue) = (kv.clone(), queue.clone());
             let run = async move || {

@@ -16,6 +16,7 @@ use engine::placement::home_core;
 
 use super::Metadata;
 use crate::Result;
+use crate::limits::RECLAIM_BATCH;
 use crate::state::command::{CommandKind, Reclaimed};
 use crate::state::key::{RowKey, TAG_BLOB_LIST, TAG_UPLOAD, TAG_VERSION, decode};
 use crate::state::kv::Reader;
@@ -24,8 +25,6 @@ use crate::state::record::{
     BlobListRecord, BlobRecord, Bytes16, PartRecord, Record, Released, ReleasedBlob, VersionRecord,
 };
 
-/// Maximum number of blobs in one `Reclaimed` command.
-const BATCH: usize = if cfg!(sim) { 7 } else { 1000 };
 /// How long to wait for a batch to fill.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of blobs queued in memory; those beyond it are found by reading the store's queue again.
@@ -64,7 +63,7 @@ impl Queue {
         } else {
             self.more_in_store.set(true);
         }
-        if blobs.len() == 1 || blobs.len() == BATCH {
+        if blobs.len() == 1 || blobs.len() == RECLAIM_BATCH {
             self.arrived.notify();
         }
     }
@@ -87,7 +86,7 @@ impl Queue {
             self.arrived.wait().await;
         }
         let full = async {
-            while self.len() < BATCH && !self.more_in_store.get() {
+            while self.len() < RECLAIM_BATCH && !self.more_in_store.get() {
                 self.arrived.wait().await;
             }
         };
@@ -115,7 +114,7 @@ impl Metadata {
             self.0.reclaim.wait_for_batch().await;
             let batch: Vec<Released> = {
                 let mut blobs = self.0.reclaim.blobs.borrow_mut();
-                let count = blobs.len().min(BATCH);
+                let count = blobs.len().min(RECLAIM_BATCH);
                 blobs.drain(..count).collect()
             };
             if !batch.is_empty()
@@ -130,7 +129,7 @@ impl Metadata {
 
     /// Reads the next batch from the store's queue, starting after the row `after`.
     async fn queued_in_store(&self, after: Option<Bytes16>) -> Result<(Vec<Released>, Option<Bytes16>)> {
-        self.0.readers.background(move |view| read::reclaim_queue(view, after, BATCH)).await
+        self.0.readers.background(move |view| read::reclaim_queue(view, after, RECLAIM_BATCH)).await
     }
 
     /// Reclaims all of this core's blobs in the store's queue.
@@ -243,7 +242,7 @@ fn referenced_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<Reference
             _ => Vec::new(),
         };
         rows += 1;
-        if add(key, found).max(rows) < BATCH {
+        if add(key, found).max(rows) < RECLAIM_BATCH {
             return Ok(ControlFlow::Continue(()));
         }
         // The next possible row: this key and a zero byte.
@@ -266,7 +265,8 @@ mod tests {
     #[test]
     fn a_job_scan_pauses_among_tombstones() {
         let (kv, mut batch) = (MemoryKv::new(), Batch::default());
-        (0..=BATCH).for_each(|key| batch.delete(Name::new("b", &key.to_string()).expect("a name").newest()));
+        (0..=RECLAIM_BATCH)
+            .for_each(|key| batch.delete(Name::new("b", &key.to_string()).expect("a name").newest()));
         kv.write(batch).expect("writes");
         let next = referenced_blobs(&kv.snapshot(), &[TAG_UPLOAD]).expect("reads").1.expect("pauses");
         assert_eq!(referenced_blobs(&kv.snapshot(), &next), Ok((Vec::new(), None)));

@@ -25,9 +25,7 @@ use super::read;
 use super::record::{BucketRecord, Bytes16, PartRecord, Record, UploadRecord, VersionRecord};
 use crate::Result;
 use crate::error::corrupt;
-
-/// Rows to step over one by one before a seek: a seek costs as much as reading about twenty rows.
-const STEPS_BEFORE_SEEK: usize = if cfg!(sim) { 2 } else { 16 };
+use crate::limits::STEPS_BEFORE_SEEK;
 
 /// The parameters of a listing of a bucket's keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

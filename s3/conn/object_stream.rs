@@ -21,10 +21,8 @@ use engine::shard::{self, ByteStore, ClusterView, Hold, LocatedShard, Pins};
 use raft::state::record::{BlobRecord, Bytes16, VersionRecord};
 
 use crate::error::{Code, S3Error, S3Result};
+use crate::limits::LOCATE_CONCURRENCY;
 use crate::request::encryption::KeyResolver;
-
-/// How many blobs of one object are located at the same time.
-const LOCATE_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 32 };
 
 /// The window size in blobs: [`LOCATED_PARTS`], but smaller in unit tests.
 const WINDOW: usize = if cfg!(test) { 40 } else { LOCATED_PARTS };

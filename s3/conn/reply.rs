@@ -5,20 +5,18 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use engine::budget::{BudgetPermit, Class, Holder};
-use engine::limits::{FREE_INPUT_BYTES, SMALL_BLOB_BYTES};
+use engine::limits::SMALL_BLOB_BYTES;
 
 use super::ObjectStream;
 use super::body::abort_code;
 use super::wire::{Transfer, Wire};
 use crate::error::{Code, S3Error};
 use crate::http::response::ResponseHead;
+use crate::limits::UNCHARGED_REPLY_BYTES;
 use crate::service::{RequestId, Service};
 
 /// Bodies up to this size are sent in one write with their head.
 const ONE_WRITE_BYTES: usize = 64 << 10;
-
-/// A larger body is charged to the memory budget while it is sent. Smaller bodies fit the connection's own allowance.
-const UNCHARGED_BYTES: usize = if cfg!(sim) { 1 << 10 } else { FREE_INPUT_BYTES };
 
 /// Room for the header lines of a typical reply.
 const HEADERS_BYTES: usize = 512;
@@ -149,7 +147,7 @@ impl Reply {
                 // This accounts for the copy in `out`.
                 let length = range.len();
                 let _held = match length {
-                    0..=UNCHARGED_BYTES => None,
+                    0..=UNCHARGED_REPLY_BYTES => None,
                     _ => Some(wire.holder().acquire(Class::Small, length).await?),
                 };
                 out.extend_from_slice(&payload[range]);
@@ -169,7 +167,7 @@ impl Sent {
 
 /// Charges a body of `bytes` to the memory budget while it is sent. Small bodies are not charged.
 fn charge_memory(holder: &Rc<Holder>, bytes: usize) -> Result<Option<BudgetPermit>, S3Error> {
-    if bytes <= UNCHARGED_BYTES {
+    if bytes <= UNCHARGED_REPLY_BYTES {
         return Ok(None);
     }
     let class = if bytes <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large };

@@ -12,14 +12,12 @@ use super::{Exchange, headers, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::{self, Principal, Resource};
+use crate::limits::DELETE_CONCURRENCY;
 use crate::request::checksum::DeclaredDigests;
 use crate::request::name::BucketName;
 use crate::service::Service;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
-
-/// The number of concurrent deletes per DeleteObjects request: enough to share group commits.
-const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };
 
 /// Handles DeleteObject.
 pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {

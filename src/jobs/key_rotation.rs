@@ -18,14 +18,11 @@ use raft::state::record::{BlobRecord, EncryptionRecord};
 
 use super::repair::object_name;
 use crate::config::master_keys::format_fingerprint;
+use crate::limits::{KEYS_PER_COMMAND, REWRAP_CONCURRENCY};
 use crate::telemetry::metrics::{KeyStats, StatsRegistry};
 
 /// Pause between two iterations of the job.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Maximum number of `RewrapKeys` commands in flight.
-const CONCURRENCY: usize = if cfg!(sim) { 2 } else { 64 };
-/// Maximum number of keys in one command, at about 100 bytes each.
-const KEYS_PER_COMMAND: usize = if cfg!(sim) { 2 } else { 5000 };
 
 /// The key rotation job. Runs on core 0, with the Raft node.
 pub struct KeyRotation {
@@ -89,7 +86,7 @@ impl KeyRotation {
     /// Scans all blobs and rewraps the data keys that the old master key wraps. Returns how many it found.
     async fn rewrap_all(&self, old: u64, master: u64) -> raft::Result<u64> {
         self.metadata.read_barrier().await?;
-        let (permits, mut found) = (Semaphore::new(CONCURRENCY), 0);
+        let (permits, mut found) = (Semaphore::new(REWRAP_CONCURRENCY), 0);
         self.metadata
             .all_blobs(async |blobs| {
                 let mut rows: BTreeMap<Vec<u8>, Vec<BlobRecord>> = BTreeMap::new();
@@ -112,7 +109,7 @@ impl KeyRotation {
                 io::yield_if_needed().await;
             })
             .await?;
-        permits.acquire(CONCURRENCY).await;
+        permits.acquire(REWRAP_CONCURRENCY).await;
         engine::reach!("keys-replaced", found > 0);
         Ok(found)
     }

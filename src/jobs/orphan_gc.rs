@@ -22,10 +22,10 @@ use engine::shard::{ByteStore, ClusterView};
 use raft::Metadata;
 use raft::metadata::BlobUsage;
 
+use crate::limits::ORPHAN_GC_INTERVAL;
+
 /// Delay before the next search for a blob that is hidden by damage. Space that it may occupy is withheld meanwhile.
 const HIDDEN_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// The minimum time between two collections, each of which scans all records.
-const INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 5 } else { 60 });
 
 /// Counts events, on any core, that may have left orphans on this node: another node did not receive the outcome of its
 /// request, or a rebuilt shard was not committed. Broken links are counted separately.
@@ -64,7 +64,7 @@ impl OrphanGc {
                     tracing::info!(core, blobs = deleted, complete, "orphan collection finished");
                 }
             }
-            sleep(INTERVAL).await;
+            sleep(ORPHAN_GC_INTERVAL).await;
             if self.trigger_count() != seen {
                 self.done.set(false);
             }

@@ -32,16 +32,13 @@ use raft::state::record::{BlobRecord, Member, MemberState};
 use s3::request::encryption::KeyResolver;
 
 use super::orphan_gc::GcTrigger;
+use crate::limits::{REPAIR_CONCURRENCY, REPAIR_PAUSE_MIN};
 use crate::telemetry::metrics::{BlobCount, RepairCounts};
 
-/// The minimum pause between two scans.
-const PAUSE_MIN: Duration = Duration::from_secs(if cfg!(sim) { 5 } else { 10 });
 /// Sleep for this multiple of the last scan's duration, so that scans take about 5% of the time.
 const PAUSE_FACTOR: u32 = 20;
 /// After this many consecutive scans that found nothing, scanning stops until something changes.
 const IDLE_SCANS: u32 = 2;
-/// Maximum number of small blobs that one core repairs at the same time. Large ones are repaired one by one.
-const CONCURRENCY: usize = if cfg!(sim) { 2 } else { 16 };
 
 /// Repairs the blobs of one core's partitions.
 pub struct Repairer {
@@ -135,7 +132,7 @@ impl Repairer {
     pub async fn run(self) {
         let repairer = Rc::new(self);
         let Repairer { cluster, metadata, bytes, .. } = &*repairer;
-        let (mut seen, mut idle, mut pause) = ((0, 0), 0, PAUSE_MIN);
+        let (mut seen, mut idle, mut pause) = ((0, 0), 0, REPAIR_PAUSE_MIN);
         let mut logged = Logged::default();
         loop {
             sleep(pause).await;
@@ -159,7 +156,7 @@ impl Repairer {
                 }
             };
             logged.update(bytes.core(), repairer.counts.get(), !margins.is_empty());
-            pause = PAUSE_MIN.max(PAUSE_FACTOR * scan.duration);
+            pause = REPAIR_PAUSE_MIN.max(PAUSE_FACTOR * scan.duration);
             let RepairCounts { degraded, critical, .. } = repairer.counts.get();
             // Blobs that other nodes repair also count here, until a scan finds them fully redundant.
             idle = if margins.is_empty() && degraded.blobs + critical.blobs == 0 { idle + 1 } else { 0 };
@@ -277,17 +274,17 @@ impl Repairer {
     /// Runs the tasks concurrently, and waits for all of them, so that no later scan finds a blob that is being
     /// repaired.
     async fn repair_batch(self: &Rc<Self>, tasks: impl Iterator<Item = RepairTask>) {
-        let permits = Semaphore::new(CONCURRENCY);
+        let permits = Semaphore::new(REPAIR_CONCURRENCY);
         for task in tasks {
             let is_small = task.blob.size <= SMALL_BLOB_BYTES as u64;
-            let permit = permits.acquire(if is_small { 1 } else { CONCURRENCY }).await;
+            let permit = permits.acquire(if is_small { 1 } else { REPAIR_CONCURRENCY }).await;
             let repairer = self.clone();
             spawn(async move {
                 repairer.repair(task).await;
                 drop(permit);
             });
         }
-        permits.acquire(CONCURRENCY).await;
+        permits.acquire(REPAIR_CONCURRENCY).await;
     }
 
     async fn repair(&self, task: RepairTask) {

@@ -35,6 +35,7 @@ use crate::jobs::key_rotation::KeyRotation;
 use crate::jobs::orphan_gc::OrphanGc;
 use crate::jobs::repair::Repairer;
 use crate::latch::Latch;
+use crate::limits::REPORT_INTERVAL;
 use crate::node::NodeContext;
 use crate::telemetry::metrics::RepairCounts;
 
@@ -48,8 +49,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks for a hung disk while closing. If the disk hangs, the process exits immediately.
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between reports of the core's counters.
-const REPORT_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 1 });
 
 /// Runs a core from start-up to shutdown.
 pub async fn run(core: usize, shared: Arc<NodeContext>) {

@@ -14,11 +14,10 @@ use raft::state::record::{Member, MemberState, SigningRecord};
 
 use crate::cluster::peer_pool::PeerPool;
 use crate::config::master_keys::format_fingerprint;
+use crate::limits::HEALTH_INTERVAL;
 use crate::node::NodeContext;
 use crate::telemetry::metrics::Health;
 
-/// Interval between checks.
-const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 250 });
 /// The timeout of a metadata read.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this long after the start, a missing quorum and members that are not up yet are not logged.
@@ -65,7 +64,7 @@ impl HealthCheck {
     /// Checks at every interval. Never returns.
     pub async fn run<T>(&mut self) -> T {
         loop {
-            sleep(INTERVAL).await;
+            sleep(HEALTH_INTERVAL).await;
             self.check().await;
         }
     }

@@ -261,7 +261,6 @@ fn rates(chosen: &Params, random: &mut Random) -> FaultRates {
 /// Injects faults until the clients stop, then clears them.
 async fn inject_faults(chosen: Params, machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random) {
     let Params { faults, intensity: heat, .. } = &chosen;
-    let damages = faults.iter().any(|fault| fault.damages());
     while !shared.stop.get() {
         let mut rates = rates(&chosen, &mut random);
         if random.one_in(3) {
@@ -270,7 +269,6 @@ async fn inject_faults(chosen: Params, machine: Rc<Machine>, shared: Rc<Shared>,
             rates = FaultRates { late, sync_us, lag_us, torn, lost, ..FaultRates::default() };
         }
         control::set_rates(machine.id, rates);
-        shared.damage.set(shared.damage.get() || damages);
         let network = |fault, usual: u32| if faults.contains(&fault) { usual * heat / 100 } else { 0 };
         control::set_network_rates(NetworkRates {
             cut: network(Fault::Cut, 3000),

@@ -77,8 +77,6 @@ pub struct Shared {
     pub values: RefCell<Values>,
     /// Set when no more operations are to begin.
     pub stop: Cell<bool>,
-    /// Whether faults corrupt durable data: then reads may fail, but never return wrong bytes.
-    pub damage: Cell<bool>,
     /// Whether the node is otherwise idle, so that it must not return 503.
     pub is_idle: Cell<bool>,
     /// Whether clients may half-close a connection before they have the response.
@@ -135,7 +133,6 @@ impl Shared {
             history: RefCell::default(),
             values: RefCell::default(),
             stop: Cell::new(false),
-            damage: Cell::new(false),
             is_idle: Cell::new(false),
             half_closes: Cell::new(false),
             favourite: Cell::new(None),

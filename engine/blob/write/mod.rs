@@ -40,8 +40,8 @@ use crate::hash::{BodyHash, Digests, Plan, Ranges};
 use crate::ids::DataId;
 use crate::io::{self, ALIGNMENT, oneshot};
 use crate::limits::{
-    AMPLE_BODY_BYTES, BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES, EXTENT_BYTES, MAX_EXTENTS,
-    PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
+    AMPLE_BODY_BYTES, BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES, EXTENT_BYTES, MAX_CHUNK_ENDS,
+    MAX_EXTENTS, PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
 };
 use crate::placement::ack::write_quorum;
 use crate::placement::{Partition, Profile};
@@ -49,9 +49,6 @@ use crate::shard::{
     BlobRef, Blocks, ByteStore, Durable, InFlightGuard, Placement, ShardWriter, SmallBlob, all_durable,
     failure_of_shard, log_failed_shard,
 };
-
-/// Maximum number of signed chunks that may end in bytes not yet hashed.
-const MAX_CHUNK_ENDS: usize = if cfg!(sim) { 3 } else { 64 };
 
 /// Writes one blob as its bytes arrive.
 pub struct BlobWriter {

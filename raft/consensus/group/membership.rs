@@ -12,16 +12,13 @@ use super::{ProposalResult, RaftHandle};
 use crate::consensus::proposal::Proposal;
 use crate::consensus::runtime;
 use crate::consensus::types::Membership;
+use crate::limits::{MEMBERSHIP_INTERVAL, OUT_AFTER};
 use crate::metadata::reader_pool::Readers;
 use crate::state::command::{ChangeMember, Command, CommandKind};
 use crate::state::read;
 use crate::state::record::{Member, MemberState};
 use crate::{Error, Result};
 
-/// Interval between reconciliation rounds.
-const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
-/// A member that has not responded to the leader for this long is out: its shards are rebuilt elsewhere.
-const OUT_AFTER: Duration = Duration::from_secs(if cfg!(sim) { 20 } else { 600 });
 /// A member that has responded within this time is up.
 const UP_WITHIN: Duration = Duration::from_secs(2);
 /// A member that lags by at most this many entries is caught up.
@@ -38,7 +35,7 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
     let mut down_since: BTreeMap<u16, Instant> = BTreeMap::new();
     let mut term = 0;
     while raft.is_running() {
-        sleep(INTERVAL).await;
+        sleep(MEMBERSHIP_INTERVAL).await;
         if raft.leader() != Some(raft.id) {
             continue;
         }

@@ -16,9 +16,8 @@ use super::message::{PeerState, RpcKind, Voters};
 use super::network::{call, message};
 use crate::consensus::types::{LogId, Vote};
 use crate::consensus::wal::Wal;
+use crate::limits::PROBE_INTERVAL;
 
-/// Interval between probes of the other members, and between tests of the quorum.
-const INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 500 });
 /// Interval between probes while the directory waits for confirmation.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two calls of [`super::Fence::invalidate_copies`], each of which costs two syncs.
@@ -110,7 +109,7 @@ impl Monitor {
     async fn watch_quorum(self: Rc<Self>) {
         while self.raft.is_running() {
             self.test_quorum().await;
-            sleep(INTERVAL).await;
+            sleep(PROBE_INTERVAL).await;
         }
     }
 
@@ -121,7 +120,7 @@ impl Monitor {
         while self.raft.is_running() {
             let state = Some((self.wal.vote(), self.wal.last()));
             if state == recorded || fence.started().is_none() || self.raft.is_only_voter() {
-                sleep(INTERVAL / 2).await;
+                sleep(PROBE_INTERVAL / 2).await;
                 continue;
             }
             match fence.invalidate_copies().await {
@@ -218,7 +217,7 @@ impl Monitor {
             states.insert(self.raft.id, self.state());
             states.values().for_each(|state| self.note_acknowledged(state));
             fence.try_open(&states);
-            sleep(if fence.is_open() { INTERVAL } else { CONFIRMATION_INTERVAL }).await;
+            sleep(if fence.is_open() { PROBE_INTERVAL } else { CONFIRMATION_INTERVAL }).await;
         }
     }
 

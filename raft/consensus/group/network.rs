@@ -220,9 +220,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             bytes += entry_bytes(entry);
             bytes <= LINK_BULK_BYTES
         };
-        let fitting = request.entries.iter().take_while(fits).count();
-        // Simulated entries are too small to fill a message.
-        let fitting = if cfg!(sim) { fitting.min(8) } else { fitting };
+        let fitting = request.entries.iter().take(crate::limits::APPEND_ENTRIES_MAX).take_while(fits).count();
         let is_whole = fitting == request.entries.len();
         request.entries.truncate(fitting);
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);

@@ -15,9 +15,8 @@ use engine::io::{Spool, random_u64, sleep, spawn};
 use super::message::{SnapshotAck, SnapshotChunk};
 use crate::consensus::applier::{AppliedState, ApplierHandle};
 use crate::consensus::types::{LogId, Vote};
+use crate::limits::SNAPSHOT_CHUNK_BYTES;
 
-/// The size of a chunk, bytes.
-const CHUNK_BYTES: usize = if cfg!(sim) { 2 << 10 } else { 1 << 20 };
 /// The longest snapshot that a member accepts, bytes.
 const LENGTH_MAX: u64 = 1 << 40;
 /// Interval between checks of whether an exported snapshot is still in use.
@@ -41,7 +40,7 @@ impl Outgoing {
     /// offset.
     pub async fn chunk(&self, vote: Vote, offset: Option<u64>) -> io::Result<(SnapshotChunk, Vec<u8>)> {
         let bytes = match offset {
-            Some(offset) => self.rows.read_at(offset, CHUNK_BYTES).await?,
+            Some(offset) => self.rows.read_at(offset, SNAPSHOT_CHUNK_BYTES).await?,
             None => Vec::new(),
         };
         let (number, length, applied) = (self.number, self.length, self.applied.to_row());

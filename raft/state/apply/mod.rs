@@ -38,7 +38,6 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use multipart::MIN_PART_BYTES;
 pub use overlay::Overlay;
 
 use super::command::{Command, CommandKind, Outcome};

@@ -9,6 +9,7 @@ use md5::{Digest, Md5};
 use super::precondition::refusal;
 use super::{Change, Session, checksum};
 use crate::Result;
+use crate::limits::MIN_PART_BYTES;
 use crate::state::command::{AbortUpload, CompleteUpload, CompletedPart, CreateUpload, Outcome, PutPart};
 use crate::state::key::{self, MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
@@ -17,8 +18,6 @@ use crate::state::record::{
     BlobRecord, Bytes16, Checksum, ChecksumSpec, PartRecord, Record, UploadRecord, VersionKind, VersionRecord,
 };
 
-/// The minimum size of a part that is not the last, bytes.
-pub const MIN_PART_BYTES: u64 = if cfg!(sim) { 64 << 10 } else { 5 * 1024 * 1024 };
 /// The maximum size of an object, bytes: 10,000 parts of 5 GiB.
 pub const MAX_OBJECT_BYTES: u64 = 10_000 * 5 * 1024 * 1024 * 1024;
 

@@ -52,9 +52,8 @@ pub struct ScanBudget {
 }
 
 impl Default for ScanBudget {
-    /// Enough for a page of 1,000 keys with a few versions each.
     fn default() -> Self {
-        Self { rows_left: if cfg!(sim) { 11 } else { 4096 } }
+        Self { rows_left: crate::limits::ROWS_PER_TURN }
     }
 }
 

@@ -51,6 +51,23 @@ fn path_attributes(source: &Source) -> Vec<String> {
     uses(source, "#[path", "put the module in its usual file, without #[path]")
 }
 
+/// The simulator must run the same code as the binary, so only limits and the I/O backend may differ in it.
+fn simulator_branches(source: &Source) -> Vec<String> {
+    let is_allowed = source.path.ends_with("/limits.rs") || source.path.starts_with("engine/io/");
+    if is_allowed {
+        Vec::new()
+    } else {
+        uses(source, "cfg!(sim)", "cfg!(sim) belongs in limits.rs or engine/io")
+    }
+}
+
+#[test]
+fn only_limits_and_io_differ_in_the_simulator() {
+    check_all(simulator_branches);
+    let found = |path| simulator_branches(&Source::new(path, "cfg!(sim) || is_member()")).len();
+    assert_eq!(["src/cluster/tls.rs", "src/limits.rs"].map(found), [1, 0]);
+}
+
 #[test]
 fn modules_have_no_import_cycles() {
     let mut sources = rust_sources();

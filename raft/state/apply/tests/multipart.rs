@@ -2,7 +2,8 @@ use engine::hash::ChecksumAlgorithm;
 use md5::{Digest, Md5};
 
 use super::*;
-use crate::state::apply::multipart::{MAX_OBJECT_BYTES, MIN_PART_BYTES};
+use crate::limits::MIN_PART_BYTES;
+use crate::state::apply::multipart::MAX_OBJECT_BYTES;
 use crate::state::record::tests::checksum;
 use crate::state::record::{Checksum, ChecksumSpec, ChecksumType};
 

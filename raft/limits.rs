@@ -1,0 +1,38 @@
+//! The limits that are smaller in the simulator, so that its short runs reach them. Other limits are defined where they are used.
+
+use std::time::Duration;
+
+/// Maximum number of batches queued for the apply thread; openraft hands over one at a time.
+pub const APPLY_QUEUE: usize = if cfg!(sim) { 2 } else { 16 };
+/// Interval at which the leader reconciles the Raft membership.
+pub const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
+/// A member that has not responded to the leader for this long is out: its shards are rebuilt elsewhere.
+pub const OUT_AFTER: Duration = Duration::from_secs(if cfg!(sim) { 20 } else { 600 });
+/// Interval between probes of the other members, and between tests of the quorum.
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 500 });
+/// The size of one chunk of a snapshot transfer, bytes.
+pub const SNAPSHOT_CHUNK_BYTES: usize = if cfg!(sim) { 2 << 10 } else { 1 << 20 };
+/// Maximum number of entries that one read for replication returns; the next read gets the rest.
+pub const MAX_READ_ENTRIES: u64 = if cfg!(sim) { 16 } else { 4096 };
+/// Maximum number of change feed messages queued for one core; each is at most one apply batch.
+pub const FEED_MAILBOX: usize = if cfg!(sim) { 4 } else { 256 };
+/// Maximum number of commands in one entry.
+pub const ENTRY_COMMANDS: usize = if cfg!(sim) { 4 } else { 1024 };
+/// Maximum number of entries in flight. They may commit out of order, and apply tracks a limited number of gaps.
+pub const MAX_ENTRIES_IN_FLIGHT: usize = if cfg!(sim) { 6 } else { 48 };
+/// How long to wait for a command's outcome. The command may still be executed after the timeout.
+pub const OUTCOME_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 1 } else { 30 });
+/// Maximum number of reads in each queue of the reader pool; further reads wait for space.
+pub const READ_QUEUE: usize = if cfg!(sim) { 4 } else { 1024 };
+/// Maximum number of blobs in one `Reclaimed` command.
+pub const RECLAIM_BATCH: usize = if cfg!(sim) { 7 } else { 1000 };
+/// The minimum size of a part that is not the last, bytes.
+pub const MIN_PART_BYTES: u64 = if cfg!(sim) { 64 << 10 } else { 5 * 1024 * 1024 };
+/// Rows that a listing steps over one by one before it seeks: a seek costs as much as reading about twenty rows.
+pub const STEPS_BEFORE_SEEK: usize = if cfg!(sim) { 2 } else { 16 };
+/// Maximum number of entries in one append message. Simulated entries are too small to reach its limit in bytes.
+pub const APPEND_ENTRIES_MAX: usize = if cfg!(sim) { 8 } else { usize::MAX };
+/// Rows that one turn of a scan may read: enough for a page of 1,000 keys with a few versions each.
+pub const ROWS_PER_TURN: usize = if cfg!(sim) { 11 } else { 4096 };
+/// Whether some committed proposals are sent again, as after a lost response. Only the simulator does so.
+pub const REPEATS_PROPOSALS: bool = cfg!(sim);
