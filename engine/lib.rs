@@ -3,15 +3,6 @@
 //! This crate knows no HTTP, no S3 and no Raft. Everything that touches time, randomness, disk, network or tasks goes
 //! through [`io`], so that the same code runs on io_uring and in a simulated world.
 
-/// Whether the named bug is planted (deliberately enabled) in this simulator run, to check that the simulator finds it.
-/// Always false in other builds, where the compiler removes the dependent code.
-#[macro_export]
-macro_rules! canary {
-    ($name:literal) => {
-        $crate::io::is_planted($name)
-    };
-}
-
 /// Counts that a state was reached (if `$when` holds), so that the simulator can report states that no seed covers. In
 /// other builds it is a no-op, and `$when` is not evaluated. `tests/sim/reach.rs` lists the names.
 #[macro_export]

@@ -514,11 +514,7 @@ impl BudgetPermit {
     }
 
     fn release(&self, bytes: usize) {
-        let kept = match self.class {
-            Class::Space => crate::canary!("space-never-returned"),
-            _ => crate::canary!("budget-never-returned"),
-        };
-        if !self.granted || bytes == 0 || kept {
+        if !self.granted || bytes == 0 {
             return;
         }
         let held = self.holder.held(self.class);

@@ -36,7 +36,6 @@ pub struct DataKey {
 
 /// Returns the associated data (AAD) of a block.
 fn associated_data(blob: DataId, block: u64, bytes: usize) -> [u8; 28] {
-    let block = if crate::canary!("block-order-not-bound") { 0 } else { block };
     let mut context = [0; 28];
     context[..16].copy_from_slice(&blob.0);
     context[16..24].copy_from_slice(&block.to_le_bytes());
@@ -45,9 +44,8 @@ fn associated_data(blob: DataId, block: u64, bytes: usize) -> [u8; 28] {
 }
 
 fn nonce(block: u64) -> [u8; 12] {
-    let is_constant = crate::canary!("nonce-used-twice") || crate::canary!("block-order-not-bound");
     let mut nonce = [0; 12];
-    nonce[..8].copy_from_slice(&if is_constant { 0 } else { block }.to_le_bytes());
+    nonce[..8].copy_from_slice(&block.to_le_bytes());
     nonce
 }
 

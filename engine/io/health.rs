@@ -170,9 +170,6 @@ impl DiskSpace {
                 succeeded: counters.succeeded.swap(0, Relaxed),
                 failed: counters.failed.swap(0, Relaxed),
             });
-            if crate::canary!("hung-disk-takes-writes") {
-                continue;
-            }
             self.set_fault(detector.tick(samples));
             if detector.sources.iter().any(|history| history.stalled_ticks == SLOW_TICKS) {
                 tracing::warn!(path = %self.path().display(), "the disk is slow: a write has waited for {SLOW_TICKS} s");

@@ -42,8 +42,7 @@ pub const fn write_quorum(profile: Profile) -> usize {
 pub fn decide(profile: Profile, shards: &[ShardState]) -> Decision {
     assert_eq!(shards.len(), profile.shards(), "one state per shard");
     let failed = shards.iter().filter(|state| **state == ShardState::Failed).count();
-    let quorum =
-        if crate::canary!("acknowledged-one-shard-early") { profile.k.into() } else { write_quorum(profile) };
+    let quorum = write_quorum(profile);
     if shards.len() - failed < quorum {
         return Decision::Refuse;
     }

@@ -321,9 +321,6 @@ async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Re
     if fail == Some(Fail::Sync) {
         return Err(Error::io("sync a log segment", &std::io::Error::other("injected")));
     }
-    if crate::canary!("ack-before-sync") {
-        return Ok(());
-    }
     shared.track(file.sync_data()).await.map_err(|error| Error::io("sync a log segment", &error))
 }
 
@@ -371,8 +368,7 @@ pub(super) async fn seal(shared: Rc<Shared>, full: ActiveSegment) {
 }
 
 async fn write_footer(full: &ActiveSegment) -> std::io::Result<()> {
-    let skipped = usize::from(crate::canary!("index-entry-lost-at-seal"));
-    let encoded = encode_entries(&full.entries[skipped..]);
+    let encoded = encode_entries(&full.entries);
     let mut at = full.tail;
     for piece in encoded.chunks(ZERO_FILL_BYTES) {
         let mut buf = Buf::with_capacity(io::align_up(piece.len() as u64) as usize);
@@ -385,7 +381,7 @@ async fn write_footer(full: &ActiveSegment) -> std::io::Result<()> {
     }
     let trailer = FooterTrailer {
         salt: full.salt(),
-        entries: (full.entries.len() - skipped) as u32,
+        entries: full.entries.len() as u32,
         offset: full.tail,
         entries_crc: crc32c(&encoded),
     };

@@ -173,9 +173,7 @@ impl Shared {
         self.track(file.write_at(page, 0)).await?;
         file.sync_data().await?;
         io::rename(&self.dir.join(file_name(role, name)), &self.dir.join(file_name(Role::Log, id))).await?;
-        if !crate::canary!("folder-not-synced") {
-            io::sync_dir(&self.dir).await?;
-        }
+        io::sync_dir(&self.dir).await?;
         Ok(PreparedSegment { id, generation, length, file: Rc::new(file) })
     }
 

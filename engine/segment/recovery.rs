@@ -188,9 +188,6 @@ pub fn decide(found: ParsedBatch, offset: u64, segment: u32, last: u32, later: O
             crate::reach!("older-batch-at-the-end");
             BatchAction::End { torn: false }
         }
-        (ParsedBatch::Partial { number, length, .. }, None) if crate::canary!("torn-tail-accepted") => {
-            BatchAction::Replay { number, entries: Vec::new(), bad: Vec::new(), next: offset + length }
-        }
         (ParsedBatch::Partial { .. }, None) => {
             crate::reach!("torn-tail-cut-off");
             BatchAction::End { torn: true }

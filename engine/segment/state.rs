@@ -80,9 +80,6 @@ impl State {
                         self.logs.add_live(log, blob_bytes(length));
                     }
                     Some(_) => self.logs.shadow(log),
-                    None if crate::canary!("deleted-blob-copied-back") => {
-                        self.add(key, blob_slot(entry, log, length), log);
-                    }
                     None => crate::reach!("copied-blob-deleted-in-the-meantime"),
                 }
             }

@@ -345,8 +345,6 @@ impl Store {
                 if let Some((oldest, newest)) = deletion.range {
                     tombstones.push(Tombstone { data_id, oldest, newest });
                     frees.push(deletion.extents);
-                } else if crate::canary!("extents-of-another-blob-freed") {
-                    frees.push(deletion.extents);
                 }
             }
             if tombstones.is_empty() {

@@ -76,9 +76,6 @@ impl Shared {
         let sealed = self.check_sealed(segment);
         crate::reach!("extent-sync-refused-after-one-that-failed", sealed.is_err());
         sealed?;
-        if crate::canary!("extent-not-synced") {
-            return Ok(());
-        }
         let file = self.files.get(self.config.core, Class::Extent, segment).await?;
         self.counters.borrow_mut().extent_syncs += 1;
         let synced = self.track(file.sync_data()).await;
@@ -87,9 +84,7 @@ impl Shared {
             if self.fail_extent_sync.take() { Err(std::io::Error::other("injected")) } else { synced };
         synced.map_err(|error| {
             tracing::error!(core = self.config.core, segment, %error, "cannot sync an extent segment");
-            if !crate::canary!("failed-sync-retried") {
-                self.state.borrow_mut().extents.seal(segment);
-            }
+            self.state.borrow_mut().extents.seal(segment);
             Error::io("sync an extent", &error)
         })
     }

@@ -59,8 +59,7 @@ impl HotBlobs {
 }
 
 fn key(blob: &DataId) -> &[u8] {
-    let from = if crate::canary!("hot-blob-by-its-number") { 8 } else { 0 };
-    &blob.0[from..]
+    &blob.0
 }
 
 #[cfg(test)]

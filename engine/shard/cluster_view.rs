@@ -92,8 +92,7 @@ impl ClusterView {
     /// Chooses nodes for `count` rebuilt shards of a blob in this partition, excluding `holders`, which have other
     /// shards.
     pub fn repair_targets(&self, partition: Partition, count: usize, holders: &[u32]) -> Nodes {
-        let has_none =
-            |number: u16| !holders.contains(&number.into()) || crate::canary!("two-shards-at-one-node");
+        let has_none = |number: u16| !holders.contains(&number.into());
         let is_free = |number| self.accepts_writes(number) && has_none(number);
         self.0.layout.borrow().choose(partition, count, is_free)
     }
@@ -158,7 +157,7 @@ impl ClusterView {
         let writable: Nodes = layout.numbers().filter(|number| self.accepts_writes(*number)).collect();
         let works = |number: &u16| self.is_reachable(*number) && self.disk_fault(*number).is_none();
         let are_full = || layout.numbers().filter(works).count() > writable.len();
-        if writable.len() < 2 && !crate::canary!("written-to-one-of-several-nodes") {
+        if writable.len() < 2 {
             return Err(if are_full() { Error::Full } else { Error::Busy("too few nodes can be reached") });
         }
         let profile = Profile::for_nodes(writable.len());
@@ -175,7 +174,6 @@ impl ClusterView {
     /// [`Error::Unreachable`] if the node does not respond.
     pub async fn filter_in_flight(&self, number: u16, blobs: &[DataId]) -> Result<Vec<DataId>> {
         match self.node(number) {
-            _ if crate::canary!("blob-swept-before-its-commit") => Ok(Vec::new()),
             Node::Local(bytes) => bytes.filter_in_flight(blobs.to_vec()).await,
             Node::Remote(node) => node.filter_in_flight(blobs).await,
         }

@@ -13,9 +13,6 @@ impl ByteStore {
     /// Queues a blob for repair because a read found one of its shards missing or corrupt.
     pub fn note_damaged(&self, blob: DataId) {
         let mut damaged = self.0.damaged.borrow_mut();
-        if crate::canary!("damage-not-repaired") {
-            return;
-        }
         if damaged.len() < DAMAGED_BLOBS && damaged.insert(blob) {
             tracing::warn!(%blob, "a shard is missing or corrupt; the blob is queued for repair");
         }

@@ -44,7 +44,7 @@ impl Durable {
     /// Records which shards are missing: bit i is shard i.
     pub(crate) fn set_missing(&mut self, missing: u64) {
         for (shard, node) in self.nodes.iter_mut().enumerate() {
-            if missing & 1 << shard != 0 && !crate::canary!("missing-shard-not-recorded") {
+            if missing & 1 << shard != 0 {
                 *node = 0;
             }
         }
@@ -153,7 +153,7 @@ pub(crate) async fn all_durable(
     let mut failed = None;
     for shard in shards {
         let error = shard.await.unwrap_or(Err(Error::Closed)).err();
-        let durable = error.is_none() || crate::canary!("failed-shard-acknowledged");
+        let durable = error.is_none();
         states.push(if durable { ShardState::Durable } else { ShardState::Failed });
         error.iter().for_each(log_failed_shard);
         failed = failed.or(error);

@@ -540,8 +540,7 @@ impl ByteStore {
         let (mut held, mut by_core) = (Vec::new(), vec![Vec::new(); self.cores()]);
         for blob in blobs {
             let origin = Origin::of(blob.0).map(|(origin, _)| origin).unwrap_or_default();
-            let is_mine = self.0.incarnation.get() == Some(origin.incarnation)
-                || crate::canary!("successor-speaks-for-its-predecessor");
+            let is_mine = self.0.incarnation.get() == Some(origin.incarnation);
             let of_core = by_core.get_mut(usize::from(origin.core)).filter(|_| is_mine);
             of_core.ok_or(Error::Busy("another incarnation created the blob"))?.push(blob);
         }

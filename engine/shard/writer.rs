@@ -160,7 +160,7 @@ impl LocalWriter {
     ) -> Result<()> {
         blocks.buf.set_len(len);
         let room = self.room() * BLOCK_BYTES;
-        if len > room && !crate::canary!("piece-written-beyond-its-extent") {
+        if len > room {
             // A remote sender does not know this node's extent boundaries.
             crate::reach!("piece-crosses-extents");
             let rest = blocks.buf.split_off(room);

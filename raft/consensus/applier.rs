@@ -267,12 +267,9 @@ impl<K: Kv> ApplyThread<K> {
         let (kv, state, on_fatal) = (self.kv.clone(), self.applied.clone(), on_fatal.clone());
         let persist = async move || {
             preemption_point().await;
-            let skipped = engine::canary!("snapshot-without-persist");
-            let persisted = if skipped { Ok(()) } else { kv.persist() };
+            let persisted = kv.persist();
             preemption_point().await;
-            let late = engine::canary!("mark-read-after-the-sync");
-            let state =
-                persisted.and_then(|()| if late { AppliedState::read(&kv.snapshot()) } else { Ok(state) });
+            let state = persisted.map(|()| state);
             if let Some(error) = respond(state, reply) {
                 on_fatal(&error.to_string());
             }
@@ -307,19 +304,13 @@ impl<K: Kv> ApplyThread<K> {
                 self.progress.announce(core, last.log_id.index);
             }
         };
-        let late = engine::canary!("news-announced-late");
-        if !late {
-            announce();
-        }
+        announce();
         preemption_point().await;
         let writing = now();
         self.kv.write(batch)?;
         drop(uses_disk);
         self.progress.add_degraded(std::mem::take(&mut self.degraded));
         preemption_point().await;
-        if late {
-            announce();
-        }
         self.record_stats(entries.len(), writing.elapsed().as_micros(), started.elapsed().as_micros());
         // Core 0 comes last: it also waits for the reply to this batch, and so is woken once for both.
         for (mut update, feed) in updates.into_iter().zip(&self.feeds).rev() {

@@ -227,7 +227,7 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         heartbeat_interval: 150,
         // A restarted leader does not know which of its last entries are committed, and openraft would let it serve
         // reads without them. A new term begins with an entry that reads wait for.
-        enable_leader_restore: Some(engine::canary!("restarted-leader-leads-on")),
+        enable_leader_restore: Some(false),
         // Pre-vote keeps a partitioned member from deposing the leader when it reconnects.
         enable_pre_vote: Some(true),
         // A follower whose log went backwards stops at the handshake. If it does not, it must not stop the leader.
@@ -251,7 +251,7 @@ impl NodeInit {
     /// # Errors
     /// The log is damaged, the directory is unusable, or log and store do not match. The message gives the next step.
     pub async fn open(
-        mut self,
+        self,
         may_found: impl Future<Output = Result<()>>,
         peers: Rc<dyn Peers>,
     ) -> Result<Starting> {
@@ -267,9 +267,6 @@ impl NodeInit {
             StartAction::New => may_found.await?,
             StartAction::ClearStore => self.applier.clear().await.map_err(fatal)?,
             StartAction::Apply => {}
-        }
-        if engine::canary!("emptied-founder-founds-again") {
-            self.config.founds = self.config.node_id == FOUNDER;
         }
         if start == StartAction::New && self.config.node_id == FOUNDER && !self.config.founds {
             return Err(Error::stale(

@@ -144,8 +144,7 @@ async fn await_commit(mut blob: Durable, outcome: impl Future<Output = Result<Ou
 
 /// Whether a command was not proposed, so that no record will ever reference its blob.
 fn is_not_proposed(outcome: &Result<Outcome>) -> bool {
-    let forgets = engine::canary!("unknown-outcome-taken-for-none");
-    let not_proposed = matches!(outcome, Err(error) if forgets || matches!(error, Error::Unavailable(_)));
+    let not_proposed = matches!(outcome, Err(Error::Unavailable(_)));
     engine::reach!("blob-stored-but-not-proposed", not_proposed);
     not_proposed
 }

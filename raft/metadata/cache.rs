@@ -89,10 +89,7 @@ impl<V> Cache<V> {
         {
             reading.update = Some((index, value.clone()));
         }
-        if value.is_none() && engine::canary!("cache-not-invalidated") {
-            return;
-        }
-        self.store(key, value, index, !engine::canary!("stale-row-kept"));
+        self.store(key, value, index, true);
     }
 
     /// Registers a store read of a key. Call it before the read is sent.

@@ -209,12 +209,7 @@ impl Metadata {
         self.0.progress.set_seen(self.0.core, index);
         // Deliver outcomes last: a caller that receives an outcome must find the change in the cache.
         let mut pending = self.0.pending.borrow_mut();
-        for (mut id, outcome) in applied.outcomes {
-            if engine::canary!("outcome-of-another-command")
-                && let Some(other) = pending.keys().min()
-            {
-                id = *other;
-            }
+        for (id, outcome) in applied.outcomes {
             if let Some(waiting) = pending.remove(&id) {
                 waiting.outcome.send(Ok(outcome));
             }

@@ -509,9 +509,7 @@ impl Metadata {
 
     /// Returns the result of a store read once every core has caught up with it.
     async fn publish<T>(&self, found: T) -> Result<T> {
-        if !engine::canary!("reads-do-not-wait") {
-            self.wait_for_cores().await?;
-        }
+        self.wait_for_cores().await?;
         Ok(found)
     }
 

@@ -34,16 +34,14 @@ impl Metadata {
     /// # Errors
     /// [`Error::Unavailable`] if no leader responds in time, or this node is far behind.
     pub async fn read_barrier(&self) -> Result<()> {
-        if self.0.alone.load(Ordering::Acquire) || engine::canary!("follower-reads-at-once") {
+        if self.0.alone.load(Ordering::Acquire) {
             return Ok(());
         }
         let index = self.read_index().await?;
         engine::reach!("read-waits-for-the-log", self.0.progress.applied() < index);
         let caught_up = async {
             self.0.progress.wait_for(index).await;
-            if !engine::canary!("follower-reads-before-its-cores-know") {
-                self.0.progress.wait().await;
-            }
+            self.0.progress.wait().await;
         };
         timeout(FEED_TIMEOUT, caught_up).await.map_err(|_| {
             engine::reach!("read-gives-up-on-the-log");

@@ -181,7 +181,7 @@ impl Metadata {
     /// The store can't be read.
     pub async fn all_blobs(&self, mut visit: impl AsyncFnMut(Vec<ReferencedBlob>)) -> Result<()> {
         const _: () = assert!(TAG_UPLOAD < TAG_VERSION && TAG_VERSION < TAG_BLOB_LIST);
-        let mut start = vec![if engine::canary!("live-parts-swept") { TAG_VERSION } else { TAG_UPLOAD }];
+        let mut start = vec![TAG_UPLOAD];
         loop {
             let from = start.clone();
             let (blobs, next) = self.0.readers.background(move |view| referenced_blobs(view, &from)).await?;

@@ -140,12 +140,9 @@ pub fn objects(
         if !older.is_empty() {
             return Ok(RowAction::Skip { same_tail: 0 });
         }
-        let mut version = VersionRecord::from_row(value)?;
+        let version = VersionRecord::from_row(value)?;
         if version.is_delete_marker() {
             return Ok(RowAction::Skip { same_tail: 0 });
-        }
-        if engine::canary!("class-not-listed") {
-            version.storage_class = None;
         }
         Ok(RowAction::Take(ListedObject { key: key.to_owned(), version }))
     })?;
@@ -222,7 +219,6 @@ pub fn uploads(
     cursor: &mut Cursor<Listed<UploadRecord>>,
 ) -> Result<Option<UploadsPage>> {
     let scan = BucketScan { tag: key::TAG_UPLOAD, bucket, query };
-    let upload = upload.filter(|_| !engine::canary!("other-uploads-of-a-key-skipped"));
     let start = match (upload, Name::new(bucket, query.marker)) {
         (Some(id), Ok(name)) => key::prefix_end(&name.upload(id)),
         _ => scan.after_marker(),
@@ -251,8 +247,7 @@ pub fn parts(
 ) -> Result<Option<PartsPage>> {
     let Some(upload) = read::upload(reader, name, upload_id)? else { return Ok(None) };
     let mut page = PartsPage { upload, parts: Vec::new(), next: None };
-    let passed = if engine::canary!("part-after-marker-skipped") { 2 } else { 1 };
-    let Some(first) = u16::try_from(after).ok().and_then(|after| after.checked_add(passed)) else {
+    let Some(first) = u16::try_from(after).ok().and_then(|after| after.checked_add(1)) else {
         return Ok(Some(page));
     };
     if max == 0 {
@@ -354,10 +349,9 @@ impl BucketScan<'_> {
             Some(prefix.len() + key.strip_prefix(prefix)?.find(delimiter)? + delimiter.len())
         };
         // The last common prefix listed, on this page or the one before.
-        let passed = if engine::canary!("common-prefix-listed-again") { "" } else { marker };
         let mut common = match entries.last() {
             Some(Listed::CommonPrefix(last)) => last.clone(),
-            _ => passed[..group_of(passed).unwrap_or(0)].to_owned(),
+            _ => marker[..group_of(marker).unwrap_or(0)].to_owned(),
         };
         let mut truncated = false;
         let mut from = cursor.resume.take().or(Some(start.max(first)));

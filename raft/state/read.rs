@@ -137,9 +137,6 @@ pub fn completed_version(
     name: Name<'_>,
     upload_id: Bytes16,
 ) -> Result<Option<VersionRecord>> {
-    if engine::canary!("completed-upload-forgotten") {
-        return Ok(None);
-    }
     let mut next = newest_row(reader, name)?;
     for _ in 0..MAX_VERSIONS_SEARCHED {
         let Some(version) = next else { break };

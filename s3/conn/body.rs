@@ -138,7 +138,6 @@ impl<'a> Body<'a> {
         match &self.framing {
             _ if self.failed => UnreadBody::Unknown,
             _ if self.expects_continue => UnreadBody::AwaitingContinue,
-            Framing::Length(left) if engine::canary!("buffered-rest-forgotten") => UnreadBody::Bytes(*left),
             Framing::Length(left) => UnreadBody::Bytes(*left + self.front as u64),
             Framing::Chunked(decoder) if self.front == 0 && decoder.is_done() => UnreadBody::Bytes(0),
             Framing::Chunked(_) => UnreadBody::Unknown,
@@ -328,7 +327,6 @@ impl<'a> Body<'a> {
             }
             match self.wire.fill_body(only_header).await {
                 Ok(Transfer::Shrink) => return Ok(Front::Shrink),
-                Ok(Transfer::Bytes(0)) if engine::canary!("hang-up-ends-the-body") => return Ok(Front::End),
                 Ok(Transfer::Bytes(0)) => return Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into())),
                 Ok(Transfer::Bytes(_)) => {}
                 Err(error) => return Err(self.fail(&error)),

@@ -131,8 +131,7 @@ impl ObjectStream {
             begins < end
         });
         let count = in_range.count();
-        let first = if engine::canary!("window-from-the-start") { 0 } else { self.next_blob };
-        self.unlocated = first..first + count;
+        self.unlocated = self.next_blob..self.next_blob + count;
         let window = count.min(WINDOW);
         if count > LOCATE_CONCURRENCY {
             let bytes =

@@ -306,7 +306,7 @@ impl Wire {
     /// Drops the consumed bytes at the front, so that the buffer does not grow.
     pub(crate) fn compact(&mut self) {
         if self.start > 0 {
-            self.input.drain(..self.start + usize::from(engine::canary!("rest-without-its-front")));
+            self.input.drain(..self.start);
             self.start = 0;
         }
     }
@@ -326,8 +326,7 @@ impl Wire {
         let read = self.deadline.guard(|cx| or_shrink(stream.poll_read(cx, dst), holder, true, cx));
         let moved = read.await;
         let (moved, waited) = self.end_wait(moved)?;
-        let ignored = engine::canary!("received-bytes-do-not-count");
-        self.rate_in.record(waited, if ignored { 0 } else { moved.bytes() });
+        self.rate_in.record(waited, moved.bytes());
         self.bytes_in += moved.bytes() as u64;
         Ok(moved)
     }

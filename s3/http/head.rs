@@ -163,8 +163,7 @@ impl RequestHead {
             if lf == 0 || window[lf - 1] != b'\r' {
                 return Err(bad("A request line or header ends in LF without CR."));
             }
-            let known = if engine::canary!("end-of-head-missed") { self.scanned } else { 0 };
-            if lf >= known + 3 && window[lf - 3] == b'\r' && window[lf - 2] == b'\n' {
+            if lf >= 3 && window[lf - 3] == b'\r' && window[lf - 2] == b'\n' {
                 return Ok(Some(lf + 1));
             }
             at = lf + 1;

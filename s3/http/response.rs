@@ -18,7 +18,7 @@ impl Default for DateCache {
 impl DateCache {
     /// The text for this second.
     pub fn at(&mut self, unix_s: u64) -> &[u8; 29] {
-        if self.unix_s != unix_s && (unix_s > self.unix_s || !engine::canary!("date-never-goes-back")) {
+        if self.unix_s != unix_s {
             *self = DateCache { unix_s, text: super::time::http_date(unix_s) };
         }
         &self.text
@@ -111,7 +111,6 @@ impl<'a> ResponseHead<'a> {
 
     /// Writes `Last-Modified`.
     pub fn last_modified(&mut self, unix_ms: u64) -> &mut Self {
-        let unix_ms = if engine::canary!("modified-rounded-up") { unix_ms + 500 } else { unix_ms };
         self.header("Last-Modified", super::time::http_date(unix_ms / 1000))
     }
 

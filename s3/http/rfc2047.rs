@@ -47,8 +47,7 @@ pub fn decode(value: &str) -> String {
     while let Some(start) = rest.find("=?") {
         let (between, candidate) = rest.split_at(start);
         let decoded = split_word(candidate);
-        let follows = after_word && !engine::canary!("space-between-words-kept");
-        if !(follows && decoded.is_some() && between.bytes().all(|b| b == b' ' || b == b'\t')) {
+        if !(after_word && decoded.is_some() && between.bytes().all(|b| b == b' ' || b == b'\t')) {
             out.push_str(between);
         }
         match decoded {

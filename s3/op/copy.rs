@@ -73,12 +73,9 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         MetadataDirective::Replace => Some(object_headers::stored_headers(ex.head)?),
     };
     let tags = new_tags.unwrap_or_else(|| source.version.tags.clone());
-    let copied_class = || source.version.storage_class.clone().filter(|_| engine::canary!("class-copied"));
-    let storage_class = storage_class.or_else(copied_class);
     // A copy keeps the algorithm of its source. The value is computed again, since a composite one does not apply to a
     // single blob.
     let stored = source.version.checksum.as_ref();
-    let requested = requested.filter(|_| !engine::canary!("algorithm-kept-by-copies"));
     let algorithm = requested.or_else(|| stored?.spec().algorithm()).unwrap_or(checksum::DEFAULT);
     let copied = source.copy(ex, ex.partition()?, algorithm, client_key.as_ref()).await?;
     let mut version_id = ex.service.new_id(ex.now_ms).into();
@@ -195,9 +192,7 @@ async fn find_source(
         _ => return Err(Code::NoSuchKey.field("Key", key)),
     };
     encryption::check_client_key(&version, client_key)?;
-    if !engine::canary!("copy-condition-forgotten") {
-        Conditions::from_copy_source(ex.head).check_copy_source(&version.etag(), version.modified_ms)?;
-    }
+    Conditions::from_copy_source(ex.head).check_copy_source(&version.etag(), version.modified_ms)?;
     Ok(version)
 }
 

@@ -249,8 +249,7 @@ impl<'h> ReadRequest<'h> {
         lines.etag(&version.etag()).last_modified(version.modified_ms).header("Accept-Ranges", "bytes");
         if partial {
             let last = selection.offset + selection.length - 1;
-            let total = if engine::canary!("range-of-itself") { selection.length } else { version.size };
-            lines.header("Content-Range", format!("bytes {}-{last}/{total}", selection.offset));
+            lines.header("Content-Range", format!("bytes {}-{last}/{}", selection.offset, version.size));
         }
         if let Some(id) = &found.version_id {
             lines.header("x-amz-version-id", id);
@@ -286,7 +285,7 @@ fn select_part(version: &VersionRecord, number: u32) -> S3Result<Selection> {
         if blob.part_number == number {
             return Ok(Selection { offset, length: blob.size, partial: true, part: Some(number) });
         }
-        offset += if engine::canary!("part-offset-forgotten") { 0 } else { blob.size };
+        offset += blob.size;
     }
     Err(Code::InvalidPartNumber
         .field("PartNumberRequested", number.to_string())
@@ -310,12 +309,11 @@ fn write_checksum(
         .part
         .and_then(|number| version.blobs.iter().find(|blob| blob.part_number == number))
         .map(|blob| &blob.checksum);
-    let is_beginning = selection.offset == 0 && engine::canary!("checksum-of-the-whole-for-its-beginning");
     let text = match part {
         Some(value) if value.is_empty() => return,
         Some(value) => checksum::base64_encode(value),
         // The checksum of the whole does not apply to a range.
-        None if selection.partial && selection.length != version.size && !is_beginning => return,
+        None if selection.partial && selection.length != version.size => return,
         None => whole.text,
     };
     lines

@@ -31,10 +31,8 @@ pub(super) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(_) => return Err(Code::InvalidArgument.with("fetch-owner must be true or false")),
     };
     let marker = match &token {
-        Some(token) if start_after.is_none() || !engine::canary!("start-after-before-the-token") => {
-            Cow::Owned(read_token(token)?)
-        }
-        _ => start_after.clone().unwrap_or_default(),
+        Some(token) => Cow::Owned(read_token(token)?),
+        None => start_after.clone().unwrap_or_default(),
     };
     let bucket = ex.existing_bucket().await?;
     let page = ex.service.metadata.list_objects(request.query(bucket, &marker)).await?;

@@ -169,9 +169,6 @@ pub(super) fn verify_body(
     }
     let expected = match (declared.value, declared.trailer) {
         (Some(value), _) => Some(value),
-        (None, Some(_)) if engine::canary!("unsigned-trailer-ignored") && !ex.body.has_signed_chunks() => {
-            None
-        }
         (None, Some(algorithm)) => {
             let text = ex
                 .body

@@ -150,11 +150,7 @@ impl Conditions {
         }
         match (&self.if_none_match, self.if_modified_since) {
             (Some(tags), _) if tags.matches(etag) => Err(unchanged("If-None-Match")),
-            (tags, Some(since))
-                if modified_s <= since && (tags.is_none() || engine::canary!("date-counts-beside-a-tag")) =>
-            {
-                Err(unchanged("If-Modified-Since"))
-            }
+            (None, Some(since)) if modified_s <= since => Err(unchanged("If-Modified-Since")),
             _ => Ok(()),
         }
     }

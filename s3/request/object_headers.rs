@@ -123,10 +123,6 @@ fn to_text(value: &[u8]) -> Cow<'_, str> {
 /// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and not the object.
 fn content_encoding(head: &RequestHead) -> Option<String> {
     let lines: Vec<Cow<'_, str>> = head.header_all("content-encoding").map(to_text).collect();
-    if engine::canary!("coding-lost-with-its-frame") && lines.iter().any(|line| line.contains("aws-chunked"))
-    {
-        return None;
-    }
     let codings = lines.iter().flat_map(|line| line.split(','));
     let kept: Vec<&str> =
         codings.filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked")).collect();

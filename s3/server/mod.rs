@@ -341,9 +341,7 @@ impl ReplySender<'_> {
                 Reply::error(&error, &String::from_utf8_lossy(self.head.path()), self.request_id)
             });
             let without_body = self.head.method() == Method::Head;
-            if !(refused && engine::canary!("head-of-a-failed-reply-kept")) {
-                out.clear();
-            }
+            out.clear();
             reply.write_head(out, self.service, self.request_id, without_body, self.close);
             record.status = reply.status;
             if without_body {

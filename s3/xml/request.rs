@@ -137,7 +137,6 @@ async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Er
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {
-            "Key" if engine::canary!("key-trimmed") => set_once(&mut key, text.trim().to_owned())?,
             "Key" => set_once(&mut key, text)?,
             "VersionId" => set_once(&mut version_id, text.trim().to_owned())?,
             "ETag" => set_once(&mut etag, unquoted(&text))?,

@@ -13,7 +13,6 @@ use engine::crypto::KeyRing;
 use engine::io::{self, Semaphore, sleep, spawn};
 use raft::Metadata;
 use raft::state::command::{ChangeEncryption, CommandKind, RewrapKeys, RewrappedKey};
-use raft::state::key::{self, RowKey};
 use raft::state::record::{BlobRecord, EncryptionRecord};
 
 use super::repair::object_name;
@@ -90,7 +89,7 @@ impl KeyRotation {
         self.metadata
             .all_blobs(async |blobs| {
                 let mut rows: BTreeMap<Vec<u8>, Vec<BlobRecord>> = BTreeMap::new();
-                for (row, blob) in blobs.into_iter().filter(|(row, blob)| is_wrapped_by(old, row, blob)) {
+                for (row, blob) in blobs.into_iter().filter(|(_, blob)| is_wrapped_by(old, blob)) {
                     rows.entry(row).or_default().push(blob);
                 }
                 for (row, blobs) in rows {
@@ -145,8 +144,6 @@ impl KeyRotation {
 }
 
 /// Whether a blob's data key is wrapped by the master key `old`.
-fn is_wrapped_by(old: u64, row: &[u8], blob: &BlobRecord) -> bool {
-    let is_part = || matches!(key::decode(row), Ok(RowKey::Part(..) | RowKey::BlobList(..)));
-    let is_skipped = engine::canary!("keys-of-parts-not-replaced") && is_part();
-    blob.key.as_ref().is_some_and(|key| key.master() == Some(old)) && !is_skipped
+fn is_wrapped_by(old: u64, blob: &BlobRecord) -> bool {
+    blob.key.as_ref().is_some_and(|key| key.master() == Some(old))
 }

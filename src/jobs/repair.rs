@@ -247,10 +247,7 @@ impl Repairer {
 
     /// Returns this core's repair task for a blob, if it has one.
     fn plan(&self, row: Vec<u8>, blob: BlobRecord, scan: &Scan) -> Option<RepairTask> {
-        if engine::canary!("parts-not-repaired") && matches!(key::decode(&row), Ok(RowKey::Part(..))) {
-            return None;
-        }
-        let never_written = |holder: u32| holder == 0 && !engine::canary!("left-out-shard-not-repaired");
+        let never_written = |holder: u32| holder == 0;
         let is_missing = |holder: &u32| never_written(*holder) || scan.out.contains(holder);
         let holders = blob.holders();
         let missing: Vec<usize> = (0..holders.len()).filter(|index| is_missing(&holders[*index])).collect();

@@ -12,7 +12,7 @@ const FUNCTION_LINES_MAX: usize = 80;
 /// Maximum number of lines between an `unsafe` and the SAFETY line above it.
 const SAFETY_LINES_ABOVE: usize = 8;
 /// The modules of `engine` that `raft` may use; capitalised names are the crate's root re-exports.
-const ENGINE_FOR_RAFT: [&str; 14] = [
+const ENGINE_FOR_RAFT: [&str; 13] = [
     "io",
     "ids",
     "hash",
@@ -25,7 +25,6 @@ const ENGINE_FOR_RAFT: [&str; 14] = [
     "lru",
     "Error",
     "FixedState",
-    "canary",
     "reach",
 ];
 /// Where `unsafe` is allowed.

@@ -1,5 +1,5 @@
-//! The planted bugs: each is in the code behind `engine::canary!`, and the seeds must find it. `tests/sim/run` checks that
-//! this list and the code name the same ones.
+//! Checks that the simulator finds the planted bugs. The bugs are the patches in `bugs/`; `tests/sim/run` applies them to a copy
+//! of the sources, and checks that they and the lists here name the same bugs.
 
 use std::io;
 use std::process::{ExitCode, Output};

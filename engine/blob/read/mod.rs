@@ -134,9 +134,6 @@ impl Copies {
             if let Ok(result) = timeout(first.hedge_delay(), &mut read).await {
                 return result;
             }
-            if crate::canary!("hedged-read-abandons-the-first") {
-                return Err(Error::Unreachable);
-            }
             let hedged = Box::pin(async {
                 let (shard, run) = self.hedge(blob, blocks).await;
                 (Some(shard), Ok((run.buf, run.start)))
@@ -186,11 +183,6 @@ impl BlobReader {
         range: Range<u64>,
     ) -> BlobReader {
         let range = range.start.min(blob.size)..range.end.min(blob.size);
-        let off = BLOCK_PAYLOAD_BYTES as u64;
-        let range = match range.start >= off && crate::canary!("range-off-by-one-block") {
-            true => range.start - off..range.end - off,
-            false => range,
-        };
         let length = range.end.saturating_sub(range.start);
         let mut copies = Copies::default();
         let source = match nodes {

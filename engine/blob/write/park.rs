@@ -57,8 +57,7 @@ impl BlobWriter {
     pub async fn park(&mut self) -> Result<()> {
         self.check_intact()?;
         self.window = 1;
-        let hashes = !crate::canary!("parked-unhashed");
-        if hashes && self.filling.as_ref().is_some_and(|filling| !filling.parked) {
+        if self.filling.as_ref().is_some_and(|filling| !filling.parked) {
             self.hash().await;
         }
         // A stripe is written as a whole, and pages on another node cannot be read back.
@@ -172,9 +171,7 @@ impl BlobWriter {
             return Err(Error::Busy("the spilled part of the upload was lost on disk"));
         }
         spilled.decrypt(&mut pages)?;
-        if !crate::canary!("spilled-not-read-back") {
-            filling.buf[..spilled.bytes].copy_from_slice(&pages);
-        }
+        filling.buf[..spilled.bytes].copy_from_slice(&pages);
         self.handing_off = false;
         Ok(())
     }

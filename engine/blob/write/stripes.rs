@@ -45,9 +45,6 @@ pub(super) fn encode_stripes(layout: Layout, id: DataId, first: u64, framed: &[u
             let areas = parity.iter_mut().map(|(buf, _)| &mut buf[start..start + payload]);
             encode(layout.profile, &payloads, &mut areas.collect::<SmallVec<[_; STRIPE_MAX]>>())?;
         }
-        if stripe > first && crate::canary!("parity-of-another-row") {
-            parity.iter_mut().for_each(|(buf, _)| buf.copy_within(..payload, start));
-        }
         for (shard, (buf, len)) in (k..).zip(parity) {
             let place = BlockId { data_id: id, shard, block: stripe as u32 };
             let tag = restore_tag(layout.profile, &tags, shard)?;

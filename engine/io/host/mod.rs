@@ -25,8 +25,8 @@ pub use directory::{
 };
 pub use load::{RequestInFlight, begin_request, requests_in_flight};
 pub use os::{
-    busy_share, end_process, fill_random, is_planted, log_line, now, preemption_point, spawn_thread,
-    spawn_worker, unix_ms,
+    busy_share, end_process, fill_random, log_line, now, preemption_point, spawn_thread, spawn_worker,
+    unix_ms,
 };
 pub use resolver::resolve;
 pub use spool::Spool;

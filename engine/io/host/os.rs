@@ -59,12 +59,6 @@ pub fn spawn_worker<F: Future<Output = ()>>(
 #[inline]
 pub async fn preemption_point() {}
 
-/// Whether a bug is planted: never outside the simulator.
-#[inline(always)]
-pub fn is_planted(_name: &str) -> bool {
-    false
-}
-
 /// Writes a line for the operator to standard error.
 pub fn log_line(line: &str) {
     use std::io::Write;

@@ -139,9 +139,6 @@ impl Link {
     /// # Panics
     /// If the message is too long, like every method that sends a message.
     pub async fn open(&self, first: Message) -> Result<Channel, End> {
-        if crate::canary!("hold-waits-for-a-second-channel") {
-            return self.begin(self.0.calls.acquire(1).await, first, false).await;
-        }
         let slot = self.0.streams.try_acquire(1).ok_or(End::Busy)?;
         self.begin(slot, first, false).await
     }

@@ -52,9 +52,6 @@ impl Clocks {
     /// Returns the cluster time at member `own`, whose clock shows `own_ms`. `voters` has two sets during joint
     /// consensus.
     pub fn time(&mut self, own: u64, own_ms: u64, voters: &[BTreeSet<u64>], now: Instant) -> ClusterTime {
-        if engine::canary!("leader-clock-is-trusted") {
-            return ClusterTime { at_ms: own_ms, passed_ms: own_ms, skew_ms: 0, possible_skew_ms: 0 };
-        }
         self.record(own, own_ms, now);
         let passed = |voters: &BTreeSet<u64>| {
             self.sorted(voters, READING_TTL, now).into_iter().nth_back(voters.len() / 2).unwrap_or(0)

@@ -63,9 +63,6 @@ impl Fence {
         if !history.stale.is_empty() {
             return Err(Error::stale(&history.stale));
         }
-        if engine::canary!("stale-directory-votes") {
-            history.unconfirmed = false;
-        }
         let floor = Cell::new((!history.unconfirmed).then(Floor::default));
         let (history, writing) = (RefCell::new(history), Semaphore::new(1));
         Ok(Fence { dir, history, writing, floor, started: Cell::default(), on_fatal })
@@ -112,9 +109,6 @@ impl Fence {
     /// Returns the cause if `witness` proves the directory stale. `log_index` is the end of this node's log.
     pub fn staleness(&self, witness: &Witness, log_index: u64) -> Option<String> {
         let Witness { incarnation, nonce, acknowledged, .. } = *witness;
-        if engine::canary!("stale-directory-votes") {
-            return None;
-        }
         if self.history.borrow().lacks(nonce, incarnation) {
             return Some(incarnation::ran_elsewhere(incarnation));
         }

@@ -232,10 +232,7 @@ impl RpcHandler {
         let RaftHandle { id, group, shared } = &self.0.raft;
         validate::require(from != *id, "the sender claims to be this node")?;
         validate::sender(from, false, &request.vote, request.last_log_id)?;
-        let mut is_early = !request.leadership_transfer && self.0.started.elapsed() < VOTE_DELAY;
-        if engine::canary!("vote-right-after-a-restart") {
-            is_early = false;
-        }
+        let is_early = !request.leadership_transfer && self.0.started.elapsed() < VOTE_DELAY;
         engine::reach!("vote-withheld-after-a-restart", is_early);
         // A pre-vote is not binding, and lets a candidate raise its term above the fence's floor.
         let is_allowed = kind == RpcKind::PreVote || shared.fence.allows_vote(&request.vote);

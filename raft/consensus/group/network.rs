@@ -424,9 +424,6 @@ impl RaftHandle {
 
     /// Returns the read index if this node is the leader.
     pub(super) async fn local_read_index(&self) -> Option<u64> {
-        if engine::canary!("lease-outlives-the-leader") {
-            return self.group.metrics().borrow_watched().last_applied.map(|id| id.index);
-        }
         let option = LinearizerOption::new(Some(READ_LEASE), true);
         let (read, _) = self.group.get_read_log_id(option).await.ok()?;
         Some(read.log_id().index)

@@ -111,11 +111,7 @@ impl Wal {
         let start = if fresh { 0 } else { position };
         let disk = &self.0.config.disk;
         disk.track(WriteSource::RaftLog, file.write_at(buf, start)).await?;
-        let skipped =
-            engine::canary!("ack-before-commit") || fresh && engine::canary!("sync-skipped-on-switch");
-        if !skipped {
-            disk.track(WriteSource::RaftLog, file.sync_data()).await?;
-        }
+        disk.track(WriteSource::RaftLog, file.sync_data()).await?;
         let state = &mut *self.0.state.borrow_mut();
         state.sequence += 1;
         state.position = start + len;

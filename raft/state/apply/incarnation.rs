@@ -40,7 +40,7 @@ impl<R: Reader> Session<'_, R> {
         }
         let is_new = record.cores[core].add(number);
         engine::reach!("command-repeated", !is_new);
-        Ok(is_new || engine::canary!("executed-commands-forgotten"))
+        Ok(is_new)
     }
 
     pub(super) fn start_incarnation(

@@ -7,7 +7,7 @@ use crate::state::record::{BucketRecord, LockMode, ObjectLock, Retention, Versio
 impl<R: Reader> Session<'_, R> {
     /// Whether a version must not be deleted.
     pub(super) fn is_protected(&self, version: &VersionRecord, bypasses_governance: bool) -> bool {
-        let lock = version.lock.filter(|_| !engine::canary!("locks-not-enforced")).unwrap_or_default();
+        let lock = version.lock.unwrap_or_default();
         if lock.legal_hold == Some(true) {
             return true;
         }

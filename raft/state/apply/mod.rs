@@ -216,10 +216,8 @@ impl<R: Reader> Session<'_, R> {
 
     /// Releases the new blobs of a refused command, and returns `outcome`.
     fn refuse(&mut self, outcome: Outcome, new_blobs: &[BlobRecord], changes: &mut Vec<Change>) -> Outcome {
-        if !engine::canary!("refused-blob-kept") {
-            for blob in new_blobs {
-                self.release(blob, changes);
-            }
+        for blob in new_blobs {
+            self.release(blob, changes);
         }
         outcome
     }

@@ -62,7 +62,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(self.refuse(Outcome::NoSuchBucket, new_blobs, changes));
         }
         let ended = self.rows.get(&name.upload(command.upload_id))?.is_none();
-        if ended && !engine::canary!("part-of-an-ended-upload-kept") {
+        if ended {
             engine::reach!("part-of-an-ended-upload");
             return Ok(self.refuse(Outcome::NoSuchUpload, new_blobs, changes));
         }
@@ -71,13 +71,8 @@ impl<R: Reader> Session<'_, R> {
         }
         let row = name.part(command.upload_id, number);
         if let Some(replaced) = self.record::<PartRecord>(&row)? {
-            if engine::canary!("equal-part-kept-twice") && replaced.md5 == part.md5 {
-                return Ok(Outcome::Done);
-            }
             engine::reach!("part-replaced");
-            if !engine::canary!("replaced-part-kept") {
-                self.release(&replaced.blob, changes);
-            }
+            self.release(&replaced.blob, changes);
         }
         self.rows.put(row, part.to_row());
         Ok(Outcome::Done)
@@ -126,9 +121,7 @@ impl<R: Reader> Session<'_, R> {
         };
         // Both lists ascend by number.
         let mut kept = chosen.iter().map(|part| part.number).peekable();
-        let unused = |part: &PartRecord| {
-            kept.next_if_eq(&part.number).is_none() && !engine::canary!("unlisted-parts-kept")
-        };
+        let unused = |part: &PartRecord| kept.next_if_eq(&part.number).is_none();
         self.end_upload(name, command.upload_id, &parts, unused, changes);
         let version = self.add_version(name, &bucket, state, version, changes)?;
         Ok(Outcome::Written { version })
@@ -138,8 +131,7 @@ impl<R: Reader> Session<'_, R> {
     /// returns the same outcome again, because the client may have missed the first response.
     fn repeated_complete(&self, name: Name<'_>, command: &CompleteUpload) -> Result<Outcome> {
         let made = read::completed_version(&self.rows, name, command.upload_id)?;
-        let any_list = engine::canary!("complete-repeated-with-other-parts");
-        Ok(match made.filter(|version| any_list || matches_version(command, version)) {
+        Ok(match made.filter(|version| matches_version(command, version)) {
             Some(version) => {
                 engine::reach!("complete-repeated");
                 Outcome::Written { version: version.into() }
@@ -198,7 +190,7 @@ fn select_parts<'a>(
         let found = stored.binary_search_by_key(&number, |part| part.number).map(|at| &stored[at]);
         let found = found.map_err(|_| Outcome::InvalidPart { number })?;
         let same_checksum = part.checksum.is_empty() || part.checksum == found.checksum;
-        let same_md5 = part.md5 == found.md5 || engine::canary!("part-chosen-by-number");
+        let same_md5 = part.md5 == found.md5;
         if !same_md5 || !same_checksum {
             return Err(Outcome::InvalidPart { number });
         }

@@ -25,9 +25,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(self.refuse(Outcome::NoSuchBucket, &version.blobs, changes));
         };
         let state = self.key_state(name, record.versioning())?;
-        if let Some(outcome) = refusal(precondition.as_ref(), state.target())
-            && !engine::canary!("condition-not-checked-at-commit")
-        {
+        if let Some(outcome) = refusal(precondition.as_ref(), state.target()) {
             engine::reach!("condition-failed-at-commit");
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
@@ -83,9 +81,7 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let version = read::newest_row(&self.rows, name)?;
-        if let Some(outcome) = refusal(command.precondition.as_ref(), version.as_ref().and_then(target_of))
-            && !engine::canary!("deleted-whatever-it-became")
-        {
+        if let Some(outcome) = refusal(command.precondition.as_ref(), version.as_ref().and_then(target_of)) {
             return Ok(outcome);
         }
         let Some(version) = version else { return Ok(nothing_deleted()) };

@@ -27,5 +27,5 @@ pub(super) fn refusal(precondition: Option<&Precondition>, target: Target<'_>) -
     }
     let has_changed = base_version.is_some_and(|base| base != Precondition::base_version_of(target));
     engine::reach!("conditional-write-conflicts", has_changed);
-    (has_changed && !engine::canary!("conflict-overlooked")).then_some(Outcome::Conflict)
+    has_changed.then_some(Outcome::Conflict)
 }

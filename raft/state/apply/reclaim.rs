@@ -36,8 +36,7 @@ impl<R: Reader> Session<'_, R> {
             let row = key::reclaim(id);
             let Some(mut record) = self.record::<ReclaimRecord>(&row)? else { continue };
             record.blobs.retain_mut(|blob| {
-                command.data_ids.binary_search(&blob.data_id).is_err()
-                    || blob.remove_holder(node) && !engine::canary!("old-shard-kept")
+                command.data_ids.binary_search(&blob.data_id).is_err() || blob.remove_holder(node)
             });
             if record.blobs.is_empty() {
                 self.rows.delete(row);

@@ -34,7 +34,7 @@ impl KeyState {
 
 /// Returns the version unless it is a delete marker.
 pub(super) fn target_of(version: &VersionRecord) -> Target<'_> {
-    let is_object = !version.is_delete_marker() || engine::canary!("marker-counted-as-an-object");
+    let is_object = !version.is_delete_marker();
     is_object.then_some(version)
 }
 
@@ -60,14 +60,10 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Arc<VersionRecord>> {
         let versioning = bucket.versioning();
-        let forgets_lock = version.upload_id.is_some() && engine::canary!("uploads-get-no-default-retention");
-        if !(version.is_delete_marker() || forgets_lock) {
+        if !version.is_delete_marker() {
             version.lock = self.lock_of_new(bucket, version.lock);
         }
         version.modified_ms = modified_ms(self.now_ms, state.newest.as_ref());
-        if engine::canary!("apply-reads-clock") {
-            version.modified_ms = engine::io::unix_ms();
-        }
         version.null_version = versioning != Versioning::Enabled;
         if let Some(null) = &state.older_null {
             self.drop_older(name, null, changes)?;
@@ -78,15 +74,10 @@ impl<R: Reader> Session<'_, R> {
         version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
         version.newer = None;
         if let Some(newest) = &state.newest {
-            if engine::canary!("live-blob-reclaimed") {
-                version.blobs.iter().for_each(|blob| self.release(blob, changes));
-            }
             if versioning != Versioning::Unversioned && version.version_id <= newest.version_id {
                 version.version_id = id_after(newest.version_id, version.version_id);
             }
-            let replaces_null =
-                version.null_version || engine::canary!("null-replaced-while-versioning-is-on");
-            if newest.null_version && replaces_null {
+            if newest.null_version && version.null_version {
                 self.release_blobs(name, newest, changes)?;
                 version.older = newest.older;
                 self.link_older(name, newest, version.version_id)?;
@@ -100,10 +91,7 @@ impl<R: Reader> Session<'_, R> {
             }
         }
         let version = Arc::new(self.put_newest(name, version));
-        let keeps_bytes = || state.target().is_some_and(|old| old.md5 == version.md5);
-        if !(engine::canary!("new-headers-not-announced") && keeps_bytes()) {
-            announce(name, Some(version.clone()), changes);
-        }
+        announce(name, Some(version.clone()), changes);
         Ok(version)
     }
 
@@ -165,9 +153,6 @@ impl<R: Reader> Session<'_, R> {
         } else {
             self.drop_older(name, version, changes)?;
             newest = read::newest_row(&self.rows, name)?;
-        }
-        if newest.is_some() && engine::canary!("uncovered-version-not-announced") {
-            return Ok(());
         }
         let newest = newest.map(|newest| read::with_blobs(&self.rows, name, newest)).transpose()?;
         announce(name, newest.map(Arc::new), changes);
@@ -246,8 +231,7 @@ impl<R: Reader> Session<'_, R> {
         } else {
             &version.blobs
         };
-        let count = if engine::canary!("first-blob-released") { 1 } else { blobs.len() };
-        blobs.iter().take(count).for_each(|blob| self.release(blob, changes));
+        blobs.iter().for_each(|blob| self.release(blob, changes));
         Ok(())
     }
 }
@@ -256,9 +240,6 @@ impl<R: Reader> Session<'_, R> {
 /// which would hide the change from If-Modified-Since. A larger lead came from a wrong clock, and is not inherited.
 fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
     const ORDINARY_SKEW_MS: u64 = 60_000;
-    if engine::canary!("modified-goes-back") {
-        return now_ms;
-    }
     let lead_ms = newest.map_or(0, |newest| newest.modified_ms.saturating_sub(now_ms));
     engine::reach!("time-kept-from-going-back", (1..=ORDINARY_SKEW_MS).contains(&lead_ms));
     if lead_ms <= ORDINARY_SKEW_MS { now_ms + lead_ms } else { now_ms }

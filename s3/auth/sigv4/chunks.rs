@@ -350,13 +350,6 @@ impl AwsChunked {
     /// Verifies the oldest unverified chunk, given the SHA-256 of its content.
     pub fn verify_chunk(&mut self, content_sha256: &[u8; 32]) -> Result<(), S3Error> {
         match (&mut self.chain, self.pending.pop_front()) {
-            (Some(_), Some(_))
-                if engine::canary!("last-chunk-unverified")
-                    && self.state == State::Done
-                    && self.pending.is_empty() =>
-            {
-                Ok(())
-            }
             (Some(chain), Some(signature)) => chain.chunk(content_sha256, &signature),
             _ => Err(Code::InternalError.with("No chunk is awaiting signature verification.")),
         }

@@ -68,8 +68,7 @@ fn check_expiry(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error>
     if signed_s > now_s + SKEW_SECONDS_MAX {
         return Err(Code::AccessDenied.with("Request is not valid yet"));
     }
-    let grace = if engine::canary!("url-outlives-its-end") { SKEW_SECONDS_MAX } else { 0 };
-    if now_s > signed_s + expires + grace {
+    if now_s > signed_s + expires {
         return Err(Code::AccessDenied
             .with("Request has expired")
             .field("Expires", time::iso8601_string((signed_s + expires) * 1000))

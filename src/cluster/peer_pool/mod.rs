@@ -264,12 +264,7 @@ fn initial_roster(LocalNode { record, public_key, .. }: &LocalNode) -> Roster {
 /// Returns the placement layout for new shards.
 fn layout(members: &[Member]) -> Layout {
     // A member that is out is unreachable but still counts, because the profile does not depend on health.
-    let takes_shards = |member: &&Member| {
-        if engine::canary!("removed-member-counted") {
-            return member.record.state() != MemberState::Joining;
-        }
-        member.record.is_counted()
-    };
+    let takes_shards = |member: &&Member| member.record.is_counted();
     let node = |member: &Member| LayoutNode {
         number: member.number,
         weight: member.record.capacity_bytes.max(1),
