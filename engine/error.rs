@@ -13,6 +13,13 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// An invalid argument, such as a length over its limit or an empty list.
     Invalid(&'static str),
+    /// A blob is larger than a node can store.
+    TooLarge {
+        /// The size of the blob with its block trailers, bytes.
+        size: u64,
+        /// The limit, bytes.
+        max: u64,
+    },
     /// The requested shard is not stored here.
     NotFound,
     /// There is no disk space for new data. Deletes still work, and free space.
@@ -25,7 +32,7 @@ pub enum Error {
     Unreachable,
     /// Stored data is corrupt.
     Corrupt(Corrupt),
-    /// The bytes were written by a newer version, or with a feature that this version lacks.
+    /// Stored bytes or a peer's message come from a newer version, or use a feature that this version lacks.
     Unsupported(&'static str),
     /// An I/O error from the operating system.
     Io {
@@ -84,8 +91,9 @@ impl fmt::Display for Error {
             Error::Unreachable => f.write_str("a peer node is unreachable"),
             Error::Corrupt(corrupt) => write!(f, "stored data is corrupt: {corrupt}"),
             Error::Unsupported(what) => {
-                write!(f, "written with {what}, which this version does not support; upgrade Hamster")
+                write!(f, "this version of Hamster does not support {what}; upgrade this node")
             }
+            Error::TooLarge { size, max } => write!(f, "blob size {size} exceeds the limit of {max} bytes"),
             Error::Io { during, message, .. } => write!(f, "{during}: {message}"),
         }
     }

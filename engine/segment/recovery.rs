@@ -5,7 +5,7 @@
 //!
 //! |    | at the offset of the next batch     | later batch exists | meaning         | action                                    |
 //! |----|-------------------------------------|--------------------|-----------------|-------------------------------------------|
-//! | B1 | a whole batch with the next number  | –                  | acknowledged    | replay it                                 |
+//! | B1 | a whole batch with a later number   | –                  | acknowledged    | replay it                                 |
 //! | B2 | no header of this use of the file   | no                 | end of the log  | append from here                          |
 //! | B3 | no header of this use of the file   | yes                | damage          | report, continue at the later batch       |
 //! | B4 | a header, but an invalid record     | no                 | a torn tail     | discard it, append from here              |

@@ -53,7 +53,7 @@ fn expect(response: Message, kind: ShardOp) -> Result<Message> {
     if response.kind == ShardOp::Failed as u16 {
         return Err(Failed::decode(&response.body[..]).map_or(Error::Unreachable, Error::from));
     }
-    Err(Error::Unsupported("an unexpected kind of response"))
+    Err(Error::Unsupported("the kind of response that a peer sent"))
 }
 
 /// Sends a message. If the peer has stopped receiving, returns the error from its response, if any.

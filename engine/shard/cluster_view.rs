@@ -80,11 +80,13 @@ impl ClusterView {
         let layout = self.0.layout.borrow();
         let full = Profile::for_nodes(layout.len());
         let nodes = || layout.choose(blob.partition, full.shards(), |number| self.accepts_writes(number));
-        self.is_degraded(blob) && self.can_write_fully_redundant() && nodes().first() == Some(&self.0.number)
+        self.has_other_profile(blob)
+            && self.can_write_fully_redundant()
+            && nodes().first() == Some(&self.0.number)
     }
 
     /// Whether a blob's profile differs from the profile for the cluster's current size.
-    pub fn is_degraded(&self, blob: &BlobRef) -> bool {
+    pub fn has_other_profile(&self, blob: &BlobRef) -> bool {
         let full = Profile::for_nodes(self.0.layout.borrow().len());
         blob.profile != full.for_size(blob.size)
     }

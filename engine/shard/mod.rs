@@ -570,7 +570,7 @@ impl ByteStore {
 /// A reply of a different kind than the request: only another node of a later version could send it.
 fn unexpected<T>(reply: &Reply) -> Result<T> {
     debug_assert!(false, "unexpected {reply:?}");
-    Err(Error::Unsupported("an unexpected kind of reply"))
+    Err(Error::Invalid("another core sent an unexpected kind of response"))
 }
 
 #[cfg(test)]

@@ -177,7 +177,9 @@ impl From<Error> for Failed {
             Error::Busy(_) => Reason::Busy,
             Error::Corrupt(_) => Reason::Corrupt,
             Error::Closed | Error::Unreachable => Reason::Closed,
-            Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. } => Reason::Other,
+            Error::Invalid(_) | Error::TooLarge { .. } | Error::Unsupported(_) | Error::Io { .. } => {
+                Reason::Other
+            }
         };
         Failed { reason: reason.into(), message: error.to_string() }
     }

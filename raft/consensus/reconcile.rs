@@ -1,7 +1,9 @@
 //! Checks at start-up that the Raft log and the metadata store are consistent, and decides how to recover. Pure.
 //!
-//! An entry is applied only once it is durable in the log, and the log is purged only up to the entry persisted in the
-//! store. A killed process leaves the store complete; a machine crash loses a suffix of the unpersisted writes. So
+//! A single node applies an entry only once it is durable in the log (for clusters, see T16), and the log is purged only
+//! up to the entry persisted in the store.
+//!
+//! A killed process leaves the store complete; a machine crash loses a suffix of the unpersisted writes. So
 //! after a crash, the store's last applied entry (A below) lies between the log's purge point and its end. In any other
 //! state, log and store come from different times or nodes, and starting would lose acknowledged writes or bring back
 //! deleted data.

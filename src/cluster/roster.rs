@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use engine::ids::NodeId;
 use raft::state::record::{MemberRecord, MemberState};
 
-/// The error sent to a removed node. The receiver compares this text, so it must not change.
+/// The error message for a removed node.
 pub const REMOVED: &str = "this node was removed from the cluster: join with a new data directory";
 
 /// The identity that a peer has proven in the handshake, and the number that it claims.

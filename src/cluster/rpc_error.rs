@@ -18,6 +18,8 @@ pub enum ErrorCode {
     FailedPrecondition = 4,
     /// The operation cannot be completed now, and can be retried. It may have taken effect.
     Unavailable = 5,
+    /// The caller was removed from the cluster, and must stop.
+    Removed = 6,
 }
 
 impl ErrorCode {

@@ -73,12 +73,12 @@ impl<H: Handler> Server<H> {
     async fn connection(&self, stream: Stream, slot: Slot) -> io::Result<()> {
         let mut stream =
             with_timeout(EXCHANGE_TIMEOUT, stream.accept_tls(Arc::clone(&self.keys.server))).await?;
-        let is_member = tls::is_member(&stream);
-        if !is_member && !tls::is_applicant(&stream) {
+        let has_certificate = tls::has_certificate(&stream);
+        if !has_certificate && !tls::is_applicant(&stream) {
             return Ok(());
         }
         let (kind, body) = with_timeout(EXCHANGE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
-        if !is_member {
+        if !has_certificate {
             let reply = match wire::kind(kind)? {
                 RpcKind::Join => join_server::admit(&body, self).await,
                 _ => Err(ErrorCode::Denied.with("this call is for members only: join the cluster first")),

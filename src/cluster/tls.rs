@@ -28,7 +28,7 @@ const JOIN_ALPN: &[u8] = b"hamster-join";
 /// A node's TLS configurations for the cluster port, and its CA.
 pub struct ClusterKeys {
     /// The server side. It rejects certificates of other clusters, but accepts peers without a certificate: check
-    /// [`is_member`].
+    /// [`has_certificate`].
     pub server: Arc<ServerConfig>,
     /// The client side: see [`client`].
     pub client: Arc<ClientConfig>,
@@ -103,7 +103,7 @@ pub fn name(node: NodeId) -> io::Result<ServerName<'static>> {
 }
 
 /// Whether the peer has presented a certificate signed by the cluster's CA.
-pub fn is_member(stream: &Stream) -> bool {
+pub fn has_certificate(stream: &Stream) -> bool {
     stream.peer_certificate().is_some()
 }
 

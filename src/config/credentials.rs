@@ -89,7 +89,11 @@ fn read_pair(
 ) -> Result<Option<Credentials>> {
     let (id, secret) = (variable_or_file(variable, id_name)?, variable_or_file(variable, secret_name)?);
     match (id, secret) {
-        (Some(id), Some(secret)) => Ok(Some(Credentials::new(&id, secret)?)),
+        (Some(id), Some(secret)) => Credentials::new(&id, secret).map(Some).map_err(|error| {
+            Error::usage(
+                error.to_string().replace(ACCESS_KEY_ID, id_name).replace(SECRET_ACCESS_KEY, secret_name),
+            )
+        }),
         (None, None) => Ok(None),
         (Some(_), None) => Err(unpaired(id_name, secret_name)),
         (None, Some(_)) => Err(unpaired(secret_name, id_name)),

@@ -2,8 +2,8 @@
 //! are Ed25519.
 //!
 //! A certificate names its node by id (as a DNS name), so a peer can be verified at any address. Certificates are valid
-//! for 100 years and are never renewed, so that neither expiry nor a wrong clock stops a cluster. Trust is revoked by
-//! removing a node and by rotating the CA.
+//! for 100 years and are never renewed, so that neither expiry nor a wrong clock stops a cluster. A node loses
+//! trust when it is replaced, because the members check its pinned key.
 
 use std::sync::Arc;
 use std::time::Duration;

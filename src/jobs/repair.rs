@@ -214,10 +214,11 @@ impl Repairer {
                         let holders = blob.holders();
                         let is_available = |holder: &&u32| **holder != 0 && !scan.down.contains(*holder);
                         let available = holders.iter().filter(is_available).count();
-                        let is_degraded = blob.to_ref().is_some_and(|blob| self.cluster.is_degraded(&blob));
+                        let has_other_profile =
+                            blob.to_ref().is_some_and(|blob| self.cluster.has_other_profile(&blob));
                         if available <= blob.k as usize {
                             critical.add(&blob);
-                        } else if available < holders.len() || is_degraded {
+                        } else if available < holders.len() || has_other_profile {
                             degraded.add(&blob);
                         }
                     }

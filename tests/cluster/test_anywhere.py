@@ -62,6 +62,8 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     assert "io_uring is forbidden here" in node.cli("status")
     node.wait_logged("I/O uses epoll")
     assert node.log().count("I/O uses epoll") == 1
+    assert "on epoll" in node.cli("status") and node.status()["io"] == "epoll"
+    assert node.secret_key not in node.log()
     node.kill()
     node.start()
     node.check(objects)
@@ -86,3 +88,36 @@ def test_a_cluster_runs_without_any_optional_feature_and_warns(lab):
         until(lambda: any(words in warning for warning in b.status()["warnings"]), what=words)
     a.kill()
     c.check({**objects, **c.fill("later", 2, 300_000)})
+
+
+def test_space_is_reused_without_hole_punching(lab):
+    """A node keeps 512 MiB of free extents per core, and punches holes for the rest."""
+    node = sandboxed(lab.node(), "fallocate")
+    node.start()
+    s3, body = node.s3(6), os.urandom(64 << 20)
+    s3.create_bucket(Bucket=BUCKET)
+    kept = node.fill("kept", 1, 3 << 20)
+    for number in range(10):
+        s3.put_object(Bucket=BUCKET, Key=f"old{number}", Body=body)
+    s3.delete_objects(Bucket=BUCKET, Delete={"Objects": [{"Key": f"old{number}"} for number in range(10)]})
+    until(lambda: any("returns to the file system" in warning for warning in node.status()["warnings"]))
+    size = sum(path.stat().st_size for path in node.data_dir.rglob("extent-*"))
+    node.check({**kept, **node.fill("new", 3, 64 << 20)})
+    assert 0 < sum(path.stat().st_size for path in node.data_dir.rglob("extent-*")) <= size
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
+    cpus = os.sched_getaffinity(0)
+    assert len(cpus) > 1
+    # A private tmpfs shows the quota of one CPU in the files of both cgroup versions.
+    limit = """mount -t tmpfs none /sys/fs/cgroup && cd /sys/fs/cgroup &&
+        v1=cpu$(sed -n 's/^[0-9]*:cpu\\(,cpuacct\\)\\?://p' /proc/self/cgroup) v2=.$(sed -n 's/^0:://p' /proc/self/cgroup) &&
+        mkdir -p $v1 $v2 && echo 100000 | tee $v1/cpu.cfs_quota_us >$v1/cpu.cfs_period_us &&
+        echo 100000 100000 >$v2/cpu.max && touch $v2/cgroup.controllers && exec "$@" """
+    node = lab.node(cores=None)
+    node.command = lambda command=node.command: ["unshare", "--mount", "sh", "-c", limit, "sh", *command()]
+    node.start()
+    assert len(until(lambda: node.status()["cores"])) == 1
+    threads = os.listdir(f"/proc/{node.process.pid}/task")
+    assert all(os.sched_getaffinity(int(thread)) == cpus for thread in threads)

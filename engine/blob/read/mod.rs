@@ -476,7 +476,7 @@ fn end_of_piece(from: u64) -> u64 {
 fn check_is_whole(blob: &BlobRef) -> Result<()> {
     let is_only = blob.profile == Profile { k: 1, m: 0 } || blob.size <= SMALL_BLOB_BYTES as u64;
     if !is_only || blob.profile.k != 1 || blob.codec != 0 {
-        return Err(Error::Unsupported("a profile with more than one shard"));
+        return Err(Error::Invalid("an erasure-coded blob cannot be read from a single shard"));
     }
     Ok(())
 }

@@ -179,8 +179,9 @@ impl BlobWriter {
         size: Option<u64>,
         plan: Plan,
     ) -> Result<Box<BlobWriter>> {
-        if size.is_some_and(|size| framed_len(size) > MAX_EXTENTS as u64 * EXTENT_BYTES) {
-            return Err(Error::Invalid("the blob size exceeds the limit"));
+        let max = MAX_EXTENTS as u64 * EXTENT_BYTES;
+        if let Some(size) = size.map(framed_len).filter(|size| *size > max) {
+            return Err(Error::TooLarge { size, max });
         }
         if let Some(size) = size.filter(|size| *size > SMALL_BLOB_BYTES as u64) {
             holder.check_space(framed_len(size).min(holder.extent_bytes(0)) as usize)?;

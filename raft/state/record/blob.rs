@@ -9,7 +9,7 @@ use super::{Bytes16, WrappedKey};
 /// One blob of a version: the body of a PUT, or one part of a multipart upload.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct BlobRecord {
-    /// The blob's data id (UUIDv7).
+    /// The blob's data id, which names the node, incarnation and core that wrote it.
     #[prost(message, required, tag = "1")]
     pub data_id: Bytes16,
     /// Bytes of payload.

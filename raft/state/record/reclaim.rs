@@ -6,7 +6,7 @@ use super::{BlobRecord, Bytes16, Record};
 /// A blob whose shards are to be deleted, wherever the nodes of its partition hold them.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReleasedBlob {
-    /// The blob's data id, as in the row's key.
+    /// The blob's data id. The row's key has that of the row's first blob.
     #[prost(message, required, tag = "1")]
     pub data_id: Bytes16,
     /// The blob's partition.

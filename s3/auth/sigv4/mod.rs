@@ -7,7 +7,7 @@
 //! specifies.
 //!
 //! There is one [`Verifier`] per core. It keeps scratch space and the signing keys of the day, so that in steady state
-//! a verification costs one SHA-256 and one HMAC and allocates nothing.
+//! a verification costs one SHA-256 and one HMAC and allocates only to sort a query.
 
 pub mod canonical;
 pub mod chunks;

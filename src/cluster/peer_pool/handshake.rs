@@ -22,7 +22,7 @@ use super::PeerPool;
 use crate::cluster::roster::{PeerId, REMOVED, Verdict};
 use crate::cluster::server::with_timeout;
 use crate::cluster::{
-    ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_RAFT, RpcKind, RpcResult, encode,
+    ErrorCode, Hello, MemberList, PURPOSE_CONTROL, PURPOSE_RAFT, RpcError, RpcKind, RpcResult, encode,
 };
 use crate::error::Error;
 use crate::fatal;
@@ -73,7 +73,9 @@ impl PeerPool {
     /// Decides whether a peer with this hello and public key is a member. Returns the fields to add to this node's hello.
     pub async fn authorize(&self, hello: &Hello, key: &[u8]) -> RpcResult<Hello> {
         let peer = self.peer_id(hello, key.to_vec());
-        let reply = match (self.verdict(&peer), hello.purpose) {
+        let verdict = self.verdict(&peer);
+        let code = if verdict == Verdict::Refused(REMOVED) { ErrorCode::Removed } else { ErrorCode::Denied };
+        let reply = match (verdict, hello.purpose) {
             (Verdict::Refused(reason), _) => Err(io::Error::other(reason)),
             (Verdict::Member, PURPOSE_CONTROL) => Ok(Hello::default()),
             (_, PURPOSE_CONTROL) => return Err(ErrorCode::Denied.with(UNKNOWN)),
@@ -82,7 +84,7 @@ impl PeerPool {
         };
         reply.map_err(|error| {
             tracing::warn!("refused a connection from node {}: \"{error}\"", peer.node);
-            ErrorCode::Denied.with(error.to_string())
+            code.with(error.to_string())
         })
     }
 
@@ -231,7 +233,7 @@ impl PeerPool {
     /// duplicate.
     fn report_failure(&self, member: u16, address: &str, error: &io::Error) {
         let reason = error.to_string();
-        if reason == REMOVED {
+        if RpcError::from_io(error).is_some_and(|error| error.code() == ErrorCode::Removed) {
             fatal::exit(&Error::refused(REMOVED));
         }
         let mut failures = self.handshakes.failures.borrow_mut();
