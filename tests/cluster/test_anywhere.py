@@ -115,8 +115,11 @@ def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
         v1=cpu$(sed -n 's/^[0-9]*:cpu\\(,cpuacct\\)\\?://p' /proc/self/cgroup) v2=.$(sed -n 's/^0:://p' /proc/self/cgroup) &&
         mkdir -p $v1 $v2 && echo 100000 | tee $v1/cpu.cfs_quota_us >$v1/cpu.cfs_period_us &&
         echo 100000 100000 >$v2/cpu.max && touch $v2/cgroup.controllers && exec "$@" """
-    node = lab.node(cores=None)
-    node.command = lambda command=node.command: ["unshare", "--mount", "sh", "-c", limit, "sh", *command()]
+    node = lab.node(cores=2)
+    node.init()
+    command = node.command()
+    del command[command.index("--cores"):command.index("--cores") + 2]
+    node.command = lambda: ["unshare", "--mount", "sh", "-c", limit, "sh", *command]
     node.start()
     assert len(until(lambda: node.status()["cores"])) == 1
     threads = os.listdir(f"/proc/{node.process.pid}/task")

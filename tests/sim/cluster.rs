@@ -27,7 +27,7 @@ use crate::check;
 use crate::check::availability::{Availability, RECOVERY};
 use crate::check::replicas::Replicas;
 use crate::machine::{CLUSTER, Machine, Setup, WAL_DIR, address};
-use crate::operator::{self, Hello};
+use crate::operator;
 use crate::report::Report;
 use crate::workload::{self, KEYS, Probes, Shared, Worker};
 
@@ -103,7 +103,7 @@ struct Cluster {
 
 /// Forwards a join proposal to the node `at`, as another member would.
 async fn propose(at: &Machine, join: Join) -> std::io::Result<()> {
-    let link = Link::start(Hello::connect(at, 2).await?, |_| ());
+    let link = Link::start(operator::connect(at, 2).await?, |_| ());
     let proposal = Proposal::of(unix_ms(), vec![Command::new([0; 16], CommandKind::Join(join))]);
     let mut bulk = Buf::with_capacity(proposal.bytes().len());
     bulk.extend_from_slice(proposal.bytes());

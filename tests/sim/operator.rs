@@ -9,6 +9,8 @@ use engine::crypto::{KEY_BYTES, KeyRing, WrappingKey};
 use engine::io::sim::Random;
 use engine::io::{Stream, now, sleep, timeout};
 use engine::transport::wire;
+use hamster::admin::api::{ChangeEncryption, EncryptionRequest, Operation};
+use hamster::cluster::{Hello, LocalNode, PURPOSE_CONTROL, RpcKind, encode, tls};
 use prost::Message;
 
 use crate::check::encryption::{self, Rotation};
@@ -30,36 +32,30 @@ pub fn keys(without_old: bool) -> Arc<KeyRing> {
     Arc::new(KeyRing::new(all.map(|key| WrappingKey::new(&key)).collect()))
 }
 
-/// The first message of a connection between members, whose field numbers are frozen (`src/cluster`).
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Hello {
-    #[prost(bytes = "vec", tag = "1")]
-    pub cluster: Vec<u8>,
-    #[prost(bytes = "vec", tag = "2")]
-    pub node: Vec<u8>,
-    #[prost(uint32, tag = "3")]
-    pub purpose: u32,
-    #[prost(uint32, tag = "5")]
-    pub number: u32,
-}
-
-impl Hello {
-    /// Connects to a node with the node's own identity, as CLI commands do.
-    pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
-        let mut stream = Stream::connect(address(at.id, CLUSTER)).await?;
-        let node = u128::from(at.number).to_be_bytes().to_vec();
-        let hello = Hello { cluster: vec![1; 16], node, purpose, number: at.number.into() };
-        stream.write_all(&wire::encode(1, |out| hello.encode_raw(out))).await?;
-        wire::receive(&mut stream, 1 << 16).await?;
-        Ok(stream)
-    }
+/// Connects to a node with the node's own identity, as CLI commands do.
+pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
+    let LocalNode { record, cluster_tls, .. } = LocalNode::simulated(at.number);
+    let stream = Stream::connect(address(at.id, CLUSTER)).await?;
+    let mut stream = stream.connect_tls(cluster_tls.client.clone(), tls::name(record.node_id())?).await?;
+    let hello = Hello {
+        cluster: record.cluster,
+        node: record.node,
+        purpose,
+        number: at.number.into(),
+        ..Hello::default()
+    };
+    stream.write_all(&encode(RpcKind::Hello, &hello)).await?;
+    wire::receive(&mut stream, 1 << 16).await?;
+    Ok(stream)
 }
 
 /// Sends the request of `hamster encrypt` or `hamster rotate-key`. Returns whether the node accepted it.
 async fn send_command(at: &Machine, rotate: bool) -> std::io::Result<bool> {
-    let mut stream = Hello::connect(at, 1).await?;
-    stream.write_all(&wire::encode(11, |out| prost::encoding::bool::encode(1, &rotate, out))).await?;
-    Ok(wire::receive(&mut stream, 1 << 16).await?.0 == 12)
+    let mut stream = connect(at, PURPOSE_CONTROL).await?;
+    stream
+        .write_all(&wire::encode(ChangeEncryption::KIND, |out| EncryptionRequest { rotate }.encode_raw(out)))
+        .await?;
+    Ok(wire::receive(&mut stream, 1 << 16).await?.0 == ChangeEncryption::KIND + 1)
 }
 
 /// Enables encryption at a random moment, and later starts a key rotation, while clients work.
