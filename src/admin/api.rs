@@ -21,7 +21,7 @@ pub trait Operation {
     /// The name in error messages.
     const NAME: &str;
     /// The message kind of the request. The response has the next number. Numbers are frozen, and shared with
-    /// [`crate::cluster::Kind`].
+    /// [`crate::cluster::RpcKind`].
     const KIND: u16;
     /// The time after which the node gives up with [`ErrorCode::Unavailable`].
     const TIMEOUT: Duration;

@@ -1,7 +1,7 @@
 //! Administration of a running node.
 //!
-//! [`api`] declares the operations, [`Admin`] runs them on the Raft core (core 0), and the CLI calls them through [`client`].
-//! [`http`] serves metrics and health checks.
+//! [`api`] declares the operations, [`Admin`] runs them on the Raft core (core 0), and the CLI calls them through `client`.
+//! `http` serves metrics and health checks.
 
 pub mod api;
 pub(crate) mod client;

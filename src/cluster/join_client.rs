@@ -24,7 +24,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else {
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Joins the cluster that a token names, and stores the new identity in the data directory. `record` holds the
-/// operator's choices, as for [`crate::identity::init`].
+/// operator's choices, as for `identity::init`.
 ///
 /// # Errors
 /// The error names the next step. A retry uses the same node id and key, whatever the outcome of this attempt.

@@ -26,7 +26,7 @@ const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 /// A join request. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Join {
-    /// The text of a [`Token`].
+    /// The text of a join token.
     #[prost(string, tag = "1")]
     pub token: String,
     /// The new node: its id, name, addresses and labels.

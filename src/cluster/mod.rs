@@ -5,7 +5,7 @@
 //! control connection then carries one call at a time. Other connections become links (long-lived and multiplexed),
 //! which [`peer_pool`] manages.
 //!
-//! A node that is not a member has no certificate. It can only send a join request, one per connection ([`admission`]).
+//! A node that is not a member has no certificate. It can only send a join request, one per connection ([`join_server`]).
 
 pub mod client;
 pub mod dialler;

@@ -3,7 +3,7 @@
 //! - [`cores`]: one thread per core; [`watchdog`]: aborts the process when a core is stuck.
 //! - [`blocking`](mod@blocking): thread pools; [`directory`]: directory operations; [`spool`]: temporary files.
 //! - [`stream`]: a connection over a backend's socket; [`resolver`]: DNS lookups.
-//! - [`load`]: counts requests in flight; [`clock`]: time, randomness and threads.
+//! - [`load`]: counts requests in flight; [`os`]: time, randomness and threads.
 
 #![allow(clippy::disallowed_methods)]
 

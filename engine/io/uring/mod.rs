@@ -2,7 +2,7 @@
 //! unavailable.
 //!
 //! Each module imports only modules listed before it:
-//! - [`timer`]: the timer queue; [`load`]: event batching on a busy core; [`descriptor`]: shared file descriptors.
+//! - [`timer`]: the timer queue; [`batching`]: event batching on a busy core; [`descriptor`]: shared file descriptors.
 //! - [`readiness`]: the state of a socket; [`ring`]: io_uring operations in flight; [`epoll`]: the fallback for the
 //!   ring.
 //! - [`driver`]: selects the ring or epoll; [`executor`]: tasks and the event loop.
