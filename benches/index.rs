@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use engine::ids::{DataId, Origin, mix64};
-use engine::segment::{Index, Key, Slot};
+use engine::segment::{Index, IndexSlot, Key};
 
 const FILL_ENTRIES: u64 = 100_000;
 const ENTRIES: u64 = 1_000_000;
@@ -19,8 +19,8 @@ fn key(data_id: DataId) -> Key {
     Key { data_id, shard: 0, extent: 0 }
 }
 
-fn slot(n: usize) -> Slot {
-    Slot { segment: 1, offset: n as u32, length: 4136, in_extent: false, last: true }
+fn slot(n: usize) -> IndexSlot {
+    IndexSlot { segment: 1, offset: n as u32, length: 4136, in_extent: false, last: true }
 }
 
 fn filled(keys: &[Key]) -> Index {

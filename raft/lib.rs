@@ -14,7 +14,7 @@ pub mod state;
 #[cfg(sim)]
 pub use consensus::applier::replay;
 pub use consensus::applier::{AppliedState, OnFatal};
-pub use consensus::group::{Peers, RpcHandler, Unavailable, Witness};
+pub use consensus::group::{LastSeen, Peers, RpcHandler, Unavailable};
 pub use consensus::node::{GroupConfig, Node, NodeInit, assemble};
 pub use consensus::role::Role;
 #[cfg(sim)]

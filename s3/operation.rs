@@ -30,7 +30,7 @@ pub enum Target {
 #[allow(missing_docs)]
 pub enum Feature {
     Append,
-    ClientKey,
+    CustomerKey,
     ConditionOnSizeOrTime,
     Encryption,
     EventHold,
@@ -195,7 +195,7 @@ macro_rules! operations {
             ListObjectAnnotations Object Get ["annotation"] "s3:ListObjectAnnotations" Other [] not_implemented::not_implemented;
             PutObjectAnnotation Object Put ["annotation"] "s3:PutObjectAnnotation" Other [] not_implemented::not_implemented;
             DeleteObjectAnnotation Object Delete ["annotation"] "s3:DeleteObjectAnnotation" Other [] not_implemented::not_implemented;
-            GetObjectAttributes Object Get ["attributes"] "s3:GetObjectAttributes" Other [ClientKey] attributes::get;
+            GetObjectAttributes Object Get ["attributes"] "s3:GetObjectAttributes" Other [CustomerKey] attributes::get;
             UpdateObjectEncryption Object Put ["encryption"] "s3:UpdateObjectEncryption" Other [] not_implemented::not_implemented;
             GetObjectLegalHold Object Get ["legal-hold"] "s3:GetObjectLegalHold" Other [] locking::get_legal_hold;
             PutObjectLegalHold Object Put ["legal-hold"] "s3:PutObjectLegalHold" Other [] locking::put_legal_hold;
@@ -208,18 +208,18 @@ macro_rules! operations {
             PutObjectTagging Object Put ["tagging"] "s3:PutObjectTagging" Other [] tagging::put_of_object;
             DeleteObjectTagging Object Delete ["tagging"] "s3:DeleteObjectTagging" Other [] tagging::delete_of_object;
             GetObjectTorrent Object Get ["torrent"] "s3:GetObjectTorrent" Other [] not_implemented::not_implemented;
-            CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [ClientKey, Encryption, ObjectLock, Tags] multipart::create;
+            CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [CustomerKey, Encryption, ObjectLock, Tags] multipart::create;
             GetPart Object Get ["uploadId", "part"] "s3:GetObject" Other [] not_implemented::not_implemented;
-            ListParts Object Get ["uploadId"] "s3:ListMultipartUploadParts" List [ClientKey] list_uploads::parts;
-            UploadPartCopy Object Put ["uploadId", "partNumber", "x-amz-copy-source"] "s3:PutObject" Put [ClientKey] copy::part;
-            UploadPart Object Put ["uploadId", "partNumber"] "s3:PutObject" Put [ClientKey] multipart::upload_part;
-            CompleteMultipartUpload Object Post ["uploadId"] "s3:PutObject" Other [ClientKey, Encryption] complete::complete;
+            ListParts Object Get ["uploadId"] "s3:ListMultipartUploadParts" List [CustomerKey] list_uploads::parts;
+            UploadPartCopy Object Put ["uploadId", "partNumber", "x-amz-copy-source"] "s3:PutObject" Put [CustomerKey] copy::part;
+            UploadPart Object Put ["uploadId", "partNumber"] "s3:PutObject" Put [CustomerKey] multipart::upload_part;
+            CompleteMultipartUpload Object Post ["uploadId"] "s3:PutObject" Other [CustomerKey, Encryption] complete::complete;
             AbortMultipartUpload Object Delete ["uploadId"] "s3:AbortMultipartUpload" Other [] multipart::abort;
             AppendObject Object Put ["append"] "s3:PutObject" Other [] not_implemented::not_implemented;
-            GetObject Object Get [] "s3:GetObject" Get [ClientKey] get_object::get;
-            HeadObject Object Head [] "s3:GetObject" Get [ClientKey] get_object::head;
-            CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [ClientKey, Encryption, ObjectLock, Tags] copy::object;
-            PutObject Object Put [] "s3:PutObject" Put [ClientKey, Encryption, ObjectLock, Tags] put_object::put;
+            GetObject Object Get [] "s3:GetObject" Get [CustomerKey] get_object::get;
+            HeadObject Object Head [] "s3:GetObject" Get [CustomerKey] get_object::head;
+            CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [CustomerKey, Encryption, ObjectLock, Tags] copy::object;
+            PutObject Object Put [] "s3:PutObject" Put [CustomerKey, Encryption, ObjectLock, Tags] put_object::put;
             DeleteObject Object Delete [] "s3:DeleteObject" Delete [] delete::one;
         }
     };

@@ -1,8 +1,8 @@
 //! Limits the memory and the reserved disk space of one core's requests, however many clients are connected.
 //!
-//! Every connection has a [`Holder`], its handle to the budget. The holder acquires a [`BudgetPermit`] before it uses
+//! Every connection has a [`BudgetHolder`], its handle to the budget. The holder acquires a [`BudgetPermit`] before it uses
 //! memory for a body, an incomplete request head or a long response, and waits for at most [`BUDGET_WAIT`]. A holder
-//! that waits for its client is stalled, and reports that with [`Holder::poll_demand`]. Under memory pressure, the
+//! that waits for its client is stalled, and reports that with [`BudgetHolder::poll_demand`]. Under memory pressure, the
 //! holders that have stalled longest must release the buffers that they can spare ([`Demand::Shrink`]), and if that is
 //! not enough, they are evicted ([`Demand::Evict`]). Holders with more than a fair share are chosen first.
 //!
@@ -71,7 +71,7 @@ struct Waiter {
 struct Inner {
     ledger: RefCell<Ledger>,
     waiters: RefCell<BTreeMap<u64, Waiter>>,
-    holders: RefCell<Vec<Weak<Holder>>>,
+    holders: RefCell<Vec<Weak<BudgetHolder>>>,
     reclaiming: Cell<bool>,
     shortages: Cell<Shortages>,
     /// Total bytes that may be reserved before the disk runs low on space, as of the last reservation.
@@ -83,7 +83,7 @@ struct Inner {
 pub struct Budget(Rc<Inner>);
 
 /// The budget handle of a connection or another user of memory. Tracks its usage and how long its client has stalled.
-pub struct Holder {
+pub struct BudgetHolder {
     budget: Budget,
     /// Whether this is background work, which defers to clients.
     is_background: bool,
@@ -107,7 +107,7 @@ pub struct Holder {
 
 /// Memory or disk space acquired from the budget. It is released on drop.
 pub struct BudgetPermit {
-    holder: Rc<Holder>,
+    holder: Rc<BudgetHolder>,
     account: Account,
     class: Class,
     bytes: usize,
@@ -124,18 +124,18 @@ impl Budget {
     }
 
     /// Creates a holder without an account.
-    pub fn holder(&self) -> Rc<Holder> {
+    pub fn holder(&self) -> Rc<BudgetHolder> {
         self.new_holder(false)
     }
 
     /// Creates a holder for background work. It defers to clients, so that slow clients are not evicted for its sake
     /// alone.
-    pub fn background_holder(&self) -> Rc<Holder> {
+    pub fn background_holder(&self) -> Rc<BudgetHolder> {
         self.new_holder(true)
     }
 
-    fn new_holder(&self, is_background: bool) -> Rc<Holder> {
-        let holder = Rc::new(Holder {
+    fn new_holder(&self, is_background: bool) -> Rc<BudgetHolder> {
+        let holder = Rc::new(BudgetHolder {
             budget: self.clone(),
             is_background,
             account: Cell::default(),
@@ -249,21 +249,24 @@ impl Budget {
             with_age.collect()
         };
         stalled.sort_by_key(|(below_share, stall, _)| (*below_share, Reverse(*stall)));
-        let reclaim =
-            |demand: Demand, usage: fn(&Holder) -> usize, wanted: usize, free: usize, after: Duration| {
-                let mut missing = wanted.saturating_sub(free);
-                for (_, stall, holder) in &stalled {
-                    if missing == 0 {
-                        break;
-                    }
-                    let ready = demand == Demand::Evict || !holder.shrunk.get();
-                    if ready && usage(holder) > 0 && *stall >= after {
-                        missing = missing.saturating_sub(usage(holder));
-                        holder.send_demand(demand);
-                    }
+        let reclaim = |demand: Demand,
+                       usage: fn(&BudgetHolder) -> usize,
+                       wanted: usize,
+                       free: usize,
+                       after: Duration| {
+            let mut missing = wanted.saturating_sub(free);
+            for (_, stall, holder) in &stalled {
+                if missing == 0 {
+                    break;
                 }
-            };
-        let bodies = |holder: &Holder| holder.bodies.get();
+                let ready = demand == Demand::Evict || !holder.shrunk.get();
+                if ready && usage(holder) > 0 && *stall >= after {
+                    missing = missing.saturating_sub(usage(holder));
+                    holder.send_demand(demand);
+                }
+            }
+        };
+        let bodies = |holder: &BudgetHolder| holder.bodies.get();
         reclaim(Demand::Shrink, bodies, AMPLE_BODY_BYTES + waiting, free, SHRINK_AFTER_STALL);
         // The waiters need not all be served at once.
         let soon = waiting.min(BODY_BUDGET_BYTES / 8);
@@ -279,7 +282,7 @@ impl Budget {
     }
 }
 
-impl Holder {
+impl BudgetHolder {
     /// Sets the account that future acquisitions are charged to.
     pub fn set_account(&self, account: Account) {
         self.account.set(account);

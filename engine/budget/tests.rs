@@ -9,7 +9,12 @@ use crate::limits::{EXTENT_BYTES, PIECE_BLOCKS, SMALL_RESERVE_BYTES};
 const MIB: usize = 1 << 20;
 
 /// Spawns a task that holds `bytes` for a stalled client, shrinks to `kept` on demand, and ends when evicted.
-fn spawn_stalled(holder: Rc<Holder>, class: Class, bytes: usize, kept: usize) -> io::JoinHandle<Vec<Demand>> {
+fn spawn_stalled(
+    holder: Rc<BudgetHolder>,
+    class: Class,
+    bytes: usize,
+    kept: usize,
+) -> io::JoinHandle<Vec<Demand>> {
     spawn(async move {
         let mut held = holder.acquire(class, bytes).await.expect("memory");
         let mut demands = Vec::new();
@@ -186,7 +191,7 @@ fn progress_clears_a_pending_demand() {
         let budget = Budget::new();
         let holder = budget.holder();
         let held = holder.try_acquire(Class::Large, MIB).expect("memory");
-        let poll = |holder: &Holder| {
+        let poll = |holder: &BudgetHolder| {
             let mut polled = Poll::Pending;
             let waker = std::task::Waker::noop();
             if let Poll::Ready(demand) = holder.poll_demand(&Context::from_waker(waker)) {
@@ -230,7 +235,7 @@ fn a_client_that_trickles_bytes_counts_as_stalled() {
 }
 
 /// Spawns a task that reserves an extent's space for a stalled client, and ends when evicted.
-fn spawn_reserver(holder: Rc<Holder>, disk_share: usize) -> io::JoinHandle<()> {
+fn spawn_reserver(holder: Rc<BudgetHolder>, disk_share: usize) -> io::JoinHandle<()> {
     spawn(async move {
         let held = holder.reserve_space(EXTENT_BYTES as usize, disk_share).expect("space");
         while poll_fn(|cx| holder.poll_demand(cx)).await != Demand::Evict {}

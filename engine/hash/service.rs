@@ -345,7 +345,7 @@ impl Chunks {
     }
 }
 
-/// Stops the deferral of one body's buffer, whether that is already queued or still to come.
+/// Stops the early reply of one body's buffer, whether that is already queued or still to come.
 pub struct FlushHandle {
     service: HashService,
     lane: Option<SharedLane>,
@@ -404,7 +404,7 @@ impl BodyHash {
         .await
     }
 
-    /// Returns a handle that stops the deferral of this body's buffer.
+    /// Returns a handle that stops the early reply of this body's buffer.
     pub fn flush_handle(&self) -> FlushHandle {
         FlushHandle { service: self.service.clone(), lane: self.lane.clone() }
     }

@@ -14,7 +14,7 @@ pub enum Fallback {
     Epoll,
     /// Files go through the page cache.
     BufferedIo,
-    /// Files grow without `fallocate`.
+    /// Disk space is reserved by writing zeros, instead of by `fallocate`.
     NoPreallocation,
     /// Free space inside files is reused, but not returned to the file system.
     NoHolePunching,
@@ -48,7 +48,7 @@ impl Fallback {
         match self {
             Fallback::Epoll => "I/O uses epoll and threads, which takes more CPU than io_uring",
             Fallback::BufferedIo => "files go through the page cache",
-            Fallback::NoPreallocation => "disk space is not reserved ahead of writes",
+            Fallback::NoPreallocation => "disk space is reserved by writing zeros, which is slower",
             Fallback::NoHolePunching => {
                 "the space of deleted objects is reused, but not all of it returns to the file system"
             }

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-use super::index::Slot;
+use super::index::IndexSlot;
 use crate::buf::Buf;
 use crate::error::{Error, Result};
 use crate::format::{
@@ -75,7 +75,7 @@ impl PendingEntry {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Moved {
     /// A blob in this slot.
-    Blob(Slot),
+    Blob(IndexSlot),
     /// A publish record in this log segment.
     Publish(u32),
     /// A tombstone.

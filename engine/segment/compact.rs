@@ -7,6 +7,7 @@
 use std::rc::Rc;
 
 use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
+use super::extent::Reservation;
 use super::log::Shared;
 use super::log_usage::Stage;
 use super::open::ReadRange;
@@ -18,7 +19,7 @@ use crate::format::{
     EntryKind, HEADER_BYTES, PAGE_BYTES, RecordHeader, RecordKind, Salt, SegmentEntry, Tombstone,
     encode_tombstones, record_bytes,
 };
-use crate::io::{self, File};
+use crate::io::{self, Fallback, File};
 use crate::limits::{MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD};
 
 /// A log segment is compacted when less than this share of it is live.
@@ -87,23 +88,59 @@ impl Shared {
     async fn punch(&self, low_space: bool) -> Result<bool> {
         let keep = if low_space { 0 } else { self.config.sizes.kept_free_extent_bytes };
         let ranges = self.state.borrow_mut().extents.take_for_punching(keep, low_space);
-        let any = !ranges.is_empty();
+        let (mut any, mut tails) = (false, Vec::new());
         for at in ranges {
-            // A range that can't be punched is still free.
             let punch = async {
                 let file = self.files.get(self.config.core, Class::Extent, at.segment).await?;
                 file.punch_hole(at.offset, at.length).await.map_err(|error| Error::io("punch a hole", &error))
             };
-            match punch.await {
+            let result = if Fallback::NoHolePunching.is_enabled() { Ok(()) } else { punch.await };
+            let extents = &mut self.state.borrow_mut().extents;
+            if Fallback::NoHolePunching.is_enabled() {
+                // The range keeps its disk space. As a sparse range, it could not be reused on a full disk.
+                if extents.is_tail(at) {
+                    tails.push(at)
+                } else {
+                    extents.add_backed(at)
+                }
+                continue;
+            }
+            match result {
                 Ok(()) => crate::reach!("hole-punched"),
                 Err(error) => {
                     crate::reach!("hole-not-punched");
                     tracing::warn!(segment = at.segment, %error, "cannot return free space to the file system");
                 }
             }
-            self.state.borrow_mut().extents.add_sparse(at);
+            // A range that can't be punched is still free.
+            extents.add_sparse(at);
+            any = true;
+        }
+        for at in tails {
+            any |= self.truncate_tail(at).await;
         }
         Ok(any)
+    }
+
+    /// Cuts a free range off the end of an extent segment. Returns false, and keeps the range for reuse, if that is not possible.
+    async fn truncate_tail(&self, at: Reservation) -> bool {
+        let _growing = self.growing.acquire(1).await;
+        let truncate = async {
+            let file = self.files.get(self.config.core, Class::Extent, at.segment).await?;
+            file.truncate(at.offset).await.map_err(|error| Error::io("truncate an extent segment", &error))
+        };
+        // The file may have grown during the wait.
+        let is_tail = self.state.borrow().extents.is_tail(at);
+        let log = |error: &Error| tracing::warn!(segment = at.segment, %error, "cannot return free space to the file system");
+        let is_truncated = is_tail && truncate.await.inspect_err(log).is_ok();
+        let extents = &mut self.state.borrow_mut().extents;
+        if is_truncated {
+            extents.shrink(at)
+        } else {
+            extents.add_backed(at)
+        }
+        self.config.disk.invalidate_cache();
+        is_truncated
     }
 
     /// Compacts a log segment. On failure it stays as it was.

@@ -185,6 +185,18 @@ impl Extents {
         }
     }
 
+    /// Whether a range ends where its segment's file ends.
+    pub(super) fn is_tail(&self, at: Reservation) -> bool {
+        self.segments.get(&at.segment).is_some_and(|segment| segment.file_bytes == at.offset + at.length)
+    }
+
+    /// Notes that a free range at the end of a segment's file was cut off.
+    pub(super) fn shrink(&mut self, tail: Reservation) {
+        if let Some(segment) = self.segments.get_mut(&tail.segment) {
+            segment.file_bytes = tail.offset;
+        }
+    }
+
     /// Releases a writer's reservation. A reservation that was published is ignored: its range may belong to another
     /// writer by now.
     pub(super) fn release(&mut self, at: Reservation) -> bool {

@@ -31,7 +31,7 @@ pub struct Key {
 
 /// The on-disk location of an extent or small blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Slot {
+pub struct IndexSlot {
     /// Segment id.
     pub segment: u32,
     /// Offset of the first block in units of 8 bytes. In a log segment the record's header lies before it.
@@ -61,10 +61,10 @@ const EMPTY: IndexEntry =
     IndexEntry { id: [0; 16], shard: 0, flags: 0, extent: 0, segment: 0, offset: 0, length: 0 };
 
 impl IndexEntry {
-    fn new(key: Key, slot: Slot) -> IndexEntry {
+    fn new(key: Key, slot: IndexSlot) -> IndexEntry {
         let flags = USED | if slot.last { LAST } else { 0 } | if slot.in_extent { EXTENT } else { 0 };
         let Key { data_id, shard, extent } = key;
-        let Slot { segment, offset, length, .. } = slot;
+        let IndexSlot { segment, offset, length, .. } = slot;
         IndexEntry { id: data_id.0, shard, flags, extent, segment, offset, length }
     }
 
@@ -76,8 +76,8 @@ impl IndexEntry {
         Key { data_id: DataId(self.id), shard: self.shard, extent: self.extent }
     }
 
-    fn slot(&self) -> Slot {
-        Slot {
+    fn slot(&self) -> IndexSlot {
+        IndexSlot {
             segment: self.segment,
             offset: self.offset,
             length: self.length,
@@ -212,7 +212,7 @@ impl Index {
     }
 
     /// Stores the location of `key` and returns the previous one.
-    pub fn insert(&mut self, key: Key, slot: Slot) -> Option<Slot> {
+    pub fn insert(&mut self, key: Key, slot: IndexSlot) -> Option<IndexSlot> {
         let mut entry = IndexEntry::new(key, slot);
         entry.flags |= if self.recovered { MARKED } else { 0 };
         let hash = hash(&key.data_id.0);
@@ -226,7 +226,7 @@ impl Index {
     }
 
     /// Updates the location of `key` after a move, and keeps its mark as it is.
-    pub fn relocate(&mut self, key: &Key, slot: Slot) {
+    pub fn relocate(&mut self, key: &Key, slot: IndexSlot) {
         let hash = hash(&key.data_id.0);
         let table = &mut self.tables[table_of(hash)];
         if let Some(at) = table.find(hash, key) {
@@ -237,17 +237,17 @@ impl Index {
     }
 
     /// Returns the location of `key`.
-    pub fn get(&self, key: &Key) -> Option<Slot> {
+    pub fn get(&self, key: &Key) -> Option<IndexSlot> {
         let hash = hash(&key.data_id.0);
         let table = self.table(hash);
         table.find(hash, key).map(|at| table.slots[at].slot())
     }
 
     /// Returns all extents of one shard of a blob, in order.
-    pub fn shard(&self, data_id: DataId, shard: u8) -> SmallVec<[(u16, Slot); 1]> {
+    pub fn shard(&self, data_id: DataId, shard: u8) -> SmallVec<[(u16, IndexSlot); 1]> {
         let hash = hash(&data_id.0);
         let table = self.table(hash);
-        let mut found: SmallVec<[(u16, Slot); 1]> = table
+        let mut found: SmallVec<[(u16, IndexSlot); 1]> = table
             .probe_run(hash)
             .map(|at| &table.slots[at])
             .filter(|entry| entry.id == data_id.0 && entry.shard == shard)
@@ -265,7 +265,7 @@ impl Index {
     }
 
     /// Removes one entry.
-    pub fn remove(&mut self, key: &Key) -> Option<Slot> {
+    pub fn remove(&mut self, key: &Key) -> Option<IndexSlot> {
         let hash = hash(&key.data_id.0);
         let table = &mut self.tables[table_of(hash)];
         let removed = table.find(hash, key).map(|at| table.remove_at(at).slot());
@@ -276,7 +276,7 @@ impl Index {
     }
 
     /// Removes all shards and extents of a blob and returns their locations.
-    pub fn remove_blob(&mut self, data_id: DataId) -> SmallVec<[(Key, Slot); 1]> {
+    pub fn remove_blob(&mut self, data_id: DataId) -> SmallVec<[(Key, IndexSlot); 1]> {
         let hash = hash(&data_id.0);
         let table = &mut self.tables[table_of(hash)];
         let mut removed = SmallVec::new();
@@ -341,7 +341,7 @@ impl Index {
     }
 
     /// Returns all entries, in arbitrary order.
-    pub fn iter(&self) -> impl Iterator<Item = (Key, Slot)> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = (Key, IndexSlot)> + '_ {
         self.tables
             .iter()
             .flat_map(|table| &table.slots)

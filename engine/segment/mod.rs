@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 pub use extent::Reservation;
 pub use file_cache::Files;
-pub use index::{Index, Key, Slot};
+pub use index::{Index, IndexSlot, Key};
 pub use names::{core_dir, segment_path};
 #[cfg(fuzzing)]
 pub use recovery::{BatchAction, ParsedBatch, decide, later_batch, read_batch};

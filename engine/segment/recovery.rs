@@ -1,17 +1,18 @@
 //! Parses the batches of a log segment after a crash, and distinguishes a torn tail from damage. No I/O.
 //!
 //! A segment is read batch by batch. Batches are numbered from 1, and each is written and synced before the next. So
-//! only the last batch can be torn, and everything before a later valid batch was once durable:
+//! only the last batch can be torn, and everything before a later valid batch was once durable. The old headers
+//! in a reused file are not valid, because the checksum is salted.
 //!
 //! |    | at the offset of the next batch     | later batch exists | meaning         | action                                    |
 //! |----|-------------------------------------|--------------------|-----------------|-------------------------------------------|
-//! | B1 | a whole batch with a later number   | –                  | acknowledged    | replay it                                 |
-//! | B2 | no header of this use of the file   | no                 | end of the log  | append from here                          |
-//! | B3 | no header of this use of the file   | yes                | damage          | report, continue at the later batch       |
+//! | B1 | a whole batch with a higher number  | –                  | complete        | replay it                                 |
+//! | B2 | no valid header                     | no                 | end of the log  | append from here                          |
+//! | B3 | no valid header                     | yes                | damage          | report, continue at the later batch       |
 //! | B4 | a header, but an invalid record     | no                 | a torn tail     | discard it, append from here              |
 //! | B5 | a header, but an invalid record     | yes                | damage          | replay the valid records, report the rest |
-//! | B6 | a whole batch with an older number  | no                 | stale data      | append from here                          |
-//! | B7 | a whole batch with an older number  | yes                | damage          | report, continue at the later batch       |
+//! | B6 | a whole batch with a lower number   | no                 | stale data      | append from here                          |
+//! | B7 | a whole batch with a lower number   | yes                | damage          | report, continue at the later batch       |
 //! | B8 | a record of a later version or kind | –                  | a newer program | refuse to start                           |
 //!
 //! An unacknowledged batch may be intact on disk. Replaying it and discarding it are both correct.

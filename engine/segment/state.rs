@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::batch::{Moved, PendingEntry};
 use super::extent::Extents;
-use super::index::{Index, Key, Slot};
+use super::index::{Index, IndexSlot, Key};
 use super::log_usage::Logs;
 use crate::format::{EntryKind, HEADER_BYTES, Publish, SegmentEntry, UNIT_BYTES, record_bytes};
 use crate::ids::DataId;
@@ -48,18 +48,18 @@ pub(super) fn key_of(entry: &SegmentEntry) -> Key {
 }
 
 /// Returns the index slot of a blob record in a log segment.
-pub(super) fn blob_slot(entry: &SegmentEntry, segment: u32, length: u32) -> Slot {
+pub(super) fn blob_slot(entry: &SegmentEntry, segment: u32, length: u32) -> IndexSlot {
     let offset = ((entry.record + HEADER_BYTES as u64) / UNIT_BYTES) as u32;
-    Slot { segment, offset, length, in_extent: false, last: entry.last }
+    IndexSlot { segment, offset, length, in_extent: false, last: entry.last }
 }
 
 /// Returns the index slot of an extent.
-pub(super) fn extent_slot(entry: &SegmentEntry, at: Publish) -> Slot {
+pub(super) fn extent_slot(entry: &SegmentEntry, at: Publish) -> IndexSlot {
     let offset = (at.offset / UNIT_BYTES) as u32;
-    Slot { segment: at.segment, offset, length: at.length, in_extent: true, last: entry.last }
+    IndexSlot { segment: at.segment, offset, length: at.length, in_extent: true, last: entry.last }
 }
 
-pub(super) fn slot_offset(slot: Slot) -> u64 {
+pub(super) fn slot_offset(slot: IndexSlot) -> u64 {
     u64::from(slot.offset) * UNIT_BYTES
 }
 
@@ -174,7 +174,7 @@ impl State {
     }
 
     /// Indexes a record. A record that it replaces is dead, and stays in its segment as an older copy.
-    fn add(&mut self, key: Key, slot: Slot, log: u32) {
+    fn add(&mut self, key: Key, slot: IndexSlot, log: u32) {
         self.logs.add_live(log, if slot.in_extent { PUBLISH_RECORD_BYTES } else { blob_bytes(slot.length) });
         let Some(old) = self.index.insert(key, slot) else { return };
         if (old.segment, old.offset, old.in_extent) == (slot.segment, slot.offset, slot.in_extent) {
@@ -190,7 +190,7 @@ impl State {
 
     /// Counts the record at `slot` as dead and returns the log segment that holds it. `durably`: its space may be
     /// reused at once.
-    fn forget(&mut self, slot: Slot, durably: bool) -> Option<u32> {
+    fn forget(&mut self, slot: IndexSlot, durably: bool) -> Option<u32> {
         if !slot.in_extent {
             self.logs.sub_live(slot.segment, blob_bytes(slot.length));
             return Some(slot.segment);

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::batch::{NewRecord, PendingEntry};
 use super::extent::Reservation;
-use super::index::Slot;
+use super::index::IndexSlot;
 use super::log::{Shared, prepare_in_background, run};
 use super::names::{Role, file_name};
 use super::recovery::Report;
@@ -542,7 +542,7 @@ fn entry_of(blob: &BlobHeader, kind: EntryKind) -> SegmentEntry {
     SegmentEntry { data_id, shard, extent, last, record: 0, kind }
 }
 
-fn location(extent: u16, slot: Slot) -> Location {
+fn location(extent: u16, slot: IndexSlot) -> Location {
     let class = if slot.in_extent { Class::Extent } else { Class::Log };
     let offset = slot_offset(slot);
     debug_assert!(offset.is_multiple_of(UNIT_BYTES));

@@ -9,7 +9,7 @@ use super::client::{RemoteNode, RemoteReader, RemoteWriter};
 use super::reader::LocalReader;
 use super::writer::LocalWriter;
 use super::{BlobRef, Blocks, ByteStore, Hold, LocatedShard, SmallBlob};
-use crate::budget::Holder;
+use crate::budget::BudgetHolder;
 use crate::buf::Buf;
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
@@ -119,7 +119,7 @@ impl ShardWriter {
     /// charged to `holder`.
     pub(crate) async fn append(
         &mut self,
-        holder: &Rc<Holder>,
+        holder: &Rc<BudgetHolder>,
         extent_bytes: u64,
         blocks: Blocks,
         len: usize,

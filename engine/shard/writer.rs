@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use super::{ByteStore, ReservedSpace, WrittenExtent};
-use crate::budget::{BudgetPermit, Holder};
+use crate::budget::{BudgetHolder, BudgetPermit};
 use crate::buf::Buf;
 use crate::erasure::Layout;
 use crate::error::{Error, Result};
@@ -97,7 +97,7 @@ impl LocalWriter {
     }
 
     /// Opens an extent unless the last one has room.
-    async fn open_extent(&mut self, holder: &Rc<Holder>, extent_bytes: u64) -> Result<()> {
+    async fn open_extent(&mut self, holder: &Rc<BudgetHolder>, extent_bytes: u64) -> Result<()> {
         if self.extents.last().is_some_and(|extent| extent.space.bytes() > 0) {
             return Ok(());
         }
@@ -124,7 +124,7 @@ impl LocalWriter {
     /// Writes some pages of the incomplete next block, starting at byte `from` of that block.
     pub(crate) async fn spill(
         &mut self,
-        holder: &Rc<Holder>,
+        holder: &Rc<BudgetHolder>,
         extent_bytes: u64,
         from: usize,
         pages: Buf,
@@ -153,7 +153,7 @@ impl LocalWriter {
     /// `extent_bytes` are reserved for it and charged to `holder`.
     pub(crate) async fn append(
         &mut self,
-        holder: &Rc<Holder>,
+        holder: &Rc<BudgetHolder>,
         extent_bytes: u64,
         mut blocks: Blocks,
         len: usize,
@@ -172,7 +172,7 @@ impl LocalWriter {
     }
 
     /// Starts writing blocks that fit the extent.
-    async fn write(&mut self, holder: &Rc<Holder>, extent_bytes: u64, blocks: Blocks) -> Result<()> {
+    async fn write(&mut self, holder: &Rc<BudgetHolder>, extent_bytes: u64, blocks: Blocks) -> Result<()> {
         let Blocks { mut buf, held, unhashed } = blocks;
         let len = buf.len();
         self.make_room().await?;

@@ -13,7 +13,7 @@ use engine::placement::{PARTITIONS, Partition, home_core, partition_of_key};
 use crate::consensus::digest::Digests;
 use crate::state::apply::Change;
 use crate::state::command::{CommandKind, Outcome};
-use crate::state::record::{Bytes16, EncryptionRecord, Member, Released};
+use crate::state::record::{Bytes16, EncryptionRecord, Member, ReclaimEntry};
 
 /// The initial and maximum interval for polling the cores' progress. An update takes about 50 µs, but a core that is
 /// still opening its segments may take minutes.
@@ -187,7 +187,7 @@ pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change
                 updates.iter_mut().for_each(|core| core.changes.push(change.clone()))
             }
             Change::Key { .. } => updates[home].changes.push(change),
-            Change::Reclaim(Released { blob, .. }) => {
+            Change::Reclaim(ReclaimEntry { blob, .. }) => {
                 let partition = u16::try_from(blob.partition).unwrap_or(0) % PARTITIONS;
                 updates[home_core(partition, cores)].changes.push(change);
             }

@@ -1,5 +1,5 @@
 //! Reclaims the space of unreferenced blobs: a [`Reclaimer`] deletes their shards, then a command removes them from the
-//! reclaim queue in the store.
+//! reclaim queue in the metadata store.
 //!
 //! A blob stays in that queue until its deletion is committed, so reclaim resumes after a crash. This module also scans
 //! all referenced blobs for background jobs such as orphan garbage collection.
@@ -22,7 +22,7 @@ use crate::state::key::{RowKey, TAG_BLOB_LIST, TAG_UPLOAD, TAG_VERSION, decode};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BlobListRecord, BlobRecord, Bytes16, PartRecord, Record, Released, ReleasedBlob, VersionRecord,
+    BlobListRecord, BlobRecord, Bytes16, PartRecord, ReclaimEntry, Record, ReleasedBlob, VersionRecord,
 };
 
 /// How long to wait for a batch to fill.
@@ -49,14 +49,14 @@ pub struct BlobUsage {
 /// One core's in-memory reclaim queue.
 #[derive(Default)]
 pub struct Queue {
-    blobs: RefCell<VecDeque<Released>>,
+    blobs: RefCell<VecDeque<ReclaimEntry>>,
     /// The store's queue has to be read again.
     more_in_store: Cell<bool>,
     arrived: Event,
 }
 
 impl Queue {
-    pub(super) fn push(&self, released: Released) {
+    pub(super) fn push(&self, released: ReclaimEntry) {
         let mut blobs = self.blobs.borrow_mut();
         if blobs.len() < MAX_QUEUED {
             blobs.push_back(released);
@@ -112,7 +112,7 @@ impl Metadata {
                 continue;
             }
             self.0.reclaim.wait_for_batch().await;
-            let batch: Vec<Released> = {
+            let batch: Vec<ReclaimEntry> = {
                 let mut blobs = self.0.reclaim.blobs.borrow_mut();
                 let count = blobs.len().min(RECLAIM_BATCH);
                 blobs.drain(..count).collect()
@@ -128,7 +128,7 @@ impl Metadata {
     }
 
     /// Reads the next batch from the store's queue, starting after the row `after`.
-    async fn queued_in_store(&self, after: Option<Bytes16>) -> Result<(Vec<Released>, Option<Bytes16>)> {
+    async fn queued_in_store(&self, after: Option<Bytes16>) -> Result<(Vec<ReclaimEntry>, Option<Bytes16>)> {
         self.0.readers.background(move |view| read::reclaim_queue(view, after, RECLAIM_BATCH)).await
     }
 
@@ -149,7 +149,7 @@ impl Metadata {
 
     /// Deletes a batch of blobs and removes them from the store's queue. Waits for all cores first, because a core that
     /// lags behind the change feed may still resolve a version that references these blobs.
-    async fn reclaim(&self, batch: Vec<Released>, reclaimer: &Reclaimer) -> Result<()> {
+    async fn reclaim(&self, batch: Vec<ReclaimEntry>, reclaimer: &Reclaimer) -> Result<()> {
         self.wait_for_cores().await?;
         let requested = batch.len();
         let mut rows: Vec<Bytes16> = batch.iter().map(|released| released.row).collect();
@@ -199,7 +199,7 @@ impl Metadata {
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn all_blob_refs(&self, mut visit: impl AsyncFnMut(Vec<BlobUsage>)) -> Result<()> {
+    pub async fn local_blob_usage(&self, mut visit: impl AsyncFnMut(Vec<BlobUsage>)) -> Result<()> {
         let node = self.0.incarnation.node;
         let named = async |blobs: Vec<ReferencedBlob>| {
             let here = blobs.iter().filter(|(_, blob)| blob.is_held_by(node));
@@ -210,7 +210,8 @@ impl Metadata {
         loop {
             let (queued, next) = self.queued_in_store(after).await?;
             let here = queued.iter().filter(|released| released.blob.is_held_by(node));
-            visit(here.map(|Released { blob, .. }| usage(blob.data_id, blob.partition, 0)).collect()).await;
+            visit(here.map(|ReclaimEntry { blob, .. }| usage(blob.data_id, blob.partition, 0)).collect())
+                .await;
             let Some(row) = next else { return Ok(()) };
             after = Some(row);
         }

@@ -321,7 +321,7 @@ fn released_blobs_are_reclaimed_and_dequeued() {
                 metadata.commit(put("k", 10)).await.expect("commits");
                 metadata.commit(put("k", 11)).await.expect("commits");
                 let mut known = Vec::new();
-                metadata.all_blob_refs(async |blobs| known.extend(blobs)).await.expect("reads");
+                metadata.local_blob_usage(async |blobs| known.extend(blobs)).await.expect("reads");
                 // The replaced blob may still wait to be reclaimed.
                 assert_eq!(known[0], BlobUsage { data_id: id(11), partition: 7, needed_bytes: 5 });
             } else {

@@ -8,7 +8,7 @@ use super::key::{self, Name, RowKey};
 use super::kv::Reader;
 use super::record::{
     BlobListRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, MemberRecord,
-    NullRecord, ReclaimRecord, Record, Released, UploadRecord, VersionRecord,
+    NullRecord, ReclaimEntry, ReclaimRecord, Record, UploadRecord, VersionRecord,
 };
 use crate::Result;
 use crate::error::corrupt;
@@ -191,7 +191,7 @@ pub fn reclaim_queue(
     reader: &impl Reader,
     after: Option<Bytes16>,
     max: usize,
-) -> Result<(Vec<Released>, Option<Bytes16>)> {
+) -> Result<(Vec<ReclaimEntry>, Option<Bytes16>)> {
     let (mut out, mut tombstones, mut next) = (Vec::new(), 0, None);
     let start = after.map_or(vec![key::TAG_RECLAIM], |id| key::prefix_end(&key::reclaim(id)));
     reader.scan_with_tombstones(&start, &[key::TAG_RECLAIM + 1], &mut |row, value| {
@@ -199,7 +199,9 @@ pub fn reclaim_queue(
         if value.is_empty() {
             tombstones += 1;
         } else {
-            out.extend(ReclaimRecord::from_row(value)?.blobs.into_iter().map(|blob| Released { row, blob }));
+            out.extend(
+                ReclaimRecord::from_row(value)?.blobs.into_iter().map(|blob| ReclaimEntry { row, blob }),
+            );
         }
         next = (out.len() + tombstones >= max).then_some(row);
         Ok(if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })

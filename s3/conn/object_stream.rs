@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::blob::read::{BlobReader, locate};
-use engine::budget::{BudgetPermit, Class, Holder};
+use engine::budget::{BudgetHolder, BudgetPermit, Class};
 use engine::io::spawn;
 use engine::limits::LOCATED_PARTS;
 use engine::shard::{self, ByteStore, ClusterView, Hold, LocatedShard, Pins};
@@ -31,7 +31,7 @@ const WINDOW: usize = if cfg!(test) { 40 } else { LOCATED_PARTS };
 pub(crate) struct ObjectStream {
     bytes: ByteStore,
     cluster: ClusterView,
-    holder: Rc<Holder>,
+    holder: Rc<BudgetHolder>,
     key_resolver: KeyResolver,
     version: Arc<VersionRecord>,
     /// The next blob to open.
@@ -67,7 +67,7 @@ impl ObjectStream {
     /// If the bytes cannot be read, or if those of the same version were already `reclaimed` in the previous attempt.
     pub(crate) async fn open(
         (bytes, cluster, key_resolver): (&ByteStore, &ClusterView, KeyResolver),
-        holder: &Rc<Holder>,
+        holder: &Rc<BudgetHolder>,
         reclaimed: &mut Reclaimed,
         version: Arc<VersionRecord>,
         located: Option<LocatedShard>,

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use engine::budget::{BudgetPermit, Class, Holder};
+use engine::budget::{BudgetHolder, BudgetPermit, Class};
 use engine::limits::SMALL_BLOB_BYTES;
 
 use super::ObjectStream;
@@ -166,7 +166,7 @@ impl Sent {
 }
 
 /// Charges a body of `bytes` to the memory budget while it is sent. Small bodies are not charged.
-fn charge_memory(holder: &Rc<Holder>, bytes: usize) -> Result<Option<BudgetPermit>, S3Error> {
+fn charge_memory(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<Option<BudgetPermit>, S3Error> {
     if bytes <= UNCHARGED_REPLY_BYTES {
         return Ok(None);
     }

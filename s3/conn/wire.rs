@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use engine::budget::{BudgetPermit, Class, Demand, Holder};
+use engine::budget::{BudgetHolder, BudgetPermit, Class, Demand};
 use engine::io::{Stream, now, yield_now};
 use engine::limits::FREE_INPUT_BYTES;
 
@@ -67,7 +67,7 @@ impl RateMeter {
 pub(crate) struct Wire {
     stream: Stream,
     deadline: Rc<Deadline>,
-    holder: Rc<Holder>,
+    holder: Rc<BudgetHolder>,
     input: Vec<u8>,
     start: usize,
     /// The length of the head of the current request.
@@ -86,7 +86,12 @@ pub(crate) struct Wire {
 }
 
 impl Wire {
-    pub(crate) fn new(stream: Stream, deadline: Rc<Deadline>, holder: Rc<Holder>, stall: Duration) -> Wire {
+    pub(crate) fn new(
+        stream: Stream,
+        deadline: Rc<Deadline>,
+        holder: Rc<BudgetHolder>,
+        stall: Duration,
+    ) -> Wire {
         Wire {
             stream,
             deadline,
@@ -105,7 +110,7 @@ impl Wire {
     }
 
     /// Returns this connection's handle to the memory budget.
-    pub(crate) fn holder(&self) -> &Rc<Holder> {
+    pub(crate) fn holder(&self) -> &Rc<BudgetHolder> {
         &self.holder
     }
 
@@ -436,7 +441,7 @@ impl Transfer {
 /// shrink keeps waiting until the budget aborts it.
 fn or_shrink(
     polled: Poll<io::Result<usize>>,
-    holder: &Holder,
+    holder: &BudgetHolder,
     can_shrink: bool,
     cx: &Context<'_>,
 ) -> Poll<io::Result<Transfer>> {

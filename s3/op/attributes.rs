@@ -17,9 +17,9 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         max_parts: number(ex.head, "x-amz-max-parts")?.unwrap_or(LIST_KEYS_MAX).min(LIST_KEYS_MAX),
         ..parse_names(ex.head)?
     };
-    let client_key = ex.client_key(&encryption::OBJECT_KEY_HEADERS)?;
+    let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let FoundObject { version, version_id, .. } = existing_object(ex).await?;
-    encryption::check_client_key(&version, client_key.as_ref())?;
+    encryption::check_customer_key(&version, customer_key.as_ref())?;
     let mut checksum = headers::checksum_of(&version);
     if let Some(checksum) = &mut checksum {
         // Only here, AWS shows a composite checksum without its number of parts.

@@ -27,11 +27,11 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let value = object_checksum(ex)?;
     let expected_size = object_size(ex)?;
     // Some clients repeat the encryption headers here.
-    let client_key = ex.new_object_key()?;
+    let customer_key = ex.customer_key_for_write()?;
     let parts = request::complete(&read_document(ex).await?).await?;
     let spec = match ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id).await? {
         Some(UploadState::Open(upload)) => {
-            encryption::check_upload_key_if_needed(&upload, client_key.as_ref())?;
+            encryption::check_upload_key_if_needed(&upload, customer_key.as_ref())?;
             if let Some((algorithm, kind)) = upload.checksum.and_then(ChecksumSpec::known) {
                 check_parts(&parts, algorithm, kind)?;
             }
@@ -42,8 +42,8 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
         Some(UploadState::Completed(version)) => {
             engine::reach!("complete-of-a-completed-upload");
-            if client_key.is_some() {
-                encryption::check_client_key(&version, client_key.as_ref())?;
+            if customer_key.is_some() {
+                encryption::check_customer_key(&version, customer_key.as_ref())?;
             }
             version.checksum.map(|checksum| checksum.spec())
         }
@@ -74,14 +74,14 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let location = location(ex, &bucket, &key);
     // Without the key of an SSE-C object, its checksum would help to guess its bytes.
-    let may_read = encryption::check_client_key(&version, client_key.as_ref()).is_ok();
+    let may_read = encryption::check_customer_key(&version, customer_key.as_ref()).is_ok();
     let checksum = headers::checksum_of(&version).filter(|_| may_read);
     let mut reply = Reply::xml(|out| {
         xml::multipart::completed(&location, &bucket, &key, &version.etag(), checksum.as_ref(), out);
     });
     let mut lines = reply.lines();
     headers::write_version_id(&mut lines, &version);
-    encryption::write_version_headers(&version, client_key.as_ref(), &mut lines);
+    encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
     Ok(reply)
 }
 

@@ -21,7 +21,7 @@ use crate::error::{Code, S3Result};
 use crate::http::response::ResponseHead;
 use crate::request::condition::Conditions;
 use crate::request::copy_source::CopySource;
-use crate::request::encryption::{self, ClientKey, KeyResolver};
+use crate::request::encryption::{self, CustomerKey, KeyResolver};
 use crate::request::object_headers::{self, MetadataDirective};
 use crate::request::range::ByteRange;
 use crate::request::{checksum, tags};
@@ -37,16 +37,16 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let requested =
         ex.head.header_str("x-amz-checksum-algorithm").map(checksum::parse_algorithm).transpose()?;
     let new_tags = tags::for_copy(ex.head)?;
-    let client_key = ex.new_object_key()?;
+    let customer_key = ex.customer_key_for_write()?;
     let mut precondition = headers::write_precondition(ex).await?;
     let bucket = ex.bucket_record().await?;
     let lock = ex.new_object_lock().await?;
     let source_name = CopySource::from_head(ex.head)?;
     let onto_itself = source_name.bucket.as_str() == ex.bucket()? && source_name.key.as_str() == ex.key()?;
-    let reencrypts = client_key.is_some()
+    let reencrypts = customer_key.is_some()
         || encryption::is_requested(ex.head)
         || bucket.encryption_configured
-        || ex.client_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
+        || ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
     let changes = directive == MetadataDirective::Replace
         || ex.head.header("x-amz-storage-class").is_some()
         || reencrypts;
@@ -58,7 +58,7 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let is_versioned = bucket.versioning() == Versioning::Enabled;
     let reserved = if is_versioned { Some(reserve_version_id(ex).await?) } else { None };
-    let early = early_headers(ex, reserved, client_key.as_ref());
+    let early = early_headers(ex, reserved, customer_key.as_ref());
     let source = Source::open(ex, &source_name, &early, |version| {
         if version.size > limits::OBJECT_PUT_BYTES_MAX {
             return Err(Code::InvalidRequest
@@ -77,15 +77,15 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     // single blob.
     let stored = source.version.checksum.as_ref();
     let algorithm = requested.or_else(|| stored?.spec().algorithm()).unwrap_or(checksum::DEFAULT);
-    let copied = source.copy(ex, ex.partition()?, algorithm, client_key.as_ref()).await?;
+    let copied = source.copy(ex, ex.partition()?, algorithm, customer_key.as_ref()).await?;
     let mut version_id = ex.service.new_id(ex.now_ms).into();
     match reserved {
-        Some(reserved) if ex.deferral.has_begun() => {
+        Some(reserved) if ex.early_reply.has_begun() => {
             version_id = reserved;
             precondition.get_or_insert_default().keeps_version_id = true;
         }
         // The state machine decides the id, so the reply waits for the commit.
-        Some(_) => ex.deferral.forbid(),
+        Some(_) => ex.early_reply.forbid(),
         None => {}
     }
     let version = copied
@@ -96,7 +96,7 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Reply::xml(|out| xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out));
     let mut lines = reply.lines();
     headers::write_version_id(&mut lines, &version);
-    encryption::write_version_headers(&version, client_key.as_ref(), &mut lines);
+    encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
     write_source_id(&mut lines, source_id.as_deref());
     Ok(reply)
 }
@@ -114,7 +114,7 @@ async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
 }
 
 /// The header lines that describe the target, for a reply that begins before the copy ends.
-fn early_headers(ex: &Exchange<'_, '_>, version_id: Option<Bytes16>, key: Option<&ClientKey>) -> Vec<u8> {
+fn early_headers(ex: &Exchange<'_, '_>, version_id: Option<Bytes16>, key: Option<&CustomerKey>) -> Vec<u8> {
     let mut out = Vec::new();
     let mut lines = ResponseHead::lines(&mut out);
     if let Some(id) = version_id {
@@ -136,10 +136,10 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let id = upload_id(ex).await?;
     let source_name = CopySource::from_head(ex.head)?;
     let range = ex.head.header("x-amz-copy-source-range").map(ByteRange::parse_copy_source).transpose()?;
-    let client_key = ex.client_key(&encryption::OBJECT_KEY_HEADERS)?;
+    let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
-    encryption::check_upload_key(upload.client_key, client_key.as_ref())?;
-    let early = early_headers(ex, None, client_key.as_ref());
+    encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
+    let early = early_headers(ex, None, customer_key.as_ref());
     let source = Source::open(ex, &source_name, &early, |version| {
         let range = match &range {
             None => 0..version.size,
@@ -156,14 +156,14 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let source = source.await?;
     let source_id = source.id.clone();
     let algorithm = upload.checksum.and_then(|spec| spec.algorithm()).unwrap_or(checksum::DEFAULT);
-    let copied = source.copy(ex, part_partition(ex, number)?, algorithm, client_key.as_ref()).await?;
+    let copied = source.copy(ex, part_partition(ex, number)?, algorithm, customer_key.as_ref()).await?;
     let checksum = copied.checksum();
     let part = copied.put_part(ex, id, number).await?;
     let mut reply = Reply::xml(|out| {
         xml::multipart::part_copied(&part.md5.to_hex(), part.modified_ms, checksum.as_ref(), out);
     });
     let mut lines = reply.lines();
-    encryption::write_headers(part.blob.key.as_deref(), client_key.as_ref(), &mut lines);
+    encryption::write_headers(part.blob.key.as_deref(), customer_key.as_ref(), &mut lines);
     write_source_id(&mut lines, source_id.as_deref());
     Ok(reply)
 }
@@ -172,7 +172,7 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 async fn find_source(
     ex: &Exchange<'_, '_>,
     name: &CopySource,
-    client_key: Option<&ClientKey>,
+    customer_key: Option<&CustomerKey>,
 ) -> S3Result<Arc<VersionRecord>> {
     let (bucket, key) = (name.bucket.as_str(), name.key.as_str());
     let (action, selector) = match &name.version_id {
@@ -191,7 +191,7 @@ async fn find_source(
         _ if name.version_id.is_some() => return Err(Code::NoSuchVersion.field("Key", key)),
         _ => return Err(Code::NoSuchKey.field("Key", key)),
     };
-    encryption::check_client_key(&version, client_key)?;
+    encryption::check_customer_key(&version, customer_key)?;
     Conditions::from_copy_source(ex.head).check_copy_source(&version.etag(), version.modified_ms)?;
     Ok(version)
 }
@@ -217,7 +217,7 @@ impl Source {
         range: impl Fn(&VersionRecord) -> S3Result<Range<u64>>,
     ) -> S3Result<Source> {
         let bytes = &ex.service.bytes;
-        let key = ex.client_key(&encryption::SOURCE_KEY_HEADERS)?;
+        let key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?;
         let (mut reclaimed, mut acquired, mut chosen) = (Reclaimed::default(), None, None);
         loop {
             // Resolve first, so that an invalid or missing source fails without waiting for a permit. After a wait, the
@@ -230,7 +230,7 @@ impl Source {
             let id = headers::reported_version_id(ex, name.bucket.as_str(), &version).await?;
             let mut lines = early.to_vec();
             write_source_id(&mut ResponseHead::lines(&mut lines), id.as_deref());
-            if !ex.deferral.allow(lines) {
+            if !ex.early_reply.allow(lines) {
                 return Err(Code::SlowDown.with("The source changed while the copy waited. Try again."));
             }
             let size = range.end - range.start;
@@ -244,7 +244,7 @@ impl Source {
                     permit.map_err(|_| Code::SlowDown.with("Too many copies are in progress."))?,
                 ));
                 // An early reply has already sent the source's version id, so keep that version.
-                chosen = (ex.deferral.has_begun() && !version.null_version).then_some(version);
+                chosen = (ex.early_reply.has_begun() && !version.null_version).then_some(version);
                 continue;
             };
             let opened = ObjectStream::open(
@@ -267,10 +267,10 @@ impl Source {
         ex: &mut Exchange<'_, '_>,
         partition: Partition,
         checksum: ChecksumAlgorithm,
-        client_key: Option<&ClientKey>,
+        customer_key: Option<&CustomerKey>,
     ) -> S3Result<Received> {
         let plan = Plan { md5: true, checksum: Some(checksum), ..Plan::default() };
-        let (mut writer, key) = receive::new_writer(ex, partition, Some(self.size), plan, client_key)?;
+        let (mut writer, key) = receive::new_writer(ex, partition, Some(self.size), plan, customer_key)?;
         let copy = async move {
             while self.stream.left() > 0 {
                 let slice = self.stream.fill().await?;
@@ -284,7 +284,7 @@ impl Source {
             Received::finish(writer, key).await
         };
         let mut copied = ex.with_keepalive(pin!(copy)).await?;
-        copied.hide_md5(ex, client_key)?;
+        copied.hide_md5(ex, customer_key)?;
         Ok(copied)
     }
 }

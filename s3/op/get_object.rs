@@ -18,7 +18,7 @@ use crate::http::response::ResponseHead;
 use crate::http::time::http_date_string;
 use crate::http::uri::Query;
 use crate::request::condition::{Conditions, if_range_holds};
-use crate::request::encryption::{self, ClientKey, KeyResolver};
+use crate::request::encryption::{self, CustomerKey, KeyResolver};
 use crate::request::object_headers::{self, Overrides};
 use crate::request::part_number::PartNumber;
 use crate::request::range::{ByteRange, ResolvedRange};
@@ -42,7 +42,7 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             return Ok(reply);
         }
         let opened = ObjectStream::open(
-            (bytes, &ex.service.cluster, KeyResolver::new(&ex.service.keys, read.client_key.as_ref())),
+            (bytes, &ex.service.cluster, KeyResolver::new(&ex.service.keys, read.customer_key.as_ref())),
             ex.holder,
             &mut reclaimed,
             found.version,
@@ -157,7 +157,7 @@ struct ReadRequest<'h> {
     range: Option<ByteRange>,
     conditions: Conditions,
     overrides: Overrides<'h>,
-    client_key: Option<ClientKey>,
+    customer_key: Option<CustomerKey>,
 }
 
 /// The bytes of an object to send.
@@ -190,14 +190,14 @@ impl<'h> ReadRequest<'h> {
             range: range.filter(|_| ranges.next().is_none()).and_then(ByteRange::parse),
             conditions: Conditions::from_head(head),
             overrides: Overrides::from_query(query)?,
-            client_key: ex.client_key(&encryption::OBJECT_KEY_HEADERS)?,
+            customer_key: ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?,
         })
     }
 
     /// Checks the client's key and the conditions, then selects the requested bytes.
     fn select(&self, found: &FoundObject) -> S3Result<Selection> {
         let version = &*found.version;
-        encryption::check_client_key(version, self.client_key.as_ref())?;
+        encryption::check_customer_key(version, self.customer_key.as_ref())?;
         if self.conditions != Conditions::default() {
             self.conditions.check_read(&version.etag(), version.modified_ms).map_err(|error| match error
                 .code()
@@ -269,7 +269,7 @@ impl<'h> ReadRequest<'h> {
         if let Some(tags) = &version.tags {
             lines.number("x-amz-tagging-count", tags.all.len() as u64);
         }
-        encryption::write_version_headers(version, self.client_key.as_ref(), &mut lines);
+        encryption::write_version_headers(version, self.customer_key.as_ref(), &mut lines);
         write_checksum(&mut lines, self.head, version, selection);
         reply
     }

@@ -35,7 +35,7 @@ pub(super) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(super) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let query = ex.head.query();
     let id = upload_id(ex).await?;
-    let client_key = ex.client_key(&encryption::OBJECT_KEY_HEADERS)?;
+    let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let max = limit(&query, "max-parts", LIST_KEYS_MAX)?;
     let url = url_encoding(&query)?;
     let marker = match query.get("part-number-marker")?.as_deref() {
@@ -48,7 +48,7 @@ pub(super) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let (bucket, key) = (ex.bucket()?, ex.key()?);
     let found = ex.service.metadata.list_parts(bucket, key, id, marker, max as usize).await?;
     let Some(page) = found else { return Err(missing_upload(ex).await) };
-    encryption::check_upload_key_if_needed(&page.upload, client_key.as_ref())?;
+    encryption::check_upload_key_if_needed(&page.upload, customer_key.as_ref())?;
     let echo = multipart::PartsEcho { bucket, key, marker, max, url };
     Ok(Reply::xml(|out| multipart::parts(echo, &page, OWNER, out)))
 }

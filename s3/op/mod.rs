@@ -34,7 +34,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
-use engine::budget::Holder;
+use engine::budget::BudgetHolder;
 use engine::io;
 use engine::placement::{self, Partition};
 use raft::state::command::{
@@ -44,12 +44,12 @@ use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
 
 use crate::auth::sigv4::PayloadMode;
 use crate::conn::object_stream::Reclaimed;
-use crate::conn::{Body, Deferral, Reply};
+use crate::conn::{Body, EarlyReply, Reply};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::iam::access::{self, Principal, Resource};
 use crate::operation::{Operation, operations};
-use crate::request::encryption::{ClientKey, KeyHeaders};
+use crate::request::encryption::{CustomerKey, KeyHeaders};
 use crate::request::name::{BucketName, ObjectKey};
 use crate::request::{encryption as sse, object_headers, object_lock};
 use crate::route::Route;
@@ -65,8 +65,8 @@ pub(crate) struct Exchange<'r, 'w> {
     pub(crate) now_ms: u64,
     pub(crate) payload: PayloadMode,
     /// The connection's handle to the memory budget.
-    pub(crate) holder: &'r Rc<Holder>,
-    pub(crate) deferral: &'r mut Deferral,
+    pub(crate) holder: &'r Rc<BudgetHolder>,
+    pub(crate) early_reply: &'r mut EarlyReply,
     pub(crate) body: &'r mut Body<'w>,
 }
 
@@ -115,13 +115,13 @@ impl Exchange<'_, '_> {
     }
 
     /// Parses the SSE-C key in `headers`, if the request has one.
-    fn client_key(&self, headers: &KeyHeaders) -> S3Result<Option<ClientKey>> {
-        ClientKey::from_head(self.head, headers, self.service.allows_sse_c())
+    fn customer_key(&self, headers: &KeyHeaders) -> S3Result<Option<CustomerKey>> {
+        CustomerKey::from_head(self.head, headers, self.service.allows_sse_c())
     }
 
     /// Parses the SSE-C key for a new object, if any, and validates the request's other encryption headers.
-    fn new_object_key(&self) -> S3Result<Option<ClientKey>> {
-        let key = self.client_key(&sse::OBJECT_KEY_HEADERS)?;
+    fn customer_key_for_write(&self) -> S3Result<Option<CustomerKey>> {
+        let key = self.customer_key(&sse::OBJECT_KEY_HEADERS)?;
         sse::check_requested(self.head, key.is_some(), self.service.master_key().is_some())?;
         Ok(key)
     }
@@ -173,11 +173,13 @@ impl Exchange<'_, '_> {
     /// Waits for work that may take a long time. Meanwhile the client of a copy is sent keepalives.
     /// The caller pins the work, so that its state, several KiB for a PUT, is not moved.
     async fn with_keepalive<T>(&mut self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
-        while let Some(due) = self.deferral.next_keepalive() {
+        while let Some(due) = self.early_reply.next_keepalive() {
             if let Ok(done) = io::timeout(due, work.as_mut()).await {
                 return done;
             }
-            if let Some(done) = poll_alongside(work.as_mut(), self.deferral.send_keepalive(self.body)).await {
+            if let Some(done) =
+                poll_alongside(work.as_mut(), self.early_reply.send_keepalive(self.body)).await
+            {
                 return done;
             }
         }

@@ -10,7 +10,7 @@ use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
 use super::{Exchange, headers, receive};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
-use crate::request::encryption::{self, ClientKey};
+use crate::request::encryption::{self, CustomerKey};
 use crate::request::part_number::PartNumber;
 use crate::request::{checksum, object_headers, tags};
 use crate::xml;
@@ -21,7 +21,7 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let headers = object_headers::stored_headers(ex.head)?;
     let storage_class = object_headers::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
-    let client_key = ex.new_object_key()?;
+    let customer_key = ex.customer_key_for_write()?;
     let current = ex.current_object().await?;
     let lock = ex.new_object_lock().await?;
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
@@ -36,14 +36,14 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         storage_class,
         lock,
         tags,
-        client_key: client_key.as_ref().map(ClientKey::fingerprint),
+        customer_key: customer_key.as_ref().map(CustomerKey::fingerprint),
         base_version: Some(Precondition::base_version_of(current.as_deref())),
     };
     ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))).await?;
     let mut reply = Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));
     let mut lines = reply.lines();
     let encrypts = ex.service.master_key().is_some();
-    encryption::write_upload_headers(encrypts, client_key.as_ref(), &mut lines);
+    encryption::write_upload_headers(encrypts, customer_key.as_ref(), &mut lines);
     if let Some((algorithm, kind)) = requested.and_then(ChecksumSpec::known) {
         lines
             .header("x-amz-checksum-algorithm", checksum::name(algorithm))
@@ -104,9 +104,9 @@ pub(super) fn part_partition(ex: &Exchange<'_, '_>, number: PartNumber) -> S3Res
 pub(super) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let number = part_number(ex)?;
     let id = upload_id(ex).await?;
-    let client_key = ex.client_key(&encryption::OBJECT_KEY_HEADERS)?;
+    let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
-    encryption::check_upload_key(upload.client_key, client_key.as_ref())?;
+    encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
     let requested = upload.checksum.and_then(|spec| spec.algorithm());
     if let (Some(requested), Some(sent)) =
         (requested, checksum::DeclaredDigests::from_head(ex.head)?.algorithm())
@@ -120,13 +120,13 @@ pub(super) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let partition = part_partition(ex, number)?;
     let algorithm = requested.unwrap_or(checksum::DEFAULT);
-    let received = receive::receive(ex, partition, algorithm, client_key.as_ref()).await?;
+    let received = receive::receive(ex, partition, algorithm, customer_key.as_ref()).await?;
     let checksum = received.checksum();
     let part = received.put_part(ex, id, number).await?;
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
     lines.etag(&part.md5.to_hex());
-    encryption::write_headers(part.blob.key.as_deref(), client_key.as_ref(), &mut lines);
+    encryption::write_headers(part.blob.key.as_deref(), customer_key.as_ref(), &mut lines);
     if let Some(checksum) = &checksum {
         headers::write_checksum(&mut lines, checksum);
     }

@@ -20,7 +20,7 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::limits;
 use crate::operation::Operation;
 use crate::request::checksum::{self, DeclaredDigests};
-use crate::request::encryption::{ClientKey, new_data_key, rewrap};
+use crate::request::encryption::{CustomerKey, new_data_key, rewrap};
 use crate::request::part_number::PartNumber;
 
 /// A blob whose bytes have all arrived.
@@ -48,7 +48,7 @@ pub(super) async fn receive(
     ex: &mut Exchange<'_, '_>,
     partition: Partition,
     default: ChecksumAlgorithm,
-    client_key: Option<&ClientKey>,
+    customer_key: Option<&CustomerKey>,
 ) -> S3Result<Received> {
     let declared = DeclaredDigests::from_head(ex.head)?;
     if !ex.head.is_chunked() && ex.head.content_length().is_none() {
@@ -64,12 +64,12 @@ pub(super) async fn receive(
         chunks: ex.body.has_signed_chunks(),
         checksum: Some(declared.algorithm().unwrap_or(default)),
     };
-    let (mut writer, key) = new_writer(ex, partition, size, plan, client_key)?;
+    let (mut writer, key) = new_writer(ex, partition, size, plan, customer_key)?;
     let needs_both = ex.route.operation == Operation::UploadPart && plan.checksum != Some(default);
     let mut second = needs_both.then(|| Box::new(ChecksumState::new(default)));
     fill(ex, &mut writer, second.as_deref_mut()).await?;
     let mut received = Received::finish(writer, key).await?;
-    received.hide_md5(ex, client_key)?;
+    received.hide_md5(ex, customer_key)?;
     if let Some(second) = second {
         received.blob.checksum = second.finish().as_bytes().to_vec();
     }
@@ -89,11 +89,11 @@ pub(super) fn new_writer(
     partition: Partition,
     size: Option<u64>,
     plan: Plan,
-    client_key: Option<&ClientKey>,
+    customer_key: Option<&CustomerKey>,
 ) -> S3Result<(Box<BlobWriter>, Option<Box<WrappedKey>>)> {
     let data_id = ex.service.metadata.new_data_id();
     let master = ex.service.master_key();
-    let (encryptor, key) = new_data_key(&ex.service.keys, master, client_key, data_id)?.unzip();
+    let (encryptor, key) = new_data_key(&ex.service.keys, master, customer_key, data_id)?.unzip();
     let mut writer = BlobWriter::new(
         &ex.service.bytes,
         ex.service.cluster.place(partition)?,
@@ -213,9 +213,13 @@ impl Received {
     }
 
     /// With SSE-C, replaces the MD5 that is stored and shown as the ETag by a keyed hash.
-    pub(super) fn hide_md5(&mut self, ex: &Exchange<'_, '_>, client_key: Option<&ClientKey>) -> S3Result<()> {
-        if let Some(client_key) = client_key {
-            self.blob.md5 = Some(client_key.etag(ex.bucket()?, ex.key()?, self.md5().to_bytes()).into());
+    pub(super) fn hide_md5(
+        &mut self,
+        ex: &Exchange<'_, '_>,
+        customer_key: Option<&CustomerKey>,
+    ) -> S3Result<()> {
+        if let Some(customer_key) = customer_key {
+            self.blob.md5 = Some(customer_key.etag(ex.bucket()?, ex.key()?, self.md5().to_bytes()).into());
         }
         Ok(())
     }

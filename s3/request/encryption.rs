@@ -45,20 +45,20 @@ pub const SOURCE_KEY_HEADERS: KeyHeaders = KeyHeaders {
 };
 
 /// A customer-provided (SSE-C) key, sent with a request.
-pub struct ClientKey {
+pub struct CustomerKey {
     key: WrappingKey,
     /// The key's MD5 in base64, which responses echo.
     md5: String,
 }
 
-impl ClientKey {
+impl CustomerKey {
     /// Parses the key from a request's headers, if present. Rejects it unless `key_allowed` is set, because a key must
     /// not be sent over an insecure connection.
     pub fn from_head(
         head: &RequestHead,
         names: &KeyHeaders,
         key_allowed: bool,
-    ) -> S3Result<Option<ClientKey>> {
+    ) -> S3Result<Option<CustomerKey>> {
         let sent = [names.algorithm, names.key, names.md5].map(|name| head.header(name));
         if sent == [None; 3] {
             return Ok(None);
@@ -88,7 +88,7 @@ impl ClientKey {
             return Err(Code::InvalidArgument
                 .with("The calculated MD5 hash of the key did not match the hash that was provided."));
         }
-        Ok(Some(ClientKey { key: WrappingKey::new(&key), md5: checksum::base64_encode(&md5) }))
+        Ok(Some(CustomerKey { key: WrappingKey::new(&key), md5: checksum::base64_encode(&md5) }))
     }
 
     /// Derives the ETag of a body with this MD5. Listings show the ETag without the key, so it must not help to guess
@@ -112,10 +112,10 @@ fn decode(text: &[u8]) -> Option<Zeroizing<[u8; KEY_BYTES]>> {
 }
 
 /// Validates the encryption requested for a new object. `encrypts` is whether the cluster has encryption enabled.
-pub fn check_requested(head: &RequestHead, has_client_key: bool, encrypts: bool) -> S3Result<()> {
+pub fn check_requested(head: &RequestHead, has_customer_key: bool, encrypts: bool) -> S3Result<()> {
     let invalid = |why: &str| Err(Code::InvalidArgument.with(why).field("ArgumentName", METHOD));
     match head.header(METHOD) {
-        Some(_) if has_client_key => invalid(
+        Some(_) if has_customer_key => invalid(
             "Server Side Encryption with Customer provided key is incompatible with the encryption method specified",
         ),
         Some(b"aws:kms" | b"aws:kms:dsse") => {
@@ -152,7 +152,7 @@ fn key_of(version: &VersionRecord) -> Option<&WrappedKey> {
 }
 
 /// Checks that a request supplies the object's SSE-C key, or no key if the object does not use SSE-C.
-pub fn check_client_key(version: &VersionRecord, sent: Option<&ClientKey>) -> S3Result<()> {
+pub fn check_customer_key(version: &VersionRecord, sent: Option<&CustomerKey>) -> S3Result<()> {
     match (key_of(version).filter(|key| key.by_client), sent) {
         (None, None) => Ok(()),
         (Some(needed), Some(sent)) if needed.by == sent.fingerprint() => Ok(()),
@@ -169,8 +169,8 @@ pub fn check_client_key(version: &VersionRecord, sent: Option<&ClientKey>) -> S3
 
 /// Checks that a request supplies the SSE-C key with which its multipart upload began; `needed` is that key's
 /// fingerprint.
-pub fn check_upload_key(needed: Option<u64>, sent: Option<&ClientKey>) -> S3Result<()> {
-    match (needed, sent.map(ClientKey::fingerprint)) {
+pub fn check_upload_key(needed: Option<u64>, sent: Option<&CustomerKey>) -> S3Result<()> {
+    match (needed, sent.map(CustomerKey::fingerprint)) {
         (needed, sent) if needed == sent => Ok(()),
         (Some(_), None) => Err(Code::InvalidRequest.with(
             "The multipart upload initiate requested encryption. Subsequent part requests must include the appropriate \
@@ -183,18 +183,18 @@ pub fn check_upload_key(needed: Option<u64>, sent: Option<&ClientKey>) -> S3Resu
 
 /// [`check_upload_key`] for requests that need the key only if the upload has a checksum (AWS, "CompleteMultipartUpload",
 /// "ListParts").
-pub fn check_upload_key_if_needed(upload: &UploadRecord, sent: Option<&ClientKey>) -> S3Result<()> {
+pub fn check_upload_key_if_needed(upload: &UploadRecord, sent: Option<&CustomerKey>) -> S3Result<()> {
     match sent {
         None if upload.checksum.is_none() => Ok(()),
-        sent => check_upload_key(upload.client_key, sent),
+        sent => check_upload_key(upload.customer_key, sent),
     }
 }
 
 /// Writes the encryption headers for a new or stored object. `key` is the wrapped key of one of its blobs.
-pub fn write_headers(key: Option<&WrappedKey>, sent: Option<&ClientKey>, response: &mut ResponseHead<'_>) {
+pub fn write_headers(key: Option<&WrappedKey>, sent: Option<&CustomerKey>, response: &mut ResponseHead<'_>) {
     match (key, sent) {
         (Some(key), _) if !key.by_client => drop(response.header(METHOD, AES256)),
-        (Some(_), Some(sent)) => write_client_key(sent, response),
+        (Some(_), Some(sent)) => write_customer_key(sent, response),
         _ => {}
     }
 }
@@ -202,7 +202,7 @@ pub fn write_headers(key: Option<&WrappedKey>, sent: Option<&ClientKey>, respons
 /// [`write_headers`] for a version.
 pub fn write_version_headers(
     version: &VersionRecord,
-    sent: Option<&ClientKey>,
+    sent: Option<&CustomerKey>,
     response: &mut ResponseHead<'_>,
 ) {
     write_headers(key_of(version), sent, response);
@@ -210,15 +210,15 @@ pub fn write_version_headers(
 
 /// Writes the encryption headers for a copy or a new multipart upload. `encrypts` is whether the cluster has encryption
 /// enabled.
-pub fn write_upload_headers(encrypts: bool, sent: Option<&ClientKey>, response: &mut ResponseHead<'_>) {
+pub fn write_upload_headers(encrypts: bool, sent: Option<&CustomerKey>, response: &mut ResponseHead<'_>) {
     match sent {
-        Some(sent) => write_client_key(sent, response),
+        Some(sent) => write_customer_key(sent, response),
         None if encrypts => drop(response.header(METHOD, AES256)),
         None => {}
     }
 }
 
-fn write_client_key(sent: &ClientKey, response: &mut ResponseHead<'_>) {
+fn write_customer_key(sent: &CustomerKey, response: &mut ResponseHead<'_>) {
     response.header(OBJECT_KEY_HEADERS.algorithm, AES256).header(OBJECT_KEY_HEADERS.md5, &sent.md5);
 }
 
@@ -227,7 +227,7 @@ fn write_client_key(sent: &ClientKey, response: &mut ResponseHead<'_>) {
 pub fn new_data_key(
     ring: &KeyRing,
     master: Option<u64>,
-    client: Option<&ClientKey>,
+    client: Option<&CustomerKey>,
     blob: DataId,
 ) -> S3Result<Option<(Encryptor, Box<WrappedKey>)>> {
     let wrapping = match (client, master) {
@@ -269,7 +269,7 @@ pub struct KeyResolver {
 
 impl KeyResolver {
     /// Creates a resolver for the master keys in `ring` and the request's SSE-C key, if any.
-    pub fn new(ring: &Arc<KeyRing>, client: Option<&ClientKey>) -> KeyResolver {
+    pub fn new(ring: &Arc<KeyRing>, client: Option<&CustomerKey>) -> KeyResolver {
         KeyResolver { ring: ring.clone(), client: client.map(|client| client.key.clone()) }
     }
 

@@ -264,7 +264,7 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         _ if name.starts_with(b"server-side-encryption-customer-")
             || name.starts_with(b"copy-source-server-side-encryption-") =>
         {
-            require(Feature::ClientKey, "Customer-provided keys (SSE-C) are")
+            require(Feature::CustomerKey, "Customer-provided keys (SSE-C) are")
         }
         _ if name.starts_with(b"server-side-encryption") && !features.contains(&Feature::Encryption) => {
             Err(Code::InvalidArgument

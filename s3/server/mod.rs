@@ -21,7 +21,7 @@ use engine::budget::Account;
 use engine::io::{self, Stream};
 
 use crate::conn::body::{Body, UnreadBody, abort_code};
-use crate::conn::deferral::{Completion, Deferral};
+use crate::conn::early_reply::{Completion, EarlyReply};
 use crate::conn::reply::{Reply, ReplyBody, Sent};
 use crate::conn::wire::Wire;
 use crate::error::{Code, S3Error, S3Result};
@@ -210,12 +210,12 @@ async fn serve_request(
     let (bytes_in, bytes_out) = (wire.bytes_in, wire.bytes_out);
     let mut record = RequestRecord::begin(head, peer, &request_id);
     let mut rest = UnreadBody::from_head(head);
-    let mut deferral = Deferral::new(service, head, &request_id);
-    let result = handle(service, wire, head, &mut record, &mut rest, &mut deferral).await;
+    let mut early_reply = EarlyReply::new(service, head, &request_id);
+    let result = handle(service, wire, head, &mut record, &mut rest, &mut early_reply).await;
     // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is done, so its reply
     // must be sent.
     wire.holder().reset_stall();
-    let (sent, close) = match deferral.finish(result, head.path(), wire).await {
+    let (sent, close) = match early_reply.finish(result, head.path(), wire).await {
         Completion::Ended { sent, error, close } => {
             (record.status, record.error) = (200, error);
             (sent, close)
@@ -274,7 +274,7 @@ async fn handle(
     head: &RequestHead,
     record: &mut RequestRecord<'_>,
     rest: &mut UnreadBody,
-    deferral: &mut Deferral,
+    early_reply: &mut EarlyReply,
 ) -> S3Result<Reply> {
     let route = service.route(head);
     record.operation = route.as_ref().ok().map(|route| route.operation);
@@ -290,7 +290,8 @@ async fn handle(
     holder.set_account(account(principal.access_key(), record.peer));
     let (mut body, payload) = Body::new(wire, head, verified.payload)?;
     let (holder, body) = (&holder, &mut body);
-    let mut exchange = Exchange { service, head, principal, route, now_ms, payload, holder, deferral, body };
+    let mut exchange =
+        Exchange { service, head, principal, route, now_ms, payload, holder, early_reply, body };
     let mut result = op::dispatch(&mut exchange).await;
     record.bucket = exchange.route.bucket.map(BucketName::into_string);
     record.key = exchange.route.key.map(ObjectKey::into_string);

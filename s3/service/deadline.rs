@@ -1,8 +1,9 @@
 //! Connection timeouts, without a timer per read or write.
 //!
 //! Each connection has a [`Deadline`]. One task per core checks all deadlines every second and wakes the expired
-//! connections, so a request costs two stores and no timer. A connection that timed out may set a new deadline, so that
-//! it can still send the timeout error to its client.
+//! connections, so a request costs two memory writes and no timer. A connection that timed out may set a new deadline,
+//! so that it can still send the timeout error to its client. The same list ends idle connections at shutdown, and marks
+//! them for the balancer.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;

@@ -1,4 +1,5 @@
-//! Commits a new member, which may replace a lost one. [`crate::cluster::join_server`] has checked its token's signature.
+//! Adds a member to the cluster through Raft, and removes the lost member that it may replace.
+//! [`crate::cluster::join_server`] has already checked the signature of its token.
 
 use engine::ids::NodeId;
 use raft::state::command::{CommandKind, Join, JoinRefusal, Outcome};

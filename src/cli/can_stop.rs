@@ -35,7 +35,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     match objection(&status, node).or_else(|| data_objection(scan(), node)) {
         None => print_line(out, format_args!("YES: {} can be stopped safely", node.name)),
         Some(why) => {
-            print_line(out, format_args!("NO: {why}"))?;
+            print_line(out, format_args!("NO: {} cannot be stopped safely: {why}", node.name))?;
             Err(Error::No)
         }
     }

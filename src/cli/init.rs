@@ -34,7 +34,7 @@ pub struct Labels {
     /// Name of the node, unique in the cluster [default: the host name]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     node: Option<String>,
-    /// Machine of the node; shards are spread across machines [default: the host name]
+    /// Name of the physical machine, not an address; shards are spread across machines [default: the host name]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     host: Option<String>,
     /// Zone of the node, such as a rack; shards are spread across zones first [default: default]

@@ -140,6 +140,10 @@ fn handle_clap_error(error: &clap::Error, out: Out<'_>) -> Result<()> {
     use clap::error::{ContextKind, ErrorKind};
     match error.kind() {
         ErrorKind::DisplayHelp => print_line(out, format_args!("{}", error.render().to_string().trim_end())),
+        ErrorKind::ArgumentConflict => Err(Error::usage(format!(
+            "{} (a HAMSTER_* environment variable counts as its flag)",
+            first_paragraph(error)
+        ))),
         ErrorKind::InvalidSubcommand => match error.get(ContextKind::InvalidSubcommand) {
             Some(name) => Err(unknown(&name.to_string())),
             None => Err(Error::usage(first_paragraph(error))),

@@ -24,6 +24,8 @@ pub struct Flags {
     bucket: Vec<String>,
     #[command(flatten)]
     serve: serve::Flags,
+    #[command(flatten)]
+    labels: init::Labels,
 }
 
 fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
@@ -37,11 +39,17 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     if config.s3.is_empty() {
         return Err(Error::usage("quickstart needs the S3 port: omit --no-s3, or run `hamster serve`"));
     }
+    if ["HAMSTER_TOKEN", "HAMSTER_TOKEN_FILE"].into_iter().any(|name| environment(name).is_some()) {
+        return Err(Error::usage(
+            "quickstart creates a cluster of its own, but a join token is set: run `hamster serve` to join, or unset \
+             HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
+        ));
+    }
     startup::begin(&config)?;
     let data = DataDir::lock(&config.data_dir)?;
     if !identity::exists(data.path()) {
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
-        let record = init::Labels::default().record(listen, config.advertise.as_deref())?;
+        let record = flags.labels.record(listen, config.advertise.as_deref())?;
         identity::init(&data, &NodeRecord { cluster_name: "hamster".to_owned(), ..record })?;
     }
     let given = credentials::from_environment(environment)?;

@@ -71,7 +71,7 @@ pub struct Flags {
     /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
     #[arg(long, value_name = "DOMAIN", help_heading = "S3")]
     domain: Vec<String>,
-    /// Number of worker threads; fixed at the first start [default: one per available CPU]
+    /// Number of worker threads; cannot be changed after the first start [default: one per available CPU]
     #[arg(long, value_name = "N", value_parser = parse_cores, help_heading = "Performance")]
     cores: Option<u16>,
     /// CPUs to pin the worker threads to, such as 0-3,8 [default: all available CPUs]

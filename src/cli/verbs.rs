@@ -25,7 +25,7 @@ If HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY are set, they are the roo
             "hamster quickstart",
             "hamster quickstart --data-dir /data --s3 0.0.0.0:9000 --bucket photos --bucket backups",
         ],
-        flags: quickstart::Flags::augment_args,
+        flags: |command| quickstart::Flags::augment_args(command).mut_arg("no_s3", |flag| flag.hide(true)),
         run: |matches, out| quickstart::run(flags(matches)?, out),
     },
     Verb {
@@ -88,7 +88,15 @@ same variables with the suffix _FILE. All nodes need the same credential.",
         summary: "Show the health of the cluster and the load of this node",
         description: "\
 Asks the running node for the members, their health, degraded blobs and repair progress, and the
-load of each of its cores.",
+load of each of its cores. Rates and latencies cover the last 5 to 10 seconds.
+
+  seen by    how many of the other responding nodes can reach the member
+  lag        committed Raft entries that the member has not applied yet
+  busy       share of time in which the cores ran tasks
+  queues     operations that wait, by queue
+  segments   data files, by class
+  live       stored bytes that are still needed; `stored` is their sum over a node's cores
+  dead       bytes of deleted small objects that compaction has not reclaimed yet",
         examples: &["hamster status --data-dir /var/lib/hamster", "hamster status --json"],
         flags: status::Flags::augment_args,
         run: |matches, out| status::run(&flags(matches)?, out),

@@ -36,6 +36,9 @@ pub fn call_at<M: Message + Default>(
     };
     let broken = |error: io::Error| match error.kind() {
         _ if RpcError::from_io(&error).is_some() => Error::failed(error.to_string()),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Error::failed(format!(
+            "the node at {address} did not respond in time: it may be frozen or overloaded"
+        )),
         // The kernel closes a node's port shortly after the process has exited.
         io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => unreachable(error),
         _ => Error::failed(format!("no response from the node at {address}: {error}")),

@@ -74,7 +74,7 @@ impl Dialler {
         address: &str,
         member: &MemberRecord,
         purpose: u32,
-        witness: Option<raft::Witness>,
+        last_seen: Option<raft::LastSeen>,
     ) -> io::Result<(Stream, Hello)> {
         let node = NodeId(member.node_id.to_bytes());
         let connect = async {
@@ -87,7 +87,7 @@ impl Dialler {
                 )));
             }
             stream
-                .write_all(&encode(RpcKind::Hello, &Hello { purpose, witness, ..self.hello.clone() }))
+                .write_all(&encode(RpcKind::Hello, &Hello { purpose, last_seen, ..self.hello.clone() }))
                 .await?;
             let (kind, body) = wire::receive(&mut stream, CALL_BYTES_MAX).await?;
             let hello: Hello = decode_reply(kind, &body, RpcKind::Hello as u16)?;

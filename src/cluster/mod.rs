@@ -77,7 +77,7 @@ pub struct Hello {
     pub nonce: u64,
     /// With [`PURPOSE_RAFT`]: the sender's last known state of the receiver.
     #[prost(message, optional, tag = "8")]
-    pub witness: Option<raft::Witness>,
+    pub last_seen: Option<raft::LastSeen>,
     /// In a reply: the connection is refused, because another process of the receiver's node is still connected.
     #[prost(bool, tag = "9")]
     pub duplicate: bool,

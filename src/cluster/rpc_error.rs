@@ -68,9 +68,8 @@ impl From<prost::DecodeError> for RpcError {
 impl From<raft::Error> for RpcError {
     fn from(error: raft::Error) -> Self {
         match error {
-            raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown => {
-                ErrorCode::Unavailable.with(format!("{error}; check `hamster status` and try again"))
-            }
+            raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown => ErrorCode::Unavailable
+                .with(format!("{error}; `hamster status` shows whether the cluster has a quorum")),
             _ => ErrorCode::Internal.with(format!("{error}; see the node's log")),
         }
     }

@@ -17,7 +17,7 @@ use super::{
     RpcResult, encode,
 };
 use crate::identity::NodeRecord;
-use crate::net::accept::{Slot, accept};
+use crate::net::accept::{HandshakeSlot, accept};
 
 /// The time limit of a handshake, a hello, and each reply.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ impl<H: Handler> Server<H> {
         accept("cluster", listener, serve).await;
     }
 
-    async fn connection(&self, stream: Stream, slot: Slot) -> io::Result<()> {
+    async fn connection(&self, stream: Stream, slot: HandshakeSlot) -> io::Result<()> {
         let mut stream =
             with_timeout(EXCHANGE_TIMEOUT, stream.accept_tls(Arc::clone(&self.keys.server))).await?;
         let has_certificate = tls::has_certificate(&stream);

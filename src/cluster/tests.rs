@@ -307,7 +307,7 @@ fn the_wire_format_is_stable() {
     let sum = hex::encode(&frame[12..16]);
     assert_eq!(
         hex::encode(&frame),
-        format!("484d4350010001000b000000{sum}0a0201021201031801 2002").replace(' ', "")
+        format!("484d4350020001000b000000{sum}0a0201021201031801 2002").replace(' ', "")
     );
 }
 

@@ -143,7 +143,7 @@ impl OrphanGc {
                 }
                 io::yield_if_needed().await;
             };
-            self.metadata.all_blob_refs(mark).await?;
+            self.metadata.local_blob_usage(mark).await?;
             if !hidden || !self.store().withholds_space() {
                 self.store().end_withholding();
                 return Ok(());

@@ -14,12 +14,12 @@ const CONNECTIONS_MAX: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Counts a connection against [`CONNECTIONS_MAX`]. Drop it once the peer has authenticated.
-pub struct Slot {
+pub struct HandshakeSlot {
     _held: Rc<()>,
 }
 
 /// Serves each connection with `serve` in a task of its own, forever. `port` names the port in the log.
-pub async fn accept<F>(port: &str, listener: Listener, serve: impl Fn(Stream, Slot) -> F)
+pub async fn accept<F>(port: &str, listener: Listener, serve: impl Fn(Stream, HandshakeSlot) -> F)
 where
     F: Future<Output = ()> + 'static,
 {
@@ -47,7 +47,7 @@ where
         }
         let (held, evicted) = (Rc::new(()), Rc::new(Event::new()));
         slots.push_back((Rc::downgrade(&held), evicted.clone()));
-        let connection = serve(stream, Slot { _held: held });
+        let connection = serve(stream, HandshakeSlot { _held: held });
         drop(spawn(future::or(connection, async move { evicted.wait().await })));
     }
 }

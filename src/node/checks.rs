@@ -3,12 +3,19 @@
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self as unix, UnixListener};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use engine::io::{Fallback, HAS_EPOLL, LOCKED_BYTES_PER_CORE};
+use engine::limits::{EXTENT_GROWTH_BYTES, LOG_SEGMENT_BYTES, RESERVE_BYTES};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 
 use crate::config::IoMode;
+use crate::data_dir::{LOG_DIR, METADATA_DIR};
 use crate::error::{Error, Result};
 
 /// The lowest open-file limit that a node accepts: it needs descriptors for segments, metadata tables and connections.
@@ -42,7 +49,7 @@ pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
 fn probe_io_uring() -> Result<()> {
     match io_uring::IoUring::new(2) {
         Ok(ring) if ring.params().is_feature_ext_arg() => Ok(()),
-        Ok(_) => Err(io_uring_error(&ErrorKind::Unsupported.into())),
+        Ok(_) => Err(Error::refused("this kernel's io_uring is too old: run Linux 5.15 or newer")),
         Err(error) => Err(io_uring_error(&error)),
     }
 }
@@ -152,6 +159,65 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
     }
 }
 
+/// Claims an address among the Hamster processes of this network namespace, for as long as the result lives.
+///
+/// [`port`] alone leaves a gap until the cores listen, in which a second node would pass it too. The two would then share the
+/// port's connections. The claim is an abstract Unix socket (unix(7)), which the kernel releases when the process ends.
+pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener>> {
+    let bind =
+        || UnixListener::bind_addr(&unix::SocketAddr::from_abstract_name(format!("hamster/{address}"))?);
+    for _ in 0..PORT_ATTEMPTS {
+        match bind() {
+            Ok(claim) => return Ok(Some(claim)),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => std::thread::park_timeout(PORT_PAUSE),
+            Err(error) => {
+                tracing::warn!(%error, "cannot claim {address}: make sure that no other node is started with it");
+                return Ok(None);
+            }
+        }
+    }
+    Err(Error::refused(format!("{address} is taken by another hamster: stop it, or give another {flag}")))
+}
+
+/// Checks that a new node has room for its first log segments and one large object, besides the reserve.
+pub fn first_space(data_dir: &Path, cores: u16) -> Result<()> {
+    // The Raft log and each core keep one segment open and one prepared.
+    let needed = RESERVE_BYTES + EXTENT_GROWTH_BYTES + 2 * LOG_SEGMENT_BYTES * (u64::from(cores) + 1);
+    match engine::io::free_bytes(data_dir) {
+        Ok(free) if free < needed => Err(Error::refused(format!(
+            "{} has {} MiB free, and a node with {cores} cores needs {} MiB to start: use a larger file system, or give \
+             fewer --cores",
+            data_dir.display(),
+            free >> 20,
+            needed >> 20
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that this user can write the files of the Raft log, the metadata store and the cores. A start as root may have left
+/// files that belong to root.
+pub fn file_access(data_dir: &Path) -> Result<()> {
+    let entries =
+        |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+    let is_ours = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name == LOG_DIR || name == METADATA_DIR || name.starts_with("core-")
+    };
+    let is_denied = |path: &PathBuf| {
+        accessat(CWD, path, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS)
+    };
+    match entries(data_dir).filter(is_ours).flat_map(|path| entries(&path).chain([path])).find(is_denied) {
+        Some(path) => Err(Error::refused(format!(
+            "this user cannot write {}: as root, run `chown -R {} {}`",
+            path.display(),
+            geteuid().as_raw(),
+            data_dir.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Whether some socket of this machine listens on a port, according to the kernel's tables (proc(5), `/proc/net/tcp`).
 fn is_listened_on(port: u16) -> bool {
     const LISTEN: &str = "0A";
@@ -188,6 +254,16 @@ mod tests {
         let address = taken.local_addr().unwrap();
         let message = port("--s3", address).unwrap_err().to_string();
         assert!(message.contains(&address.to_string()) && message.contains("--s3"), "{message}");
+    }
+
+    /// Regression: two nodes that started at the same moment both listened, and each got some of the requests.
+    #[test]
+    fn an_address_is_claimed_by_one_node_before_it_listens() {
+        let address = port("--s3", "127.0.0.1:0".parse().unwrap()).unwrap();
+        let claim = claim_port("--s3", address).unwrap();
+        assert!(claim_port("--s3", address).unwrap_err().to_string().contains("taken by another hamster"));
+        drop(claim);
+        assert!(claim_port("--s3", address).unwrap().is_some());
     }
 
     #[test]

@@ -146,8 +146,19 @@ impl HealthCheck {
         let is_full = self.shared.disk.is_full();
         let full = is_full
             .then(|| "the disk is full and accepts no new shards (delete objects or enlarge it)".to_owned());
+        let plan = &self.shared.plan;
+        let has_unused_key =
+            plan.keys.fingerprints().next().is_some() && self.metadata.encryption().is_none();
+        let unencrypted = (has_unused_key && stats.unavailable.is_none())
+            .then(|| "a master key is loaded, but encryption is off (run `hamster encrypt`)".to_owned());
+        let old_credential = (plan.identity.credentials.len() > 1).then(|| {
+            "the previous root credential is still accepted (restart without HAMSTER_OLD_* once all clients have the new one)"
+                .to_owned()
+        });
         skewed
             .map(warning)
+            .chain(unencrypted)
+            .chain(old_credential)
             .chain(self.credential_warning())
             .chain(full)
             .chain(Fallback::describe_all())
@@ -202,7 +213,7 @@ impl HealthCheck {
         if self.logged.voters != stats.voters {
             self.logged.voters.clone_from(&stats.voters);
             let names: Vec<String> = stats.voters.iter().map(|voter| self.name(*voter)).collect();
-            tracing::info!("the voters are {}", names.join(", "));
+            tracing::info!("voters: {}", names.join(", "));
         }
     }
 

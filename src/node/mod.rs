@@ -210,7 +210,7 @@ pub fn on_fatal() -> OnFatal {
 
 /// Runs a node until it has shut down.
 pub fn run(startup: Startup) -> Result<()> {
-    let Startup { data, cores, log_writer, plan } = startup;
+    let Startup { data, port_claims: _port_claims, cores, log_writer, plan } = startup;
     let cores = usize::from(cores);
     let store_path = data.path().join(METADATA_DIR);
     let kv = FjallKv::open(&store_path).map_err(|error| {
@@ -235,7 +235,7 @@ pub fn run(startup: Startup) -> Result<()> {
     let shared = NodeContext::assemble(plan, group, Arc::new(kv))?;
     let clean_cores = shared.clean_cores.clone();
     let executors = run_executors(cores, move |core| core::run(core, shared.clone()))
-        .map_err(|error| Error::refused(format!("cannot start the cores: {error}; see `ulimit -l`")))?;
+        .map_err(|error| Error::refused(format!("cannot start the cores: {error}; check the limits on threads (`ulimit -u`, TasksMax=) and locked memory (`ulimit -l`)")))?;
     executors.join().map_err(|error| Error::failed(format!("a core failed: {error}")))?;
     if let Some(writer) = log_writer {
         writer.finish();

@@ -11,7 +11,7 @@ use crate::cluster::LocalNode;
 use crate::cluster::tls::ClusterKeys;
 use crate::config::credentials::Credentials;
 use crate::config::{Config, cpus, master_keys};
-use crate::data_dir::{Addresses, DataDir};
+use crate::data_dir::{Addresses, DataDir, LOG_DIR};
 use crate::error::Result;
 use crate::identity;
 use crate::net::tls::S3Tls;
@@ -23,6 +23,8 @@ use crate::telemetry::{access_log, event_log};
 pub struct Startup {
     /// The locked data directory: kept as long as the node runs.
     pub data: DataDir,
+    /// Keep other nodes from starting with the same addresses.
+    pub port_claims: Vec<std::os::unix::net::UnixListener>,
     /// The number of cores, fixed for this data directory.
     pub cores: u16,
     /// Writes the access log, unless it is off. Call [`access_log::Writer::finish`] after the cores have exited.
@@ -54,11 +56,20 @@ pub fn prepare(
     let cores = data.cores(config.cores)?;
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
-    let s3 = config.s3.iter().map(|address| checks::port("--s3", *address));
+    checks::file_access(data.path())?;
+    if !data.path().join(LOG_DIR).exists() {
+        checks::first_space(data.path(), cores)?;
+    }
+    let mut port_claims = Vec::new();
+    let mut port = |flag, address| {
+        let address = checks::port(flag, address)?;
+        port_claims.extend(checks::claim_port(flag, address)?);
+        Ok(address)
+    };
     let addresses = Addresses {
-        s3: s3.collect::<Result<_>>()?,
-        listen: checks::port("--listen", listen)?,
-        admin: checks::port("--admin", config.admin)?,
+        s3: config.s3.iter().map(|address| port("--s3", *address)).collect::<Result<_>>()?,
+        listen: port("--listen", listen)?,
+        admin: port("--admin", config.admin)?,
     };
     let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);
     let public_key = identity.public_key()?;
@@ -94,5 +105,5 @@ pub fn prepare(
         unclean,
         ready: Mutex::new(Some(ready)),
     };
-    Ok(Startup { data, cores, log_writer, plan })
+    Ok(Startup { data, port_claims, cores, log_writer, plan })
 }

@@ -98,7 +98,7 @@ def idle(cluster):
     for node in others:
         rows = lambda: node.cli("status", "--data-dir", node.data_dir).splitlines()  # noqa: E731
         wait_until(f"down at {node.name}", lambda: any(victim.name in row and " down " in row for row in rows()), 5)
-        assert can_stop(node) == (1, f"NO: {victim.name} is down"), can_stop(node)
+        assert can_stop(node) == (1, f"NO: {node.name} cannot be stopped safely: {victim.name} is down"), can_stop(node)
     victim.start()
     wait_until("YES again", lambda: all(can_stop(node)[0] == 0 for node in cluster.nodes), 60)
     print("           idle: a node that is killed is down in every status within 5 s, and no other can stop", flush=True)

@@ -1,16 +1,20 @@
 """A node starts in a default container: without io_uring, without privileges, on any file system, and configured by its environment."""
 
 import atexit
+import itertools
 import os
 import pathlib
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from botocore.exceptions import ClientError
 
-from support import sandbox
+from support import disk, sandbox
 from support.lab import BUCKET, until
 from support.server import binary, temp_dir
 
@@ -54,7 +58,8 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     node.extra_env = {
         "HAMSTER_DATA_DIR": str(node.data_dir), "HAMSTER_BUCKET": f"{BUCKET},second", "HAMSTER_CORES": "2",
         "HAMSTER_S3": f"{node.host}:{node.s3_port}", "HAMSTER_LISTEN": f"{node.host}:{node.cluster_port}",
-        "HAMSTER_ADMIN": f"{node.host}:{node.admin_port}", "HAMSTER_NO_S3": "false", "HAMSTER_TLS_CERT": "",
+        "HAMSTER_ADMIN": f"{node.host}:{node.admin_port}", "HAMSTER_ZONE": "rack",
+        "HAMSTER_NO_S3": "false", "HAMSTER_TLS_CERT": "",
     }
     sandboxed(node, "io_uring").start()
     assert [bucket["Name"] for bucket in node.s3().list_buckets()["Buckets"]] == [BUCKET, "second"]
@@ -63,10 +68,40 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     node.wait_logged("I/O uses epoll")
     assert node.log().count("I/O uses epoll") == 1
     assert "on epoll" in node.cli("status") and node.status()["io"] == "epoll"
-    assert node.secret_key not in node.log()
+    assert node.secret_key not in node.log() and node.status()["members"][0]["zone"] == "rack"
     node.kill()
     node.start()
     node.check(objects)
+    node.stop()
+    if user:
+        os.chown(next((node.data_dir / "raft").glob("*.wal")), 0, 0)
+        assert f"chown -R {NOBODY}" in node.refusal()
+    node.extra_env["HAMSTER_TOKEN"] = "meant-for-serve"
+    done = subprocess.run(node.command(), env=node.env(), capture_output=True, text=True, timeout=30)
+    assert done.returncode == 2 and "`hamster serve` to join" in done.stderr
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+def test_a_file_system_that_is_too_small_is_refused_with_the_size_needed(lab):
+    """On Docker's /dev/shm, a node waited for ever, and blamed a missing quorum."""
+    point = tmpfs()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "none", point], check=True)
+    atexit.register(subprocess.run, ["umount", "-l", point])
+    node = lab.node(data_dir=point / "data")
+    assert "needs 576 MiB" in node.refusal()
+    subprocess.run(["mount", "-o", "remount,size=580m", point], check=True)
+    node.start()
+    node.s3(6).create_bucket(Bucket=BUCKET)
+    node.check({**node.fill("small", 1, 20), **node.fill("large", 1, 3 << 20)})
+
+
+def test_a_master_key_without_encryption_is_a_warning(lab):
+    key = temp_dir("keys") / "key"
+    key.write_bytes(os.urandom(32))
+    node = lab.add(serve_args=["--master-key-file", key])
+    until(lambda: "encryption is off" in node.verb("status")[1])
+    assert node.verb("encrypt")[0] == 0
+    until(lambda: "encryption is off" not in node.verb("status")[1])
 
 
 def test_io_can_be_forced_and_flags_override_variables(lab):
@@ -84,26 +119,67 @@ def test_a_cluster_runs_without_any_optional_feature_and_warns(lab):
         node.start()
     lab.settle()
     objects = {**b.fill("small", 5, 1000), **b.fill("large", 3, 3 << 20)}
-    for words in ("epoll", "page cache", "not reserved", "not pinned"):
+    for words in ("epoll", "page cache", "writing zeros", "not pinned"):
         until(lambda: any(words in warning for warning in b.status()["warnings"]), what=words)
     a.kill()
     c.check({**objects, **c.fill("later", 2, 300_000)})
 
 
-def test_space_is_reused_without_hole_punching(lab):
-    """A node keeps 512 MiB of free extents per core, and punches holes for the rest."""
-    node = sandboxed(lab.node(), "fallocate")
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+def test_a_full_disk_recovers_without_fallocate(lab):
+    """Ranges that could not be punched counted as holes, so their reuse needed free space. Sparse growth also ate the reserve."""
+    point = tmpfs()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=900m", "none", point], check=True)
+    atexit.register(subprocess.run, ["umount", "-l", point])
+    # The ring's fallocate bypasses seccomp.
+    node = sandboxed(lab.node(data_dir=point / "data"), "io_uring,fallocate")
     node.start()
-    s3, body = node.s3(6), os.urandom(64 << 20)
+    s3, body = node.s3(), os.urandom(16 << 20)
     s3.create_bucket(Bucket=BUCKET)
-    kept = node.fill("kept", 1, 3 << 20)
-    for number in range(10):
-        s3.put_object(Bucket=BUCKET, Key=f"old{number}", Body=body)
-    s3.delete_objects(Bucket=BUCKET, Delete={"Objects": [{"Key": f"old{number}"} for number in range(10)]})
-    until(lambda: any("returns to the file system" in warning for warning in node.status()["warnings"]))
-    size = sum(path.stat().st_size for path in node.data_dir.rglob("extent-*"))
-    node.check({**kept, **node.fill("new", 3, 64 << 20)})
-    assert 0 < sum(path.stat().st_size for path in node.data_dir.rglob("extent-*")) <= size
+
+    def put(key):
+        try:
+            return s3.put_object(Bucket=BUCKET, Key=key, Body=body)
+        except ClientError as error:
+            assert error.response["ResponseMetadata"]["HTTPStatusCode"] == 507
+
+    def delete(keys):
+        s3.delete_objects(Bucket=BUCKET, Delete={"Objects": [{"Key": key} for key in keys]})
+
+    keys = list(itertools.takewhile(put, (f"old{number}" for number in range(99))))
+    assert 10 < len(keys) < 99 and shutil.disk_usage(point).free > 240 << 20
+    # The last object keeps the end of the file in use.
+    delete(keys[:-1])
+    until(lambda: put("reused"), 40)
+    assert any("returns to the file system" in warning for warning in node.status()["warnings"])
+    node.kill()
+    node.start()
+    until(lambda: put("after a restart"), 40)
+    delete(keys[-1:])
+    until(lambda: shutil.disk_usage(point).free > 500 << 20, 40, "the end of the file to be cut off")
+    objects = {"reused": body, "after a restart": body, **node.fill("new", 2, 3 << 20)}
+    node.kill()
+    node.start()
+    node.check(objects)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+def test_reads_on_epoll_go_on_while_writes_hang(lab):
+    """One pool of threads served reads and writes."""
+    point = disk.mounted("frozen", 2048)
+    node = lab.add(data_dir=point / "data", serve_args=["--io", "epoll"])
+    objects, s3 = node.fill("k", 1, 3 << 20), node.s3()
+    node.check(objects)
+    with ThreadPoolExecutor(21) as pool:
+        subprocess.run(["fsfreeze", "--freeze", point], check=True)
+        try:
+            for number in range(20):
+                pool.submit(node.s3().put_object, Bucket=BUCKET, Key=f"hangs{number}", Body=bytes(2 << 20))
+            time.sleep(2)
+            read = pool.submit(lambda: s3.get_object(Bucket=BUCKET, Key="k0")["Body"].read())
+            assert read.result(20) == objects["k0"]
+        finally:
+            subprocess.run(["fsfreeze", "--unfreeze", point], check=True)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")

@@ -81,7 +81,7 @@ def test_a_peer_that_calls_all_nodes_stale_stops_none(lab, claim):
     nodes[0].fill("k", 1, 1)
     for node in nodes:
         with contextlib.suppress(Refused):
-            Peer(node, peer.credentials(liar)).hello(node_id, 4, peer.RAFT, witness=claim)
+            Peer(node, peer.credentials(liar)).hello(node_id, 4, peer.RAFT, last_seen=claim)
     for node in nodes:
         node.fill("k", 1, 1)
 

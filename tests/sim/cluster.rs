@@ -23,13 +23,12 @@ use raft::state::command::{Command, CommandKind, Join};
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::{Bytes16, MemberRecord};
 
-use crate::check;
 use crate::check::availability::{Availability, RECOVERY};
 use crate::check::replicas::Replicas;
 use crate::machine::{CLUSTER, Machine, Setup, WAL_DIR, address};
-use crate::operator;
 use crate::report::Report;
 use crate::workload::{self, KEYS, Probes, Shared, Worker};
+use crate::{check, operator};
 
 /// One seed in this many is a multi-node run.
 const ONE_IN: u64 = 4;

@@ -12,7 +12,7 @@ from awscrt.checksums import crc32c
 
 HELLO, STATUS, STATUS_REPLY, JOIN, JOINED, PROPOSE, LINK_GREETING = 1, 3, 4, 7, 8, 39, 64
 CONTROL, RAFT = 1, 2
-WITNESS = 8
+LAST_SEEN = 8
 MESSAGE, PING, PONG = 1, 5, 6
 FRAME = struct.Struct("<BBHIQII")
 
@@ -85,16 +85,16 @@ class Peer:
 
     def call(self, kind, fields, expected):
         body = protobuf(fields)
-        self._send(b"HMCP" + struct.pack("<HHI", 1, kind, len(body)), body)
+        self._send(b"HMCP" + struct.pack("<HHI", 2, kind, len(body)), body)
         kind, length = struct.unpack("<6xHI4x", self.reader.read(16))
         body = self.reader.read(length)
         if kind != expected:
             raise Refused(body.decode(errors="replace"))
         return body
 
-    def hello(self, node_id, number, purpose, witness=None):
+    def hello(self, node_id, number, purpose, last_seen=None):
         fields = {1: self.cluster, 2: uuid.UUID(node_id).bytes, 3: purpose, 5: number}
-        self.call(HELLO, {**fields, WITNESS: witness} if witness else fields, HELLO)
+        self.call(HELLO, {**fields, LAST_SEEN: last_seen} if last_seen else fields, HELLO)
         return self
 
     def link(self, command=None):

@@ -21,7 +21,7 @@ use sharded::ShardedReader;
 use smallvec::SmallVec;
 
 use super::write::{first_window, piece_blocks};
-use crate::budget::{BudgetPermit, Class as MemoryClass, Holder};
+use crate::budget::{BudgetHolder, BudgetPermit, Class as MemoryClass};
 use crate::buf::Buf;
 use crate::crypto::{DataKey, Tag};
 use crate::error::{Corrupt, Error, Result};
@@ -38,7 +38,7 @@ use crate::shard::{BlobRef, ByteStore, Hold, LocatedShard, Node, ShardReader};
 /// Reads one range of one blob from front to back.
 pub struct BlobReader {
     bytes: ByteStore,
-    holder: Rc<Holder>,
+    holder: Rc<BudgetHolder>,
     class: MemoryClass,
     blob: BlobRef,
     /// The part of the range that is still to be read.
@@ -177,7 +177,7 @@ impl BlobReader {
     pub fn new(
         bytes: &ByteStore,
         nodes: &[Node],
-        holder: &Rc<Holder>,
+        holder: &Rc<BudgetHolder>,
         blob: BlobRef,
         located: Option<LocatedShard>,
         range: Range<u64>,

@@ -29,7 +29,7 @@ use park::Spilled;
 use smallvec::SmallVec;
 use stripes::encode_stripes;
 
-use crate::budget::{BudgetPermit, Class as MemoryClass, Holder};
+use crate::budget::{BudgetHolder, BudgetPermit, Class as MemoryClass};
 use crate::buf::Buf;
 use crate::crypto::{Encryptor, Tag};
 use crate::erasure::{Layout, Position, REED_SOLOMON};
@@ -53,7 +53,7 @@ use crate::shard::{
 /// Writes one blob as its bytes arrive.
 pub struct BlobWriter {
     bytes: ByteStore,
-    holder: Rc<Holder>,
+    holder: Rc<BudgetHolder>,
     blob: BlobHeader,
     /// The exact payload size, if it was announced.
     size: Option<u64>,
@@ -173,7 +173,7 @@ impl BlobWriter {
     pub fn new(
         bytes: &ByteStore,
         placement: Placement,
-        holder: &Rc<Holder>,
+        holder: &Rc<BudgetHolder>,
         partition: Partition,
         data_id: DataId,
         size: Option<u64>,

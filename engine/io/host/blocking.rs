@@ -9,9 +9,13 @@ type Call = Box<dyn FnOnce() + Send>;
 
 /// The threads for rare calls.
 static RARE: ThreadPool = ThreadPool { name: "blocking", threads: 2, calls: OnceLock::new() };
-/// The threads for reads, writes and syncs without io_uring. The cores' memory budgets bound its queue.
+/// The threads for reads without io_uring. They are separate, so that reads go on while writes hang. The cores' memory budgets
+/// bound the queue.
 #[cfg(not(feature = "glommio"))]
-pub static FILE_IO: ThreadPool = ThreadPool { name: "file-io", threads: 16, calls: OnceLock::new() };
+pub static FILE_READS: ThreadPool = ThreadPool { name: "file-read", threads: 8, calls: OnceLock::new() };
+/// The threads for writes and syncs without io_uring. The cores' memory budgets bound the queue.
+#[cfg(not(feature = "glommio"))]
+pub static FILE_WRITES: ThreadPool = ThreadPool { name: "file-write", threads: 16, calls: OnceLock::new() };
 
 /// A pool of threads that run calls in FIFO order.
 pub struct ThreadPool {

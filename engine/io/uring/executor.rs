@@ -27,7 +27,7 @@ use super::timer::Timers;
 use crate::io::Instant;
 use crate::io::host::cores::{self, Executor, Executors};
 use crate::io::host::watchdog::Heartbeat;
-use crate::io::host::{FILE_IO, now};
+use crate::io::host::{FILE_READS, FILE_WRITES, now};
 
 /// How long tasks run before the core polls for I/O events again, and before [`yield_if_needed`] yields.
 const SLICE: Duration = Duration::from_micros(500);
@@ -312,7 +312,8 @@ where
     F: Future<Output = ()> + 'static,
 {
     if uses_epoll() {
-        FILE_IO.start()?;
+        FILE_READS.start()?;
+        FILE_WRITES.start()?;
     }
     Executors::start::<Remote, G, F>(cores, main)
 }

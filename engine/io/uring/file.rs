@@ -18,7 +18,7 @@ use super::driver::Driver;
 use super::executor;
 use super::ring::{Resources, Ring};
 use crate::buf::Buf;
-use crate::io::host::{FILE_IO, blocking};
+use crate::io::host::{FILE_READS, FILE_WRITES, blocking};
 use crate::io::{ALIGNMENT, Fallback};
 
 /// A file open for direct I/O on this core. Any core may open the same path.
@@ -28,6 +28,9 @@ pub struct File {
 
 /// The next step for an operator whose file system lacks a feature.
 const USE_A_LOCAL_DISK: &str = "put the data directory on ext4 or XFS";
+
+/// The size of the writes that stand in for `fallocate`.
+const ZERO_FILL_BYTES: usize = 1 << 20;
 
 /// An operation on a file. Reads fill the whole buffer, and writes take all of it.
 #[derive(Clone, Copy)]
@@ -130,7 +133,8 @@ impl File {
                 let _in_flight = in_flight;
                 Ok((retry_on_intr(|| request.call(file.get(), &mut buf))?, buf))
             };
-            return Box::pin(FILE_IO.run(call)).await;
+            let pool = if matches!(request, Request::Read { .. }) { &FILE_READS } else { &FILE_WRITES };
+            return Box::pin(pool.run(call)).await;
         }
         let mut resources = Resources { file, buf };
         loop {
@@ -189,18 +193,28 @@ impl File {
         }
     }
 
-    /// Reserves space for `len` bytes from `pos` on where the file system can, and extends the file if necessary. Nothing else
-    /// may extend the file meanwhile.
+    /// Reserves space for `len` bytes from `pos` on, both multiples of the alignment, and extends the file if necessary. The
+    /// range must hold no data: without `fallocate`, it is filled with zeros.
     pub async fn allocate(&self, pos: u64, len: u64) -> io::Result<()> {
-        let is_reserved =
-            self.fallocate(FallocateFlags::empty(), pos, len, Fallback::NoPreallocation).await?;
-        if !is_reserved && self.len().await? < pos + len {
-            self.truncate(pos + len).await?;
+        if self.fallocate(FallocateFlags::empty(), pos, len, Fallback::NoPreallocation).await? {
+            return Ok(());
+        }
+        let mut zeros = Buf::with_capacity(ZERO_FILL_BYTES);
+        zeros.set_len(ZERO_FILL_BYTES);
+        zeros.fill(0);
+        for at in (pos..pos + len).step_by(ZERO_FILL_BYTES) {
+            zeros.set_len(ZERO_FILL_BYTES.min((pos + len - at) as usize));
+            // A short write means that the disk has filled up.
+            zeros = self.write_at(zeros, at).await.map_err(|error| match error.kind() {
+                io::ErrorKind::WriteZero => io::ErrorKind::StorageFull.into(),
+                _ => error,
+            })?;
         }
         Ok(())
     }
 
-    /// Returns the space of a range to the file system where that is possible. The range then reads as zeros.
+    /// Returns the space of a range to the file system. Where that is not possible, it does nothing but enable
+    /// [`Fallback::NoHolePunching`].
     pub async fn punch_hole(&self, pos: u64, len: u64) -> io::Result<()> {
         let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         self.fallocate(mode, pos, len, Fallback::NoHolePunching).await.map(drop)

@@ -9,8 +9,8 @@ fn id(n: u64) -> DataId {
     DataId(IdGenerator::new().next(n, u128::from(mix64(n))))
 }
 
-fn slot(n: u32) -> Slot {
-    Slot { segment: n, offset: n.wrapping_mul(3), length: n, in_extent: n % 2 == 1, last: n % 3 == 1 }
+fn slot(n: u32) -> IndexSlot {
+    IndexSlot { segment: n, offset: n.wrapping_mul(3), length: n, in_extent: n % 2 == 1, last: n % 3 == 1 }
 }
 
 fn key(n: u64, shard: u8, extent: u16) -> Key {
@@ -135,7 +135,7 @@ proptest! {
             }
         }
         prop_assert_eq!(index.len(), model.len());
-        let mut all: Vec<(Key, Slot)> = index.iter().collect();
+        let mut all: Vec<(Key, IndexSlot)> = index.iter().collect();
         all.sort_unstable_by_key(|(k, _)| *k);
         prop_assert_eq!(all, model.iter().map(|(k, v)| (*k, *v)).collect::<Vec<_>>());
         for (k, v) in &model {

@@ -1,6 +1,6 @@
 //! Fences a node off from Raft while its data directory may have lost a vote or a log entry.
 //!
-//! If a peer's [`Witness`] (its last known state of this node) proves the directory stale, the process ends, and every
+//! If a peer's [`LastSeen`] (its last known state of this node) proves the directory stale, the process ends, and every
 //! later start is refused.
 //!
 //! A new or copied directory is *unconfirmed*: it may be stale without proof. The node takes no part in Raft until it
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use engine::io::{Semaphore, timeout};
 
-use super::message::{PeerState, Voters, Witness};
+use super::message::{LastSeen, PeerState, Voters};
 use crate::consensus::applier::OnFatal;
 use crate::consensus::incarnation::{self, History};
 use crate::consensus::types::{LeaderId, LogId, Vote};
@@ -106,9 +106,9 @@ impl Fence {
         self.floor.get().is_some_and(|floor| last >= floor.log)
     }
 
-    /// Returns the cause if `witness` proves the directory stale. `log_index` is the end of this node's log.
-    pub fn staleness(&self, witness: &Witness, log_index: u64) -> Option<String> {
-        let Witness { incarnation, nonce, acknowledged, .. } = *witness;
+    /// Returns the cause if `last_seen` proves the directory stale. `log_index` is the end of this node's log.
+    pub fn staleness(&self, last_seen: &LastSeen, log_index: u64) -> Option<String> {
+        let LastSeen { incarnation, nonce, acknowledged, .. } = *last_seen;
         if self.history.borrow().lacks(nonce, incarnation) {
             return Some(incarnation::ran_elsewhere(incarnation));
         }

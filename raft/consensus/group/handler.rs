@@ -15,8 +15,8 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, V
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 
 use super::message::{
-    Append, AppendReply, ProposeReply, ReadIndex, RequestVote, RpcKind, SnapshotAck, SnapshotChunk,
-    TransferLeader, VoteReply, Witness,
+    Append, AppendReply, LastSeen, ProposeReply, ReadIndex, RequestVote, RpcKind, SnapshotAck, SnapshotChunk,
+    TransferLeader, VoteReply,
 };
 use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
 use super::snapshot_transfer::Incoming;
@@ -74,14 +74,14 @@ impl RpcHandler {
     ///
     /// # Errors
     /// The store can't be read.
-    pub async fn witness(&self, member: u16) -> io::Result<Witness> {
+    pub async fn last_seen(&self, member: u16) -> io::Result<LastSeen> {
         let rows = self
             .0
             .readers
             .read(move |view| Ok((read::incarnation(view, member)?, AppliedState::read(view)?)));
         let (_, (process, applied)) = rows.await.map_err(io::Error::other)?;
         let process = process.unwrap_or_default();
-        Ok(Witness {
+        Ok(LastSeen {
             incarnation: process.incarnation,
             nonce: process.nonce,
             acknowledged: self.0.monitor.acknowledged(member.into()),
@@ -95,15 +95,15 @@ impl RpcHandler {
     /// # Errors
     /// The directory is stale, which also ends the process; or the peer claims that it is stale and the claim is
     /// rejected.
-    pub async fn check_witness(&self, witness: &Witness, is_member: bool) -> io::Result<()> {
+    pub async fn check_last_seen(&self, last_seen: &LastSeen, is_member: bool) -> io::Result<()> {
         let Inner { raft, monitor, .. } = &*self.0;
         let fence = &raft.shared.fence;
         let log_index = monitor.last_log().map_or(0, |id| id.index).max(raft.shared.progress.applied());
         let membership = raft.group.metrics().borrow_watched().membership_config.log_id().map(|id| id.index);
         // No membership is committed without the only voter.
-        let has_grown = raft.is_only_voter() && membership < Some(witness.membership);
+        let has_grown = raft.is_only_voter() && membership < Some(last_seen.membership);
         let outgrown = || has_grown.then(|| "it is a copy from before the cluster grew".to_owned());
-        let Some(cause) = fence.staleness(witness, log_index).or_else(outgrown) else { return Ok(()) };
+        let Some(cause) = fence.staleness(last_seen, log_index).or_else(outgrown) else { return Ok(()) };
         // The peer may have joined after a backup from which all members were restored. If the peer is right, known
         // members will make the same claim.
         let may_hear_members = fence.is_open() || self.0.started.elapsed() < MEMBERS_WAIT;
@@ -116,7 +116,7 @@ impl RpcHandler {
         // One faulty peer must not stop the cluster.
         if !raft.is_only_voter()
             && self.is_current()
-            && fence.started() == Some(self.witness(raft.id as u16).await?.nonce)
+            && fence.started() == Some(self.last_seen(raft.id as u16).await?.nonce)
         {
             return Err(io::Error::other(
                 "the peer reports this node as stale, but the quorum confirms that it is current",

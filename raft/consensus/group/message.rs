@@ -385,7 +385,7 @@ pub struct PeerState {
 /// The sender's last known state of the receiver, exchanged in the handshake. The receiver's data directory is stale if
 /// it is behind this state.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Witness {
+pub struct LastSeen {
     /// The receiver's latest committed incarnation; 0 if none is known.
     #[prost(uint32, tag = "1")]
     pub incarnation: u32,

@@ -1,8 +1,8 @@
 //! Implements openraft's async runtime on [`engine::io`]: tasks, clock and randomness.
 //!
 //! Every task that openraft spawns runs on the Raft core, and gets time and randomness only from [`engine::io`]. The
-//! channels are tokio's, which do not need tokio's runtime, except for the watch channel: tokio's wakes receivers in a
-//! non-deterministic order.
+//! channels are tokio's, which need no tokio runtime. The watch channel is our own, because tokio's wakes its receivers
+//! in a non-deterministic order.
 
 use std::fmt;
 use std::future::Future;

@@ -44,7 +44,7 @@ use super::command::{Command, CommandKind, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, Record, Released,
+    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, ReclaimEntry, Record,
     ReleasedBlob, VersionRecord,
 };
 use crate::{Error, Result};
@@ -73,7 +73,7 @@ pub enum Change {
         current: Option<Arc<VersionRecord>>,
     },
     /// This blob is no longer referenced.
-    Reclaim(Released),
+    Reclaim(ReclaimEntry),
     /// An upload was started (`true`) or ended.
     Upload {
         /// Its id.

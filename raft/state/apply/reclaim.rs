@@ -5,7 +5,7 @@ use crate::Result;
 use crate::state::command::{Outcome, Reclaimed};
 use crate::state::key;
 use crate::state::kv::Reader;
-use crate::state::record::{BlobRecord, ReclaimRecord, Record, Released, ReleasedBlob};
+use crate::state::record::{BlobRecord, ReclaimEntry, ReclaimRecord, Record, ReleasedBlob};
 
 /// Maximum number of blobs in a row. The row is rewritten whenever some of its blobs are reclaimed.
 const MAX_BLOBS_PER_ROW: usize = if cfg!(any(sim, test)) { 3 } else { 256 };
@@ -18,7 +18,7 @@ impl<R: Reader> Session<'_, R> {
         }
         let blob = ReleasedBlob::of(blob, self.now_ms);
         self.released.push(blob.clone());
-        changes.push(Change::Reclaim(Released { row: self.released[0].data_id, blob }));
+        changes.push(Change::Reclaim(ReclaimEntry { row: self.released[0].data_id, blob }));
     }
 
     /// Writes the blobs released since the previous call as one row.

@@ -33,7 +33,7 @@ pub use headers::{ObjectHeaders, UserMetadata};
 pub use incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
 pub use lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
 pub use member::{Member, MemberRecord, MemberState, SigningRecord, TokenRecord};
-pub use reclaim::{ReclaimRecord, Released, ReleasedBlob};
+pub use reclaim::{ReclaimEntry, ReclaimRecord, ReleasedBlob};
 pub use tag::{Tag, Tags};
 pub use upload::{PartRecord, UploadRecord};
 pub use version::{BlobListRecord, NullRecord, VersionKind, VersionRecord, public_id};

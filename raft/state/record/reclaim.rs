@@ -65,7 +65,7 @@ pub struct ReclaimRecord {
 
 /// A released blob, and the id of the row that holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Released {
+pub struct ReclaimEntry {
     /// The row's id.
     pub row: Bytes16,
     /// The blob.

@@ -142,7 +142,7 @@ fn the_bytes_of_encryption_are_frozen() {
     let key = WrappedKey { bytes: vec![1, 2], by: 3, by_client: true, encrypted_as: Some(id(4)) };
     let blob = BlobRecord { key: Some(key.into()), ..blob(1, 5) };
     assert_golden(&BlobListRecord { blobs: vec![blob] }, GOLDEN_ENCRYPTED_BLOB);
-    let upload = UploadRecord { client_key: Some(3), ..UploadRecord::default() };
+    let upload = UploadRecord { customer_key: Some(3), ..UploadRecord::default() };
     assert_golden(&upload, GOLDEN_ENCRYPTED_UPLOAD);
 }
 

@@ -36,7 +36,7 @@ pub struct UploadRecord {
     pub tags: Option<Tags>,
     /// The fingerprint of the client's key that encrypts the parts, if there is one.
     #[prost(fixed64, optional, tag = "11")]
-    pub client_key: Option<u64>,
+    pub customer_key: Option<u64>,
     /// The [base version](crate::state::command::Precondition::base_version) of a conditional Complete.
     #[prost(message, optional, tag = "12")]
     pub base_version: Option<Bytes16>,

@@ -13,8 +13,8 @@ fn key_headers(algorithm: &str, key: &str, md5: &str) -> String {
         .collect()
 }
 
-fn sent(headers: &str, key_allowed: bool) -> Result<Option<ClientKey>, Code> {
-    ClientKey::from_head(&head(headers), &OBJECT_KEY_HEADERS, key_allowed).map_err(|error| error.code())
+fn sent(headers: &str, key_allowed: bool) -> Result<Option<CustomerKey>, Code> {
+    CustomerKey::from_head(&head(headers), &OBJECT_KEY_HEADERS, key_allowed).map_err(|error| error.code())
 }
 
 #[test]
@@ -44,8 +44,8 @@ fn a_client_key_must_be_complete_valid_and_sent_securely() {
 
 #[test]
 fn only_supported_encryption_methods_are_accepted() {
-    let wanted = |headers: &str, has_client_key, encrypts| {
-        check_requested(&head(headers), has_client_key, encrypts).map_err(|error| error.code())
+    let wanted = |headers: &str, has_customer_key, encrypts| {
+        check_requested(&head(headers), has_customer_key, encrypts).map_err(|error| error.code())
     };
     let method = |name: &str| format!("{METHOD}: {name}\r\n");
     assert_eq!(wanted("", false, false), Ok(()));
@@ -64,13 +64,13 @@ fn only_supported_encryption_methods_are_accepted() {
 #[test]
 fn an_object_is_read_with_its_own_key_only() {
     let key = sent(&key_headers("AES256", KEY, KEY_MD5), true).unwrap().unwrap();
-    let other = ClientKey { key: WrappingKey::new(&[1; KEY_BYTES]), md5: String::new() };
+    let other = CustomerKey { key: WrappingKey::new(&[1; KEY_BYTES]), md5: String::new() };
     let object = |key: Option<WrappedKey>| {
         let blob = BlobRecord { key: key.map(Box::new), ..BlobRecord::default() };
         VersionRecord { blobs: vec![blob], ..VersionRecord::default() }
     };
-    let check = |version: &VersionRecord, sent: Option<&ClientKey>| {
-        check_client_key(version, sent).map_err(|error| error.code())
+    let check = |version: &VersionRecord, sent: Option<&CustomerKey>| {
+        check_customer_key(version, sent).map_err(|error| error.code())
     };
     let (plain, by_master) = (object(None), object(Some(WrappedKey { by: 7, ..WrappedKey::default() })));
     for version in [&plain, &by_master, &VersionRecord::default()] {
@@ -82,7 +82,7 @@ fn an_object_is_read_with_its_own_key_only() {
     assert_eq!(check(&by_client, Some(&key)), Ok(()));
     assert_eq!(check(&by_client, Some(&other)), Err(Code::AccessDenied));
     assert_eq!(check(&by_client, None), Err(Code::InvalidRequest));
-    let upload = |needed: Option<u64>, sent: Option<&ClientKey>| {
+    let upload = |needed: Option<u64>, sent: Option<&CustomerKey>| {
         check_upload_key(needed, sent).map_err(|error| error.code())
     };
     assert_eq!(upload(Some(key.fingerprint()), Some(&key)), Ok(()));

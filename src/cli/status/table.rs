@@ -13,11 +13,11 @@ pub fn table(status: &Status) -> String {
         [] => "ready".to_owned(),
         waits => format!("waits for {}", waits.join(", ")),
     };
-    let hours = status.uptime_ms as f64 / 3_600_000.0;
+    let uptime = jiff::SignedDuration::from_secs((status.uptime_ms / 1000) as i64);
     // Writing to a String can't fail.
     let _ = writeln!(
         out,
-        "cluster {} ({}), hamster {} on {}, {ready}, up {hours:.1} h",
+        "cluster {} ({}), hamster {} on {}, {ready}, up {uptime:#}",
         status.cluster_name,
         status.cluster_id,
         status.version,
@@ -105,13 +105,18 @@ fn keys(out: &mut String, status: &Status) {
 /// Writes the counts of degraded and critical blobs, and the repair backlog of all nodes that responded. Omits zeros.
 fn repair(out: &mut String, status: &Status) {
     let sum = |value: fn(&Core) -> u64| status.cores.iter().map(value).sum::<u64>();
-    for (name, blobs, left) in [
-        ("degraded", sum(|core| core.degraded_blobs), sum(|core| core.degraded_bytes)),
-        ("CRITICAL", sum(|core| core.critical_blobs), sum(|core| core.critical_bytes)),
-    ] {
-        if blobs > 0 {
-            let _ = writeln!(out, "\ndata    {name}: {blobs} blobs, {}", bytes(left));
-        }
+    let (degraded, critical) = (sum(|core| core.degraded_blobs), sum(|core| core.critical_blobs));
+    if degraded > 0 {
+        let size = bytes(sum(|core| core.degraded_bytes));
+        let _ = writeln!(out, "\ndata    degraded: {degraded} blobs ({size}) are not fully redundant");
+    }
+    if critical > 0 {
+        let size = bytes(sum(|core| core.critical_bytes));
+        let _ = writeln!(
+            out,
+            "\ndata    CRITICAL: {critical} blobs ({size}) have no redundancy left; start the nodes that are down, or \
+             wait for repair"
+        );
     }
     let cores = || status.all().flat_map(|node| &node.cores);
     let (blobs, left) = cores().fold((0, 0), |(blobs, left), core| {
@@ -130,8 +135,10 @@ fn member_row(status: &Status, member: &Member) -> Vec<String> {
     let own = member.status.as_deref().unwrap_or(status);
     let responded = member.status.is_some() || status.number == member.number;
     let cores = if responded { &own.cores[..] } else { &[] };
+    // `sum` of nothing is -0.0.
+    let total = |value: fn(&Core) -> f64| cores.iter().map(value).fold(0.0, |sum, next| sum + next);
     let sum = |value: fn(&Core) -> f64| {
-        if responded { format!("{:.3}", cores.iter().map(value).sum::<f64>()) } else { "-".to_owned() }
+        if responded { format!("{:.3}", total(value)) } else { "-".to_owned() }
     };
     let others = |other: &&Status| other.number != member.number;
     let observers: Vec<&Status> = status.all().filter(others).collect();
@@ -162,13 +169,10 @@ fn member_row(status: &Status, member: &Member) -> Vec<String> {
         },
         seen,
         if_responded(committed.saturating_sub(applied).to_string()),
-        if_responded(format!("{:.0}", cores.iter().map(|core| core.requests_per_second).sum::<f64>())),
+        if_responded(format!("{:.0}", total(|core| core.requests_per_second))),
         sum(|core| core.bytes_in_per_second / 1e9),
         sum(|core| core.bytes_out_per_second / 1e9),
-        if_responded(format!(
-            "{:.0} %",
-            100.0 * cores.iter().map(|core| core.utilization).sum::<f64>() / cores.len().max(1) as f64
-        )),
+        if_responded(format!("{:.0} %", 100.0 * total(|core| core.utilization) / cores.len().max(1) as f64)),
         if_responded(bytes(cores.iter().map(|core| core.live_bytes).sum())),
     ]
 }

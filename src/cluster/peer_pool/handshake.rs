@@ -1,7 +1,7 @@
 //! Authorises the connections between members before they become links.
 //!
 //! Before a Raft link carries a message, each end has checked three things: the peer has its pinned key; the peer's
-//! witness (its last known state of this node) does not show the local data directory to be stale; and no other process
+//! last known state of this node does not show the local data directory to be stale; and no other process
 //! of the peer's node is connected. A data link requires such a Raft link.
 //!
 //! A node that was down may not know the current leader. It accepts an unknown peer as a *guest* if a known member
@@ -16,7 +16,7 @@ use std::time::Duration;
 use engine::ids::NodeId;
 use engine::io::{Instant, Stream, now, sleep, spawn};
 use raft::state::record::{MemberRecord, MemberState};
-use raft::{RpcHandler, Witness};
+use raft::{LastSeen, RpcHandler};
 
 use super::PeerPool;
 use crate::cluster::roster::{PeerId, REMOVED, Verdict};
@@ -99,7 +99,7 @@ impl PeerPool {
             let is_ca_trusted = !self.roster.borrow().has_removed();
             if is_ca_trusted {
                 // A directory copied before the cluster grew forms a quorum alone, and knows none of the members.
-                raft.check_witness(&hello.witness.unwrap_or_default(), false).await?;
+                raft.check_last_seen(&hello.last_seen.unwrap_or_default(), false).await?;
             }
             let is_accepted = is_ca_trusted && !raft.is_current() || self.is_vouched_for(peer).await;
             if !is_accepted {
@@ -109,12 +109,12 @@ impl PeerPool {
                 self.raft_links.close(peer.number);
             }
         }
-        let witness = raft.witness(peer.number).await?;
-        let duplicate = self.is_duplicate(peer.number, hello.nonce, &witness);
+        let last_seen = raft.last_seen(peer.number).await?;
+        let duplicate = self.is_duplicate(peer.number, hello.nonce, &last_seen);
         if !duplicate {
-            raft.check_witness(&hello.witness.unwrap_or_default(), !is_guest).await?;
+            raft.check_last_seen(&hello.last_seen.unwrap_or_default(), !is_guest).await?;
         }
-        Ok(Hello { nonce: self.nonce, witness: Some(witness), duplicate, ..Hello::default() })
+        Ok(Hello { nonce: self.nonce, last_seen: Some(last_seen), duplicate, ..Hello::default() })
     }
 
     /// Whether a connected member lists the peer as a member.
@@ -142,9 +142,9 @@ impl PeerPool {
     }
 
     /// Whether another process of a member is connected, and `nonce` is not that of the member's committed incarnation.
-    fn is_duplicate(&self, member: u16, nonce: u64, witness: &Witness) -> bool {
+    fn is_duplicate(&self, member: u16, nonce: u64, last_seen: &LastSeen) -> bool {
         let connected = self.handshakes.nonces.borrow().get(&member).copied();
-        let is_another = connected.is_some_and(|connected| ![0, connected, witness.nonce].contains(&nonce));
+        let is_another = connected.is_some_and(|connected| ![0, connected, last_seen.nonce].contains(&nonce));
         is_another && self.raft_links.link(member).is_some()
     }
 
@@ -160,7 +160,7 @@ impl PeerPool {
         let (limit, interval) = RAFT_LINK_WAIT;
         let deadline = now() + limit;
         while now() < deadline {
-            // The peer responds to pings only after it has checked this node's witness.
+            // The peer responds to pings only after it has checked this node's last-seen state.
             let is_linked = self.raft_links.link(peer.number).is_some_and(|link| link.round_trip().is_some())
                 && self.handshakes.nonces.borrow().get(&peer.number) == Some(&nonce);
             if (is_linked || nonce == 0) && self.verdict(peer) == Verdict::Member {
@@ -202,13 +202,13 @@ impl PeerPool {
         }
         let raft = self.raft()?;
         let dialled = async {
-            let witness = raft.witness(member).await?;
-            let connect = self.connect_to(member, address, purpose, Some(witness));
+            let last_seen = raft.last_seen(member).await?;
+            let connect = self.connect_to(member, address, purpose, Some(last_seen));
             let (stream, hello) = with_timeout(DIAL_TIMEOUT, connect).await?;
-            if self.is_duplicate(member, hello.nonce, &witness) {
+            if self.is_duplicate(member, hello.nonce, &last_seen) {
                 return Err(io::Error::other("a duplicate process of that member listens at this address"));
             }
-            raft.check_witness(&hello.witness.unwrap_or_default(), true).await?;
+            raft.check_last_seen(&hello.last_seen.unwrap_or_default(), true).await?;
             if hello.duplicate {
                 return Err(io::Error::other(DUPLICATE));
             }
@@ -223,10 +223,10 @@ impl PeerPool {
         member: u16,
         address: &str,
         purpose: u32,
-        witness: Option<Witness>,
+        last_seen: Option<LastSeen>,
     ) -> io::Result<(Stream, Hello)> {
         let record = self.roster.borrow().members().get(&member).cloned().ok_or(io::ErrorKind::NotFound)?;
-        self.dialler.connect(address, &record, purpose, witness).await
+        self.dialler.connect(address, &record, purpose, last_seen).await
     }
 
     /// Logs a failed dial unless the error is unchanged. Exits if this node was removed, or if this process is a
@@ -238,7 +238,12 @@ impl PeerPool {
         }
         let mut failures = self.handshakes.failures.borrow_mut();
         let Some((_, since)) = failures.get(&member).filter(|(last, _)| *last == reason) else {
-            tracing::warn!("cannot connect to member {member} at {address}: {reason}");
+            let record = self.roster.borrow().members().get(&member).cloned().unwrap_or_default();
+            if record.state() == MemberState::Joining && error.kind() == io::ErrorKind::ConnectionRefused {
+                tracing::info!("the new member {} does not listen at {address} yet", record.name);
+            } else {
+                tracing::warn!("cannot connect to member {member} ({}) at {address}: {reason}", record.name);
+            }
             failures.insert(member, (reason, now()));
             return;
         };

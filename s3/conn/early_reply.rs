@@ -34,7 +34,7 @@ enum State {
 }
 
 /// The state of one request's early reply, while its handler runs.
-pub(crate) struct Deferral {
+pub(crate) struct EarlyReply {
     service: Rc<Service>,
     request_id: RequestId,
     since: Instant,
@@ -46,9 +46,9 @@ pub(crate) struct Deferral {
     close: bool,
 }
 
-impl Deferral {
-    pub(crate) fn new(service: &Rc<Service>, head: &RequestHead, request_id: &RequestId) -> Deferral {
-        Deferral {
+impl EarlyReply {
+    pub(crate) fn new(service: &Rc<Service>, head: &RequestHead, request_id: &RequestId) -> EarlyReply {
+        EarlyReply {
             service: service.clone(),
             request_id: *request_id,
             since: io::now(),
@@ -185,7 +185,7 @@ impl Deferral {
     }
 }
 
-/// The result of [`Deferral::finish`].
+/// The result of [`EarlyReply::finish`].
 pub(crate) enum Completion {
     /// The reply did not begin early: the caller must send the result.
     NotBegun(S3Result<Reply>),
