@@ -20,7 +20,7 @@ use crate::format::{
     encode_tombstones, record_bytes,
 };
 use crate::io::{self, Fallback, File};
-use crate::limits::{MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD};
+use crate::limits::{MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD, MAX_QUEUED_BYTES};
 
 /// A log segment is compacted when less than this share of it is live.
 const COMPACT_PERCENT: u64 = 50;
@@ -289,13 +289,17 @@ impl Shared {
             state.logs.tombstone_needed(id, (tombstone.oldest, tombstone.newest))
                 && !state.index.contains(tombstone.data_id)
         };
+        if !tombstones.iter().any(|tombstone| needed(&tombstone)) {
+            return Ok(None);
+        }
+        // Taking all room in the queue waits until every earlier record is durable, and so is in the index.
+        let room = self.room.acquire(MAX_QUEUED_BYTES).await;
         let tombstones: Vec<Tombstone> = tombstones.iter().filter(needed).copied().collect();
         if tombstones.is_empty() {
             return Ok(None);
         }
         let body = encode_tombstones(&tombstones);
         let record = NewRecord { kind: RecordKind::Delete, blob: Default::default(), body: &[&body] };
-        let room = self.permit(&record).await;
         let ticket = self.push(&record, room, |offset, pending| {
             pending.extend(tombstones.iter().map(|tombstone| PendingEntry {
                 moved: Some(Moved::Tombstone),
