@@ -150,6 +150,8 @@ def test_a_full_disk_recovers_without_fallocate(lab):
     assert 10 < len(keys) < 99 and shutil.disk_usage(point).free > 240 << 20
     # The last object keeps the end of the file in use.
     delete(keys[:-1])
+    # Once all ranges are free, new objects go to the front of the file.
+    until(lambda: node.metric("hamster_extent_free_bytes") >= (len(keys) - 1) * len(body))
     until(lambda: put("reused"), 40)
     assert any("returns to the file system" in warning for warning in node.status()["warnings"])
     node.kill()

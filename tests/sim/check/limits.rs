@@ -69,10 +69,10 @@ pub fn check_idle(machine: &Machine) -> Result<(), String> {
 pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), String> {
     let Some(registry) = machine.registry() else { return Ok(()) };
     let spans = (0..registry.cores()).filter_map(|core| registry.window(core));
-    let swept: u64 = spans.map(|span| span.latest.orphans_deleted).sum();
-    if swept > unknown_writes && !had_disk_fault() {
+    let collected: u64 = spans.map(|span| span.latest.orphans_deleted).sum();
+    if collected > unknown_writes && !had_disk_fault() {
         return Err(format!(
-            "the start collected {swept} orphans, but only {unknown_writes} writes had an unknown outcome"
+            "the start collected {collected} orphans, but only {unknown_writes} writes had an unknown outcome"
         ));
     }
     Ok(())
