@@ -61,9 +61,15 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
         cluster.availability.excuse(RECOVERY);
     }
     // Recovery reads a segment with read errors page by page.
-    let opens_segments =
-        || node.registry().is_some_and(|registry| registry.waits_for().contains(&"segments".to_owned()));
-    if node.damaged.get() && control::is_running(node.id) && opens_segments() {
+    let waits_for = |step: &str| {
+        control::is_running(node.id)
+            && node.registry().is_some_and(|registry| registry.waits_for().iter().any(|it| it == step))
+    };
+    if node.damaged.get() && waits_for("segments") {
+        cluster.availability.excuse(RECOVERY);
+    }
+    // A node that shuts down receives shards until its process ends, which slow clients can delay by 20 s.
+    if waits_for("its shutdown") {
         cluster.availability.excuse(RECOVERY);
     }
     if control::is_running(node.id) || node.held.get() > 0 {
