@@ -170,8 +170,8 @@ mod tests {
         assert!(Head::decode(message, 0).is_ok_and(|head| head.kind == 3 && head.check(&[]).is_ok()));
         message[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
         assert_eq!(Head::decode(message, 1 << 20), Err(Fault::TooLong(u32::MAX)));
-        message[4] = 2;
-        assert_eq!(Head::decode(message, 1 << 20), Err(Fault::Version(2)));
+        message[4] = 1;
+        assert_eq!(Head::decode(message, 1 << 20), Err(Fault::Version(1)));
         message[0] = 0;
         assert_eq!(Head::decode(message, 1 << 20), Err(Fault::Magic));
     }
