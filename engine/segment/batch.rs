@@ -208,7 +208,7 @@ impl Queue {
     pub(super) fn push(
         &self,
         record: &NewRecord<'_>,
-        room: io::Permit,
+        room: Option<io::Permit>,
         pending: impl FnOnce(u64, &mut Vec<PendingEntry>),
     ) -> Result<Ticket> {
         if self.closed.get() {
@@ -223,7 +223,7 @@ impl Queue {
         let Some(batch) = batches.back_mut() else { return Err(Error::Closed) };
         let offset = batch.push(record);
         pending(offset, &mut batch.pending);
-        batch._room.push(room);
+        batch._room.extend(room);
         Ok(Ticket { offset, outcome: batch.outcome.clone() })
     }
 

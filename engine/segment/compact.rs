@@ -28,6 +28,8 @@ const COMPACT_PERCENT: u64 = 50;
 const LOW_SPACE_COMPACT_PERCENT: u64 = 90;
 /// Free log segments kept while disk space is low: deletes and compaction need them.
 const LOW_SPACE_FREE_SEGMENTS: usize = 2;
+/// Records of tombstones that compaction queues in one step. Other writers wait for the step, and it fits the queue.
+const TOMBSTONE_RECORDS_PER_STEP: usize = 32;
 
 impl Shared {
     /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
@@ -213,7 +215,7 @@ impl Shared {
             }
             io::yield_if_needed().await;
         }
-        for chunk in tombstones.chunks(MAX_DELETES_PER_RECORD) {
+        for chunk in tombstones.chunks(TOMBSTONE_RECORDS_PER_STEP * MAX_DELETES_PER_RECORD) {
             outcomes.extend(self.copy_tombstones(id, chunk).await?);
         }
         for outcome in outcomes {
@@ -282,7 +284,7 @@ impl Shared {
         Ok(Some(ticket.outcome))
     }
 
-    async fn copy_tombstones(&self, id: u32, tombstones: &[Tombstone]) -> Result<Option<Rc<Outcome>>> {
+    async fn copy_tombstones(&self, id: u32, tombstones: &[Tombstone]) -> Result<Vec<Rc<Outcome>>> {
         let needed = |tombstone: &&Tombstone| {
             let state = self.state.borrow();
             // A blob that was stored again under its id must not be deleted by a copy written after it.
@@ -290,23 +292,25 @@ impl Shared {
                 && !state.index.contains(tombstone.data_id)
         };
         if !tombstones.iter().any(|tombstone| needed(&tombstone)) {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         // Taking all room in the queue waits until every earlier record is durable, and so is in the index.
-        let room = self.room.acquire(MAX_QUEUED_BYTES).await;
+        let mut room = Some(self.room.acquire(MAX_QUEUED_BYTES).await);
         let tombstones: Vec<Tombstone> = tombstones.iter().filter(needed).copied().collect();
-        if tombstones.is_empty() {
-            return Ok(None);
+        // The records are queued together, so that they share batches. The last one keeps the room until it is durable.
+        let (mut chunks, mut outcomes) = (tombstones.chunks(MAX_DELETES_PER_RECORD), Vec::new());
+        while let Some(chunk) = chunks.next() {
+            let body = encode_tombstones(chunk);
+            let record = NewRecord { kind: RecordKind::Delete, blob: Default::default(), body: &[&body] };
+            let ticket = self.push(&record, room.take_if(|_| chunks.len() == 0), |offset, pending| {
+                pending.extend(chunk.iter().map(|tombstone| PendingEntry {
+                    moved: Some(Moved::Tombstone),
+                    ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, offset))
+                }));
+            })?;
+            outcomes.push(ticket.outcome);
         }
-        let body = encode_tombstones(&tombstones);
-        let record = NewRecord { kind: RecordKind::Delete, blob: Default::default(), body: &[&body] };
-        let ticket = self.push(&record, room, |offset, pending| {
-            pending.extend(tombstones.iter().map(|tombstone| PendingEntry {
-                moved: Some(Moved::Tombstone),
-                ..PendingEntry::new(SegmentEntry::tombstone(*tombstone, offset))
-            }));
-        })?;
-        Ok(Some(ticket.outcome))
+        Ok(outcomes)
     }
 }
 

@@ -195,10 +195,10 @@ impl Shared {
     pub(super) fn push(
         &self,
         record: &NewRecord<'_>,
-        room: io::Permit,
+        room: impl Into<Option<io::Permit>>,
         pending: impl FnOnce(u64, &mut Vec<super::batch::PendingEntry>),
     ) -> Result<Ticket> {
-        let ticket = self.queue.push(record, room, pending)?;
+        let ticket = self.queue.push(record, room.into(), pending)?;
         self.pacer.queued(self.queue.records());
         self.work.notify();
         Ok(ticket)

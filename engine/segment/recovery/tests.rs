@@ -30,7 +30,9 @@ fn batch_of(number: u32, ids: &[u8], length: usize) -> Vec<u8> {
             kind: EntryKind::Blob { length: 0 },
         };
         assert!(
-            queue.push(&record, permit, |at, pending| pending.push(PendingEntry::new(fresh(at)))).is_ok()
+            queue
+                .push(&record, Some(permit), |at, pending| pending.push(PendingEntry::new(fresh(at))))
+                .is_ok()
         );
     }
     let mut batch = queue.take().expect("one");
