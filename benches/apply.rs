@@ -36,7 +36,13 @@ fn put(key: u64, number: u64) -> Command {
         size: 4096,
         md5: data_id,
         headers: Some(headers),
-        blobs: vec![BlobRecord { data_id, size: 4096, k: 1, ..BlobRecord::default() }],
+        blobs: vec![BlobRecord {
+            data_id,
+            size: 4096,
+            partition: (key % 4096) as u32,
+            k: 1,
+            ..BlobRecord::default()
+        }],
         ..VersionRecord::default()
     };
     let key = format!("photos/2025/{key:08}.jpg");

@@ -22,6 +22,7 @@ pub mod blob;
 pub mod budget;
 pub mod buf;
 pub mod crypto;
+pub mod drives;
 pub mod erasure;
 pub mod error;
 pub mod format;

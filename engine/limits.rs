@@ -138,6 +138,8 @@ pub const RESERVE_BYTES: u64 = if cfg!(sim) { 4 << 20 } else { 256 << 20 };
 pub const METADATA_RESERVE_BYTES: u64 = RESERVE_BYTES / 2;
 /// The part of [`METADATA_RESERVE_BYTES`] that the Raft log leaves for the metadata store, bytes.
 pub const METADATA_STORE_RESERVE_BYTES: u64 = METADATA_RESERVE_BYTES / 2;
+/// The number of segment files per drive that a core may keep open, however many drives share [`MAX_OPEN_FILES`].
+pub const MIN_OPEN_FILES: usize = if cfg!(sim) { 2 } else { 16 };
 /// Maximum number of segment files that a core keeps open for reading.
 pub const MAX_OPEN_FILES: usize = if cfg!(sim) { 8 } else { 256 };
 /// A segment file that has not been read for this long, or up to twice as long, is closed, milliseconds: the file may
@@ -154,8 +156,16 @@ pub const INDEX_TABLES: usize = if cfg!(sim) { 1 } else { 64 };
 pub const CACHE_FILTER_SLOTS: usize = if cfg!(sim) { 64 } else { 8192 };
 /// Maximum number of data ids in one request to another node.
 pub const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
-/// How often the disk faults of peers are checked for the log.
-pub const DISK_FAULT_LOG_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 60 } else { 1 });
+/// Maximum number of blocks of one shard in a step of a rebuild or a scrub; a power of two.
+pub const REBUILD_BLOCKS: usize = if cfg!(sim) { 2 } else { PIECE_BLOCKS };
+/// Maximum number of steps that the rebuild of one shard reads at the same time.
+pub const REBUILD_STEPS_IN_FLIGHT: usize = 3;
+/// Maximum number of shards from peers that no command has named yet. Beyond it, an inventory finds the orphans.
+pub const MAX_ARRIVALS: usize = if cfg!(sim) { 64 } else { 1 << 19 };
+/// Maximum number of shards that wait for verification after a failed read.
+pub const MAX_SUSPECTS: usize = 10_000;
+/// Number of orphans that are deleted per batch.
+pub const ORPHANS_PER_BATCH: usize = 1000;
 /// Whether hashing picks its kernels by timing them. The simulator must not depend on real time, and uses fixed ones.
 pub const TUNES_HASH_KERNELS: bool = !cfg!(sim);
 

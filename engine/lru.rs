@@ -72,6 +72,16 @@ impl<V: Clone> LruCache<V> {
         self.add(hash, Item { key, value, bytes });
     }
 
+    /// Removes a key's value if `matches` returns true for it.
+    pub fn remove_if(&mut self, key: &[u8], matches: impl Fn(&V) -> bool) {
+        let (hash, is_it) = (hash(key), |entry: &Item<V>| *entry.key == *key && matches(&entry.value));
+        if let Ok(found) = self.young.find_entry(hash, is_it) {
+            self.young_bytes -= found.remove().0.bytes;
+        } else if let Ok(found) = self.old.find_entry(hash, is_it) {
+            found.remove();
+        }
+    }
+
     /// Adds a key that the younger generation does not have.
     fn add(&mut self, hash: u64, entry: Item<V>) {
         self.young_bytes += entry.bytes;
@@ -136,5 +146,22 @@ mod tests {
             assert!(recent.len() <= 6);
         }
         assert_eq!(recent.get(&[3]), None);
+    }
+
+    #[test]
+    fn a_value_is_removed_from_either_generation_only_if_it_matches() {
+        let mut recent = four_of_ten_bytes();
+        for key in [b"a", b"b", b"c", b"d"] {
+            recent.insert(key, key[0].into(), 10, |_| true);
+        }
+        assert_eq!((recent.old.len(), recent.young.len()), (3, 1));
+        for key in [b"a", b"d"] {
+            let before = recent.len();
+            recent.remove_if(key, |value| *value == u32::from(b'b'));
+            assert_eq!(recent.len(), before);
+            recent.remove_if(key, |value| *value == u32::from(key[0]));
+            assert_eq!((recent.get(key), recent.len()), (None, before - 1));
+        }
+        assert_eq!(recent.young_bytes, 0);
     }
 }

@@ -83,8 +83,8 @@ tests:
     input_series:
       - {series: 'hamster_corrupt_reads_total{instance="a",core="0"}', values: '0x10 1x20'}
       - {series: 'hamster_failed_commits_total{instance="a",core="1"}', values: '0x10 1x20'}
-      - {series: 'hamster_degraded_blobs{instance="a",core="0",state="critical"}', values: '7x30'}
-      - {series: 'hamster_degraded_blobs{instance="a",core="0",state="degraded"}', values: '9x30'}
+      - {series: 'hamster_blobs{instance="a",state="critical"}', values: '7x30'}
+      - {series: 'hamster_blobs{instance="a",state="degraded"}', values: '9x30'}
       - {series: 'hamster_damaged_regions{instance="a",core="0"}', values: '1x30'}
       - {series: 'hamster_damaged_regions{instance="a",core="1"}', values: '2x30'}
       - {series: 'hamster_requests_total{instance="a",core="0",operation="PutObject",status="200"}', values: '0+99x30'}
@@ -104,7 +104,7 @@ tests:
       - alertname: HamsterNoRedundancy
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: critical, instance: a}
+          - exp_labels: {severity: critical, instance: a, state: critical}
             exp_annotations: {summary: 'a reports 7 blobs with no redundancy left', runbook_url: docs/MONITORING.md#hamsternoredundancy}
       - alertname: HamsterDamagedSegment
         eval_time: 20m
@@ -203,3 +203,68 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations: {summary: a keeps logging errors, runbook_url: docs/MONITORING.md#hamstererrorslogged}
+
+  # One node has a missing drive, an almost full one, and every problem that follows. Another has recovered.
+  - interval: 1m
+    input_series:
+      - {series: 'hamster_health_status{instance="a"}', values: '2x90'}
+      - {series: 'hamster_health_status{instance="b"}', values: '1x30 0x60'}
+      - {series: 'hamster_health_check{instance="a",check="stuck"}', values: '1x90'}
+      - {series: 'hamster_health_check{instance="a",check="writes_impossible"}', values: '2x90'}
+      - {series: 'hamster_health_check{instance="b",check="other_profile"}', values: '0x90'}
+      - {series: 'hamster_blobs{instance="a",state="lost"}', values: '3x90'}
+      - {series: 'hamster_blobs{instance="b",state="lost"}', values: '0x90'}
+      - {series: 'hamster_blobs{instance="b",state="healthy"}', values: '9x90'}
+      - {series: 'hamster_drive_fault{instance="a",drive="1"}', values: '1x90'}
+      - {series: 'hamster_drive_fault{instance="a",drive="2"}', values: '0x90'}
+      - {series: 'hamster_drive_free_bytes{instance="a",drive="2"}', values: '5x90'}
+      - {series: 'hamster_drive_used_bytes{instance="a",drive="2"}', values: '95x90'}
+      - {series: 'hamster_drive_free_bytes{instance="b",drive="1"}', values: '50x90'}
+      - {series: 'hamster_drive_used_bytes{instance="b",drive="1"}', values: '50x90'}
+      - {series: 'hamster_job_errors_total{instance="a",name="repair"}', values: '0+1x90'}
+      - {series: 'hamster_job_errors_total{instance="b",name="repair"}', values: '0x80 1x10'}
+      - {series: 'hamster_scrub_finished_timestamp_seconds{instance="a"}', values: '1x90'}
+      - {series: 'hamster_scrub_interval_seconds{instance="a"}', values: '600x90'}
+      - {series: 'hamster_scrub_finished_timestamp_seconds{instance="b"}', values: '0+60x90'}
+      - {series: 'hamster_scrub_interval_seconds{instance="b"}', values: '600x90'}
+    alert_rule_test:
+      - alertname: HamsterUnreadableBlobs
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, state: lost}
+            exp_annotations: {summary: "a reports 3 blobs that are lost", runbook_url: docs/MONITORING.md#hamsterunreadableblobs}
+      - alertname: HamsterWritesImpossible
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, check: writes_impossible}
+            exp_annotations: {summary: "a has too few working drives for new objects", runbook_url: docs/MONITORING.md#hamsterwritesimpossible}
+      - alertname: HamsterRepairStuck
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, check: stuck}
+            exp_annotations: {summary: "a reports blobs that cannot be repaired or moved", runbook_url: docs/MONITORING.md#hamsterrepairstuck}
+      - alertname: HamsterUnhealthy
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: "a has not reported the cluster's health as OK for an hour", runbook_url: docs/MONITORING.md#hamsterunhealthy}
+      - alertname: HamsterJobFailing
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, name: repair}
+            exp_annotations: {summary: "The job repair keeps failing on a", runbook_url: docs/MONITORING.md#hamsterjobfailing}
+      - alertname: HamsterScrubOverdue
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: "a has not completed a scrub for twice the scrub interval", runbook_url: docs/MONITORING.md#hamsterscruboverdue}
+      - alertname: HamsterDriveFault
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, drive: '1'}
+            exp_annotations: {summary: "Drive 1 of a is missing, hung or failing", runbook_url: docs/MONITORING.md#hamsterdrivefault}
+      - alertname: HamsterDriveAlmostFull
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, drive: '2'}
+            exp_annotations: {summary: "Drive 2 of a has 5% of its space left", runbook_url: docs/MONITORING.md#hamsterdrivealmostfull}

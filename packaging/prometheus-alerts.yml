@@ -90,15 +90,71 @@ groups:
           summary: "{{ $labels.instance }} could not write or sync a group commit"
           runbook_url: docs/MONITORING.md#hamsterfailedcommit
       - alert: HamsterNoRedundancy
-        expr: sum by (instance) (hamster_degraded_blobs{state="critical"}) > 0
+        expr: hamster_blobs{state="critical"} > 0
         for: 15m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} reports {{ $value }} blobs with no redundancy left"
           runbook_url: docs/MONITORING.md#hamsternoredundancy
+      - alert: HamsterUnreadableBlobs
+        expr: hamster_blobs{state=~"unavailable|lost"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports {{ $value }} blobs that are {{ $labels.state }}"
+          runbook_url: docs/MONITORING.md#hamsterunreadableblobs
+      - alert: HamsterWritesImpossible
+        expr: hamster_health_check{check="writes_impossible"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has too few working drives for new objects"
+          runbook_url: docs/MONITORING.md#hamsterwritesimpossible
+      - alert: HamsterRepairStuck
+        expr: hamster_health_check{check="stuck"} > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports blobs that cannot be repaired or moved"
+          runbook_url: docs/MONITORING.md#hamsterrepairstuck
+      - alert: HamsterUnhealthy
+        expr: hamster_health_status > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not reported the cluster's health as OK for an hour"
+          runbook_url: docs/MONITORING.md#hamsterunhealthy
+      - alert: HamsterJobFailing
+        expr: increase(hamster_job_errors_total[15m]) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The job {{ $labels.name }} keeps failing on {{ $labels.instance }}"
+          runbook_url: docs/MONITORING.md#hamsterjobfailing
+      - alert: HamsterScrubOverdue
+        expr: time() - hamster_scrub_finished_timestamp_seconds > 2 * hamster_scrub_interval_seconds
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not completed a scrub for twice the scrub interval"
+          runbook_url: docs/MONITORING.md#hamsterscruboverdue
 
   - name: hamster-disk
     rules:
+      - alert: HamsterDriveFault
+        expr: hamster_drive_fault == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is missing, hung or failing"
+          runbook_url: docs/MONITORING.md#hamsterdrivefault
+      - alert: HamsterDriveAlmostFull
+        expr: hamster_drive_free_bytes / (hamster_drive_free_bytes + hamster_drive_used_bytes) < 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its space left"
+          runbook_url: docs/MONITORING.md#hamsterdrivealmostfull
       - alert: HamsterDiskFull
         expr: hamster_disk_available_bytes < hamster_disk_reserve_bytes + 67108864
         for: 1m

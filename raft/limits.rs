@@ -6,7 +6,15 @@ use std::time::Duration;
 pub const APPLY_QUEUE: usize = if cfg!(sim) { 2 } else { 16 };
 /// Interval at which the leader reconciles the Raft membership.
 pub const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
-/// A member that has not responded to the leader for this long is out: its shards are rebuilt elsewhere.
+/// The default time in which the continuous scrub reads every shard once.
+pub const SCRUB_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 3600 } else { 14 * 24 * 3600 });
+/// Maximum number of rows that one read of a background job returns.
+pub const JOB_BATCH: usize = if cfg!(sim) { 7 } else { 256 };
+/// Maximum number of counts in one row of the census.
+pub const CENSUS_ROW_COUNTS: usize = if cfg!(any(sim, test)) { 4 } else { 4096 };
+/// The number of groups after which a reader of the census lets the apply thread in.
+pub const GROUPS_PER_TURN: usize = if cfg!(sim) { 8 } else { 256 };
+/// By default, a node or drive that has been down for this long is out: its shards are rebuilt elsewhere.
 pub const OUT_AFTER: Duration = Duration::from_secs(if cfg!(sim) { 20 } else { 600 });
 /// Interval between probes of the other members, and between tests of the quorum.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 500 });

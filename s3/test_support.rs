@@ -5,8 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::io::{DiskSpace, Listener, Stream, block_on, unix_ms};
-use engine::segment::{Config, Files};
-use engine::shard::{self, ByteStore, ClusterView, Home};
+use engine::shard::{self, ByteStore, ClusterView};
 use engine::transport::link_pool::Links;
 use hmac::Mac;
 use raft::GroupConfig;
@@ -36,13 +35,13 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     let disk = DiskSpace::new(directory.path());
     let on_fatal = Arc::new(|why: &str| panic!("{why}"));
-    let mut config = GroupConfig::new(1, directory.path().join("raft"), disk.clone(), 1, on_fatal);
+    let mut config = GroupConfig::new(1, directory.path().join("raft"), disk, 1, on_fatal);
     config.wal.segment_bytes = 256 << 10;
+    let drives = config.drives.clone();
     let (node, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
     block_on(async {
-        let home = Home::open(Config::new(&disk, 0)).await.unwrap();
-        let files = Rc::new(Files::new(directory.path()));
-        let bytes = ByteStore::start(shard::mesh_inits(1).pop().unwrap(), home.clone(), files);
+        let bytes =
+            ByteStore::open(shard::mesh_inits(1).pop().unwrap(), drives, |config| config).await.unwrap();
         let metadata = metadata.pop().unwrap().start(&bytes);
         let node = node.start(async { Ok(()) }).await.unwrap();
         let (balancer, inbox) = Balancer::for_cores(1, 100).pop().unwrap();
@@ -58,15 +57,15 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             ready: Box::new(|| true),
             has_wrong_credential: Default::default(),
         };
-        let cluster = ClusterView::new(1, bytes.clone(), Links::none());
-        let service = Service::new(config, metadata, bytes, cluster);
+        let cluster = ClusterView::new(bytes.clone(), Links::none());
+        let service = Service::new(config, metadata, bytes.clone(), cluster);
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
         serve(&service, vec![listener], inbox);
         let made = Client::connect(address).await.request("PUT /bucket", &[], "").await;
         assert!(made.0.starts_with("HTTP/1.1 200 "), "{made:?}");
         test(service, address).await;
-        home.close().await;
+        bytes.close().await;
         node.stop().await.unwrap();
     })
     .unwrap();

@@ -9,7 +9,7 @@ use std::fmt;
 pub enum Error {
     /// The command line or an environment variable is invalid: exit code 2.
     Usage(String),
-    /// The machine, a file or another process prevents the start: exit code 3.
+    /// The machine, a file or another process prevents the start, or a node cannot be asked: exit code 3.
     Refused(String),
     /// An operation failed at run time: exit code 1.
     Failed(String),
@@ -36,7 +36,7 @@ impl Error {
         Self::Failed(one_line(message.into()))
     }
 
-    /// The process exit code: 1 failed, 2 usage, 3 refused to start.
+    /// The process exit code: 1 failed, 2 usage, 3 refused to start or could not ask.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Failed(_) | Self::No => 1,

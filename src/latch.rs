@@ -18,6 +18,11 @@ pub fn latch() -> (Opener, Latch) {
 }
 
 impl Latch {
+    /// Whether the latch is open.
+    pub fn is_open(&self) -> bool {
+        self.0.is_disconnected()
+    }
+
     /// Waits until the latch is open.
     pub async fn wait(&self) {
         // Nothing is ever sent. Closing the channel wakes all receivers.

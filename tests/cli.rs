@@ -172,7 +172,7 @@ fn serve_refuses_with_one_line_that_says_what_to_do() {
     refused(&invalid.unwrap(), 3, &["--tls-cert"]);
     let unwritable = serve(&data, &["--access-log", "json", "--access-log-file", "/does/not/exist"]).output();
     refused(&unwritable.unwrap(), 3, &["/does/not/exist"]);
-    assert!(!data.join("cores").exists(), "a refusal does not fix the number of cores");
+    assert!(!data.join("drives").exists(), "a refusal does not record the drives");
 
     std::fs::remove_file(data.join("identity/node.key")).unwrap();
     refused(&serve(&data, &[]).output().unwrap(), 3, &["node.key"]);
@@ -204,11 +204,53 @@ fn a_node_starts_answers_and_drains_and_one_directory_has_one_node() {
 
     assert_eq!(node.terminate(), Some(0));
     let stopped = run(&["status", "--data-dir", data.to_str().unwrap()]);
-    refused(&stopped, 1, &["cannot connect to the node", "hamster serve"]);
+    refused(&stopped, 3, &["cannot connect to the node", "hamster serve"]);
     refused(&serve(&data, &["--cores", "2"]).output().unwrap(), 2, &["--cores"]);
-    let mut other = hamster(&["serve", "--no-s3", "--cores", "2", "--data-dir", data.to_str().unwrap()]);
-    other.args(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
-    refused(&other.output().unwrap(), 3, &["--cores 1"]);
+}
+
+#[test]
+fn the_verbs_of_a_single_node_report_refuse_and_keep_their_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    init(&data);
+    let verb = |arguments: &[&str]| {
+        // These are meant for `serve`.
+        let meant_for_serve = [("HAMSTER_NODE", "1"), ("HAMSTER_ZONE", "z2"), ("HAMSTER_DRIVE", "7")];
+        hamster(arguments).env("HAMSTER_DATA_DIR", &data).envs(meant_for_serve).output().unwrap()
+    };
+    let said = |arguments: &[&str]| {
+        let output = verb(arguments);
+        assert!(output.status.success(), "{output:?}");
+        text(&output.stdout)
+    };
+    refused(&verb(&["can-stop"]), 3, &["cannot connect"]);
+    let mut node = Node::start(serve(&data, &[]), "ready:");
+    assert!(said(&["scrub"]).contains("no damage"));
+    let status = said(&["status"]);
+    assert!(status.starts_with("health ") && status.contains("tolerates no failure"), "{status}");
+    assert!(status.lines().all(|line| line.chars().count() <= 100), "{status}");
+    assert_eq!(said(&["profile"]), "profile 1+0 (auto)\n");
+    assert!(said(&["jobs"]).contains("scrub") && said(&["optimize"]).contains("all blobs have"));
+    assert!(said(&["damaged", "--json"]).contains("\"truncated\": false"));
+
+    let no = verb(&["can-stop"]);
+    assert!(no.status.code() == Some(1) && text(&no.stdout).contains("the only node"), "{no:?}");
+    refused(&verb(&["can-stop", "--node", "9"]), 2, &["no member"]);
+    refused(&verb(&["drain"]), 2, &["--node"]);
+    refused(&verb(&["drain", "--node", "1", "--drive", "7"]), 1, &["no drive with the number"]);
+    refused(&verb(&["drain", "--node", "1", "--yes"]), 1, &["no drive would be left"]);
+    refused(&verb(&["remove", "--node", "1", "--force", "--yes"]), 1, &["no drive would be left"]);
+    refused(&verb(&["profile", "4+2"]), 1, &["4+2 does not fit"]);
+    refused(&verb(&["tune", "--out-delay", "0s"]), 2, &["at least 1s"]);
+
+    said(&["tune", "--repair-rate", "7MiB", "--out-delay", "90s", "--node", "1", "--host", "h2"]);
+    assert_eq!(node.terminate(), Some(0));
+    let _node = Node::start(serve(&data, &[]), "ready:");
+    let settings = said(&["tune", "--node", "1"]);
+    for line in ["repair-rate 7.0 MiB/s\n", "out-delay 1m 30s\n", "zone z1, host h2"] {
+        assert!(settings.contains(line), "{settings}");
+    }
+    assert!(said(&["tune", "--out-delay", "default"]).contains("out-delay 10m\n"));
 }
 
 /// Runs `hamster token`, and returns the token and the standard error output.
@@ -287,9 +329,8 @@ fn all_threads_of_a_node_keep_to_the_cpus_that_it_is_given() {
     assert!(threads.iter().all(|(_, cpus)| *cpus == cpu), "{threads:?}");
     assert!(threads.len() > 3, "cores, the watchdog, the metadata store's threads");
     assert_eq!(node.terminate(), Some(0));
-    refused(&start(&["--cores", "2"]).output().unwrap(), 3, &["fixed at 1", "--cores 1"]);
-    // The CPU list may change between starts; the number of cores may not.
-    let mut node = Node::start(start(&[]), "ready:");
+    // The CPU list and the number of cores may change between starts.
+    let mut node = Node::start(start(&["--cores", "2"]), "ready:");
     assert_eq!(node.terminate(), Some(0));
 }
 

@@ -1,5 +1,10 @@
 //! Writes, reads and rebuilds blobs across their shards. A blob is the bytes of one PUT or one multipart part.
 
+mod rate;
 pub mod read;
 pub mod rebuild;
+mod run;
 pub mod write;
+
+pub use rate::RateLimiter;
+pub use run::{Verdict, verify_shard};

@@ -1,109 +1,77 @@
-//! Rebuilds a lost shard of a blob from its other shards, under a rate limit.
+//! Writes a new instance of one shard to a drive of this node, for repair, drain and rebalancing.
 //!
-//! Guarantees: only verified blocks are used; the shard is durable on return; memory is bounded at any blob size. The
-//! caller updates the blob's record with the shard's new node.
+//! Blocks are copied from the old shard where it has them intact. Any other block is rebuilt from any k intact blocks of its
+//! stripe, so shards with bad blocks in different stripes still serve as sources.
+//!
+//! Guarantees: only verified blocks are used; the shard is durable on return; memory is bounded at any blob size. The new
+//! shard is stored under a new id, so no late delete of an earlier instance can hit it. The caller updates the blob's
+//! record.
 
-use std::cell::Cell;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::rc::Rc;
 
+use smallvec::SmallVec;
+
+use super::rate::RateLimiter;
+use super::run::{Run, read_run, verified};
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::erasure::{Layout, Position, restore_block};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
-use crate::frame::{BlockId, Content, block_count, block_len, framed_len, verify_block};
+use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
-use crate::io::{self, Instant};
-use crate::limits::{BLOCK_BYTES, SMALL_BLOB_BYTES};
+use crate::ids::DataId;
+use crate::io;
+use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS, REBUILD_STEPS_IN_FLIGHT, SMALL_BLOB_BYTES};
+use crate::placement::Profile;
 use crate::shard::{
-    BlobRef, Blocks, ByteStore, Hold, InFlightGuard, LocalWriter, Node, ShardReader, SmallBlob,
+    BlobRef, Blocks, ByteStore, Drive, Durable, Hold, Holder, LocalDrive, LocalWriter, Placement,
+    ShardReader, SmallBlob,
 };
 
-/// The longest single sleep, so that a change of rate takes effect within this time.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// Added to each sleep to outweigh rounding, so that every iteration makes progress.
-const SHORTEST_PAUSE: Duration = Duration::from_micros(1);
-
-/// Limits the bytes per second of a task.
-pub struct RateLimiter {
-    bytes_per_second: Arc<AtomicU64>,
-    sharers: u64,
-    /// The bytes transferred ahead of the rate, and when that was computed.
-    ahead: Cell<(f64, Instant)>,
+/// The shard to write, and where.
+pub struct Target {
+    /// The shard's index in the blob.
+    pub index: u8,
+    /// The drive.
+    pub drive: LocalDrive,
+    /// A new data id, under which the drive stores the shard.
+    pub stored_as: DataId,
 }
 
-impl RateLimiter {
-    /// Creates one of `sharers` limiters that split `bytes_per_second` equally. The rate can change at any time.
-    pub fn new(bytes_per_second: Arc<AtomicU64>, sharers: u64) -> RateLimiter {
-        RateLimiter { bytes_per_second, sharers, ahead: Cell::default() }
-    }
-
-    /// Waits until `bytes` more may be transferred.
-    pub async fn acquire(&self, bytes: usize) {
-        loop {
-            let rate = (self.bytes_per_second.load(Ordering::Relaxed) / self.sharers).max(1) as f64;
-            let ((ahead, at), now) = (self.ahead.get(), io::now());
-            let ahead = ahead - rate * (now - at).as_secs_f64();
-            if ahead <= 0.0 {
-                self.ahead.set((bytes as f64, now));
-                return;
-            }
-            self.ahead.set((ahead, now));
-            let pause = Duration::from_secs_f64(ahead / rate) + SHORTEST_PAUSE;
-            io::sleep(pause.min(LONGEST_PAUSE)).await;
-        }
-    }
-}
-
-/// Rebuilds the shard at `index` in the blob's node list, and stores it on this node. The returned guard protects the
-/// shard from orphan garbage collection while no record references it.
+/// Copies or rebuilds a shard from `holders`, which are all shards of the blob. `on_read` gets the number of bytes of each
+/// read. `limiter` paces a large blob; the caller paces small blobs. Dropping the result deletes the new shard.
 ///
 /// # Errors
-/// [`Error::NotFound`] if too few shards are left, [`Error::Unreachable`] if they can't be reached, [`Error::Full`],
-/// [`Error::Io`].
+/// [`Error::Corrupt`] or [`Error::NotFound`] if a stripe has too few intact blocks, [`Error::Unreachable`] if too few can be
+/// reached, [`Error::Busy`], [`Error::Full`], [`Error::Io`].
 pub async fn rebuild_shard(
     bytes: &ByteStore,
-    nodes: &[Node],
+    holders: &[Holder],
     blob: BlobRef,
-    index: u8,
+    target: Target,
     limiter: &RateLimiter,
-) -> Result<InFlightGuard> {
-    if !blob.profile.is_valid() || blob.profile.shards() != nodes.len() {
-        return Err(Error::Invalid("the blob's profile does not match its list of nodes"));
+    on_read: Rc<dyn Fn(usize)>,
+) -> Result<Durable> {
+    let Target { index, drive, stored_as } = target;
+    if !blob.profile.is_valid()
+        || blob.profile.shards() != holders.len()
+        || usize::from(index) >= holders.len()
+    {
+        return Err(Error::Invalid("the blob's profile does not match its list of drives"));
     }
-    let rebuilt = bytes.track_in_flight(blob.data_id);
-    let others = (0..).zip(nodes).map(|(at, node)| (at, ShardReader::new(node, blob, at, Hold::All, None)));
-    let mut sources = Sources { blob, index, shards: others.filter(|(at, _)| *at != index).collect() };
-    sources.shards.sort_by_key(|(_, shard)| shard.is_avoided());
-    if blob.size <= SMALL_BLOB_BYTES as u64 {
-        limiter.acquire(blob.size as usize).await;
-        let copy = sources.copy(bytes).await?;
-        bytes.store(copy).await?;
-        return Ok(rebuilt);
+    if blob.size == 0 {
+        return Err(Error::Invalid("an empty blob has no shards"));
     }
-    let shard_payload = Layout { profile: blob.profile, size: blob.size }.shard_payload(index);
-    let mut writer = LocalWriter::new(bytes, blob.partition, index, Some(framed_len(shard_payload)));
-    let (holder, needed) =
-        (bytes.budget().background_holder(), (usize::from(blob.profile.k) + 1) * BLOCK_BYTES);
-    // Larger steps need less CPU, but requests of clients wait behind each.
-    for stripe in 0..block_count(shard_payload) {
-        limiter.acquire(BLOCK_BYTES).await;
-        let held = holder.acquire(Class::Large, needed).await?;
-        let buf = sources.rebuild(bytes, stripe).await?;
-        let (len, extent_bytes) = (buf.len(), holder.extent_bytes(stripe * BLOCK_BYTES as u64));
-        let blocks = Blocks { buf, held: Some(held), unhashed: Ranges::new() };
-        writer.append(&holder, extent_bytes, blocks, len).await?;
-    }
-    writer.flush().await?;
-    writer.finish(header(&blob)).await?;
-    Ok(rebuilt)
-}
-
-fn header(blob: &BlobRef) -> BlobHeader {
-    BlobHeader {
-        data_id: blob.data_id,
+    let sources = Rc::new(Sources::new(bytes, holders, blob, index, on_read));
+    let single = Profile { k: 1, m: 0 };
+    let placement = Placement::over(bytes, single, [Drive::Local(drive.clone())])?;
+    let in_flight = placement.track_in_flight(stored_as);
+    let durable = Durable::new(placement, BlobRef { data_id: stored_as, profile: single, ..blob }, in_flight);
+    let header = BlobHeader {
+        data_id: stored_as,
         k: blob.profile.k,
         m: blob.profile.m,
         codec: blob.codec,
@@ -113,115 +81,163 @@ fn header(blob: &BlobRef) -> BlobHeader {
         payload_bytes: blob.size,
         created_ms: io::unix_ms(),
         ..BlobHeader::default()
+    };
+    if blob.size <= SMALL_BLOB_BYTES as u64 {
+        let blocks = 0..block_count(blob.size);
+        let _held = bytes
+            .budget()
+            .background_holder()
+            .acquire(Class::Large, 3 * framed_len(blob.size) as usize)
+            .await?;
+        drive.store(SmallBlob { header, framed: sources.step(blocks).await? }).await?;
+    } else {
+        write_extents(&sources, &drive, limiter).await?.finish(header).await?;
     }
+    Ok(durable)
 }
 
-/// The other shards of a blob.
+/// Writes a large shard in steps, reading several steps ahead.
+async fn write_extents(
+    sources: &Rc<Sources>,
+    drive: &LocalDrive,
+    limiter: &RateLimiter,
+) -> Result<LocalWriter> {
+    let Sources { bytes, blob, index, .. } = &**sources;
+    let payload = Layout { profile: blob.profile, size: blob.size }.shard_payload(*index);
+    let mut writer = LocalWriter::new(drive, blob.partition, *index, Some(framed_len(payload)));
+    let (holder, stripes, k) =
+        (bytes.budget().background_holder(), block_count(payload), usize::from(blob.profile.k));
+    // A power of two, so that no step crosses an extent boundary.
+    let step = (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1) as u64;
+    let (mut next, mut written, mut reading) = (0, 0, VecDeque::new());
+    while written < stripes {
+        while next < stripes && reading.len() < REBUILD_STEPS_IN_FLIGHT {
+            let range = next..stripes.min(next + step);
+            let len = (range.end - range.start) as usize * BLOCK_BYTES;
+            // Waiting for memory while holding some could deadlock, and clients need it more than read-ahead does.
+            let held = match reading.is_empty() {
+                true => Some(holder.acquire(Class::Large, (k + 1) * len).await?),
+                false if bytes.budget().free() < crate::limits::BODY_BUDGET_BYTES / 2 => None,
+                false => holder.try_acquire(Class::Large, (k + 1) * len),
+            };
+            let Some(mut held) = held else { break };
+            limiter.acquire(len).await;
+            next = range.end;
+            let sources = sources.clone();
+            reading.push_back(io::spawn(async move {
+                let buf = sources.step(range).await?;
+                held.shrink(len);
+                Ok::<_, Error>(Blocks { buf, held: Some(held), unhashed: Ranges::new() })
+            }));
+        }
+        let Some(read) = reading.pop_front() else { break };
+        let blocks = read.await.ok_or(Error::Closed)??;
+        let (len, extent_bytes) = (blocks.buf.len(), holder.extent_bytes(written * BLOCK_BYTES as u64));
+        writer.append(&holder, extent_bytes, blocks, len).await?;
+        written += step;
+    }
+    writer.flush().await?;
+    Ok(writer)
+}
+
+/// The existing shards of a blob.
 struct Sources {
+    bytes: ByteStore,
     blob: BlobRef,
+    /// The shard to write.
     index: u8,
-    /// The shards that have not failed yet, with their indexes.
-    shards: Vec<(u8, ShardReader)>,
+    /// In the order in which they are tried: the old shard first if it works, and faulty or damaged shards last.
+    shards: Vec<(u8, Rc<ShardReader>)>,
+    on_read: Rc<dyn Fn(usize)>,
 }
 
 impl Sources {
-    /// Reads a small blob from the first node that has an intact copy.
-    async fn copy(&mut self, bytes: &ByteStore) -> Result<SmallBlob> {
-        let blocks = 0..block_count(self.blob.size);
-        let mut failed = Error::NotFound;
-        for (_, shard) in &self.shards {
-            match shard.read(blocks.clone()).await {
-                Ok((buf, start)) => match blocks.clone().try_for_each(|block| {
-                    self.verify(&buf[start + block as usize * BLOCK_BYTES..], 0, block).map(drop)
-                }) {
-                    Ok(()) => {
-                        let mut framed = Buf::with_capacity(buf.len() - start);
-                        framed.extend_from_slice(&buf[start..start + self.blob.framed(0, &blocks)]);
-                        return Ok(SmallBlob { header: header(&self.blob), framed });
-                    }
-                    Err(error) => failed = error,
-                },
-                Err(error) => failed = error,
-            }
-            bytes.note_failed_read(self.blob.data_id, &failed);
-        }
-        Err(failed)
-    }
-
-    fn layout(&self) -> Layout {
-        Layout { profile: self.blob.profile, size: self.blob.size }
-    }
-
-    fn payload(&self, shard: u8, stripe: u64) -> usize {
-        self.layout().payload(Position { shard, stripe })
-    }
-
-    /// Verifies the block at the start of `framed`, and returns its content; empty if the shard has no block in the
-    /// stripe.
-    fn verify<'a>(&self, framed: &'a [u8], shard: u8, stripe: u64) -> Result<Content<'a>> {
-        match self.payload(shard, stripe) {
-            0 => Ok(Content { payload: &[], tag: None }),
-            payload => {
-                let place = BlockId { data_id: self.blob.data_id, shard, block: stripe as u32 };
-                let content = verify_block(&framed[..block_len(payload)], place)?;
-                if content.payload.len() == payload {
-                    Ok(content)
-                } else {
-                    Err(Corrupt::Block(place.block).into())
-                }
-            }
+    fn new(
+        bytes: &ByteStore,
+        holders: &[Holder],
+        blob: BlobRef,
+        index: u8,
+        on_read: Rc<dyn Fn(usize)>,
+    ) -> Sources {
+        let mut order: Vec<(u8, &Holder)> = (0..).zip(holders).collect();
+        order.sort_by_key(|(at, holder)| {
+            (holder.read_rank().0, *at != index, !matches!(holder.drive, Drive::Local(_)))
+        });
+        let reader = |(at, holder)| (at, Rc::new(ShardReader::new(holder, blob, at, Hold::All, None)));
+        Sources {
+            bytes: bytes.clone(),
+            blob,
+            index,
+            shards: order.into_iter().map(reader).collect(),
+            on_read,
         }
     }
 
-    /// Rebuilds the lost shard's framed block in a stripe. A source that fails is not read again.
-    async fn rebuild(&mut self, bytes: &ByteStore, stripe: u64) -> Result<Buf> {
-        let k = usize::from(self.blob.profile.k);
-        let mut failed = Error::NotFound;
-        loop {
-            if self.shards.len() < k {
-                return Err(failed);
-            }
-            let reads: Vec<_> = self.shards[..k]
-                .iter()
-                .map(|(at, shard)| {
-                    let (shard, is_empty) = (shard.clone(), self.payload(*at, stripe) == 0);
-                    io::spawn(async move {
-                        if is_empty { Ok((Buf::empty(), 0)) } else { shard.read(stripe..stripe + 1).await }
-                    })
-                })
-                .collect();
-            let mut found = Vec::new();
-            for read in reads {
-                found.push(read.await.unwrap_or(Err(Error::Closed)));
-            }
-            let mut known = Vec::new();
-            let mut bad = None;
-            for (index, ((at, _), read)) in self.shards.iter().zip(&found).enumerate() {
-                let content = match read {
-                    Ok((buf, start)) => self.verify(&buf[*start..], *at, stripe),
-                    Err(error) => Err(error.clone()),
+    /// Returns the new shard's framed blocks in these stripes.
+    async fn step(&self, stripes: Range<u64>) -> Result<Buf> {
+        let (mut runs, mut untried) = (Vec::new(), &self.shards[..]);
+        let mut failed = Error::from(Corrupt::Block(stripes.start as u32));
+        let mut out = Buf::with_capacity((stripes.end - stripes.start) as usize * BLOCK_BYTES);
+        out.set_len((stripes.end - stripes.start) as usize * BLOCK_BYTES);
+        for (stripe, area) in stripes.clone().zip(out.chunks_mut(BLOCK_BYTES)) {
+            while let Some(lacking) = self.restore(&runs, stripe, area)? {
+                let Some((next, _)) = untried.first() else { return Err(failed) };
+                let (now, later) =
+                    untried.split_at(if *next == self.index { 1 } else { lacking.min(untried.len()) });
+                untried = later;
+                let start = |(at, shard): &(u8, Rc<ShardReader>)| {
+                    (
+                        *at,
+                        io::spawn(read_run(
+                            self.bytes.clone(),
+                            shard.clone(),
+                            self.blob,
+                            *at,
+                            stripe..stripes.end,
+                        )),
+                    )
                 };
-                match content {
-                    Ok(content) => known.push((*at, content)),
-                    Err(error) => (bad, failed) = (Some(index), error),
+                for (at, read) in now.iter().map(start).collect::<SmallVec<[_; 4]>>() {
+                    match read.await.unwrap_or(Err(Error::Closed)) {
+                        Ok(run) => {
+                            (self.on_read)(run.bytes());
+                            runs.push((at, run));
+                        }
+                        // An error that can pass says more than "not found".
+                        Err(Error::NotFound) if !matches!(failed, Error::Corrupt(_)) => {}
+                        Err(error) => failed = error,
+                    }
                 }
             }
-            if let Some(bad) = bad {
-                drop(known);
-                bytes.note_failed_read(self.blob.data_id, &failed);
-                self.shards.remove(bad);
-                continue;
-            }
-            return self.reconstruct(&known, stripe);
+            io::yield_if_needed().await;
         }
+        out.set_len(self.blob.framed(self.blob.shard_at(self.index), &stripes));
+        Ok(out)
     }
 
-    fn reconstruct(&self, known: &[(u8, Content<'_>)], stripe: u64) -> Result<Buf> {
-        let mut block = Buf::with_capacity(BLOCK_BYTES);
-        block.set_len(BLOCK_BYTES);
-        let lost = Position { shard: self.index, stripe };
-        let len = restore_block(self.layout(), self.blob.data_id, lost, known, &mut block)?;
-        block.set_len(len);
-        Ok(block)
+    /// Writes the new shard's block of a stripe to `area`. If `runs` do not suffice, returns how many blocks they lack.
+    fn restore(&self, runs: &[(u8, Run)], stripe: u64, area: &mut [u8]) -> Result<Option<usize>> {
+        let shard = self.blob.shard_at(self.index);
+        let mut same = runs.iter().filter(|(at, _)| self.blob.shard_at(*at) == shard);
+        if let Some(block) = same.find_map(|(_, run)| run.block(stripe)) {
+            area[..block.len()].copy_from_slice(block);
+            return Ok(None);
+        }
+        let layout = Layout { profile: self.blob.profile, size: self.blob.size };
+        let k = usize::from(self.blob.profile.k);
+        // A data shard that ends before this stripe counts as known, even if it is lost.
+        let others = (0..self.shards.len() as u8).filter(|at| self.blob.shard_at(*at) != shard);
+        let content = |at: u8| {
+            let block = runs.iter().filter(|(from, _)| *from == at).find_map(|(_, run)| run.block(stripe));
+            Some((at, verified(block, layout.payload(Position { shard: at, stripe }), stripe)?))
+        };
+        let known: SmallVec<[_; 4]> = others.filter_map(content).take(k).collect();
+        if known.len() < k {
+            return Ok(Some(k - known.len()));
+        }
+        restore_block(layout, self.blob.data_id, Position { shard, stripe }, &known, area).map(|_| None)
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -30,7 +30,7 @@ thread_local! {
 const CHUNK: usize = 64;
 /// Chunks that are multiplied at a time, so that they stay in the L1 cache.
 const CHUNKS: usize = 64;
-/// Maximum number of cached factor sets. All profiles together need 53.
+/// Maximum number of cached factor sets. The default profiles together need 53.
 const MAX_FACTORS: usize = 64;
 
 fn failed(_: reed_solomon_simd::Error) -> Error {

@@ -5,19 +5,24 @@
 //! paused process does not mistake the pause for a hang. A disk that completes writes, however long its queue, is busy
 //! and not hung.
 
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU8, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
-use super::{ALIGNMENT, DiskSpace, File, sleep, spawn};
+use super::{ALIGNMENT, DiskSpace, File, sleep, spawn, sync_dir};
 use crate::buf::Buf;
 
 const TICK: Duration = Duration::from_secs(1);
-/// The file in the data directory that the probe overwrites. It is never read.
-const PROBE_FILE: &str = "probe";
+/// The file on each disk that the probe overwrites.
+pub const PROBE_FILE: &str = "probe";
+/// The offset in [`PROBE_FILE`] of the probe count, which is followed by its complement.
+const COUNT_OFFSET: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Reads of a marker with the wrong contents before the drive counts as missing.
+const MARKER_READS: usize = 3;
 /// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
 const HUNG_TICKS: u32 = 6;
 /// A stall of this many ticks is logged.
@@ -38,6 +43,8 @@ pub enum DiskFault {
     Hung = 1,
     /// Writes return errors, as on a read-only file system.
     Failing = 2,
+    /// The drive is absent, unmounted or not the one that belongs there. This lasts until the node restarts.
+    Missing = 3,
 }
 
 impl DiskFault {
@@ -46,6 +53,7 @@ impl DiskFault {
         match self {
             DiskFault::Hung => "hung",
             DiskFault::Failing => "failing",
+            DiskFault::Missing => "missing",
         }
     }
 
@@ -57,6 +65,7 @@ impl DiskFault {
         match number {
             0 => None,
             1 => Some(DiskFault::Hung),
+            3 => Some(DiskFault::Missing),
             _ => Some(DiskFault::Failing),
         }
     }
@@ -67,6 +76,7 @@ impl fmt::Display for DiskFault {
         f.write_str(match self {
             DiskFault::Hung => "the disk is hung: writes do not complete",
             DiskFault::Failing => "the disk is failing or read-only: writes return errors",
+            DiskFault::Missing => "the drive is missing, unmounted or was swapped",
         })
     }
 }
@@ -91,7 +101,33 @@ const SOURCES: usize = 4;
 pub(super) struct Health {
     sources: [Counters; SOURCES],
     fault: AtomicU8,
-    changes: AtomicU64,
+    /// Why the drive is missing.
+    missing: OnceLock<String>,
+    /// The file that identifies the drive, and its contents.
+    marker: OnceLock<(PathBuf, Vec<u8>)>,
+    /// The directories of the drive's stores.
+    stores: OnceLock<Vec<PathBuf>>,
+    /// The last probe count that is durable on this disk.
+    probe_count: AtomicU64,
+}
+
+/// Returns the probe count in the contents of a [`PROBE_FILE`]; `None` if it has none or is corrupt.
+///
+/// The data directory counts its probes, and the other drives repeat its last durable count. So a drive with a higher
+/// count shows that the data directory was replaced by an older copy.
+pub fn probe_count(file: &[u8]) -> Option<u64> {
+    let (count, rest) = file.get(COUNT_OFFSET..)?.split_first_chunk()?;
+    Some(u64::from_le_bytes(*count)).filter(|count| rest.starts_with(&(!count).to_le_bytes()))
+}
+
+/// Returns the contents of a [`PROBE_FILE`] with this count.
+pub fn probe_page(count: u64) -> Buf {
+    let mut page = Buf::with_capacity(ALIGNMENT);
+    for word in [0, count, !count] {
+        page.extend_from_slice(&word.to_le_bytes());
+    }
+    page.extend_from_slice(&[0; ALIGNMENT][page.len()..]);
+    page
 }
 
 #[derive(Debug, Default)]
@@ -116,14 +152,86 @@ impl Drop for InFlight<'_> {
 }
 
 impl DiskSpace {
-    /// Returns the disk's current fault, or `None` if it is healthy. Costs one atomic load.
+    /// Returns the disk's current fault, or `None` if it is healthy.
     pub fn fault(&self) -> Option<DiskFault> {
-        DiskFault::decode(self.health.fault.load(Relaxed))
+        match self.health.missing.get() {
+            Some(_) => Some(DiskFault::Missing),
+            None => DiskFault::decode(self.health.fault.load(Relaxed)),
+        }
     }
 
-    /// Returns how often [`DiskSpace::fault`] has changed.
-    pub fn fault_changes(&self) -> u64 {
-        self.health.changes.load(Relaxed)
+    /// Whether writes do not complete, even if the drive is also missing.
+    pub fn is_hung(&self) -> bool {
+        self.health.fault.load(Relaxed) == DiskFault::Hung as u8
+    }
+
+    /// Takes the drive out of use until the node restarts. Open files may belong to another file system than its path now.
+    pub fn set_missing(&self, cause: String) {
+        let path = self.path().display();
+        if self.health.missing.set(cause.clone()).is_ok() {
+            tracing::error!(%path, "a drive is not used: {cause}; the node goes on without it");
+        }
+    }
+
+    /// Why the drive is missing; `None` if it is not.
+    pub fn missing_cause(&self) -> Option<&str> {
+        self.health.missing.get().map(String::as_str)
+    }
+
+    /// Makes the monitor check that the file with this name still has these contents, of at most a page.
+    pub fn expect_marker(&self, name: &str, contents: Vec<u8>) {
+        self.health.marker.get_or_init(|| (self.path().join(name), contents));
+    }
+
+    /// Makes the monitor check that these directories still exist. Writes to open files succeed even if they do not.
+    pub fn expect_stores(&self, directories: Vec<PathBuf>) {
+        self.health.stores.get_or_init(|| directories);
+    }
+
+    /// Sets the [`probe_count`] from which this disk goes on. Call it before [`DiskSpace::start_monitor`].
+    pub fn set_probe_count(&self, count: u64) {
+        self.health.probe_count.store(count, Relaxed);
+    }
+
+    /// Marks the drive as missing if the directory of a store is gone.
+    async fn check_stores(&self) -> io::Result<()> {
+        for path in self.health.stores.get().into_iter().flatten() {
+            match sync_dir(path).await {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    self.set_missing(format!("{} was deleted", path.display()))
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks the drive as missing if its marker is gone or has changed.
+    async fn check_marker(&self) -> io::Result<()> {
+        let Some((path, expected)) = self.health.marker.get() else { return Ok(()) };
+        // A single bad read proves nothing.
+        for _ in 0..MARKER_READS {
+            match File::open(path).await {
+                Err(error)
+                    if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+                {
+                    self.set_missing(format!(
+                        "{} is gone, so the drive was unmounted or emptied",
+                        path.display()
+                    ));
+                    return Ok(());
+                }
+                file => {
+                    let file = file?;
+                    let (read, closed) = (file.read_at(0, ALIGNMENT).await, file.close().await);
+                    if closed.and(read)?[..] == expected[..] {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        self.set_missing(format!("{} has changed, so the drive was swapped or overwritten", path.display()));
+        Ok(())
     }
 
     /// Runs a write or a sync and counts its result. Running out of space does not count as a fault.
@@ -155,9 +263,10 @@ impl DiskSpace {
         InFlight { counters, result: None }
     }
 
-    /// Keeps [`DiskSpace::fault`] current for as long as this core runs. Call it on one core.
-    pub fn start_monitor(self: &Arc<DiskSpace>) {
-        spawn(self.clone().probe());
+    /// Keeps [`DiskSpace::fault`] current for as long as this core runs. Call it on one core. `system` is the disk of
+    /// the data directory, which may be this one.
+    pub fn start_monitor(self: &Arc<DiskSpace>, system: &Arc<DiskSpace>) {
+        spawn(self.clone().probe(system.clone()));
         spawn(self.clone().monitor());
     }
 
@@ -178,32 +287,37 @@ impl DiskSpace {
     }
 
     pub(crate) fn set_fault(&self, fault: Option<DiskFault>) {
-        if fault == self.fault() {
+        if fault == DiskFault::decode(self.health.fault.load(Relaxed)) {
             return;
         }
         self.health.fault.store(DiskFault::encode(fault), Relaxed);
-        self.health.changes.fetch_add(1, Relaxed);
+
         let path = self.path().display();
         match fault {
-            Some(fault) => tracing::error!(%path, "{fault}; this node is down for writes; check dmesg"),
-            None => tracing::info!(%path, "the disk has recovered; this node accepts writes"),
+            Some(fault) => tracing::error!(%path, "{fault}; it is down for writes; check dmesg"),
+            None => tracing::info!(%path, "the disk has recovered, and accepts writes"),
         }
     }
 
-    async fn probe(self: Arc<DiskSpace>) {
+    async fn probe(self: Arc<DiskSpace>, system: Arc<DiskSpace>) {
         let path = self.path().join(PROBE_FILE);
         let (mut open, mut was_failing) = (None, false);
-        loop {
+        while self.missing_cause().is_none() {
             sleep(PROBE_INTERVAL).await;
             let write = async {
+                self.check_marker().await?;
+                self.check_stores().await?;
+                if self.missing_cause().is_some() {
+                    return Ok(());
+                }
                 let file = match open.take() {
                     Some(file) => file,
                     None => File::create(&path).await?,
                 };
-                let mut page = Buf::with_capacity(ALIGNMENT);
-                page.extend_from_slice(&[0; ALIGNMENT]);
-                file.write_at(page, 0).await?;
+                let count = system.health.probe_count.load(Relaxed) + u64::from(Arc::ptr_eq(&self, &system));
+                file.write_at(probe_page(count), 0).await?;
                 file.sync_data().await?;
+                self.set_probe_count(count);
                 open = Some(file);
                 Ok(())
             };
@@ -327,5 +441,28 @@ mod tests {
     #[test]
     fn segments_that_failed_are_tried_again() {
         assert_eq!(verdicts(["eee...........", "o", ".o"]), "..ffffffffff..");
+    }
+
+    #[test]
+    fn a_drive_is_missing_for_good_once_its_marker_is_gone_or_differs() {
+        let found: [(Option<&[u8]>, Option<&str>); 5] = [
+            (Some(b"drive 1"), None),
+            (None, Some("is gone")),
+            (Some(b"drive 2"), Some("has changed")),
+            (Some(b"drive 10"), Some("has changed")),
+            (Some(b""), Some("has changed")),
+        ];
+        for (contents, cause) in found {
+            let directory = crate::shard::harness::directory();
+            let (disk, marker) = (DiskSpace::new(directory.path()), directory.path().join("drive"));
+            disk.expect_marker("drive", b"drive 1".to_vec());
+            contents.inspect(|contents| std::fs::write(&marker, contents).expect("written"));
+            crate::io::block_on(disk.check_marker()).expect("executor").expect("checked");
+            assert!(disk.missing_cause().unwrap_or("").contains(cause.unwrap_or("")), "{contents:?}");
+            std::fs::write(&marker, b"drive 1").expect("written");
+            crate::io::block_on(disk.check_marker()).expect("executor").expect("checked");
+            disk.set_fault(None);
+            assert_eq!(disk.fault(), cause.map(|_| DiskFault::Missing), "{contents:?}");
+        }
     }
 }

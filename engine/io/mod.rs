@@ -26,7 +26,7 @@ mod uring;
 pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
 use glommio as machine;
-pub use health::{DiskFault, WriteSource};
+pub use health::{DiskFault, PROBE_FILE, WriteSource, probe_count, probe_page};
 pub use machine::{
     Accepted, Executors, File, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool, Stream,
     begin_request, block_on, busy_share, create_dir_all, end_process, file_exists, file_identity,

@@ -27,6 +27,8 @@ pub struct DiskSpace {
     cached_ms: AtomicU64,
     /// When a write was last refused for lack of space.
     refused_ms: AtomicU64,
+    /// How often a failed write or delete may have left an orphan.
+    orphan_events: AtomicU64,
     pub(super) health: Health,
 }
 
@@ -46,6 +48,7 @@ impl DiskSpace {
             cached_free: AtomicU64::new(u64::MAX),
             cached_ms: AtomicU64::new(0),
             refused_ms: AtomicU64::new(0),
+            orphan_events: AtomicU64::new(0),
             health: Health::default(),
         })
     }
@@ -91,6 +94,16 @@ impl DiskSpace {
     /// Whether a write was recently refused for lack of space.
     pub fn is_full(&self) -> bool {
         unix_ms().abs_diff(self.refused_ms.load(Ordering::Relaxed)) < FULL_MS
+    }
+
+    /// Records that the disk may hold an orphan: a shard that no record will ever reference.
+    pub fn note_orphans(&self) {
+        self.orphan_events.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// How often [`DiskSpace::note_orphans`] was called.
+    pub fn orphan_events(&self) -> u64 {
+        self.orphan_events.load(Ordering::Acquire)
     }
 
     /// Invalidates the cached count of free bytes. Call it after freeing space.

@@ -3,7 +3,7 @@
 //! At least k+1 shards must be durable (all k if there is no parity), so that losing any one node loses no data.
 //! Missing shards are listed in the blob's record, and repaired later.
 
-use crate::placement::Profile;
+use crate::placement::{DriveId, Profile};
 
 /// The state of one shard of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +33,15 @@ pub enum Decision {
 /// Returns the minimum number of durable shards needed to acknowledge a write.
 pub const fn write_quorum(profile: Profile) -> usize {
     profile.k as usize + if profile.m == 0 { 0 } else { 1 }
+}
+
+/// Whether the shards that are not `missing` (bit i is shard i) survive the loss of any one node. True if all `drives` are
+/// on one node, where that is not promised.
+pub fn survives_node_loss(profile: Profile, drives: &[DriveId], missing: u64) -> bool {
+    let durable = || drives.iter().enumerate().filter(|(shard, _)| missing >> shard & 1 == 0);
+    let without = |lost: &DriveId| durable().filter(|(_, drive)| drive.node() != lost.node()).count();
+    drives.iter().all(|drive| drive.node() == drives[0].node())
+        || drives.iter().all(|lost| without(lost) >= profile.k.into())
 }
 
 /// Decides the outcome of a write from the states of its k+m shards.
@@ -83,5 +92,21 @@ mod tests {
         for (profile, shards, decision) in table {
             assert_eq!(decide(*profile, shards), *decision, "{profile:?} {shards:?}");
         }
+    }
+
+    #[test]
+    fn a_write_with_missing_shards_must_survive_the_loss_of_its_fullest_node() {
+        let survives = |nodes: [u16; 6], missing| {
+            let drives: Vec<_> = (0..).zip(nodes).map(|(number, node)| DriveId::new(node, number)).collect();
+            survives_node_loss(Profile { k: 4, m: 2 }, &drives, missing)
+        };
+        assert!(survives([1, 2, 3, 4, 5, 6], 0b100));
+        assert!(!survives([1, 2, 3, 4, 5, 6], 0b101));
+        assert!(survives([1, 1, 2, 2, 3, 3], 0));
+        assert!(!survives([1, 1, 2, 2, 3, 3], 0b1));
+        assert!(survives([1, 1, 2, 3, 4, 5], 0b10), "the node with two shards got only one");
+        assert!(!survives([1, 1, 2, 3, 4, 5], 0b100));
+        assert!(!survives([1, 1, 1, 1, 1, 2], 0b10_0000), "all durable shards are on one of two nodes");
+        assert!(survives([1; 6], 0b1), "a single node promises nothing about its own loss");
     }
 }

@@ -1,102 +1,303 @@
-//! Chooses the nodes for the shards of a new blob. Does no I/O.
+//! The drives of a cluster with their failure domains, and the choice of drives for a blob's shards. Does no I/O.
 //!
-//! The nodes of a partition are ordered by weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights:
-//! Schindelhauer and Schomaker 2005): each node has a pseudo-random distance from the partition, and a node of twice
-//! the weight is nearest twice as often. So a node that joins takes its share from all others, and nothing else
-//! changes. Only integer arithmetic is used, so every node computes the same order.
+//! The drives of a partition are ordered by weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights:
+//! Schindelhauer and Schomaker 2005): each drive has a pseudo-random distance from the partition, and a drive of twice
+//! the weight is nearest twice as often. So a new drive takes its share from all others, and nothing else changes. Only
+//! integer arithmetic is used, so every node computes the same order.
 //!
-//! Shards are spread over zones first, then over hosts. Each blob's record lists its nodes, so a change of layout moves
-//! no data.
+//! Shards are spread over zones first, then over hosts, then over nodes. Two shards never share a drive. With several
+//! nodes, no node gets more shards than the profile can lose.
 
-use std::cmp::Ordering;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
+use super::{DriveId, DriveIds, PARTITIONS, Partition, Profile};
 use crate::ids::mix64;
-use crate::placement::Partition;
 
-/// A node that can hold shards.
+/// The committed state of a drive, which includes that of its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It holds shards and gets new ones.
+    Active,
+    /// It has been down for so long that its shards are rebuilt elsewhere. It still counts for the profile.
+    Out,
+    /// Its shards move elsewhere, and it does not count for the profile.
+    Draining,
+}
+
+/// A drive that can hold shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LayoutNode {
-    /// Its number in the cluster.
-    pub number: u16,
+pub struct LayoutDrive {
+    /// The drive.
+    pub id: DriveId,
     /// Its share of the shards, relative to that of others: its capacity in bytes.
     pub weight: u64,
-    /// The node's zone, the widest failure domain.
+    /// Its node's zone, the widest failure domain.
     pub zone: String,
-    /// The node's machine, a failure domain within the zone.
+    /// Its node's machine, a failure domain within the zone.
     pub host: String,
-    /// A draining node gets shards only if no other node can take them.
-    pub draining: bool,
+    /// Its state.
+    pub role: Role,
 }
 
-/// The nodes that new shards go to.
-#[derive(Clone, Debug, Default)]
-pub struct Layout(Vec<LayoutNode>);
+/// The failure domains of a drive, widest first: zone, host and node. Equal numbers mean the same domain.
+pub type Domains = [u16; 3];
 
-/// The numbers of some nodes.
-pub type Nodes = SmallVec<[u16; 8]>;
+/// The drives that have not been removed, and the profile for new blobs.
+#[derive(Clone, Debug)]
+pub struct Layout {
+    /// Ordered by id.
+    drives: Vec<LayoutDrive>,
+    domains: Vec<Domains>,
+    /// The weights for rendezvous hashing; see [`Layout::corrected_weights`].
+    weights: Vec<u64>,
+    /// The number of nodes that have a drive which is not draining.
+    nodes: usize,
+    profile: Profile,
+    is_optimizing: bool,
+    /// For each partition, the positions in `drives`, nearest first. Computed at first use.
+    orders: OnceCell<Box<[Order]>>,
+}
+
+type Order = OnceCell<Box<[u32]>>;
+
+impl Default for Layout {
+    fn default() -> Layout {
+        Layout::new(Vec::new(), None, None)
+    }
+}
 
 impl Layout {
-    /// Creates a layout of these nodes.
-    pub fn new(nodes: Vec<LayoutNode>) -> Layout {
-        Layout(nodes)
+    /// Creates a layout. The `pinned` profile applies if the drives can hold it. Blobs are re-encoded merely to save
+    /// space only if the resulting profile is `optimize_to`.
+    pub fn new(
+        mut drives: Vec<LayoutDrive>,
+        pinned: Option<Profile>,
+        optimize_to: Option<Profile>,
+    ) -> Layout {
+        drives.sort_unstable_by_key(|drive| drive.id);
+        let first = |same: &dyn Fn(&LayoutDrive) -> bool| drives.iter().position(same).unwrap_or(0) as u16;
+        let domains_of = |drive: &LayoutDrive| {
+            let host = first(&|other| other.zone == drive.zone && other.host == drive.host);
+            [first(&|other| other.zone == drive.zone), host, drive.id.node()]
+        };
+        let domains = drives.iter().map(domains_of).collect();
+        let (profile, orders) = (Profile::for_nodes(1), OnceCell::new());
+        let mut layout =
+            Layout { drives, domains, weights: Vec::new(), nodes: 0, profile, is_optimizing: false, orders };
+        let stays = |drive: &LayoutDrive| drive.role != Role::Draining;
+        let nodes = layout.drives_per_node(stays).count();
+        layout.nodes = nodes;
+        layout.profile = pinned.filter(|pinned| layout.allows(*pinned)).unwrap_or(layout.ladder(stays));
+        layout.is_optimizing = optimize_to == Some(layout.profile);
+        layout.weights = layout
+            .corrected_weights()
+            .unwrap_or_else(|| layout.drives.iter().map(|drive| drive.weight).collect());
+        layout
     }
 
-    /// How many nodes there are.
-    pub fn len(&self) -> usize {
-        self.0.len()
+    /// A blob takes at most one shard from each of the widest failure domains, so with plain weights the small domains get more
+    /// than their share. A domain of weight w is among the nearest with a probability of about 1 - e^(-tw) (Rosén 1997,
+    /// "Asymptotic theory for order sampling"); this solves that for w. `None` if every blob needs all of these domains.
+    fn corrected_weights(&self) -> Option<Vec<u64>> {
+        let domain =
+            |level: usize, at: usize| self.domains[at].get(level).map_or(at, |number| usize::from(*number));
+        let sums_at = |level: usize| {
+            let mut sums: BTreeMap<usize, u128> = BTreeMap::new();
+            for (at, drive) in self.drives.iter().enumerate().filter(|(_, drive)| drive.role == Role::Active)
+            {
+                *sums.entry(domain(level, at)).or_default() += u128::from(drive.weight.max(1));
+            }
+            (level, sums)
+        };
+        let (level, sums) = (0..4).map(sums_at).find(|(_, sums)| sums.len() > 1)?;
+        let (shards, total) = (self.profile.shards(), sums.values().sum::<u128>());
+        let corrected = |(at, drive): (usize, &LayoutDrive)| {
+            let Some(sum) = sums.get(&domain(level, at)) else { return 1 };
+            // As a fraction of 2^32. No domain can get more than one shard of every blob.
+            let share = ((sum * shards as u128) << 32) / total;
+            let left_out = (1u128 << 32).saturating_sub(share).clamp(1 << 24, (1 << 32) - 1);
+            let weight = u128::from(minus_log2((left_out << 32) as u64)) << 16;
+            u64::try_from(weight * u128::from(drive.weight) / sum).unwrap_or(u64::MAX)
+        };
+        (2..sums.len()).contains(&shards).then(|| self.drives.iter().enumerate().map(corrected).collect())
     }
 
-    /// Whether the layout has no nodes.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// The drives, ordered by id.
+    pub fn drives(&self) -> &[LayoutDrive] {
+        &self.drives
     }
 
-    /// Returns the numbers of the nodes.
-    pub fn numbers(&self) -> impl Iterator<Item = u16> {
-        self.0.iter().map(|node| node.number)
+    /// Returns a drive's position in [`Layout::drives`]; `None` if it was removed or never existed.
+    pub fn position(&self, id: DriveId) -> Option<usize> {
+        self.drives.binary_search_by_key(&id, |drive| drive.id).ok()
     }
 
-    /// Chooses `shards` of the `reachable` nodes for a blob in this partition, in shard order; all of them if there are
-    /// fewer.
-    pub fn choose(&self, partition: Partition, shards: usize, reachable: impl Fn(u16) -> bool) -> Nodes {
-        let reachable = self.0.iter().filter(|node| reachable(node.number));
-        let mut left: SmallVec<[_; 16]> =
-            reachable.map(|node| (distance(partition, node.number), node)).collect();
-        left.sort_unstable_by(nearer);
-        let mut chosen: SmallVec<[&LayoutNode; 8]> = SmallVec::new();
-        while chosen.len() < shards {
-            let crowding = |node: &LayoutNode| {
-                let in_zone = chosen.iter().filter(|other| other.zone == node.zone);
-                let on_host = in_zone.clone().filter(|other| other.host == node.host).count();
-                (node.draining, in_zone.count(), on_host)
-            };
-            let best = left.iter().enumerate().min_by_key(|(_, (_, node))| crowding(node));
-            let Some(at) = best.map(|(at, _)| at) else { break };
-            chosen.push(left.remove(at).1);
+    /// Returns a drive; `None` if it was removed or never existed.
+    pub fn drive(&self, id: DriveId) -> Option<&LayoutDrive> {
+        self.position(id).map(|at| &self.drives[at])
+    }
+
+    /// Returns the failure domains of the drive at a position.
+    pub fn domains(&self, position: usize) -> Domains {
+        self.domains[position]
+    }
+
+    /// The profile of large blobs while all drives work.
+    pub fn profile(&self) -> Profile {
+        self.profile
+    }
+
+    /// Whether blobs are re-encoded even if that only saves space.
+    pub fn is_optimizing(&self) -> bool {
+        self.is_optimizing
+    }
+
+    /// Whether shards are spread over several nodes, so that every blob must survive the loss of one.
+    pub fn has_several_nodes(&self) -> bool {
+        self.nodes > 1
+    }
+
+    /// Whether an operator may pin this profile: the drives that stay can hold it, and with several nodes it has parity.
+    pub fn allows(&self, profile: Profile) -> bool {
+        profile.is_supported()
+            && (profile.m > 0 || !self.has_several_nodes())
+            && self.fits(profile, |drive| drive.role != Role::Draining)
+    }
+
+    /// Whether the `usable` drives can hold all shards of a profile.
+    pub fn fits(&self, profile: Profile, usable: impl Fn(&LayoutDrive) -> bool) -> bool {
+        let most = self.shards_per_node(profile);
+        self.drives_per_node(usable).map(|drives| drives.min(most)).sum::<usize>() >= profile.shards()
+    }
+
+    /// The maximum number of a blob's shards on one node.
+    pub(super) fn shards_per_node(&self, profile: Profile) -> usize {
+        if self.has_several_nodes() { usize::from(profile.m.max(1)) } else { usize::MAX }
+    }
+
+    /// Returns the number of `usable` drives of each node that has any.
+    fn drives_per_node(&self, usable: impl Fn(&LayoutDrive) -> bool) -> impl Iterator<Item = usize> {
+        let nodes = self.drives.chunk_by(|a, b| a.id.node() == b.id.node());
+        nodes
+            .map(move |drives| drives.iter().filter(|drive| usable(drive)).count())
+            .filter(|count| *count > 0)
+    }
+
+    /// The default profile for the `usable` drives: by their nodes or, on a single node, by their number.
+    fn ladder(&self, usable: impl Fn(&LayoutDrive) -> bool) -> Profile {
+        let nodes = self.drives_per_node(usable);
+        Profile::for_nodes(if self.has_several_nodes() { nodes.count() } else { nodes.sum() })
+    }
+
+    /// Chooses the profile and the drives of a new blob among the `writable` drives. The profile is smaller than
+    /// [`Layout::profile`] if too few are left, and drives that are draining or out are used only if the write would fail otherwise.
+    ///
+    /// Returns `None` if no drive is writable, or only those of one node of several.
+    pub fn place(
+        &self,
+        partition: Partition,
+        writable: impl Fn(DriveId) -> bool,
+    ) -> Option<(Profile, DriveIds)> {
+        let writable: SmallVec<[bool; 64]> = self.drives.iter().map(|drive| writable(drive.id)).collect();
+        [false, true].into_iter().find_map(|uses_any| {
+            let usable_at = |at: usize| writable[at] && (uses_any || self.drives[at].role == Role::Active);
+            let mut profile = self.profile;
+            let mut drives = self.choose(partition, profile, usable_at);
+            if drives.len() < profile.shards() {
+                profile = self.ladder(|drive| self.position(drive.id).is_some_and(usable_at));
+                drives = self.choose(partition, profile, usable_at);
+            }
+            let is_safe = profile.m > 0 || !self.has_several_nodes();
+            (is_safe && drives.len() == profile.shards()).then_some((profile, drives))
+        })
+    }
+
+    /// Chooses drives for the shards of a profile, in shard order, among the `usable` positions; fewer if they do not fit.
+    pub fn choose(&self, partition: Partition, profile: Profile, usable: impl Fn(usize) -> bool) -> DriveIds {
+        let mut chosen: SmallVec<[usize; 8]> = SmallVec::new();
+        while chosen.len() < profile.shards() {
+            let Some(next) = self.best(partition, profile, &chosen, &usable) else { break };
+            chosen.push(next);
         }
-        chosen.iter().map(|node| node.number).collect()
+        chosen.iter().map(|at| self.drives[*at].id).collect()
+    }
+
+    /// Returns the `usable` position that spreads a further shard best, given the positions of the `others`.
+    pub(super) fn best(
+        &self,
+        partition: Partition,
+        profile: Profile,
+        others: &[usize],
+        usable: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
+        let mut best: Option<(Crowding, usize)> = None;
+        let order = self.order(partition).iter().map(|at| *at as usize);
+        for at in order.filter(|at| usable(*at) && !others.contains(at)) {
+            let crowding = self.crowding(profile, at, others);
+            if !crowding.exceeds_node && best.is_none_or(|(least, _)| crowding < least) {
+                best = Some((crowding, at));
+                if crowding == Crowding::default() {
+                    break;
+                }
+            }
+        }
+        best.map(|(_, at)| at)
+    }
+
+    /// Counts the `others` that share a failure domain with the drive at a position.
+    pub(super) fn crowding(&self, profile: Profile, at: usize, others: &[usize]) -> Crowding {
+        let own = self.domains[at];
+        let sharing =
+            |level: usize| others.iter().filter(|other| self.domains[**other][level] == own[level]).count();
+        let shared = [sharing(0), sharing(1), sharing(2)];
+        Crowding { exceeds_node: shared[2] >= self.shards_per_node(profile), shared }
+    }
+
+    fn order(&self, partition: Partition) -> &[u32] {
+        let orders = self.orders.get_or_init(|| vec![OnceCell::new(); PARTITIONS.into()].into());
+        orders[usize::from(partition % PARTITIONS)].get_or_init(|| {
+            let mut order: Vec<(u64, u64, u32)> = self
+                .drives
+                .iter()
+                .zip(&self.weights)
+                .zip(0..)
+                .map(|((drive, weight), at)| (distance(partition, drive.id), *weight, at))
+                .collect();
+            // By distance divided by weight. The sort is stable, so equal drives stay ordered by id.
+            order.sort_by(|(a_distance, a, _), (b_distance, b, _)| {
+                let scaled = |distance: &u64, weight: u64| u128::from(*distance) * u128::from(weight.max(1));
+                scaled(a_distance, *b).cmp(&scaled(b_distance, *a))
+            });
+            order.into_iter().map(|(_, _, at)| at).collect()
+        })
     }
 }
 
-/// Orders two nodes by distance divided by weight, then by number.
-fn nearer(a: &(u64, &LayoutNode), b: &(u64, &LayoutNode)) -> Ordering {
-    let ((a_distance, a), (b_distance, b)) = (a, b);
-    let a_scaled = u128::from(*a_distance) * u128::from(b.weight);
-    let b_scaled = u128::from(*b_distance) * u128::from(a.weight);
-    a_scaled.cmp(&b_scaled).then(a.number.cmp(&b.number))
+/// How many other shards of a blob share the failure domains of a drive. Less is better.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Crowding {
+    /// The node would hold more shards than the profile can lose.
+    exceeds_node: bool,
+    /// By zone, host and node.
+    shared: [usize; 3],
 }
 
 /// Fractional bits of a fixed-point distance.
 const FRACTION_BITS: u32 = 32;
 
-/// The distance of a node from a partition: -log2 of a hash between 0 and 1, and so exponentially distributed.
-fn distance(partition: Partition, node: u16) -> u64 {
-    let hash = mix64(mix64(u64::from(node)) ^ u64::from(partition)) | 1;
-    let whole = hash.leading_zeros();
+/// The distance of a drive from a partition: -log2 of a hash between 0 and 1, and so exponentially distributed.
+fn distance(partition: Partition, drive: DriveId) -> u64 {
+    minus_log2(mix64(mix64(u64::from(drive.0)) ^ u64::from(partition)) | 1)
+}
+
+/// Returns -log2 of a positive fraction of 2^64, with [`FRACTION_BITS`] fractional bits.
+fn minus_log2(fraction: u64) -> u64 {
+    let whole = fraction.leading_zeros();
     // In [1, 2), with 63 fractional bits. Squaring doubles the logarithm, whose next bit is 1 if the square reaches 2.
-    let mut mantissa = hash << whole;
+    let mut mantissa = fraction << whole;
     let mut logarithm = 0;
     for _ in 0..FRACTION_BITS {
         let square = u128::from(mantissa) * u128::from(mantissa);
@@ -108,94 +309,4 @@ fn distance(partition: Partition, node: u16) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::placement::PARTITIONS;
-
-    fn node(number: u16, weight: u64, zone: &str, host: &str) -> LayoutNode {
-        LayoutNode { number, weight, zone: zone.to_owned(), host: host.to_owned(), draining: false }
-    }
-
-    /// Nodes of equal weight, each a machine in one zone.
-    fn equal(numbers: std::ops::RangeInclusive<u16>) -> Vec<LayoutNode> {
-        numbers.map(|number| node(number, 1 << 40, "a", &format!("h{number}"))).collect()
-    }
-
-    fn choose(nodes: Vec<LayoutNode>, partition: Partition, shards: usize) -> Nodes {
-        Layout::new(nodes).choose(partition, shards, |_| true)
-    }
-
-    #[test]
-    fn the_distance_is_a_logarithm() {
-        for (partition, number) in [(0, 1), (17, 2), (4095, 9)] {
-            let hash = mix64(mix64(u64::from(number)) ^ u64::from(partition)) | 1;
-            let exact = 64.0 - (hash as f64).log2();
-            let found = distance(partition, number) as f64 / f64::from(1 << 16) / f64::from(1 << 16);
-            assert!((found - exact).abs() < 1e-6, "{found} for {exact}");
-        }
-    }
-
-    #[test]
-    fn shards_follow_the_weights() {
-        let nodes = vec![node(1, 100, "a", "x"), node(2, 200, "a", "x"), node(3, 300, "a", "x")];
-        let mut first = [0; 4];
-        for partition in 0..PARTITIONS {
-            first[usize::from(choose(nodes.clone(), partition, 1)[0])] += 1;
-        }
-        for (count, share) in first[1..].iter().zip([1, 2, 3]) {
-            let expected = i32::from(PARTITIONS) * share / 6;
-            assert!((count - expected).abs() < expected / 10, "{count} for {expected}");
-        }
-    }
-
-    #[test]
-    fn a_joining_node_displaces_at_most_one_other() {
-        for partition in 0..500 {
-            let (before, after) = (choose(equal(1..=6), partition, 4), choose(equal(1..=7), partition, 4));
-            let kept = before.iter().filter(|node| after.contains(node)).count();
-            assert_eq!(kept, if after.contains(&7) { 3 } else { 4 }, "{before:?} and {after:?}");
-        }
-    }
-
-    #[test]
-    fn an_unreachable_node_is_skipped() {
-        for partition in 0..500 {
-            let layout = Layout::new(equal(1..=6));
-            let all = layout.choose(partition, 5, |_| true);
-            let others = layout.choose(partition, 4, |node| node != all[1]);
-            assert_eq!(others[..], [&all[..1], &all[2..]].concat()[..]);
-            assert_eq!(layout.choose(partition, 5, |node| node < 3).len(), 2);
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn shards_are_spread_over_zones_then_hosts_and_draining_nodes_come_last(
-            places in prop::collection::vec((0..3u8, 0..3u8, any::<bool>(), 1..u64::MAX), 1..12),
-            partition in 0..PARTITIONS,
-            shards in 1..8usize,
-        ) {
-            let nodes: Vec<LayoutNode> = (1..).zip(&places).map(|(number, (zone, host, draining, weight))| {
-                let node = node(number, *weight, &zone.to_string(), &host.to_string());
-                LayoutNode { draining: *draining, ..node }
-            }).collect();
-            let chosen = choose(nodes.clone(), partition, shards);
-            prop_assert_eq!(chosen.len(), shards.min(nodes.len()));
-            let by_number = |number: u16| &nodes[usize::from(number) - 1];
-            for (at, number) in chosen.iter().enumerate() {
-                prop_assert!(!chosen[..at].contains(number), "two shards on node {number}");
-                let earlier: Vec<&LayoutNode> = chosen[..at].iter().map(|number| by_number(*number)).collect();
-                let crowding = |node: &LayoutNode| {
-                    let zone = earlier.iter().filter(|other| other.zone == node.zone).count();
-                    let host =
-                        earlier.iter().filter(|other| (&other.zone, &other.host) == (&node.zone, &node.host));
-                    (node.draining, zone, host.count())
-                };
-                let free = nodes.iter().filter(|node| !chosen[..at].contains(&node.number));
-                prop_assert_eq!(Some(crowding(by_number(*number))), free.map(crowding).min());
-            }
-        }
-    }
-}
+mod tests;

@@ -7,7 +7,12 @@
 //! partition slows only itself and the other users of one core.
 
 pub mod ack;
+#[cfg(test)]
+mod generate;
+pub mod group;
 pub mod layout;
+pub mod plan;
+pub mod redundancy;
 
 use crc_fast::CrcAlgorithm;
 use smallvec::SmallVec;
@@ -20,6 +25,55 @@ pub const PARTITIONS: u16 = 4096;
 
 /// One of the [`PARTITIONS`].
 pub type Partition = u16;
+
+/// Names a drive: the number of its node in the low 16 bits, and its number on that node in the high 16 bits. Drive 0 is
+/// the node's data directory. Numbers are never reused.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct DriveId(pub u32);
+
+/// The drives of a blob's shards, in shard order.
+pub type DriveIds = SmallVec<[DriveId; 8]>;
+
+impl DriveId {
+    /// Stands for a shard that is on no drive. No node has the number 0.
+    pub const NONE: DriveId = DriveId(0);
+    /// The data directory of the node that founded the cluster.
+    pub const FIRST: DriveId = DriveId(1);
+
+    /// The drive with this number on a node.
+    pub const fn new(node: u16, number: u16) -> DriveId {
+        DriveId((number as u32) << 16 | node as u32)
+    }
+
+    /// The number of its node.
+    pub const fn node(self) -> u16 {
+        self.0 as u16
+    }
+
+    /// Its number on its node.
+    pub const fn number(self) -> u16 {
+        (self.0 >> 16) as u16
+    }
+}
+
+impl Ord for DriveId {
+    /// By node, then by number.
+    fn cmp(&self, other: &DriveId) -> std::cmp::Ordering {
+        self.0.rotate_left(16).cmp(&other.0.rotate_left(16))
+    }
+}
+
+impl PartialOrd for DriveId {
+    fn partial_cmp(&self, other: &DriveId) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl std::fmt::Display for DriveId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "drive {} of member {}", self.number(), self.node())
+    }
+}
 
 /// Partition of an object's key and of its blob.
 pub fn partition_of_key(bucket: &str, key: &[u8]) -> Partition {
@@ -56,7 +110,7 @@ pub fn home_core(partition: Partition, cores: usize) -> usize {
 }
 
 /// How a blob is coded: k data shards and m parity shards.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Profile {
     /// Data shards.
     pub k: u8,
@@ -64,8 +118,22 @@ pub struct Profile {
     pub m: u8,
 }
 
+impl std::fmt::Display for Profile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}+{}", self.k, self.m)
+    }
+}
+
 impl Profile {
-    /// The profile of a cluster of `nodes` members (0 counts as 1).
+    /// The largest k and m that an operator can choose.
+    pub const MAX: Profile = Profile { k: 16, m: 8 };
+
+    /// Whether an operator can choose this profile. Without parity there is only one shard.
+    pub const fn is_supported(self) -> bool {
+        self.k > 0 && self.k <= Profile::MAX.k && self.m <= Profile::MAX.m && (self.m > 0 || self.k == 1)
+    }
+
+    /// The default profile for this many nodes, or for a single node with this many drives (0 counts as 1).
     pub const fn for_nodes(nodes: usize) -> Profile {
         match nodes {
             0 | 1 => Profile { k: 1, m: 0 },

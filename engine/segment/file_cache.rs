@@ -15,6 +15,9 @@ use crate::error::{Corrupt, Error, Result};
 use crate::io::{self, File};
 use crate::limits::{CLOSE_IDLE_FILES_MS, MAX_OPEN_FILES};
 
+/// The operation in the error of a segment that cannot be opened.
+pub(crate) const OPEN_A_SEGMENT: &str = "open a segment";
+
 type FileKey = (usize, Class, u32);
 
 /// Open segment files of one core. Ids are never reused, so a handle never shows another segment's bytes to a reader
@@ -25,12 +28,18 @@ pub struct Files {
     open: RefCell<BTreeMap<FileKey, (Rc<File>, u64)>>,
     /// Number of idle checks so far.
     checks: Cell<u64>,
+    limit: usize,
 }
 
 impl Files {
-    /// Creates an empty cache for a node's `data` directory.
+    /// Creates an empty cache for a drive's directory.
     pub fn new(data_dir: impl Into<PathBuf>) -> Files {
-        Files { data_dir: data_dir.into(), open: RefCell::default(), checks: Cell::new(0) }
+        Files::with_limit(data_dir, MAX_OPEN_FILES)
+    }
+
+    /// Creates an empty cache that keeps at most `limit` files open.
+    pub fn with_limit(data_dir: impl Into<PathBuf>, limit: usize) -> Files {
+        Files { data_dir: data_dir.into(), open: RefCell::default(), checks: Cell::new(0), limit }
     }
 
     /// Returns the handle of a segment of `core`, opening it if necessary.
@@ -44,14 +53,14 @@ impl Files {
             return Ok(file.clone());
         }
         let path = segment_path(&self.data_dir, core, class, segment);
-        let file = Rc::new(File::open(&path).await.map_err(|error| Error::io("open a segment", &error))?);
+        let file = Rc::new(File::open(&path).await.map_err(|error| Error::io(OPEN_A_SEGMENT, &error))?);
         self.insert(key, file.clone());
         Ok(file)
     }
 
     pub(super) fn insert(&self, key: FileKey, file: Rc<File>) {
         let mut open = self.open.borrow_mut();
-        if open.len() >= MAX_OPEN_FILES
+        if open.len() >= self.limit
             && let Some(oldest) = open.iter().min_by_key(|(_, (_, used))| *used).map(|(key, _)| *key)
         {
             open.remove(&oldest);

@@ -257,6 +257,14 @@ impl Index {
         found
     }
 
+    /// Returns the locations of all shards and extents of a blob.
+    pub fn slots_of(&self, data_id: DataId) -> impl Iterator<Item = IndexSlot> {
+        let hash = hash(&data_id.0);
+        let table = self.table(hash);
+        let entries = table.probe_run(hash).map(|at| &table.slots[at]);
+        entries.filter(move |entry| entry.id == data_id.0).map(IndexEntry::slot)
+    }
+
     /// Whether the index holds any shard of the blob.
     pub fn contains(&self, data_id: DataId) -> bool {
         let hash = hash(&data_id.0);

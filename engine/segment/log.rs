@@ -56,8 +56,6 @@ pub(super) struct Shared {
     /// Data syncs of extent segments.
     pub(super) syncs: Syncs,
     pub(super) report: RefCell<Report>,
-    /// The store may hold orphans: blobs or extents that no metadata references.
-    pub(super) may_hold_orphans: Cell<bool>,
     /// Set when the writer has ended.
     pub(super) ended: Outcome,
     #[cfg(test)]
@@ -144,7 +142,7 @@ impl Shared {
             reclaiming: Semaphore::new(1),
             syncs: Syncs::default(),
             report: RefCell::default(),
-            may_hold_orphans: Cell::new(false),
+
             ended: Outcome::default(),
             #[cfg(test)]
             fail: Cell::new(None),
@@ -260,7 +258,7 @@ async fn flush(shared: &Rc<Shared>, active: &mut Option<ActiveSegment>, mut batc
             drop(state);
             shared.counters.borrow_mut().failed_batches += 1;
             // The next start may still find the batch's blobs, or the blobs that it should have deleted.
-            shared.may_hold_orphans.set(true);
+            shared.config.disk.note_orphans();
             batch.outcome.set(Err(error));
         }
     }

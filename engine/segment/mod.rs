@@ -36,6 +36,7 @@ use std::sync::Arc;
 
 pub use extent::Reservation;
 pub use file_cache::Files;
+pub(crate) use file_cache::OPEN_A_SEGMENT;
 pub use index::{Index, IndexSlot, Key};
 pub use names::{core_dir, segment_path};
 #[cfg(fuzzing)]
@@ -95,11 +96,11 @@ impl Default for Sizes {
 /// The configuration of a [`Store`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The node's `data` directory, which contains the core's own directory.
+    /// The drive's directory, which contains the store's own directory.
     pub data_dir: PathBuf,
     /// Free-space accounting for the directory's file system, shared by all cores.
     pub disk: Arc<DiskSpace>,
-    /// The core's number.
+    /// The store's number on its drive, which names its directory `core-NN`. Any core may own the store.
     pub core: usize,
     /// The sizes of the segment files.
     pub sizes: Sizes,

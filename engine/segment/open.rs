@@ -88,7 +88,10 @@ fn failed(error: &std::io::Error) -> Error {
 /// Opens a core's directory, creating it if necessary. Returns the shared state and the segment to append to.
 pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSegment>)> {
     let dir = core_dir(&config.data_dir, config.core);
-    io::create_dir_all(&dir).map_err(|error| failed(&error))?;
+    // On a frozen file system, even an attempt to create an existing directory blocks.
+    if !io::file_exists(&dir) {
+        io::create_dir_all(&dir).map_err(|error| failed(&error))?;
+    }
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
     for path in io::read_dir(&dir).map_err(|error| failed(&error))? {
         if let Some((role, id)) = names::parse(&path) {

@@ -110,6 +110,10 @@ impl Shared {
 
     /// Prepares one segment. The caller holds `busy`, so that ids come into use in order.
     async fn prepare(&self) -> Result<PreparedSegment> {
+        // Its path may lead to another drive's files by now.
+        if self.config.disk.missing_cause().is_some() {
+            return Err(Error::Busy("a drive is missing"));
+        }
         if let Some(old) = self.pool.pop() {
             let path = self.dir.join(file_name(Role::Free, old));
             self.pool.starved.set(false);

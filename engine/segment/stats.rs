@@ -50,6 +50,37 @@ pub struct Stats {
     pub free_bytes: u64,
 }
 
+impl Stats {
+    /// Returns the sum of the statistics of two stores. `free_bytes` is that of `other`.
+    pub fn plus(self, other: Stats) -> Stats {
+        Stats {
+            batches: self.batches + other.batches,
+            records: self.records + other.records,
+            bytes: self.bytes + other.bytes,
+            failed_batches: self.failed_batches + other.failed_batches,
+            extent_syncs: self.extent_syncs + other.extent_syncs,
+            log_segments: self.log_segments + other.log_segments,
+            free_log_segments: self.free_log_segments + other.free_log_segments,
+            log_used_bytes: self.log_used_bytes + other.log_used_bytes,
+            log_live_bytes: self.log_live_bytes + other.log_live_bytes,
+            extent_segments: self.extent_segments + other.extent_segments,
+            extent_live_bytes: self.extent_live_bytes + other.extent_live_bytes,
+            extent_free_bytes: self.extent_free_bytes + other.extent_free_bytes,
+            index_entries: self.index_entries + other.index_entries,
+            index_bytes: self.index_bytes + other.index_bytes,
+            compactions: self.compactions + other.compactions,
+            orphans_deleted: self.orphans_deleted + other.orphans_deleted,
+            damaged: self.damaged + other.damaged,
+            batch_sizes: std::array::from_fn(|bucket| self.batch_sizes[bucket] + other.batch_sizes[bucket]),
+            commit_us: [self.commit_us, other.commit_us]
+                .into_iter()
+                .flatten()
+                .reduce(|sum, more| sum + &more),
+            free_bytes: other.free_bytes,
+        }
+    }
+}
+
 /// The store's own counters.
 pub(super) struct Counters {
     pub(super) batches: u64,

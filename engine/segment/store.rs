@@ -27,8 +27,6 @@ use crate::limits::{EXTENT_BYTES, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECOR
 
 /// How often reclaiming checks for work without being notified.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
-/// Number of orphans that are deleted per batch.
-const ORPHANS_PER_BATCH: usize = 1000;
 
 /// One core's store. It is cheap to clone and stays on its core.
 #[derive(Clone)]
@@ -239,7 +237,7 @@ impl Store {
             // Nothing references the blob yet. If this delete fails, the next start collects it as an orphan.
             let data_ids: BTreeSet<DataId> = items.iter().map(|item| item.blob.data_id).collect();
             if let Err(error) = self.delete(&data_ids.into_iter().collect::<Vec<_>>()).await {
-                tracing::warn!(%error, "cannot delete a shard whose sync failed; retrying at next start");
+                tracing::warn!(%error, "cannot delete a shard whose sync failed; orphan collection deletes it");
                 self.note_orphans();
             }
         }
@@ -387,9 +385,14 @@ impl Store {
         self.shared.state.borrow_mut().extents.end_withholding();
     }
 
-    /// Marks a blob as referenced, for orphan garbage collection. Returns whether all of its extents are here.
+    /// Marks a blob as referenced, for orphan garbage collection. Returns whether all of its extents are here, within
+    /// their files.
     pub fn mark(&self, data_id: DataId) -> bool {
-        self.shared.state.borrow_mut().index.mark(data_id)
+        let mut state = self.shared.state.borrow_mut();
+        let is_complete = state.index.mark(data_id);
+        let in_file =
+            |slot: IndexSlot| state.extents.in_file(slot.segment, slot_offset(slot) + u64::from(slot.length));
+        is_complete && state.index.slots_of(data_id).all(|slot| !slot.in_extent || in_file(slot))
     }
 
     /// Removes all marks. Blobs that are stored from now on are marked.
@@ -417,7 +420,7 @@ impl Store {
     /// # Errors
     /// As [`Store::delete`].
     pub async fn delete_orphans(&self, ids: &[DataId]) -> Result<()> {
-        for chunk in ids.chunks(ORPHANS_PER_BATCH) {
+        for chunk in ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
             crate::reach!("orphans-swept");
             self.delete(chunk).await?;
             self.shared.counters.borrow_mut().orphans_deleted += chunk.len() as u64;
@@ -443,12 +446,7 @@ impl Store {
 
     /// Records that this store may hold an orphan: a blob that no metadata will ever reference.
     pub fn note_orphans(&self) {
-        self.shared.may_hold_orphans.set(true);
-    }
-
-    /// Whether this incarnation may leave orphaned blobs or extents, which the next start should garbage-collect.
-    pub fn may_hold_orphans(&self) -> bool {
-        self.shared.may_hold_orphans.get()
+        self.shared.config.disk.note_orphans();
     }
 
     /// Returns a snapshot of the counters.
@@ -481,19 +479,14 @@ impl Store {
         }
     }
 
-    /// Free bytes of the file system, from a cached reading.
-    pub fn disk_free_bytes(&self) -> u64 {
-        self.shared.config.disk.unclaimed_bytes()
+    /// The directory of the segments.
+    pub fn directory(&self) -> &std::path::Path {
+        &self.shared.dir
     }
 
     /// The disk that holds the segments.
     pub fn disk(&self) -> &Arc<io::DiskSpace> {
         &self.shared.config.disk
-    }
-
-    /// Whether the disk recently had no room for new data.
-    pub fn is_full(&self) -> bool {
-        self.shared.config.disk.is_full()
     }
 
     /// Rejects new calls, and returns when all accepted writes are durable and no task uses the directory any more.
@@ -519,9 +512,11 @@ impl Store {
 
 async fn reclaim_loop(shared: Rc<Shared>) {
     let failures = Cell::new(0u32);
-    while !shared.queue.is_closed() {
+    // The path of a missing drive may lead to another drive's files by now.
+    let is_open = || !shared.queue.is_closed() && shared.config.disk.missing_cause().is_none();
+    while is_open() {
         let _ = io::timeout(RECLAIM_EVERY, shared.reclaim.wait()).await;
-        while !shared.queue.is_closed() {
+        while is_open() {
             match shared.reclaim_once().await {
                 Ok(true) => failures.set(0),
                 Ok(false) => break,

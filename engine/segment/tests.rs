@@ -398,13 +398,13 @@ fn a_failed_batch_records_that_the_store_may_hold_orphans() {
     run(async |data| {
         let store = open(data).await;
         put(&store, 1, 1000).await;
-        assert!(!store.may_hold_orphans());
+        assert_eq!(store.disk().orphan_events(), 0);
         store.shared().fail.set(Some(Fail::Sync));
         store.append_blob(blob(2), &[&body(2, 1000)]).await.expect_err("injected");
-        assert!(store.may_hold_orphans());
+        assert!(store.disk().orphan_events() > 0);
         let store = reopen(store, data).await;
         expect(&store, 2, 1000).await;
-        assert!(!store.may_hold_orphans());
+        assert_eq!(store.disk().orphan_events(), 0);
         store.shutdown().await;
     });
 }

@@ -10,26 +10,28 @@ use std::time::Duration;
 
 use prost::Message as _;
 
+use super::drive::StoredShard;
 use super::pin::ShardName;
 use super::server::{
     BlobIds, Failed, ReadBlocks, ShardOp, Shards, Write, blob_message, data_ids_of, message,
 };
-use super::{BlobRef, SmallBlob, deadline};
+use super::{SmallBlob, deadline};
 use crate::budget::BudgetPermit;
 use crate::buf::Buf;
+use crate::drives::UnconfirmedShard;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
 use crate::ids::DataId;
 use crate::limits::{IDS_PER_REQUEST, PEER_TIMEOUT, SMALL_BLOB_BYTES};
-use crate::placement::Partition;
+use crate::placement::{DriveId, Partition};
 use crate::transport::link::{Channel, End, Link, Message};
 use crate::transport::link_pool::Links;
 
-/// A client for the shards on another node.
+/// A client for the shards on a drive of another node.
 #[derive(Clone)]
-pub struct RemoteNode {
-    /// The node's number in the cluster.
-    pub number: u16,
+pub struct RemoteDrive {
+    /// The drive.
+    pub id: DriveId,
     links: Links,
 }
 
@@ -63,24 +65,24 @@ async fn send(channel: &mut Channel, message: Message) -> Result<()> {
     expect(response, ShardOp::Done).and(Err(link_error(end)))
 }
 
-impl RemoteNode {
-    /// Creates a client for the node with this number.
-    pub fn new(number: u16, links: Links) -> RemoteNode {
-        RemoteNode { number, links }
+impl RemoteDrive {
+    /// Creates a client for a drive.
+    pub fn new(id: DriveId, links: Links) -> RemoteDrive {
+        RemoteDrive { id, links }
     }
 
     fn link(&self) -> Result<Link> {
-        self.links.link(self.number).ok_or(Error::Unreachable)
+        self.links.link(self.id.node()).ok_or(Error::Unreachable)
     }
 
     /// Returns how long to wait for a read before hedging it; [`Duration::MAX`] if the node is unreachable.
     pub(super) fn hedge_delay(&self) -> Duration {
-        self.links.hedge_delay(self.number)
+        self.links.hedge_delay(self.id.node())
     }
 
-    /// Whether the node is down or has a faulty disk.
+    /// Whether the node is down or the drive is faulty.
     pub(super) fn is_avoided(&self) -> bool {
-        self.links.link(self.number).is_none_or(|link| link.disk_fault().is_some())
+        self.links.link(self.id.node()).is_none_or(|link| link.drive_status(self.id.number()).fault.is_some())
     }
 
     /// Waits for a step that writes to the peer's disk.
@@ -95,7 +97,7 @@ impl RemoteNode {
 
     /// Stores a small blob. It is durable on return.
     pub(super) async fn store(&self, blob: SmallBlob) -> Result<()> {
-        let store = message(ShardOp::Store, &blob_message(&blob.header), blob.framed);
+        let store = message(ShardOp::Store, &blob_message(self.id, &blob.header), blob.framed);
         self.wait_for_write(pin!(self.call(store, ShardOp::Done))).await.map(drop)
     }
 
@@ -126,9 +128,18 @@ impl RemoteNode {
         wait_for_read(open).await
     }
 
+    /// Asks the node to verify a shard that could not be read.
+    pub(super) async fn report_suspect(&self, shard: UnconfirmedShard) -> Result<()> {
+        let shard =
+            BlobIds { drive: self.id.0, partition: shard.partition.into(), ..BlobIds::all(&[shard.data_id]) };
+        wait_for_read(pin!(self.call(message(ShardOp::Verify, &shard, Buf::empty()), ShardOp::Done)))
+            .await
+            .map(drop)
+    }
+
     /// Deletes blobs of one partition. The delete is durable on return.
     pub(super) async fn delete(&self, partition: Partition, data_ids: &[DataId]) -> Result<()> {
-        let delete = BlobIds { partition: partition.into(), ..BlobIds::all(data_ids) };
+        let delete = BlobIds { drive: self.id.0, partition: partition.into(), ..BlobIds::all(data_ids) };
         let delete = message(ShardOp::Delete, &delete, Buf::empty());
         self.wait_for_write(pin!(self.call(delete, ShardOp::Done))).await.map(drop)
     }
@@ -136,7 +147,7 @@ impl RemoteNode {
 
 /// Writes one shard to another node.
 pub(crate) struct RemoteWriter {
-    node: RemoteNode,
+    drive: RemoteDrive,
     write: Write,
     channel: Option<Channel>,
     /// The memory reservation for the last blocks, which may not have been sent yet.
@@ -145,13 +156,13 @@ pub(crate) struct RemoteWriter {
 
 impl RemoteWriter {
     pub(super) fn new(
-        node: &RemoteNode,
+        drive: &RemoteDrive,
         partition: Partition,
         shard: u8,
         total: Option<u64>,
     ) -> RemoteWriter {
-        let write = Write { partition: partition.into(), shard: shard.into(), total };
-        RemoteWriter { node: node.clone(), write, channel: None, sending: None }
+        let write = Write { drive: drive.id.0, partition: partition.into(), shard: shard.into(), total };
+        RemoteWriter { drive: drive.clone(), write, channel: None, sending: None }
     }
 
     /// Sends `len` bytes of blocks. Waits while the channel's flow-control window is full.
@@ -166,26 +177,27 @@ impl RemoteWriter {
         // After an error the stream is dropped, so that the peer releases the shard's space.
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
-            None => self.node.wait_for_write(pin!(self.open())).await?,
+            None => self.drive.wait_for_write(pin!(self.open())).await?,
         };
-        self.node.wait_for_write(pin!(send(&mut channel, blocks))).await?;
+        self.drive.wait_for_write(pin!(send(&mut channel, blocks))).await?;
         (self.channel, self.sending) = (Some(channel), held);
         Ok(())
     }
 
     async fn open(&self) -> Result<Channel> {
-        self.node.link()?.open(message(ShardOp::Write, &self.write, Buf::empty())).await.map_err(link_error)
+        self.drive.link()?.open(message(ShardOp::Write, &self.write, Buf::empty())).await.map_err(link_error)
     }
 
     /// Makes the shard durable and publishes it. Must not be called after a failed append.
     pub(super) async fn finish(self, blob: BlobHeader) -> Result<()> {
         // A blob of a few blocks leaves some shards empty.
-        let Some(mut channel) = self.channel else { return self.node.link().map(drop) };
+        let Some(mut channel) = self.channel else { return self.drive.link().map(drop) };
         let finish = pin!(async {
-            send(&mut channel, message(ShardOp::Finish, &blob_message(&blob), Buf::empty())).await?;
+            send(&mut channel, message(ShardOp::Finish, &blob_message(self.drive.id, &blob), Buf::empty()))
+                .await?;
             expect(channel.receive().await.map_err(link_error)?, ShardOp::Done).map(drop)
         });
-        self.node.wait_for_write(finish).await
+        self.drive.wait_for_write(finish).await
     }
 }
 
@@ -194,18 +206,16 @@ const MAX_RETRIES: u8 = 2;
 
 /// Reads one shard from another node.
 pub(crate) struct RemoteReader {
-    pub(super) node: RemoteNode,
-    blob: BlobRef,
-    name: ShardName,
+    pub(super) drive: RemoteDrive,
+    pub(super) shard: StoredShard,
     /// The channel that pins the shard for as long as it is open.
     hold: RefCell<Option<Channel>>,
     retries: Cell<u8>,
 }
 
 impl RemoteReader {
-    pub(super) fn new(node: &RemoteNode, blob: BlobRef, index: u8) -> RemoteReader {
-        let (hold, moves) = (RefCell::default(), Cell::default());
-        RemoteReader { node: node.clone(), blob, name: ShardName::of(&blob, index), hold, retries: moves }
+    pub(super) fn new(drive: &RemoteDrive, shard: StoredShard) -> RemoteReader {
+        RemoteReader { drive: drive.clone(), shard, hold: RefCell::default(), retries: Cell::default() }
     }
 
     /// Pins the shard until this reader is dropped.
@@ -217,7 +227,7 @@ impl RemoteReader {
         if self.hold.borrow().is_some() {
             return Ok(());
         }
-        let channel = self.node.pin(&[self.name]).await?;
+        let channel = self.drive.pin(&[self.shard.name]).await?;
         // A concurrent read may have pinned it first.
         self.hold.borrow_mut().get_or_insert(channel);
         Ok(())
@@ -225,16 +235,19 @@ impl RemoteReader {
 
     /// Reads blocks that lie in one extent.
     pub(super) async fn read(&self, stripes: Range<u64>) -> Result<Buf> {
-        if self.blob.size > SMALL_BLOB_BYTES as u64 {
+        if self.shard.blob.size > SMALL_BLOB_BYTES as u64 {
             // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
             self.hold().await.or_else(|error| if error == NO_CHANNEL { Ok(()) } else { Err(error) })?;
         }
-        let len = self.blob.framed(self.name.shard, &stripes);
-        let read =
-            ReadBlocks { shard: Some(BlobIds::one(self.name)), start: stripes.start, bytes: len as u64 };
-        let _timed = self.node.links.time_read(self.node.number);
+        let len = self.shard.blob.framed(self.shard.name.shard, &stripes);
+        let read = ReadBlocks {
+            shard: Some(BlobIds::one(self.shard.name)),
+            start: stripes.start,
+            bytes: len as u64,
+        };
+        let _timed = self.drive.links.time_read(self.drive.id.node());
         let read = message(ShardOp::Read, &read, Buf::empty());
-        let blocks = wait_for_read(pin!(self.node.call(read, ShardOp::Blocks))).await?;
+        let blocks = wait_for_read(pin!(self.drive.call(read, ShardOp::Blocks))).await?;
         if blocks.bulk.len() == len { Ok(blocks.bulk) } else { Err(Corrupt::Short.into()) }
     }
 
@@ -242,6 +255,6 @@ impl RemoteReader {
     pub(super) fn should_retry(&self, error: &Error) -> bool {
         let moved = matches!(error, Error::Corrupt(_) | Error::NotFound);
         self.retries.set(self.retries.get().saturating_add(1));
-        moved && self.blob.size <= SMALL_BLOB_BYTES as u64 && self.retries.get() <= MAX_RETRIES
+        moved && self.shard.blob.size <= SMALL_BLOB_BYTES as u64 && self.retries.get() <= MAX_RETRIES
     }
 }

@@ -1,53 +1,76 @@
-//! Records the missing and corrupt shards that reads find, for repair, the metrics and the log.
+//! Reports the missing and corrupt shards that reads find: to the shard's node, which verifies it and records the damage
+//! in the metadata, and to the metrics and the log.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use super::ByteStore;
+use super::{ByteStore, Drive, ShardReader};
+use crate::drives::UnconfirmedShard;
 use crate::error::Error;
-use crate::ids::DataId;
+use crate::io::{Instant, now, spawn};
 
-/// Maximum number of damaged blobs that a core remembers until the next repair scan. Later reads find the rest again.
-const DAMAGED_BLOBS: usize = 1000;
+/// A core reports the same shard at most once in this time, because each report makes its node read the whole shard.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of shards that a core reports in [`REPORT_INTERVAL`]. Later reads or the scrub find the rest.
+const MAX_REPORTS: usize = 1000;
+
+/// The shards that a core has recently reported.
+#[derive(Default)]
+pub(super) struct Reported {
+    shards: BTreeSet<UnconfirmedShard>,
+    since: Instant,
+}
+
+impl Reported {
+    fn admit(&mut self, shard: UnconfirmedShard) -> bool {
+        if self.since.elapsed() > REPORT_INTERVAL {
+            *self = Reported { shards: BTreeSet::new(), since: now() };
+        }
+        self.shards.len() < MAX_REPORTS && self.shards.insert(shard)
+    }
+}
 
 impl ByteStore {
-    /// Queues a blob for repair because a read found one of its shards missing or corrupt.
-    pub fn note_damaged(&self, blob: DataId) {
-        let mut damaged = self.0.damaged.borrow_mut();
-        if damaged.len() < DAMAGED_BLOBS && damaged.insert(blob) {
-            tracing::warn!(%blob, "a shard is missing or corrupt; the blob is queued for repair");
-        }
-    }
-
-    /// Whether reads have found damaged blobs.
-    pub fn has_damaged_blobs(&self) -> bool {
-        !self.0.damaged.borrow().is_empty()
-    }
-
-    /// The blobs that reads found damaged.
-    pub fn damaged(&self) -> BTreeSet<DataId> {
-        self.0.damaged.borrow().clone()
-    }
-
-    /// Removes a blob from the repair queue: it was repaired, or is beyond repair.
-    pub fn forget_damaged(&self, blob: DataId) {
-        self.0.damaged.borrow_mut().remove(&blob);
-    }
-
     /// Number of corrupt blocks that reads on this core have found.
     pub fn corrupt_reads(&self) -> u64 {
         self.0.corrupt_reads.get()
     }
 
-    /// Logs and counts a failed shard read. The client may not notice the failure if another shard replaces it.
-    pub(crate) fn note_failed_read(&self, blob: DataId, error: &Error) {
+    /// Logs and counts a failed read of a shard, and asks the shard's node to verify it. The client may not notice the
+    /// failure if another shard replaces it.
+    pub(crate) fn note_failed_read(&self, shard: &ShardReader, error: &Error) {
+        let (drive, blob) = (shard.drive(), shard.blob().data_id);
         match error {
             Error::Corrupt(_) => {
                 self.0.corrupt_reads.set(self.0.corrupt_reads.get() + 1);
-                tracing::error!(%blob, %error, "read a corrupt shard; check the disks");
+                tracing::error!(%blob, drive = %drive.id(), %error, "read a corrupt shard; check the drive");
             }
-            // The blob may just have been deleted, and a peer that goes down is logged once.
-            Error::NotFound | Error::Unreachable | Error::Closed => {}
-            _ => tracing::warn!(%blob, %error, "cannot read a shard"),
+            // The shard may just have been deleted or moved.
+            Error::NotFound => {}
+            Error::Io { .. } => tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard"),
+            // A peer that goes down is logged once.
+            Error::Unreachable | Error::Closed => return,
+            _ => return tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard"),
+        }
+        let suspect =
+            UnconfirmedShard { drive: drive.id(), partition: shard.blob().partition, data_id: blob };
+        if shard.is_known_damaged() || !self.0.reported.borrow_mut().admit(suspect) {
+            return;
+        }
+        match drive {
+            Drive::Local(_) => self.add_suspect(suspect),
+            Drive::Remote(drive) => drop(spawn(async move {
+                if let Err(error) = drive.report_suspect(suspect).await {
+                    tracing::warn!(%blob, drive = %drive.id, %error, "cannot report a shard that failed to read");
+                }
+            })),
+        }
+    }
+
+    /// Queues a shard of this node for verification.
+    pub(super) fn add_suspect(&self, shard: UnconfirmedShard) {
+        if !self.0.drives.suspects.add(shard) {
+            tracing::warn!(drive = %shard.drive, "too many shards wait for verification; run `hamster scrub`");
         }
     }
 }

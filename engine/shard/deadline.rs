@@ -2,19 +2,18 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use super::ByteStore;
+use super::LocalDrive;
 use crate::error::{Error, Result};
-use crate::io::{DiskFault, DiskSpace, sleep};
+use crate::io::{DiskSpace, sleep};
 use crate::limits::DISK_TIMEOUT;
 
 /// How often a wait checks whether to abort.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-const DISK_STALLED: Error = Error::Busy("the disk of this node does not respond");
+pub(super) const DISK_STALLED: Error = Error::Busy("a disk of this node does not respond");
 
 /// Waits for `operation`. Returns `None` after `limit`, or soon after `should_abort` becomes true. A pause of this
 /// process counts as one interval.
@@ -39,39 +38,40 @@ pub(super) async fn wait<F: Future>(
     .await
 }
 
-impl ByteStore {
-    /// This node's disk.
-    pub(crate) fn disk(&self) -> &Arc<DiskSpace> {
-        self.home().segments().disk()
-    }
+/// Waits for an operation that writes to a disk.
+pub(super) async fn wait_for_write<F: Future>(disk: &DiskSpace, write: Pin<&mut F>) -> Result<F::Output> {
+    wait(write, DISK_TIMEOUT, || disk.is_hung()).await.ok_or(DISK_STALLED)
+}
 
-    /// Refuses work that would only queue up behind a hung disk.
+impl LocalDrive {
+    /// Refuses work for a missing drive, or work that would only queue up behind a hung drive.
     pub(super) fn check_disk(&self) -> Result<()> {
-        if self.disk().fault() == Some(DiskFault::Hung) { Err(DISK_STALLED) } else { Ok(()) }
+        if self.disk().is_hung() { Err(DISK_STALLED) } else { self.check_present() }
     }
 
-    /// Waits for an operation that writes to this node's disk.
+    /// Waits for an operation that writes to this drive.
     ///
     /// # Errors
-    /// [`Error::Busy`] once the disk is hung, or after [`DISK_TIMEOUT`]. The write may still happen.
+    /// [`Error::Busy`] once the drive is hung, or after [`DISK_TIMEOUT`]. The write may still happen.
     pub async fn wait_for_write<F: Future>(&self, write: Pin<&mut F>) -> Result<F::Output> {
-        wait(write, DISK_TIMEOUT, || self.check_disk().is_err()).await.ok_or(DISK_STALLED)
+        wait_for_write(self.disk(), write).await
     }
 
-    /// Waits for a task that writes to this node's disk.
+    /// Waits for a task that writes to this drive.
     pub(crate) async fn wait_for_task<T>(&self, task: impl Future<Output = Option<T>>) -> Result<T> {
         self.wait_for_write(pin!(task)).await?.ok_or(Error::Closed)
     }
 
-    /// Waits for a read from this node's disk. A frozen file system still serves reads, so a hung disk is tried until one
-    /// read has timed out. The kernel keeps the buffer of such a read, so no more are started.
+    /// Waits for a read from this drive. A frozen file system still serves reads, so a hung drive is tried until one read
+    /// has timed out. The kernel keeps the buffer of such a read, so no more are started.
     pub(super) async fn wait_for_read<F: Future>(&self, read: Pin<&mut F>) -> Result<F::Output> {
-        if self.0.read_timed_out.get() {
+        let timed_out = &self.state().read_timed_out;
+        if timed_out.get() {
             self.check_disk()?;
-            self.0.read_timed_out.set(false);
+            timed_out.set(false);
         }
         wait(read, DISK_TIMEOUT, || false).await.ok_or_else(|| {
-            self.0.read_timed_out.set(true);
+            timed_out.set(true);
             DISK_STALLED
         })
     }

@@ -5,20 +5,18 @@ use std::iter::repeat_n;
 
 use smallvec::SmallVec;
 
-use super::{BlobRef, InFlightGuard, Node, Placement, SmallBlob};
+use super::{BlobRef, Drive, InFlightGuard, Placement, SmallBlob};
 use crate::error::{Error, Result};
 use crate::io::{self, JoinHandle, oneshot};
-use crate::placement::Profile;
-use crate::placement::ack::{Decision, ShardState, decide};
-use crate::placement::layout::Nodes;
+use crate::placement::ack::{Decision, ShardState, decide, survives_node_loss};
+use crate::placement::{DriveId, DriveIds, Profile};
 
-/// A blob that is durable on its nodes but not yet referenced by a metadata record. Dropping this deletes the blob,
+/// A blob that is durable on its drives but not yet referenced by a metadata record. Dropping this deletes the blob,
 /// unless [`Durable::keep`] is called first.
 pub struct Durable {
     placement: Placement,
     blob: BlobRef,
-    /// The numbers of the nodes that have its shards, with 0 for a shard that is missing.
-    nodes: Nodes,
+    drives: DriveIds,
     kept: bool,
     /// Protects the shards from orphan garbage collection.
     in_flight: Option<InFlightGuard>,
@@ -27,8 +25,7 @@ pub struct Durable {
 impl Durable {
     /// Creates the guard for a blob whose shards are stored or about to be.
     pub(crate) fn new(placement: Placement, blob: BlobRef, in_flight: Option<InFlightGuard>) -> Durable {
-        let nodes = placement.numbers().iter().copied().take(blob.profile.shards()).collect();
-        Durable { placement, blob, nodes, kept: false, in_flight }
+        Durable { drives: placement.drive_ids(blob.profile), placement, blob, kept: false, in_flight }
     }
 
     /// The blob's id and layout.
@@ -36,16 +33,21 @@ impl Durable {
         self.blob
     }
 
-    /// The numbers of the nodes that have the shards, in order, with 0 for a missing shard. Empty on a single node.
-    pub fn nodes(&self) -> &[u16] {
-        &self.nodes
+    /// The drives that have the shards, in order, with [`DriveId::NONE`] for a missing shard.
+    pub fn drives(&self) -> &[DriveId] {
+        &self.drives
+    }
+
+    /// Whether the blob counts as in flight only until this is dropped, so that its commit must be awaited to the end.
+    pub fn is_tracked(&self) -> bool {
+        self.in_flight.is_some()
     }
 
     /// Records which shards are missing: bit i is shard i.
     pub(crate) fn set_missing(&mut self, missing: u64) {
-        for (shard, node) in self.nodes.iter_mut().enumerate() {
+        for (shard, drive) in self.drives.iter_mut().enumerate() {
             if missing & 1 << shard != 0 {
-                *node = 0;
+                *drive = DriveId::NONE;
             }
         }
     }
@@ -83,38 +85,38 @@ impl Drop for Durable {
     }
 }
 
-/// Deletes an unreferenced blob from all of its nodes. If that fails, orphan garbage collection does so after a
-/// restart.
+/// Deletes an unreferenced blob from all of its drives. If that fails, orphan garbage collection deletes it.
 async fn delete(placement: &Placement, blob: BlobRef) {
-    for node in &placement.nodes()[..blob.profile.shards()] {
-        let Err(error) = node.delete(blob.partition, vec![blob.data_id]).await else { continue };
+    for drive in &placement.drives()[..blob.profile.shards()] {
+        let Err(error) = drive.delete(blob.partition, vec![blob.data_id]).await else { continue };
         if error != Error::Unreachable {
-            tracing::warn!(blob = %blob.data_id, %error, "cannot delete a shard of an abandoned write");
+            tracing::warn!(blob = %blob.data_id, drive = %drive.id(), %error, "cannot delete a shard of an abandoned write");
         }
-        if let Node::Local(bytes) = node {
-            bytes.home().segments().note_orphans();
+        if let Drive::Local(drive) = drive {
+            drive.disk().note_orphans();
         }
     }
 }
 
 impl Placement {
-    /// Stores the copies of a small blob concurrently, on as many nodes as its profile requires. If this fails or the
+    /// Stores the copies of a small blob concurrently, on as many drives as its profile requires. If this fails or the
     /// caller stops waiting, the blob is deleted again.
     ///
     /// # Errors
-    /// Those of [`ByteStore::store`](super::ByteStore::store); [`Error::Busy`] if too few copies became durable.
+    /// Those of [`super::LocalDrive::store`]; [`Error::Busy`] if too few copies became durable.
     pub async fn store(self, blob: SmallBlob) -> Result<Durable> {
         let (sender, stored) = oneshot();
         io::spawn(async move {
             let (name, guard) = (blob.blob_ref(), self.track_in_flight(blob.header.data_id));
             let mut stored = Durable::new(self, name, guard);
             let profile = stored.blob.profile;
-            let nodes = stored.placement.nodes().iter().cloned();
-            let copies = nodes
+            let drives = stored.placement.drives().iter().cloned();
+            let copies = drives
                 .zip(repeat_n(blob, profile.shards()))
-                .map(|(node, copy)| io::spawn(async move { node.store(copy).await }));
+                .map(|(drive, copy)| io::spawn(async move { drive.store(copy).await }));
             let copies = copies.collect();
-            sender.send(all_durable(profile, copies).await.map(|missing| {
+            let durable = all_durable(profile, &stored.drives, copies).await;
+            sender.send(durable.map(|missing| {
                 stored.set_missing(missing);
                 stored
             }));
@@ -124,11 +126,11 @@ impl Placement {
 }
 
 /// Converts the error of one shard into the error of the whole write. With several shards, a disk error becomes
-/// retryable, because the next attempt skips a node whose disk is full or keeps failing.
+/// retryable, because the next attempt skips a drive that is full or keeps failing.
 pub(crate) fn failure_of_shard(error: Error, shards: usize) -> Error {
     match error {
-        Error::Full if shards > 1 => Error::Busy("the disk of a node is full"),
-        Error::Io { .. } if shards > 1 => Error::Busy("the disk of a node failed"),
+        Error::Full if shards > 1 => Error::Busy("a drive is full"),
+        Error::Io { .. } if shards > 1 => Error::Busy("a drive failed"),
         error => error,
     }
 }
@@ -147,6 +149,7 @@ pub(crate) fn log_failed_shard(error: &Error) {
 /// The error of the first shard that failed; [`Error::Busy`] if too few are durable.
 pub(crate) async fn all_durable(
     profile: Profile,
+    drives: &[DriveId],
     shards: SmallVec<[JoinHandle<Result<()>>; 1]>,
 ) -> Result<u64> {
     let mut states: SmallVec<[ShardState; 8]> = SmallVec::new();
@@ -159,7 +162,9 @@ pub(crate) async fn all_durable(
         failed = failed.or(error);
     }
     match decide(profile, &states) {
-        Decision::Acknowledge { missing } => Ok(missing),
+        Decision::Acknowledge { missing } if missing == 0 || survives_node_loss(profile, drives, missing) => {
+            Ok(missing)
+        }
         _ => Err(failed.map_or(Error::Busy("too few shards are durable"), |error| {
             failure_of_shard(error, states.len())
         })),

@@ -2,17 +2,20 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::rc::Rc;
+use std::sync::Arc;
 
-use super::{BlobRef, ByteStore, ByteStoreInit, Home, Node, Placement, Result, mesh_inits};
+use super::{
+    BlobRef, ByteStore, ByteStoreInit, Drive, Holder, Home, LocalDrive, Placement, Result, mesh_inits,
+};
 use crate::blob::read::BlobReader;
 use crate::blob::write::{BlobWriter, Finished};
 use crate::buf::Buf;
+use crate::drives::{DriveConfig, NodeDrives, UnconfirmedShard};
 use crate::hash::{Digests, Plan};
 use crate::ids::DataId;
 use crate::io;
-use crate::placement::Partition;
-use crate::segment::{Config, Files, Sizes, Store};
+use crate::placement::{Partition, Profile};
+use crate::segment::{Config, Location, Sizes};
 
 pub(crate) fn directory() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory")
@@ -23,23 +26,74 @@ pub(crate) fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at as u32).wrapping_mul(0x9e37_79b1).to_be_bytes()[1]).collect()
 }
 
-pub(crate) async fn start(core: usize, directory: &Path, init: ByteStoreInit) -> ByteStore {
-    let config = Config {
-        sizes: Sizes { log_segment_bytes: 4 << 20, ..Sizes::default() },
-        reserve_bytes: 1 << 20,
-        background: false,
-        ..Config::new(&io::DiskSpace::new(directory), core)
+/// Opens one core's stores, with small segments and no background work.
+pub(crate) async fn open(init: ByteStoreInit, drives: Arc<NodeDrives>) -> ByteStore {
+    let sizes = Sizes { log_segment_bytes: 4 << 20, ..Sizes::default() };
+    let configure = |config| Config { sizes, reserve_bytes: 1 << 20, background: false, ..config };
+    ByteStore::open(init, drives, configure).await.expect("opened")
+}
+
+/// Starts a node with one core and one drive.
+pub(crate) async fn start(node: u16, directory: &Path) -> ByteStore {
+    let drives = NodeDrives::single(node, 1, io::DiskSpace::new(directory));
+    open(mesh_inits(1).pop().expect("one"), drives).await
+}
+
+/// Describes node 1 with drives 1 to `count` in subdirectories, each with this many stores.
+pub(crate) fn drives_in(directory: &Path, count: u16, stores: u16, cores: usize) -> Arc<NodeDrives> {
+    let drive = |number: u16| {
+        let path = directory.join(number.to_string());
+        std::fs::create_dir_all(&path).expect("created");
+        DriveConfig { number, disk: io::DiskSpace::new(path), stores }
     };
-    let store = Store::open(config).await.expect("store");
-    ByteStore::start(init, Home::new(core, store), Rc::new(Files::new(directory)))
+    NodeDrives::new(1, cores, io::DiskSpace::new(directory), (1..=count).map(drive).collect())
+}
+
+impl ByteStore {
+    /// The first drive, which is the only one in most tests.
+    pub(crate) fn first_drive(&self) -> LocalDrive {
+        self.drives().next().expect("a drive")
+    }
+
+    /// This core's first store.
+    pub(crate) fn home(&self) -> &Home {
+        self.homes().next().expect("a store")
+    }
+
+    /// Takes the shards that reads have reported.
+    pub(crate) fn take_suspects(&self) -> Vec<UnconfirmedShard> {
+        let suspects = &self.node_drives().suspects;
+        suspects.first(usize::MAX).into_iter().inspect(|shard| suspects.remove(shard)).collect()
+    }
+}
+
+impl From<ByteStore> for Drive {
+    fn from(node: ByteStore) -> Drive {
+        Drive::Local(node.first_drive())
+    }
+}
+
+impl From<ByteStore> for Holder {
+    fn from(node: ByteStore) -> Holder {
+        Drive::from(node).into()
+    }
+}
+
+/// The shards of a blob that has never moved, one on each of these nodes.
+pub(crate) fn holders(nodes: &[ByteStore]) -> Vec<Holder> {
+    nodes.iter().cloned().map(Holder::from).collect()
+}
+
+/// Places one shard on each of these nodes.
+pub(crate) fn place(profile: Profile, nodes: &[ByteStore]) -> Result<Placement> {
+    Placement::over(&nodes[0], profile, nodes.iter().cloned().map(Drive::from))
 }
 
 /// Runs a test on one core.
 pub(crate) fn on_one_core<T, F: Future<Output = T>>(test: impl FnOnce(ByteStore) -> F) -> T {
     let directory = directory();
     io::block_on(async {
-        let init = mesh_inits(1).pop().expect("one");
-        let bytes = start(0, directory.path(), init).await;
+        let bytes = start(1, directory.path()).await;
         let result = test(bytes.clone()).await;
         bytes.home().segments().shutdown().await;
         result
@@ -63,7 +117,7 @@ pub(crate) async fn fill(writer: &mut BlobWriter, payload: &[u8], step: usize) -
 
 /// Creates a reader for a range of a blob whose only shard is on this node.
 pub(crate) fn reader(bytes: &ByteStore, blob: BlobRef, range: Range<u64>) -> BlobReader {
-    BlobReader::new(bytes, &[Node::Local(bytes.clone())], &bytes.budget().holder(), blob, None, range)
+    BlobReader::new(bytes, &[bytes.clone().into()], &bytes.budget().holder(), blob, None, range)
 }
 
 pub(crate) async fn write(
@@ -77,7 +131,7 @@ pub(crate) async fn write(
     let plan = Plan { md5: true, ..Plan::default() };
     let mut writer = BlobWriter::new(
         bytes,
-        Placement::local(bytes),
+        Placement::local(&bytes.first_drive()),
         &bytes.budget().holder(),
         partition,
         DataId([id; 16]),
@@ -97,8 +151,8 @@ pub(crate) async fn keep(finished: Finished) -> BlobRef {
 }
 
 /// Changes one byte of a file at an offset.
-pub(crate) async fn flip(bytes: &ByteStore, core: usize, at: &crate::segment::Location, offset: u64) {
-    let file = bytes.files().get(core, at.class, at.segment).await.expect("open");
+pub(crate) async fn flip(drive: &LocalDrive, store: usize, at: &Location, offset: u64) {
+    let file = drive.files().get(store, at.class, at.segment).await.expect("open");
     let position = at.offset + offset;
     let page = file.read_at(io::align_down(position), io::ALIGNMENT).await.expect("read");
     let mut changed = Buf::with_capacity(io::ALIGNMENT);

@@ -1,12 +1,15 @@
-//! Executes shard operations (store, reserve, publish, locate, delete) on this core's own segment files.
+//! Executes shard operations (store, reserve, publish, locate, delete) on a store that this core owns.
 
+use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use crossbeam::queue::SegQueue;
 
 use super::lease::{Returned, Returns};
-use super::{Hold, LocatedShard, MeshResponse, Reply, Request, ReservedSpace, SmallBlob, WrittenExtent};
+use super::{
+    Hold, LocatedShard, MeshResponse, Reply, Request, ReservedSpace, SmallBlob, WrittenExtent, deadline,
+};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io;
@@ -19,12 +22,13 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer may not overwrite a shard.
 pub(super) const ALREADY_STORED: Error = Error::Invalid("a shard with this data id is stored already");
 
-/// This core's segment store, in its role as the home core (owner) of some partitions. Cheap to clone.
+/// A store of one drive, on the core that owns it (its home core). Cheap to clone.
 #[derive(Clone)]
 pub struct Home(Rc<Inner>);
 
 struct Inner {
-    core: usize,
+    /// The store's number on its drive.
+    number: usize,
     store: Store,
     returns: Returns,
 }
@@ -52,14 +56,14 @@ async fn release_periodically(inner: Weak<Inner>) {
 }
 
 impl Home {
-    /// Wraps the open store of core `core`.
-    pub fn new(core: usize, store: Store) -> Home {
-        let inner = Rc::new(Inner { core, store, returns: Returns::new(SegQueue::new()) });
+    /// Wraps the open store with this number on its drive.
+    pub fn new(number: usize, store: Store) -> Home {
+        let inner = Rc::new(Inner { number, store, returns: Returns::new(SegQueue::new()) });
         io::spawn(release_periodically(Rc::downgrade(&inner)));
         Home(inner)
     }
 
-    /// Opens the segments of a core.
+    /// Opens a store.
     ///
     /// # Errors
     /// Those of [`Store::open`].
@@ -88,25 +92,55 @@ impl Home {
         if let Request::Locate { data_id, shard, hold } = request {
             return replier.send(MeshResponse::Bytes(self.locate(data_id, shard, hold).map(Reply::Located)));
         }
-        let home = self.clone();
+        let (home, disk) = (self.clone(), self.0.store.disk().clone());
+        if disk.is_hung() {
+            return replier.send(MeshResponse::Bytes(Err(deadline::DISK_STALLED)));
+        }
         io::spawn(async move {
-            let reply = match request {
-                Request::StoreNew(blob) if home.0.store.locate(blob.header.data_id, 0).is_ok() => {
-                    Err(ALREADY_STORED)
+            let mut operation = pin!(home.execute(request));
+            // The reply frees one of the caller's permits, which requests for other drives need too.
+            match deadline::wait_for_write(&disk, operation.as_mut()).await {
+                Ok(reply) => replier.send(MeshResponse::Bytes(reply)),
+                Err(error) => {
+                    replier.send(MeshResponse::Bytes(Err(error)));
+                    if let Err(error) = operation.await {
+                        tracing::warn!(%error, "an operation on a hung drive failed after its timeout");
+                    }
+                    disk.note_orphans();
                 }
-                Request::Store(blob) | Request::StoreNew(blob) => {
-                    let _writer = home.writer();
-                    home.store(&blob).await.map(Reply::Stored)
-                }
-                Request::Reserve { bytes } => home.reserve(bytes).await.map(Reply::Reserved),
-                Request::Publish(extents) => home.publish(extents).await.map(|()| Reply::Published),
-                Request::Delete(data_ids) => home.delete(&data_ids).await.map(|()| Reply::Deleted),
-                Request::Locate { data_id, shard, hold } => {
-                    home.locate(data_id, shard, hold).map(Reply::Located)
-                }
-            };
-            replier.send(MeshResponse::Bytes(reply));
+            }
         });
+    }
+
+    async fn execute(&self, request: Request) -> Result<Reply> {
+        let store = &self.0.store;
+        match request {
+            Request::StoreNew(blob) if store.locate(blob.header.data_id, 0).is_ok() => Err(ALREADY_STORED),
+            Request::Store(blob) | Request::StoreNew(blob) => {
+                let _writer = self.writer();
+                self.store(&blob).await.map(Reply::Stored)
+            }
+            Request::Reserve { bytes } => self.reserve(bytes).await.map(Reply::Reserved),
+            Request::Publish(extents) => self.publish(extents).await.map(|()| Reply::Done),
+            Request::Delete(data_ids) => self.delete(&data_ids).await.map(|()| Reply::Done),
+            Request::Locate { data_id, shard, hold } => self.locate(data_id, shard, hold).map(Reply::Located),
+            Request::DeleteOrphans(data_ids) => store.delete_orphans(&data_ids).await.map(|()| Reply::Done),
+            Request::Unmark => {
+                store.unmark().await;
+                Ok(Reply::Done)
+            }
+            Request::Mark(mut data_ids) => {
+                data_ids.retain(|data_id| !store.mark(*data_id));
+                Ok(Reply::Blobs(data_ids))
+            }
+            Request::Unmarked => Ok(Reply::Blobs(store.unmarked().await)),
+            Request::Withhold(is_needed) => {
+                if !is_needed {
+                    store.end_withholding();
+                }
+                Ok(Reply::Withholds(store.withholds_space()))
+            }
+        }
     }
 
     /// Registers an active writer with group commit, until the result is dropped.
@@ -123,13 +157,13 @@ impl Home {
     pub async fn reserve(&self, bytes: u64) -> Result<ReservedSpace> {
         self.release_leases();
         let at = self.0.store.reserve(bytes).await?;
-        Ok(ReservedSpace::new(self.0.core, at, &self.0.returns))
+        Ok(ReservedSpace::new(self.0.number, at, &self.0.returns))
     }
 
     /// Publishes the extents of one shard. They are durable on return.
     pub async fn publish(&self, extents: Vec<WrittenExtent>) -> Result<()> {
-        if extents.iter().any(|extent| extent.space.core != self.0.core) {
-            return Err(Error::Invalid("cannot publish an extent of another core"));
+        if extents.iter().any(|extent| extent.space.store != self.0.number) {
+            return Err(Error::Invalid("cannot publish an extent of another store"));
         }
         let _writer = self.writer();
         let items: Vec<PublishItem> = extents
@@ -153,7 +187,7 @@ impl Home {
         if held && !self.0.store.pin(&locations) {
             return Err(Error::NotFound);
         }
-        Ok(LocatedShard::new(self.0.core, locations, held.then_some(&self.0.returns)))
+        Ok(LocatedShard::new(self.0.number, locations, held.then_some(&self.0.returns)))
     }
 
     /// Deletes blobs. The delete is durable on return.

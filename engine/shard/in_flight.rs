@@ -33,11 +33,6 @@ impl InFlightWrites {
         self.0.watermark.set(self.0.watermark.get().max(number(&blob) + 1));
     }
 
-    /// Returns the individually tracked blobs.
-    pub(crate) fn all(&self) -> Vec<DataId> {
-        self.0.held.borrow().iter().copied().collect()
-    }
-
     /// Returns the subset of `blobs` that is in flight. This core must have created them.
     pub(crate) fn filter(&self, mut blobs: Vec<DataId>) -> Vec<DataId> {
         let held = self.0.held.borrow();
@@ -83,7 +78,7 @@ mod tests {
         writes.track(two).keep();
         assert_eq!(writes.filter(vec![two, one]), [two, one]);
         drop(held);
-        assert_eq!((writes.filter(vec![one, two]), writes.all()), (vec![two], vec![two]));
+        assert_eq!(writes.filter(vec![one, two]), [two]);
     }
 
     #[test]

@@ -27,16 +27,16 @@ pub(super) type Returns = Arc<SegQueue<Returned>>;
 /// Space reserved for one extent. Dropping it releases the space, unless the extent has been published.
 #[derive(Debug)]
 pub struct ReservedSpace {
-    /// The core whose files it lies in.
-    pub core: usize,
+    /// The number of the store that it lies in.
+    pub store: usize,
     /// The reservation.
     pub at: Reservation,
     returns: Option<Returns>,
 }
 
 impl ReservedSpace {
-    pub(super) fn new(core: usize, at: Reservation, returns: &Returns) -> ReservedSpace {
-        ReservedSpace { core, at, returns: Some(returns.clone()) }
+    pub(super) fn new(store: usize, at: Reservation, returns: &Returns) -> ReservedSpace {
+        ReservedSpace { store, at, returns: Some(returns.clone()) }
     }
 
     /// Consumes the lease without releasing the space, which now holds a published extent.
@@ -65,8 +65,8 @@ pub enum Hold {
 /// The location of a shard. The parts selected by [`Hold`] stay pinned until this is dropped.
 #[derive(Debug)]
 pub struct LocatedShard {
-    /// The core whose files hold the shard.
-    pub core: usize,
+    /// The number of the store that holds the shard.
+    pub store: usize,
     /// The record of a small blob, or the extents of a large one in order.
     pub locations: SmallVec<[Location; 1]>,
     returns: Option<Returns>,
@@ -74,11 +74,11 @@ pub struct LocatedShard {
 
 impl LocatedShard {
     pub(super) fn new(
-        core: usize,
+        store: usize,
         locations: SmallVec<[Location; 1]>,
         returns: Option<&Returns>,
     ) -> LocatedShard {
-        LocatedShard { core, locations, returns: returns.cloned() }
+        LocatedShard { store, locations, returns: returns.cloned() }
     }
 
     /// Maps an offset in the shard's framed bytes to a location and an offset within that location.

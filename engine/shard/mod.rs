@@ -1,9 +1,9 @@
-//! Stores, reads and deletes shards, on any core of this node or on another node. A blob is the bytes of one PUT or one
-//! part; a shard is one node's part of a blob.
+//! Stores, reads and deletes shards, on any drive of this node or of another node. A blob is the bytes of one PUT or one
+//! part; a shard is one drive's part of a blob.
 //!
-//! Each partition belongs to one core of a node, its home core. [`Home`] executes operations on that core's segments,
-//! and [`ByteStore`] routes them to it. Requests and replies are plain data, so that they could also be sent to another
-//! node. Higher layers send their own requests between cores the same way ([`ByteStore::request`]).
+//! Each store of a drive belongs to one core, its home core ([`crate::drives`]). [`Home`] executes operations on that
+//! store, and [`LocalDrive`] routes them to it. Higher layers send their own requests between cores the same way
+//! ([`ByteStore::request`]).
 //!
 //! Guarantees: an operation is executed even if its caller stops waiting, and any lease in its result is then released.
 //! Not handled here: the contents of blocks ([`crate::frame`]), and which blobs are still referenced.
@@ -13,58 +13,61 @@ mod client;
 mod cluster_view;
 mod damage;
 mod deadline;
+mod drive;
 mod durable;
 #[cfg(test)]
 pub(crate) mod harness;
 mod home;
 mod in_flight;
 mod lease;
-mod node;
+mod local;
 mod pin;
+mod placement;
 mod reader;
 mod server;
 mod writer;
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use cache::HotBlobs;
-pub use client::RemoteNode;
+pub use client::RemoteDrive;
 pub use cluster_view::ClusterView;
+pub use drive::{Drive, Holder};
+pub(crate) use drive::{ShardReader, ShardWriter};
 pub use durable::Durable;
 pub(crate) use durable::{all_durable, failure_of_shard, log_failed_shard};
 pub use home::Home;
 pub use in_flight::InFlightGuard;
 pub(crate) use in_flight::InFlightWrites;
 pub use lease::{Hold, LocatedShard, ReservedSpace};
-pub use node::Node;
-pub(crate) use node::{ShardReader, ShardWriter};
+pub use local::LocalDrive;
 use pin::PinTable;
 pub use pin::Pins;
+pub use placement::Placement;
 pub use server::serve;
-use smallvec::SmallVec;
 pub(crate) use writer::{Blocks, LocalWriter};
 
 use crate::budget::Budget;
 use crate::buf::Buf;
-use crate::erasure::{Layout, Position};
+use crate::drives::NodeDrives;
+use crate::erasure::{Layout, Position, REED_SOLOMON};
 pub use crate::error::Error;
 use crate::error::Result;
 use crate::format::BlobHeader;
 use crate::frame::{BlockId, block_len};
 use crate::hash::HashService;
 use crate::ids::{DataId, Origin};
-use crate::io::{Permit, Semaphore, spawn};
+use crate::io::{Permit, Semaphore};
 use crate::limits::{
     BLOCK_BYTES, COPY_CONCURRENCY, PEER_OPERATIONS, PEER_OPERATIONS_PER_PAIR, SMALL_BLOB_BYTES,
     SMALL_COPY_CONCURRENCY,
 };
-use crate::placement::layout::Nodes;
-use crate::placement::{Partition, Profile, home_core};
-use crate::segment::{Files, Location};
+use crate::placement::{DriveId, Partition, Profile};
+use crate::segment::{Config, Location};
 pub use crate::transport::mesh::Lane;
 use crate::transport::mesh::{self, Depths, Mesh, MeshInit, Replier};
 
@@ -84,9 +87,14 @@ pub struct BlobRef {
 }
 
 impl BlobRef {
-    /// Returns the shard stored by the node at `index` in the blob's node list: always 0 for the copies of a small
+    /// Describes a blob with the codec that its profile implies.
+    pub fn new(data_id: DataId, partition: Partition, profile: Profile, size: u64) -> BlobRef {
+        BlobRef { data_id, partition, profile, codec: if profile.k > 1 { REED_SOLOMON } else { 0 }, size }
+    }
+
+    /// Returns the shard stored by the drive at `index` in the blob's drive list: always 0 for the copies of a small
     /// blob.
-    pub(crate) fn shard_at(&self, index: u8) -> u8 {
+    pub fn shard_at(&self, index: u8) -> u8 {
         if self.size <= SMALL_BLOB_BYTES as u64 { 0 } else { index }
     }
 
@@ -104,84 +112,16 @@ impl BlobRef {
     }
 }
 
-/// The nodes that get the shards of a new blob.
-#[derive(Clone)]
-pub struct Placement {
-    profile: Profile,
-    /// One for each shard, in order.
-    nodes: SmallVec<[Node; 1]>,
-    /// Their numbers. Empty if this node is the only one.
-    numbers: Nodes,
-    /// Tracks the blob while it is written.
-    in_flight: Option<InFlightWrites>,
-}
-
-impl Placement {
-    /// Places a single shard on this node.
-    pub fn local(bytes: &ByteStore) -> Placement {
-        Placement {
-            profile: Profile { k: 1, m: 0 },
-            nodes: SmallVec::from_iter([Node::Local(bytes.clone())]),
-            numbers: Nodes::new(),
-            in_flight: Some(bytes.0.in_flight.clone()),
-        }
-    }
-
-    /// Places one shard on each of these nodes.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] if the profile needs a different number of nodes.
-    pub fn over(profile: Profile, nodes: &[impl Clone + Into<Node>]) -> Result<Placement> {
-        if profile.k == 0 || profile.shards() != nodes.len() {
-            return Err(Error::Invalid("the profile does not match the number of nodes"));
-        }
-        let nodes = nodes.iter().cloned().map(Into::into).collect();
-        Ok(Placement { profile, nodes, numbers: Nodes::new(), in_flight: None })
-    }
-
-    /// Like [`Placement::over`], but also records the nodes' `numbers` and tracks the write on this core.
-    ///
-    /// # Errors
-    /// Those of [`Placement::over`].
-    pub fn numbered(
-        local: &ByteStore,
-        profile: Profile,
-        nodes: &[Node],
-        numbers: &Nodes,
-    ) -> Result<Placement> {
-        let in_flight = Some(local.0.in_flight.clone());
-        Ok(Placement { numbers: numbers.clone(), in_flight, ..Placement::over(profile, nodes)? })
-    }
-
-    /// Marks the blob as in flight until the guard is dropped. A single node only raises a watermark, which is cheaper.
-    pub(crate) fn track_in_flight(&self, blob: DataId) -> Option<InFlightGuard> {
-        let writes = self.in_flight.as_ref()?;
-        if self.numbers.is_empty() {
-            writes.raise_watermark(blob);
-            return None;
-        }
-        Some(writes.track(blob))
-    }
-
-    /// The numbers of the nodes, in the order of the shards; empty if this node is the only one.
-    pub fn numbers(&self) -> &[u16] {
-        &self.numbers
-    }
-
-    /// The blob's numbers of data and parity shards.
-    pub fn profile(&self) -> Profile {
-        self.profile
-    }
-
-    /// The nodes, in the order of the shards.
-    pub(crate) fn nodes(&self) -> &[Node] {
-        &self.nodes
-    }
-
-    /// Whether this node gets all of the blob.
-    pub fn is_local(&self, bytes: &ByteStore) -> bool {
-        matches!(&self.nodes[..], [only] if only.is_local(bytes))
-    }
+/// Where one shard of a blob is stored, according to the blob's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShardAddress {
+    /// The drive; [`DriveId::NONE`] if the shard was never written.
+    pub drive: DriveId,
+    /// The id under which the drive stores it: the blob's data id, or a new id if the shard was moved or rebuilt. The
+    /// checksums of its blocks always cover the blob's data id.
+    pub stored_as: DataId,
+    /// Whether the drive has reported it as missing or corrupt. Some of its blocks may still be readable.
+    pub is_damaged: bool,
 }
 
 /// A small blob that is framed but not yet stored: it travels with the command that commits it.
@@ -243,6 +183,24 @@ pub enum Request {
     },
     /// Deletes blobs, durably. Blobs that are not stored are not an error.
     Delete(Vec<DataId>),
+    /// The same, but counts them as orphans.
+    DeleteOrphans(Vec<DataId>),
+    /// Removes all marks.
+    Unmark,
+    /// Marks shards as referenced, and finds those that the store lacks.
+    Mark(Vec<DataId>),
+    /// Finds the shards that are not marked.
+    Unmarked,
+    /// Tells whether the space that recovery withheld is still needed.
+    Withhold(bool),
+}
+
+/// Names a store of this node.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreId {
+    /// The drive's position in [`NodeDrives::all`].
+    drive: usize,
+    store: usize,
 }
 
 /// The reply to the [`Request`] of the same kind.
@@ -252,18 +210,20 @@ pub enum Reply {
     Stored(Location),
     /// The reserved space.
     Reserved(ReservedSpace),
-    /// The extents are published.
-    Published,
+    /// The shards that were found.
+    Blobs(Vec<DataId>),
+    /// Whether the store withholds space.
+    Withholds(bool),
     /// The location of the shard.
     Located(LocatedShard),
-    /// The blobs are deleted.
-    Deleted,
+    /// Success, with no result.
+    Done,
 }
 
 /// A request from one core to another.
 pub enum MeshRequest {
-    /// An operation on bytes.
-    Bytes(Request),
+    /// An operation on a store.
+    Bytes(StoreId, Request),
     /// Asks which of these blobs are in flight on the target core.
     InFlight(Vec<DataId>),
     /// An opaque request of a higher layer.
@@ -290,7 +250,7 @@ impl Responder {
     }
 }
 
-/// One core's endpoint of the mesh between the cores of a node, to be passed to [`ByteStore::start`].
+/// One core's endpoint of the mesh between the cores of a node, to be passed to [`ByteStore::open`].
 pub type ByteStoreInit = MeshInit<MeshRequest, MeshResponse>;
 
 /// Creates the endpoints of a node's mesh, one per core.
@@ -302,11 +262,12 @@ pub fn mesh_inits(cores: usize) -> Vec<ByteStoreInit> {
 type RequestHandler = Box<dyn Fn(Box<dyn Any + Send>, Responder)>;
 
 struct Inner {
-    home: Home,
+    drives: Arc<NodeDrives>,
+    /// By position in `drives`.
+    states: Rc<[local::DriveState]>,
     mesh: Mesh<MeshRequest, MeshResponse>,
     /// Handles the requests of the higher layer, once that has started.
     handler: Rc<OnceCell<RequestHandler>>,
-    files: Rc<Files>,
     budget: Budget,
     in_flight: InFlightWrites,
     /// The shards pinned through this core.
@@ -317,10 +278,7 @@ struct Inner {
     small_copies: Semaphore,
     hashes: HashService,
     corrupt_reads: Cell<u64>,
-    /// Whether a disk read has timed out.
-    read_timed_out: Cell<bool>,
-    /// Blobs that reads found damaged and could restore.
-    damaged: RefCell<BTreeSet<DataId>>,
+    reported: RefCell<damage::Reported>,
     hot: HotBlobs,
 }
 
@@ -330,13 +288,24 @@ struct Inner {
 pub struct ByteStore(Rc<Inner>);
 
 impl ByteStore {
-    /// Starts this core's mesh endpoint. `home` serves the requests of other cores.
-    pub fn start(init: ByteStoreInit, home: Home, files: Rc<Files>) -> ByteStore {
-        let (server, handler) = (home.clone(), Rc::<OnceCell<RequestHandler>>::default());
+    /// Opens this core's stores on all drives, and starts its mesh endpoint. `configure` adjusts each store's defaults.
+    ///
+    /// # Errors
+    /// Those of [`Home::open`] for the data directory. Any other drive that fails is marked as missing.
+    pub async fn open(
+        init: ByteStoreInit,
+        drives: Arc<NodeDrives>,
+        configure: impl Fn(Config) -> Config,
+    ) -> Result<ByteStore> {
+        let states: Rc<[_]> = local::open_stores(&drives, init.core(), configure).await?.into();
+        let (server, handler) = (states.clone(), Rc::<OnceCell<RequestHandler>>::default());
         let (shared_handler, in_flight) = (handler.clone(), InFlightWrites::default());
         let held = in_flight.clone();
         let mesh = init.start(move |request, replier| match request {
-            MeshRequest::Bytes(request) => server.serve(request, replier),
+            MeshRequest::Bytes(StoreId { drive, store }, request) => match &server[drive].homes[store] {
+                Some(home) => home.serve(request, replier),
+                None => replier.send(MeshResponse::Bytes(Err(local::DRIVE_MISSING))),
+            },
             MeshRequest::InFlight(blobs) => replier.send(MeshResponse::InFlight(held.filter(blobs))),
             MeshRequest::Other(request) => {
                 if let Some(handle) = shared_handler.get() {
@@ -344,12 +313,11 @@ impl ByteStore {
                 }
             }
         });
-        spawn(Files::keep_closing_idle(Rc::downgrade(&files)));
-        ByteStore(Rc::new(Inner {
-            home,
+        Ok(ByteStore(Rc::new(Inner {
+            drives,
+            states,
             mesh,
             handler,
-            files,
             budget: Budget::new(),
             in_flight,
             pins: PinTable::default(),
@@ -358,15 +326,9 @@ impl ByteStore {
             small_copies: Semaphore::new(SMALL_COPY_CONCURRENCY),
             hashes: HashService::new(),
             corrupt_reads: Cell::new(0),
-            read_timed_out: Cell::new(false),
-            damaged: RefCell::default(),
+            reported: RefCell::default(),
             hot: HotBlobs::new(),
-        }))
-    }
-
-    /// This core's own segments.
-    pub fn home(&self) -> &Home {
-        &self.0.home
+        })))
     }
 
     /// The number of this core.
@@ -405,11 +367,6 @@ impl ByteStore {
         }
     }
 
-    /// The core that owns a partition.
-    pub fn core_of(&self, partition: Partition) -> usize {
-        home_core(partition, self.cores())
-    }
-
     /// The hashing service of this core.
     pub fn hashes(&self) -> &HashService {
         &self.0.hashes
@@ -437,17 +394,6 @@ impl ByteStore {
         permits.acquire(1).await
     }
 
-    /// Returns this core's share of half the free disk space, in bytes. Reserving more counts as disk pressure.
-    pub(crate) fn disk_share(&self) -> usize {
-        let share = self.0.home.segments().disk_free_bytes() / (2 * self.cores() as u64);
-        usize::try_from(share).unwrap_or(usize::MAX)
-    }
-
-    /// Whether the disk had no room for new bytes a moment ago.
-    pub(crate) fn is_full(&self) -> bool {
-        self.0.home.segments().is_full()
-    }
-
     /// Bytes of the buffer budget that are free.
     pub fn budget_free(&self) -> usize {
         self.0.budget.free()
@@ -461,69 +407,6 @@ impl ByteStore {
     /// Returns the queue depths of this core's mesh endpoint.
     pub fn depths(&self) -> Depths {
         self.0.mesh.depths()
-    }
-
-    /// Stores a small blob at its home core. It is durable on return.
-    pub async fn store(&self, blob: SmallBlob) -> Result<Location> {
-        match self.call(blob.header.partition, Request::Store(blob)).await? {
-            Reply::Stored(location) => Ok(location),
-            other => unexpected(&other),
-        }
-    }
-
-    /// Reserves space for an extent of `bytes` framed bytes.
-    pub async fn reserve(&self, partition: Partition, bytes: u64) -> Result<ReservedSpace> {
-        match self.call(partition, Request::Reserve { bytes }).await? {
-            Reply::Reserved(space) => Ok(space),
-            other => unexpected(&other),
-        }
-    }
-
-    /// Syncs and publishes the extents of one shard. They are durable on return.
-    pub async fn publish(&self, partition: Partition, extents: Vec<WrittenExtent>) -> Result<()> {
-        match self.call(partition, Request::Publish(extents)).await? {
-            Reply::Published => Ok(()),
-            other => unexpected(&other),
-        }
-    }
-
-    /// Locates a shard.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] if none of it is stored.
-    pub async fn locate(
-        &self,
-        partition: Partition,
-        data_id: DataId,
-        shard: u8,
-        hold: Hold,
-    ) -> Result<LocatedShard> {
-        if self.core_of(partition) == self.core() {
-            return self.0.home.locate(data_id, shard, hold);
-        }
-        match self.call(partition, Request::Locate { data_id, shard, hold }).await? {
-            Reply::Located(located) => Ok(located),
-            other => unexpected(&other),
-        }
-    }
-
-    /// Deletes blobs of one partition. The delete is durable on return.
-    pub async fn delete(&self, partition: Partition, data_ids: Vec<DataId>) -> Result<()> {
-        match self.call(partition, Request::Delete(data_ids)).await? {
-            Reply::Deleted => Ok(()),
-            other => unexpected(&other),
-        }
-    }
-
-    /// Marks a blob as in flight until the guard is dropped: a shard is being stored here that no record references
-    /// yet.
-    pub(crate) fn track_in_flight(&self, blob: DataId) -> InFlightGuard {
-        self.0.in_flight.track(blob)
-    }
-
-    /// Returns the blobs that are individually tracked as in flight on this core.
-    pub fn all_in_flight(&self) -> Vec<DataId> {
-        self.0.in_flight.all()
     }
 
     /// Sets this node's incarnation, which is part of the data id of each blob that it creates.
@@ -552,25 +435,6 @@ impl ByteStore {
         }
         Ok(held)
     }
-
-    async fn call(&self, partition: Partition, request: Request) -> Result<Reply> {
-        let core = self.core_of(partition);
-        let lane = if matches!(request, Request::Locate { .. }) { Lane::Read } else { Lane::Write };
-        match self.0.mesh.call(core, lane, MeshRequest::Bytes(request)).await? {
-            MeshResponse::Bytes(reply) => reply,
-            _ => Err(Error::Closed),
-        }
-    }
-
-    pub(crate) fn files(&self) -> Rc<Files> {
-        self.0.files.clone()
-    }
-}
-
-/// A reply of a different kind than the request: only another node of a later version could send it.
-fn unexpected<T>(reply: &Reply) -> Result<T> {
-    debug_assert!(false, "unexpected {reply:?}");
-    Err(Error::Invalid("another core sent an unexpected kind of response"))
 }
 
 #[cfg(test)]

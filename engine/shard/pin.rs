@@ -8,28 +8,39 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{BlobRef, ByteStore, ClusterView, Hold, LocatedShard, Node};
+use smallvec::SmallVec;
+
+use super::local::DRIVE_MISSING;
+use super::{BlobRef, ByteStore, Drive, Hold, Holder, LocatedShard};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io::{now, spawn, timeout};
-use crate::placement::Partition;
+use crate::placement::{DriveId, Partition};
 use crate::transport::link::Channel;
 
 /// How long a download waits for the pins of a slow node. They take effect when they arrive.
 const PIN_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Names a shard at a node.
+/// Names a shard on a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ShardName {
+    pub(super) drive: DriveId,
     pub(super) partition: Partition,
+    /// The id under which the drive stores it.
     pub(super) data_id: DataId,
     pub(super) shard: u8,
 }
 
 impl ShardName {
-    /// Returns the name of the shard at `index` in the blob's node list.
-    pub(super) fn of(blob: &BlobRef, index: u8) -> ShardName {
-        ShardName { partition: blob.partition, data_id: blob.data_id, shard: blob.shard_at(index) }
+    /// Returns the name of the shard at `index` in the blob's drive list.
+    pub(super) fn of(blob: &BlobRef, holder: &Holder, index: u8) -> ShardName {
+        let data_id = holder.stored_as.unwrap_or(blob.data_id);
+        ShardName {
+            drive: holder.drive.id(),
+            partition: blob.partition,
+            data_id,
+            shard: blob.shard_at(index),
+        }
     }
 }
 
@@ -60,19 +71,24 @@ impl ByteStore {
     /// Locates a shard, even if it is deleted but still pinned.
     ///
     /// # Errors
-    /// Those of [`ByteStore::locate`].
+    /// Those of [`super::LocalDrive::locate`].
     pub(super) async fn locate_pinned(&self, name: ShardName, hold: Hold) -> Result<Rc<LocatedShard>> {
         let pinned = self.0.pins.0.borrow().get(&name).map(|(located, _)| located.clone());
         match pinned {
             Some(located) => Ok(located),
-            None => self.locate(name.partition, name.data_id, name.shard, hold).await.map(Rc::new),
+            None => self
+                .drive(name.drive)
+                .ok_or(DRIVE_MISSING)?
+                .locate(name.partition, name.data_id, name.shard, hold)
+                .await
+                .map(Rc::new),
         }
     }
 
-    /// Pins the named shards that this node has.
+    /// Pins those of the named shards of one drive that it has.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if it has none of them; those of [`ByteStore::locate`].
+    /// [`Error::NotFound`] if it has none of them; those of [`super::LocalDrive::locate`].
     pub(super) async fn pin(&self, names: Vec<ShardName>) -> Result<LocalPins> {
         let mut pins = LocalPins { bytes: self.clone(), names: Vec::with_capacity(names.len()) };
         for name in names {
@@ -93,34 +109,36 @@ pub struct Pins(Rc<RefCell<Vec<NodePins>>>);
 
 type NodePins = (Option<LocalPins>, Option<Channel>);
 
-impl ClusterView {
-    /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with the numbers of its nodes. It takes one
-    /// stream per node. A shard that cannot be pinned can still be read for as long as its blob exists.
-    pub async fn pin(&self, blobs: &[(BlobRef, &[u32])]) -> Pins {
-        let mut by_node: BTreeMap<u32, Vec<ShardName>> = BTreeMap::new();
+impl Pins {
+    /// Pins all shards of at most [`crate::limits::LOCATED_PARTS`] blobs, each given with its holders. It takes one stream
+    /// per drive. A shard that cannot be pinned can still be read until it is moved or its blob is deleted.
+    pub async fn new(blobs: &[(BlobRef, SmallVec<[Holder; 1]>)]) -> Pins {
+        let mut by_drive: BTreeMap<DriveId, (Drive, Vec<ShardName>)> = BTreeMap::new();
         for (blob, holders) in blobs {
-            for (index, holder) in (0..=u8::MAX).zip(*holders) {
-                by_node.entry(*holder).or_default().push(ShardName::of(blob, index));
+            for (index, holder) in (0..=u8::MAX).zip(holders) {
+                let (_, names) =
+                    by_drive.entry(holder.drive.id()).or_insert_with(|| (holder.drive.clone(), Vec::new()));
+                names.push(ShardName::of(blob, holder, index));
             }
         }
         let pins = Pins::default();
-        let start = |(number, names): (u32, Vec<ShardName>)| {
-            let (node, pins) = (self.holders(&[number]).remove(0), Rc::downgrade(&pins.0));
+        let start = |(id, (drive, names)): (DriveId, (Drive, Vec<ShardName>))| {
+            let pins = Rc::downgrade(&pins.0);
             spawn(async move {
-                let pinned = match node {
-                    Node::Local(bytes) => bytes.pin(names).await.map(|pins| (Some(pins), None)),
-                    Node::Remote(node) => node.pin(&names).await.map(|channel| (None, Some(channel))),
+                let pinned = match drive {
+                    Drive::Local(drive) => drive.bytes.pin(names).await.map(|pins| (Some(pins), None)),
+                    Drive::Remote(drive) => drive.pin(&names).await.map(|channel| (None, Some(channel))),
                 };
                 match (pinned, pins.upgrade()) {
                     (Ok(pinned), Some(pins)) => pins.borrow_mut().push(pinned),
                     (Err(error), _) => {
-                        tracing::debug!(%error, node = number, "cannot pin the parts of a download")
+                        tracing::debug!(%error, drive = %id, "cannot pin the parts of a download")
                     }
                     (Ok(_), None) => {}
                 }
             })
         };
-        let (tasks, deadline) = (by_node.into_iter().map(start).collect::<Vec<_>>(), now() + PIN_TIMEOUT);
+        let (tasks, deadline) = (by_drive.into_iter().map(start).collect::<Vec<_>>(), now() + PIN_TIMEOUT);
         for task in tasks {
             if timeout(deadline - now(), task).await.is_err() {
                 break;

@@ -1,4 +1,4 @@
-//! Reads one shard of a blob from this node's disk.
+//! Reads one shard of a blob from a drive of this node.
 //!
 //! The home core (the owner of the partition) locates the shard; the reading core then uses its own file handles.
 //!
@@ -10,8 +10,8 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
-use super::pin::ShardName;
-use super::{BlobRef, ByteStore, Hold, LocatedShard};
+use super::drive::StoredShard;
+use super::{Hold, LocalDrive, LocatedShard};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::io::{align_down, align_up};
@@ -20,7 +20,7 @@ use crate::segment::Location;
 
 /// Reads `len` framed bytes of a shard at `offset`, all in one extent. Returns a buffer and their offset in it.
 pub(super) async fn read_located(
-    bytes: &ByteStore,
+    drive: &LocalDrive,
     located: &LocatedShard,
     offset: u64,
     len: usize,
@@ -33,11 +33,11 @@ pub(super) async fn read_located(
     let start = location.offset + offset;
     let from = align_down(start);
     let read = pin!(async {
-        let file = bytes.files().get(located.core, location.class, location.segment).await?;
+        let file = drive.files().get(located.store, location.class, location.segment).await?;
         let read = file.read_at(from, (align_up(start + len) - from) as usize).await;
         read.map_err(|error| Error::io("read a blob", &error))
     });
-    let buf = bytes.wait_for_read(read).await??;
+    let buf = drive.wait_for_read(read).await??;
     if (buf.len() as u64) < start + len - from {
         return Err(Corrupt::Short.into());
     }
@@ -47,10 +47,8 @@ pub(super) async fn read_located(
 /// Reads one shard from this node. A clone shares the located shard.
 #[derive(Clone)]
 pub(crate) struct LocalReader {
-    node: ByteStore,
-    blob: BlobRef,
-    /// The shard's number in its records and blocks.
-    shard: u8,
+    pub(super) drive: LocalDrive,
+    pub(super) shard: StoredShard,
     hold: Hold,
     located: RefCell<Option<Rc<LocatedShard>>>,
     /// The indexed location at which the last read failed: the record has moved since, or is corrupt.
@@ -58,28 +56,15 @@ pub(crate) struct LocalReader {
 }
 
 impl LocalReader {
-    /// Creates a reader for the shard at `index` in the blob's node list. `located` is its location, if known.
-    pub(crate) fn new(
-        node: &ByteStore,
-        blob: BlobRef,
-        index: u8,
+    /// Creates a reader for a shard. `located` is its location, if known.
+    pub(super) fn new(
+        drive: &LocalDrive,
+        shard: StoredShard,
         hold: Hold,
         located: Option<LocatedShard>,
     ) -> LocalReader {
         let located = RefCell::new(located.map(Rc::new));
-        LocalReader {
-            node: node.clone(),
-            blob,
-            shard: blob.shard_at(index),
-            hold,
-            located,
-            not_found_at: Cell::default(),
-        }
-    }
-
-    /// Whether the disk is faulty.
-    pub(super) fn is_avoided(&self) -> bool {
-        self.node.disk().fault().is_some()
+        LocalReader { drive: drive.clone(), shard, hold, located, not_found_at: Cell::default() }
     }
 
     /// Locates the shard, and pins its extents until this reader is dropped.
@@ -95,9 +80,7 @@ impl LocalReader {
     }
 
     async fn locate_again(&self, hold: Hold) -> Result<Rc<LocatedShard>> {
-        let BlobRef { partition, data_id, .. } = self.blob;
-        let located =
-            self.node.locate_pinned(ShardName { partition, data_id, shard: self.shard }, hold).await?;
+        let located = self.drive.bytes.locate_pinned(self.shard.name, hold).await?;
         self.located.replace(Some(located.clone()));
         Ok(located)
     }
@@ -127,10 +110,10 @@ impl LocalReader {
     pub(crate) async fn read(&self, stripes: Range<u64>) -> Result<(Buf, usize)> {
         let located = self.locate().await?;
         read_located(
-            &self.node,
+            &self.drive,
             &located,
             stripes.start * BLOCK_BYTES as u64,
-            self.blob.framed(self.shard, &stripes),
+            self.shard.blob.framed(self.shard.name.shard, &stripes),
         )
         .await
     }
@@ -143,7 +126,7 @@ impl LocalReader {
             Error::Io { kind, .. } => *kind == std::io::ErrorKind::NotFound,
             _ => false,
         };
-        if !gone || self.blob.size > SMALL_BLOB_BYTES as u64 {
+        if !gone || self.shard.blob.size > SMALL_BLOB_BYTES as u64 {
             return false;
         }
         let Some(stale) = self.located.take() else { return false };
@@ -154,8 +137,8 @@ impl LocalReader {
         }
         crate::reach!("record-located-again");
         // The file may be a different one by now, or removed and kept alive by the handle.
-        let files = self.node.files();
-        stale.locations.iter().for_each(|at| files.forget(stale.core, at.class, at.segment));
+        let files = self.drive.files();
+        stale.locations.iter().for_each(|at| files.forget(stale.store, at.class, at.segment));
         self.not_found_at.set(location);
         true
     }

@@ -8,18 +8,21 @@
 //! | pin shards | done; the pins last until the channel is dropped |
 //! | read some blocks of a shard | the blocks |
 //! | delete blobs | done, once deleted |
+//! | verify a shard that could not be read | done, once it is queued |
 //! | which of these blobs are in flight | their data ids |
 //!
 //! Guarantees: field numbers and message kinds never change; every field and length is validated before use; a stored
 //! shard is not overwritten. Block checksums are not verified here.
 
 use super::home::ALREADY_STORED;
+use super::local::DRIVE_MISSING;
 use super::pin::ShardName;
 use super::reader::read_located;
 use super::writer::LocalWriter;
-use super::{Blocks, ByteStore, Hold, Request, SmallBlob};
+use super::{Blocks, ByteStore, Hold, LocalDrive, Request, SmallBlob};
 use crate::budget::Class;
 use crate::buf::Buf;
+use crate::drives::UnconfirmedShard;
 use crate::erasure::REED_SOLOMON;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
@@ -29,7 +32,7 @@ use crate::ids::DataId;
 use crate::limits::{
     BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_EXTENTS, PIECE_BLOCKS, SMALL_BLOB_BYTES,
 };
-use crate::placement::{PARTITIONS, Partition, Profile};
+use crate::placement::{DriveId, PARTITIONS, Partition, Profile};
 use crate::transport::link::{Channel, Message};
 
 /// Maximum length of an error message accepted from a peer, in characters.
@@ -60,6 +63,8 @@ pub(super) enum ShardOp {
     InFlight = 137,
     /// [`Shards`].
     Pin = 138,
+    /// [`BlobIds`], with the data id of one blob.
+    Verify = 139,
 }
 
 /// The header of a blob.
@@ -81,6 +86,8 @@ pub(super) struct Blob {
     payload_bytes: u64,
     #[prost(uint64, tag = "8")]
     created_ms: u64,
+    #[prost(uint32, tag = "9")]
+    drive: u32,
 }
 
 /// A shard to be written.
@@ -93,6 +100,8 @@ pub(super) struct Write {
     /// The framed length of the shard, if known.
     #[prost(uint64, optional, tag = "3")]
     pub(super) total: Option<u64>,
+    #[prost(uint32, tag = "4")]
+    pub(super) drive: u32,
 }
 
 /// Identifies several blobs, or one shard of one blob.
@@ -104,6 +113,8 @@ pub(super) struct BlobIds {
     pub(super) ids: Vec<Vec<u8>>,
     #[prost(uint32, tag = "3")]
     pub(super) shard: u32,
+    #[prost(uint32, tag = "4")]
+    pub(super) drive: u32,
 }
 
 impl BlobIds {
@@ -113,13 +124,19 @@ impl BlobIds {
     }
 
     /// Identifies one shard.
-    pub(super) fn one(ShardName { partition, data_id, shard }: ShardName) -> BlobIds {
-        BlobIds { partition: partition.into(), ids: vec![data_id.0.to_vec()], shard: shard.into() }
+    pub(super) fn one(ShardName { drive, partition, data_id, shard }: ShardName) -> BlobIds {
+        BlobIds {
+            drive: drive.0,
+            partition: partition.into(),
+            ids: vec![data_id.0.to_vec()],
+            shard: shard.into(),
+        }
     }
 
     fn shard_name(&self) -> Result<ShardName> {
         let [id] = &self.ids[..] else { return Err(MALFORMED) };
         Ok(ShardName {
+            drive: DriveId(self.drive),
             partition: partition_of(self.partition)?,
             data_id: data_id_of(id)?,
             shard: shard_of(self.shard)?,
@@ -204,8 +221,9 @@ impl From<Failed> for Error {
 }
 
 /// Converts a blob header to its message. The receiver derives the shard and extent numbers from the request.
-pub(super) fn blob_message(header: &BlobHeader) -> Blob {
+pub(super) fn blob_message(drive: DriveId, header: &BlobHeader) -> Blob {
     Blob {
+        drive: drive.0,
         data_id: header.data_id.0.to_vec(),
         partition: header.partition.into(),
         k: header.k.into(),
@@ -269,10 +287,9 @@ fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M> {
     M::decode(body).map_err(|_| MALFORMED)
 }
 
-/// Handles the request that another node sends on a channel. Returns whether the response was sent: if not, the other
-/// node may not know which shards are stored here.
-pub async fn serve(bytes: ByteStore, mut channel: Channel) -> bool {
-    let Ok(request) = channel.receive().await else { return true };
+/// Handles the request that another node sends on a channel.
+pub async fn serve(bytes: ByteStore, mut channel: Channel) {
+    let Ok(request) = channel.receive().await else { return };
     let kind = request.kind;
     let result = handle(&bytes, &mut channel, request).await;
     if let Err(error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. })) = &result {
@@ -280,7 +297,30 @@ pub async fn serve(bytes: ByteStore, mut channel: Channel) -> bool {
     }
     let response =
         result.unwrap_or_else(|error| message(ShardOp::Failed, &Failed::from(error), Buf::empty()));
-    channel.finish(response).await.is_ok()
+    // If the response is lost, the other node sees the channel close. A shard that it then abandons is among the arrivals.
+    channel.finish(response).await.ok();
+}
+
+fn drive_of(bytes: &ByteStore, drive: u32) -> Result<LocalDrive> {
+    bytes.drive(DriveId(drive)).ok_or(DRIVE_MISSING)
+}
+
+/// Runs the operation that stores a peer's shard, and tracks the shard until a command names it.
+async fn arrive(
+    drive: &LocalDrive,
+    header: BlobHeader,
+    store: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let arrivals = &drive.bytes.node_drives().arrivals;
+    let shard = UnconfirmedShard { drive: drive.id(), partition: header.partition, data_id: header.data_id };
+    let is_tracked = arrivals.begin(shard);
+    let stored = store.await;
+    arrivals.end(shard);
+    if !is_tracked {
+        crate::reach!("arrivals-overflow");
+        drive.disk().note_orphans();
+    }
+    stored
 }
 
 fn done() -> Message {
@@ -290,11 +330,23 @@ fn done() -> Message {
 async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> Result<Message> {
     let Message { kind, body, bulk } = request;
     match ShardOp::try_from(i32::from(kind)) {
-        Ok(ShardOp::Store) => store(bytes, decode::<Blob>(&body)?.header()?, bulk).await.map(|()| done()),
+        Ok(ShardOp::Store) => {
+            let blob = decode::<Blob>(&body)?;
+            store(&drive_of(bytes, blob.drive)?, blob.header()?, bulk).await.map(|()| done())
+        }
+        Ok(ShardOp::Verify) => {
+            let ShardName { drive, partition, data_id, .. } = decode::<BlobIds>(&body)?.shard_name()?;
+            bytes.add_suspect(UnconfirmedShard { drive: drive_of(bytes, drive.0)?.id(), partition, data_id });
+            Ok(done())
+        }
         Ok(ShardOp::Write) => write(bytes, channel, decode(&body)?).await.map(|()| done()),
         Ok(ShardOp::Delete) => {
-            let BlobIds { partition, ids, .. } = decode(&body)?;
-            bytes.delete(partition_of(partition)?, data_ids_of(&ids)?).await.map(|()| done())
+            let BlobIds { drive, partition, ids, .. } = decode(&body)?;
+            // The shards stay among the arrivals: one of them may be stored only after this delete.
+            drive_of(bytes, drive)?
+                .delete(partition_of(partition)?, data_ids_of(&ids)?)
+                .await
+                .map(|()| done())
         }
         Ok(ShardOp::InFlight) => {
             let BlobIds { ids, .. } = decode(&body)?;
@@ -320,9 +372,11 @@ async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> R
                 .ok()
                 .filter(|len| (1..=LINK_BULK_BYTES).contains(len))
                 .ok_or(MALFORMED)?;
-            let located = bytes.locate_pinned(shard.ok_or(MALFORMED)?.shard_name()?, Hold::Extents).await?;
+            let name = shard.ok_or(MALFORMED)?.shard_name()?;
+            let located = bytes.locate_pinned(name, Hold::Extents).await?;
             let offset = start.checked_mul(BLOCK_BYTES as u64).ok_or(MALFORMED)?;
-            let (mut blocks, from) = read_located(bytes, &located, offset, len).await?;
+            let (mut blocks, from) =
+                read_located(&drive_of(bytes, name.drive.0)?, &located, offset, len).await?;
             // The record of a small blob may begin anywhere in a page.
             blocks.copy_within(from..from + len, 0);
             blocks.set_len(len);
@@ -333,7 +387,7 @@ async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> R
 }
 
 /// Stores one copy of a small blob.
-async fn store(bytes: &ByteStore, header: BlobHeader, framed: Buf) -> Result<()> {
+async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()> {
     let size = header.payload_bytes;
     if header.k != 1
         || size > SMALL_BLOB_BYTES as u64
@@ -342,15 +396,19 @@ async fn store(bytes: &ByteStore, header: BlobHeader, framed: Buf) -> Result<()>
     {
         return Err(Error::Invalid("the small blob does not match its header"));
     }
-    bytes.check_disk()?;
-    bytes.call(header.partition, Request::StoreNew(SmallBlob { header, framed })).await.map(drop)
+    drive.check_disk()?;
+    let store = async {
+        drive.call(header.partition, Request::StoreNew(SmallBlob { header, framed })).await.map(drop)
+    };
+    arrive(drive, header, store).await
 }
 
 /// Writes a shard. If the other node drops the channel before the shard is complete, the shard is discarded.
 async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result<()> {
     let (partition, shard) = (partition_of(write.partition)?, shard_of(write.shard)?);
-    bytes.check_disk()?;
-    let mut writer = LocalWriter::new(bytes, partition, shard, write.total);
+    let drive = drive_of(bytes, write.drive)?;
+    drive.check_disk()?;
+    let mut writer = LocalWriter::new(&drive, partition, shard, write.total);
     let holder = bytes.budget().holder();
     let mut received: u64 = 0;
     loop {
@@ -380,11 +438,11 @@ async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result
             {
                 return Err(Error::Invalid("the shard does not match its header"));
             }
-            if bytes.locate(partition, header.data_id, shard, Hold::Extents).await.is_ok() {
+            if drive.locate(partition, header.data_id, shard, Hold::Extents).await.is_ok() {
                 return Err(ALREADY_STORED);
             }
             writer.flush().await?;
-            return writer.finish(header).await;
+            return arrive(&drive, header, writer.finish(header)).await;
         } else {
             return Err(MALFORMED);
         }

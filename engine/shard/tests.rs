@@ -10,12 +10,13 @@ use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, PIECE_BLOCKS
 fn a_cancelled_reservation_is_released() {
     on_one_core(|bytes| async move {
         for wait_ms in [0, 1, 2, 5, 20] {
-            let reserve = bytes.reserve(5, EXTENT_BYTES);
+            let drive = bytes.first_drive();
+            let reserve = drive.reserve(5, EXTENT_BYTES);
             let wait = std::time::Duration::from_millis(wait_ms);
             let _ = crate::io::timeout(wait, reserve).await;
         }
         // Operations are executed in order of arrival, so the last one has seen all before it.
-        let place = bytes.reserve(5, 4096).await.expect("reserved");
+        let place = bytes.first_drive().reserve(5, 4096).await.expect("reserved");
         drop(place);
         crate::io::sleep(std::time::Duration::from_millis(50)).await;
         bytes.home().release_leases();
@@ -36,7 +37,7 @@ fn a_piece_may_cross_the_end_of_an_extent() {
             area[..payload.len()].copy_from_slice(payload);
             close_block(area, payload.len(), None, BlockId { data_id, shard: 0, block: block as u32 });
         }
-        let mut writer = LocalWriter::new(&bytes, 5, 0, None);
+        let mut writer = LocalWriter::new(&bytes.first_drive(), 5, 0, None);
         let (holder, piece) = (bytes.budget().holder(), PIECE_BLOCKS * BLOCK_BYTES);
         let (first, rest) = framed.split_at(piece / 4);
         for part in std::iter::once(first).chain(rest.chunks(piece)) {
@@ -51,7 +52,7 @@ fn a_piece_may_cross_the_end_of_an_extent() {
             buf.set_len(BLOCK_BYTES);
             Blocks { buf, held: None, unhashed: Ranges::new() }
         };
-        let mut short = LocalWriter::new(&bytes, 5, 1, Some(BLOCK_BYTES as u64));
+        let mut short = LocalWriter::new(&bytes.first_drive(), 5, 1, Some(BLOCK_BYTES as u64));
         short.append(&holder, piece as u64, one_block(), BLOCK_BYTES).await.expect("announced");
         assert!(
             short.append(&holder, piece as u64, one_block(), BLOCK_BYTES).await.is_err(),
@@ -64,7 +65,7 @@ fn a_piece_may_cross_the_end_of_an_extent() {
             .await
             .expect("stored");
         let blob = BlobRef { data_id, partition: 5, profile, codec: 0, size };
-        let found = read_to_vec(&bytes, &[Node::Local(bytes.clone())], blob, None, 0..size, usize::MAX).await;
+        let found = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, 0..size, usize::MAX).await;
         assert!(found.expect("read") == payload);
     });
 }
@@ -72,13 +73,13 @@ fn a_piece_may_cross_the_end_of_an_extent() {
 #[test]
 fn foreign_and_overfilled_reservations_are_not_published() {
     on_one_core(|bytes| async move {
-        let mut place = bytes.reserve(5, 4096).await.expect("reserved");
-        place.core = 3;
+        let mut place = bytes.first_drive().reserve(5, 4096).await.expect("reserved");
+        place.store = 3;
         let extent = WrittenExtent { space: place, header: BlobHeader::default(), length: 40 };
-        assert!(matches!(bytes.publish(5, vec![extent]).await, Err(Error::Invalid(_))));
-        let place = bytes.reserve(5, 4096).await.expect("reserved");
+        assert!(matches!(bytes.first_drive().publish(5, vec![extent]).await, Err(Error::Invalid(_))));
+        let place = bytes.first_drive().reserve(5, 4096).await.expect("reserved");
         let extent = WrittenExtent { space: place, header: BlobHeader::default(), length: 5000 };
-        assert!(matches!(bytes.publish(5, vec![extent]).await, Err(Error::Invalid(_))));
+        assert!(matches!(bytes.first_drive().publish(5, vec![extent]).await, Err(Error::Invalid(_))));
         bytes.home().release_leases();
         assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
     });
@@ -87,8 +88,11 @@ fn foreign_and_overfilled_reservations_are_not_published() {
 #[test]
 fn deleting_a_blob_that_is_not_stored_is_not_an_error() {
     on_one_core(|bytes| async move {
-        bytes.delete(5, vec![DataId([1; 16])]).await.expect("nothing to do");
-        assert_eq!(bytes.locate(5, DataId([1; 16]), 0, Hold::Extents).await.unwrap_err(), Error::NotFound);
+        bytes.first_drive().delete(5, vec![DataId([1; 16])]).await.expect("nothing to do");
+        assert_eq!(
+            bytes.first_drive().locate(5, DataId([1; 16]), 0, Hold::Extents).await.unwrap_err(),
+            Error::NotFound
+        );
     });
 }
 
@@ -99,7 +103,7 @@ fn an_incarnation_refuses_in_flight_queries_about_another() {
         bytes.set_incarnation(2);
         let id = |incarnation, count| DataId(Origin { node: 1, incarnation, core: 0 }.id(count));
         let (held, released) = (id(2, 0), id(2, 1));
-        let _guard = bytes.track_in_flight(held);
+        let _guard = bytes.0.in_flight.track(held);
         assert_eq!(bytes.filter_in_flight(vec![held, released]).await, Ok(vec![held]));
         for other in [1, 3] {
             assert!(matches!(bytes.filter_in_flight(vec![held, id(other, 0)]).await, Err(Error::Busy(_))));

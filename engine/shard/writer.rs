@@ -1,4 +1,4 @@
-//! Writes one shard of a blob to this node's disk.
+//! Writes one shard of a blob to a drive of this node.
 //!
 //! A shard is appended in runs of whole blocks, with several writes in flight, and then finished, which makes it
 //! durable and publishes it in the index. It is stored in extents (contiguous ranges of a segment file), which the home
@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
 
-use super::{ByteStore, ReservedSpace, WrittenExtent};
+use super::{LocalDrive, ReservedSpace, WrittenExtent};
 use crate::budget::{BudgetHolder, BudgetPermit};
 use crate::buf::Buf;
 use crate::erasure::Layout;
@@ -30,7 +30,7 @@ const EXCEEDS_DECLARED: Error = Error::Invalid("the shard exceeds its declared l
 
 /// Writes one shard to this node.
 pub(crate) struct LocalWriter {
-    node: ByteStore,
+    drive: LocalDrive,
     partition: Partition,
     shard: u8,
     /// Framed bytes of the whole shard, if known in advance.
@@ -61,9 +61,14 @@ struct Extent {
 
 impl LocalWriter {
     /// Creates a writer for shard `shard`. `total` is the framed length of the shard, if known in advance.
-    pub(crate) fn new(node: &ByteStore, partition: Partition, shard: u8, total: Option<u64>) -> LocalWriter {
+    pub(crate) fn new(
+        drive: &LocalDrive,
+        partition: Partition,
+        shard: u8,
+        total: Option<u64>,
+    ) -> LocalWriter {
         let (extents, writes) = (Vec::new(), VecDeque::new());
-        LocalWriter { node: node.clone(), partition, shard, total, extents, framed: 0, writes }
+        LocalWriter { drive: drive.clone(), partition, shard, total, extents, framed: 0, writes }
     }
 
     /// Waits until another write may be started.
@@ -77,7 +82,7 @@ impl LocalWriter {
     /// Waits for the oldest write in flight. Returns its blocks if they are still to be hashed.
     async fn wait_for_one(&mut self) -> Result<Option<Blocks>> {
         let Some(write) = self.writes.pop_front() else { return Ok(None) };
-        let result = self.node.wait_for_task(write).await?;
+        let result = self.drive.wait_for_task(write).await?;
         result.map_err(|error| Error::io("write an extent", &error))
     }
 
@@ -110,13 +115,13 @@ impl LocalWriter {
             None => extent_bytes,
         };
         let length = left.min(extent_bytes);
-        let space = holder.reserve_space(length as usize, self.node.disk_share())?;
+        let space = holder.reserve_space(length as usize, self.drive.disk_share())?;
         let open = async {
-            let place = self.node.reserve(self.partition, length).await?;
-            let file = self.node.files().get(place.core, Class::Extent, place.at.segment).await?;
+            let place = self.drive.reserve(self.partition, length).await?;
+            let file = self.drive.files().get(place.store, Class::Extent, place.at.segment).await?;
             Ok::<_, Error>((place, file))
         };
-        let (place, file) = self.node.wait_for_write(pin!(open)).await??;
+        let (place, file) = self.drive.wait_for_write(pin!(open)).await??;
         self.extents.push(Extent { space, lease: Rc::new(place), file, framed: 0 });
         Ok(())
     }
@@ -138,14 +143,14 @@ impl LocalWriter {
             drop(place);
             result
         });
-        self.node.wait_for_task(write).await?.map(drop).map_err(|error| Error::io("write an extent", &error))
+        self.drive.wait_for_task(write).await?.map(drop).map_err(|error| Error::io("write an extent", &error))
     }
 
     /// Reads the first `len` bytes of the next block, which were spilled.
     pub(crate) async fn read_spilled(&self, len: usize) -> Result<Buf> {
         let extent = self.extents.last().ok_or(Error::Invalid("nothing was spilled"))?;
         let read = pin!(extent.file.read_at(extent.lease.at.offset + extent.framed, len));
-        let read = self.node.wait_for_read(read).await?;
+        let read = self.drive.wait_for_read(read).await?;
         read.map_err(|error| Error::io("read an extent", &error))
     }
 
@@ -187,9 +192,9 @@ impl LocalWriter {
         extent.framed += len as u64;
         extent.space.shrink(extent.space.bytes().saturating_sub(len));
         self.framed += len as u64;
-        let node = self.node.clone();
+        let disk = self.drive.disk().clone();
         self.writes.push_back(io::spawn(async move {
-            let result = node.disk().track(WriteSource::Segments, file.write_at(buf, position)).await;
+            let result = disk.track(WriteSource::Segments, file.write_at(buf, position)).await;
             crate::reach!("abandoned-extent-written", Rc::strong_count(&place) == 1);
             drop(place);
             let buf = result?;
@@ -224,6 +229,6 @@ impl LocalWriter {
             written.push(WrittenExtent { space: place, header, length: extent.framed as u32 });
         }
         // A blob of a few blocks leaves some shards empty.
-        if written.is_empty() { Ok(()) } else { self.node.publish(self.partition, written).await }
+        if written.is_empty() { Ok(()) } else { self.drive.publish(self.partition, written).await }
     }
 }

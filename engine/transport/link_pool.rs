@@ -14,7 +14,8 @@ use std::time::Duration;
 use futures_lite::future::BoxedLocal;
 
 use super::link::{Channel, End, Link, Message, Traffic};
-use crate::io::{DiskFault, DiskSpace, Event, Instant, Stream, now, sleep, spawn};
+use crate::drives::NodeDrives;
+use crate::io::{DiskFault, Event, Instant, Stream, now, sleep, spawn};
 
 /// Opens a mutually authenticated connection to a node at an address. It applies its own timeout and reports its
 /// errors.
@@ -67,10 +68,9 @@ fn update_p95(estimate: Duration, took: Duration) -> Duration {
 struct Inner {
     dial: Dial,
     serve: Rc<Serve>,
-    /// The disk whose state the links report.
-    disk: OnceCell<Arc<DiskSpace>>,
+    /// The drives whose status the links report.
+    drives: OnceCell<Arc<NodeDrives>>,
     nodes: RefCell<BTreeMap<u16, Rc<PeerLinks>>>,
-    changes: Rc<Cell<u64>>,
 }
 
 #[derive(Default)]
@@ -83,8 +83,6 @@ struct PeerLinks {
     /// The time after which a read is hedged.
     hedge_delay: Cell<Duration>,
     changed: Event,
-    /// How often a link of this core was established or broke.
-    changes: Rc<Cell<u64>>,
 }
 
 impl PeerLinks {
@@ -93,7 +91,6 @@ impl PeerLinks {
         links.retain(|link| {
             if link.is_broken() {
                 crate::reach!("link-broken");
-                self.changes.set(self.changes.get() + 1);
                 let mut earlier = self.earlier.get();
                 earlier += link.traffic();
                 self.earlier.set(earlier);
@@ -123,9 +120,8 @@ impl Links {
         Links(Rc::new(Inner {
             dial,
             serve: Rc::new(serve),
-            disk: OnceCell::new(),
+            drives: OnceCell::new(),
             nodes: RefCell::default(),
-            changes: Rc::default(),
         }))
     }
 
@@ -138,8 +134,7 @@ impl Links {
     fn peer_entry(&self, node: u16) -> Rc<PeerLinks> {
         let mut nodes = self.0.nodes.borrow_mut();
         let known = nodes.entry(node).or_insert_with(|| {
-            let changes = self.0.changes.clone();
-            let peer = Rc::new(PeerLinks { changes, ..PeerLinks::default() });
+            let peer = Rc::new(PeerLinks::default());
             spawn(keep_linked(Rc::downgrade(&self.0), node, Rc::downgrade(&peer)));
             peer
         });
@@ -166,7 +161,6 @@ impl Links {
     pub fn forget(&self, node: u16) {
         self.close(node);
         if let Some(peer) = self.0.nodes.borrow_mut().remove(&node) {
-            self.note_change();
             peer.changed.notify();
         }
     }
@@ -175,23 +169,12 @@ impl Links {
     pub fn adopt(&self, node: u16, connection: Stream) {
         let serve = self.0.serve.clone();
         let link = Link::start(connection, move |channel| serve(node, channel));
-        if let Some(disk) = self.0.disk.get() {
-            link.report_disk(disk);
+        if let Some(drives) = self.0.drives.get() {
+            link.report_drives(drives);
         }
         let peer = self.peer_entry(node);
-        self.note_change();
         peer.links.borrow_mut().push(link);
         peer.changed.notify();
-    }
-
-    fn note_change(&self) {
-        self.0.changes.set(self.0.changes.get() + 1);
-    }
-
-    /// Returns how often a link was established or broke, or a node was forgotten.
-    pub fn changes(&self) -> u64 {
-        self.0.nodes.borrow().values().for_each(|peer| drop(peer.link()));
-        self.0.changes.get()
     }
 
     /// A link to a node, if one works.
@@ -211,9 +194,9 @@ impl Links {
         TimedRead { peer: self.0.nodes.borrow().get(&node).cloned(), began: now() }
     }
 
-    /// Reports the state of this disk on all future links.
-    pub(crate) fn report_disk(&self, disk: &Arc<DiskSpace>) {
-        self.0.disk.get_or_init(|| disk.clone());
+    /// Reports the status of these drives on all future links.
+    pub(crate) fn report_drives(&self, drives: &Arc<NodeDrives>) {
+        self.0.drives.get_or_init(|| drives.clone());
     }
 
     /// The nodes that this core knows.

@@ -18,7 +18,7 @@ use crate::io::Stream;
 
 const MAGIC: [u8; 4] = *b"HMCP";
 /// The version of messages that this program sends and accepts.
-pub const VERSION: u16 = 2;
+pub const VERSION: u16 = 3;
 /// Length of a message header, in bytes.
 pub const HEAD_BYTES: usize = 16;
 

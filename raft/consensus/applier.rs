@@ -9,9 +9,13 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::state::census::Census;
+use crate::state::record::BlobRecord;
+use engine::drives::NodeDrives;
 use engine::ids::Origin;
-use engine::io::{DiskSpace, Receiver, Sender, WriteSource, mailbox, now, preemption_point, spawn_worker};
+use engine::io::{Receiver, Sender, WriteSource, mailbox, now, preemption_point, spawn_worker};
 use engine::placement::home_core;
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use super::proposal::{Commands, Stamp};
@@ -21,17 +25,17 @@ use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
 use crate::limits::APPLY_QUEUE;
 use crate::metadata::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::state::apply::{self, Change};
-use crate::state::command::{ChangeBlob, CommandKind};
+use crate::state::command::CommandKind;
 use crate::state::key::{APPLIED, DIGEST};
 use crate::state::kv::{Batch, Kv, Reader};
-use crate::state::record::{Member, Record};
+use crate::state::record::Record;
 use crate::state::{read, snapshot};
 
 /// A write to the store that takes longer than this counts as a stall, microseconds.
 const STALL_US: u64 = 10_000;
 /// The version of the applied-state row, and of the row layout as a whole. Version 1 had separate rows for current
-/// object versions.
-const APPLIED_VERSION: u8 = 2;
+/// object versions, and version 2 had no placement index.
+const APPLIED_VERSION: u8 = 3;
 const OLD_LAYOUT: &str = "the metadata store was written by an earlier version, which this version cannot read: copy the \
                           objects from a node of that version to a new node";
 
@@ -82,7 +86,7 @@ impl AppliedState {
                 .is_empty()
                 .then(|| AppliedState { last, membership: StoredMembership::new(set_by, membership) })
         };
-        if row.first() == Some(&1) {
+        if matches!(row.first(), Some(1 | 2)) {
             return Err(crate::Error::Refused(OLD_LAYOUT.to_owned()));
         }
         parse().ok_or(crate::Error::Corrupt { what: "applied state", why: "it does not parse" })
@@ -170,15 +174,14 @@ impl ApplierHandle {
     }
 }
 
-/// Starts the apply thread of node `node`. `feeds` has one mailbox per core. A batch that never completes counts as a
-/// hang of `disk`.
+/// Starts the apply thread of the node with these `drives`. `feeds` has one mailbox per core. A batch that never completes counts as a
+/// hang of its data directory.
 ///
 /// # Errors
 /// The thread can't be started, or the store can't be read.
 pub fn start<K: Kv>(
-    node: u16,
+    drives: Arc<NodeDrives>,
     kv: Arc<K>,
-    disk: Arc<DiskSpace>,
     feeds: Vec<Sender<Feed>>,
     progress: Arc<Progress>,
     on_fatal: OnFatal,
@@ -187,16 +190,13 @@ pub fn start<K: Kv>(
     let (jobs, queue) = mailbox(APPLY_QUEUE);
     let stats = Arc::new(ApplierStats::default());
     let thread = ApplyThread {
-        node,
+        drives,
         kv,
-        disk,
         feeds,
         progress,
         applied: found.applied.clone(),
         applier: apply::Applier::new(),
         stats: stats.clone(),
-        nodes: 0,
-        degraded: 0,
     };
     spawn_worker("apply", move || thread.run(queue, on_fatal))
         .map_err(|error| crate::Error::Store(format!("can't start the apply thread: {error}")))?;
@@ -204,23 +204,14 @@ pub fn start<K: Kv>(
 }
 
 struct ApplyThread<K> {
-    node: u16,
     kv: Arc<K>,
-    disk: Arc<DiskSpace>,
     feeds: Vec<Sender<Feed>>,
     progress: Arc<Progress>,
     applied: AppliedState,
     applier: apply::Applier,
     stats: Arc<ApplierStats>,
-    /// Number of members.
-    nodes: usize,
-    /// Number of degraded blobs in the current batch.
-    degraded: u64,
-}
-
-/// Counts the members that determine the erasure-coding profile.
-fn counted_members(members: &[Member]) -> usize {
-    members.iter().filter(|member| member.record.is_counted()).count()
+    /// This node's drives, which are told which of their new shards a command has named.
+    drives: Arc<NodeDrives>,
 }
 
 impl<K: Kv> ApplyThread<K> {
@@ -252,9 +243,11 @@ impl<K: Kv> ApplyThread<K> {
         let rows = self.kv.snapshot();
         let (members, encryption) = (Arc::new(read::members(&rows)?), read::encryption(&rows)?);
         self.progress.digests.load(&rows)?;
+        let settings = read::settings(&rows)?;
+        self.progress.census.replace(Census::load(&rows)?);
         drop(rows);
-        self.nodes = counted_members(&members);
         for feed in &self.feeds {
+            let _ = feed.send(Feed::Settings(settings)).await;
             let _ = feed.send(Feed::Members(members.clone())).await;
             let _ = feed.send(Feed::Encryption(encryption)).await;
         }
@@ -289,7 +282,7 @@ impl<K: Kv> ApplyThread<K> {
 
     async fn apply(&mut self, entries: &[Entry]) -> crate::Result<()> {
         let Some(last) = entries.last() else { return Ok(()) };
-        let (started, disk) = (now(), self.disk.clone());
+        let (started, disk) = (now(), self.drives.system.clone());
         let uses_disk = disk.watch(WriteSource::Metadata);
         let cores = self.feeds.len();
         let mut updates: Vec<Applied> = (0..cores).map(|_| Applied::default()).collect();
@@ -309,7 +302,9 @@ impl<K: Kv> ApplyThread<K> {
         let writing = now();
         self.kv.write(batch)?;
         drop(uses_disk);
-        self.progress.add_degraded(std::mem::take(&mut self.degraded));
+        if let Some((totals, changed)) = self.applier.census_changes() {
+            self.progress.census.update(totals, changed);
+        }
         preemption_point().await;
         self.record_stats(entries.len(), writing.elapsed().as_micros(), started.elapsed().as_micros());
         // Core 0 comes last: it also waits for the reply to this batch, and so is woken once for both.
@@ -347,26 +342,23 @@ impl<K: Kv> ApplyThread<K> {
             for command in commands {
                 let id = command.command_id;
                 let partition = command.kind.as_ref().and_then(partition_of).unwrap_or_default();
-                self.degraded +=
-                    u64::from(command.kind.as_ref().is_some_and(|kind| kind.adds_degraded_blob(self.nodes)));
-                if let Some(CommandKind::ChangeBlob(ChangeBlob { old, new, .. })) = &command.kind
-                    && old.data_id == new.data_id
-                    && old.is_held_by(self.node)
-                    && !new.is_held_by(self.node)
-                {
-                    // The orphan garbage collection that this triggers waits until the command is applied.
-                    self.progress.record_relocation();
-                }
+                let shards = command
+                    .kind
+                    .as_ref()
+                    .and_then(CommandKind::new_blob)
+                    .into_iter()
+                    .flat_map(BlobRecord::shards);
+                // Only the shards of other nodes' blobs are among the arrivals.
+                let is_foreign =
+                    Origin::of(id.to_bytes()).is_some_and(|(origin, _)| origin.node != self.drives.node);
+                let arrived: SmallVec<[_; 2]> =
+                    shards.filter(|shard| is_foreign && shard.drive.node() == self.drives.node).collect();
                 let Some(outcome) = session.apply(command, &mut changes)? else { continue };
-                changes.retain(|change| {
-                    if let Change::Members(members) = change {
-                        self.nodes = counted_members(members);
-                    }
-                    !matches!(change, Change::Reclaim(released) if !released.blob.is_held_by(self.node))
-                });
+                arrived.iter().for_each(|shard| self.drives.arrivals.remove(shard.drive, shard.stored_as));
+                changes.retain(|change| !matches!(change, Change::Reclaim(released) if !released.blob.is_held_by(self.drives.node)));
                 distribute(updates, home_core(partition, updates.len()), &mut changes);
                 if let Some((origin, _)) =
-                    Origin::of(id.to_bytes()).filter(|(origin, _)| origin.node == self.node)
+                    Origin::of(id.to_bytes()).filter(|(origin, _)| origin.node == self.drives.node)
                     && let Some(update) = updates.get_mut(usize::from(origin.core))
                 {
                     update.outcomes.push((id, outcome));
@@ -393,6 +385,7 @@ impl<K: Kv> ApplyThread<K> {
         self.kv.replace(&mut std::iter::empty())?;
         self.applier.reset();
         self.applied = AppliedState::default();
+        self.progress.census.replace(Census::default());
         self.progress.digests.load(&self.kv.snapshot())
     }
 
@@ -418,8 +411,7 @@ impl<K: Kv> ApplyThread<K> {
             let _ = feed.send(Feed::Installed(index(&self.applied))).await;
         }
         self.publish_cluster_state().await?;
-        self.progress.add_degraded(1);
-        self.progress.record_relocation();
+
         self.progress.set_applied(index(&self.applied));
         Ok(self.applied.clone())
     }
@@ -437,16 +429,13 @@ pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
     let (applier, stats) = (apply::Applier::new(), Arc::default());
     progress.digests.load(&kv.snapshot())?;
     let mut thread = ApplyThread {
-        node: 0,
+        drives: NodeDrives::single(0, 1, engine::io::DiskSpace::new("")),
         kv,
-        disk: DiskSpace::new(""),
         feeds,
         progress,
         applied,
         applier,
         stats,
-        nodes: 0,
-        degraded: 0,
     };
     for entry in entries {
         thread.apply(std::slice::from_ref(entry)).await?;

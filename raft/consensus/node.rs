@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use engine::drives::NodeDrives;
 use engine::io::{
     DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, now, random_u64, sleep, spawn, unix_ms,
 };
@@ -73,6 +74,8 @@ pub struct GroupConfig {
     pub snapshot_every: u64,
     /// Number of cores.
     pub cores: usize,
+    /// The drives of this node.
+    pub drives: Arc<NodeDrives>,
     /// Bytes of version records that all cores together cache.
     pub row_cache_bytes: usize,
     /// Called from any thread on a fatal error; must report the message and end the process.
@@ -80,7 +83,8 @@ pub struct GroupConfig {
 }
 
 impl GroupConfig {
-    /// Returns the defaults: the log in `directory`, a snapshot every 50,000 entries, 64 MiB of cached rows.
+    /// Returns the defaults: the log in `directory`, a snapshot every 50,000 entries, 64 MiB of cached rows, and the data
+    /// directory as the only drive.
     pub fn new(
         node_id: u64,
         directory: PathBuf,
@@ -93,6 +97,7 @@ impl GroupConfig {
             founds: false,
             member: MemberRecord::default(),
             cluster_name: "hamster".to_owned(),
+            drives: NodeDrives::single(node_id as u16, cores, disk.clone()),
             wal: WalConfig::new(directory, disk),
             snapshot_every: 50_000,
             cores,
@@ -132,8 +137,8 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec
     let node =
         u16::try_from(config.node_id).map_err(|_| Error::Refused("the node id exceeds 65535".to_owned()))?;
     let process = Arc::new(LocalIncarnation { node, nonce: random_u64().max(1), number: OnceLock::new() });
-    let (disk, on_fatal) = (config.wal.disk.clone(), config.on_fatal.clone());
-    let (applier, store) = applier::start(node, kv.clone(), disk, feeds.clone(), progress.clone(), on_fatal)?;
+    let (drives, on_fatal) = (config.drives.clone(), config.on_fatal.clone());
+    let (applier, store) = applier::start(drives, kv.clone(), feeds.clone(), progress.clone(), on_fatal)?;
     let readers = reader_pool::start(kv)?;
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));

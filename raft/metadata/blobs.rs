@@ -4,11 +4,10 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use engine::ids::DataId;
 use engine::io::{oneshot, spawn, timeout};
 use engine::limits::SMALL_BLOB_BYTES;
-use engine::placement::home_core;
-use engine::shard::{Durable, Hold, Home, LocatedShard, Placement, SmallBlob};
+use engine::placement::DriveId;
+use engine::shard::{Durable, Hold, LocatedShard, Placement, SmallBlob};
 
 use super::{Metadata, OUTCOME_TIMEOUT, Reply, Request};
 use crate::state::command::{CommandKind, Outcome, Selector};
@@ -30,7 +29,7 @@ impl Metadata {
     /// # Errors
     /// As for [`Metadata::commit`]. If the command was not proposed, the blob is deleted.
     pub async fn commit_durable(&self, blob: Durable, kind: CommandKind) -> Result<Outcome> {
-        if blob.nodes().is_empty() {
+        if !blob.is_tracked() {
             return await_commit(blob, self.commit(kind)).await;
         }
         // Until the outcome is known, other nodes keep their shards, even if the caller stops waiting.
@@ -55,32 +54,39 @@ impl Metadata {
         mut kind: CommandKind,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
-        if !placement.is_local(&self.0.bytes) || home_core(blob.header.partition, self.0.cores) != home {
-            let stored = self.0.bytes.wait_for_write(pin!(placement.store(blob))).await;
-            let durable = stored.flatten().map_err(Error::Bytes)?;
-            kind.set_holders(durable.nodes());
+        let Some(drive) = placement.only_drive().filter(|drive| drive.core_of(blob.header.partition) == home)
+        else {
+            let durable = placement.store(blob).await.map_err(Error::Bytes)?;
+            kind.set_drives(durable.drives());
             return self.commit_durable(durable, kind).await;
-        }
+        };
         if home == self.0.core {
-            return self.store_and_commit_here(blob, kind).await;
+            return self.store_and_commit_here(drive.id(), blob, kind).await;
         }
-        match self.call(home, Request::StoreAndCommit(Box::new((blob, kind)))).await {
+        match self.call(home, Request::StoreAndCommit(Box::new((drive.id(), blob, kind)))).await {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
     }
 
-    pub(super) async fn store_and_commit_here(&self, blob: SmallBlob, kind: CommandKind) -> Result<Outcome> {
-        let data_id = blob.header.data_id;
-        let _writers = (self.home().writer(), self.0.writers.enter());
-        let stored = self.0.bytes.wait_for_write(pin!(self.home().store(&blob))).await;
-        stored.inspect_err(|_| self.home().segments().note_orphans()).flatten().map_err(Error::Bytes)?;
+    pub(super) async fn store_and_commit_here(
+        &self,
+        drive: DriveId,
+        blob: SmallBlob,
+        kind: CommandKind,
+    ) -> Result<Outcome> {
+        let (data_id, drive) = (blob.header.data_id, self.0.bytes.drive(drive));
+        let found = drive.as_ref().and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));
+        let (drive, home) = found.ok_or(Error::Unavailable("the drive is missing"))?;
+        let _writers = (home.writer(), self.0.writers.enter());
+        let stored = drive.wait_for_write(pin!(home.store(&blob))).await;
+        stored.inspect_err(|_| drive.disk().note_orphans()).flatten().map_err(Error::Bytes)?;
         let outcome = self.propose(kind, Some(OUTCOME_TIMEOUT)).await;
         if is_not_proposed(&outcome) {
-            let deleted = self.0.bytes.wait_for_write(pin!(self.home().delete(&[data_id]))).await;
+            let deleted = drive.wait_for_write(pin!(home.delete(&[data_id]))).await;
             if let Err(error) = deleted.flatten() {
                 tracing::warn!(blob = %data_id, %error, "cannot delete an uncommitted blob; the next start deletes it");
-                self.home().segments().note_orphans();
+                drive.disk().note_orphans();
             }
         }
         outcome
@@ -107,25 +113,19 @@ impl Metadata {
     /// Adds the location of a version's only blob, if the blob is stored on this core.
     pub(super) fn with_location(&self, version: Option<Arc<VersionRecord>>) -> Resolved {
         let located = version.as_deref().and_then(|version| match version.blobs.as_slice() {
-            [blob]
-                if self.is_fully_local(blob)
-                    && home_core(blob.partition as u16, self.0.cores) == self.0.core =>
-            {
-                self.home().locate(DataId(blob.data_id.to_bytes()), 0, Hold::Extents).ok()
-            }
+            [blob] => self.locate_here(blob),
             _ => None,
         });
         Resolved { version, located }
     }
 
-    /// Whether this node can serve a blob without reading from other nodes.
-    fn is_fully_local(&self, blob: &BlobRecord) -> bool {
-        let node = self.0.incarnation.node;
-        blob.holders() == [u32::from(node)] || blob.size <= SMALL_BLOB_BYTES as u64 && blob.is_held_by(node)
-    }
-
-    fn home(&self) -> &Home {
-        self.0.bytes.home()
+    /// Locates this node's only shard of a blob, if that shard is the whole blob and this core owns its store.
+    fn locate_here(&self, blob: &BlobRecord) -> Option<LocatedShard> {
+        let mut local = blob.shards().filter(|shard| shard.drive.node() == self.0.incarnation.node);
+        let is_whole = blob.size <= SMALL_BLOB_BYTES as u64 || blob.drives.len() <= 1;
+        let shard = local.next().filter(|_| is_whole && local.next().is_none())?;
+        let drive = self.0.bytes.drive(shard.drive).filter(|drive| drive.disk().fault().is_none())?;
+        drive.home(blob.partition as u16)?.locate(shard.stored_as, 0, Hold::Extents).ok()
     }
 }
 

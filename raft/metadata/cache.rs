@@ -17,6 +17,8 @@ type CacheEntry<V> = (Option<Arc<V>>, u64);
 struct InFlightRead<V> {
     readers: usize,
     update: Option<(u64, Option<Arc<V>>)>,
+    /// Values read before this log index must not be cached.
+    invalid_before: u64,
 }
 
 /// A size-bounded cache whose entries are versioned by log index.
@@ -92,17 +94,31 @@ impl<V> Cache<V> {
         self.store(key, value, index, true);
     }
 
+    /// Forgets a key's value, because it changed at log index `index` in a way that no client can see. A read in flight may
+    /// still return the old value, but does not cache it.
+    pub fn invalidate(&mut self, key: &[u8], index: u64) {
+        if let Some(reading) = self.in_flight.get_mut(key) {
+            reading.invalid_before = index;
+        }
+        // A later value includes the change, and must stay to keep out the updates in between.
+        self.entries.remove_if(key, |(_, present)| *present <= index);
+    }
+
     /// Registers a store read of a key. Call it before the read is sent.
     pub fn begin_read(&mut self, key: &[u8]) {
         match self.in_flight.get_mut(key) {
             Some(reading) => reading.readers += 1,
-            None => drop(self.in_flight.insert(key.into(), InFlightRead { readers: 1, update: None })),
+            None => drop(
+                self.in_flight
+                    .insert(key.into(), InFlightRead { readers: 1, update: None, invalid_before: 0 }),
+            ),
         }
     }
 
     /// Ends a read and returns the key's current value. `found` is the log index of the state that was read and the
     /// value in it, or `None` if the read failed.
     pub fn end_read(&mut self, key: &[u8], found: Option<(u64, Option<Arc<V>>)>) -> Option<Arc<V>> {
+        let invalid_before = self.in_flight.get(key).map_or(0, |reading| reading.invalid_before);
         let update = match self.in_flight.get_mut(key) {
             Some(reading) if reading.readers > 1 => {
                 reading.readers -= 1;
@@ -113,11 +129,15 @@ impl<V> Cache<V> {
         let (index, value) = found?;
         if let Some((updated, value)) = update
             && updated >= index
+            // The update may precede an invalidation in the same batch, which the read includes.
+            && (updated, index) != (invalid_before, invalid_before)
         {
             engine::reach!("update-won-over-a-read");
             return value;
         }
-        self.store(key, value.clone(), index, false);
+        if index >= invalid_before {
+            self.store(key, value.clone(), index, false);
+        }
         value
     }
 
@@ -181,5 +201,42 @@ mod tests {
         assert_eq!(cache.end_read(b"a", Some((9, Some(Arc::new(3))))), Some(Arc::new(3)));
         assert_eq!(cache.get(b"a"), Some(Some(Arc::new(3))));
         assert!(cache.in_flight.is_empty());
+    }
+
+    #[test]
+    fn an_invalidation_removes_older_values_and_keeps_a_newer_one() {
+        let mut cache = cache();
+        cache.update(b"a", Some(Arc::new(1)), 5);
+        cache.invalidate(b"a", 5);
+        assert_eq!(cache.get(b"a"), None);
+        cache.begin_read(b"a");
+        cache.end_read(b"a", Some((9, Some(Arc::new(3)))));
+        cache.invalidate(b"a", 7);
+        cache.update(b"a", Some(Arc::new(2)), 8);
+        assert_eq!(cache.get(b"a"), Some(Some(Arc::new(3))));
+    }
+
+    #[test]
+    fn a_read_that_an_invalidation_has_overtaken_is_not_cached() {
+        let mut cache = cache();
+        (0..3).for_each(|_| cache.begin_read(b"a"));
+        cache.invalidate(b"a", 7);
+        assert_eq!(cache.end_read(b"a", Some((6, Some(Arc::new(1))))), Some(Arc::new(1)));
+        assert_eq!(cache.get(b"a"), None);
+        cache.end_read(b"a", Some((7, Some(Arc::new(2)))));
+        cache.end_read(b"a", Some((6, Some(Arc::new(1)))));
+        assert_eq!(cache.get(b"a"), Some(Some(Arc::new(2))));
+    }
+
+    /// Regression: while reads of a key overlapped, each returned the record from before its blob had moved.
+    #[test]
+    fn a_read_wins_over_an_update_that_was_invalidated_in_the_same_batch() {
+        let mut cache = cache();
+        (0..2).for_each(|_| cache.begin_read(b"a"));
+        cache.update(b"a", Some(Arc::new(1)), 7);
+        cache.invalidate(b"a", 7);
+        assert_eq!(cache.end_read(b"a", Some((7, Some(Arc::new(2))))), Some(Arc::new(2)));
+        assert_eq!(cache.end_read(b"a", Some((6, None))), Some(Arc::new(1)));
+        assert_eq!(cache.get(b"a"), Some(Some(Arc::new(2))));
     }
 }

@@ -12,7 +12,9 @@ use engine::placement::{PARTITIONS, Partition, home_core, partition_of_key};
 
 use crate::consensus::digest::Digests;
 use crate::state::apply::Change;
+use crate::state::census::SharedCensus;
 use crate::state::command::{CommandKind, Outcome};
+use crate::state::record::SettingsRecord;
 use crate::state::record::{Bytes16, EncryptionRecord, Member, ReclaimEntry};
 
 /// The initial and maximum interval for polling the cores' progress. An update takes about 50 µs, but a core that is
@@ -31,6 +33,8 @@ pub enum Feed {
     Members(Arc<Vec<Member>>),
     /// The cluster's current encryption settings; `None` if encryption is off.
     Encryption(Option<EncryptionRecord>),
+    /// The cluster's current settings.
+    Settings(SettingsRecord),
     /// These proposals were refused before they entered the log.
     Refused(Vec<Bytes16>),
 }
@@ -60,10 +64,8 @@ pub struct Progress {
     cores: Vec<CoreProgress>,
     /// The last applied index. Set after the updates were sent to the cores.
     applied: AtomicU64,
-    /// Number of commands that have added a degraded blob.
-    degraded: AtomicU64,
-    /// Number of times that repair may have relocated one of this node's shards to another node.
-    relocations: AtomicU64,
+    /// The counts of the placement groups.
+    pub census: SharedCensus,
     /// The hashes of the applied entries.
     pub digests: Digests,
 }
@@ -80,28 +82,8 @@ impl Progress {
     /// Creates a tracker for `cores` cores, all at index 0.
     pub fn new(cores: usize) -> Progress {
         let cores = (0..cores).map(|_| CoreProgress::default()).collect();
-        let (applied, degraded, relocations, digests) = Default::default();
-        Progress { cores, applied, degraded, relocations, digests }
-    }
-
-    /// Records that a shard on this node may have been reassigned to another node.
-    pub fn record_relocation(&self) {
-        self.relocations.fetch_add(1, Ordering::Release);
-    }
-
-    /// Returns the number of possible shard relocations since start-up.
-    pub fn relocations(&self) -> u64 {
-        self.relocations.load(Ordering::Acquire)
-    }
-
-    /// Adds `blobs` to the count of possibly degraded blobs.
-    pub fn add_degraded(&self, blobs: u64) {
-        self.degraded.fetch_add(blobs, Ordering::Release);
-    }
-
-    /// Returns the number of possibly degraded blobs since start-up, including those since repaired or deleted.
-    pub fn degraded(&self) -> u64 {
-        self.degraded.load(Ordering::Acquire)
+        let (applied, census, digests) = Default::default();
+        Progress { cores, applied, census, digests }
     }
 
     /// Records that all entries up to `index` are applied, and that their updates were sent to the cores.
@@ -174,6 +156,8 @@ pub fn partition_of(kind: &CommandKind) -> Option<Partition> {
         CommandKind::RewrapKeys(command) => of(&command.bucket, &command.key),
         CommandKind::Reclaimed(_) | CommandKind::StartIncarnation(_) | CommandKind::Noop(_) => None,
         CommandKind::Join(_) | CommandKind::ChangeMember(_) | CommandKind::ChangeEncryption(_) => None,
+        CommandKind::ChangeTopology(_) | CommandKind::ChangeLabels(_) => None,
+        CommandKind::ChangeSettings(_) | CommandKind::SaveScrub(_) => None,
     }
 }
 
@@ -183,10 +167,10 @@ pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change
     let cores = updates.len();
     for change in changes.drain(..) {
         match &change {
-            Change::Bucket { .. } | Change::Members(_) | Change::Encryption(_) => {
+            Change::Bucket { .. } | Change::Members(_) | Change::Settings(_) | Change::Encryption(_) => {
                 updates.iter_mut().for_each(|core| core.changes.push(change.clone()))
             }
-            Change::Key { .. } => updates[home].changes.push(change),
+            Change::Key { .. } | Change::Blobs { .. } => updates[home].changes.push(change),
             Change::Reclaim(ReclaimEntry { blob, .. }) => {
                 let partition = u16::try_from(blob.partition).unwrap_or(0) % PARTITIONS;
                 updates[home_core(partition, cores)].changes.push(change);

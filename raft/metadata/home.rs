@@ -175,6 +175,7 @@ impl Metadata {
                 Feed::Applied(applied) => self.on_applied(applied),
                 Feed::Installed(index) => self.on_snapshot_installed(index),
                 Feed::Members(members) => self.set_members(members),
+                Feed::Settings(settings) => self.set_settings(settings),
                 Feed::Encryption(encryption) => self.0.encryption.set(encryption),
                 Feed::Refused(ids) => {
                     for id in ids {
@@ -200,7 +201,11 @@ impl Metadata {
                     with_cache_key(&bucket, &key, |key| self.0.rows.borrow_mut().update(key, current, index));
                 }
                 Change::Reclaim(record) => self.0.reclaim.push(record),
+                Change::Blobs { bucket, key } => {
+                    with_cache_key(&bucket, &key, |key| self.0.rows.borrow_mut().invalidate(key, index))
+                }
                 Change::Members(members) => self.set_members(members),
+                Change::Settings(settings) => self.set_settings(settings),
                 Change::Encryption(encryption) => self.0.encryption.set(Some(encryption)),
                 Change::Upload { .. } => {}
             }

@@ -14,6 +14,7 @@ pub mod cache;
 mod delete_bucket;
 pub(crate) mod feed;
 mod home;
+mod index;
 mod listing;
 mod read_index;
 pub mod reader_pool;
@@ -35,9 +36,10 @@ use engine::placement::{home_core, partition_of_key};
 use engine::shard::{ByteStore, Lane, Responder, SmallBlob};
 use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
+pub use index::IndexCursor;
 pub use listing::ListQuery;
 use reader_pool::Readers;
-pub use reclaim::{BlobUsage, Reclaimer};
+pub use reclaim::Reclaimer;
 
 use crate::limits::OUTCOME_TIMEOUT;
 use crate::state::apply::Applier;
@@ -46,9 +48,10 @@ use crate::state::key::Name;
 use crate::state::read;
 use crate::state::read::UploadState;
 use crate::state::record::{
-    BucketRecord, Bytes16, EncryptionRecord, Member, MemberState, UploadRecord, VersionRecord,
+    BucketRecord, Bytes16, EncryptionRecord, Member, MemberState, SettingsRecord, UploadRecord, VersionRecord,
 };
 use crate::{Error, Result};
+use engine::placement::DriveId;
 
 /// Maximum number of pending commands per core.
 const MAX_PENDING: usize = 8192;
@@ -73,7 +76,7 @@ pub(crate) enum Request {
     Commit(Box<CommandKind>),
     ProposeUntilResolved(Box<CommandKind>),
     Resolve { bucket: String, key: String, selector: Selector },
-    StoreAndCommit(Box<(SmallBlob, CommandKind)>),
+    StoreAndCommit(Box<(DriveId, SmallBlob, CommandKind)>),
     ResolveLocated { bucket: String, key: String, selector: Selector },
     ReadIndex,
 }
@@ -136,7 +139,8 @@ struct Inner {
     next_blob: Cell<u64>,
     reclaim: reclaim::Queue,
     members: RefCell<Arc<Vec<Member>>>,
-    /// Called whenever the members change.
+    settings: Cell<SettingsRecord>,
+    /// Called whenever the members or the settings change.
     members_watcher: OnceCell<MembersWatcher>,
     encryption: Cell<Option<EncryptionRecord>>,
     /// Set while no other node can commit, so that reads need no read index.
@@ -144,7 +148,7 @@ struct Inner {
     read_index_queue: read_index::ReadIndexQueue,
 }
 
-type MembersWatcher = Box<dyn Fn(&[Member])>;
+type MembersWatcher = Box<dyn Fn(&[Member], &SettingsRecord)>;
 
 /// One core's view of the metadata. Cloning shares it; it stays on its core.
 #[derive(Clone)]
@@ -187,9 +191,11 @@ impl MetadataInit {
             seen_index: Cell::new(0),
             incarnation: self.incarnation,
             next_command: Cell::new(0),
-            next_blob: Cell::new(0),
+            // A random start keeps ids distinct even if a restored data directory repeats an incarnation number.
+            next_blob: Cell::new(engine::io::random_u64() >> 3),
             reclaim: reclaim::Queue::default(),
             members: RefCell::default(),
+            settings: Cell::default(),
             members_watcher: OnceCell::new(),
             encryption: Cell::default(),
             alone: self.alone,
@@ -244,8 +250,8 @@ impl Metadata {
                 responder.send(Reply::Outcome(metadata.propose_until_resolved_here(*kind).await));
             })),
             Request::StoreAndCommit(both) => drop(spawn(async move {
-                let (blob, kind) = *both;
-                responder.send(Reply::Outcome(metadata.store_and_commit_here(blob, kind).await));
+                let (drive, blob, kind) = *both;
+                responder.send(Reply::Outcome(metadata.store_and_commit_here(drive, blob, kind).await));
             })),
             Request::ReadIndex => drop(spawn(async move {
                 responder.send(Reply::Index(metadata.read_index().await));
@@ -350,17 +356,17 @@ impl Metadata {
         self.0.encryption.get()
     }
 
-    /// Calls `watcher` with the members now and after each change. The watcher must not own this `Metadata`, which
+    /// Calls `watcher` with the members and the settings now and after each change. The watcher must not own this `Metadata`, which
     /// would create a reference cycle.
-    pub fn watch_members(&self, watcher: impl Fn(&[Member]) + 'static) {
-        watcher(&self.members());
+    pub fn watch_members(&self, watcher: impl Fn(&[Member], &SettingsRecord) + 'static) {
+        watcher(&self.members(), &self.settings());
         let first = self.0.members_watcher.set(Box::new(watcher)).is_ok();
         debug_assert!(first, "a members watcher is already set");
     }
 
     fn set_members(&self, members: Arc<Vec<Member>>) {
         if let Some(watcher) = self.0.members_watcher.get() {
-            watcher(&members);
+            watcher(&members, &self.settings());
         }
         self.0.members.replace(members);
     }
@@ -391,16 +397,14 @@ impl Metadata {
         Ok(self.read_store(preview).await?.1)
     }
 
-    /// Returns the number of degraded blobs that this node has seen since start-up, including those since repaired or
-    /// deleted.
-    pub fn degraded_blobs(&self) -> u64 {
-        self.0.progress.degraded()
+    /// Returns this core's view of the cluster's settings.
+    pub fn settings(&self) -> SettingsRecord {
+        self.0.settings.get()
     }
 
-    /// Returns a counter that increases when repair may have rebuilt one of this node's shards elsewhere, leaving an
-    /// orphan here.
-    pub fn shard_relocations(&self) -> u64 {
-        self.0.progress.relocations()
+    fn set_settings(&self, settings: SettingsRecord) {
+        self.0.settings.set(settings);
+        self.set_members(self.members());
     }
 
     /// Returns the core that must commit a command, or the current core if any core may.
@@ -514,7 +518,10 @@ impl Metadata {
     }
 
     /// Waits until every core has processed all updates announced so far.
-    async fn wait_for_cores(&self) -> Result<()> {
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if a core lags.
+    pub async fn wait_for_cores(&self) -> Result<()> {
         let progress = &self.0.progress;
         engine::reach!("read-waits-for-a-late-core", !progress.reached(&progress.announced()));
         timeout(FEED_TIMEOUT, progress.wait()).await.map_err(|_| {

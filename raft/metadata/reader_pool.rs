@@ -29,7 +29,8 @@ impl Reader for View<'_> {
     }
 }
 
-type Snapshot = Box<dyn Reader + Send>;
+/// A view that can be kept between reads.
+pub type Snapshot = Box<dyn Reader + Send>;
 
 /// A read, which is given a snapshot taken when it leaves the queue.
 type Job = Box<dyn FnOnce(Snapshot) + Send>;
@@ -104,6 +105,22 @@ impl Readers {
         chunk: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         self.background.run(move |snapshot| chunk(&View(&*snapshot))).await
+    }
+
+    /// Like [`Readers::background`], but on the view `held` if there is one. Also returns the view.
+    ///
+    /// # Errors
+    /// `chunk` fails, or the thread has stopped.
+    pub async fn background_in<T: Send + 'static>(
+        &self,
+        held: Option<Snapshot>,
+        chunk: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<(Snapshot, T)> {
+        let read = move |fresh| {
+            let snapshot: Snapshot = held.unwrap_or(fresh);
+            chunk(&View(&*snapshot)).map(|found| (snapshot, found))
+        };
+        self.background.run(read).await
     }
 
     /// Returns the number of queued reads.

@@ -1,13 +1,11 @@
 //! Reclaims the space of unreferenced blobs: a [`Reclaimer`] deletes their shards, then a command removes them from the
 //! reclaim queue in the metadata store.
 //!
-//! A blob stays in that queue until its deletion is committed, so reclaim resumes after a crash. This module also scans
-//! all referenced blobs for background jobs such as orphan garbage collection.
+//! A blob stays in that queue until its deletion is committed, so reclaim resumes after a crash.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
-use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -18,12 +16,8 @@ use super::Metadata;
 use crate::Result;
 use crate::limits::RECLAIM_BATCH;
 use crate::state::command::{CommandKind, Reclaimed};
-use crate::state::key::{RowKey, TAG_BLOB_LIST, TAG_UPLOAD, TAG_VERSION, decode};
-use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{
-    BlobListRecord, BlobRecord, Bytes16, PartRecord, ReclaimEntry, Record, ReleasedBlob, VersionRecord,
-};
+use crate::state::record::{Bytes16, ReclaimEntry, ReleasedBlob};
 
 /// How long to wait for a batch to fill.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
@@ -34,17 +28,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Deletes blobs in this core's partitions, and returns the ids of the blobs that it deleted.
 pub type Reclaimer = Box<dyn Fn(Vec<ReleasedBlob>) -> Pin<Box<dyn Future<Output = Vec<Bytes16>>>>>;
-
-/// A blob that the metadata references: its id, partition and live size.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlobUsage {
-    /// The blob.
-    pub data_id: Bytes16,
-    /// The blob's partition.
-    pub partition: u16,
-    /// Bytes of payload that are still needed: 0 if the blob waits to be reclaimed.
-    pub needed_bytes: u64,
-}
 
 /// One core's in-memory reclaim queue.
 #[derive(Default)]
@@ -172,127 +155,25 @@ impl Metadata {
         blob.is_held_by(self.0.incarnation.node) && u16::try_from(blob.partition).is_ok_and(is_home)
     }
 
-    /// Visits all blobs that parts and versions reference, a few hundred at a time, each with the key of its row.
-    ///
-    /// A blob that exists throughout the scan is visited, even if it moves from a part to a version or its version
-    /// becomes the newest. A blob created during the scan may be missed.
+    /// Removes a removed member from the store's queue: it will never confirm that it has deleted its shards.
     ///
     /// # Errors
-    /// The store can't be read.
-    pub async fn all_blobs(&self, mut visit: impl AsyncFnMut(Vec<ReferencedBlob>)) -> Result<()> {
-        const _: () = assert!(TAG_UPLOAD < TAG_VERSION && TAG_VERSION < TAG_BLOB_LIST);
-        let mut start = vec![TAG_UPLOAD];
-        loop {
-            let from = start.clone();
-            let (blobs, next) = self.0.readers.background(move |view| referenced_blobs(view, &from)).await?;
-            if !blobs.is_empty() {
-                visit(blobs).await;
-            }
-            match next {
-                Some(next) => start = next,
-                None => return Ok(()),
-            }
-        }
-    }
-
-    /// Visits the blobs that have shards on this node: first the referenced blobs, then those queued for reclaim.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn local_blob_usage(&self, mut visit: impl AsyncFnMut(Vec<BlobUsage>)) -> Result<()> {
-        let node = self.0.incarnation.node;
-        let named = async |blobs: Vec<ReferencedBlob>| {
-            let here = blobs.iter().filter(|(_, blob)| blob.is_held_by(node));
-            visit(here.map(|(_, blob)| usage(blob.data_id, blob.partition, blob.size)).collect()).await;
-        };
-        self.all_blobs(named).await?;
+    /// The store can't be read, or a command fails.
+    pub async fn reclaim_for_removed(&self, node: u16) -> Result<()> {
         let mut after = None;
         loop {
-            let (queued, next) = self.queued_in_store(after).await?;
-            let here = queued.iter().filter(|released| released.blob.is_held_by(node));
-            visit(here.map(|ReclaimEntry { blob, .. }| usage(blob.data_id, blob.partition, 0)).collect())
-                .await;
+            let (mut found, next) = self.queued_in_store(after).await?;
+            found.retain(|released| released.blob.is_held_by(node));
+            let (mut rows, data_ids): (Vec<_>, Vec<_>) =
+                found.iter().map(|it| (it.row, it.blob.data_id)).unzip();
+            rows.dedup();
+            if !rows.is_empty() {
+                engine::reach!("reclaimed-for-a-removed-node");
+                self.commit_here(CommandKind::Reclaimed(Reclaimed { data_ids, rows, node: node.into() }))
+                    .await?;
+            }
             let Some(row) = next else { return Ok(()) };
             after = Some(row);
-        }
-    }
-}
-
-/// The key of a row, and a blob that the row references.
-pub type ReferencedBlob = (Vec<u8>, BlobRecord);
-
-/// Returns the blobs in one batch of rows from `start` on, and the key at which to continue.
-fn referenced_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
-    let mut blobs = Vec::new();
-    let mut add = |row: &[u8], found: Vec<BlobRecord>| {
-        blobs.extend(found.into_iter().map(|blob| (row.to_vec(), blob)));
-        blobs.len()
-    };
-    let seen_last = start.split_last().map(|(_, last)| decode(last));
-    if let Some(Ok(RowKey::Newest(name) | RowKey::Version(name, _))) = seen_last {
-        // Since the previous batch, an older version in a row not yet scanned may have become this key's newest.
-        add(&name.newest(), read::newest_row(reader, name)?.unwrap_or_default().blobs);
-    }
-    let (mut rows, mut next) = (0, None);
-    reader.scan_with_tombstones(start, &[TAG_BLOB_LIST + 1], &mut |key, value| {
-        let found = match decode(key)? {
-            _ if value.is_empty() => Vec::new(),
-            RowKey::Part(..) => vec![PartRecord::from_row(value)?.blob],
-            RowKey::Newest(_) | RowKey::Version(..) => VersionRecord::from_row(value)?.blobs,
-            RowKey::BlobList(..) => BlobListRecord::from_row(value)?.blobs,
-            _ => Vec::new(),
-        };
-        rows += 1;
-        if add(key, found).max(rows) < RECLAIM_BATCH {
-            return Ok(ControlFlow::Continue(()));
-        }
-        // The next possible row: this key and a zero byte.
-        next = Some([key, &[0]].concat());
-        Ok(ControlFlow::Break(()))
-    })?;
-    Ok((blobs, next))
-}
-
-fn usage(data_id: Bytes16, partition: u32, needed_bytes: u64) -> BlobUsage {
-    BlobUsage { data_id, partition: u16::try_from(partition).unwrap_or(0), needed_bytes }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::state::key::Name;
-    use crate::state::kv::{Batch, Kv, MemoryKv};
-
-    #[test]
-    fn a_job_scan_pauses_among_tombstones() {
-        let (kv, mut batch) = (MemoryKv::new(), Batch::default());
-        (0..=RECLAIM_BATCH)
-            .for_each(|key| batch.delete(Name::new("b", &key.to_string()).expect("a name").newest()));
-        kv.write(batch).expect("writes");
-        let next = referenced_blobs(&kv.snapshot(), &[TAG_UPLOAD]).expect("reads").1.expect("pauses");
-        assert_eq!(referenced_blobs(&kv.snapshot(), &next), Ok((Vec::new(), None)));
-    }
-
-    /// Orphan garbage collection deletes blobs that the scan misses. Here the newest version is deleted between
-    /// batches.
-    #[test]
-    fn a_version_that_became_the_newest_is_still_seen() {
-        let name = Name::new("b", "k").expect("a name");
-        let id = |byte: u8| Bytes16::from([byte; 16]);
-        let version = |byte| {
-            let blobs = vec![BlobRecord { data_id: id(byte), k: 1, ..BlobRecord::default() }];
-            VersionRecord { version_id: id(byte), blobs, ..VersionRecord::default() }.to_row()
-        };
-        let mut batch = Batch::default();
-        batch.put(name.newest(), version(2));
-        batch.put(name.version(id(1)), version(1));
-        let kv = MemoryKv::new();
-        kv.write(batch).expect("writes");
-        for seen_last in [name.newest(), name.version(id(3))] {
-            let (blobs, next) =
-                referenced_blobs(&kv.snapshot(), &[&seen_last[..], &[0]].concat()).expect("reads");
-            assert_eq!(blobs.iter().map(|(_, blob)| blob.data_id).collect::<Vec<_>>(), [id(2), id(1)]);
-            assert_eq!(next, None);
         }
     }
 }

@@ -4,9 +4,8 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use engine::io::{DiskSpace, now, run_executors};
-use engine::segment::{Config, Files};
-use engine::shard::Home;
 
+mod index;
 mod install;
 
 use super::*;
@@ -93,18 +92,18 @@ fn on_a_node_with_late_cores<F>(
 ) where
     F: Future<Output = ()> + 'static,
 {
-    let (node, cores) = assemble(config(directory), kv).expect("assembles");
+    let config = config(directory);
+    let drives = config.drives.clone();
+    let (node, cores) = assemble(config, kv).expect("assembles");
     let seeds = cores.into_iter().zip(engine::shard::mesh_inits(CORES)).map(Some).collect();
     type Seeds = (Option<NodeInit>, Vec<Option<(MetadataInit, engine::shard::ByteStoreInit)>>);
     let shared: Arc<Mutex<Seeds>> = Arc::new(Mutex::new((Some(node), seeds)));
-    let home = directory.to_owned();
     run_executors(CORES, move |core| {
-        let (shared, test, home, late) = (shared.clone(), test.clone(), home.clone(), late.clone());
+        let (shared, test, drives, late) = (shared.clone(), test.clone(), drives.clone(), late.clone());
         async move {
             let (mut seed, mesh) = shared.lock().expect("lock").1[core].take().expect("one seed a core");
             seed.feed = delayed(seed.feed, late(core));
-            let segments = Home::open(Config::new(&DiskSpace::new(&home), core)).await.expect("store");
-            let bytes = ByteStore::start(mesh, segments.clone(), Rc::new(Files::new(&home)));
+            let bytes = ByteStore::open(mesh, drives, |config| config).await.expect("store");
             let metadata = seed.start(&bytes);
             let node = if core == 0 { shared.lock().expect("lock").0.take() } else { None };
             let node = match node {
@@ -112,7 +111,7 @@ fn on_a_node_with_late_cores<F>(
                 None => None,
             };
             test(core, node, metadata).await;
-            segments.close().await;
+            bytes.close().await;
         }
     })
     .expect("executors start")
@@ -320,10 +319,9 @@ fn released_blobs_are_reclaimed_and_dequeued() {
                 metadata.commit(create_bucket()).await.expect("commits");
                 metadata.commit(put("k", 10)).await.expect("commits");
                 metadata.commit(put("k", 11)).await.expect("commits");
-                let mut known = Vec::new();
-                metadata.local_blob_usage(async |blobs| known.extend(blobs)).await.expect("reads");
-                // The replaced blob may still wait to be reclaimed.
-                assert_eq!(known[0], BlobUsage { data_id: id(11), partition: 7, needed_bytes: 5 });
+                let entries =
+                    metadata.next_entries(&mut IndexCursor::new(1)).await.expect("reads").expect("some");
+                assert_eq!(entries.iter().map(|entry| entry.data_id).collect::<Vec<_>>(), [id(11)]);
             } else {
                 // Partition 7 belongs to core 1.
                 while deleted.borrow().is_empty() {

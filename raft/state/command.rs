@@ -8,9 +8,14 @@
 //! A command may be proposed several times, for example if the leader failed before it responded. Apply executes it
 //! once.
 
-use engine::placement::Profile;
+mod topology;
 
-pub use super::outcome::{JoinRefusal, Outcome};
+use engine::placement::DriveId;
+
+pub use self::topology::{
+    ChangeLabels, ChangeSettings, ChangeTopology, SaveScrub, StatedProfile, TopologyChange,
+};
+pub use super::outcome::{JoinRefusal, Outcome, TopologyRefusal};
 use super::record::{
     BlobRecord, BucketLock, Bytes16, Checksum, EncryptionRecord, MemberRecord, MemberState, PartRecord,
     Retention, Tags, UploadRecord, VersionRecord, Versioning, WrappedKey,
@@ -32,7 +37,7 @@ pub struct Command {
     /// The operation; `None` if the decoder does not know the kind.
     #[prost(
         oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37"
     )]
     pub kind: Option<CommandKind>,
 }
@@ -74,8 +79,8 @@ pub enum CommandKind {
     #[prost(message, tag = "26")]
     Join(Join),
     /// Updates a blob's record after repair: [`Outcome::Done`].
-    #[prost(message, tag = "27")]
-    ChangeBlob(ChangeBlob),
+    #[prost(message, boxed, tag = "27")]
+    ChangeBlob(Box<ChangeBlob>),
     /// Changes a member's state: [`Outcome::Done`].
     #[prost(message, tag = "28")]
     ChangeMember(ChangeMember),
@@ -92,8 +97,20 @@ pub enum CommandKind {
     #[prost(message, tag = "32")]
     ChangeEncryption(ChangeEncryption),
     /// Replaces wrapped data keys during key rotation: [`Outcome::Done`].
-    #[prost(message, tag = "33")]
-    RewrapKeys(RewrapKeys),
+    #[prost(message, boxed, tag = "33")]
+    RewrapKeys(Box<RewrapKeys>),
+    /// Drains, undrains or removes a node or a drive: [`Outcome::Done`].
+    #[prost(message, tag = "34")]
+    ChangeTopology(ChangeTopology),
+    /// Changes a member's zone, host or capacity: [`Outcome::Done`].
+    #[prost(message, tag = "35")]
+    ChangeLabels(ChangeLabels),
+    /// Changes the cluster's settings: [`Outcome::Done`].
+    #[prost(message, tag = "36")]
+    ChangeSettings(ChangeSettings),
+    /// Saves the progress of a node's scrub: [`Outcome::Done`].
+    #[prost(message, tag = "37")]
+    SaveScrub(SaveScrub),
 }
 
 /// Creates a bucket.
@@ -427,6 +444,12 @@ pub struct Join {
     /// The public key of the member that signed the token. Empty in logs of earlier releases.
     #[prost(bytes = "vec", tag = "5")]
     pub issuer: Vec<u8>,
+    /// The drives whose shards the proposer could not count on, because they were down or unverified.
+    #[prost(uint32, repeated, tag = "6")]
+    pub unavailable_drives: Vec<u32>,
+    /// Replace the member even if blobs cannot be rebuilt without it.
+    #[prost(bool, tag = "7")]
+    pub force: bool,
 }
 
 /// Replaces a blob record in the row that references it, if the record is unchanged.
@@ -438,13 +461,13 @@ pub struct ChangeBlob {
     /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The key of the row that references the blob: a version, blob list or part row.
+    /// The key of the row that references the blob: a `v/`, `w/` or `u/` row.
     #[prost(bytes = "vec", tag = "3")]
     pub row: Vec<u8>,
     /// The expected blob record.
     #[prost(message, required, tag = "4")]
     pub old: BlobRecord,
-    /// The same blob on other nodes, or a re-encoded blob with the same content.
+    /// The same blob with other shards or other known damage, or a re-encoded blob with the same content.
     #[prost(message, required, tag = "5")]
     pub new: BlobRecord,
 }
@@ -474,7 +497,7 @@ pub struct ChangeEncryption {
     pub to: EncryptionRecord,
 }
 
-/// Replaces the data keys in one row that are wrapped by the retiring master key.
+/// Replaces the data key in one row if it is wrapped by the retiring master key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct RewrapKeys {
     /// The bucket.
@@ -483,15 +506,15 @@ pub struct RewrapKeys {
     /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The key of the row that references the blobs.
+    /// The key of the row that references the blob.
     #[prost(bytes = "vec", tag = "3")]
     pub row: Vec<u8>,
     /// The fingerprint of the retiring master key.
     #[prost(fixed64, tag = "4")]
     pub retiring: u64,
-    /// The new keys.
-    #[prost(message, repeated, tag = "5")]
-    pub keys: Vec<RewrappedKey>,
+    /// The new key.
+    #[prost(message, required, tag = "5")]
+    pub new: RewrappedKey,
 }
 
 /// A blob's data key, wrapped by the new master key.
@@ -506,30 +529,24 @@ pub struct RewrappedKey {
 }
 
 impl CommandKind {
-    /// Sets the nodes that hold the command's only new blob.
-    pub(crate) fn set_holders(&mut self, nodes: &[u16]) {
+    /// Sets the drives that hold the command's only new blob.
+    pub(crate) fn set_drives(&mut self, drives: &[DriveId]) {
         let blob = match self {
             CommandKind::PutVersion(put) => put.version.blobs.first_mut(),
             CommandKind::PutPart(put) => Some(&mut put.part.blob),
             _ => None,
         };
-        if let Some(blob) = blob {
-            blob.nodes = nodes.iter().copied().map(u32::from).collect();
-        }
+        blob.into_iter().for_each(|blob| blob.set_drives(drives));
     }
 
-    /// Whether the command adds a blob that is degraded in a cluster of `nodes` nodes.
-    pub(crate) fn adds_degraded_blob(&self, nodes: usize) -> bool {
-        let blob = match self {
+    /// The blob that was written for this command. Once the command is executed, the blob is referenced or released.
+    pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
+        match self {
             CommandKind::PutVersion(put) => put.version.blobs.first(),
             CommandKind::PutPart(put) => Some(&put.part.blob),
-            CommandKind::ChangeBlob(change) => Some(&change.new),
+            CommandKind::ChangeBlob(change) if change.old.data_id != change.new.data_id => Some(&change.new),
             _ => None,
-        };
-        blob.is_some_and(|blob| {
-            let wanted = Profile::for_nodes(nodes).for_size(blob.size);
-            (blob.k, blob.m) != (wanted.k.into(), wanted.m.into()) || blob.nodes.contains(&0)
-        })
+        }
     }
 }
 
@@ -540,6 +557,7 @@ impl Command {
             Some(CommandKind::DeleteVersion(delete)) => delete.selector.is_some(),
             Some(CommandKind::ChangeBucket(change)) => change.setting.is_some(),
             Some(CommandKind::ChangeVersion(change)) => change.selector.is_some() && change.change.is_some(),
+            Some(CommandKind::ChangeTopology(change)) => TopologyChange::try_from(change.change).is_ok(),
             kind => kind.is_some(),
         }
     }

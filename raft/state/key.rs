@@ -7,16 +7,21 @@
 //! | bucket | `b` bucket NUL |
 //! | newest version | `v` bucket NUL key NUL |
 //! | older version | `v` bucket NUL key NUL id (16 bytes, complemented: newest first) |
-//! | blobs of a version that has several | `w` bucket NUL key NUL id |
+//! | one blob of a version that has several | `w` bucket NUL key NUL id, position (2, big-endian) |
 //! | null version, if it is not the newest | `n` bucket NUL key NUL |
 //! | upload | `u` bucket NUL key NUL upload id (16) |
 //! | part | `u` bucket NUL key NUL upload id (16) number (2, big-endian) |
+//! | placement index | `p` placement group, data id (16) |
+//! | census | `c` number (4, big-endian) |
 //! | credential | `k` access key |
 //! | blobs to reclaim | `g` data id of the first (16) |
 //!
 //! Rows of one kind sort in the order in which S3 lists them: by bucket, then by the key's UTF-8 bytes, then versions
 //! newest first, uploads oldest first, parts by number. This holds because no component may contain a NUL, which a
 //! [`Name`] guarantees.
+
+use engine::placement::Partition;
+use engine::placement::group::Group;
 
 use super::record::Bytes16;
 use crate::{Error, Result};
@@ -34,8 +39,12 @@ pub const TAG_CLUSTER: u8 = b's';
 pub const TAG_BUCKET: u8 = b'b';
 /// Tag of version rows.
 pub const TAG_VERSION: u8 = b'v';
-/// Tag of rows that list the blobs of a version.
-pub const TAG_BLOB_LIST: u8 = b'w';
+/// Tag of the rows of the placement index.
+pub const TAG_INDEX: u8 = b'p';
+/// Tag of the rows of the census.
+pub const TAG_CENSUS: u8 = b'c';
+/// Tag of rows that hold one of several blobs of a version.
+pub const TAG_VERSION_PART: u8 = b'w';
 /// Tag of rows that point to a null version.
 pub const TAG_NULL: u8 = b'n';
 /// Tag of upload and part rows.
@@ -110,9 +119,16 @@ impl<'a> Name<'a> {
         row
     }
 
-    /// The `w/` row of a version.
-    pub fn blob_list(self, id: Bytes16) -> Vec<u8> {
-        let mut row = self.prefix(TAG_BLOB_LIST, 16);
+    /// The `w/` row of the blob at this position in a version, from 0.
+    pub fn version_part(self, id: Bytes16, position: u16) -> Vec<u8> {
+        let mut row = self.version_parts(id);
+        row.extend_from_slice(&position.to_be_bytes());
+        row
+    }
+
+    /// The prefix of a version's `w/` rows.
+    pub fn version_parts(self, id: Bytes16) -> Vec<u8> {
+        let mut row = self.prefix(TAG_VERSION_PART, 18);
         row.extend_from_slice(&id.to_bytes());
         row
     }
@@ -193,6 +209,58 @@ pub fn token(id: Bytes16) -> Vec<u8> {
     [TOKENS, &id.to_bytes()].concat()
 }
 
+/// The row of the cluster's settings.
+pub const SETTINGS: &[u8] = b"ssettings";
+/// The prefix of the rows of the nodes' scrub progress.
+pub const SCRUBS: &[u8] = b"sscrub";
+
+/// The row of a node's scrub progress.
+pub fn scrub(node: u16) -> Vec<u8> {
+    [SCRUBS, &node.to_be_bytes()].concat()
+}
+
+/// The `c/` row with this number.
+pub fn census(number: u32) -> Vec<u8> {
+    [&[TAG_CENSUS], &number.to_be_bytes()[..]].concat()
+}
+
+/// The prefix of a partition's `p/` rows.
+pub fn index_of_partition(partition: Partition) -> Vec<u8> {
+    [&[TAG_INDEX], &partition.to_be_bytes()[..]].concat()
+}
+
+/// The partition of a `p/` row or prefix; 0 for any other key.
+pub fn partition_in_index(row: &[u8]) -> Partition {
+    match row {
+        [TAG_INDEX, high, low, ..] => Partition::from_be_bytes([*high, *low]),
+        _ => 0,
+    }
+}
+
+/// The prefix of a group's `p/` rows.
+pub fn index_of_group(group: &Group) -> Vec<u8> {
+    let mut row = Vec::with_capacity(24 + 4 * group.drives.len());
+    row.push(TAG_INDEX);
+    group.encode(&mut row);
+    row
+}
+
+/// The `p/` row of a blob.
+pub fn index(group: &Group, data_id: Bytes16) -> Vec<u8> {
+    let mut row = index_of_group(group);
+    row.extend_from_slice(&data_id.to_bytes());
+    row
+}
+
+/// Decodes the key of a `p/` row.
+pub fn decode_index(row: &[u8]) -> Result<(Group, Bytes16)> {
+    let parse = || {
+        let (group, rest) = Group::decode(row.strip_prefix(&[TAG_INDEX])?)?;
+        Some((group, Bytes16::from_slice(rest)?))
+    };
+    parse().ok_or(Error::Corrupt { what: "row key", why: "malformed placement group or data id" })
+}
+
 /// The `k/` row.
 pub fn credential(access_key: &str) -> Vec<u8> {
     let mut row = Vec::with_capacity(1 + access_key.len());
@@ -224,8 +292,12 @@ pub enum RowKey<'a> {
     Newest(Name<'a>),
     /// `v/`: an older version.
     Version(Name<'a>, Bytes16),
-    /// `w/`: the blobs of a version.
-    BlobList(Name<'a>, Bytes16),
+    /// `w/`: the blob at a position in a version.
+    VersionPart(Name<'a>, Bytes16, u16),
+    /// `p/`: a blob in the placement index; see [`decode_index`].
+    Index,
+    /// `c/`: counts of the census.
+    Census(u32),
     /// `n/`: a null version that is not the newest.
     Null(Name<'a>),
     /// `u/`: an upload.
@@ -238,6 +310,17 @@ pub enum RowKey<'a> {
     Reclaim(Bytes16),
 }
 
+/// Returns the bucket and key of the object that a row with a blob belongs to.
+pub fn object_name(row: &[u8]) -> Option<Name<'_>> {
+    match parse(row)? {
+        RowKey::Newest(name)
+        | RowKey::Version(name, _)
+        | RowKey::VersionPart(name, ..)
+        | RowKey::Part(name, ..) => Some(name),
+        _ => None,
+    }
+}
+
 /// Decodes a row key.
 pub fn decode(row: &[u8]) -> Result<RowKey<'_>> {
     parse(row).ok_or(Error::Corrupt { what: "row key", why: "unknown tag or malformed components" })
@@ -247,20 +330,25 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
     let (&tag, rest) = row.split_first()?;
     match tag {
         TAG_CLUSTER => Some(RowKey::Cluster(rest)),
+        TAG_INDEX => decode_index(row).ok().map(|_| RowKey::Index),
+        TAG_CENSUS => Some(RowKey::Census(u32::from_be_bytes(rest.try_into().ok()?))),
         TAG_CREDENTIAL => Some(RowKey::Credential(rest)),
         TAG_RECLAIM => Some(RowKey::Reclaim(Bytes16::from_slice(rest)?)),
         TAG_BUCKET => {
             let (bucket, tail) = component(rest)?;
             (tail.is_empty() && check_bucket(bucket).is_ok()).then_some(RowKey::Bucket(bucket))
         }
-        TAG_NULL | TAG_VERSION | TAG_BLOB_LIST | TAG_UPLOAD => {
+        TAG_NULL | TAG_VERSION | TAG_VERSION_PART | TAG_UPLOAD => {
             let (bucket, tail) = component(rest)?;
             let (key, tail) = component(tail)?;
             let name = Name::new(bucket, key).ok()?;
             match (tag, tail.len()) {
                 (TAG_NULL, 0) => Some(RowKey::Null(name)),
                 (TAG_VERSION, 0) => Some(RowKey::Newest(name)),
-                (TAG_BLOB_LIST, 16) => Some(RowKey::BlobList(name, Bytes16::from_slice(tail)?)),
+                (TAG_VERSION_PART, 18) => {
+                    let position = u16::from_be_bytes([tail[16], tail[17]]);
+                    Some(RowKey::VersionPart(name, Bytes16::from_slice(&tail[..16])?, position))
+                }
                 (TAG_VERSION, 16) => Some(RowKey::Version(name, Bytes16::from_slice(tail)?.complement())),
                 (TAG_UPLOAD, 16) => Some(RowKey::Upload(name, Bytes16::from_slice(tail)?)),
                 (TAG_UPLOAD, 18) => {

@@ -3,7 +3,9 @@
 //! Everything here is deterministic and does I/O only through [`kv`].
 
 pub mod apply;
+pub mod census;
 pub mod command;
+pub mod index;
 pub mod key;
 pub mod kv;
 pub mod list;
@@ -11,3 +13,4 @@ pub(crate) mod outcome;
 pub mod read;
 pub mod record;
 pub(crate) mod snapshot;
+pub mod topology;

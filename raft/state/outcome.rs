@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use engine::placement::Profile;
+use engine::placement::group::BlobCount;
+
 use super::record::{Bytes16, VersionRecord};
 
 /// The result of a command. It goes to the proposer and is not stored.
@@ -79,6 +82,10 @@ pub enum Outcome {
     },
     /// Refused: the node may not join.
     JoinRefused(JoinRefusal),
+    /// Refused: a drive with one of the blob's shards was removed during the write. Try again.
+    DriveRemoved,
+    /// Refused: a change of a node, a drive or the profile.
+    TopologyRefused(TopologyRefusal),
     /// Refused: the bucket name or the key can't be part of a row key.
     InvalidKey,
     /// Refused: the record in the command is inconsistent.
@@ -104,4 +111,28 @@ pub enum JoinRefusal {
     Full,
     /// The node to replace is not a member.
     ReplacesNonMember,
+    /// These blobs could not be rebuilt without the node to replace.
+    WouldLoseData(BlobCount),
+}
+
+/// Why a change of a node, a drive or the profile is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TopologyRefusal {
+    /// The node or drive was removed, or never existed.
+    NotFound,
+    /// No drive would be left for the shards.
+    LastDrive,
+    /// These blobs still have a shard there.
+    HoldsShards(BlobCount),
+    /// These blobs would be lost, which is more than the operator has accepted.
+    WouldLoseData(BlobCount),
+    /// The profile would be lowered, and the operator has not agreed.
+    LowersProfile {
+        /// The present profile.
+        from: Profile,
+        /// The profile after the change.
+        to: Profile,
+    },
+    /// The drives cannot hold the profile, or it would not survive the loss of a node.
+    ProfileDoesNotFit,
 }

@@ -7,8 +7,8 @@ use super::command::Selector;
 use super::key::{self, Name, RowKey};
 use super::kv::Reader;
 use super::record::{
-    BlobListRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, MemberRecord,
-    NullRecord, ReclaimEntry, ReclaimRecord, Record, UploadRecord, VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, MemberRecord, NullRecord,
+    ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord, VersionRecord,
 };
 use crate::Result;
 use crate::error::corrupt;
@@ -102,9 +102,13 @@ pub(crate) fn with_blobs(
     mut version: VersionRecord,
 ) -> Result<VersionRecord> {
     if version.has_blob_list {
-        let list: Option<BlobListRecord> = record(reader, &name.blob_list(version.version_id))?;
-        version.blobs = list.ok_or(corrupt("version record", "its blob list is missing"))?.blobs;
+        let parts = name.version_parts(version.version_id);
+        reader.scan(&parts, &key::prefix_end(&parts), &mut |_, value| {
+            version.blobs.push(BlobRecord::from_row(value)?);
+            Ok(ControlFlow::Continue(()))
+        })?;
         version.has_blob_list = false;
+        version.check().map_err(|why| corrupt("version record", why))?;
     }
     Ok(version)
 }
@@ -175,6 +179,21 @@ pub fn members(reader: &impl Reader) -> Result<Vec<Member>> {
     reader.scan(key::MEMBERS, &key::prefix_end(key::MEMBERS), &mut |row, value| {
         let number = node_number(row, key::MEMBERS)?;
         out.push(Member { number, record: MemberRecord::from_row(value)? });
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(out)
+}
+
+/// Reads the cluster's settings.
+pub fn settings(reader: &impl Reader) -> Result<SettingsRecord> {
+    Ok(record(reader, key::SETTINGS)?.unwrap_or_default())
+}
+
+/// Reads the saved progress of each node's scrub, by node number.
+pub fn scrubs(reader: &impl Reader) -> Result<BTreeMap<u16, ScrubRecord>> {
+    let mut out = BTreeMap::new();
+    reader.scan(key::SCRUBS, &key::prefix_end(key::SCRUBS), &mut |row, value| {
+        out.insert(node_number(row, key::SCRUBS)?, ScrubRecord::from_row(value)?);
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(out)

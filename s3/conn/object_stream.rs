@@ -7,6 +7,9 @@
 //! A sliding window of at most [`LOCATED_PARTS`] blobs is located and pinned ahead of the read. An object that fits the
 //! window is therefore read to its end even if it is replaced meanwhile. A part of a longer object may be reclaimed
 //! before the window reaches it; the read then fails.
+//!
+//! A shard may also be moved or re-encoded during a read. The stream then resolves the version again, and continues at the
+//! same offset.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,10 +18,13 @@ use std::sync::Arc;
 
 use engine::blob::read::{BlobReader, locate};
 use engine::budget::{BudgetHolder, BudgetPermit, Class};
+use engine::ids::DataId;
 use engine::io::spawn;
-use engine::limits::LOCATED_PARTS;
-use engine::shard::{self, ByteStore, ClusterView, Hold, LocatedShard, Pins};
-use raft::state::record::{BlobRecord, Bytes16, VersionRecord};
+use engine::limits::{LOCATED_PARTS, SMALL_BLOB_BYTES};
+use engine::shard::{self, ByteStore, ClusterView, Hold, LocalDrive, LocatedShard, Pins};
+use raft::Metadata;
+use raft::state::command::Selector;
+use raft::state::record::{BlobRecord, VersionRecord};
 
 use crate::error::{Code, S3Error, S3Result};
 use crate::limits::LOCATE_CONCURRENCY;
@@ -50,21 +56,25 @@ pub(crate) struct ObjectStream {
     held: Option<BudgetPermit>,
     /// The current blob, and the number of its bytes still to send.
     reader: Option<(BlobReader, u64)>,
+    /// The offset in the current blob at which the range leaves it.
+    reader_end: u64,
+    /// Where to resolve the version again; see [`ObjectStream::follow_moves`].
+    source: Option<Box<(Metadata, String, String)>>,
 }
 
-/// The id of the version that the previous attempt to open found reclaimed, if any.
+/// The version whose shards the previous attempt to open did not find, if any.
 #[derive(Default)]
-pub(crate) struct Reclaimed(Option<Bytes16>);
+pub(crate) struct Reclaimed(Option<Arc<VersionRecord>>);
 
 impl ObjectStream {
     /// Opens a range, which must lie within the version, and loads its first slice. `located` is the location of a
-    /// single-blob object, if known. Returns `None` if the version was replaced and reclaimed since it was resolved;
+    /// single-blob object, if known. Returns `None` if the version was reclaimed or moved since it was resolved;
     /// the caller must resolve the key again, and may serve the new result.
     ///
     /// The blobs of the window stay pinned until they have been read, even if the version is replaced.
     ///
     /// # Errors
-    /// If the bytes cannot be read, or if those of the same version were already `reclaimed` in the previous attempt.
+    /// If the bytes cannot be read, or if those of the same record were already `reclaimed` in the previous attempt.
     pub(crate) async fn open(
         (bytes, cluster, key_resolver): (&ByteStore, &ClusterView, KeyResolver),
         holder: &Rc<BudgetHolder>,
@@ -73,7 +83,6 @@ impl ObjectStream {
         located: Option<LocatedShard>,
         range: Range<u64>,
     ) -> S3Result<Option<ObjectStream>> {
-        let id = version.version_id;
         let mut offset = range.start;
         let mut next_blob = 0;
         while let Some(blob) = version.blobs.get(next_blob).filter(|blob| blob.size <= offset) {
@@ -97,10 +106,14 @@ impl ObjectStream {
             unlocated: 0..0,
             held: None,
             reader: None,
+            reader_end: 0,
+            source: None,
         };
         match stream.begin().await {
             Ok(()) => Ok(Some(stream)),
-            Err(Unreadable::NotStored) if reclaimed.0.replace(id) != Some(id) => {
+            Err(Unreadable::NotStored)
+                if reclaimed.0.replace(stream.version.clone()).is_none_or(|last| last != stream.version) =>
+            {
                 engine::reach!("reclaimed-version-resolved-again");
                 Ok(None)
             }
@@ -108,17 +121,43 @@ impl ObjectStream {
         }
     }
 
+    /// Lets the stream resolve its version again if a shard is moved during the rest of the read.
+    pub(crate) fn follow_moves(&mut self, metadata: &Metadata, bucket: &str, key: &str) {
+        // A small object is read at once, and stays pinned if its buffer is released.
+        if self.version.size > SMALL_BLOB_BYTES as u64 || self.version.blobs.len() > 1 {
+            self.source = Some(Box::new((metadata.clone(), bucket.to_owned(), key.to_owned())));
+        }
+    }
+
+    /// Resolves the version again after a failed read, and rewinds to the first byte that was not consumed. Returns false if the
+    /// version is gone or its record is unchanged.
+    async fn resolve_again(&mut self) -> S3Result<bool> {
+        let Some((metadata, bucket, key)) = self.source.as_deref() else { return Ok(false) };
+        let id = self.version.version_id;
+        let selector = if self.version.null_version { Selector::Null(true) } else { Selector::Id(id) };
+        let found = metadata.resolve(bucket, key, selector).await?;
+        let Some(version) = found.filter(|found| found.version_id == id && found.blobs != self.version.blobs)
+        else {
+            return Ok(false);
+        };
+        engine::reach!("download-follows-a-move");
+        if let Some((_, left @ 1..)) = self.reader.take() {
+            (self.next_blob, self.offset, self.left) =
+                (self.next_blob - 1, self.reader_end - left, self.left + left);
+        }
+        self.version = version;
+        self.located.clear();
+        self.pins.clear();
+        self.unlocated.start = self.next_blob.min(self.unlocated.end);
+        Ok(true)
+    }
+
     /// Locates the first window and loads the first slice.
     async fn begin(&mut self) -> Result<(), Unreadable> {
         if self.version.blobs.len() > 1 {
             self.prepare_window().await?;
         }
-        if self.open_next().await?
-            && let Some((reader, _)) = &mut self.reader
-        {
-            reader.fill().await?;
-        }
-        Ok(())
+        self.load().await
     }
 
     /// Finds out which blobs the range needs, and accounts for the memory of the window.
@@ -148,13 +187,13 @@ impl ObjectStream {
             self.unlocated.start..self.unlocated.end.min(self.unlocated.start + WINDOW - self.located.len());
         // If the range has a single blob, its reader pins it.
         if self.unlocated.len() + self.located.len() > 1 {
-            let remote = self.version.blobs[added.clone()]
-                .iter()
-                .filter(|blob| !self.cluster.is_local(blob.holders()));
             let remote =
-                remote.map(|blob| Ok((blob_ref(blob)?, blob.holders()))).collect::<S3Result<Vec<_>>>()?;
+                self.version.blobs[added.clone()].iter().filter(|blob| self.whole_here(blob).is_none());
+            let remote = remote
+                .map(|blob| Ok((blob_ref(blob)?, self.cluster.holders(blob.shards()))))
+                .collect::<S3Result<Vec<_>>>()?;
             if !remote.is_empty() {
-                self.pins.push_back((added.end, Box::pin(self.cluster.pin(&remote)).await));
+                self.pins.push_back((added.end, Box::pin(Pins::new(&remote)).await));
             }
         }
         while self.located.len() < WINDOW && !self.unlocated.is_empty() {
@@ -162,10 +201,10 @@ impl ObjectStream {
             let next = self.unlocated.clone().take(LOCATE_CONCURRENCY.min(room));
             let find = |index| {
                 let record: &BlobRecord = &self.version.blobs[index];
-                let (bytes, blob) = (self.bytes.clone(), blob_ref(record)?);
-                let is_here = self.cluster.is_local(record.holders());
+                let (here, blob) = (self.whole_here(record), blob_ref(record)?);
                 Ok(spawn(async move {
-                    if is_here { locate(&bytes, &blob, Hold::All).await.map(Some) } else { Ok(None) }
+                    let Some((drive, stored_as)) = here else { return Ok(None) };
+                    locate(&drive, &blob, stored_as, Hold::All).await.map(Some)
                 }))
             };
             for located in next.map(find).collect::<S3Result<Vec<_>>>()? {
@@ -177,6 +216,12 @@ impl ObjectStream {
         Ok(())
     }
 
+    /// Returns the drive and the stored id of a blob whose only shard is on this node.
+    fn whole_here(&self, blob: &BlobRecord) -> Option<(LocalDrive, DataId)> {
+        let only = blob.shards().next().filter(|_| blob.drives.len() <= 1)?;
+        Some((self.bytes.drive(only.drive)?, only.stored_as))
+    }
+
     /// Bytes still to send.
     pub(crate) fn left(&self) -> u64 {
         self.left + self.reader.as_ref().map_or(0, |(_, left)| *left)
@@ -184,12 +229,27 @@ impl ObjectStream {
 
     /// The next slice; empty at the end. It returns the same bytes until they are [consumed](ObjectStream::consume).
     pub(crate) async fn fill(&mut self) -> S3Result<&[u8]> {
-        if self.reader.as_ref().is_none_or(|(_, left)| *left == 0) && !self.open_next().await? {
+        while let Err(unreadable) = self.load().await {
+            // Boxed, so that the state of this rare path does not enlarge every download.
+            if !Box::pin(self.resolve_again()).await? {
+                return Err(unreadable.into());
+            }
+        }
+        if self.left() == 0 {
             return Ok(&[]);
         }
         let Some((reader, _)) = &mut self.reader else { return Ok(&[]) };
         let slice = reader.fill().await?;
         if slice.is_empty() { Err(record_mismatch()) } else { Ok(slice) }
+    }
+
+    /// Loads the next slice, if there is one.
+    async fn load(&mut self) -> Result<(), Unreadable> {
+        let is_open = self.reader.as_ref().is_some_and(|(_, left)| *left > 0) || self.open_next().await?;
+        if is_open && let Some((reader, _)) = &mut self.reader {
+            reader.fill().await?;
+        }
+        Ok(())
     }
 
     /// Whether memory is held for the next slice.
@@ -233,7 +293,7 @@ impl ObjectStream {
         let range = self.offset..self.offset + length;
         let mut reader = BlobReader::new(
             &self.bytes,
-            &self.cluster.holders(blob.holders()),
+            &self.cluster.holders(blob.shards()),
             &self.holder,
             blob_ref(blob)?,
             self.located.pop_front().flatten(),
@@ -242,7 +302,7 @@ impl ObjectStream {
         if let Some(key) = self.key_resolver.data_key(blob)? {
             reader = reader.decrypt(key);
         }
-        self.reader = Some((reader, length));
+        (self.reader, self.reader_end) = (Some((reader, length)), self.offset + length);
         self.left -= length;
         self.offset = 0;
         self.next_blob += 1;

@@ -255,7 +255,8 @@ impl Source {
                 None,
                 range,
             );
-            if let Some(stream) = opened.await? {
+            if let Some(mut stream) = opened.await? {
+                stream.follow_moves(&ex.service.metadata, name.bucket.as_str(), name.key.as_str());
                 return Ok(Source { version, id, stream, size, _permit: permit });
             }
         }

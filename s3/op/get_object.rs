@@ -49,7 +49,8 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             found.located,
             range,
         );
-        if let Some(stream) = opened.await? {
+        if let Some(mut stream) = opened.await? {
+            stream.follow_moves(&ex.service.metadata, ex.bucket()?, ex.key()?);
             reply.body = ReplyBody::Object(selection.length, Box::new(stream));
             return Ok(reply);
         }

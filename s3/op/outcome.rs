@@ -25,6 +25,9 @@ pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::Superseded => {
             Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
         }
+        Outcome::DriveRemoved => {
+            Code::SlowDown.with("A drive left the cluster during this write. Try again.")
+        }
         Outcome::NoSuchUpload => Code::NoSuchUpload.into(),
         Outcome::InvalidPart { number } => Code::InvalidPart.field("PartNumber", number.to_string()),
         Outcome::InvalidPartOrder => Code::InvalidPartOrder.into(),
@@ -42,9 +45,10 @@ pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         }
         Outcome::InvalidKey => Code::InvalidURI.into(),
         // No S3 request produces these outcomes.
-        Outcome::InvalidRecord | Outcome::Joined { .. } | Outcome::JoinRefused(_) => {
-            Code::InternalError.into()
-        }
+        Outcome::InvalidRecord
+        | Outcome::Joined { .. }
+        | Outcome::JoinRefused(_)
+        | Outcome::TopologyRefused(_) => Code::InternalError.into(),
     };
     Err(refusal)
 }

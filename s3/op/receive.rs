@@ -195,8 +195,7 @@ impl Received {
         let size = writer.received();
         let (finished, digests) = writer.finish().await?;
         let blob_ref = finished.blob_ref();
-        let nodes = finished.nodes().iter().map(|node| u32::from(*node)).collect();
-        let blob = BlobRecord {
+        let mut blob = BlobRecord {
             data_id: blob_ref.data_id.0.into(),
             size,
             partition: u32::from(blob_ref.partition),
@@ -206,9 +205,10 @@ impl Received {
             part_number: 0,
             md5: digests.md5.map(Bytes16::from),
             checksum: digests.checksum.map(|value| value.as_bytes().to_vec()).unwrap_or_default(),
-            nodes,
             key,
+            ..BlobRecord::default()
         };
+        blob.set_drives(&finished.drives());
         Ok(Received { blob, digests, finished })
     }
 
@@ -312,10 +312,6 @@ async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: CommandKind
         }
     });
     let outcome = ex.with_keepalive(work.as_mut()).await;
-    if outcome.is_err() {
-        // The blob may now be an orphan: flag the store for orphan garbage collection.
-        ex.service.bytes.home().segments().note_orphans();
-    }
     super::outcome::to_result(outcome?)
 }
 

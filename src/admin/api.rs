@@ -7,13 +7,17 @@ use engine::io::timeout;
 use engine::transport::wire;
 use prost::Message;
 
+pub use super::can_stop::{CanStopRequest, StopVerdict};
+pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
+pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
+pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 use super::status::{Encryption, Status};
-use super::{Admin, encryption, node, status};
+pub use super::topology::{ChangeReport, ChangeRequest, Target};
+use super::{Admin, can_stop, damaged, encryption, progress, settings, status, topology};
 use crate::cluster::{ErrorCode, RpcResult};
-use crate::jobs::dependents::Dependents;
-use crate::limits::SCAN_TIMEOUT;
+use crate::telemetry::metrics::render;
 
-/// The time limit of an operation that does not scan the metadata.
+/// The time limit of an operation. None scans the metadata.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A row of the table.
@@ -64,13 +68,35 @@ operations! {
     /// Reports the state of the node and of the members.
     GetStatus = 3: StatusRequest => Status, TIMEOUT, status::get;
     /// Reports the node's metrics.
-    GetMetrics = 5: () => Metrics, TIMEOUT, node::metrics;
-    /// Changes the given settings of the node, and reports all of them.
-    Tune = 9: Settings => Settings, TIMEOUT, node::tune;
+    GetMetrics = 5: () => Metrics, TIMEOUT, metrics;
+    /// Changes the given settings of the cluster and labels of a node, and reports all of them.
+    Tune = 9: TuneRequest => Settings, TIMEOUT, settings::tune;
     /// Turns encryption on, or starts a rotation of the master key.
     ChangeEncryption = 11: EncryptionRequest => Encryption, TIMEOUT, encryption::change;
-    /// Finds the blobs that cannot be read without a node.
-    FindDependents = 13: DependentsRequest => Dependents, SCAN_TIMEOUT.saturating_add(TIMEOUT), node::dependents;
+    /// Decides whether a node can be stopped without loss of availability.
+    CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask;
+    /// Starts to move all shards off a node or a drive.
+    Drain = 19: ChangeRequest => ChangeReport, TIMEOUT, topology::drain;
+    /// Undoes a drain, or a node's removal that is not complete.
+    Undrain = 21: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain;
+    /// Removes a drive, or starts to remove a node.
+    Remove = 23: ChangeRequest => ChangeReport, TIMEOUT, topology::remove;
+    /// Reports the blobs that still have a shard on a draining node or drive.
+    GetDrainProgress = 25: Target => Progress, TIMEOUT, progress::drain;
+    /// Reports whether a removal is complete.
+    GetRemovalProgress = 27: Target => Progress, TIMEOUT, progress::removal;
+    /// Starts, cancels or reports the re-encoding of all blobs to the cluster's profile.
+    Optimize = 29: JobRequest => Progress, TIMEOUT, progress::optimize;
+    /// Starts, cancels or reports a scrub of all drives at full rate.
+    Scrub = 31: JobRequest => ScrubReport, TIMEOUT, progress::scrub;
+    /// Pins, unpins or reports the profile.
+    ChangeProfile = 33: ProfileRequest => ProfileReport, TIMEOUT, settings::profile;
+    /// Lists one page of the objects that are unavailable or lost.
+    ListDamaged = 35: DamagedRequest => DamagedPage, TIMEOUT, damaged::list;
+}
+
+async fn metrics(admin: &Admin, (): ()) -> RpcResult<Metrics> {
+    Ok(Metrics { text: render(&admin.stats) })
 }
 
 async fn run<O: Operation>(
@@ -91,7 +117,7 @@ async fn run<O: Operation>(
 /// The request of [`GetStatus`]. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct StatusRequest {
-    /// Do not fetch the statuses of the other members.
+    /// Ask neither the leader nor the other members. The counts are then about a second old.
     #[prost(bool, tag = "1")]
     pub local_only: bool,
 }
@@ -104,28 +130,12 @@ pub struct Metrics {
     pub text: String,
 }
 
-/// The settings that can change while a node runs. In a request, an absent field stays as it is. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Settings {
-    /// The repair bandwidth limit, bytes per second.
-    #[prost(uint64, optional, tag = "1")]
-    pub repair_rate: Option<u64>,
-}
-
 /// The request of [`ChangeEncryption`]. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct EncryptionRequest {
     /// Rotate to the next master key, instead of turning encryption on.
     #[prost(bool, tag = "1")]
     pub rotate: bool,
-}
-
-/// The request of [`FindDependents`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct DependentsRequest {
-    /// The node's number.
-    #[prost(uint32, tag = "1")]
-    pub node: u32,
 }
 
 #[cfg(test)]

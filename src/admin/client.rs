@@ -6,7 +6,7 @@ use engine::transport::wire;
 use prost::Message;
 
 use super::api::Operation;
-use crate::cluster::client::call_at;
+use crate::cluster::client::{call_at, is_closed};
 use crate::error::Result;
 use crate::{data_dir, identity};
 
@@ -20,4 +20,9 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
     let address = listening.unwrap_or(identity.record.listen_address());
     let request = wire::encode(O::KIND, |out| request.encode_raw(out));
     call_at(&identity, address, &request, O::KIND + 1, O::TIMEOUT)
+}
+
+/// Whether no process listens at the address of the node in `data_dir`.
+pub fn is_stopped(data_dir: &Path) -> bool {
+    data_dir::addresses(data_dir).is_ok_and(|addresses| addresses.is_none_or(|it| is_closed(it.listen)))
 }

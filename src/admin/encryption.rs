@@ -5,7 +5,7 @@ use raft::state::record::EncryptionRecord;
 
 use super::Admin;
 use super::api::EncryptionRequest;
-use super::status::{self, Encryption, MemberState};
+use super::status::{self, Encryption};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::config::master_keys::format_fingerprint;
 
@@ -49,10 +49,8 @@ async fn check_members(admin: &Admin, needed: &[u64]) -> RpcResult<()> {
         )));
     }
     let own = u32::from(admin.peers.number());
-    let members = status::members(&admin.peers, true).await;
-    for member in
-        members.iter().filter(|member| member.number != own && member.state() != MemberState::Joining)
-    {
+    let members = status::with_peers(admin).await.members;
+    for member in members.iter().filter(|member| member.number != own && member.is_counted()) {
         let name = &member.name;
         let Some(status) = &member.status else {
             return Err(ErrorCode::Unavailable.with(format!(

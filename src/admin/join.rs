@@ -1,14 +1,13 @@
 //! Adds a member to the cluster through Raft, and removes the lost member that it may replace.
 //! [`crate::cluster::join_server`] has already checked the signature of its token.
 
-use engine::ids::NodeId;
 use raft::state::command::{CommandKind, Join, JoinRefusal, Outcome};
-use raft::state::record::{Bytes16, Member, MemberRecord, MemberState};
+use raft::state::record::{Bytes16, Member, MemberRecord};
 
-use super::{Admin, find_member};
+use super::dependents::{self, Dependents, is_dependable};
+use super::{Admin, unexpected};
 use crate::cluster::join_server::{Admission, Candidate};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::jobs::dependents;
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
     admin.wait_for_start().await?;
@@ -31,52 +30,60 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         member: Some(member),
         replaces: None,
         issuer: candidate.token_issuer,
+        unavailable_drives: Vec::new(),
+        force: candidate.force,
     };
+    let mut loss = None;
     if let Some(text) = &candidate.replaces {
         admin.metadata.read_barrier().await?;
-        let members = admin.metadata.members();
-        let current = members.iter().filter(|member| member.record.state() != MemberState::Removed);
-        let replaced = find_member(text, current, |Member { number, record }| {
-            (&record.name, (*number).into(), Some(NodeId(record.node_id.to_bytes())))
-        });
+        let replaced = admin.member(text);
         join.replaces = Some(replaced.as_ref().map_or(Bytes16::default(), |member| member.record.node_id));
         // The errors below name members and objects, so a used or revoked token must not get that far.
-        if let Some(Outcome::JoinRefused(refusal)) = admin.metadata.preview_join(join.clone()).await?
+        if let Some(Outcome::JoinRefused(refusal)) =
+            admin.metadata.preview_join(Join { force: true, ..join.clone() }).await?
             && refusal != JoinRefusal::ReplacesNonMember
         {
             return Err(refused(refusal, &candidate.name));
         }
         // A retry after a lost response replaces nothing, although the name may now match the candidate itself.
-        if !members.iter().any(|member| member.record.node_id.to_bytes() == candidate.node.0) {
-            check_replacement(admin, replaced?, candidate.force).await?;
+        if !admin.metadata.members().iter().any(|member| member.record.node_id.to_bytes() == candidate.node.0)
+        {
+            let replaced = replaced?;
+            let lost;
+            (join.unavailable_drives, lost) = check_replacement(admin, &replaced).await?;
+            loss = (lost.count.blobs > 0).then(|| format!("replacing {} loses {lost}", replaced.record.name));
         }
     }
-    match admin.metadata.commit(CommandKind::Join(join)).await? {
-        Outcome::Joined { number } => Ok(Admission { number, members: admin.metadata.members().to_vec() }),
-        Outcome::JoinRefused(refusal) => Err(refused(refusal, &candidate.name)),
-        other => Err(ErrorCode::Internal.with(format!("the join had the unexpected outcome {other:?}"))),
+    match (admin.metadata.commit(CommandKind::Join(join)).await?, loss) {
+        (Outcome::Joined { number }, loss) => {
+            let warning =
+                loss.filter(|_| candidate.force).map(|loss| format!("{loss}; continuing because of --force"));
+            warning.iter().for_each(|warning| tracing::warn!("{warning}"));
+            Ok(Admission { number, members: admin.metadata.members().to_vec(), warning })
+        }
+        (Outcome::JoinRefused(JoinRefusal::WouldLoseData(_)), Some(loss)) => Err(would_lose(&loss)),
+        (Outcome::JoinRefused(refusal), _) => Err(refused(refusal, &candidate.name)),
+        (other, _) => Err(unexpected(&other)),
     }
 }
 
-/// Refuses to replace a member that is up. Without `force`, also refuses if the others cannot rebuild its shards.
-async fn check_replacement(admin: &Admin, member: &Member, force: bool) -> RpcResult<()> {
-    let (name, cluster) = (&member.record.name, &admin.peers.cluster);
-    if cluster.is_reachable(member.number) {
+/// Refuses to replace a member that is up. Returns the drives that repair cannot rely on, and the blobs that it could not
+/// rebuild from the others. Apply counts those again, and decides.
+async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32>, Dependents)> {
+    if admin.peers.cluster.is_reachable(member.number) {
         return Err(ErrorCode::FailedPrecondition
-            .with(format!("the node {name} is still up: stop it before it is replaced")));
+            .with(format!("the node {} is still up: stop it before it is replaced", member.record.name)));
     }
-    let risk = match dependents::dependents(&admin.metadata, cluster, member.number.into()).await {
-        Ok(lost) if lost.blobs == 0 => return Ok(()),
-        Ok(lost) => format!("replacing {name} loses {lost}"),
-        Err(error) => format!("replacing {name} may lose data ({error})"),
-    };
-    if force {
-        tracing::warn!("{risk}; continuing because of --force");
-        return Ok(());
-    }
-    Err(ErrorCode::FailedPrecondition.with(format!(
-        "{risk}: start the nodes that are down and wait for repair, or accept the loss with --force"
-    )))
+    let topology = admin.current_topology().await?;
+    let lost =
+        dependents::find(admin, |id| id.node() == member.number, |id| is_dependable(&topology, id)).await?;
+    Ok((dependents::unverified_drives(&topology), lost))
+}
+
+fn would_lose(loss: &str) -> RpcError {
+    ErrorCode::FailedPrecondition.with(format!(
+        "{loss}: start the nodes that are down and wait for repair, or accept the loss with --force"
+    ))
 }
 
 fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
@@ -100,6 +107,9 @@ fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
         }
         JoinRefusal::ReplacesNonMember => {
             NotFound.with("the member that --replaces names was removed meanwhile: see `hamster status`")
+        }
+        JoinRefusal::WouldLoseData(lost) => {
+            would_lose(&format!("the replacement loses {} blobs", lost.blobs))
         }
         JoinRefusal::Full => FailedPrecondition.with("the cluster has used all of its 65,535 member numbers"),
     }

@@ -1,30 +1,42 @@
 //! Administration of a running node.
 //!
 //! [`api`] declares the operations, [`Admin`] runs them on the Raft core (core 0), and the CLI calls them through `client`.
-//! `http` serves metrics and health checks.
+//! Every decision is made here, so the CLI only prints, asks and polls. `http` serves metrics and health checks.
 
 pub mod api;
+mod can_stop;
 pub(crate) mod client;
+mod damaged;
+mod dependents;
 mod encryption;
 pub(crate) mod http;
 mod join;
-mod node;
+pub(crate) mod monitor;
+mod progress;
+mod settings;
 pub mod status;
+pub(crate) mod text;
+mod topology;
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::crypto::KeyRing;
 use engine::ids::NodeId;
-use engine::io::{Stream, timeout};
+use engine::io::{Instant, Stream, timeout};
+use engine::placement::plan::Topology;
 use raft::Metadata;
+use raft::state::command::Outcome;
+use raft::state::record::{Member, MemberState};
 
 use crate::cluster::join_server::{Admission, Candidate};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Handler;
-use crate::cluster::{ErrorCode, Hello, MemberList, RpcResult};
+use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcResult};
 use crate::identity::NodeRecord;
 use crate::latch::Latch;
 use crate::telemetry::metrics::StatsRegistry;
@@ -33,6 +45,7 @@ use crate::telemetry::metrics::StatsRegistry;
 const START_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The parts of a node that admin operations use.
+#[derive(Clone)]
 pub struct Admin {
     /// This node's identity.
     pub record: NodeRecord,
@@ -40,12 +53,22 @@ pub struct Admin {
     pub stats: Arc<StatsRegistry>,
     /// The Raft core's handle to the metadata.
     pub metadata: Metadata,
+    /// This node's part of the Raft group.
+    pub group: raft::Node,
+    /// When this node could last reach each member.
+    pub last_contact: Rc<RefCell<BTreeMap<u16, Instant>>>,
     /// The Raft core's connections to the other members.
     pub peers: Rc<PeerPool>,
     /// This node's master keys.
     pub keys: Arc<KeyRing>,
-    /// The repair bandwidth limit, bytes per second.
-    pub repair_rate: Arc<AtomicU64>,
+    /// The drives of this node.
+    pub drives: Arc<engine::drives::NodeDrives>,
+    /// A sentence for each file system that several of them share.
+    pub drive_notes: Vec<String>,
+    /// Computes the redundancy.
+    pub(crate) assessor: crate::jobs::survey::Assessor,
+    /// Holds the repair rate that is in effect on this node.
+    pub repair_limiter: Arc<engine::blob::RateLimiter>,
     /// Opens when the node has finished its start, or cancelled it.
     pub started: Latch,
     /// Set before `started` opens if the start was cancelled.
@@ -62,6 +85,39 @@ impl Admin {
         };
         Err(ErrorCode::Unavailable.with(reason))
     }
+
+    /// Returns the topology, and waits until the census includes everything that was acknowledged before.
+    ///
+    /// The order matters: a drive commits the shards that it lacks before it reports itself verified, so only a barrier after
+    /// that report is sure to bring them.
+    async fn current_topology(&self) -> RpcResult<Topology> {
+        loop {
+            let topology = self.peers.cluster.topology();
+            self.metadata.read_barrier().await?;
+            if self.is_current(&topology) {
+                return Ok(topology);
+            }
+        }
+    }
+
+    /// Whether the layout has not changed since a topology was taken.
+    fn is_current(&self, topology: &Topology) -> bool {
+        Rc::ptr_eq(&topology.layout, &self.peers.cluster.layout())
+    }
+
+    /// Finds the member, among those that were not removed, that `text` identifies.
+    fn member(&self, text: &str) -> RpcResult<Member> {
+        let members = self.metadata.members();
+        let present = members.iter().filter(|member| member.record.state() != MemberState::Removed);
+        let found = find_member(text, present, |Member { number, record }| {
+            (&record.name, (*number).into(), Some(NodeId(record.node_id.to_bytes())))
+        });
+        found.cloned()
+    }
+}
+
+fn unexpected(outcome: &Outcome) -> RpcError {
+    ErrorCode::Internal.with(format!("the command had the unexpected outcome {outcome:?}"))
 }
 
 impl Handler for Admin {
@@ -90,7 +146,7 @@ impl Handler for Admin {
 ///
 /// # Errors
 /// No member matches, or the text is the name of one member and the number or id of another.
-pub fn find_member<'a, M>(
+fn find_member<'a, M>(
     text: &str,
     members: impl IntoIterator<Item = &'a M>,
     describe: impl Fn(&'a M) -> (&'a str, u32, Option<NodeId>),
@@ -105,7 +161,7 @@ pub fn find_member<'a, M>(
             "no member has the name, number or id {text:?}: `hamster status` lists the members"
         ))),
         (Some(_), Some(_)) => Err(ErrorCode::InvalidRequest
-            .with(format!("{text:?} matches two members: give the id that `hamster status` shows"))),
+            .with(format!("{text:?} matches two members: give the id that `hamster status --json` shows"))),
     }
 }
 

@@ -40,7 +40,7 @@ pub struct Labels {
     /// Zone of the node, such as a rack; shards are spread across zones first [default: default]
     #[arg(long, value_name = "NAME", help_heading = "New node")]
     zone: Option<String>,
-    /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the file system's size]
+    /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the size of its drives]
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes, help_heading = "New node")]
     capacity: Option<u64>,
 }

@@ -1,21 +1,26 @@
 //! The command line. One table of verbs (subcommands) drives both dispatch and help.
 //!
 //! A flag may be spelled `--data-dir` or `-data-dir`. Exit codes: 0 success, 1 failed while running, 2 wrong command
-//! line, 3 refused to start (`Error::exit_code`); 128 + signal if a second signal ended `serve`. `can-stop` has its own
-//! codes.
+//! line, 3 refused to start or could not ask the node (`Error::exit_code`); 128 + signal if a second signal ended
+//! `serve`.
 
 mod can_stop;
+mod damaged;
 mod encrypt;
 mod environment;
 mod init;
+mod jobs;
 mod join;
 mod keys;
 mod metrics;
+mod profile;
 mod quickstart;
+mod remote;
 mod rotate_key;
 mod serve;
 mod status;
 mod token;
+mod topology;
 mod tune;
 mod verbs;
 
@@ -24,7 +29,7 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
 use clap::{ArgMatches, Command, FromArgMatches};
-use verbs::{GROUPS, VERBS};
+use verbs::GROUPS;
 
 use crate::error::{Error, Result};
 
@@ -85,7 +90,7 @@ pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
 
 fn command() -> Command {
     let version = clap::Arg::new("version").long("version").short('V').action(clap::ArgAction::SetTrue);
-    VERBS.iter().fold(
+    verbs::all().fold(
         Command::new("hamster")
             .override_help(overview())
             .disable_help_subcommand(true)
@@ -99,7 +104,7 @@ fn overview() -> String {
     let mut text = String::from("Hamster: an S3-compatible object store\n\nhamster VERB [FLAGS]\n");
     for group in GROUPS {
         text.push_str(&format!("\n{group}\n"));
-        for verb in VERBS.iter().filter(|verb| verb.group == group) {
+        for verb in verbs::all().filter(|verb| verb.group == group) {
             text.push_str(&format!("  {:<12}{}\n", verb.name, verb.summary));
         }
     }
@@ -108,7 +113,7 @@ fn overview() -> String {
 }
 
 fn verb(name: &str) -> Result<&'static Verb> {
-    VERBS.iter().find(|verb| verb.name == name).ok_or_else(|| unknown(name))
+    verbs::all().find(|verb| verb.name == name).ok_or_else(|| unknown(name))
 }
 
 fn unknown(name: &str) -> Error {
@@ -178,12 +183,12 @@ mod tests {
     #[test]
     fn the_table_makes_a_valid_command_and_every_verb_has_a_known_group() {
         command().debug_assert();
-        assert!(VERBS.iter().all(|verb| GROUPS.contains(&verb.group)));
+        assert!(verbs::all().all(|verb| GROUPS.contains(&verb.group)));
     }
 
     #[test]
     fn every_verb_has_a_description_and_examples_that_parse() {
-        for verb in &VERBS {
+        for verb in verbs::all() {
             let mut out = Vec::new();
             run(vec!["help".into(), verb.name.into()], &mut out).unwrap();
             let text = String::from_utf8(out).unwrap();
@@ -194,6 +199,21 @@ mod tests {
                 assert_eq!(matches.subcommand_name(), Some(verb.name));
             }
         }
+    }
+
+    #[test]
+    fn only_the_verbs_that_run_a_node_take_more_than_the_data_directory_from_the_environment() {
+        for verb in verbs::all().filter(|verb| verb.group != "run") {
+            let command = verb.command();
+            let mut bound = command.get_arguments().filter_map(clap::Arg::get_env);
+            assert!(bound.all(|name| name == "HAMSTER_DATA_DIR"), "{}", verb.name);
+        }
+        let serve = verb("serve").unwrap().command();
+        let drive = serve.get_arguments().find(|flag| flag.get_long() == Some("drive")).unwrap();
+        assert_eq!(
+            (drive.get_env(), drive.get_value_delimiter()),
+            (Some("HAMSTER_DRIVE".as_ref()), Some(','))
+        );
     }
 
     #[test]
@@ -211,6 +231,6 @@ mod tests {
         let mut out = Vec::new();
         run(vec![], &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
-        assert!(VERBS.iter().all(|verb| text.contains(verb.name)), "{text}");
+        assert!(verbs::all().all(|verb| text.contains(verb.name)), "{text}");
     }
 }

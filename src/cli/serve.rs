@@ -41,6 +41,12 @@ pub struct Flags {
     /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     pub data_dir: PathBuf,
+    /// Directory on a file system of its own that holds object data; repeat it for each drive [default: --data-dir]
+    #[arg(long, value_name = "DIR", help_heading = "Drives")]
+    drive: Vec<PathBuf>,
+    /// Give up the drive with this number for a new, empty --drive, which may be at the same path
+    #[arg(long, value_name = "NUMBER", requires = "drive", help_heading = "Drives")]
+    replaces_drive: Vec<u16>,
     /// Address of the S3 port; repeat it for several, such as IPv4 and IPv6
     #[arg(long, value_name = "IP:PORT", default_values_t = [config::S3_ADDRESS], value_parser = parse_address, help_heading = "S3")]
     s3: Vec<SocketAddr>,
@@ -71,7 +77,7 @@ pub struct Flags {
     /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
     #[arg(long, value_name = "DOMAIN", help_heading = "S3")]
     domain: Vec<String>,
-    /// Number of worker threads; cannot be changed after the first start [default: one per available CPU]
+    /// Number of worker threads [default: one per available CPU]
     #[arg(long, value_name = "N", value_parser = parse_cores, help_heading = "Performance")]
     cores: Option<u16>,
     /// CPUs to pin the worker threads to, such as 0-3,8 [default: all available CPUs]
@@ -80,7 +86,7 @@ pub struct Flags {
     /// I/O backend; auto uses io_uring if the system allows it, and epoll otherwise
     #[arg(long, value_name = "MODE", default_value = "auto", help_heading = "Performance")]
     io: IoMode,
-    /// Repair bandwidth limit per second [default: 10MiB per core, at most 100MiB]
+    /// Repair bandwidth limit per second, unless `hamster tune` sets one [default: 10MiB per core, at most 100MiB]
     #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes, help_heading = "Performance")]
     repair_rate: Option<u64>,
     /// Serve HTTPS with this certificate chain (PEM); reloaded when the file changes
@@ -187,6 +193,8 @@ pub fn config(flags: Flags) -> Result<Config> {
     let proxies = TrustedProxies::new(flags.trust_proxy);
     Ok(Config {
         data_dir: flags.data_dir,
+        drives: flags.drive,
+        replaces_drives: flags.replaces_drive,
         s3,
         listen: flags.listen,
         advertise: flags.advertise,

@@ -1,27 +1,101 @@
-//! `hamster tune`: shows or changes the settings of a running node, over the cluster port.
+//! `hamster tune`: shows or changes the cluster's settings and a node's labels.
 
-use std::path::PathBuf;
+use std::time::Duration;
 
-use super::status::table::bytes;
-use super::{Out, print_line};
-use crate::admin::{api, client};
+use super::Out;
+use super::remote::Remote;
+use crate::admin::api::{Labels, Tune, TuneRequest};
+use crate::admin::text::{bytes, duration};
 use crate::config;
 use crate::error::Result;
 
 /// The flags of `tune`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// Data directory of a running node
-    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
-    data_dir: PathBuf,
-    /// Repair bandwidth limit per second, such as 100MiB; resets on restart
-    #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes)]
+    #[command(flatten)]
+    remote: Remote,
+    /// Bytes per second that each node writes for repair, drain and rebalancing, such as 100MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     repair_rate: Option<u64>,
+    /// Bytes per second that each node's scrub reads at most [default: 200MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    scrub_rate: Option<u64>,
+    /// Time in which the continuous scrub reads every shard once [default: 14d]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
+    scrub_interval: Option<u64>,
+    /// How long a node or drive is down before its shards are rebuilt elsewhere [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
+    out_delay: Option<u64>,
+    /// Name, number or id of the node whose labels to show or change
+    #[arg(long, value_name = "NODE", help_heading = "Labels")]
+    node: Option<String>,
+    /// Its zone
+    #[arg(long, value_name = "NAME", requires = "node", help_heading = "Labels")]
+    zone: Option<String>,
+    /// Its physical machine
+    #[arg(long, value_name = "NAME", requires = "node", help_heading = "Labels")]
+    host: Option<String>,
+    /// Its weight in placement [default: the size of its drives]
+    #[arg(long, value_name = "SIZE", requires = "node", value_parser = parse_size, help_heading = "Labels")]
+    capacity: Option<u64>,
 }
 
 /// Applies the given settings, and prints all settings.
-pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let wanted = api::Settings { repair_rate: flags.repair_rate };
-    let current = client::call::<api::Tune>(&flags.data_dir, &wanted)?;
-    print_line(out, format_args!("repair-rate {}/s", bytes(current.repair_rate.unwrap_or_default())))
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let settings = flags.remote.call::<Tune>(&TuneRequest {
+        repair_rate: flags.repair_rate,
+        scrub_rate: flags.scrub_rate,
+        scrub_interval_ms: flags.scrub_interval,
+        out_delay_ms: flags.out_delay,
+        node: flags.node,
+        zone: flags.zone,
+        host: flags.host,
+        capacity_bytes: flags.capacity,
+    })?;
+    let mut lines = vec![
+        format!("repair-rate {}/s", bytes(settings.repair_rate)),
+        format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
+        format!("scrub-interval {}", duration(Duration::from_millis(settings.scrub_interval_ms))),
+        format!("out-delay {}", duration(Duration::from_millis(settings.out_delay_ms))),
+    ];
+    if let Some(Labels { name, zone, host, capacity_bytes }) = &settings.node {
+        let capacity = capacity_bytes.map_or("default".to_owned(), bytes);
+        lines.push(format!("node {name}: zone {zone}, host {host}, capacity {capacity}"));
+    }
+    if !settings.is_repair_rate_set {
+        lines.push(
+            "The cluster sets no repair rate: each node has its own, and this node's is shown.".to_owned(),
+        );
+    }
+    flags.remote.print(out, &settings, &lines.join("\n"))
+}
+
+/// Parses a number of bytes, or `default` as 0.
+fn parse_size(text: &str) -> std::result::Result<u64, String> {
+    if text == "default" { Ok(0) } else { config::parse_bytes(text) }
+}
+
+/// Parses a duration into milliseconds, or `default` as 0.
+fn parse_time_ms(text: &str) -> std::result::Result<u64, String> {
+    let span = text.parse::<jiff::Span>().ok();
+    let time = span.and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok());
+    match time.and_then(|time| u64::try_from(time.as_millis()).ok()) {
+        Some(ms) if ms >= 1000 => Ok(ms),
+        _ if text == "default" => Ok(0),
+        _ => Err("expected default, or a time of at least 1s, such as 5s, 10m, 12h or 14d".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_has_a_unit_and_is_at_least_a_second() {
+        let parsed = ["default", "5s", "10m", "1h30m", "14d"].map(|text| parse_time_ms(text).unwrap());
+        assert_eq!(parsed, [0, 5000, 600_000, 5_400_000, 14 * 86_400_000]);
+        for text in ["", "5", "0s", "500ms", "-5s", "1mo"] {
+            assert!(parse_time_ms(text).is_err(), "{text}");
+        }
+    }
 }

@@ -11,7 +11,9 @@ use engine::transport::wire::{HEAD_BYTES, Head};
 use prost::Message;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-use super::{Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, RpcKind, decode_reply, encode, tls};
+use super::{
+    ErrorCode, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, RpcKind, decode_reply, encode, tls,
+};
 use crate::error::{Error, Result};
 use crate::identity::Identity;
 
@@ -21,6 +23,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends an encoded request to the node of this identity, and returns its response, which has the message kind `expected`.
 /// `limit` is the time that the node may spend on the request.
+///
+/// # Errors
+/// [`Error::Refused`] if the node cannot be asked or cannot answer now; [`Error::Usage`] if the request is invalid or names
+/// nothing; [`Error::Failed`] if the node refuses it.
 pub fn call_at<M: Message + Default>(
     identity: &Identity,
     address: SocketAddr,
@@ -30,18 +36,20 @@ pub fn call_at<M: Message + Default>(
 ) -> Result<M> {
     let address = dial_address(address);
     let unreachable = |error: io::Error| {
-        Error::failed(format!(
+        Error::refused(format!(
             "cannot connect to the node at {address} ({error}): start it with `hamster serve`"
         ))
     };
-    let broken = |error: io::Error| match error.kind() {
-        _ if RpcError::from_io(&error).is_some() => Error::failed(error.to_string()),
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Error::failed(format!(
+    let broken = |error: io::Error| match (RpcError::from_io(&error).map(RpcError::code), error.kind()) {
+        (Some(ErrorCode::InvalidRequest | ErrorCode::NotFound), _) => Error::usage(error.to_string()),
+        (Some(ErrorCode::Unavailable), _) => Error::refused(error.to_string()),
+        (Some(_), _) => Error::failed(error.to_string()),
+        (None, io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => Error::refused(format!(
             "the node at {address} did not respond in time: it may be frozen or overloaded"
         )),
         // The kernel closes a node's port shortly after the process has exited.
-        io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => unreachable(error),
-        _ => Error::failed(format!("no response from the node at {address}: {error}")),
+        (None, io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof) => unreachable(error),
+        (None, _) => Error::refused(format!("no response from the node at {address}: {error}")),
     };
     let hello = Hello {
         cluster: identity.record.cluster.clone(),
@@ -146,4 +154,10 @@ pub fn dial_address(address: SocketAddr) -> SocketAddr {
         return SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), address.port());
     }
     address
+}
+
+/// Whether a connection to the address is refused. Blocks for up to a second.
+pub fn is_closed(address: SocketAddr) -> bool {
+    std::net::TcpStream::connect_timeout(&dial_address(address), Duration::from_secs(1))
+        .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }

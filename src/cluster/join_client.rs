@@ -13,9 +13,8 @@ use super::client::{Connection, Socket, dial};
 use super::join_server::{Join, Joined};
 use super::{RpcKind, encode, tls};
 use crate::data_dir::DataDir;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, note};
 use crate::identity::{Applicant, NodeRecord, Token, fingerprint};
-use crate::limits::SCAN_TIMEOUT;
 use crate::net::tls::certificates;
 
 /// How long to wait for the token's member to start listening. Operators often start several nodes together.
@@ -66,9 +65,6 @@ pub fn join(
         unix_ms: unix_ms(),
         force,
     };
-    if replaces.is_some() {
-        connection.extend_deadline(SCAN_TIMEOUT);
-    }
     let joined: Joined = connection
         .call(&encode(RpcKind::Join, &call), RpcKind::Joined as u16)
         .map_err(|error| Error::failed(format!("cannot join through {address}: {error}")))?;
@@ -78,6 +74,9 @@ pub fn join(
         return Err(Error::failed(format!(
             "the node at {address} sent the CA of another cluster: join through another member"
         )));
+    }
+    if let Some(warning) = &joined.warning {
+        note(format_args!("{warning}"));
     }
     applicant.record.number = joined.number;
     applicant.record.cluster_name = joined.cluster_name;

@@ -16,7 +16,6 @@ use rcgen::{PublicKey, PublicKeyData};
 use super::server::{Handler, Server};
 use super::{ErrorCode, RpcResult};
 use crate::identity::{self, NodeRecord, Token};
-use crate::limits::SCAN_TIMEOUT;
 
 /// How long the cluster may take to admit a node.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,6 +68,9 @@ pub struct Joined {
     /// The CA's key, PEM, with which the new member can admit others.
     #[prost(string, tag = "7")]
     pub ca_key: String,
+    /// The data that a forced replacement has lost, for the operator.
+    #[prost(string, optional, tag = "8")]
+    pub warning: Option<String>,
 }
 
 /// A validated join request that has not been committed yet.
@@ -107,6 +109,8 @@ pub struct Admission {
     pub number: u16,
     /// All members.
     pub members: Vec<Member>,
+    /// The data that a forced replacement has lost.
+    pub warning: Option<String>,
 }
 
 /// Handles an encoded [`Join`] request.
@@ -122,8 +126,7 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         .ok_or_else(|| ErrorCode::InvalidRequest.with("the certificate signing request is not valid"))?;
     let candidate = candidate(call, &key, token).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
     let node = candidate.node;
-    let scan = if candidate.replaces.is_some() { SCAN_TIMEOUT } else { Duration::ZERO };
-    let admission = timeout(ADMISSION_TIMEOUT + scan, server.handler.admit(candidate)).await;
+    let admission = timeout(ADMISSION_TIMEOUT, server.handler.admit(candidate)).await;
     let timed_out =
         |_| ErrorCode::Unavailable.with("the join timed out: check `hamster status` and try again");
     let admission = admission.map_err(timed_out)??;
@@ -134,6 +137,7 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         cluster_name: server.record.cluster_name.clone(),
         members: admission.members.into_iter().map(|member| (member.number.into(), member.record)).collect(),
         ca_key: ca.key(),
+        warning: admission.warning,
     })
 }
 

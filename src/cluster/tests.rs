@@ -114,7 +114,7 @@ impl Handler for FakeNode {
         let record =
             |member: &Candidate| MemberRecord { address: member.address.clone(), ..MemberRecord::default() };
         let members = (2..).zip(members.iter().map(record)).map(|(number, record)| Member { number, record });
-        Ok(Admission { number: at as u16 + 2, members: members.collect() })
+        Ok(Admission { number: at as u16 + 2, members: members.collect(), warning: None })
     }
 
     async fn call(&self, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
@@ -152,7 +152,7 @@ fn a_call_returns_its_response_or_the_nodes_own_error() {
     let (dir, founder) = init_cluster("c");
     let results =
         with_server(dir.path(), move |address| [ECHO, 200].map(|kind| call(&founder, address, kind)));
-    assert_eq!(results, [Ok("text".to_owned()), Err(Error::failed("no such operation"))]);
+    assert_eq!(results, [Ok("text".to_owned()), Err(Error::usage("no such operation"))]);
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn the_wire_format_is_stable() {
     let sum = hex::encode(&frame[12..16]);
     assert_eq!(
         hex::encode(&frame),
-        format!("484d4350020001000b000000{sum}0a0201021201031801 2002").replace(' ', "")
+        format!("484d4350030001000b000000{sum}0a0201021201031801 2002").replace(' ', "")
     );
 }
 

@@ -232,9 +232,9 @@ mod tests {
     fn a_quickstart_file_is_made_when_missing_and_refused_when_damaged() {
         let first = "HAMSTER_ACCESS_KEY_ID=AKEY\n";
         let cases: &[(&str, &str, Option<String>, bool)] = &[
-            ("D14: no `quickstart.env`", QUICKSTART_FILE, None, true),
-            ("D15: `quickstart.env.new`", "quickstart.env.new", Some("HAMSTER_ACC".to_owned()), true),
-            ("D16: `quickstart.env`, empty", QUICKSTART_FILE, Some(String::new()), false),
+            ("D9: no `quickstart.env`", QUICKSTART_FILE, None, true),
+            ("D10: `quickstart.env.new`", "quickstart.env.new", Some("HAMSTER_ACC".to_owned()), true),
+            ("D11: `quickstart.env`, empty", QUICKSTART_FILE, Some(String::new()), false),
             ("cut after a line", QUICKSTART_FILE, Some(first.to_owned()), false),
             (
                 "cut in the secret",

@@ -39,6 +39,10 @@ pub const REGION: &str = "us-east-1";
 pub struct Config {
     /// The node's data directory.
     pub data_dir: PathBuf,
+    /// The directories of `--drive`.
+    pub drives: Vec<PathBuf>,
+    /// The numbers of `--replaces-drive`.
+    pub replaces_drives: Vec<u16>,
     /// The S3 ports; none with `--no-s3`.
     pub s3: Vec<SocketAddr>,
     /// The cluster port; `None` uses the address that `init` recorded.
@@ -61,7 +65,7 @@ pub struct Config {
     pub event_log: event_log::Settings,
     /// The access log.
     pub access_log: AccessLog,
-    /// The repair bandwidth limit in bytes per second; `None` derives it from the number of cores.
+    /// The repair rate in bytes per second while the cluster sets none; `None` derives it from the number of cores.
     pub repair_rate: Option<u64>,
     /// The sources of the master keys: the current key, then the next key.
     pub keys: Vec<KeySource>,
@@ -71,6 +75,8 @@ impl Default for Config {
     fn default() -> Self {
         Config {
             data_dir: DATA_DIR.into(),
+            drives: Vec::new(),
+            replaces_drives: Vec::new(),
             s3: vec![S3_ADDRESS],
             listen: None,
             advertise: None,

@@ -1,12 +1,11 @@
-//! A node's data directory: its exclusive lock, its core count (fixed at the first start), and its marker files.
+//! A node's data directory: its exclusive lock, its list of drives, and its marker files.
 //!
 //! | name             | contents                                                | written by                     |
 //! |------------------|---------------------------------------------------------|--------------------------------|
 //! | `identity/`      | the node's identity                                     | `src/identity`                 |
 //! | `lock`           | locked while a process uses the directory               | here                           |
-//! | `cores`          | the number of cores that the segments are divided over  | here                           |
+//! | `drives`         | the drives that this node has                           | [`drives`]                     |
 //! | `addresses`      | the listen addresses of the running node                | here                           |
-//! | `clean`          | the marker of a clean shutdown                          | here                           |
 //! | `founding`       | lets the first start after `init` create the Raft group | `src/identity`                 |
 //! | `probe`          | a page that is overwritten to test the disk             | `engine/io/health.rs`          |
 //! | `quickstart.env` | the credential that `quickstart` generated              | [`crate::config::credentials`] |
@@ -18,22 +17,18 @@
 //! |     | found                                             | meaning                              | action                                                |
 //! |-----|---------------------------------------------------|--------------------------------------|-------------------------------------------------------|
 //! | D1  | `lock`, empty or with the id of a dead process    | a killed process                     | lock it again                                         |
-//! | D2  | no `cores` and no data                            | never started                        | use `--cores`, or one per CPU                         |
-//! | D3  | no `cores`, but core directories or a log         | the file was lost                    | refuse: restore it, or give the count with `--cores`  |
-//! | D4  | `cores`, empty, truncated or altered              | corruption                           | refuse: restore it                                    |
-//! | D5  | `cores.new`                                       | a crash while it was written         | ignore it; only `cores` counts                        |
-//! | D6  | `cores`, core directories missing, the log empty  | a crash at the first start           | create the directories                                |
-//! | D7  | `cores`, a core directory missing, the log in use | the directory was lost               | refuse: replace the node                              |
-//! | D8  | `cores`, and a core directory beyond that count   | `cores` of another node              | refuse: restore it                                    |
-//! | D9  | `addresses`, empty, truncated or altered          | corruption                           | `serve` rewrites it; `status` reports it              |
-//! | D10 | `addresses.new`                                   | a crash while it was written         | replace it                                            |
-//! | D11 | `clean`                                           | a clean shutdown                     | remove it; skip orphan garbage collection             |
-//! | D12 | no `clean`                                        | a kill, a refused start, or orphans  | garbage-collect orphaned blobs                        |
-//! | D13 | `clean.new`                                       | a crash at the end of a shutdown     | as without `clean`; replace it                        |
-//! | D14 | no `quickstart.env`                               | the first `quickstart`, or file lost | generate a new credential                             |
-//! | D15 | `quickstart.env.new`                              | a crash while it was written         | replace it                                            |
-//! | D16 | `quickstart.env`, empty, truncated or altered     | corruption                           | refuse: restore it, or remove it for a new credential |
+//! | D2  | no `drives` and no data                           | never started                        | record the drives                                     |
+//! | D3  | no `drives`, but core directories or a log        | the file was lost                    | refuse: restore it, or replace the node               |
+//! | D4  | `drives`, empty, truncated or altered             | corruption                           | refuse: restore it                                    |
+//! | D5  | `drives.new`                                      | a crash while it was written         | ignore it; only `drives` counts                       |
+//! | D6  | `cores`                                           | written by an earlier version        | refuse: copy the objects to a new node                |
+//! | D7  | `addresses`, empty, truncated or altered          | corruption                           | `serve` rewrites it; `status` reports it              |
+//! | D8  | `addresses.new`                                   | a crash while it was written         | replace it                                            |
+//! | D9  | no `quickstart.env`                               | the first `quickstart`, or file lost | generate a new credential                             |
+//! | D10 | `quickstart.env.new`                              | a crash while it was written         | replace it                                            |
+//! | D11 | `quickstart.env`, empty, truncated or altered     | corruption                           | refuse: restore it, or remove it for a new credential |
 
+pub mod drives;
 pub(crate) mod files;
 pub mod record;
 
@@ -45,18 +40,16 @@ use std::path::{Path, PathBuf};
 
 use engine::io::file_identity;
 use files::Secrecy;
-use record::RecordType;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::{Error, Result};
 
-const CORES_RECORD: RecordType = RecordType { tag: *b"core", version: 1 };
 /// The maximum number of cores of a node.
 pub const CORES_MAX: u16 = 256;
 
-const CORES_FILE: &str = "cores";
-/// The marker file of a clean shutdown. Without it, the next start runs orphan garbage collection.
-const CLEAN_MARK: &str = "clean";
+const DRIVES_FILE: &str = "drives";
+/// A file that only versions without drives wrote.
+const OLD_CORES_FILE: &str = "cores";
 
 /// The marker file with which `init` lets the first start create the Raft group. It is removed before the node serves.
 /// It is outside `identity/`, so that a restored identity cannot create a second group. It holds its own file identity,
@@ -74,13 +67,6 @@ pub struct DataDir {
     path: PathBuf,
     // The kernel releases the lock with the descriptor, even if the process is killed.
     _lock: File,
-}
-
-/// The contents of the `cores` file. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-struct CoresRecord {
-    #[prost(uint32, tag = "1")]
-    cores: u32,
 }
 
 /// The listen addresses of a running node, which CLI commands read to call it.
@@ -139,101 +125,34 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the stored number of cores. Before the first start, returns the requested number, or else one per CPU.
-    pub fn cores(&self, requested: Option<u16>) -> Result<u16> {
-        let path = self.path.join(CORES_FILE);
-        let dirs = core_dirs(&self.path)?;
-        if path.exists() {
-            let record: CoresRecord =
-                record::decode(CORES_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
-            let stored = u16::try_from(record.cores).ok().filter(|cores| (1..=CORES_MAX).contains(cores));
-            let stored = stored.ok_or_else(|| {
-                Error::refused(format!(
-                    "{} holds an invalid number of cores: restore it from a backup",
-                    path.display()
-                ))
-            })?;
-            self.check_core_dirs(stored, &dirs)?;
-            return match requested {
-                Some(requested) if requested != stored => Err(Error::refused(format!(
-                    "the number of cores of {} is fixed at {stored}: give --cores {stored} or omit the flag",
-                    self.path.display()
-                ))),
-                _ => Ok(stored),
-            };
-        }
-        let matches_dirs = |count: u16| dirs.iter().copied().eq(0..usize::from(count));
-        let used = !dirs.is_empty() || self.has_log()?;
-        if used && (dirs.is_empty() || !requested.is_some_and(matches_dirs)) {
-            let advice = match dirs.len() {
-                0 => String::new(),
-                all => format!(", or give --cores {all} if no core directory is missing"),
-            };
+    /// Checks that this version can use the directory, before anything in it is changed.
+    pub fn check_format(&self) -> Result<()> {
+        if self.path.join(OLD_CORES_FILE).exists() {
             return Err(Error::refused(format!(
-                "{} is missing: restore it from a backup{advice}",
-                path.display()
+                "{} was written by an earlier version, which this version cannot read: copy the objects from a node of that \
+ version to a new node",
+                self.path.display()
             )));
         }
-        let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
-        Ok(requested.unwrap_or(cpus.min(usize::from(CORES_MAX)) as u16))
+        let path = self.path.join(DRIVES_FILE);
+        if !path.exists() && (self.has_log()? || !core_dirs(&self.path)?.is_empty()) {
+            return Err(Error::refused(format!(
+                "{} is missing: restore it from a backup, or {}",
+                path.display(),
+                raft::RESTORE_ADVICE
+            )));
+        }
+        Ok(())
     }
 
     fn has_log(&self) -> Result<bool> {
         Ok(!names(&self.path.join(LOG_DIR))?.is_empty())
     }
 
-    /// Checks that the core directories match the number of cores.
-    fn check_core_dirs(&self, cores: u16, dirs: &[usize]) -> Result<()> {
-        let dir_of = |core| engine::segment::core_dir(&self.path, core);
-        if let Some(&core) = dirs.iter().find(|core| **core >= usize::from(cores)) {
-            return Err(Error::refused(format!(
-                "{} exists, but the file `cores` records {cores} cores: restore both from the same backup",
-                dir_of(core).display()
-            )));
-        }
-        let missing = (0..usize::from(cores)).find(|core| !dirs.contains(core));
-        match missing.map(dir_of) {
-            // With an empty log, the first start may have been killed before it created the directory.
-            Some(path) if self.has_log()? => {
-                Err(Error::refused(format!("{} is missing: {}", path.display(), raft::RESTORE_ADVICE)))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Stores the number of cores permanently, unless it is already stored. Call it after all start-up checks, so that
-    /// a refused start does not fix the number.
-    pub fn fix_cores(&self, cores: u16) -> Result<()> {
-        let path = self.path.join(CORES_FILE);
-        if path.exists() {
-            return Ok(());
-        }
-        let record = CoresRecord { cores: u32::from(cores) };
-        files::replace_secret(&path, &record::encode(CORES_RECORD, &record))
-    }
-
-    /// Creates the directories of segments, log and metadata, inaccessible to other users. The metadata store makes its
+    /// Creates the directories of the log and the metadata, inaccessible to other users. The metadata store makes its
     /// files world-readable, and the data directory may have been created with a laxer mode.
-    pub fn create_private_dirs(&self, cores: u16) -> Result<()> {
-        let segments = (0..usize::from(cores)).map(|core| engine::segment::core_dir(&self.path, core));
-        segments
-            .chain([LOG_DIR, METADATA_DIR].map(|name| self.path.join(name)))
-            .try_for_each(|path| files::restrict_dir(&path))
-    }
-
-    /// Removes the clean-shutdown marker, and returns whether it existed.
-    pub fn take_clean_mark(&self) -> Result<bool> {
-        let path = self.path.join(CLEAN_MARK);
-        match std::fs::remove_file(&path) {
-            Ok(()) => files::sync_dir(&self.path).map(|()| true),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(files::cannot("remove", &path, &error)),
-        }
-    }
-
-    /// Writes the clean-shutdown marker.
-    pub fn write_clean_mark(&self) -> Result<()> {
-        files::replace_secret(&self.path.join(CLEAN_MARK), b"")
+    pub fn create_private_dirs(&self) -> Result<()> {
+        [LOG_DIR, METADATA_DIR].into_iter().try_for_each(|name| files::restrict_dir(&self.path.join(name)))
     }
 
     /// Writes the marker that lets the first start in this directory, but not in a copy of it, create the Raft group.
@@ -288,7 +207,8 @@ fn core_dirs(data_dir: &Path) -> Result<Vec<usize>> {
 
 /// Whether a node has ever begun to store something in a data directory.
 pub fn holds_data(data_dir: &Path) -> Result<bool> {
-    let is_data = |name: &String| [CORES_FILE, LOG_DIR, METADATA_DIR].contains(&name.as_str());
+    let is_data =
+        |name: &String| [DRIVES_FILE, OLD_CORES_FILE, LOG_DIR, METADATA_DIR].contains(&name.as_str());
     Ok(names(data_dir)?.iter().any(is_data) || !core_dirs(data_dir)?.is_empty())
 }
 

@@ -16,25 +16,6 @@ fn a_locked_directory_is_refused_with_the_id_of_its_process() {
 }
 
 #[test]
-fn the_number_of_cores_is_fixed_at_the_first_serve() {
-    let dir = tempfile::tempdir().unwrap();
-    let data = DataDir::lock(dir.path()).unwrap();
-    assert_eq!(data.cores(Some(2)).unwrap(), 2);
-    assert_eq!(data.cores(Some(3)).unwrap(), 3, "a refused start does not fix the number of cores");
-    data.fix_cores(3).unwrap();
-    assert_eq!(data.cores(None).unwrap(), 3);
-    let message = data.cores(Some(4)).unwrap_err().to_string();
-    assert!(message.contains("--cores 3"), "{message}");
-}
-
-#[test]
-fn the_default_is_one_core_per_cpu() {
-    let dir = tempfile::tempdir().unwrap();
-    let cores = DataDir::lock(dir.path()).unwrap().cores(None).unwrap();
-    assert_eq!(usize::from(cores), std::thread::available_parallelism().unwrap().get());
-}
-
-#[test]
 fn addresses_are_read_back_by_another_command() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(addresses(dir.path()).unwrap(), None);
@@ -78,70 +59,50 @@ fn directory(entries: &[Entry<'_>]) -> tempfile::TempDir {
     dir
 }
 
-fn record_of(cores: u32) -> Vec<u8> {
-    record::encode(CORES_RECORD, &CoresRecord { cores })
+/// Starts without `--drive`. Returns the number of stores of the data directory.
+fn start(data: &DataDir, cores: u16) -> Result<u16> {
+    data.check_format()?;
+    let request = drives::Request { node: b"node", cores, paths: &[], replaces: &[], removed: &[] };
+    Ok(data.open_drives(request)?.all[0].stores)
 }
 
-/// The expected number of cores, or words that the error must contain.
-type Cores = std::result::Result<u16, &'static [&'static str]>;
-type Case<'a> = (&'a str, &'a [Entry<'a>], Option<u16>, Cores);
+/// The expected number of stores, or words that the error must contain.
+type Stores = std::result::Result<u16, &'static [&'static str]>;
 
 #[test]
-fn the_number_of_cores_is_never_guessed_if_there_is_data() {
-    let two = record_of(2);
+fn the_drives_are_never_guessed_if_there_is_data() {
+    let first = directory(&[]);
+    start(&DataDir::lock(first.path()).unwrap(), 2).unwrap();
+    let two = fs::read(first.path().join("drives")).unwrap();
     let mut changed = two.clone();
     *changed.last_mut().unwrap() ^= 1;
-    let restore: &[&str] = &["cores", "restore it from a backup"];
-    let cases: &[Case<'_>] = &[
-        ("D2: no `cores` and no data", &[], Some(3), Ok(3)),
-        (
-            "D3: no `cores`, but core directories",
-            &[("core-00/", b""), ("core-01/", b"")],
-            None,
-            Err(&["missing", "--cores 2"]),
-        ),
-        (
-            "and another number requested",
-            &[("core-00/", b""), ("core-01/", b"")],
-            Some(3),
-            Err(&["--cores 2"]),
-        ),
-        ("and their number requested", &[("core-00/", b""), ("core-01/", b"")], Some(2), Ok(2)),
-        ("and one of them missing", &[("core-01/", b"")], Some(1), Err(&["missing", "restore it"])),
-        (
-            "and only the log left",
-            &[("raft/", b""), ("raft/0000000000000001.wal", b"x")],
-            Some(2),
-            Err(&["missing", "restore it"]),
-        ),
-        ("D4: `cores`, empty", &[("cores", b"")], None, Err(restore)),
-        ("cut", &[("cores", &two[..two.len() - 1])], Some(2), Err(restore)),
-        ("changed", &[("cores", &changed)], Some(2), Err(restore)),
-        ("zero cores", &[("cores", &record_of(0))], None, Err(restore)),
-        ("D5: `cores.new` alone", &[("cores.new", &two[..5])], Some(3), Ok(3)),
-        ("beside", &[("cores", &two), ("cores.new", b"junk")], None, Ok(2)),
-        ("D6: no directory yet", &[("cores", &two)], None, Ok(2)),
-        ("not all directories yet", &[("cores", &two), ("core-00/", b""), ("raft/", b"")], None, Ok(2)),
-        (
-            "D7: a directory is missing",
-            &[("cores", &two), ("core-00/", b""), ("raft/", b""), ("raft/0000000000000001.wal", b"x")],
-            None,
-            Err(&["core-01", "missing", "replace this node"]),
-        ),
-        (
-            "D8: a directory beyond the core count",
-            &[("cores", &two), ("core-00/", b""), ("core-01/", b""), ("core-02/", b"")],
-            None,
-            Err(&["core-02", "records 2 cores", "restore"]),
-        ),
+    let restore: &[&str] = &["drives", "restore it from a backup"];
+    let cases: &[(&str, &[Entry<'_>], Stores)] = &[
+        ("D2: no `drives` and no data", &[], Ok(3)),
+        ("and an empty log", &[("raft/", b"")], Ok(3)),
+        ("D3: no `drives`, but core directories", &[("core-01/", b"")], Err(restore)),
+        ("and only the log left", &[("raft/", b""), ("raft/0000000000000001.wal", b"x")], Err(restore)),
+        ("D4: `drives`, empty", &[("drives", b"")], Err(restore)),
+        ("cut", &[("drives", &two[..two.len() - 1])], Err(restore)),
+        ("changed", &[("drives", &changed)], Err(restore)),
+        ("D5: `drives.new` alone", &[("drives.new", &two[..5])], Ok(3)),
+        ("beside", &[("drives", &two), ("drives.new", b"junk")], Ok(2)),
+        ("D6: `cores`", &[("cores", b""), ("core-00/", b"")], Err(&["earlier version", "copy the objects"])),
     ];
-    for (row, entries, requested, wanted) in cases {
+    for (row, entries, wanted) in cases {
         let dir = directory(entries);
-        match (DataDir::lock(dir.path()).unwrap().cores(*requested), wanted) {
-            (Ok(cores), Ok(wanted)) => assert_eq!(cores, *wanted, "{row}"),
+        let data = DataDir::lock(dir.path()).unwrap();
+        let before = (names(dir.path()).unwrap(), fs::read(dir.path().join("drives")).ok());
+        match (start(&data, 3), wanted) {
+            (Ok(stores), Ok(wanted)) => assert_eq!(stores, *wanted, "{row}"),
             (Err(error), Err(words)) => {
                 let line = error.to_string();
                 assert!(words.iter().all(|word| line.contains(word)), "{row}: {line}");
+                assert_eq!(
+                    (names(dir.path()).unwrap(), fs::read(dir.path().join("drives")).ok()),
+                    before,
+                    "{row}"
+                );
             }
             (other, _) => panic!("{row}: {other:?}"),
         }
@@ -157,9 +118,9 @@ fn leftover_small_files_do_not_prevent_a_start() {
         ("D1: `lock`, empty", &[("lock", b"")], false),
         ("of a dead process", &[("lock", b"4194999\n")], false),
         ("with something else in it", &[("lock", &[0xff; 5000])], false),
-        ("D9: `addresses`, empty", &[("addresses", b"")], true),
+        ("D7: `addresses`, empty", &[("addresses", b"")], true),
         ("cut", &[("addresses", &text[..text.len() / 2])], true),
-        ("D10: `addresses.new`", &[("addresses.new", b"{")], false),
+        ("D8: `addresses.new`", &[("addresses.new", b"{")], false),
     ];
     for (row, entries, damaged) in cases {
         let dir = directory(entries);
@@ -170,7 +131,7 @@ fn leftover_small_files_do_not_prevent_a_start() {
             Ok(found) => assert!(!damaged && found.is_none(), "{row}"),
         }
         let data = DataDir::lock(dir.path()).unwrap();
-        data.fix_cores(1).unwrap();
+        start(&data, 1).unwrap();
         data.write_addresses(&recorded).unwrap();
         assert_eq!(addresses(dir.path()).unwrap().as_ref(), Some(&recorded), "{row}");
         assert!(DataDir::lock(dir.path()).is_err(), "{row}: locked");
@@ -180,25 +141,8 @@ fn leftover_small_files_do_not_prevent_a_start() {
 }
 
 #[test]
-fn only_the_clean_shutdown_marker_skips_orphan_gc() {
-    let cases: &[(&str, &[Entry<'_>], bool)] = &[
-        ("D11: `clean`", &[("clean", b"")], true),
-        ("D12: no `clean`", &[], false),
-        ("D13: `clean.new`", &[("clean.new", b"")], false),
-    ];
-    for (row, entries, clean) in cases {
-        let dir = directory(entries);
-        let data = DataDir::lock(dir.path()).unwrap();
-        assert_eq!(data.take_clean_mark().unwrap(), *clean, "{row}");
-        assert!(!data.take_clean_mark().unwrap(), "{row}: it counts once");
-        data.write_clean_mark().unwrap();
-        assert!(data.take_clean_mark().unwrap(), "{row}");
-    }
-}
-
-#[test]
 fn existing_data_is_detected() {
-    for name in ["cores", "raft/", "meta/", "core-00/"] {
+    for name in ["drives", "cores", "raft/", "meta/", "core-00/"] {
         assert!(holds_data(directory(&[(name, b"")]).path()).unwrap(), "{name}");
     }
     let bare: &[Entry<'_>] = &[("lock", b""), ("lost+found/", b""), ("identity.new/", b""), ("core-x/", b"")];

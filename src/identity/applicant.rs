@@ -31,7 +31,7 @@ impl<'a> Applicant<'a> {
     /// The data directory already holds a node.
     pub fn new(data: &'a DataDir, record: &NodeRecord) -> Result<Applicant<'a>> {
         refuse_used(data.path())?;
-        let mut record = complete_record(data, record)?;
+        let mut record = complete_record(record);
         let directory = joining_dir(data.path());
         if let Ok((earlier, key)) = read(&directory)
             && earlier.cluster == record.cluster

@@ -199,7 +199,7 @@ pub fn exists(data_dir: &Path) -> bool {
 pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     refuse_used(data.path())?;
     discard(&joining_dir(data.path()))?;
-    let record = NodeRecord { cluster: new_id(), number: 1, ..complete_record(data, record)? };
+    let record = NodeRecord { cluster: new_id(), number: 1, ..complete_record(record) };
     let (identity, ca_key) = certificates::mint(record)?;
     let files = [
         (CA_CERTIFICATE, identity.ca_certificate.as_bytes()),
@@ -333,23 +333,13 @@ pub fn check_label(flag: &str, text: &str) -> Result<()> {
     )))
 }
 
-/// Adds a new id, the creation time and the default capacity to a new node's record.
-fn complete_record(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
-    let capacity_bytes = match record.capacity_bytes {
-        0 => file_system_bytes(data.path())?,
-        bytes => bytes,
-    };
-    Ok(NodeRecord { node: new_id(), capacity_bytes, created_unix_ms: unix_ms(), ..record.clone() })
+/// Adds a new id and the creation time to a new node's record.
+fn complete_record(record: &NodeRecord) -> NodeRecord {
+    NodeRecord { node: new_id(), created_unix_ms: unix_ms(), ..record.clone() }
 }
 
 fn new_id() -> Vec<u8> {
     IdGenerator::new().next(unix_ms(), random_u128()).to_vec()
-}
-
-fn file_system_bytes(data_dir: &Path) -> Result<u64> {
-    let stat =
-        rustix::fs::statvfs(data_dir).map_err(|error| files::cannot("measure", data_dir, &error.into()))?;
-    Ok(stat.f_frsize.saturating_mul(stat.f_blocks))
 }
 
 fn discard(dir: &Path) -> Result<()> {

@@ -5,145 +5,128 @@
 //! no new keys under the old master key, and a scan sees every blob that existed when it began. So once a scan finds no
 //! such key, the old master key is no longer needed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use engine::crypto::KeyRing;
-use engine::io::{self, Semaphore, sleep, spawn};
-use raft::Metadata;
+use engine::io::spawn;
+use engine::placement::group::BlobCount;
 use raft::state::command::{ChangeEncryption, CommandKind, RewrapKeys, RewrappedKey};
-use raft::state::record::{BlobRecord, EncryptionRecord};
+use raft::state::index::ReferencedBlob;
+use raft::state::key::object_name;
+use raft::state::record::EncryptionRecord;
 
-use super::repair::object_name;
+use super::{Context, Job, JobError, Next, object_of};
 use crate::config::master_keys::format_fingerprint;
-use crate::limits::{KEYS_PER_COMMAND, REWRAP_CONCURRENCY};
-use crate::telemetry::metrics::{KeyStats, StatsRegistry};
+use crate::telemetry::metrics::{JobProgress, KeyStats};
 
-/// Pause between two iterations of the job.
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// The key rotation job. Runs on core 0, with the Raft node.
+/// The key rotation job. It runs on core 0, and works only while this node is the leader.
 pub struct KeyRotation {
-    /// The metadata.
-    pub metadata: Metadata,
+    context: Context,
+    group: raft::Node,
     /// The master keys of this node.
-    pub keys: Arc<KeyRing>,
-    /// The registry in which the job publishes its progress.
-    pub registry: Arc<StatsRegistry>,
+    keys: Arc<KeyRing>,
+    /// The settings at the last step.
+    seen: Option<EncryptionRecord>,
+    /// The row at which the current scan continues, and the keys that it has found; `None` between scans.
+    scan: Option<(Vec<u8>, u64)>,
+    /// The keys that the last complete scan found.
+    pending: u64,
 }
 
 impl KeyRotation {
-    /// Runs forever. Rewraps keys whenever a rotation is in progress and this node is the Raft leader.
-    pub async fn run(self, group: raft::Node) {
-        let held: Vec<u64> = self.keys.fingerprints().collect();
-        let (mut checked_master, mut pending, mut rotating) = (None, 0, None);
-        loop {
-            let record = self.metadata.encryption();
-            if let Some(record) = record.filter(|record| checked_master != Some(record.master)) {
-                checked_master = Some(record.master);
-                if self.keys.get(record.master).is_none() {
-                    tracing::error!(
-                        "the cluster encrypts with the master key {}, which this node does not have: start it with that key",
-                        format_fingerprint(record.master)
-                    );
-                }
-            }
-            let retiring = record.and_then(|record| record.retiring);
-            if retiring != rotating {
-                if let Some(old) = std::mem::replace(&mut rotating, retiring) {
-                    tracing::info!(old_key = format_fingerprint(old), "key rotation finished");
-                }
-                if let Some(old) = retiring {
-                    tracing::info!(old_key = format_fingerprint(old), "key rotation started");
-                }
-            }
-            self.registry.publish_keys(KeyStats { held: held.clone(), record, pending_blobs: pending });
-            sleep(PAUSE).await;
-            let Some(EncryptionRecord { master, retiring: Some(old) }) = record else {
-                pending = 0;
-                continue;
-            };
-            if !group.is_leader() {
-                pending = 0;
-                continue;
-            }
-            match self.rewrap_all(old, master).await {
-                Ok(0) => {
-                    let to = EncryptionRecord { master, retiring: None };
-                    let retire = CommandKind::ChangeEncryption(ChangeEncryption { from: record, to });
-                    if let Err(error) = self.metadata.commit(retire).await {
-                        tracing::warn!(%error, "key rotation cannot retire the old master key; retrying");
-                    }
-                }
-                Ok(found) => pending = found,
-                Err(error) => tracing::warn!(%error, "key rotation cannot scan the metadata; retrying"),
-            }
-        }
+    /// Creates the job.
+    pub fn new(context: Context, group: raft::Node, keys: Arc<KeyRing>) -> KeyRotation {
+        KeyRotation { context, group, keys, seen: None, scan: None, pending: 0 }
     }
 
-    /// Scans all blobs and rewraps the data keys that the old master key wraps. Returns how many it found.
-    async fn rewrap_all(&self, old: u64, master: u64) -> raft::Result<u64> {
-        self.metadata.read_barrier().await?;
-        let (permits, mut found) = (Semaphore::new(REWRAP_CONCURRENCY), 0);
-        self.metadata
-            .all_blobs(async |blobs| {
-                let mut rows: BTreeMap<Vec<u8>, Vec<BlobRecord>> = BTreeMap::new();
-                for (row, blob) in blobs.into_iter().filter(|(_, blob)| is_wrapped_by(old, blob)) {
-                    rows.entry(row).or_default().push(blob);
-                }
-                for (row, blobs) in rows {
-                    found += blobs.len() as u64;
-                    for chunk in blobs.chunks(KEYS_PER_COMMAND) {
-                        let Some(change) = self.rewrap_command(&row, chunk, old, master) else { continue };
-                        let (permit, metadata) = (permits.acquire(1).await, self.metadata.clone());
-                        spawn(async move {
-                            if let Err(error) = metadata.commit(change).await {
-                                tracing::warn!(%error, "key rotation cannot commit data keys; retrying");
-                            }
-                            drop(permit);
-                        });
-                    }
-                }
-                io::yield_if_needed().await;
-            })
-            .await?;
-        permits.acquire(REWRAP_CONCURRENCY).await;
-        engine::reach!("keys-replaced", found > 0);
-        Ok(found)
-    }
-
-    /// Builds the command that rewraps the data keys of one row's blobs. `None` if no key could be rewrapped, as when
-    /// this node lacks a master key.
-    fn rewrap_command(
-        &self,
-        row: &[u8],
-        blobs: &[BlobRecord],
-        retiring: u64,
-        master: u64,
-    ) -> Option<CommandKind> {
-        let name = object_name(row)?;
-        let rewrapped = blobs.iter().filter_map(|blob| {
-            let mut blob = blob.clone();
-            s3::request::encryption::rewrap(&self.keys, master, &mut blob);
-            let key = blob.key.filter(|key| key.master() == Some(master))?;
-            Some(RewrappedKey { data_id: blob.data_id, key: *key })
-        });
-        let keys: Vec<RewrappedKey> = rewrapped.collect();
-        if keys.len() < blobs.len() {
+    /// Logs a change of the settings, and abandons a scan that began before it.
+    fn observe(&mut self, record: Option<EncryptionRecord>) {
+        let before = std::mem::replace(&mut self.seen, record);
+        let Some(record) = record.filter(|record| before != Some(*record)) else { return };
+        (self.scan, self.pending) = (None, 0);
+        if before.is_none_or(|before| before.master != record.master)
+            && self.keys.get(record.master).is_none()
+        {
             tracing::error!(
-                bucket = name.bucket(),
-                key = name.key(),
-                "key rotation cannot rewrap a data key; check that this node has both master keys"
+                "the cluster encrypts with the master key {}, which this node does not have: start it with that key",
+                format_fingerprint(record.master)
             );
         }
-        let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
-        let change = RewrapKeys { bucket, key, row: row.to_vec(), retiring, keys };
-        (!change.keys.is_empty()).then_some(CommandKind::RewrapKeys(change))
+        if let Some(old) = before.and_then(|before| before.retiring) {
+            tracing::info!(old_key = format_fingerprint(old), "key rotation finished");
+        }
+        if let Some(old) = record.retiring {
+            tracing::info!(old_key = format_fingerprint(old), "key rotation started");
+        }
+    }
+
+    /// Rewraps the data keys of some blobs, concurrently. A key that fails is found again by the next scan.
+    async fn rewrap(&self, blobs: Vec<ReferencedBlob>, retiring: u64, master: u64, progress: &JobProgress) {
+        let start = |(row, mut blob): ReferencedBlob| {
+            s3::request::encryption::rewrap(&self.keys, master, &mut blob);
+            let (metadata, size) = (self.context.metadata.clone(), blob.size);
+            spawn(async move {
+                let (Some(name), Some(key)) =
+                    (object_name(&row), blob.key.filter(|key| key.master() == Some(master)))
+                else {
+                    let object = object_of(&row);
+                    return Err(format!(
+                        "cannot rewrap the data key of {object}; check that this node has both master keys"
+                    ));
+                };
+                let new = RewrappedKey { data_id: blob.data_id, key: *key };
+                let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
+                let change =
+                    CommandKind::RewrapKeys(Box::new(RewrapKeys { bucket, key, row, retiring, new }));
+                metadata
+                    .commit(change)
+                    .await
+                    .map(|_| size)
+                    .map_err(|error| format!("cannot commit a data key: {error}"))
+            })
+        };
+        for task in blobs.into_iter().map(start).collect::<Vec<_>>() {
+            match task.await {
+                Some(Ok(size)) => progress.add(BlobCount::one(size)),
+                Some(Err(error)) => progress.fail(&error),
+                None => {}
+            }
+        }
     }
 }
 
-/// Whether a blob's data key is wrapped by the master key `old`.
-fn is_wrapped_by(old: u64, blob: &BlobRecord) -> bool {
-    blob.key.as_ref().is_some_and(|key| key.master() == Some(old))
+impl Job for KeyRotation {
+    const NAME: &'static str = "key-rotation";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let (metadata, record) = (self.context.metadata.clone(), self.context.metadata.encryption());
+        self.observe(record);
+        let held = self.keys.fingerprints().collect();
+        self.context.registry.publish_keys(KeyStats { held, record, pending_blobs: self.pending });
+        let Some(EncryptionRecord { master, retiring: Some(old) }) =
+            record.filter(|_| self.group.is_leader())
+        else {
+            (self.scan, self.pending) = (None, 0);
+            return Ok(Next::Idle);
+        };
+        let (start, found) = self.scan.clone().unzip();
+        if start.is_none() {
+            metadata.read_barrier().await?;
+        }
+        let (mut blobs, next) = metadata.all_blobs(start).await?;
+        blobs.retain(|(_, blob)| blob.key.as_ref().is_some_and(|key| key.master() == Some(old)));
+        let found = found.unwrap_or(0) + blobs.len() as u64;
+        self.rewrap(blobs, old, master, progress).await;
+        self.scan = next.map(|next| (next, found));
+        if self.scan.is_some() {
+            return Ok(Next::Continue);
+        }
+        engine::reach!("keys-replaced", found > 0);
+        self.pending = found;
+        if found == 0 {
+            let to = EncryptionRecord { master, retiring: None };
+            metadata.commit(CommandKind::ChangeEncryption(ChangeEncryption { from: record, to })).await?;
+        }
+        Ok(Next::Wait)
+    }
 }

@@ -185,7 +185,7 @@ pub fn first_space(data_dir: &Path, cores: u16) -> Result<()> {
     let needed = RESERVE_BYTES + EXTENT_GROWTH_BYTES + 2 * LOG_SEGMENT_BYTES * (u64::from(cores) + 1);
     match engine::io::free_bytes(data_dir) {
         Ok(free) if free < needed => Err(Error::refused(format!(
-            "{} has {} MiB free, and a node with {cores} cores needs {} MiB to start: use a larger file system, or give \
+            "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system, or give \
              fewer --cores",
             data_dir.display(),
             free >> 20,

@@ -1,7 +1,7 @@
 //! The main task of each core: opens its segments, metadata and ports, starts the background jobs, serves until
 //! shutdown, and then drains. Core 0 also runs the Raft node, the cluster port and the admin port.
 
-use std::cell::{Cell, LazyCell};
+use std::cell::LazyCell;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::pin;
@@ -10,34 +10,38 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::blob::rebuild::RateLimiter;
 use engine::ids::DataId;
-use engine::io::{self, DiskFault, Listener, sleep, spawn, timeout};
-use engine::segment::{Config, Files};
-use engine::shard::{ByteStore, ClusterView, Home};
+use engine::io::{self, Listener, sleep, spawn, timeout};
+use engine::segment::Config;
+use engine::shard::{ByteStore, ClusterView, LocalDrive};
 use futures_lite::future;
 use raft::state::command::{CommandKind, CreateBucket, Outcome};
-use raft::state::record::ReleasedBlob;
+use raft::state::record::{Bytes16, ReleasedBlob};
 use raft::{Metadata, NodeInit, RESTORE_ADVICE};
 use s3::service::{Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
 use super::health::HealthCheck;
 use super::stats;
-use crate::admin::Admin;
 use crate::admin::http::serve_admin;
+use crate::admin::{Admin, monitor};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
 use crate::data_dir::{FOUNDING_MARK, LOG_DIR, METADATA_DIR};
 use crate::error::Error;
 use crate::fatal;
+use crate::jobs::inventory::Inventory;
 use crate::jobs::key_rotation::KeyRotation;
 use crate::jobs::orphan_gc::OrphanGc;
-use crate::jobs::repair::Repairer;
+use crate::jobs::repair::Repair;
+use crate::jobs::scrub::Scrub;
+use crate::jobs::survey::{Assessor, Survey};
+use crate::jobs::topology::Upkeep;
+use crate::jobs::verify::Verify;
+use crate::jobs::{self, Context};
 use crate::latch::Latch;
 use crate::limits::REPORT_INTERVAL;
 use crate::node::NodeContext;
-use crate::telemetry::metrics::RepairCounts;
 
 /// How long in-flight requests may take to finish once shutdown has begun.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -46,9 +50,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay between attempts to create an initial bucket.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long closing the segments and the log may take. Only a disk that hangs takes longer.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks for a hung disk while closing. If the disk hangs, the process exits immediately.
-const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs a core from start-up to shutdown.
 pub async fn run(core: usize, shared: Arc<NodeContext>) {
@@ -56,25 +60,30 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if core == 0 {
         spawn(serve_admin(bind("the admin port", shared.plan.addresses.admin), shared.plan.registry.clone()));
     }
-    let config = Config { sizes: shared.plan.sizes, ..Config::new(&shared.disk, core) };
-    let home = match Home::open(config).await {
-        Ok(home) => home,
-        Err(error) => fatal::exit(&Error::refused(format!("cannot open the segments: {error}"))),
-    };
-    let store = home.segments().clone();
-    stats::log_damage(core, &store);
-    shared.core_opened(store.stats().index_entries);
-    let files = Rc::new(Files::new(&shared.plan.config.data_dir));
-    let bytes = ByteStore::start(parts.bytes, home.clone(), files);
-    let metadata = parts.metadata.start(&bytes);
-    let peer_pool =
-        PeerPool::start(&shared.plan.identity, parts.handover, &bytes, &shared.gc_trigger, metadata.nonce());
     if core == 0 {
-        shared.disk.start_monitor();
-        spawn(peer_pool.cluster.clone().log_disk_faults());
+        shared.drives.start_monitors();
     }
-    let pool = peer_pool.clone();
-    metadata.watch_members(move |members| pool.update_members(members));
+    let bytes = ByteStore::open(parts.bytes, shared.drives.clone(), |config| Config {
+        sizes: shared.plan.sizes,
+        ..config
+    });
+    let bytes = bytes
+        .await
+        .unwrap_or_else(|error| fatal::exit(&Error::refused(format!("cannot open the segments: {error}"))));
+    bytes.homes().for_each(|home| stats::log_damage(home.segments()));
+    shared.core_opened(bytes.homes().map(|home| home.segments().stats().index_entries).sum());
+    let metadata = parts.metadata.start(&bytes);
+    let peer_pool = PeerPool::start(&shared.plan.identity, parts.handover, &bytes, metadata.nonce());
+    let (pool, limiter, default_rate) =
+        (peer_pool.clone(), shared.repair_limiter.clone(), shared.default_repair_rate);
+    metadata.watch_members(move |members, settings| {
+        pool.update_members(members, settings);
+        if core == 0 {
+            limiter.set_rate(if settings.repair_rate > 0 { settings.repair_rate } else { default_rate });
+        }
+    });
+    let (cluster, registry) = (peer_pool.cluster.clone(), shared.plan.registry.clone());
+    let context = Context { metadata: metadata.clone(), bytes: bytes.clone(), cluster, registry };
     let service =
         LazyCell::new(|| open_s3(core, &shared, &metadata, &peer_pool.cluster, &bytes, parts.balancer));
     // Without health checks, a closed port is the best signal to a load balancer that the node is not ready.
@@ -83,7 +92,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     }
     let mut group = None;
     if let Some((init, opener)) = parts.group {
-        match start_raft(init, &shared, &metadata, &peer_pool).await {
+        match start_raft(init, &shared, &context, &peer_pool).await {
             Ok(node) => group = Some(node),
             Err(error) => fatal::exit(&Error::refused(format!("cannot open the metadata: {error}"))),
         }
@@ -94,8 +103,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         return close(&shared, &bytes, group).await;
     }
     bytes.set_incarnation(metadata.incarnation());
-    metadata.start_reclaim(Box::new(move |records| Box::pin(reclaim(home.clone(), records))));
-    let JobProgress { gc_done, repair_counts } = start_jobs(&shared, &metadata, &bytes, &peer_pool.cluster);
+    start_jobs(&shared, &context);
     for name in shared.plan.buckets.iter().filter(|_| group.is_some()) {
         create_bucket(&metadata, name.clone(), &shared.plan.shutdown).await;
     }
@@ -108,8 +116,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
             service: service.clone(),
             bytes: bytes.clone(),
             metadata: metadata.clone(),
-            store: store.clone(),
-            repair_counts,
+
             peer_pool: peer_pool.clone(),
         },
     ));
@@ -119,14 +126,10 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         tracing::info!("shutting down");
         shared.plan.registry.set_waits_for(vec!["its shutdown".to_owned()]);
     }
-    let drained = match &*service {
-        Some(service) => service.drain(DRAIN_TIMEOUT).await,
-        None => true,
-    };
-    close(&shared, &bytes, group).await;
-    if gc_done.get() && drained && !store.may_hold_orphans() {
-        shared.clean_cores.fetch_add(1, Ordering::AcqRel);
+    if let Some(service) = &*service {
+        service.drain(DRAIN_TIMEOUT).await;
     }
+    close(&shared, &bytes, group).await;
 }
 
 /// Closes a core's segments and, on core 0, the Raft node, once all cores have finished their requests.
@@ -137,7 +140,9 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
         sleep(CHECK_INTERVAL).await;
     }
     let closed = async {
-        bytes.home().close().await;
+        if !bytes.close().await {
+            tracing::error!("cannot close a drive, because it does not respond: check dmesg");
+        }
         if let Some(group) = group
             && let Err(error) = group.stop().await
         {
@@ -146,7 +151,7 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
     };
     let (mut closed, deadline) = (pin!(closed), io::now() + CLOSE_TIMEOUT);
     while timeout(CLOSE_CHECK_INTERVAL, &mut closed).await.is_err() {
-        if io::now() > deadline || shared.disk.fault() == Some(DiskFault::Hung) {
+        if io::now() > deadline || shared.drives.system.is_hung() {
             fatal::exit(&Error::failed(
                 "cannot close the data directory, because the disk does not respond: check dmesg",
             ));
@@ -154,51 +159,31 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
     }
 }
 
-/// The progress of a core's background jobs.
-struct JobProgress {
-    /// Orphan garbage collection has nothing left to do.
-    gc_done: Rc<Cell<bool>>,
-    repair_counts: Rc<Cell<RepairCounts>>,
+/// Starts the jobs that need no Raft node. Those that run once per node go to the last core, since core 0 runs Raft.
+fn start_jobs(shared: &NodeContext, context: &Context) {
+    let (registry, bytes) = (&context.registry, context.bytes.clone());
+    context.metadata.start_reclaim(Box::new(move |records| Box::pin(reclaim(bytes.clone(), records))));
+    jobs::start(
+        registry,
+        Repair::new(context.clone(), shared.plan.keys.clone(), shared.repair_limiter.clone()),
+    );
+    if context.bytes.core() + 1 == shared.cores {
+        jobs::start(registry, Inventory::new(context.clone()));
+        jobs::start(registry, OrphanGc::new(context.clone()));
+        jobs::start(registry, Verify(context.clone()));
+        jobs::start(registry, Scrub::new(context.clone()));
+    }
 }
 
-/// Starts orphan garbage collection and repair on this core.
-fn start_jobs(
-    shared: &NodeContext,
-    metadata: &Metadata,
-    bytes: &ByteStore,
-    cluster: &ClusterView,
-) -> JobProgress {
-    let is_clean = !shared.plan.unclean && bytes.home().segments().report().damaged == 0;
-    let progress = JobProgress { gc_done: Rc::new(Cell::new(is_clean)), repair_counts: Rc::default() };
-    let gc = OrphanGc {
-        metadata: metadata.clone(),
-        bytes: bytes.clone(),
-        cluster: cluster.clone(),
-        trigger: shared.gc_trigger.clone(),
-        done: progress.gc_done.clone(),
-    };
-    spawn(gc.run());
-    let repairer = Repairer {
-        metadata: metadata.clone(),
-        bytes: bytes.clone(),
-        cluster: cluster.clone(),
-        keys: shared.plan.keys.clone(),
-        gc_trigger: shared.gc_trigger.clone(),
-        limiter: RateLimiter::new(shared.repair_rate.clone(), shared.cores as u64),
-        counts: progress.repair_counts.clone(),
-    };
-    spawn(repairer.run());
-    progress
-}
-
-/// Starts the Raft node and joins the group, then starts the health check and key rotation. The cluster port opens
+/// Starts the Raft node and joins the group, then starts the health check and the jobs of core 0. The cluster port opens
 /// before the join, which may need other members to reach this node.
 async fn start_raft(
     init: NodeInit,
     shared: &Arc<NodeContext>,
-    metadata: &Metadata,
+    context: &Context,
     peer_pool: &Rc<PeerPool>,
 ) -> raft::Result<raft::Node> {
+    let (metadata, assessor) = (&context.metadata, Assessor::new(context.metadata.clone()));
     let starting = init.open(check_no_blobs(shared), peer_pool.peers()).await?;
     peer_pool.set_raft_handler(starting.rpc_handler());
     let plan = &shared.plan;
@@ -206,12 +191,18 @@ async fn start_raft(
         record: plan.identity.record.clone(),
         stats: plan.registry.clone(),
         metadata: metadata.clone(),
+        group: starting.node(),
+        last_contact: Rc::default(),
         peers: peer_pool.clone(),
         keys: plan.keys.clone(),
-        repair_rate: shared.repair_rate.clone(),
+        drives: shared.drives.clone(),
+        drive_notes: plan.drive_notes.clone(),
+        assessor: assessor.clone(),
+        repair_limiter: shared.repair_limiter.clone(),
         started: shared.group_started.clone(),
         start_cancelled: shared.start_cancelled.clone(),
     };
+    spawn(monitor::run(admin.clone()));
     let (record, keys) = (plan.identity.record.clone(), plan.identity.cluster_tls.clone());
     let server = Server { record, cores: plan.registry.cores(), keys, handler: admin };
     spawn(server.run(bind("the cluster port", plan.addresses.listen)));
@@ -234,9 +225,9 @@ async fn start_raft(
     peer_pool.set_started();
     health.check().await;
     spawn(async move { health.run::<()>().await });
-    let rotation =
-        KeyRotation { metadata: metadata.clone(), keys: plan.keys.clone(), registry: plan.registry.clone() };
-    spawn(rotation.run(node.clone()));
+    jobs::start(&plan.registry, Survey::new(context.clone(), assessor));
+    jobs::start(&plan.registry, Upkeep::new(context.clone(), node.clone()));
+    jobs::start(&plan.registry, KeyRotation::new(context.clone(), node.clone(), plan.keys.clone()));
     Ok(node)
 }
 
@@ -306,16 +297,32 @@ fn open_s3(
     Some(service)
 }
 
-/// Deletes the data of released blobs, which no record refers to any more; returns the ids of the deleted blobs.
-async fn reclaim(home: Home, blobs: Vec<ReleasedBlob>) -> Vec<raft::state::record::Bytes16> {
-    let ids: Vec<_> = blobs.iter().map(|blob| DataId(blob.data_id.to_bytes())).collect();
-    match home.delete(&ids).await {
-        Ok(()) => blobs.iter().map(|blob| blob.data_id).collect(),
-        Err(error) => {
-            tracing::warn!(%error, "cannot delete released blobs; they stay in the reclaim queue");
-            Vec::new()
-        }
+/// Deletes released shards, which no record refers to any more, and returns their ids. Those on a faulty drive are left to
+/// its next inventory, so that they do not hold up the other drives.
+async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
+    let start = |drive: LocalDrive| {
+        let here = blobs.iter().filter(|blob| blob.drives().any(|it| it == drive.id()));
+        let shards: Vec<_> =
+            here.map(|blob| (blob.partition as u16, DataId(blob.data_id.to_bytes()))).collect();
+        spawn(async move {
+            let deleted = drive.delete_all(shards).await;
+            if let Err(error) = &deleted {
+                tracing::warn!(drive = %drive.id(), %error, "cannot delete released shards");
+            }
+            let is_faulty = deleted.is_err() && drive.disk().fault().is_some();
+            if is_faulty {
+                drive.disk().note_orphans();
+            }
+            deleted.is_ok() || is_faulty
+        })
+    };
+    let mut all_gone = true;
+    for task in
+        bytes.drives().filter(|drive| drive.disk().missing_cause().is_none()).map(start).collect::<Vec<_>>()
+    {
+        all_gone &= task.await == Some(true);
     }
+    blobs.iter().filter(|_| all_gone).map(|blob| blob.data_id).collect()
 }
 
 /// Creates a bucket unless it exists. Retries until it succeeds or the node shuts down, since the disk may be slow.

@@ -104,7 +104,7 @@ impl HealthCheck {
     fn waits_for(&self, stats: &Stats) -> Vec<String> {
         let plan = &self.shared.plan;
         let mut needs: Vec<String> = stats.unavailable.iter().map(ToString::to_string).collect();
-        needs.extend(self.shared.disk.fault().map(|fault| format!("a working disk ({fault})")));
+        needs.extend(self.shared.drives.system.fault().map(|fault| format!("a working disk ({fault})")));
         if plan.credentials.is_none() {
             return needs;
         }
@@ -143,7 +143,7 @@ impl HealthCheck {
             let by = if offset.unsigned_abs() > SKEW_LIMIT_MS { "15 minutes" } else { "2 s" };
             format!("the clock is over {by} {side} that of {} (set all clocks by NTP)", self.name(*member))
         };
-        let is_full = self.shared.disk.is_full();
+        let is_full = self.shared.drives.system.is_full();
         let full = is_full
             .then(|| "the disk is full and accepts no new shards (delete objects or enlarge it)".to_owned());
         let plan = &self.shared.plan;
@@ -161,6 +161,7 @@ impl HealthCheck {
             .chain(old_credential)
             .chain(self.credential_warning())
             .chain(full)
+            .chain(plan.skipped_drives.iter().cloned())
             .chain(Fallback::describe_all())
             .collect()
     }
@@ -226,6 +227,7 @@ impl HealthCheck {
             let (state, is_fault) = match record.state() {
                 MemberState::Removed if !self.logged.members.contains_key(number) => continue,
                 MemberState::Removed => ("was removed", false),
+                MemberState::Leaving => ("is being removed", false),
                 MemberState::Joining => ("was admitted, and has not served yet", false),
                 MemberState::Out => ("is out: its shards are rebuilt on other nodes", true),
                 _ if is_up => ("is up", false),

@@ -2,16 +2,19 @@
 
 pub(crate) mod checks;
 pub mod core;
+mod drives;
 mod health;
 mod signals;
 pub(crate) mod startup;
 mod stats;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
-use engine::io::{DiskSpace, run_executors};
+use engine::drives::NodeDrives;
+use engine::io::run_executors;
 use engine::segment::Sizes;
 use engine::shard;
 use raft::state::kv::{FjallKv, Kv};
@@ -28,7 +31,6 @@ use crate::data_dir::{Addresses, LOG_DIR, METADATA_DIR};
 use crate::error::{Error, Result};
 use crate::fatal;
 use crate::identity::NodeRecord;
-use crate::jobs::orphan_gc::GcTrigger;
 use crate::latch::{self, Latch, Opener};
 use crate::net::tls::S3Tls;
 use crate::telemetry::access_log::Logger;
@@ -63,8 +65,10 @@ pub struct Plan {
     pub shutdown: Latch,
     /// Buckets to create unless they exist.
     pub buckets: Vec<String>,
-    /// The last run did not shut down cleanly.
-    pub unclean: bool,
+    /// A sentence for each `--drive` that is not used and is no missing drive either.
+    pub skipped_drives: Vec<String>,
+    /// A sentence for each file system that several drives share.
+    pub drive_notes: Vec<String>,
     /// Called once, when the node serves on all of its ports.
     pub ready: Mutex<Option<Ready>>,
 }
@@ -90,8 +94,8 @@ pub struct NodeContext {
     pub plan: Plan,
     /// The number of cores.
     pub cores: usize,
-    /// Tracks the free space and faults of the disk that holds the segments and the Raft log.
-    pub disk: Arc<DiskSpace>,
+    /// The drives, and the disk of the data directory.
+    pub drives: Arc<NodeDrives>,
     /// When the process started, milliseconds since 1970. No id of this incarnation is older.
     pub started_ms: u64,
     /// Opens once this node has joined the Raft group and applied its log.
@@ -107,12 +111,10 @@ pub struct NodeContext {
     serving: AtomicUsize,
     /// The number of cores that have finished their last request.
     pub drained: AtomicUsize,
-    /// The number of cores that have shut down without leaving orphaned blobs.
-    pub clean_cores: Arc<AtomicUsize>,
-    /// Incremented to make the cores run orphan garbage collection again.
-    pub gc_trigger: GcTrigger,
-    /// The repair bandwidth limit, bytes per second. It can change at any time.
-    pub repair_rate: Arc<AtomicU64>,
+    /// Limits the bytes that repair writes on all cores.
+    pub repair_limiter: Arc<RateLimiter>,
+    /// The repair rate while the cluster sets none, bytes per second.
+    pub default_repair_rate: u64,
     parts: Vec<Mutex<Option<CoreParts>>>,
 }
 
@@ -136,7 +138,7 @@ impl NodeContext {
     /// # Errors
     /// The store can't be read, or no thread can be started.
     pub fn assemble<K: Kv>(plan: Plan, group: GroupConfig, kv: Arc<K>) -> Result<Arc<NodeContext>> {
-        let (cores, disk) = (group.cores, group.wal.disk.clone());
+        let (cores, drives) = (group.cores, group.drives.clone());
         let (raft_init, metadata) =
             raft::assemble(group, kv).map_err(|error| Error::refused(error.to_string()))?;
         let (opener, group_started) = latch::latch();
@@ -151,12 +153,12 @@ impl NodeContext {
             })
             .collect();
         let default_rate = MAX_REPAIR_RATE.min(REPAIR_RATE_PER_CORE * cores as u64);
-        let repair_rate = Arc::new(plan.config.repair_rate.unwrap_or(default_rate).into());
+        let default_repair_rate = plan.config.repair_rate.unwrap_or(default_rate);
         plan.registry.set_waits_for(vec!["segments".to_owned(), "metadata".to_owned()]);
         Ok(Arc::new(NodeContext {
             plan,
             cores,
-            disk,
+            drives,
             started_ms: engine::io::unix_ms(),
             group_started,
             start_cancelled: Arc::default(),
@@ -165,9 +167,8 @@ impl NodeContext {
             index_entries: AtomicUsize::new(0),
             serving: AtomicUsize::new(0),
             drained: AtomicUsize::new(0),
-            clean_cores: Arc::default(),
-            gc_trigger: GcTrigger::default(),
-            repair_rate,
+            repair_limiter: Arc::new(RateLimiter::new(default_repair_rate)),
+            default_repair_rate,
             parts,
         }))
     }
@@ -208,10 +209,33 @@ pub fn on_fatal() -> OnFatal {
     Arc::new(|why: &str| fatal::exit(&Error::failed(why)))
 }
 
+/// Starts a thread that ends the process if a hung drive holds it up after all cores have closed their files: an executor
+/// waits for its writes in flight. Each core sends a message when it has closed them.
+fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>> {
+    let (closed, messages) = flume::bounded(cores);
+    let watch = move || {
+        if messages.iter().take(cores).count() < cores {
+            return;
+        }
+        let hung = drives.all().iter().find(|drive| drive.disk.is_hung());
+        std::thread::park_timeout(if hung.is_some() {
+            core::CLOSE_CHECK_INTERVAL
+        } else {
+            core::CLOSE_TIMEOUT
+        });
+        let drive = hung.map_or("a drive".to_owned(), |drive| drive.disk.path().display().to_string());
+        fatal::exit(&Error::failed(format!(
+            "cannot close {drive}, because it does not respond: check dmesg"
+        )));
+    };
+    engine::io::spawn_thread("exit-watch", watch)
+        .map_err(|error| Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`")))?;
+    Ok(closed)
+}
+
 /// Runs a node until it has shut down.
 pub fn run(startup: Startup) -> Result<()> {
-    let Startup { data, port_claims: _port_claims, cores, log_writer, plan } = startup;
-    let cores = usize::from(cores);
+    let Startup { data, port_claims: _port_claims, cores, log_writer, mut plan } = startup;
     let store_path = data.path().join(METADATA_DIR);
     let kv = FjallKv::open(&store_path).map_err(|error| {
         let store_path = store_path.display();
@@ -220,29 +244,36 @@ pub fn run(startup: Startup) -> Result<()> {
             raft::RESTORE_ADVICE
         ))
     })?;
-    let disk = DiskSpace::new(data.path());
+    let drives::OpenDrives { shared: drives, records, locks: _locks } =
+        drives::open(&data, &mut plan, cores, &kv.snapshot())?;
+    let cores = usize::from(cores);
     let number = plan.identity.record.number().into();
     let signing = |&credential| SigningRecord { credential, region: plan.config.settings.region.clone() };
     let member = MemberRecord {
         public_key: plan.identity.public_key.clone(),
         signing: plan.identity.credentials.first().map(signing),
+        drives: records,
         ..member_record(&plan.identity.record, &plan.addresses, cores)
     };
     // An interrupted `init` can leave the founding mark in a directory that `join` uses later.
     let founds = number == 1 && data.has_founding_mark()?;
-    let group = GroupConfig::new(number, data.path().join(LOG_DIR), disk, cores, on_fatal());
-    let group = GroupConfig { member, founds, ..group };
+    let group = GroupConfig::new(number, data.path().join(LOG_DIR), drives.system.clone(), cores, on_fatal());
+    let group = GroupConfig { member, founds, drives, ..group };
     let shared = NodeContext::assemble(plan, group, Arc::new(kv))?;
-    let clean_cores = shared.clean_cores.clone();
-    let executors = run_executors(cores, move |core| core::run(core, shared.clone()))
+
+    let closed = watch_exit(cores, shared.drives.clone())?;
+    let run_core = move |core| {
+        let (shared, closed) = (shared.clone(), closed.clone());
+        async move {
+            core::run(core, shared).await;
+            let _ = closed.send(());
+        }
+    };
+    let executors = run_executors(cores, run_core)
         .map_err(|error| Error::refused(format!("cannot start the cores: {error}; check the limits on threads (`ulimit -u`, TasksMax=) and locked memory (`ulimit -l`)")))?;
     executors.join().map_err(|error| Error::failed(format!("a core failed: {error}")))?;
     if let Some(writer) = log_writer {
         writer.finish();
     }
-    if clean_cores.load(Ordering::Acquire) < cores {
-        // Without the clean-shutdown mark, the next start runs orphan garbage collection.
-        return Ok(());
-    }
-    data.write_clean_mark()
+    Ok(())
 }

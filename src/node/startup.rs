@@ -25,7 +25,7 @@ pub struct Startup {
     pub data: DataDir,
     /// Keep other nodes from starting with the same addresses.
     pub port_claims: Vec<std::os::unix::net::UnixListener>,
-    /// The number of cores, fixed for this data directory.
+    /// The number of cores.
     pub cores: u16,
     /// Writes the access log, unless it is off. Call [`access_log::Writer::finish`] after the cores have exited.
     pub log_writer: Option<access_log::Writer>,
@@ -53,12 +53,14 @@ pub fn prepare(
     let identity = identity::load(data.path())?;
     let mut record = identity.record.clone();
     let open_files = checks::open_files()?;
-    let cores = data.cores(config.cores)?;
+    data.check_format()?;
+    let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
+    let cores = config.cores.unwrap_or(cpus.min(usize::from(crate::data_dir::CORES_MAX)) as u16);
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
     checks::file_access(data.path())?;
     if !data.path().join(LOG_DIR).exists() {
-        checks::first_space(data.path(), cores)?;
+        checks::first_space(data.path(), if config.drives.is_empty() { cores } else { 0 })?;
     }
     let mut port_claims = Vec::new();
     let mut port = |flag, address| {
@@ -78,12 +80,11 @@ pub fn prepare(
     let registry = StatsRegistry::new(cores);
     let (logger, log_writer) = access_log::start(&config.access_log, &registry)?.unzip();
     config.advertise.as_ref().map(|address| identity::advertise(&data, &mut record, address)).transpose()?;
-    data.fix_cores(cores)?;
-    data.create_private_dirs(cores)?;
+    data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
     let shutdown = signals::watch()?;
     s3_tls.as_ref().map(S3Tls::watch).transpose()?;
-    let unclean = !data.take_clean_mark()?;
+
     config.data_dir = data.path().to_owned();
     let s3_is_on = !config.s3.is_empty();
     credentials.retain(|_| s3_is_on);
@@ -102,7 +103,8 @@ pub fn prepare(
         addresses,
         shutdown,
         buckets,
-        unclean,
+        skipped_drives: Vec::new(),
+        drive_notes: Vec::new(),
         ready: Mutex::new(Some(ready)),
     };
     Ok(Startup { data, port_claims, cores, log_writer, plan })

@@ -1,6 +1,5 @@
 //! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log line per request.
 
-use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use std::time::Duration;
 
 use engine::budget::Class as MemoryClass;
 use engine::io::{self, sleep};
-use engine::segment::Store;
+use engine::segment::{Stats, Store};
 use engine::shard::ByteStore;
 use hdrhistogram::Histogram;
 use raft::Metadata;
@@ -18,16 +17,13 @@ use s3::service::{RequestRecord, Service};
 use crate::cluster::peer_pool::PeerPool;
 use crate::node::NodeContext;
 use crate::telemetry::access_log::{Entry, Logger};
-use crate::telemetry::metrics::{CoreStats, Latency, RepairCounts, RequestCount, SystemStats};
+use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, SystemStats};
 
 /// The components that a core's statistics are read from.
 pub struct Sources {
     pub service: Option<Rc<Service>>,
     pub bytes: ByteStore,
     pub metadata: Metadata,
-    pub store: Store,
-    /// The repair job's counters.
-    pub repair_counts: Rc<Cell<RepairCounts>>,
     pub peer_pool: Rc<PeerPool>,
 }
 
@@ -39,14 +35,14 @@ pub async fn publish_every(interval: Duration, core: usize, shared: Arc<NodeCont
     loop {
         shared.plan.registry.publish(u16::try_from(core).unwrap_or(u16::MAX), core_stats(&sources));
         if core == 0 {
-            shared.plan.registry.publish_system(system(&shared.disk));
+            shared.plan.registry.publish_system(system(&shared.drives.system));
         }
         sleep(interval).await;
     }
 }
 
 fn core_stats(sources: &Sources) -> CoreStats {
-    let store = sources.store.stats();
+    let store = sources.bytes.homes().map(|home| home.segments().stats()).fold(Stats::default(), Stats::plus);
     let metadata = sources.metadata.stats();
     let (busy, total) = io::busy_share();
     let mut stats = CoreStats {
@@ -86,7 +82,6 @@ fn core_stats(sources: &Sources) -> CoreStats {
         cache_hits: metadata.rows.hits,
         cache_misses: metadata.rows.misses,
         blob_cache_hits: sources.bytes.cache_hits(),
-        repair: sources.repair_counts.get(),
         peers: sources.peer_pool.stats(),
         ..CoreStats::default()
     };
@@ -138,9 +133,9 @@ fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
 
 /// Logs the damage that recovery found in a core's segments. Damaged data stays on disk for repair, and is never
 /// dropped silently.
-pub fn log_damage(core: usize, store: &Store) {
+pub fn log_damage(store: &Store) {
     for damage in store.report().damage {
-        tracing::error!("core {core}: recovery found a damaged segment: {damage:?}");
+        tracing::error!("{}: recovery found a damaged segment: {damage:?}", store.directory().display());
     }
 }
 

@@ -12,8 +12,9 @@ const FUNCTION_LINES_MAX: usize = 80;
 /// Maximum number of lines between an `unsafe` and the SAFETY line above it.
 const SAFETY_LINES_ABOVE: usize = 8;
 /// The modules of `engine` that `raft` may use; capitalised names are the crate's root re-exports.
-const ENGINE_FOR_RAFT: [&str; 13] = [
+const ENGINE_FOR_RAFT: [&str; 14] = [
     "io",
+    "drives",
     "ids",
     "hash",
     "placement",

@@ -34,6 +34,12 @@ const OF_CLUSTERS: &[&str] = &[
     "leader-clock-is-trusted",
     "outcome-of-another-command",
     "parts-not-repaired",
+    "inventory-reports-nothing",
+    "scrub-skips-parity",
+    "tolerance-of-the-profile",
+    "moved-blob-stays-in-its-group",
+    "moved-shard-kept",
+    "removed-with-its-shards",
 ];
 
 /// Whether only seeds with several nodes can find a planted bug.

@@ -1,10 +1,13 @@
 //! A multi-node run. Nodes join one by one, clients use any of them, and rounds of faults and operator mistakes follow.
 //! The cluster must always stay linearizable, and must serve whenever enough nodes are healthy.
 
+mod drives;
 mod faults;
 mod mistakes;
 mod monitor;
+mod promises;
 mod settle;
+mod verbs;
 
 use std::cell::{Cell, RefCell};
 use std::ops::Deref;
@@ -34,6 +37,7 @@ use crate::{check, operator};
 const ONE_IN: u64 = 4;
 /// The maximum initial size of a cluster.
 pub const NODES_MAX: usize = 6;
+const CORES_MAX: usize = 2;
 /// The virtual time within which a cluster without faults must reach any expected state.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// The time within which the slowest client must finish its operation.
@@ -59,8 +63,14 @@ struct Node {
     impaired: Cell<u32>,
     /// Until this time, a disk fault excuses an exit of its process.
     may_exit_until: Cell<Instant>,
-    /// It may have lost shards.
+    /// One of its drives may have lost shards.
     damaged: Cell<bool>,
+    /// An operator is draining it.
+    is_leaving: Cell<bool>,
+    /// An operator has drained it at some time, and the command may have been delayed.
+    may_drain: Cell<bool>,
+    /// It was removed, and its machine destroyed.
+    is_gone: Cell<bool>,
     /// Its current data directory may lack acknowledged writes.
     stale: Cell<bool>,
     /// Its applied index at the monitor's last check.
@@ -85,6 +95,8 @@ struct Cluster {
     setup: Setup,
     /// The number of zones, and of hosts in each, that nodes are drawn from.
     domains: (u64, u64),
+    /// The most drives that a new node has besides its data directory.
+    most_drives: u64,
     repair_rate: u64,
     /// The members that were started and are not lost.
     nodes: RefCell<Vec<Rc<Node>>>,
@@ -92,8 +104,18 @@ struct Cluster {
     last: Cell<u16>,
     /// A member that is lost and was not replaced.
     lost: Cell<Option<u16>>,
+    /// An operator is removing that member.
+    is_removing_lost: Cell<bool>,
     /// A node is about to join.
     is_growing: Cell<bool>,
+    /// The number of faults under which a node keeps losing data.
+    losing: Cell<u32>,
+    /// The number of checks in progress that take the cluster at its word. No further data is lost meanwhile.
+    promises: Cell<u32>,
+    /// Whether clients work whose requests may take long.
+    is_loaded: Cell<bool>,
+    /// The last time at which such clients worked while only one node had drives that were not draining.
+    was_alone: Cell<Option<Instant>>,
     shared: Rc<Shared>,
     probes: Rc<Probes>,
     availability: Rc<Availability>,
@@ -111,7 +133,7 @@ async fn propose(at: &Machine, join: Join) -> std::io::Result<()> {
 }
 
 impl Cluster {
-    fn new(random: &mut Random) -> Cluster {
+    fn new(count: usize, random: &mut Random) -> Cluster {
         let keys = KEYS.into_iter().take(1 + random.index(KEYS.len())).collect();
         // Shards of the largest blobs span several extents, which is slow to simulate.
         let largest =
@@ -123,11 +145,17 @@ impl Cluster {
         Cluster {
             setup: choose(random),
             domains: (random.between(1, 4), [2, 3, 1000][random.index(3)]),
+            most_drives: if count == 1 { 3 } else { [0, 2, 3][random.index(3)] },
             repair_rate: [64 << 10, 512 << 10, FAST_REPAIR][random.index(3)],
             nodes: RefCell::default(),
             last: Cell::default(),
             lost: Cell::default(),
+            is_removing_lost: Cell::default(),
             is_growing: Cell::default(),
+            losing: Cell::default(),
+            promises: Cell::default(),
+            is_loaded: Cell::default(),
+            was_alone: Cell::default(),
             probes: Probes::new(&shared, &availability),
             shared,
             availability,
@@ -180,6 +208,17 @@ impl Cluster {
         replicas.newest()
     }
 
+    fn is_running(&self, number: u16) -> bool {
+        self.nodes.borrow().iter().any(|node| node.number == number && control::is_running(node.id))
+    }
+
+    /// Draws a zone, and a host in it.
+    fn draw_labels(&self, random: &mut Random) -> (String, String) {
+        let zone = format!("zone-{}", random.below(self.domains.0));
+        let host = format!("{zone}-host-{}", random.below(self.domains.1));
+        (zone, host)
+    }
+
     fn has_failed(&self) -> bool {
         !self.shared.history.borrow().violations.is_empty()
     }
@@ -211,12 +250,16 @@ impl Cluster {
     async fn admit(&self, replaces: Option<u16>) -> Result<Machine, String> {
         let (number, mut random) = (self.last.get() + 1, control::random());
         self.last.set(number);
-        let mut machine = Machine::new(self.setup, number);
-        machine.zone = format!("zone-{}", random.below(self.domains.0));
-        machine.host = format!("{}-host-{}", machine.zone, random.below(self.domains.1));
+        // A founder that may stay alone needs several drives for any redundancy.
+        let least_drives = if number == 1 && self.most_drives == 3 { 2 } else { 0 };
+        let drives = random.between(least_drives, self.most_drives + 1) as u16;
+        let mut machine = Machine::with_drives(self.setup, number, drives);
+        (machine.zone, machine.host) = self.draw_labels(&mut random);
         machine.capacity_bytes = random.between(1, 4) << 40;
-        machine.set_repair_rate(self.repair_rate);
-        control::trace(|| format!("member {number} joins on machine {}, {}", machine.id, machine.host));
+        machine.repair_rate = Some(self.repair_rate);
+        control::trace(|| {
+            format!("member {number} joins on machine {}, {}, {drives} drives", machine.id, machine.host)
+        });
         let member = MemberRecord {
             node_id: Bytes16::from(u128::from(number).to_be_bytes()),
             name: format!("node-{number}"),
@@ -232,6 +275,7 @@ impl Cluster {
             issuer: Vec::new(),
             member: Some(member),
             replaces: replaces.map(|lost| Bytes16::from(u128::from(lost).to_be_bytes())),
+            ..Join::default()
         };
         let end = now() + CONVERGE_TIMEOUT;
         let members = || raft::state::read::members(&self.rows().snapshot()).unwrap_or_default();
@@ -261,10 +305,14 @@ impl Cluster {
             impaired: Cell::default(),
             may_exit_until: Cell::default(),
             damaged: Cell::default(),
+            is_leaving: Cell::default(),
+            may_drain: Cell::default(),
+            is_gone: Cell::default(),
             stale: Cell::default(),
             applied: Cell::default(),
         });
         control::set_rates(node.id, node.usual_rates);
+        node.drives().iter().for_each(|drive| control::set_rates(drive.disk, node.usual_rates));
         node.start();
         self.set_nodes([self.nodes(), vec![node]].concat());
         self.wait_until_ready().await
@@ -287,7 +335,7 @@ fn delays(random: &mut Random) -> FaultRates {
 
 fn choose(random: &mut Random) -> Setup {
     Setup {
-        cores: 1 + random.index(2),
+        cores: 1 + random.index(CORES_MAX),
         disk_bytes: 512 << 20,
         sizes: Sizes {
             log_segment_bytes: LOG_SEGMENT_BYTES,
@@ -303,9 +351,9 @@ fn choose(random: &mut Random) -> Setup {
 /// Runs a scenario in the current world. `only` restricts it to one fault.
 pub async fn run(only: Option<Fault>) -> Report {
     let mut random = control::random();
-    let count = [2, 3, 3, 3, 4, 4, 5, NODES_MAX][random.index(8)];
-    let cluster = Rc::new(Cluster::new(&mut random));
-    let faults = only.map_or_else(|| faults::choose(&mut random), |fault| vec![fault]);
+    let count = [1, 2, 3, 3, 3, 4, 4, 5, NODES_MAX][random.index(9)];
+    let cluster = Rc::new(Cluster::new(count, &mut random));
+    let faults = only.map_or_else(|| faults::choose(count, &mut random), |fault| vec![fault]);
     control::trace(|| format!("{count} nodes, {:?}, faults {faults:?}", cluster.setup));
     spawn(monitor::run(cluster.clone()));
     let phases = async {
@@ -357,6 +405,7 @@ async fn form(cluster: &Cluster, count: usize, faults: &[Fault], random: &mut Ra
 /// Runs the safety phase: clients work during several rounds of faults.
 async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) -> Result<(), String> {
     let shared = &cluster.shared;
+    cluster.is_loaded.set(true);
     shared.favourite.set(random.one_in(2).then(|| workload::Op::any(random)));
     shared.half_closes.set(faults.contains(&Fault::HalfClose));
     let (clients, bursts) = if random.one_in(12) { (20, 3) } else { (1 + random.index(5), 16) };
@@ -390,6 +439,7 @@ async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) ->
     for task in tasks {
         timeout(CLIENT_TIMEOUT, task).await.map_err(|_| "liveness: a client operation timed out")?;
     }
+    cluster.is_loaded.set(false);
     Ok(())
 }
 

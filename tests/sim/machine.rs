@@ -2,16 +2,19 @@
 //! metadata store, which outlives processes.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use engine::drives::NodeDrives;
 use engine::io::sim::control::{self, DiskImage};
 use engine::io::sim::{NodeId, Random};
 use engine::io::{DiskSpace, Executors, run_executors, sleep};
+use engine::placement::DriveId;
 use engine::segment::Sizes;
 use hamster::cluster::LocalNode;
 use hamster::config::Config;
@@ -21,10 +24,12 @@ use hamster::node::{self, NodeContext, Plan, core, on_fatal};
 use hamster::telemetry::metrics::StatsRegistry;
 use raft::GroupConfig;
 use raft::state::kv::MemoryKv;
-use raft::state::record::MemberRecord;
+use raft::state::record::{DriveRecord, DriveState, MemberRecord};
 use s3::auth::sigv4::keys::{Credentials, Secret};
 use s3::service::Settings;
 
+use crate::check::{blobs, placement};
+use crate::drive::Drive;
 use crate::workload::BUCKET;
 use crate::{operator, sign};
 
@@ -33,10 +38,13 @@ pub const DATA_DIR: &str = "/data";
 /// The directory of the Raft log.
 pub const WAL_DIR: &str = "/data/raft";
 
+/// The state that a node reaches when it stops waiting for a command.
+const OUTCOME_UNKNOWN: &str = "outcome-unknown";
+
 /// The configuration of a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// The number of cores.
+    /// The number of cores at the first start.
     pub cores: usize,
     /// The disk size.
     pub disk_bytes: u64,
@@ -54,13 +62,12 @@ pub struct Setup {
 pub struct Directory {
     disk: DiskImage,
     kv: MemoryKv,
-    clean: bool,
 }
 
 impl Directory {
     /// Returns an emptied directory: only the node's identity is left.
     pub fn empty(setup: Setup) -> Directory {
-        Directory { disk: DiskImage::empty(setup.disk_bytes), kv: MemoryKv::new(), clean: false }
+        Directory { disk: DiskImage::empty(setup.disk_bytes), kv: MemoryKv::new() }
     }
 
     /// Returns a file-level copy.
@@ -70,13 +77,13 @@ impl Directory {
 }
 
 struct Running {
-    repair_rate: Arc<AtomicU64>,
     cores: Executors,
     ready: Arc<AtomicBool>,
     shutdown: Option<Opener>,
     registry: Arc<StatsRegistry>,
-    /// The number of cores that stopped without leaving orphans.
-    clean_cores: Arc<AtomicUsize>,
+    drives: Arc<NodeDrives>,
+    /// How often [`OUTCOME_UNKNOWN`] was reached before its start.
+    unknown_outcomes: u64,
 }
 
 /// A simulated machine and its node.
@@ -94,11 +101,18 @@ pub struct Machine {
     pub initial_members: BTreeMap<u32, MemberRecord>,
     /// Whether its next process founds the cluster. No fault is injected until that process serves.
     founds: Cell<bool>,
-    repair_rate: Cell<Option<u64>>,
+    /// Its repair rate while the cluster sets none, in bytes per second.
+    pub repair_rate: Option<u64>,
+    /// The number of cores of its next process.
+    pub cores: Cell<usize>,
+    /// All drives that it has had.
+    drives: RefCell<Vec<Rc<Drive>>>,
     kv: RefCell<Arc<MemoryKv>>,
     running: RefCell<Option<Running>>,
-    /// The last process shut down cleanly and left no orphans.
+    /// The last process shut down in order, and no write or delete of it had failed or timed out.
     pub clean: Cell<bool>,
+    /// The blobs that its rows referenced or had queued for reclaim when its last process ended.
+    pub known_blobs: RefCell<BTreeSet<[u8; 16]>>,
     /// Its processes are started without the old master key.
     pub lacks_old_key: Cell<bool>,
     /// The error of the last failed start.
@@ -137,10 +151,17 @@ pub fn serving(address: SocketAddr) -> Option<u64> {
 }
 
 impl Machine {
-    /// Creates a machine with an empty disk.
+    /// Creates a machine whose only drive is its empty data directory.
     pub fn new(setup: Setup, number: u16) -> Machine {
+        Machine::with_drives(setup, number, 0)
+    }
+
+    /// Creates a machine with this many drives besides its data directory, which is a drive only if there is no other.
+    pub fn with_drives(setup: Setup, number: u16, count: u16) -> Machine {
+        let (id, stores) = (control::add_node(setup.disk_bytes), setup.cores.div_ceil(count.max(1).into()));
+        let drive = |drive| Rc::new(Drive::new(id, DriveId::new(number, drive), setup.disk_bytes, stores));
         Machine {
-            id: control::add_node(setup.disk_bytes),
+            id,
             setup,
             number,
             zone: "zone".to_owned(),
@@ -148,10 +169,13 @@ impl Machine {
             capacity_bytes: 1 << 40,
             initial_members: BTreeMap::new(),
             founds: Cell::new(number == 1),
-            repair_rate: Cell::default(),
+            repair_rate: None,
+            cores: Cell::new(setup.cores),
+            drives: RefCell::new((count.min(1)..=count).map(drive).collect()),
             kv: RefCell::default(),
             running: RefCell::default(),
             clean: Cell::new(false),
+            known_blobs: RefCell::default(),
             lacks_old_key: Cell::new(false),
             start_error: RefCell::default(),
         }
@@ -164,6 +188,16 @@ impl Machine {
 
     fn mark_stopped(&self) {
         SERVING.with_borrow_mut(|serving| serving.remove(&self.address()));
+    }
+
+    /// Updates [`Machine::known_blobs`]. The rows of a process that has not served may lack some.
+    fn note_known_blobs(&self) {
+        let (kv, mut known) = (self.kv(), self.known_blobs.borrow_mut());
+        if self.running.borrow().as_ref().is_some_and(|running| running.ready.load(Ordering::Relaxed)) {
+            known.clear();
+        }
+        known.extend(placement::blobs(&kv).into_keys());
+        known.extend(blobs::released(&kv).into_iter().flatten().map(|blob| blob.data_id.to_bytes()));
     }
 
     /// The metadata store.
@@ -183,30 +217,64 @@ impl Machine {
 
     /// Takes a block-level snapshot of the data directory.
     pub fn directory(&self) -> Directory {
-        Directory { disk: DiskImage::of(self.id), kv: self.kv().fork(), clean: self.clean.get() }
+        Directory { disk: DiskImage::of(self.id), kv: self.kv().fork() }
     }
 
     /// Replaces the data directory of a stopped node.
     pub fn install(&self, directory: Directory) {
         directory.disk.install(self.id);
         self.kv.replace(Arc::new(directory.kv));
-        self.clean.set(directory.clean);
         self.founds.set(false);
     }
 
-    /// Sets the repair rate of the running process and of later processes, in bytes per second.
-    pub fn set_repair_rate(&self, rate: u64) {
-        self.repair_rate.set(Some(rate));
-        if let Some(running) = &*self.running.borrow() {
-            running.repair_rate.store(rate, Ordering::Relaxed);
-        }
+    /// The drives that were not destroyed.
+    pub fn drives(&self) -> Vec<Rc<Drive>> {
+        self.drives.borrow().iter().filter(|drive| !drive.is_destroyed.get()).cloned().collect()
+    }
+
+    /// Adds an empty drive, which its next process uses.
+    pub fn add_drive(&self, stores: usize) -> Rc<Drive> {
+        let mut drives = self.drives.borrow_mut();
+        let id = DriveId::new(self.number, drives.last().map_or(1, |last| last.id.number() + 1));
+        let drive = Rc::new(Drive::new(self.id, id, self.setup.disk_bytes, stores));
+        drives.push(drive.clone());
+        drive
+    }
+
+    /// Why the running process does not use a drive.
+    pub fn missing_cause(&self, drive: &Drive) -> Option<String> {
+        let drives = self.running.borrow().as_ref()?.drives.clone();
+        let Some(at) = drives.position(drive.id) else { return Some("it was not opened".to_owned()) };
+        drives.all()[at].disk.missing_cause().map(str::to_owned)
+    }
+
+    /// Whether the running process has compared its drives with the index, and knows of no orphan to collect.
+    pub fn has_collected_orphans(&self) -> bool {
+        let running = self.running.borrow();
+        let Some(Running { drives, registry, .. }) = running.as_ref() else { return false };
+        let is_verified = |drive| drives.status(drive).is_verified || drives.status(drive).fault.is_some();
+        let collects = |name| matches!(name, "inventory" | "orphan-gc");
+        drives.all().iter().all(is_verified)
+            && !registry.jobs().iter().any(|job| job.is_busy && collects(job.name))
+    }
+
+    /// Describes the drives to a new process, except those that its metadata shows as removed.
+    fn open_drives(&self, system: &Arc<DiskSpace>) -> (Arc<NodeDrives>, Vec<DriveRecord>) {
+        let own = placement::members(&self.kv()).into_iter().find(|member| member.number == self.number);
+        let mut removed = own.map_or(Vec::new(), |member| member.record.drives);
+        removed.retain(|drive| drive.state() == DriveState::Removed);
+        let drives = self.drives.borrow();
+        let kept =
+            drives.iter().filter(|drive| removed.iter().all(|it| it.number != u32::from(drive.id.number())));
+        let (configs, records) = kept.map(|drive| drive.open(system)).unzip();
+        (NodeDrives::new(self.number, self.cores.get(), system.clone(), configs), records)
     }
 
     /// The configuration of its Raft group.
     pub fn group(&self) -> GroupConfig {
         let disk = DiskSpace::new(DATA_DIR);
         let mut group =
-            GroupConfig::new(self.number.into(), Machine::wal_dir(), disk, self.setup.cores, on_fatal());
+            GroupConfig::new(self.number.into(), Machine::wal_dir(), disk, self.cores.get(), on_fatal());
         group.wal.segment_bytes = self.setup.wal_segment_bytes;
         group.wal.cache_bytes = 64 << 10;
         group.snapshot_every = self.setup.snapshot_every;
@@ -214,13 +282,23 @@ impl Machine {
         group
     }
 
+    /// Starts a process, sometimes with another number of cores than the last one.
+    pub fn restart(&self, most_cores: usize) {
+        let mut random = control::random();
+        if random.one_in(6) {
+            self.cores.set(1 + random.index(most_cores));
+        }
+        self.start();
+    }
+
     /// Starts a process.
     pub fn start(&self) {
+        self.note_known_blobs();
         PROCESSES.set(PROCESSES.get() + 1);
         SERVING.with_borrow_mut(|serving| serving.insert(self.address(), PROCESSES.get()));
         let ready = Arc::new(AtomicBool::new(false));
         let is_ready = ready.clone();
-        let board = StatsRegistry::new(self.setup.cores as u16);
+        let board = StatsRegistry::new(self.cores.get() as u16);
         let shown = board.clone();
         let (opener, shutdown) = latch::latch();
         let (setup, id, number) = (self.setup, self.id, self.number);
@@ -231,8 +309,8 @@ impl Machine {
         let keys = operator::keys(self.lacks_old_key.get());
         let addresses =
             Addresses { s3: vec![self.address()], listen: address(id, CLUSTER), admin: address(id, ADMIN) };
-        let member = node::member_record(&inner.record, &addresses, setup.cores);
-        let plan = move |clean: bool| Plan {
+        let member = node::member_record(&inner.record, &addresses, self.cores.get());
+        let plan = Plan {
             config: Config {
                 data_dir: PathBuf::from(DATA_DIR),
                 settings: Arc::new(Settings {
@@ -240,7 +318,7 @@ impl Machine {
                     sse_c_without_tls: true,
                     ..Settings::default()
                 }),
-                repair_rate: self.repair_rate.get(),
+                repair_rate: self.repair_rate,
                 ..Config::default()
             },
             connections_per_core: 1000,
@@ -254,30 +332,31 @@ impl Machine {
             addresses,
             shutdown,
             buckets: (number == 1).then(|| BUCKET.to_owned()).into_iter().collect(),
-            unclean: !clean,
+            skipped_drives: Vec::new(),
+            drive_notes: Vec::new(),
             ready: Mutex::new(Some(Box::new(move |_: &Addresses| is_ready.store(true, Ordering::Relaxed)))),
         };
-        let clean = self.clean.replace(false);
+        self.clean.set(false);
+        let unknown_outcomes = control::reach_count(OUTCOME_UNKNOWN);
+        let group = self.group();
+        let (drives, records) = self.open_drives(&group.wal.disk);
+        let member = MemberRecord { drives: records, ..member };
+        let group = GroupConfig { member, founds: self.founds.take(), drives: drives.clone(), ..group };
         let cores = control::start(self.id, || {
-            let group = GroupConfig { member, founds: self.founds.take(), ..self.group() };
-            let shared = NodeContext::assemble(plan(clean), group, self.kv());
-            shared.map_err(|error| error.to_string()).and_then(|shared| {
-                let (tidy, repair_rate) = (shared.clean_cores.clone(), shared.repair_rate.clone());
-                run_executors(self.setup.cores, move |core| core::run(core, shared.clone()))
-                    .map(|cores| (cores, tidy, repair_rate))
-                    .map_err(|error| error.to_string())
-            })
+            let shared = NodeContext::assemble(plan, group, self.kv()).map_err(|error| error.to_string())?;
+            run_executors(shared.cores, move |core| core::run(core, shared.clone()))
+                .map_err(|error| error.to_string())
         });
         match cores {
-            Ok((cores, tidy, repair_rate)) => {
-                *self.running.borrow_mut() = Some(Running {
+            Ok(cores) => {
+                self.running.replace(Some(Running {
                     cores,
                     ready,
                     shutdown: Some(opener),
                     registry: board,
-                    clean_cores: tidy,
-                    repair_rate,
-                })
+                    drives,
+                    unknown_outcomes,
+                }));
             }
             Err(why) => {
                 *self.start_error.borrow_mut() = Some(why);
@@ -300,6 +379,7 @@ impl Machine {
     /// Kills the process; the machine stays up.
     pub fn kill(&self) {
         self.mark_stopped();
+        self.note_known_blobs();
         control::kill(self.id);
         self.running.take();
     }
@@ -307,6 +387,7 @@ impl Machine {
     /// Cuts the machine's power. The metadata store loses the last few batches that were not persisted.
     pub fn power_off(&self, lost: bool, random: &mut Random) {
         self.mark_stopped();
+        self.note_known_blobs();
         control::power_off(self.id);
         self.running.take();
         let kv = self.kv();
@@ -317,7 +398,7 @@ impl Machine {
     /// Shuts the process down gracefully. Returns false if it times out or dies during the shutdown.
     pub async fn shut_down(&self, timeout: Duration) -> bool {
         self.mark_stopped();
-        let end = engine::io::now() + timeout;
+        let (end, had_collected) = (engine::io::now() + timeout, self.has_collected_orphans());
         if let Some(running) = self.running.borrow_mut().as_mut() {
             running.shutdown = None;
         }
@@ -330,10 +411,11 @@ impl Machine {
             sleep(Duration::from_millis(5)).await;
         }
         let in_order = control::is_running(self.id);
-        let running = self.running.borrow();
-        let tidy = running.as_ref().map_or(0, |running| running.clean_cores.load(Ordering::Acquire));
-        drop(running);
-        self.clean.set(in_order && tidy == self.setup.cores);
+        let is_certain = self.running.borrow().as_ref().is_some_and(|running| {
+            running.drives.all().iter().all(|drive| drive.disk.orphan_events() == 0)
+                && running.unknown_outcomes == control::reach_count(OUTCOME_UNKNOWN)
+        });
+        self.clean.set(in_order && had_collected && is_certain);
         self.kill();
         in_order
     }

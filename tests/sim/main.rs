@@ -12,6 +12,8 @@ mod client;
 #[cfg(sim)]
 mod cluster;
 #[cfg(sim)]
+mod drive;
+#[cfg(sim)]
 mod events;
 #[cfg(sim)]
 mod headers;

@@ -1,4 +1,4 @@
-//! A simulated operator that enables encryption and rotates the master key while clients work. The old key is withdrawn
+//! Calls admin operations as the CLI does, and simulates an operator that enables encryption and rotates the master key while clients work. The old key is withdrawn
 //! after the rotation.
 
 use std::rc::Rc;
@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::crypto::{KEY_BYTES, KeyRing, WrappingKey};
-use engine::io::sim::Random;
+use engine::io::sim::{Random, control};
 use engine::io::{Stream, now, sleep, timeout};
 use engine::transport::wire;
 use hamster::admin::api::{ChangeEncryption, EncryptionRequest, Operation};
-use hamster::cluster::{Hello, LocalNode, PURPOSE_CONTROL, RpcKind, encode, tls};
+use hamster::cluster::{
+    ErrorCode, Hello, LocalNode, PURPOSE_CONTROL, RpcError, RpcKind, RpcResult, encode, tls,
+};
 use prost::Message;
 
 use crate::check::encryption::{self, Rotation};
@@ -19,6 +21,8 @@ use crate::workload::Shared;
 
 /// The timeout of an admin request, for which the node contacts its peers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit on the size of a response.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The time within which a key rotation must finish once the faults have ended.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -49,13 +53,21 @@ pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
     Ok(stream)
 }
 
-/// Sends the request of `hamster encrypt` or `hamster rotate-key`. Returns whether the node accepted it.
-async fn send_command(at: &Machine, rotate: bool) -> std::io::Result<bool> {
-    let mut stream = connect(at, PURPOSE_CONTROL).await?;
-    stream
-        .write_all(&wire::encode(ChangeEncryption::KIND, |out| EncryptionRequest { rotate }.encode_raw(out)))
-        .await?;
-    Ok(wire::receive(&mut stream, 1 << 16).await?.0 == ChangeEncryption::KIND + 1)
+/// Calls an admin operation at a node. A node that cannot be reached counts as unavailable.
+pub async fn call<O: Operation>(at: &Machine, request: &O::Request) -> RpcResult<O::Response> {
+    let exchange = async {
+        let mut stream = connect(at, PURPOSE_CONTROL).await?;
+        stream.write_all(&wire::encode(O::KIND, |out| request.encode_raw(out))).await?;
+        wire::receive(&mut stream, RESPONSE_BYTES_MAX).await
+    };
+    let answer = match timeout(REQUEST_TIMEOUT, exchange).await {
+        Ok(Ok((kind, body))) if kind == O::KIND + 1 => Ok(O::Response::decode(&body[..])?),
+        Ok(Ok((_, body))) => Err(RpcError::decode(&body[..])?),
+        Ok(Err(error)) => Err(ErrorCode::Unavailable.with(error.to_string())),
+        Err(_) => Err(ErrorCode::Unavailable.with("no response")),
+    };
+    control::trace(|| format!("ADMIN {} at member {}: {:?}", O::NAME, at.number, answer.as_ref().err()));
+    answer
 }
 
 /// Enables encryption at a random moment, and later starts a key rotation, while clients work.
@@ -68,8 +80,8 @@ pub async fn encrypt_and_rotate(
         sleep(Duration::from_micros(random.below(300_000) * [0, 1, 10][random.index(3)])).await;
         loop {
             let machines = machines();
-            let asked = send_command(&machines[random.index(machines.len())], rotate);
-            if let Ok(Ok(true)) = timeout(REQUEST_TIMEOUT, asked).await {
+            let at = &machines[random.index(machines.len())];
+            if call::<ChangeEncryption>(at, &EncryptionRequest { rotate }).await.is_ok() {
                 break;
             }
             if shared.stop.get() {

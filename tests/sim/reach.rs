@@ -122,8 +122,11 @@ pub const REACHED: &[&str] = &[
     // Several nodes.
     "another-copy-read",
     "blob-written-anew",
+    "census-checkpoint",
     "commands-forwarded",
     "damaged-blob-found",
+    "drive-out-or-back",
+    "leaving-leader-hands-over",
     "link-broken",
     "link-handed-over",
     "member-out-or-back",
@@ -133,8 +136,10 @@ pub const REACHED: &[&str] = &[
     "read-gives-up-on-the-log",
     "read-waits-for-the-log",
     "read-without-a-leader",
+    "reclaimed-for-a-removed-node",
     "repaired-in-vain",
     "row-restored",
+    "scrub-finished",
     "shard-left-out",
     "shard-rebuilt",
     "snapshot-received",
@@ -146,6 +151,9 @@ pub const REACHED: &[&str] = &[
 /// The states that such a run may miss, grouped by reason.
 pub const RARE: &[&str] = &[
     // Only one seed in hundreds reaches these.
+    "arrivals-overflow",
+    "blob-on-a-removed-drive",
+    "download-follows-a-move",
     "most-endangered-repaired-first",
     "unreadable-record-left-behind",
     // These need corruption, which is usually detected elsewhere first.

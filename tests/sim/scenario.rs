@@ -15,6 +15,7 @@ use hamster::node::core::DRAIN_TIMEOUT;
 
 use crate::check::blobs::StopState;
 use crate::client::{SABOTAGE_ONE_IN, SLOW_ONE_IN};
+use crate::drive::Loss;
 use crate::machine::{Machine, Setup};
 use crate::report::Report;
 use crate::workload::{KEYS, Op, Shared, Worker, abuse};
@@ -30,6 +31,7 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 const SAFETY_TIMEOUT: Duration = Duration::from_secs(400);
 /// The number of consecutive failed starts after which the supervisor gives up.
 const FAILED_STARTS_MAX: u32 = 10;
+const CORES_MAX: usize = 3;
 /// The maximum number of scheduler steps. A run that takes more is assumed not to terminate.
 pub const STEPS_MAX: u64 = 30_000_000;
 
@@ -91,7 +93,7 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
     let long = random.one_in(200) || long;
     let crowd = !long && random.one_in(20);
     let setup = Setup {
-        cores: 1 + random.index(3),
+        cores: 1 + random.index(CORES_MAX),
         disk_bytes: [96 << 20, 128 << 20, 512 << 20][random.index(3)],
         sizes: Sizes {
             log_segment_bytes: [SMALL_LOG_BYTES, LOG_SEGMENT_BYTES][random.index(2)],
@@ -332,7 +334,7 @@ async fn inject(fault: Fault, machine: &Rc<Machine>, random: &mut Random) {
         }
         Fault::Pause if random.one_in(2) => {
             let longest = [10, 100, 1000, 8000][random.index(4)];
-            let core = random.index(machine.setup.cores);
+            let core = random.index(machine.cores.get());
             control::stall_core(machine.id, core, Duration::from_millis(random.between(1, longest)));
         }
         Fault::Pause => {
@@ -415,12 +417,13 @@ async fn supervise(machine: Rc<Machine>, shared: Rc<Shared>, mut random: Random)
                 return shared.stop.set(true);
             }
             sleep(Duration::from_millis(random.between(0, 300))).await;
-            machine.start();
+            machine.restart(CORES_MAX);
         } else if machine.is_ready() && stops && random.one_in(400) {
             let begun = now();
             let in_order = machine.shut_down(Duration::from_secs(60)).await;
             if now() >= begun + DRAIN_TIMEOUT {
                 shared.history.borrow_mut().drain_timed_out = true;
+                machine.clean.set(false);
             }
             if in_order && let Err(violation) = check_after_shutdown(&machine).await {
                 shared.history.borrow_mut().violation(violation);
@@ -440,7 +443,7 @@ async fn check_after_shutdown(machine: &Machine) -> Result<(), String> {
         return Ok(());
     }
     let left = StopState { settled: false, clean: machine.clean.get() };
-    let checked = check::stopped_node(machine, false, &[], left).await;
+    let checked = check::stopped_node(machine, None, left).await;
     if had_disk_fault() { Ok(()) } else { checked.map_err(|what| format!("after a shutdown: {what}")) }
 }
 
@@ -495,6 +498,7 @@ async fn liveness(machine: &Rc<Machine>, shared: &Rc<Shared>, report: &mut Repor
     }
     let damaged = control::fault_count(Fault::BitRot) + control::fault_count(Fault::MisdirectedWrite) > 0
         || control::has_bad_pages(machine.id);
+    machine.drives()[0].note_loss(if damaged { Loss::Silent } else { Loss::None });
     if control::fault_count(Fault::ReadError) > 0 {
         // Data that was unreadable at one start may be readable at the next, so restart the node.
         machine.kill();
@@ -533,7 +537,7 @@ async fn liveness(machine: &Rc<Machine>, shared: &Rc<Shared>, report: &mut Repor
         ));
     }
     drop(worker);
-    settle_and_stop(machine, shared, damaged).await?;
+    settle_and_stop(machine, shared).await?;
     if !damaged {
         check::log::check(machine).await?;
     }
@@ -553,25 +557,25 @@ async fn liveness(machine: &Rc<Machine>, shared: &Rc<Shared>, report: &mut Repor
         worker.check_versions().await;
     }
     sleep(SETTLE_TIME).await;
-    check::limits::check_idle(machine)?;
+    check::limits::check_no_leak(machine).await?;
     check::limits::check_orphans(machine, shared.history.borrow().unknown_writes)?;
     check::corruption::check(machine)?;
     let stored = check::limits::stored(machine);
     if !machine.shut_down(Duration::from_secs(120)).await {
         return Err("liveness: the node does not shut down".to_owned());
     }
-    check::stopped_node(machine, damaged, &stored, StopState { settled: true, clean: true }).await
+    check::stopped_node(machine, stored, StopState { settled: true, clean: true }).await
 }
 
 /// Lets the node settle, reads every key again, and then shuts the process down or kills it.
-async fn settle_and_stop(machine: &Machine, shared: &Rc<Shared>, damaged: bool) -> Result<(), String> {
+async fn settle_and_stop(machine: &Machine, shared: &Rc<Shared>) -> Result<(), String> {
     // Check for leaks in the process that did the work: a restart would hide them.
     sleep(SETTLE_TIME).await;
-    check::limits::check_idle(machine)?;
+    check::limits::check_no_leak(machine).await?;
     check::limits::check_orphans(machine, shared.history.borrow().unknown_writes)?;
     // Reclaim and compaction must not have lost or changed any object.
     shared.is_idle.set(true);
-    for _ in 0..machine.setup.cores {
+    for _ in 0..machine.cores.get() {
         let mut worker = Worker::new(shared.clone(), 0, control::random());
         for key in shared.keys.clone() {
             worker.get(key).await;
@@ -585,13 +589,7 @@ async fn settle_and_stop(machine: &Machine, shared: &Rc<Shared>, damaged: bool) 
         if !machine.shut_down(Duration::from_secs(120)).await {
             return Err("liveness: the settled node does not shut down".to_owned());
         }
-        check::stopped_node(
-            machine,
-            damaged,
-            &stored,
-            StopState { settled: true, clean: machine.clean.get() },
-        )
-        .await?;
+        check::stopped_node(machine, stored, StopState { settled: true, clean: machine.clean.get() }).await?;
     } else {
         // The start after a crash collects the orphans of writes with unknown outcome.
         machine.kill();

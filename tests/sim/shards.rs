@@ -9,14 +9,15 @@ use std::time::Duration;
 use engine::blob::read::BlobReader;
 use engine::blob::write::BlobWriter;
 use engine::crypto::{DataKey, KEY_BYTES, WrappingKey};
+use engine::drives::{DriveConfig, NodeDrives};
 use engine::hash::Plan;
 use engine::ids::DataId;
 use engine::io::sim::{FaultRates, NodeId, Random, control};
 use engine::io::{DiskSpace, sleep, spawn, timeout};
 use engine::limits::{BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, EXTENT_SEGMENT_BYTES, SMALL_BLOB_BYTES};
-use engine::placement::{PARTITIONS, Profile};
-use engine::segment::{Config, Files, Sizes};
-use engine::shard::{BlobRef, ByteStore, Home, Node, Placement, mesh_inits};
+use engine::placement::{DriveId, PARTITIONS, Profile};
+use engine::segment::{Config, Sizes};
+use engine::shard::{BlobRef, ByteStore, Drive, Holder, LocalDrive, Placement, mesh_inits};
 use engine::{Error, Result};
 
 use crate::report::Report;
@@ -69,8 +70,9 @@ struct Rig {
 
 /// The stores that a process has opened.
 struct Stores {
-    /// One store per disk.
-    by_disk: Vec<ByteStore>,
+    bytes: ByteStore,
+    /// One drive per disk.
+    by_disk: Vec<LocalDrive>,
     /// Whether every disk's store could be opened.
     all_opened: bool,
 }
@@ -112,27 +114,25 @@ impl Rig {
     /// Opens the store of each disk. If a failed disk is unreadable, the empty disk stands in for it and `all_opened`
     /// is false, which disables writes.
     async fn open(&self) -> Result<Stores> {
-        let empty = self.open_one(self.disks.len() - 1).await?;
-        let (mut each, mut all) = (Vec::new(), true);
-        for disk in 0..self.disks.len() - 1 {
-            let opened = self.open_one(disk).await;
-            all &= opened.is_ok();
-            each.push(if self.has_failed(disk) { opened.unwrap_or_else(|_| empty.clone()) } else { opened? });
+        let config =
+            |disk| DriveConfig { number: disk as u16 + 1, disk: DiskSpace::new(disk_dir(disk)), stores: 1 };
+        let drives = NodeDrives::new(1, 1, DiskSpace::new("/"), (0..self.disks.len()).map(config).collect());
+        let configure = |config| Config { sizes: self.sizes, reserve_bytes: RESERVE_BYTES, ..config };
+        let bytes = ByteStore::open(mesh_inits(1).pop().ok_or(Error::Closed)?, drives, configure).await?;
+        let (mut by_disk, mut all_opened) = (Vec::from_iter(bytes.drives()), true);
+        for disk in 0..by_disk.len() {
+            if by_disk[disk].disk().missing_cause().is_some() {
+                if !self.has_failed(disk) {
+                    return Err(Error::Busy("a drive that has not failed is missing"));
+                }
+                (by_disk[disk], all_opened) = (by_disk[self.disks.len() - 1].clone(), false);
+            }
         }
-        each.push(empty);
-        Ok(Stores { by_disk: each, all_opened: all })
+        Ok(Stores { bytes, by_disk, all_opened })
     }
 
-    async fn open_one(&self, disk: usize) -> Result<ByteStore> {
-        let space = DiskSpace::new(disk_dir(disk));
-        let config = Config { sizes: self.sizes, reserve_bytes: RESERVE_BYTES, ..Config::new(&space, 0) };
-        let home = Home::open(config).await?;
-        let seed = mesh_inits(1).pop().ok_or(Error::Closed)?;
-        Ok(ByteStore::start(seed, home, Rc::new(Files::new(disk_dir(disk)))))
-    }
-
-    /// Returns the stores of a blob's shards by shard index, with the empty store in place of the `missing` disks.
-    fn shards(&self, stores: &Stores, first: usize, count: usize, missing: &[usize]) -> Vec<ByteStore> {
+    /// Returns the drives of a blob's shards by shard index, with the empty drive in place of the `missing` disks.
+    fn shards(&self, stores: &Stores, first: usize, count: usize, missing: &[usize]) -> Vec<LocalDrive> {
         let of = |disk| if missing.contains(&disk) { self.disks.len() - 1 } else { disk };
         (0..count).map(|shard| stores.by_disk[of(self.disk_of(first, shard))].clone()).collect()
     }
@@ -193,11 +193,9 @@ async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
     let shards = rig.shards(stores, first, rig.profile.shards(), &[]);
     rig.blobs.set(rig.blobs.get() + 1);
     let id = DataId(rig.blobs.get().to_be_bytes());
-    let bytes = &shards[0];
+    let bytes = &stores.bytes;
     let known = random.one_in(2).then_some(contents.len() as u64);
-    let nodes: Vec<Node> = shards.iter().cloned().map(Node::from).collect();
-    let numbers = (0..nodes.len()).map(|shard| rig.disk_of(first, shard) as u16 + 1).collect();
-    let placement = Placement::numbered(bytes, rig.profile, &nodes, &numbers)?;
+    let placement = Placement::over(bytes, rig.profile, shards.iter().cloned().map(Drive::Local))?;
     let partition = random.below(PARTITIONS.into()) as u16;
     let mut writer =
         BlobWriter::new(bytes, placement, &bytes.budget().holder(), partition, id, known, Plan::default())?;
@@ -220,15 +218,19 @@ async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
     let mut durable = finished.store().await?;
     durable.keep();
     let blob = durable.blob();
-    let left_out = (0..).zip(durable.nodes()).filter(|(_, node)| **node == 0);
+    let left_out = (0..).zip(durable.drives()).filter(|(_, drive)| **drive == DriveId::NONE);
     let left_out = left_out.map(|(shard, _)| rig.disk_of(first, shard)).collect();
     let written =
         Written { blob, contents: contents.into(), first, skipped: left_out, key, deleted: Rc::default() };
     if let Some(key) = &written.key {
-        check_ciphertext(rig, bytes, &nodes, blob, key).await;
+        check_ciphertext(rig, bytes, &holders(shards), blob, key).await;
     }
     rig.written.borrow_mut().push(written);
     Ok(())
+}
+
+fn holders(drives: Vec<LocalDrive>) -> Vec<Holder> {
+    drives.into_iter().map(|drive| Drive::Local(drive).into()).collect()
 }
 
 async fn read_all(mut reader: BlobReader) -> Result<Vec<u8>> {
@@ -241,9 +243,9 @@ async fn read_all(mut reader: BlobReader) -> Result<Vec<u8>> {
 
 /// Checks the ciphertext of an encrypted blob: equal blocks must differ, since no nonce is reused, and a block must
 /// decrypt only at its own index.
-async fn check_ciphertext(rig: &Rig, bytes: &ByteStore, nodes: &[Node], blob: BlobRef, key: &DataKey) {
-    let nodes = &nodes[..blob.profile.shards()];
-    let reader = BlobReader::new(bytes, nodes, &bytes.budget().holder(), blob, None, 0..blob.size);
+async fn check_ciphertext(rig: &Rig, bytes: &ByteStore, shards: &[Holder], blob: BlobRef, key: &DataKey) {
+    let shards = &shards[..blob.profile.shards()];
+    let reader = BlobReader::new(bytes, shards, &bytes.budget().holder(), blob, None, 0..blob.size);
     let (mut reader, mut blocks) = (reader.as_stored(None), Vec::new());
     // Only the readable blocks are checked.
     while let Ok(Some((tag, block))) = reader.next_as_stored().await {
@@ -266,11 +268,10 @@ async fn read(rig: &Rig, stores: &Stores, written: Written, whole: bool, random:
     let enough = rig.missing(&left_out, random);
     let may_fail = enough.is_none();
     let missing = enough.unwrap_or_default();
-    let shards: Vec<Node> =
-        rig.shards(stores, first, blob.profile.shards(), &missing).into_iter().map(Node::from).collect();
+    let shards = holders(rig.shards(stores, first, blob.profile.shards(), &missing));
     let from = if whole { 0 } else { random.index(contents.len() + 1) };
     let to = if whole { contents.len() } else { from + random.index(contents.len() - from + 1) };
-    let here = &stores.by_disk[random.index(stores.by_disk.len())];
+    let here = &stores.bytes;
     let holder = here.budget().holder();
     let mut reader = BlobReader::new(here, &shards, &holder, blob, None, from as u64..to as u64);
     if let Some(key) = key {
@@ -355,9 +356,7 @@ async fn work(rig: Rc<Rig>, mut random: Random) {
     for client in clients.collect::<Vec<_>>() {
         client.await;
     }
-    for store in &stores.by_disk {
-        store.home().close().await;
-    }
+    stores.bytes.close().await;
 }
 
 /// Draws the faults of the next process.

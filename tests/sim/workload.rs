@@ -397,6 +397,14 @@ impl Worker {
         Some(self.value_in(key, &request, &response, invoked))
     }
 
+    /// Reads every key at a node, without adding to the histories.
+    pub async fn fetch_all(shared: &Rc<Shared>, server: SocketAddr) {
+        let mut worker = Worker::plain(shared, server);
+        for key in &shared.keys {
+            worker.fetch(key).await;
+        }
+    }
+
     /// Returns the value in the response to a GET or HEAD that began at `invoked`; `None` if the key is absent.
     fn value_in(
         &self,

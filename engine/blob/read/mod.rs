@@ -28,12 +28,13 @@ use crate::error::{Corrupt, Error, Result};
 use crate::frame::{
     BlockId, Content, block_len, block_of, blocks_of, content_of, payload_of_block, verify_block,
 };
+use crate::ids::DataId;
 use crate::io::{self, ALIGNMENT, JoinHandle, timeout};
 use crate::limits::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES, PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
 };
 use crate::placement::Profile;
-use crate::shard::{BlobRef, ByteStore, Hold, LocatedShard, Node, ShardReader};
+use crate::shard::{BlobRef, ByteStore, Drive, Hold, Holder, LocalDrive, LocatedShard, ShardReader};
 
 /// Reads one range of one blob from front to back.
 pub struct BlobReader {
@@ -107,12 +108,10 @@ enum Source {
 /// The copies of a small blob that have not been tried yet.
 #[derive(Default)]
 struct Copies {
-    /// The nodes to try, last first, each with its index in the blob's node list.
-    nodes: SmallVec<[(u8, Node); 2]>,
+    /// The copies to try, last first, each with its index in the blob's drive list.
+    untried: SmallVec<[(u8, Holder); 2]>,
     /// The copies whose reads a hedged read has overtaken. They are retried if all others fail.
     overtaken: Vec<ShardReader>,
-    /// Whether a reachable node has a missing or corrupt copy.
-    is_damaged: bool,
     /// The last other error, returned if no copy can be read.
     failed: Option<Error>,
 }
@@ -128,7 +127,7 @@ impl Copies {
     ) -> Result<(Buf, usize)> {
         let (winner, read) = {
             let mut read = pin!(first.read(blocks.clone()));
-            if self.nodes.is_empty() {
+            if self.untried.is_empty() {
                 return read.await;
             }
             if let Ok(result) = timeout(first.hedge_delay(), &mut read).await {
@@ -147,14 +146,15 @@ impl Copies {
     /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If all fail, it never
     /// returns, so the original read determines the result.
     async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
-        let reader = |(index, node): &(u8, Node)| ShardReader::new(node, blob, *index, Hold::Extents, None);
-        let (mut reads, mut untried) = (Reads::default(), (0..self.nodes.len()).rev());
+        let reader =
+            |(index, holder): &(u8, Holder)| ShardReader::new(holder, blob, *index, Hold::Extents, None);
+        let (mut reads, mut untried) = (Reads::default(), (0..self.untried.len()).rev());
         loop {
             if let Some(at) = untried.next() {
-                reads.start(at as u8, Rc::new(reader(&self.nodes[at])), blocks.clone());
+                reads.start(at as u8, Rc::new(reader(&self.untried[at])), blocks.clone());
             }
             match reads.next().await {
-                Some((at, Event::Done(Ok(run)))) => return (reader(&self.nodes.remove(at.into())), run),
+                Some((at, Event::Done(Ok(run)))) => return (reader(&self.untried.remove(at.into())), run),
                 Some(_) => {}
                 None => return pending().await,
             }
@@ -173,10 +173,10 @@ struct Piece {
 
 impl BlobReader {
     /// Creates a reader for the payload bytes `range`, clipped to the blob's size. Its buffers are charged to `holder`.
-    /// `nodes` hold the shards, in order. `located` is the location of the only shard, if the caller knows it.
+    /// `shards` are its shards, in order. `located` is the location of the only shard on this node, if the caller knows it.
     pub fn new(
         bytes: &ByteStore,
-        nodes: &[Node],
+        shards: &[Holder],
         holder: &Rc<BudgetHolder>,
         blob: BlobRef,
         located: Option<LocatedShard>,
@@ -185,15 +185,18 @@ impl BlobReader {
         let range = range.start.min(blob.size)..range.end.min(blob.size);
         let length = range.end.saturating_sub(range.start);
         let mut copies = Copies::default();
-        let source = match nodes {
-            [node] => Source::Whole(ShardReader::new(node, blob, 0, Hold::Extents, located)),
-            _ if blob.size > SMALL_BLOB_BYTES as u64 => Source::Sharded(ShardedReader::new(nodes, blob)),
-            _ => {
-                copies.nodes = (0..=u8::MAX).zip(nodes.iter().cloned()).collect();
-                copies.nodes.sort_by_key(|(_, node)| Reverse(node.read_rank()));
-                let (index, node) = copies.nodes.pop().unwrap_or_else(|| (0, bytes.clone().into()));
-                Source::Whole(ShardReader::new(&node, blob, index, Hold::Extents, located))
+        let source = match shards {
+            [only] => Source::Whole(ShardReader::new(only, blob, 0, Hold::Extents, located)),
+            [_, ..] if blob.size <= SMALL_BLOB_BYTES as u64 => {
+                copies.untried = (0..=u8::MAX).zip(shards.iter().cloned()).collect();
+                copies.untried.sort_by_key(|(_, copy)| Reverse(copy.read_rank()));
+                let (index, first) = copies.untried.remove(shards.len() - 1);
+                let is_local = |copy: &Holder| matches!(copy.drive, Drive::Local(_));
+                let located = located
+                    .filter(|_| is_local(&first) && !copies.untried.iter().any(|(_, copy)| is_local(copy)));
+                Source::Whole(ShardReader::new(&first, blob, index, Hold::Extents, located))
             }
+            _ => Source::Sharded(ShardedReader::new(shards, blob)),
         };
         BlobReader {
             bytes: bytes.clone(),
@@ -304,7 +307,9 @@ impl BlobReader {
                     self.piece = None;
                 }
                 Err(error) => {
-                    self.bytes.note_failed_read(self.blob.data_id, &error);
+                    if let Source::Whole(shard) = &self.source {
+                        self.bytes.note_failed_read(shard, &error);
+                    }
                     self.piece = None;
                     self.fail_over(error)?;
                 }
@@ -312,13 +317,13 @@ impl BlobReader {
         }
     }
 
-    /// Switches to another node's copy of a small blob, if there is one.
+    /// Switches to another drive's copy of a small blob, if there is one.
     fn fail_over(&mut self, error: Error) -> Result<()> {
-        let Copies { nodes, overtaken, is_damaged, failed } = &mut self.copies;
-        let reader = |(index, node)| ShardReader::new(&node, self.blob, index, Hold::Extents, None);
-        let next = nodes.pop().map(reader).or_else(|| overtaken.pop());
+        let Copies { untried, overtaken, failed } = &mut self.copies;
+        let reader = |(index, copy)| ShardReader::new(&copy, self.blob, index, Hold::Extents, None);
+        let next = untried.pop().map(reader).or_else(|| overtaken.pop());
         match error {
-            Error::NotFound | Error::Corrupt(_) if next.is_some() => *is_damaged = true,
+            Error::NotFound | Error::Corrupt(_) if next.is_some() => {}
             Error::NotFound => {}
             error => *failed = Some(error),
         }
@@ -344,13 +349,8 @@ impl BlobReader {
         if let Source::Sharded(sharded) = &self.source
             && decoded.is_err()
         {
-            framed.copy_from_slice(&Box::pin(sharded.restore(block)).await?);
-            if sharded.is_lost(block) {
-                self.bytes.note_damaged(self.blob.data_id);
-            }
-            if sharded.is_corrupt(block) {
-                self.bytes.note_failed_read(self.blob.data_id, &Corrupt::Block(place.block).into());
-            }
+            sharded.note_invalid(&self.bytes, block);
+            framed.copy_from_slice(&Box::pin(sharded.restore(&self.bytes, block)).await?);
             decoded = self.encryption.decode(framed, block, place);
         }
         let (len, tag) = decoded?;
@@ -359,9 +359,7 @@ impl BlobReader {
         }
         self.tag = tag;
         let payload = &framed[..len];
-        if std::mem::take(&mut self.copies.is_damaged) {
-            self.bytes.note_damaged(self.blob.data_id);
-        }
+
         if len as u64 == self.blob.size && self.tag.is_none() {
             self.bytes.note_read(self.blob.data_id, payload);
         }
@@ -485,9 +483,14 @@ fn check_is_whole(blob: &BlobRef) -> Result<()> {
 ///
 /// # Errors
 /// [`Error::NotFound`] if the blob is not stored; [`Error::Unsupported`] for a profile with more than one shard.
-pub async fn locate(bytes: &ByteStore, blob: &BlobRef, hold: Hold) -> Result<LocatedShard> {
+pub async fn locate(
+    drive: &LocalDrive,
+    blob: &BlobRef,
+    stored_as: DataId,
+    hold: Hold,
+) -> Result<LocatedShard> {
     check_is_whole(blob)?;
-    bytes.locate(blob.partition, blob.data_id, 0, hold).await
+    drive.locate(blob.partition, stored_as, 0, hold).await
 }
 
 /// Reads a whole range into memory: for small documents and tests.
@@ -496,13 +499,13 @@ pub async fn locate(bytes: &ByteStore, blob: &BlobRef, hold: Hold) -> Result<Loc
 /// As [`BlobReader::next`]; [`Error::Invalid`] if the range is longer than `limit` bytes.
 pub async fn read_to_vec(
     bytes: &ByteStore,
-    nodes: &[Node],
+    shards: &[Holder],
     blob: BlobRef,
     located: Option<LocatedShard>,
     range: Range<u64>,
     limit: usize,
 ) -> Result<Vec<u8>> {
-    let mut reader = BlobReader::new(bytes, nodes, &bytes.budget().holder(), blob, located, range);
+    let mut reader = BlobReader::new(bytes, shards, &bytes.budget().holder(), blob, located, range);
     let len = reader.range.end.saturating_sub(reader.range.start);
     if len > limit as u64 {
         return Err(Error::Invalid("the range is too long to read into memory"));

@@ -11,11 +11,11 @@ use super::end_of_piece;
 use super::hedge::{Event, Reads, Run};
 use crate::buf::Buf;
 use crate::erasure::{Layout, Position, restore_block};
-use crate::error::{Error, Result};
+use crate::error::{Corrupt, Error, Result};
 use crate::frame::{BlockId, Content, block_count, block_len, verify_block};
 use crate::io;
 use crate::limits::BLOCK_BYTES;
-use crate::shard::{BlobRef, ByteStore, Hold, Node, ShardReader};
+use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
 
 /// A set of shards: bit i is shard i.
 type ShardSet = u64;
@@ -35,9 +35,9 @@ pub(super) struct ShardedReader {
 }
 
 impl ShardedReader {
-    pub(super) fn new(nodes: &[Node], blob: BlobRef) -> ShardedReader {
-        let reader = |(index, node)| Rc::new(ShardReader::new(node, blob, index, Hold::All, None));
-        let shards = (0..=u8::MAX).zip(nodes).map(reader).collect();
+    pub(super) fn new(holders: &[Holder], blob: BlobRef) -> ShardedReader {
+        let reader = |(index, holder)| Rc::new(ShardReader::new(holder, blob, index, Hold::All, None));
+        let shards = (0..=u8::MAX).zip(holders).map(reader).collect();
         ShardedReader {
             blob,
             shards,
@@ -66,7 +66,7 @@ impl ShardedReader {
     /// [`Error::Invalid`] if the blob's record contradicts itself.
     pub(super) fn piece(&self, blocks: Range<u64>, window: usize) -> Result<Range<u64>> {
         if !self.blob.profile.is_valid() || self.blob.profile.shards() != self.shards.len() {
-            return Err(Error::Invalid("the blob's profile does not match its list of nodes"));
+            return Err(Error::Invalid("the blob's profile does not match its list of drives"));
         }
         let k = u64::from(self.blob.profile.k);
         let end = blocks.start + (window as u64).max(if self.is_pinned.get() { 1 } else { k });
@@ -96,9 +96,6 @@ impl ShardedReader {
             }
             if self.reconstruct(&runs, position, area).is_ok() {
                 crate::reach!("row-restored");
-                if self.missing.get() != 0 {
-                    bytes.note_damaged(self.blob.data_id);
-                }
             } else {
                 // A recycled buffer may still hold a valid copy of this block.
                 area.fill(0);
@@ -168,7 +165,7 @@ impl ShardedReader {
         if matches!(error, Error::NotFound | Error::Corrupt(_)) {
             self.missing.set(self.missing.get() | 1 << index);
         }
-        bytes.note_failed_read(self.blob.data_id, error);
+        bytes.note_failed_read(self.shard(index), error);
     }
 
     /// The framed block at a position, if it was read.
@@ -201,18 +198,21 @@ impl ShardedReader {
     }
 
     /// Whether an invalid block of the last piece is permanently lost: its node responded, so it was not just slow.
-    pub(super) fn is_lost(&self, block: u64) -> bool {
+    fn is_lost(&self, block: u64) -> bool {
         let shard = Position::of_block(self.blob.profile, block).shard;
         (self.delivered.get() | self.missing.get()) >> shard & 1 == 1
     }
 
-    /// Whether an invalid block of the last piece was read but is corrupt, as opposed to missing.
-    pub(super) fn is_corrupt(&self, block: u64) -> bool {
-        self.delivered.get() >> Position::of_block(self.blob.profile, block).shard & 1 == 1
+    /// Reports an invalid block of the last piece if it was read but is corrupt, as opposed to missing.
+    pub(super) fn note_invalid(&self, bytes: &ByteStore, block: u64) {
+        let Position { shard, stripe } = Position::of_block(self.blob.profile, block);
+        if self.delivered.get() >> shard & 1 == 1 {
+            bytes.note_failed_read(self.shard(shard), &Corrupt::Block(stripe as u32).into());
+        }
     }
 
     /// Restores a block of the payload, framed, from the first k intact others of its stripe that arrive.
-    pub(super) async fn restore(&self, block: u64) -> Result<Vec<u8>> {
+    pub(super) async fn restore(&self, bytes: &ByteStore, block: u64) -> Result<Vec<u8>> {
         let lost = Position::of_block(self.blob.profile, block);
         let (mut reads, mut runs, mut failed) = (Reads::default(), Runs::new(), Error::NotFound);
         // The block's own shard may only have been late.
@@ -224,10 +224,16 @@ impl ShardedReader {
         let mut restored = vec![0; BLOCK_BYTES];
         while let Some((index, event)) = reads.next().await {
             match event {
-                Event::Late | Event::Done(Err(Error::NotFound)) => {}
-                Event::Done(Err(error)) => failed = error,
+                Event::Late => {}
+                Event::Done(Err(error)) => {
+                    bytes.note_failed_read(self.shard(index), &error);
+                    failed = if error == Error::NotFound { failed } else { error };
+                }
                 Event::Done(Ok(run)) => {
                     runs.push((index, run));
+                    if self.verified(&runs, Position { shard: index, ..lost }).is_none() {
+                        bytes.note_failed_read(self.shard(index), &Corrupt::Block(lost.stripe as u32).into());
+                    }
                     if let Some(framed) = self.verified(&runs, lost).and(self.find(&runs, lost)) {
                         return Ok(framed.to_vec());
                     }

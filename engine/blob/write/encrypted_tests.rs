@@ -1,14 +1,12 @@
 //! Tests of encrypted blobs, on one node and on several.
 
-use std::sync::Arc;
-
 use super::sharded_tests::on_nodes;
 use super::*;
 use crate::blob::read::BlobReader;
-use crate::blob::rebuild::{RateLimiter, rebuild_shard};
+use crate::blob::rebuild::tests::rebuild;
 use crate::crypto::{DataKey, WrappingKey};
-use crate::shard::harness::{self, fill, flip, keep, on_one_core, pattern};
-use crate::shard::{Hold, Node};
+use crate::shard::Hold;
+use crate::shard::harness::{self, fill, flip, holders, keep, on_one_core, pattern, place};
 
 const PARTITION: Partition = 7;
 
@@ -21,7 +19,7 @@ fn writer(
 ) -> (Box<BlobWriter>, DataKey) {
     let master = WrappingKey::new(&[9; 32]);
     let (encryptor, wrapped) = master.new_data_key(id);
-    let placement = Placement::over(profile, stores).expect("one node per shard");
+    let placement = place(profile, stores).expect("one node per shard");
     let (plan, holder) = (Plan { md5: true, ..Plan::default() }, stores[0].budget().holder());
     let mut writer =
         BlobWriter::new(&stores[0], placement, &holder, PARTITION, id, size, plan).expect("writer");
@@ -39,7 +37,7 @@ async fn write(profile: Profile, stores: &[ByteStore], id: u8, payload: &[u8]) -
 }
 
 fn reader(stores: &[ByteStore], blob: BlobRef) -> BlobReader {
-    let nodes: Vec<Node> = stores.iter().cloned().map(Node::from).collect();
+    let nodes = holders(stores);
     BlobReader::new(&stores[0], &nodes, &stores[0].budget().holder(), blob, None, 0..u64::MAX)
 }
 
@@ -119,9 +117,13 @@ fn a_damaged_encrypted_block_spoils_none_before_it_and_is_restored_if_there_is_p
             let offsets = [10, BLOCK_PAYLOAD_BYTES + 4, BLOCK_PAYLOAD_BYTES + 8, BLOCK_PAYLOAD_BYTES + 25];
             for (id, (block, offset)) in (1..).zip((0..4).flat_map(|block| offsets.map(|at| (block, at)))) {
                 let (blob, key) = write(profile, &stores, id, &payload).await;
-                let shard =
-                    stores[0].locate(PARTITION, blob.data_id, 0, Hold::Extents).await.expect("located");
-                flip(&stores[0], 0, &shard.locations[0], (block * BLOCK_BYTES + offset) as u64).await;
+                let shard = stores[0]
+                    .first_drive()
+                    .locate(PARTITION, blob.data_id, 0, Hold::Extents)
+                    .await
+                    .expect("located");
+                flip(&stores[0].first_drive(), 0, &shard.locations[0], (block * BLOCK_BYTES + offset) as u64)
+                    .await;
                 let (mut reader, mut found) = (reader(&stores, blob).decrypt(key), Vec::new());
                 while let Ok(Some(run)) = reader.next().await {
                     found.extend_from_slice(run);
@@ -178,16 +180,16 @@ fn an_encrypted_blob_is_rebuilt_and_reencoded_without_its_key() {
             let (blob, key) = write(profile, &stores, id, &payload).await;
             let mut nodes = stores[..blob.profile.shards()].to_vec();
             nodes[1] = empty.clone();
-            let from: Vec<Node> = nodes.iter().cloned().map(Node::from).collect();
-            let limiter = RateLimiter::new(Arc::new(u64::MAX.into()), 1);
-            drop(rebuild_shard(&empty, &from, blob, 1, &limiter).await.expect("rebuilt"));
+            let mut shards = holders(&nodes);
+            shards[1] = rebuild(&empty, &shards, blob, 1, &empty.first_drive()).await.expect("rebuilt").0;
             // Now the rebuilt shard is needed.
-            (nodes[0], nodes[2]) = (empty.clone(), empty.clone());
-            let found = read(reader(&nodes, blob).decrypt(key.clone())).await.expect("read");
+            (shards[0], shards[2]) = (empty.clone().into(), empty.clone().into());
+            let rebuilt = BlobReader::new(&empty, &shards, &empty.budget().holder(), blob, None, 0..u64::MAX);
+            let found = read(rebuilt.decrypt(key.clone())).await.expect("read");
             assert!(found == payload, "{length} bytes rebuilt");
 
             let (fewer, new_id) = (Profile::for_nodes(3), DataId([id + 10; 16]));
-            let placement = Placement::over(fewer, &stores[..3]).expect("one node per shard");
+            let placement = place(fewer, &stores[..3]).expect("one node per shard");
             let (size, plan, holder) = (Some(blob.size), Plan::default(), stores[0].budget().holder());
             let mut writer = BlobWriter::new(&stores[0], placement, &holder, PARTITION, new_id, size, plan)
                 .expect("writer");
@@ -265,7 +267,7 @@ fn a_parked_blob_of_several_shards_keeps_at_most_a_stripe() {
                 }
                 let blob = keep(writer.finish().await.expect("finished").0).await;
                 assert!(read(reader(&stores, blob).decrypt(key)).await.expect("read") == payload);
-                assert!(!stores[0].has_damaged_blobs());
+                assert!(stores[0].take_suspects().is_empty());
             }
         });
     }

@@ -44,7 +44,7 @@ use crate::limits::{
     MAX_EXTENTS, PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
 };
 use crate::placement::ack::write_quorum;
-use crate::placement::{Partition, Profile};
+use crate::placement::{DriveIds, Partition, Profile};
 use crate::shard::{
     BlobRef, Blocks, ByteStore, Durable, InFlightGuard, Placement, ShardWriter, SmallBlob, all_durable,
     failure_of_shard, log_failed_shard,
@@ -103,7 +103,7 @@ pub enum Finished {
     Small {
         /// Its bytes.
         blob: SmallBlob,
-        /// The nodes that get them.
+        /// The drives that get them.
         placement: Placement,
         /// Their memory, to be held until they are stored.
         held: Option<BudgetPermit>,
@@ -121,13 +121,12 @@ impl Finished {
         }
     }
 
-    /// The numbers of the nodes that get the shards, in order, with 0 for a missing shard. Empty on a single node.
-    pub fn nodes(&self) -> &[u16] {
-        let numbers = match self {
-            Finished::Small { placement, .. } => placement.numbers(),
-            Finished::Stored(durable) => durable.nodes(),
-        };
-        &numbers[..numbers.len().min(self.blob_ref().profile.shards())]
+    /// The drives that get the shards, in order, with [`crate::placement::DriveId::NONE`] for a missing shard.
+    pub fn drives(&self) -> DriveIds {
+        match self {
+            Finished::Small { placement, .. } => placement.drive_ids(self.blob_ref().profile),
+            Finished::Stored(durable) => durable.drives().into(),
+        }
     }
 
     /// Stores the blob unless it is stored already.
@@ -198,8 +197,8 @@ impl BlobWriter {
         };
         let total = |shard| size.map(|size| framed_len(Layout { profile, size }.shard_payload(shard)));
         let shards = (0..)
-            .zip(placement.nodes())
-            .map(|(shard, node)| ShardWriter::new(node, partition, shard, total(shard)));
+            .zip(placement.drives())
+            .map(|(shard, drive)| ShardWriter::new(drive, partition, shard, total(shard)));
         let hash = (plan != Plan::default()).then(|| bytes.hashes().open(plan));
         Ok(Box::new(BlobWriter {
             bytes: bytes.clone(),
@@ -519,7 +518,7 @@ impl BlobWriter {
             let blob = SmallBlob { header, framed };
             return Ok((Finished::Small { blob, placement: self.placement, held }, digests));
         }
-        let (bytes, (sender, finished)) = (self.bytes.clone(), oneshot());
+        let (sender, finished) = oneshot();
         io::spawn(async move {
             // If too few shards can be stored, dropping `durable` deletes the others.
             let guard = self.in_flight.take();
@@ -529,7 +528,8 @@ impl BlobWriter {
                 (durable, digests)
             }));
         });
-        let (durable, digests) = bytes.wait_for_task(async { finished.await.ok() }).await??;
+        // Each wait for a drive has its own deadline.
+        let (durable, digests) = finished.await.map_err(|_| Error::Closed)??;
         Ok((Finished::Stored(durable), digests))
     }
 
@@ -540,7 +540,8 @@ impl BlobWriter {
 
     /// Flushes and publishes the shards. Returns the missing shards (bit i is shard i) and the digests.
     async fn store(mut self: Box<Self>) -> Result<(u64, Digests)> {
-        if self.shards.len() > 1 || self.encryptor.is_some() {
+        // Only the writer of a single local shard hands its last blocks back, to be hashed during the sync.
+        if !matches!(self.shards[..], [ShardWriter::Local(_)]) || self.encryptor.is_some() {
             self.hash().await;
         }
         self.flush().await?;
@@ -570,7 +571,12 @@ impl BlobWriter {
                 let blob = self.blob;
                 io::spawn(async move { shard?.finish(blob).await })
             };
-            let durable = all_durable(profile, written.into_iter().map(finish).collect()).await;
+            let durable = all_durable(
+                profile,
+                &self.placement.drive_ids(profile),
+                written.into_iter().map(finish).collect(),
+            )
+            .await;
             if let Some(hurry) = hurry {
                 hurry.flush();
             }

@@ -1,20 +1,19 @@
 //! Tests of blobs that are sharded over several nodes, each with its own directory.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::BlobWriter;
 use crate::blob::read::read_to_vec;
-use crate::blob::rebuild::{RateLimiter, rebuild_shard};
+use crate::blob::rebuild::tests::rebuild;
 use crate::budget::Class;
 use crate::hash::Plan;
 use crate::ids::DataId;
 use crate::io;
 use crate::limits::{EXTENT_BYTES, SMALL_BLOB_BYTES, SPACE_BUDGET_BYTES};
 use crate::placement::Profile;
-use crate::shard::harness::{directory, fill, flip, keep, pattern, start};
-use crate::shard::{BlobRef, ByteStore, Hold, Node, Placement, mesh_inits};
+use crate::shard::harness::{directory, fill, flip, holders, keep, pattern, place, start};
+use crate::shard::{BlobRef, ByteStore, Hold};
 
 const PARTITION: u16 = 7;
 
@@ -26,8 +25,8 @@ pub(super) fn on_nodes<F: Future<Output = ()>>(
     let directories: Vec<_> = (0..=nodes).map(|_| directory()).collect();
     io::block_on(async {
         let mut stores = Vec::new();
-        for directory in &directories {
-            stores.push(start(0, directory.path(), mesh_inits(1).pop().expect("one")).await);
+        for (node, directory) in (1..).zip(&directories) {
+            stores.push(start(node, directory.path()).await);
         }
         let profile = Profile::for_nodes(nodes);
         test(profile, stores[..profile.shards()].to_vec(), stores[nodes].clone()).await;
@@ -43,7 +42,7 @@ async fn write(profile: Profile, stores: &[ByteStore], id: u8, payload: &[u8], k
     let size = known.then_some(payload.len() as u64);
     let plan = Plan { md5: true, ..Plan::default() };
     let holder = bytes.budget().holder();
-    let placement = Placement::over(profile, stores).expect("one node per shard");
+    let placement = place(profile, stores).expect("one node per shard");
     let mut writer =
         BlobWriter::new(bytes, placement, &holder, PARTITION, DataId([id; 16]), size, plan).expect("writer");
     fill(&mut writer, payload, 50_000).await.expect("written");
@@ -53,7 +52,7 @@ async fn write(profile: Profile, stores: &[ByteStore], id: u8, payload: &[u8], k
 }
 
 async fn read(stores: &[ByteStore], blob: BlobRef, range: Range<u64>) -> crate::Result<Vec<u8>> {
-    let nodes: Vec<Node> = stores.iter().cloned().map(Node::from).collect();
+    let nodes = holders(stores);
     read_to_vec(&stores[0], &nodes, blob, None, range, 100 << 20).await
 }
 
@@ -112,7 +111,7 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
     on_nodes(3, async |profile, stores, _| {
         let payload = pattern(3_000_000);
         let writer = async |id, size: usize| {
-            let placement = Placement::over(profile, &stores).expect("one node per shard");
+            let placement = place(profile, &stores).expect("one node per shard");
             let (bytes, id, size) = (&stores[0], DataId([id; 16]), Some(size as u64));
             let holder = bytes.budget().holder();
             let writer = BlobWriter::new(bytes, placement, &holder, PARTITION, id, size, Plan::default());
@@ -126,7 +125,12 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
         assert!(large.finish().await.is_err() && small.store().await.is_err());
         let deadline = io::now() + Duration::from_secs(10);
         for (id, node) in [(1, 0), (1, 2), (2, 0)] {
-            while stores[node].locate(PARTITION, DataId([id; 16]), node as u8, Hold::All).await.is_ok() {
+            while stores[node]
+                .first_drive()
+                .locate(PARTITION, DataId([id; 16]), node as u8, Hold::All)
+                .await
+                .is_ok()
+            {
                 assert!(io::now() < deadline, "node {node} still has blob {id}");
                 io::sleep(Duration::from_millis(5)).await;
             }
@@ -135,22 +139,33 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
 }
 
 #[test]
-fn a_corrupt_block_is_restored_and_its_blob_queued_for_repair() {
+fn a_corrupt_block_is_restored_and_its_shard_reported() {
     on_nodes(6, async |profile, stores, _| {
-        for (id, length, corrupt) in [(1, 2_000_000, [1, 4]), (2, 100_000, [1, 2])] {
+        for (id, length, corrupt) in [(1, 2_000_000, [1, 4]), (2, 100_000, [2, 1])] {
             let payload = pattern(length);
             let blob = write(profile, &stores, id, &payload, true).await;
             let nodes = &stores[..blob.profile.shards()];
             assert!(read(nodes, blob, 0..u64::MAX).await.expect("read") == payload);
-            assert!(!stores[0].has_damaged_blobs(), "{length} bytes");
+            assert!(stores[0].take_suspects().is_empty(), "{length} bytes");
             for index in corrupt {
                 let shard = if length > SMALL_BLOB_BYTES { index as u8 } else { 0 };
-                let located = nodes[index].locate(PARTITION, blob.data_id, shard, Hold::All).await;
-                flip(&nodes[index], 0, &located.expect("there").locations[0], 70_000).await;
+                let located =
+                    nodes[index].first_drive().locate(PARTITION, blob.data_id, shard, Hold::All).await;
+                flip(&nodes[index].first_drive(), 0, &located.expect("there").locations[0], 70_000).await;
             }
             assert!(read(nodes, blob, 0..u64::MAX).await.expect("read") == payload);
-            assert_eq!(stores[0].damaged().into_iter().collect::<Vec<_>>(), [blob.data_id]);
-            stores[0].forget_damaged(blob.data_id);
+            let suspects = stores[0].take_suspects();
+            assert!(
+                suspects.iter().any(|suspect| suspect.drive == nodes[corrupt[0]].first_drive().id()),
+                "{length} bytes"
+            );
+            for suspect in suspects {
+                assert_eq!(suspect.data_id, blob.data_id);
+                assert!(
+                    corrupt.iter().any(|index| nodes[*index].first_drive().id() == suspect.drive),
+                    "{suspect:?}"
+                );
+            }
         }
     });
 }
@@ -162,16 +177,17 @@ fn lost_blocks_are_not_reconstructed_from_corrupt_ones() {
         let blob = write(profile, &stores, 1, &payload, true).await;
         for corrupt in [1, 4] {
             let located = stores[corrupt]
+                .first_drive()
                 .locate(PARTITION, blob.data_id, corrupt as u8, Hold::All)
                 .await
                 .expect("there");
-            flip(&stores[corrupt], 0, &located.locations[0], 70_000).await;
+            flip(&stores[corrupt].first_drive(), 0, &located.locations[0], 70_000).await;
             let left = [std::slice::from_ref(&empty), &stores[1..]].concat();
             assert!(
                 read(&left, blob, 0..u64::MAX).await.expect("read") == payload,
                 "shard {corrupt} is corrupt"
             );
-            flip(&stores[corrupt], 0, &located.locations[0], 70_000).await;
+            flip(&stores[corrupt].first_drive(), 0, &located.locations[0], 70_000).await;
         }
     });
 }
@@ -179,24 +195,26 @@ fn lost_blocks_are_not_reconstructed_from_corrupt_ones() {
 #[test]
 fn a_shard_is_rebuilt_from_intact_blocks_only() {
     on_nodes(6, async |profile, stores, empty| {
-        let limiter = RateLimiter::new(Arc::new(u64::MAX.into()), 1);
         for (id, length, lost, corrupt) in [(1, 2_000_000, 1, 2), (2, 100_000, 2, 0)] {
             let payload = pattern(length);
             let blob = write(profile, &stores, id, &payload, true).await;
             let mut nodes = stores[..blob.profile.shards()].to_vec();
             let shard = if length > SMALL_BLOB_BYTES { corrupt as u8 } else { 0 };
-            let located = nodes[corrupt].locate(PARTITION, blob.data_id, shard, Hold::All).await;
-            flip(&nodes[corrupt], 0, &located.expect("there").locations[0], 70_000).await;
+            let located =
+                nodes[corrupt].first_drive().locate(PARTITION, blob.data_id, shard, Hold::All).await;
+            flip(&nodes[corrupt].first_drive(), 0, &located.expect("there").locations[0], 70_000).await;
             nodes[lost] = empty.clone();
-            let from: Vec<Node> = nodes.iter().cloned().map(Node::from).collect();
-            drop(rebuild_shard(&empty, &from, blob, lost as u8, &limiter).await.expect("rebuilt"));
+            let mut shards = holders(&nodes);
+            shards[lost] =
+                rebuild(&empty, &shards, blob, lost as u8, &empty.first_drive()).await.expect("rebuilt").0;
             // The new shard is needed: as many others as possible are missing.
             let needed = usize::from(blob.profile.k);
             let sound = (0..nodes.len()).filter(|place| ![lost, corrupt].contains(place));
             for place in sound.collect::<Vec<_>>().into_iter().skip(needed - 1) {
-                nodes[place] = empty.clone();
+                shards[place] = empty.clone().into();
             }
-            assert!(read(&nodes, blob, 0..u64::MAX).await.expect("read") == payload, "{length} bytes");
+            let found = read_to_vec(&stores[0], &shards, blob, None, 0..u64::MAX, usize::MAX).await;
+            assert!(found.expect("read") == payload, "{length} bytes");
         }
     });
 }

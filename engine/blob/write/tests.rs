@@ -6,15 +6,23 @@ use super::*;
 use crate::blob::read::read_to_vec;
 use crate::frame::frame;
 use crate::limits::{BLOCK_TRAILER_BYTES, EXTENT_BLOCKS, SPACE_BUDGET_BYTES};
-use crate::shard::harness::{fill, keep, on_one_core, pattern, reader, write};
+use crate::shard::harness::{fill, keep, on_one_core, pattern, place, reader, write};
 use crate::shard::{Hold, LocatedShard};
 
 const LIMIT: usize = 1 << 30;
 
 fn writer(bytes: &ByteStore, id: u8, size: Option<u64>, plan: Plan) -> Box<BlobWriter> {
     let data_id = DataId([id; 16]);
-    BlobWriter::new(bytes, Placement::local(bytes), &bytes.budget().holder(), 7, data_id, size, plan)
-        .expect("writer")
+    BlobWriter::new(
+        bytes,
+        Placement::local(&bytes.first_drive()),
+        &bytes.budget().holder(),
+        7,
+        data_id,
+        size,
+        plan,
+    )
+    .expect("writer")
 }
 
 #[test]
@@ -33,7 +41,7 @@ fn small_blobs_are_returned_framed_and_are_stored_with_their_commit() {
                 assert_eq!(small.framed[..], frame(&payload, DataId([id; 16]), 0));
                 assert_eq!((small.header.partition, small.header.payload_bytes), (7, len as u64));
                 let memory = small.framed.capacity();
-                bytes.store(small).await.expect("stored");
+                bytes.first_drive().store(small).await.expect("stored");
                 // Regression: the memory left the budget before the blob was stored, so a slow disk made it unbounded.
                 assert_eq!(BODY_BUDGET_BYTES - bytes.budget_free(), memory);
                 drop(held);
@@ -99,7 +107,7 @@ fn a_body_reserves_an_extent_with_its_first_block_and_gives_back_what_it_has_wri
             let size = Some(SMALL_BLOB_BYTES as u64 + id);
             BlobWriter::new(
                 &bytes,
-                Placement::local(&bytes),
+                Placement::local(&bytes.first_drive()),
                 &holder,
                 7,
                 DataId([9; 16]),
@@ -141,7 +149,7 @@ fn extents_are_no_longer_than_what_came_before_while_much_space_is_reserved() {
         let payload = pattern(11_000_000);
         let (finished, _) = write(&bytes, 7, 2, &payload, false).await;
         let blob = keep(finished).await;
-        let located = bytes.locate(7, blob.data_id, 0, Hold::All).await.expect("there");
+        let located = bytes.first_drive().locate(7, blob.data_id, 0, Hold::All).await.expect("there");
         let lengths: Vec<u32> = located.locations.iter().map(|location| location.length >> 20).collect();
         assert_eq!(lengths, [1, 2, 4, 3]);
         for from in (0..payload.len()).step_by(700_000) {
@@ -158,7 +166,8 @@ fn extents_are_no_longer_than_what_came_before_while_much_space_is_reserved() {
 fn a_blob_of_unknown_size_takes_no_more_space_than_one_of_known_size() {
     on_one_core(|bytes| async move {
         let _finished = write(&bytes, 7, 1, &pattern(300_000), false).await;
-        let located = bytes.locate(7, DataId([1; 16]), 0, Hold::Extents).await.expect("located");
+        let located =
+            bytes.first_drive().locate(7, DataId([1; 16]), 0, Hold::Extents).await.expect("located");
         assert_eq!(u64::from(located.locations[0].length), framed_len(300_000));
         let taken = bytes.home().segments().stats().extent_live_bytes;
         assert_eq!(taken, io::align_up(framed_len(300_000)));
@@ -204,7 +213,7 @@ fn an_abandoned_blob_releases_everything() {
                     "another blob must not get the space while writes to it are in flight"
                 );
                 assert_eq!(settled(&bytes).await, 0);
-                let located = bytes.locate(7, DataId([1; 16]), 0, Hold::Extents).await;
+                let located = bytes.first_drive().locate(7, DataId([1; 16]), 0, Hold::Extents).await;
                 assert_eq!(located.unwrap_err(), Error::NotFound);
                 writes
             };
@@ -235,7 +244,10 @@ fn a_blob_whose_writer_is_dropped_while_it_finishes_is_deleted_again() {
             waited += 1;
             assert!(waited < 2000, "the blob is still there");
         }
-        assert_eq!(bytes.locate(7, DataId([1; 16]), 0, Hold::Extents).await.unwrap_err(), Error::NotFound);
+        assert_eq!(
+            bytes.first_drive().locate(7, DataId([1; 16]), 0, Hold::Extents).await.unwrap_err(),
+            Error::NotFound
+        );
     });
 }
 
@@ -324,10 +336,9 @@ fn a_writer_that_was_interrupted_takes_no_more_bytes() {
 #[test]
 fn a_profile_needs_as_many_nodes_as_it_has_shards() {
     on_one_core(|bytes| async move {
-        let place =
-            |k, m, nodes: usize| Placement::over(Profile { k, m }, &vec![bytes.clone(); nodes]).is_ok();
-        assert!(place(2, 1, 3) && place(1, 0, 1));
-        assert!(!place(2, 1, 2) && !place(2, 1, 4) && !place(0, 1, 1));
+        let fits = |k, m, nodes: usize| place(Profile { k, m }, &vec![bytes.clone(); nodes]).is_ok();
+        assert!(fits(2, 1, 3) && fits(1, 0, 1));
+        assert!(!fits(2, 1, 2) && !fits(2, 1, 4) && !fits(0, 1, 1));
     });
 }
 
@@ -513,7 +524,9 @@ fn a_failed_sync_fails_every_unsynced_blob_and_no_other() {
         let payload = pattern(3 << 20);
         let _finished = write(&bytes, 7, 1, &payload, true).await;
         let segment = |located: &LocatedShard| located.locations[0].segment;
-        let poisoned = segment(&bytes.locate(7, DataId([1; 16]), 0, Hold::Extents).await.expect("published"));
+        let poisoned = segment(
+            &bytes.first_drive().locate(7, DataId([1; 16]), 0, Hold::Extents).await.expect("published"),
+        );
         let mut writers = Vec::new();
         for id in 2..=4 {
             let size = Some(payload.len() as u64);
@@ -531,14 +544,15 @@ fn a_failed_sync_fails_every_unsynced_blob_and_no_other() {
         }
         // Their publish records may have been written all the same: then they are deleted again.
         for id in 2..=4 {
-            let found = bytes.locate(7, DataId([id; 16]), 0, Hold::Extents).await;
+            let found = bytes.first_drive().locate(7, DataId([id; 16]), 0, Hold::Extents).await;
             assert_eq!(found.err(), Some(Error::NotFound));
         }
-        assert!(!bytes.home().segments().may_hold_orphans());
+        assert_eq!(bytes.first_drive().disk().orphan_events(), 0);
         // Published blobs stay, and new blobs go to another segment.
         let _finished = write(&bytes, 7, 5, &payload, true).await;
         for id in [1, 5] {
-            let located = bytes.locate(7, DataId([id; 16]), 0, Hold::Extents).await.expect("published");
+            let located =
+                bytes.first_drive().locate(7, DataId([id; 16]), 0, Hold::Extents).await.expect("published");
             assert_eq!(segment(&located) == poisoned, id == 1);
         }
         assert_eq!(

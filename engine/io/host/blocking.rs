@@ -3,9 +3,16 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 type Call = Box<dyn FnOnce() + Send>;
+
+/// A pool grows if calls wait this long while no thread takes any.
+const STUCK_AFTER: Duration = Duration::from_millis(250);
+/// The size to which a pool can grow.
+const MAX_THREADS: usize = 512;
 
 /// The threads for rare calls.
 static RARE: ThreadPool = ThreadPool { name: "blocking", threads: 2, calls: OnceLock::new() };
@@ -35,11 +42,9 @@ impl ThreadPool {
             return Ok(calls);
         }
         let (sender, receiver) = flume::unbounded::<Call>();
-        for number in 0..self.threads {
-            let receiver = receiver.clone();
-            let body = move || receiver.iter().for_each(|call| call());
-            std::thread::Builder::new().name(format!("{}-{number}", self.name)).spawn(body)?;
-        }
+        let workers = Workers { name: self.name, calls: receiver, taken: Arc::default(), count: 0 }
+            .add(self.threads)?;
+        std::thread::Builder::new().name(format!("{}-pool", self.name)).spawn(move || workers.supervise())?;
         // If two threads get here at the same time, one set of worker threads ends together with its sender.
         Ok(self.calls.get_or_init(|| sender))
     }
@@ -57,6 +62,48 @@ impl ThreadPool {
         let gone = || io::Error::other("the thread pool for blocking calls has stopped");
         self.start()?.send(Box::new(call)).map_err(|_| gone())?;
         result.recv_async().await.map_err(|_| gone())?
+    }
+}
+
+/// The threads of a pool.
+struct Workers {
+    name: &'static str,
+    calls: flume::Receiver<Call>,
+    /// The number of calls that the threads have taken from the queue.
+    taken: Arc<AtomicU64>,
+    count: usize,
+}
+
+impl Workers {
+    fn add(mut self, threads: usize) -> io::Result<Workers> {
+        for _ in 0..threads {
+            let (calls, taken) = (self.calls.clone(), self.taken.clone());
+            let body = move || {
+                for call in calls.iter() {
+                    taken.fetch_add(1, Ordering::Relaxed);
+                    call();
+                }
+            };
+            std::thread::Builder::new().name(format!("{}-{}", self.name, self.count)).spawn(body)?;
+            self.count += 1;
+        }
+        Ok(self)
+    }
+
+    /// Adds threads whenever all are stuck, so that calls to a hung drive do not block those to other drives.
+    fn supervise(mut self) {
+        let mut stuck_at = None;
+        while self.count < MAX_THREADS && !self.calls.is_disconnected() {
+            std::thread::park_timeout(STUCK_AFTER);
+            let waiting_at = (!self.calls.is_empty()).then(|| self.taken.load(Ordering::Relaxed));
+            if std::mem::replace(&mut stuck_at, waiting_at) == waiting_at && waiting_at.is_some() {
+                let more = self.calls.len().clamp(2, 32).min(MAX_THREADS - self.count);
+                match self.add(more) {
+                    Ok(workers) => self = workers,
+                    Err(error) => return tracing::error!(%error, "cannot add threads for file operations"),
+                }
+            }
+        }
     }
 }
 
@@ -103,5 +150,22 @@ mod tests {
         });
         cores.expect("started").join().expect("ended");
         assert_eq!(cpus.recv().expect("sent"), sched_getaffinity(None).expect("known").count());
+    }
+
+    /// Otherwise the calls to one hung drive would block those to all other drives.
+    #[test]
+    fn a_pool_whose_threads_are_all_stuck_grows() {
+        static POOL: ThreadPool = ThreadPool { name: "stuck", threads: 2, calls: OnceLock::new() };
+        let (release, released) = flume::unbounded::<()>();
+        let (done, finished) = flume::unbounded();
+        let calls = POOL.start().expect("started");
+        // More than one round of growth adds.
+        for _ in 0..40 {
+            let released = released.clone();
+            calls.send(Box::new(move || released.iter().for_each(drop))).expect("queued");
+        }
+        calls.send(Box::new(move || done.send(()).expect("waited for"))).expect("queued");
+        finished.recv_timeout(Duration::from_secs(60)).expect("the last call runs");
+        drop(release);
     }
 }

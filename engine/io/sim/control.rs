@@ -107,6 +107,56 @@ pub fn replace_disk(disk: NodeId, disk_bytes: u64) {
     });
 }
 
+/// How an additional disk is attached to its machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attachment {
+    /// It works.
+    Mounted,
+    /// Its mount point is empty, but files that are open go on working.
+    Unmounted,
+    /// Its mount point is empty, and every operation on an open file fails.
+    Unplugged,
+}
+
+/// Mounts, unmounts or unplugs an additional disk. It keeps its contents.
+pub fn attach(disk: NodeId, attachment: Attachment) {
+    with(|world| {
+        world.nodes[disk].is_unmounted = attachment != Attachment::Mounted;
+        world.nodes[disk].is_dead = attachment == Attachment::Unplugged;
+        world.trace(|| format!("disk {disk} is {attachment:?}"));
+    });
+}
+
+/// Durably writes whole pages to the start of a file, at once and without faults.
+///
+/// # Errors
+/// The disk is full.
+pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()> {
+    with(|World { nodes, random, now, .. }| {
+        let (disk, directory) = (&mut nodes[disk].disk, path.parent().unwrap_or(path));
+        disk.make_directory(directory);
+        let file = disk.open(path, disk.find(path).is_none(), *now)?;
+        let write = disk.begin_write(file, 0, pages.into())?;
+        disk.end_write(write, false, random);
+        disk.sync(file, disk.writes());
+        disk.close(file);
+        disk.sync_directory(directory, usize::MAX)
+    })
+}
+
+/// Durably removes the files whose paths match `filter`. Files that are open go on working.
+pub fn remove_files(disk: NodeId, mut filter: impl FnMut(&Path) -> bool) {
+    with(|world| {
+        for (path, _) in world.nodes[disk].disk.files().into_iter().filter(|(path, _)| filter(path)) {
+            world.trace(|| format!("disk {disk} loses {}", path.display()));
+            let (disk, directory) = (&mut world.nodes[disk].disk, path.parent().unwrap_or(&path));
+            disk.remove(&path)
+                .and_then(|()| disk.sync_directory(directory, usize::MAX))
+                .expect("it was listed");
+        }
+    });
+}
+
 /// A block-level snapshot of a disk. Writes that were not synced are still not durable in it.
 #[derive(Clone)]
 pub struct DiskImage(Disk);
@@ -434,6 +484,11 @@ pub fn reach(name: &'static str) {
             waiter.send(());
         }
     });
+}
+
+/// Returns how often a marked state was reached.
+pub fn reach_count(name: &str) -> u64 {
+    with(|world| world.reached.get(name).copied().unwrap_or(0))
 }
 
 /// Waits until a process reaches this state.

@@ -51,6 +51,10 @@ pub enum Fault {
     WrongDirectory,
     /// A node joins, is lost permanently, or is replaced.
     Membership,
+    /// A drive is unmounted, loses files, is replaced or is added.
+    Drive,
+    /// An operator drains or removes a node or a drive, changes a setting, or takes down what the cluster says it can lose.
+    Operator,
 }
 
 impl Fault {
@@ -58,7 +62,7 @@ impl Fault {
     pub const SINGLE_NODE: &[Fault] = Fault::ALL.split_at(18).0;
 
     /// All faults.
-    pub const ALL: [Fault; 23] = [
+    pub const ALL: [Fault; 25] = [
         Fault::Crash,
         Fault::CrashInRecovery,
         Fault::Pause,
@@ -82,6 +86,8 @@ impl Fault {
         Fault::Delay,
         Fault::WrongDirectory,
         Fault::Membership,
+        Fault::Drive,
+        Fault::Operator,
     ];
 
     /// Returns the name used in summaries.
@@ -110,6 +116,8 @@ impl Fault {
             Fault::Delay => "delay",
             Fault::WrongDirectory => "wrong-directory",
             Fault::Membership => "membership",
+            Fault::Drive => "drive",
+            Fault::Operator => "operator",
         }
     }
 

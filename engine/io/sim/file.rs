@@ -42,23 +42,27 @@ fn disk<'a>(world: &'a mut World, path: &Path) -> io::Result<&'a mut Disk> {
     Ok(&mut world.nodes[node].disk)
 }
 
+fn disk_of(path: &Path) -> io::Result<NodeId> {
+    with(|world| disk_id(world, path))
+}
+
 fn eio() -> io::Error {
     io::Error::from_raw_os_error(EIO)
 }
 
-/// Applies `change` to the disk of `path` after the latency of an operation on `bytes` bytes, unless the process stops
+/// Applies `change` to a disk after the latency of an operation on `bytes` bytes, unless the process stops
 /// first.
 async fn operate<T: 'static>(
-    path: &Path,
+    node: NodeId,
     bytes: usize,
     change: impl FnOnce(&mut World, NodeId) -> io::Result<T> + 'static,
 ) -> io::Result<T> {
-    operate_for(path, |_, _| Duration::ZERO, bytes, change).await
+    operate_for(node, |_, _| Duration::ZERO, bytes, change).await
 }
 
 /// Like [`operate`], with additional latency.
 async fn operate_for<T: 'static>(
-    path: &Path,
+    node: NodeId,
     extra_latency: impl FnOnce(&mut World, NodeId) -> Duration,
     bytes: usize,
     change: impl FnOnce(&mut World, NodeId) -> io::Result<T> + 'static,
@@ -66,7 +70,6 @@ async fn operate_for<T: 'static>(
     let (sender, receiver) = oneshot();
     with(|world| {
         let process = current().0;
-        let node = disk_id(world, path)?;
         let mut latency = world.delay(LATENCY[0], LATENCY[1]);
         latency += latency.mul_f64(bytes as f64 / BYTES_PER_LATENCY as f64) + extra_latency(world, node);
         if world.random.chance(world.nodes[node].rates.late) {
@@ -85,8 +88,7 @@ async fn operate_for<T: 'static>(
             }
         };
         world.after(latency, Event::Run(Box::new(run)));
-        Ok::<_, io::Error>(())
-    })?;
+    });
     receiver.await.unwrap_or_else(|_| Err(eio()))
 }
 
@@ -95,7 +97,7 @@ impl File {
         let path: Rc<Path> = path.into();
         let process = current().0;
         let opened = path.clone();
-        let (node, file) = operate(&path, 0, move |world, node| {
+        let (node, file) = operate(disk_of(&path)?, 0, move |world, node| {
             if create {
                 may_fail_to_write(world, node, &opened)?;
             }
@@ -104,6 +106,11 @@ impl File {
         })
         .await?;
         Ok(File { node, process, file, path })
+    }
+
+    /// The disk on which the file was opened, even if that has been unmounted since.
+    fn disk(&self) -> io::Result<NodeId> {
+        disk_of(&self.path).map(|_| self.node)
     }
 
     /// Opens an existing file for reading and writing.
@@ -120,7 +127,7 @@ impl File {
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         let (file, path) = (self.file, self.path.clone());
-        operate(&self.path, len, move |world, node| {
+        operate(self.disk()?, len, move |world, node| {
             may_flip_bit(world, node, file, &path, pos, len);
             may_fail_to_read(world, node, file, &path, pos, len)?;
             let mut buf = Buf::with_capacity(len);
@@ -137,15 +144,16 @@ impl File {
         let (file, path) = (self.file, self.path.clone());
         let bytes: Rc<[u8]> = Rc::from(&buf[..]);
         let length = bytes.len();
+        let node = self.disk()?;
         let number = with(|world| {
             world.hash_bytes(&bytes);
             world.trace(|| format!("write {} at {pos}, {length} bytes", path.display()));
-            disk(world, &path)?.begin_write(file, pos, bytes).inspect_err(|_| {
+            world.nodes[node].disk.begin_write(file, pos, bytes).inspect_err(|_| {
                 let path = path.clone();
                 world.fault(Fault::NoSpace, || format!("write of {}", path.display()));
             })
         })?;
-        operate(&self.path, length, move |world, node| {
+        operate(self.disk()?, length, move |world, node| {
             if let Err(error) = may_fail_to_write(world, node, &path) {
                 let World { nodes, random, .. } = world;
                 nodes[node].disk.end_write(number, true, random);
@@ -172,12 +180,12 @@ impl File {
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
         let (file, path) = (self.file, self.path.clone());
-        let upto = with(|world| Ok::<_, io::Error>(disk(world, &path)?.writes()))?;
+        let upto = self.disk().map(|node| with(|world| world.nodes[node].disk.writes()))?;
         let extra = |world: &mut World, node: NodeId| {
             let longest = world.nodes[node].rates.sync_us;
             world.delay(Duration::ZERO, Duration::from_micros(longest.into()))
         };
-        operate_for(&self.path, extra, 0, move |world, node| {
+        operate_for(self.disk()?, extra, 0, move |world, node| {
             world.trace(|| format!("sync {}", path.display()));
             may_fail_to_sync(world, node, &path).inspect_err(|_| {
                 let World { nodes, random, .. } = &mut *world;
@@ -192,7 +200,7 @@ impl File {
     /// Reserves space for `len` bytes from `pos` on, and extends the file if necessary.
     pub async fn allocate(&self, pos: u64, len: u64) -> io::Result<()> {
         let (file, path) = (self.file, self.path.clone());
-        operate(&self.path, 0, move |world, node| {
+        operate(self.disk()?, 0, move |world, node| {
             may_fail_to_write(world, node, &path)?;
             let reserved = world.nodes[node].disk.allocate(file, pos, len);
             if reserved.is_err() {
@@ -206,7 +214,7 @@ impl File {
     /// Returns the space of a range to the file system. The range reads as zeros afterwards.
     pub async fn punch_hole(&self, pos: u64, len: u64) -> io::Result<()> {
         let (file, path) = (self.file, self.path.clone());
-        operate(&self.path, 0, move |world, node| {
+        operate(self.disk()?, 0, move |world, node| {
             may_fail_to_write(world, node, &path)?;
             world.trace(|| format!("punch {} at {pos}, {len} bytes", path.display()));
             let World { nodes, random, .. } = world;
@@ -219,7 +227,7 @@ impl File {
     /// Truncates or extends the file to `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         let (file, path) = (self.file, self.path.clone());
-        operate(&self.path, 0, move |world, node| {
+        operate(self.disk()?, 0, move |world, node| {
             may_fail_to_write(world, node, &path)?;
             world.nodes[node].disk.truncate(file, len);
             Ok(())
@@ -229,7 +237,7 @@ impl File {
 
     /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
-        with(|world| Ok(disk(world, &self.path)?.length(self.file)))
+        self.disk().map(|node| with(|world| world.nodes[node].disk.length(self.file)))
     }
 
     /// Closes the file. Dropping it closes it too, but reports no errors.
@@ -275,10 +283,17 @@ fn may_fail_to_read(
         }
         return Err(eio());
     }
-    if world.nodes[node].disk.is_bad(file, pos, len) { Err(eio()) } else { Ok(()) }
+    if world.nodes[node].is_dead || world.nodes[node].disk.is_bad(file, pos, len) {
+        Err(eio())
+    } else {
+        Ok(())
+    }
 }
 
 fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result<()> {
+    if world.nodes[node].is_dead {
+        return Err(eio());
+    }
     let (until, writable) = world.nodes[node].read_only;
     if until > world.now && writable.is_none_or(|directory| !path.starts_with(directory)) {
         world.fault(Fault::ReadOnlyDisk, || format!("node {node}: {}", path.display()));
@@ -294,6 +309,9 @@ fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result
 fn may_fail_to_sync(world: &mut World, node: NodeId, path: &Path) -> io::Result<()> {
     let FaultRates { sync_error, sync_errors_in, .. } = world.nodes[node].rates;
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    if world.nodes[node].is_dead {
+        return Err(eio());
+    }
     if world.random.chance(sync_error) && name.starts_with(sync_errors_in) {
         world.fault(Fault::SyncError, || format!("{}", path.display()));
         return Err(eio());
@@ -305,8 +323,7 @@ fn may_fail_to_sync(world: &mut World, node: NodeId, path: &Path) -> io::Result<
 pub async fn sync_dir(path: &Path) -> io::Result<()> {
     let path = path.to_owned();
     let changes = with(|world| Ok::<_, io::Error>(disk(world, &path)?.pending_changes(&path)))?;
-    let directory = path.clone();
-    operate(&directory, 0, move |world, node| {
+    operate(disk_of(&path)?, 0, move |world, node| {
         may_fail_to_sync(world, node, &path)?;
         world.nodes[node].disk.sync_directory(&path, changes)
     })
@@ -316,8 +333,7 @@ pub async fn sync_dir(path: &Path) -> io::Result<()> {
 /// Renames a file within one file system, replacing the target.
 pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
     let (from, to) = (from.to_owned(), to.to_owned());
-    let on = from.clone();
-    operate(&on, 0, move |world, node| {
+    operate(disk_of(&from)?, 0, move |world, node| {
         may_fail_to_write(world, node, &from)?;
         world.trace(|| format!("rename {} to {}", from.display(), to.display()));
         world.nodes[node].disk.rename(&from, &to)
@@ -328,8 +344,7 @@ pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// Removes a file.
 pub async fn remove_file(path: &Path) -> io::Result<()> {
     let path = path.to_owned();
-    let on = path.clone();
-    operate(&on, 0, move |world, node| {
+    operate(disk_of(&path)?, 0, move |world, node| {
         may_fail_to_write(world, node, &path)?;
         world.trace(|| format!("remove {}", path.display()));
         world.nodes[node].disk.remove(&path)

@@ -50,8 +50,10 @@ pub enum Event {
 /// A simulated machine, or an additional disk mounted on a machine.
 pub struct Node {
     pub disk: Disk,
-    /// Additional disks, by mount point.
+    /// Additional disks, with their mount points.
     pub mounts: Vec<(PathBuf, NodeId)>,
+    /// This disk is not mounted: its paths lead to the machine's own disk.
+    pub is_unmounted: bool,
     /// The process that currently runs on it.
     pub process: Option<ProcessId>,
     /// Its tasks do not run before this time.
@@ -70,6 +72,8 @@ pub struct Node {
     pub hung_until: u64,
     /// Its disk is read-only until this time, except for this directory.
     pub read_only: (u64, Option<&'static str>),
+    /// Every read, write and sync of its disk fails.
+    pub is_dead: bool,
     /// The tasks that wait for its next message to another machine.
     pub awaits_send: Vec<OneshotSender<()>>,
     /// It has no power.
@@ -82,6 +86,7 @@ impl Node {
         Node {
             disk: Disk::new(disk_bytes),
             mounts: Vec::new(),
+            is_unmounted: false,
             process: None,
             paused_until: 0,
             stalled: (0, 0),
@@ -91,6 +96,7 @@ impl Node {
             slow_until: 0,
             hung_until: 0,
             read_only: (0, None),
+            is_dead: false,
             awaits_send: Vec::new(),
             is_off: false,
         }
@@ -235,7 +241,7 @@ impl World {
     /// Returns the disk that holds `path` on a machine.
     pub fn disk_at(&self, node: NodeId, path: &Path) -> NodeId {
         let mounted = self.nodes[node].mounts.iter().find(|(mount, _)| path.starts_with(mount));
-        mounted.map_or(node, |(_, disk)| *disk)
+        mounted.map(|(_, disk)| *disk).filter(|disk| !self.nodes[*disk].is_unmounted).unwrap_or(node)
     }
 
     /// Returns all disks of a machine, the root disk first.

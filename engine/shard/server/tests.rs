@@ -14,27 +14,33 @@ use crate::hash::Plan;
 use crate::io::{DiskFault, JoinHandle, Listener, Stream, sleep, spawn, timeout};
 use crate::limits::{BODY_BUDGET_BYTES, PEER_TIMEOUT};
 use crate::shard::harness::{directory, fill, keep, on_one_core, pattern, start};
-use crate::shard::{BlobRef, Node, Placement, RemoteNode, mesh_inits};
+use crate::shard::{BlobRef, Drive, Holder, Placement, RemoteDrive};
 use crate::transport::link::Link;
 use crate::transport::link_pool::Links;
 
-/// Connects a peer whose channels are handled by `serve`. Returns it as a node, and both ends of its link.
-async fn peer(serve: impl Fn(Channel) + 'static) -> (Node, Link, Link) {
+/// The drive of the node under test, which also plays the peer.
+const DRIVE: DriveId = DriveId::FIRST;
+
+/// Connects a peer whose channels are handled by `serve`. Returns its drive, and both ends of its link.
+async fn peer(serve: impl Fn(Channel) + 'static) -> (Drive, Link, Link) {
     let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("listen");
     let links = Links::none();
-    links.adopt(2, Stream::connect(listener.local_addr().expect("address")).await.expect("connected"));
+    links.adopt(
+        DRIVE.node(),
+        Stream::connect(listener.local_addr().expect("address")).await.expect("connected"),
+    );
     let there = Link::start(listener.accept().await.expect("accepted"), serve);
-    let here = links.link(2).expect("linked");
-    (Node::Remote(RemoteNode::new(2, links)), here, there)
+    let here = links.link(DRIVE.node()).expect("linked");
+    (Drive::Remote(RemoteDrive::new(DRIVE, links)), here, there)
 }
 
 async fn write_blob(
     bytes: &ByteStore,
-    nodes: &[Node],
+    nodes: &[Drive],
     id: u8,
     payload: &[u8],
 ) -> Result<crate::blob::write::Finished> {
-    let placement = Placement::over(Profile::for_nodes(nodes.len()), nodes)?;
+    let placement = Placement::over(bytes, Profile::for_nodes(nodes.len()), nodes.iter().cloned())?;
     let (holder, size) = (bytes.budget().holder(), Some(payload.len() as u64));
     let mut writer = BlobWriter::new(bytes, placement, &holder, 7, DataId([id; 16]), size, Plan::default())?;
     fill(&mut writer, payload, usize::MAX).await?;
@@ -74,7 +80,12 @@ impl Fuzzer {
     fn request(&self) -> Vec<Message> {
         let id = vec![self.below(6) as u8; self.near(16).min(99) as usize];
         let (small, shard) = (|valid| self.near(valid) as u32, self.below(2));
-        let named = BlobIds { partition: small(7), ids: vec![id.clone()], shard: small(shard) };
+        let named = BlobIds {
+            partition: small(7),
+            ids: vec![id.clone()],
+            shard: small(shard),
+            drive: small(DRIVE.0.into()),
+        };
         let header = |k, size| Blob {
             data_id: id.clone(),
             partition: small(7),
@@ -84,13 +95,15 @@ impl Fuzzer {
             blocks: small(block_count(size)),
             payload_bytes: self.near(size),
             created_ms: self.near(1),
+            drive: small(DRIVE.0.into()),
         };
         let size = self.below(SMALL_BLOB_BYTES as u64) * self.below(8).min(1);
-        let only = match self.below(8) {
+        let only = match self.below(9) {
             0 => self.message(ShardOp::Store, &header(1, size), framed_len(size)),
             1 => self.message(ShardOp::Pin, &Shards { shards: vec![named; self.below(3) as usize] }, 0),
             2 => self.message(ShardOp::Delete, &named, 0),
             3 => self.message(ShardOp::InFlight, &named, 0),
+            8 => self.message(ShardOp::Verify, &named, 0),
             4 => {
                 let start = self.near(self.below(2));
                 self.message(
@@ -104,7 +117,8 @@ impl Fuzzer {
                 let layout = Layout { profile: Profile { k: k as u8, m: 1 }, size };
                 let len = framed_len(layout.shard_payload(shard as u8));
                 let total = (self.below(8) > 0).then(|| self.near(len));
-                let write = Write { partition: named.partition, shard: named.shard, total };
+                let write =
+                    Write { partition: named.partition, shard: named.shard, total, drive: named.drive };
                 let blocks =
                     |at| self.message(ShardOp::Blocks, &(), u64::min(len - at, 2 * BLOCK_BYTES as u64));
                 let mut messages = vec![self.message(ShardOp::Write, &write, 0)];
@@ -136,12 +150,12 @@ async fn exchange(link: Link, mut messages: Vec<Message>) -> Option<(u16, Channe
 #[test]
 fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
     let directory = directory();
-    let open = || start(0, directory.path(), mesh_inits(1).pop().expect("one"));
+    let open = || start(1, directory.path());
     crate::io::block_on(async {
         let (bytes, payload) = (open().await, pattern(300_000));
         let blob =
             keep(write_blob(&bytes, &[bytes.clone().into()], 9, &payload).await.expect("written")).await;
-        let handlers: Rc<RefCell<Vec<JoinHandle<bool>>>> = Rc::default();
+        let handlers: Rc<RefCell<Vec<JoinHandle<()>>>> = Rc::default();
         let (store, started) = (bytes.clone(), handlers.clone());
         let (_node, link, _there) =
             peer(move |channel| started.borrow_mut().push(spawn(serve(store.clone(), channel)))).await;
@@ -186,8 +200,9 @@ async fn until(condition: impl Fn() -> bool) {
     timeout(PEER_TIMEOUT, met).await.expect("the condition is met");
 }
 
-async fn read(bytes: &ByteStore, nodes: &[Node], blob: BlobRef) -> Result<Vec<u8>> {
-    read_to_vec(bytes, &nodes[..blob.profile.shards()], blob, None, 0..blob.size, usize::MAX).await
+async fn read(bytes: &ByteStore, nodes: &[Drive], blob: BlobRef) -> Result<Vec<u8>> {
+    let shards: Vec<Holder> = nodes[..blob.profile.shards()].iter().cloned().map(Holder::from).collect();
+    read_to_vec(bytes, &shards, blob, None, 0..blob.size, usize::MAX).await
 }
 
 #[test]
@@ -227,10 +242,18 @@ fn a_peer_cannot_overwrite_a_shard() {
         let blob = keep(write_blob(&bytes, &nodes, 1, b"first").await.expect("written")).await;
         let mut framed = Buf::with_capacity(1);
         framed.extend_from_slice(&frame(b"other", blob.data_id, 0));
-        let header =
-            Blob { data_id: vec![1; 16], partition: 7, k: 1, blocks: 1, payload_bytes: 5, ..Blob::default() };
+        let header = Blob {
+            data_id: vec![1; 16],
+            partition: 7,
+            k: 1,
+            blocks: 1,
+            payload_bytes: 5,
+            drive: DRIVE.0,
+            ..Blob::default()
+        };
         let response = link.call(message(ShardOp::Store, &header, framed)).await.expect("an answer");
         assert_eq!(response.kind, ShardOp::Failed as u16);
+        assert!(decode::<Failed>(&response.body).expect("an error").message.contains("stored already"));
         assert_eq!(read(&bytes, &nodes, blob).await.expect("read"), b"first");
     });
 }
@@ -251,13 +274,13 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
             kept.borrow_mut().push(channel);
         })
         .await;
-        let down = Node::Remote(RemoteNode::new(3, Links::none()));
+        let down = Drive::Remote(RemoteDrive::new(DriveId::new(3, 0), Links::none()));
         let mut blobs = Vec::new();
         for (id, payload) in [(1, pattern(50_000)), (2, pattern(300_000))] {
             let written = write_blob(&bytes, &vec![bytes.clone().into(); 3], id, &payload).await;
             blobs.push((keep(written.expect("written")).await, payload));
         }
-        let read_without = async |absent: &Node| {
+        let read_without = async |absent: &Drive| {
             for ((blob, payload), index) in blobs.iter().flat_map(|blob| [(blob, 0), (blob, 1)]) {
                 let mut nodes = vec![late.clone(); 3];
                 nodes[index] = absent.clone();
@@ -270,12 +293,47 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
 
         let disk = crate::io::DiskSpace::new("hung");
         disk.set_fault(Some(DiskFault::Hung));
-        there.report_disk(&disk);
+        there.report_drives(&crate::drives::NodeDrives::single(DRIVE.node(), 1, disk));
         until(|| link.disk_fault() == Some(DiskFault::Hung)).await;
         let (nodes, before) = ([silent, bytes.clone().into(), bytes.clone().into()], asked.get());
         read(&bytes, &nodes, blobs[1].0).await.expect("read");
         assert_eq!(asked.get(), before, "a hung disk is avoided");
         let written = timeout(PEER_TIMEOUT / 2, write_blob(&bytes, &nodes, 3, &blobs[1].1)).await;
         assert!(matches!(written, Ok(Err(Error::Busy(_)))), "a write gives up on a hung disk");
+    });
+}
+
+/// Regression: under load the last blocks were left for the shard's writer to hand back, which only a local one does.
+#[test]
+fn the_digests_cover_all_blocks_of_a_blob_whose_only_shard_goes_to_a_peer() {
+    on_one_core(async |bytes| {
+        let store = bytes.clone();
+        let (remote, _here, _there) = peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
+        let (payload, _load) = (pattern(200_000), [(); 2].map(|()| crate::io::begin_request()));
+        let digests_on = async |drive: Drive, id: u8| {
+            let placement = Placement::over(&bytes, Profile::for_nodes(1), [drive]).expect("placed");
+            let (holder, plan) = (bytes.budget().holder(), Plan { md5: true, ..Plan::default() });
+            let writer =
+                BlobWriter::new(&bytes, placement, &holder, 7, DataId([id; 16]), Some(200_000), plan);
+            let mut writer = writer.expect("begun");
+            fill(&mut writer, &payload, usize::MAX).await.expect("filled");
+            let (finished, digests) = writer.finish().await.expect("finished");
+            keep(finished).await;
+            digests
+        };
+        assert_eq!(digests_on(remote, 1).await, digests_on(bytes.clone().into(), 2).await);
+    });
+}
+
+/// Regression: the read failed with "not found", which clients got as a 500 and not as a 503.
+#[test]
+fn a_shard_on_a_missing_drive_of_a_peer_is_unavailable_and_not_lost() {
+    on_one_core(async |bytes| {
+        let store = bytes.clone();
+        let (remote, _here, _there) = peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
+        let drives = [remote];
+        let blob = keep(write_blob(&bytes, &drives, 1, &pattern(200_000)).await.expect("written")).await;
+        bytes.drive(DRIVE).expect("its drive").disk().set_missing("unmounted".to_owned());
+        assert!(matches!(read(&bytes, &drives, blob).await, Err(Error::Busy(_))));
     });
 }

@@ -10,7 +10,7 @@
 //! | 8      | 8     | channel id; the lowest bit is set if the frame's sender opened the     |
 //! |        |       | channel, and the highest bit if it is a stream                         |
 //! | 16     | 4     | length of the message's bulk; in a window update, the bytes consumed;  |
-//! |        |       | in a pong, the sender's disk state: 1 if full, plus twice its fault    |
+//! |        |       | in a pong, the fault of the disk with the sender's metadata            |
 //! | 20     | 4     | length of the part of the bulk that this frame carries                 |
 //! | 24     | 4     | CRC-32C of bytes 0..24 and of the body                                 |
 //! | 28     | …     | the body, then the part of the bulk                                    |
@@ -46,7 +46,7 @@ pub enum FrameType {
     Dropped = 4,
     /// Asks for a [`FrameType::Pong`].
     Ping = 5,
-    /// Answers a [`FrameType::Ping`].
+    /// Answers a [`FrameType::Ping`]. Its body is the status of the sender's drives.
     Pong = 6,
 }
 

@@ -34,7 +34,8 @@ use table::{Outgoing, Table};
 use task::Task;
 
 use crate::buf::Buf;
-use crate::io::{DiskFault, DiskSpace, Event, Permit, Semaphore, Stream, spawn};
+use crate::drives::{DriveStatus, NodeDrives};
+use crate::io::{DiskFault, Event, Permit, Semaphore, Stream, spawn};
 use crate::limits::{LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_CALLS, LINK_STREAMS, QUEUE_TIMEOUT};
 
 /// A message of a channel.
@@ -97,10 +98,11 @@ struct Shared {
     calls: Semaphore,
     streams: Semaphore,
     round_trip: Cell<Option<Duration>>,
-    /// The disk whose state this end reports in its pongs.
-    disk: OnceCell<Arc<DiskSpace>>,
-    /// The state of the other end's disk in its last pong.
-    peer_is_full: Cell<bool>,
+    /// The drives whose status this end reports in its pongs.
+    drives: OnceCell<Arc<NodeDrives>>,
+    /// The status of the other end's drives in its last pong; `None` before the first.
+    peer_drives: RefCell<Option<Vec<u8>>>,
+    /// The fault of the disk with the other end's metadata in its last pong.
     peer_fault: Cell<Option<DiskFault>>,
     traffic: Cell<Traffic>,
     reason: OnceCell<Rc<io::Error>>,
@@ -120,9 +122,9 @@ impl Link {
             calls: Semaphore::new(LINK_CALLS),
             streams: Semaphore::new(LINK_STREAMS),
             round_trip: Cell::new(None),
-            disk: OnceCell::new(),
+            drives: OnceCell::new(),
             peer_fault: Cell::default(),
-            peer_is_full: Cell::default(),
+            peer_drives: RefCell::default(),
             traffic: Cell::default(),
             reason: OnceCell::new(),
             broke: Event::new(),
@@ -168,19 +170,25 @@ impl Link {
         self.0.round_trip.get()
     }
 
-    /// Reports the state of this disk to the other end from now on.
-    pub fn report_disk(&self, disk: &Arc<DiskSpace>) {
-        self.0.disk.get_or_init(|| disk.clone());
+    /// Reports the status of these drives to the other end from now on.
+    pub fn report_drives(&self, drives: &Arc<NodeDrives>) {
+        self.0.drives.get_or_init(|| drives.clone());
     }
 
-    /// The fault of the other node's disk when it last answered a ping.
+    /// The fault of the disk with the other node's metadata when it last answered a ping.
     pub fn disk_fault(&self) -> Option<DiskFault> {
         self.0.peer_fault.get()
     }
 
-    /// Whether the other node's disk was full when it last answered a ping.
-    pub fn is_full(&self) -> bool {
-        self.0.peer_is_full.get()
+    /// The status of one of the other node's drives when it last answered a ping. Until it has, a drive counts as working
+    /// and unverified.
+    pub fn drive_status(&self, number: u16) -> DriveStatus {
+        self.0
+            .peer_drives
+            .borrow()
+            .as_ref()
+            .map(|report| DriveStatus::in_report(report, number))
+            .unwrap_or_default()
     }
 
     /// Returns the bytes sent and received on this link.

@@ -288,6 +288,21 @@ impl Table {
         wake(&mut self.task);
     }
 
+    /// Queues a pong with this node's disk fault and the status of its drives.
+    pub fn send_pong(&mut self, fault: u8, drives: &[u8]) {
+        let head = Head {
+            frame: FrameType::Pong,
+            opens: false,
+            last: false,
+            kind: 0,
+            channel: 0,
+            bulk: fault.into(),
+            part: 0,
+        };
+        frame::encode(&head, drives, &mut self.queue);
+        wake(&mut self.task);
+    }
+
     /// Whether the send queue is so long that the peer cannot be reading.
     pub fn is_unread(&self) -> bool {
         self.queue.len() > 2 * LINK_QUEUE_BYTES

@@ -162,10 +162,15 @@ impl<S: Fn(Channel)> Task<S> {
                 head.channel ^= 1;
                 self.read.start += HEAD_BYTES + body.len();
                 match head.frame {
-                    FrameType::Ping => table.send_control(FrameType::Pong, 0, self.disk_state()),
+                    FrameType::Ping => match self.link.drives.get() {
+                        Some(drives) => {
+                            table.send_pong(DiskFault::encode(drives.system.fault()), &drives.report())
+                        }
+                        None => table.send_pong(0, &[]),
+                    },
                     FrameType::Pong => {
-                        self.link.peer_is_full.set(head.bulk & 1 != 0);
-                        self.link.peer_fault.set(DiskFault::decode(head.bulk as u8 >> 1));
+                        body.clone_into(self.link.peer_drives.borrow_mut().get_or_insert_default());
+                        self.link.peer_fault.set(DiskFault::decode(head.bulk as u8));
                         if let Some((at, _)) = self.pinged.take() {
                             self.link.round_trip.set(Some(at.elapsed()));
                         }
@@ -215,12 +220,6 @@ impl<S: Fn(Channel)> Task<S> {
         }
         self.is_full = false;
         Poll::Ready(Ok(()))
-    }
-
-    /// The state of this node's disk, as a pong carries it.
-    fn disk_state(&self) -> usize {
-        let Some(disk) = self.link.disk.get() else { return 0 };
-        usize::from(disk.is_full()) | usize::from(DiskFault::encode(disk.fault())) << 1
     }
 
     fn count(&self, more: Traffic) {

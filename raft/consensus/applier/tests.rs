@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
 
+use engine::io::DiskSpace;
+
 use super::*;
 use crate::consensus::proposal::Proposal;
 use crate::consensus::types::{Membership, log_id};
@@ -13,18 +15,8 @@ use crate::state::kv::MemoryKv;
 fn thread<K: Kv>(kv: K, applied: AppliedState) -> ApplyThread<K> {
     let (applier, stats) = (apply::Applier::new(), Arc::default());
     let (feeds, progress) = (vec![mailbox(1).0], Arc::new(Progress::new(1)));
-    ApplyThread {
-        node: 1,
-        kv: Arc::new(kv),
-        disk: DiskSpace::new(""),
-        feeds,
-        progress,
-        applied,
-        applier,
-        stats,
-        nodes: 0,
-        degraded: 0,
-    }
+    let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
+    ApplyThread { drives, kv: Arc::new(kv), feeds, progress, applied, applier, stats }
 }
 
 /// A store that asserts that each write was announced to the cores, and simulates a write by apply during a sync.
@@ -81,18 +73,9 @@ fn changes_are_announced_before_the_store_shows_them() {
     let kv = Arc::new(Observed { kv, progress: shared, written_meanwhile: None });
     let (feed, mut updates) = mailbox(1);
     let (applier, applied, stats) = (apply::Applier::new(), AppliedState::default(), Arc::default());
-    let mut thread = ApplyThread {
-        node: 1,
-        kv: kv.clone(),
-        disk: DiskSpace::new(""),
-        feeds: vec![feed],
-        progress,
-        applied,
-        applier,
-        stats,
-        nodes: 0,
-        degraded: 0,
-    };
+    let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
+    let mut thread =
+        ApplyThread { drives, kv: kv.clone(), feeds: vec![feed], progress, applied, applier, stats };
     let create =
         CreateBucket { name: "bucket".to_owned(), owner: "owner".to_owned(), ..CreateBucket::default() };
     let command = Command::new([1; 16], CommandKind::CreateBucket(create));
@@ -147,8 +130,19 @@ fn a_truncated_or_later_version_applied_state_is_refused() {
     for len in 0..row.len() {
         assert!(AppliedState::from_row(&row[..len]).is_err(), "cut at {len}");
     }
-    assert!(AppliedState::from_row(&[&[3], &row[1..]].concat()).is_err());
+    assert!(AppliedState::from_row(&[&[4], &row[1..]].concat()).is_err());
     assert!(AppliedState::from_row(&[&row[..], &[0]].concat()).is_err());
 }
 
-const GOLDEN: &str = "0201030000000000000001000000000000000900000000000000010100000000000000010000000000000000000000000000000100000001000000010000000000000001000000010000000000000003000000613a31";
+/// Its blobs are in no placement index, so the inventory would delete them all as orphans.
+#[test]
+fn a_store_of_an_earlier_layout_is_refused_with_advice() {
+    for version in [1, 2] {
+        let (kv, mut batch) = (MemoryKv::new(), Batch::default());
+        batch.put(APPLIED, [&[version], &hex::decode(GOLDEN).expect("hex")[1..]].concat());
+        kv.write(batch).expect("writes");
+        assert_eq!(AppliedState::read(&kv.snapshot()), Err(crate::Error::Refused(OLD_LAYOUT.to_owned())));
+    }
+}
+
+const GOLDEN: &str = "0301030000000000000001000000000000000900000000000000010100000000000000010000000000000000000000000000000100000001000000010000000000000001000000010000000000000003000000613a31";

@@ -12,7 +12,7 @@ use super::{ProposalResult, RaftHandle};
 use crate::consensus::proposal::Proposal;
 use crate::consensus::runtime;
 use crate::consensus::types::Membership;
-use crate::limits::{MEMBERSHIP_INTERVAL, OUT_AFTER};
+use crate::limits::MEMBERSHIP_INTERVAL;
 use crate::metadata::reader_pool::Readers;
 use crate::state::command::{ChangeMember, Command, CommandKind};
 use crate::state::read;
@@ -59,7 +59,8 @@ async fn reconcile(
     // A new leader's rows may lack members that vote already. The monitor reports a lost quorum.
     let Some(index) = raft.local_read_index().await else { return Ok(()) };
     raft.shared.progress.wait_for(index).await;
-    let (_, members) = readers.read(|view| read::members(view)).await?;
+    let (_, (members, settings)) =
+        readers.read(|view| Ok((read::members(view)?, read::settings(view)?))).await?;
     let metrics = raft.group.metrics().borrow_watched().clone();
     let (Some(replication), Some(heartbeats)) = (&metrics.replication, &metrics.heartbeat) else {
         return Ok(());
@@ -73,12 +74,15 @@ async fn reconcile(
         let matched = replication.get(&member).copied().flatten();
         is_up(member) && matched.is_some_and(|matched| matched.index + MAX_LAG_ENTRIES >= index)
     };
+    let membership = metrics.membership_config.membership();
+    let may_vote = |member: u16| membership.voter_ids().any(|voter| voter == u64::from(member));
     down_since.retain(|member, _| !is_up((*member).into()));
     for member in &members {
         let down_for = (!is_up(member.number.into()))
             .then(|| down_since.entry(member.number).or_insert_with(now).elapsed());
         let to = match (member.record.state(), down_for) {
-            (MemberState::Active, Some(time)) if time > OUT_AFTER => MemberState::Out,
+            (MemberState::Active, Some(time)) if time > settings.out_delay() => MemberState::Out,
+            (MemberState::Leaving, _) if !may_vote(member.number) => MemberState::Removed,
             (MemberState::Out, None) => MemberState::Active,
             _ => continue,
         };
@@ -88,7 +92,16 @@ async fn reconcile(
         let result = raft.propose(Proposal::of(unix_ms(), vec![command])).await;
         return if result == ProposalResult::Committed { Ok(()) } else { Err(Error::OutcomeUnknown) };
     }
-    let change = next_change(&members, metrics.membership_config.membership(), raft.id, caught_up);
+    let stays = |member: &&Member| member.record.is_counted();
+    if !members.iter().filter(stays).any(|member| u64::from(member.number) == raft.id)
+        && let Some(next) =
+            members.iter().filter(stays).find(|it| may_vote(it.number) && caught_up(it.number.into()))
+    {
+        engine::reach!("leaving-leader-hands-over");
+        let handed_over = raft.group.trigger().transfer_leader(next.number.into()).await;
+        return handed_over.map_err(|error| Error::Refused(error.to_string()));
+    }
+    let change = next_change(&members, membership, raft.id, caught_up);
     if let Some((change, keeps_voters_as_learners)) = change {
         engine::reach!("membership-changed");
         let changed = raft.group.change_membership(change, keeps_voters_as_learners).await;
@@ -123,14 +136,15 @@ fn next_change(
     }
     let candidates: Vec<Candidate<'_>> = remaining
         .iter()
-        .filter(|member| member.record.is_counted())
+        // A leader that is leaving keeps its vote until another voter can take over.
+        .filter(|member| member.record.is_counted() || u64::from(member.number) == leader)
         .map(|member| Candidate {
             number: member.number.into(),
             zone: &member.record.zone,
             host: &member.record.host,
             is_voter: voting.contains(&member.number.into()),
             caught_up: caught_up(member.number.into()),
-            is_out: member.record.state() == MemberState::Out,
+            is_out: matches!(member.record.state(), MemberState::Out | MemberState::Draining),
         })
         .collect();
     let chosen = voters(&candidates, leader);

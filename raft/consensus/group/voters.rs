@@ -19,7 +19,7 @@ pub struct Candidate<'a> {
     pub is_voter: bool,
     /// It responds to the leader, and its log is nearly up to date.
     pub caught_up: bool,
-    /// It has been down long enough to be marked out.
+    /// It has been down long enough to be marked out, or it is draining.
     pub is_out: bool,
 }
 

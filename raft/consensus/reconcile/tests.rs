@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use engine::io::{DiskSpace, block_on, run_executors};
-use engine::segment::{Config, Files};
-use engine::shard::{ByteStore, Home};
+use engine::shard::ByteStore;
 use openraft::BasicNode;
 use openraft::storage::IOFlushed;
 
@@ -115,7 +113,7 @@ fn each_row_is_decided_as_the_table_says() {
 fn a_corrupt_applied_state_is_refused_with_advice() {
     let kv = MemoryKv::new();
     let refusal = || StoreContents::of(&kv.snapshot()).expect_err("refused").to_string();
-    put(&kv, APPLIED, b"\x02junk");
+    put(&kv, APPLIED, b"\x03junk");
     assert!(refusal().contains("applied state") && refusal().contains("restore"), "{}", refusal());
     put(&kv, APPLIED, b"\x01junk");
     assert!(refusal().contains("written by an earlier version"), "{}", refusal());
@@ -140,17 +138,17 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
     let on_fatal = Arc::new(|why: &str| panic!("{why}"));
     let mut config = GroupConfig::new(1, dir.join("raft"), DiskSpace::new(dir), 1, on_fatal);
     config.wal.segment_bytes = 256 << 10;
+    let drives = config.drives.clone();
     let (node, mut cores) = assemble(config, kv.clone())?;
     let inits = Arc::new(Mutex::new(Some((node, cores.remove(0)))));
     let outcome = Arc::new(Mutex::new(None));
-    let (result, home) = (outcome.clone(), dir.to_owned());
+    let result = outcome.clone();
     let executors = run_executors(1, move |_| {
-        let (inits, result, home) = (inits.clone(), result.clone(), home.clone());
+        let (inits, result, drives) = (inits.clone(), result.clone(), drives.clone());
         async move {
             let (node, metadata) = inits.lock().expect("lock").take().expect("one core");
-            let segments = Home::open(Config::new(&DiskSpace::new(&home), 0)).await.expect("store");
             let mesh = engine::shard::mesh_inits(1).remove(0);
-            let bytes = ByteStore::start(mesh, segments.clone(), Rc::new(Files::new(&home)));
+            let bytes = ByteStore::open(mesh, drives, |config| config).await.expect("store");
             let metadata = metadata.start(&bytes);
             let refusal = Error::Refused("blobs are there".to_owned());
             let may_found = async move { if may_found { Ok(()) } else { Err(refusal) } };
@@ -169,7 +167,7 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
                 }
             };
             *result.lock().expect("lock") = Some(ended);
-            segments.close().await;
+            bytes.close().await;
         }
     });
     executors.expect("starts").join().expect("no core fails");

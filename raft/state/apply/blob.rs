@@ -1,106 +1,100 @@
-//! Applies commands that update blob records in place: after repair has relocated or re-encoded a blob, and after key
-//! rotation has rewrapped its data key.
+//! Applies commands that update a blob record in place: a shard was moved, rebuilt or found damaged, the blob was
+//! re-encoded, or key rotation has rewrapped its data key.
 
-use std::sync::Arc;
+use engine::placement::DriveId;
 
-use super::versions::announce;
 use super::{Change, Session};
 use crate::Result;
 use crate::state::command::{ChangeBlob, Outcome, RewrapKeys};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
-use crate::state::read;
-use crate::state::record::{BlobListRecord, BlobRecord, PartRecord, Record, VersionRecord};
+use crate::state::record::{BlobRecord, PartRecord, Record, VersionRecord};
 
-/// Edits blob records in place. Returns whether any changed.
-type Edit<'a> = dyn FnMut(&mut [BlobRecord]) -> bool + 'a;
-
-fn of_version(version: &mut VersionRecord) -> &mut [BlobRecord] {
-    &mut version.blobs
-}
-
-fn of_list(list: &mut BlobListRecord) -> &mut [BlobRecord] {
-    &mut list.blobs
-}
-
-fn of_part(part: &mut PartRecord) -> &mut [BlobRecord] {
-    std::slice::from_mut(&mut part.blob)
-}
+/// Edits a blob record in place. Returns whether it changed.
+type Edit<'a> = dyn FnMut(&mut BlobRecord) -> bool + 'a;
 
 impl<R: Reader> Session<'_, R> {
-    /// Replaces a blob record if it is unchanged since repair read it (compare-and-swap).
+    /// Replaces a blob record if it is unchanged since its proposer read it (compare-and-swap). The shards that the surviving
+    /// record does not name are released.
     pub(super) fn change_blob(&mut self, command: ChangeBlob, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let ChangeBlob { bucket, key, row, old, new } = command;
+        let ChangeBlob { bucket, key, row, old, mut new } = command;
         let is_reencoded = old.data_id != new.data_id;
-        let mut replace = |blobs: &mut [BlobRecord]| {
-            let blob = blobs.iter_mut().find(|blob| **blob == old);
-            blob.map(|blob| blob.clone_from(&new)).is_some()
-        };
-        if new.check().is_err() || !self.edit_blobs(&bucket, &key, &row, &mut replace, changes)? {
-            engine::reach!("repaired-in-vain");
-            let brought = if is_reencoded { std::slice::from_ref(&new) } else { &[] };
-            return Ok(self.refuse(Outcome::PreconditionFailed, brought, changes));
-        }
-        if is_reencoded {
-            self.release(&old, changes);
-        }
-        Ok(Outcome::Done)
-    }
-
-    /// Replaces the data keys that are still wrapped by the retiring master key.
-    pub(super) fn rewrap_keys(&mut self, command: RewrapKeys, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let RewrapKeys { bucket, key, row, retiring, mut keys } = command;
-        keys.sort_by_key(|new| new.data_id);
-        let mut replace = |blobs: &mut [BlobRecord]| {
-            let mut changed = false;
-            for blob in blobs {
-                let Ok(at) = keys.binary_search_by_key(&blob.data_id, |new| new.data_id) else { continue };
-                if let Some(key) = blob.key.as_deref_mut().filter(|key| key.master() == Some(retiring)) {
-                    key.clone_from(&keys[at].key);
-                    changed = true;
-                }
+        let is_gone = |drive: DriveId| drive != DriveId::NONE && !self.exists(drive);
+        let is_valid = new.check().is_ok()
+            && new.size == old.size
+            && !new.shards_not_in(&old).any(|shard| is_gone(shard.drive))
+            && (!is_reencoded || self.accept_blobs(std::slice::from_mut(&mut new)));
+        let mut replace = |blob: &mut BlobRecord| {
+            let is_expected = *blob == old;
+            if is_expected {
+                blob.clone_from(&new);
             }
-            changed
+            is_expected
         };
-        self.edit_blobs(&bucket, &key, &row, &mut replace, changes)?;
+        let owner = if is_valid { self.edit_blob(&bucket, &key, &row, &mut replace, changes)? } else { None };
+        let Some(owner) = owner else {
+            engine::reach!("repaired-in-vain");
+            self.release_shards(&new, new.shards_not_in(&old), changes);
+            return Ok(Outcome::PreconditionFailed);
+        };
+        self.unindex_blob(&old);
+        self.index_blob(owner, &new);
+        match new.shards_not_in(&old).next().filter(|_| !is_reencoded) {
+            Some(successor) => self.release_replaced(&old, &new, successor.stored_as, changes),
+            None => self.release_shards(&old, old.shards_not_in(&new), changes),
+        }
         Ok(Outcome::Done)
     }
 
-    /// Applies `edit` to the blobs that one of a key's rows references. Returns whether any changed.
-    fn edit_blobs(
+    /// Replaces a data key that is still wrapped by the retiring master key.
+    pub(super) fn rewrap_keys(&mut self, command: RewrapKeys, changes: &mut Vec<Change>) -> Result<Outcome> {
+        let RewrapKeys { bucket, key, row, retiring, new } = command;
+        let mut replace = |blob: &mut BlobRecord| {
+            let is_named = blob.data_id == new.data_id;
+            let key = blob.key.as_deref_mut().filter(|key| is_named && key.master() == Some(retiring));
+            key.map(|key| key.clone_from(&new.key)).is_some()
+        };
+        self.edit_blob(&bucket, &key, &row, &mut replace, changes)?;
+        Ok(Outcome::Done)
+    }
+
+    /// Applies `edit` to the blob that one of a key's rows references. If it changed, returns the blob's owner in the
+    /// placement index.
+    fn edit_blob(
         &mut self,
         bucket: &str,
         key: &str,
         row: &[u8],
         edit: &mut Edit<'_>,
         changes: &mut Vec<Change>,
-    ) -> Result<bool> {
-        let (Ok(name), Ok(found)) = (Name::new(bucket, key), key::decode(row)) else { return Ok(false) };
-        let changed = match found {
+    ) -> Result<Option<Vec<u8>>> {
+        let (Ok(name), Ok(found)) = (Name::new(bucket, key), key::decode(row)) else { return Ok(None) };
+        let owner = match found {
             RowKey::Newest(of) | RowKey::Version(of, _) if of == name => {
-                self.edit_in(row, edit, of_version)?
+                let edited = self.edit_in(row, |version: &mut VersionRecord| {
+                    version.blobs.first_mut().is_some_and(edit)
+                })?;
+                edited.map(|version| name.version(version.version_id))
             }
-            RowKey::BlobList(of, _) if of == name => self.edit_in(row, edit, of_list)?,
-            RowKey::Part(of, ..) if of == name => self.edit_in(row, edit, of_part)?,
-            _ => false,
+            RowKey::VersionPart(of, ..) if of == name => self.edit_in(row, edit)?.map(|_| row.to_vec()),
+            RowKey::Part(of, ..) if of == name => {
+                self.edit_in(row, |part: &mut PartRecord| edit(&mut part.blob))?.map(|_| row.to_vec())
+            }
+            _ => None,
         };
-        if changed && let Some(newest) = read::newest_row(&self.rows, name)? {
-            announce(name, Some(Arc::new(read::with_blobs(&self.rows, name, newest)?)), changes);
+        if owner.is_some() {
+            changes.push(Change::Blobs { bucket: bucket.to_owned(), key: key.to_owned() });
         }
-        Ok(changed)
+        Ok(owner)
     }
 
-    fn edit_in<T: Record>(
-        &mut self,
-        row: &[u8],
-        edit: &mut Edit<'_>,
-        blobs: fn(&mut T) -> &mut [BlobRecord],
-    ) -> Result<bool> {
-        let Some(mut record) = self.record::<T>(row)? else { return Ok(false) };
-        let changed = edit(blobs(&mut record));
-        if changed {
-            self.rows.put(row.to_vec(), record.to_row());
+    /// Edits a row. Returns its new record if it changed.
+    fn edit_in<T: Record>(&mut self, row: &[u8], edit: impl FnOnce(&mut T) -> bool) -> Result<Option<T>> {
+        let Some(mut record) = self.record::<T>(row)? else { return Ok(None) };
+        if !edit(&mut record) {
+            return Ok(None);
         }
-        Ok(changed)
+        self.rows.put(row.to_vec(), record.to_row());
+        Ok(Some(record))
     }
 }

@@ -30,7 +30,9 @@ impl<R: Reader> Session<'_, R> {
         let created_ms = self.now_ms;
         let record =
             BucketRecord { name, created_ms, owner, versioning, object_lock, tags, ..Default::default() };
-        self.put_bucket(record, changes)
+        let outcome = self.put_bucket(record, changes)?;
+        self.totals().buckets += u64::from(outcome == Outcome::Done);
+        Ok(outcome)
     }
 
     pub(super) fn change_bucket(
@@ -140,6 +142,7 @@ impl<R: Reader> Session<'_, R> {
         }
         changes.append(&mut ended);
         self.rows.delete(row);
+        self.totals().buckets = self.totals().buckets.saturating_sub(1);
         self.cache_bucket(name, None);
         changes.push(Change::Bucket { name: name.to_owned(), record: None });
         Ok(Outcome::Done)

@@ -15,6 +15,7 @@ impl<R: Reader> Session<'_, R> {
     /// Begins an entry. Its time may precede that of earlier entries, so a wrong clock has no effect once corrected.
     pub fn begin_entry(&mut self, stamp: Stamp) -> Result<()> {
         self.write_released();
+        self.write_census();
         self.now_ms = stamp.at_ms;
         self.passed_ms = stamp.passed_ms;
         self.is_from_member = stamp.proposer == 0 || self.may_propose(stamp.proposer)?;

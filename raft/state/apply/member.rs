@@ -2,17 +2,32 @@
 
 use std::sync::Arc;
 
+use super::index::Derived;
 use super::{Change, Session};
 use crate::Result;
+use crate::state::census::depends_on;
 use crate::state::command::{ChangeMember, Join, JoinRefusal, Outcome};
 use crate::state::kv::Reader;
+use crate::state::record::{DriveRecord, DriveState};
 use crate::state::record::{Member, MemberRecord, MemberState, Record, TokenRecord};
 use crate::state::{key, read};
+use engine::placement::DriveId;
+use engine::placement::group::BlobCount;
+use engine::placement::layout::Role;
 
 impl<R: Reader> Session<'_, R> {
     /// Adds a node. A node that retries with the same id and key, because the reply was lost, gets the same number.
     pub(super) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let Join { token_id, expires_ms, member: Some(mut record), replaces, issuer } = command else {
+        let Join {
+            token_id,
+            expires_ms,
+            member: Some(mut record),
+            replaces,
+            issuer,
+            unavailable_drives,
+            force,
+        } = command
+        else {
             return Ok(Outcome::InvalidRecord);
         };
         let members = read::members(&self.rows)?;
@@ -54,6 +69,12 @@ impl<R: Reader> Session<'_, R> {
         let Some(number) = members.last().map_or(Some(1), |last| last.number.checked_add(1)) else {
             return Ok(Outcome::JoinRefused(JoinRefusal::Full));
         };
+        let lost = replaced
+            .filter(|_| !force)
+            .map(|replaced| self.dependents(|drive| drive.node() == replaced.number, &unavailable_drives));
+        if let Some(lost) = lost.filter(|lost| lost.blobs > 0) {
+            return Ok(Outcome::JoinRefused(JoinRefusal::WouldLoseData(lost)));
+        }
         let token = TokenRecord { member: number.into(), expires_ms };
         self.rows.put(key::token(token_id), token.to_row());
         if let Some(replaced) = replaced {
@@ -61,13 +82,28 @@ impl<R: Reader> Session<'_, R> {
             self.put_member(replaced.number, &record, changes)?;
         }
         record.joined_ms = self.now_ms;
+        // A replacement counts for the profile if the member that it replaces did.
+        let counted = |old: &MemberRecord| {
+            matches!(old.state(), MemberState::Active | MemberState::Out) || old.is_replacement
+        };
+        (record.is_replacement, record.drives) =
+            (replaced.is_some_and(|old| counted(&old.record)), Vec::new());
         record.state = MemberState::Joining.into();
         self.put_member(number, &record, changes)?;
         Ok(Outcome::Joined { number })
     }
 
-    /// Updates a member's record with the values that the node reports at start-up, except for its id and key. A
-    /// joining member becomes active. For the founding node, this creates the record.
+    /// Counts the blobs that cannot be rebuilt without the `leaving` drives, from those that are neither out nor `unavailable`.
+    pub(super) fn dependents(&self, leaving: impl Fn(DriveId) -> bool, unavailable: &[u32]) -> BlobCount {
+        let Derived { census, layout, .. } = &self.applier.derived;
+        let is_available = |id: DriveId| {
+            layout.drive(id).is_some_and(|drive| drive.role != Role::Out) && !unavailable.contains(&id.0)
+        };
+        census.count(|group| depends_on(group, &leaving, |drive| self.exists(drive), is_available))
+    }
+
+    /// Updates a member's record with the values that the node reports at start-up, except for its id, key and labels, and the
+    /// states of its drives. A joining member becomes active. For the founding node, this creates the record.
     pub(super) fn update_member(
         &mut self,
         number: u16,
@@ -75,10 +111,23 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let known = self.record::<MemberRecord>(&key::member(number))?;
-        let mut record =
-            MemberRecord { joined_ms: self.now_ms, state: MemberState::Active.into(), ..reported };
+        let drives = if known.is_none() {
+            merge_drives(&[], reported.drives.clone())
+        } else {
+            reported.drives.clone()
+        };
+        let mut record = MemberRecord {
+            drives,
+            joined_ms: self.now_ms,
+            state: MemberState::Active.into(),
+            is_replacement: false,
+            ..reported
+        };
         if let Some(known) = &known {
             (record.node_id, record.joined_ms) = (known.node_id, known.joined_ms);
+            (record.zone, record.host) = (known.zone.clone(), known.host.clone());
+            record.capacity_bytes = known.capacity_bytes;
+            record.drives = merge_drives(&known.drives, record.drives);
             if known.state() != MemberState::Joining {
                 record.state = known.state;
             }
@@ -110,11 +159,17 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Done)
     }
 
-    fn put_member(&mut self, number: u16, record: &MemberRecord, changes: &mut Vec<Change>) -> Result<()> {
+    pub(super) fn put_member(
+        &mut self,
+        number: u16,
+        record: &MemberRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
         self.rows.put(key::member(number), record.to_row());
         let members = read::members(&self.rows)?;
         self.agree_on_signing(&members);
         self.applier.members = None;
+        self.reload_layout()?;
         changes.push(Change::Members(Arc::new(members)));
         Ok(())
     }
@@ -141,4 +196,27 @@ impl<R: Reader> Session<'_, R> {
         }
         Ok(self.applier.members.as_ref().is_some_and(|members| members.is_empty() || members.contains(&node)))
     }
+}
+
+/// Adds the drives that a node reports to those on record. A drive that the node does not report stays.
+fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveRecord> {
+    let mut drives = known.to_vec();
+    for new in reported {
+        let at = drives.iter().position(|drive| drive.number == new.number).unwrap_or_else(|| {
+            drives.push(DriveRecord { number: new.number, ..DriveRecord::default() });
+            drives.len() - 1
+        });
+        let drive = &mut drives[at];
+        if drive.state() == DriveState::Removed {
+            continue;
+        }
+        drive.path = new.path;
+        // The size of a missing drive is unknown.
+        drive.capacity_bytes = if new.capacity_bytes > 0 { new.capacity_bytes } else { drive.capacity_bytes };
+        if new.is_retired != drive.is_retired {
+            drive.is_retired = new.is_retired;
+            drive.set_state(if new.is_retired { DriveState::Draining } else { DriveState::Active });
+        }
+    }
+    drives
 }

@@ -7,7 +7,8 @@
 //! Every command preserves these invariants (see [`key`] for the row tags):
 //! - A key with any versions has a row for its newest version. Its `n/` row points to the null version unless that is
 //!   the newest.
-//! - A version has a `w/` row if and only if it has several blobs.
+//! - A version has one `w/` row per blob if it has several blobs, and otherwise none.
+//! - Each non-empty blob that is referenced has one `p/` row, and the census counts these rows by group.
 //! - In a bucket that never had versioning, a key has at most one version: the null version, an object.
 //! - Each blob (the bytes of one PUT or part) is referenced by exactly one version or part, is queued for reclaim in a
 //!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim.
@@ -23,6 +24,7 @@ mod bucket;
 mod checksum;
 mod encryption;
 mod incarnation;
+mod index;
 mod lock;
 mod member;
 mod multipart;
@@ -30,6 +32,7 @@ mod object;
 mod overlay;
 mod precondition;
 mod reclaim;
+mod topology;
 mod versions;
 
 #[cfg(test)]
@@ -38,7 +41,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::record::SettingsRecord;
 pub use overlay::Overlay;
+pub use topology::lowers_profile;
 
 use super::command::{Command, CommandKind, Outcome};
 use super::key;
@@ -72,7 +77,16 @@ pub enum Change {
         /// Its current object; `None` if it has none (no version, or a delete marker is the newest).
         current: Option<Arc<VersionRecord>>,
     },
-    /// This blob is no longer referenced.
+    /// A blob record of a key changed, while its versions and their contents stayed the same.
+    Blobs {
+        /// The bucket.
+        bucket: String,
+        /// The key.
+        key: String,
+    },
+    /// The cluster's new settings.
+    Settings(SettingsRecord),
+    /// These shards are no longer referenced.
     Reclaim(ReclaimEntry),
     /// An upload was started (`true`) or ended.
     Upload {
@@ -97,6 +111,7 @@ pub struct Applier {
     members: Option<Vec<u32>>,
     /// The cluster's encryption settings; `None` until loaded.
     encryption: Option<Option<EncryptionRecord>>,
+    derived: index::Derived,
 }
 
 impl Applier {
@@ -113,6 +128,7 @@ impl Applier {
     /// Starts a batch of commands on top of `reader`, which must include the writes of all earlier batches. The
     /// commands see each other's changes.
     pub fn begin<'a, R: Reader>(&'a mut self, reader: &'a R) -> Session<'a, R> {
+        self.derived.begin_batch();
         let rows = Overlay::new(reader);
         Session {
             applier: self,
@@ -150,6 +166,7 @@ impl<R: Reader> Session<'_, R> {
         if !self.admit(command.command_id)? {
             return Ok(None);
         }
+        self.load_derived()?;
         let outcome = match command.kind {
             Some(CommandKind::CreateBucket(command)) => self.create_bucket(command, changes),
             Some(CommandKind::DeleteBucket(command)) => self.delete_bucket(&command, changes),
@@ -157,18 +174,22 @@ impl<R: Reader> Session<'_, R> {
             Some(CommandKind::PutVersion(command)) => self.put_version(*command, changes),
             Some(CommandKind::DeleteVersion(command)) => self.delete_version(&command, changes),
             Some(CommandKind::CreateUpload(command)) => self.create_upload(&command, changes),
-            Some(CommandKind::PutPart(command)) => self.put_part(&command, changes),
+            Some(CommandKind::PutPart(command)) => self.put_part(*command, changes),
             Some(CommandKind::AbortUpload(command)) => self.abort_upload(&command, changes),
             Some(CommandKind::CompleteUpload(command)) => self.complete_upload(&command, changes),
             Some(CommandKind::Reclaimed(command)) => self.reclaimed(command),
             Some(CommandKind::StartIncarnation(command)) => self.start_incarnation(command, changes),
             Some(CommandKind::Join(command)) => self.join(command, changes),
-            Some(CommandKind::ChangeBlob(command)) => self.change_blob(command, changes),
+            Some(CommandKind::ChangeBlob(command)) => self.change_blob(*command, changes),
             Some(CommandKind::ChangeVersion(command)) => self.change_version(command, changes),
             Some(CommandKind::Noop(_)) => Ok(Outcome::Done),
-            Some(CommandKind::RewrapKeys(command)) => self.rewrap_keys(command, changes),
+            Some(CommandKind::RewrapKeys(command)) => self.rewrap_keys(*command, changes),
             Some(CommandKind::ChangeEncryption(command)) => self.change_encryption(command, changes),
             Some(CommandKind::ChangeMember(command)) => self.change_member(command, changes),
+            Some(CommandKind::ChangeTopology(command)) => self.change_topology(command, changes),
+            Some(CommandKind::ChangeLabels(command)) => self.change_labels(command, changes),
+            Some(CommandKind::ChangeSettings(command)) => self.change_settings(command, changes),
+            Some(CommandKind::SaveScrub(command)) => Ok(self.save_scrub(&command)),
             None => Err(Error::later_version()),
         };
         outcome.map(Some)
@@ -182,6 +203,7 @@ impl<R: Reader> Session<'_, R> {
     /// Returns the batch of all writes of this session.
     pub fn finish(mut self) -> Batch {
         self.write_released();
+        self.write_census();
         self.write_incarnations();
         self.rows.into_batch()
     }
@@ -217,7 +239,7 @@ impl<R: Reader> Session<'_, R> {
     /// Releases the new blobs of a refused command, and returns `outcome`.
     fn refuse(&mut self, outcome: Outcome, new_blobs: &[BlobRecord], changes: &mut Vec<Change>) -> Outcome {
         for blob in new_blobs {
-            self.release(blob, changes);
+            self.release_shards(blob, blob.shards(), changes);
         }
         outcome
     }

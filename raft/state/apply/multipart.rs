@@ -45,7 +45,8 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn put_part(&mut self, command: &PutPart, changes: &mut Vec<Change>) -> Result<Outcome> {
+    pub(super) fn put_part(&mut self, mut command: PutPart, changes: &mut Vec<Change>) -> Result<Outcome> {
+        let has_drives = self.accept_blobs(slice::from_mut(&mut command.part.blob));
         let part = &command.part;
         let new_blobs = slice::from_ref(&part.blob);
         let Ok(name) = Name::new(&command.bucket, &command.key) else {
@@ -69,11 +70,15 @@ impl<R: Reader> Session<'_, R> {
         if !self.are_encrypted(new_blobs)? {
             return Ok(self.refuse(Outcome::NotEncrypted, new_blobs, changes));
         }
+        if !has_drives {
+            return Ok(self.refuse(Outcome::DriveRemoved, new_blobs, changes));
+        }
         let row = name.part(command.upload_id, number);
         if let Some(replaced) = self.record::<PartRecord>(&row)? {
             engine::reach!("part-replaced");
             self.release(&replaced.blob, changes);
         }
+        self.index_blob(row.clone(), &part.blob);
         self.rows.put(row, part.to_row());
         Ok(Outcome::Done)
     }
@@ -167,6 +172,9 @@ impl<R: Reader> Session<'_, R> {
             self.rows.delete(name.part(upload_id, number));
             if unused(part) {
                 self.release(&part.blob, changes);
+            } else {
+                // The new version indexes it again, with its own row.
+                self.unindex_blob(&part.blob);
             }
         }
         changes.push(Change::Upload { upload_id, open: false });

@@ -6,7 +6,7 @@ use super::{Change, Session};
 use crate::state::command::{
     ChangeRetention, ChangeVersion, DeleteVersion, Outcome, PutVersion, Selector, VersionChange,
 };
-use crate::state::key::Name;
+use crate::state::key::{MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{BucketRecord, Bytes16, Record, VersionKind, VersionRecord, Versioning};
@@ -14,11 +14,15 @@ use crate::{Error, Result};
 
 impl<R: Reader> Session<'_, R> {
     pub(super) fn put_version(&mut self, command: PutVersion, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let PutVersion { bucket, key, version, precondition } = command;
+        let PutVersion { bucket, key, mut version, precondition } = command;
         let Ok(name) = Name::new(&bucket, &key) else {
             return Ok(self.refuse(Outcome::InvalidKey, &version.blobs, changes));
         };
-        if version.check().is_err() || version.has_blob_list || version.kind() != VersionKind::Object {
+        if version.check().is_err()
+            || version.has_blob_list
+            || version.blobs.len() > MAX_PART_NUMBER as usize
+            || version.kind() != VersionKind::Object
+        {
             return Ok(self.refuse(Outcome::InvalidRecord, &version.blobs, changes));
         }
         let Some(record) = self.bucket(&bucket)? else {
@@ -39,6 +43,9 @@ impl<R: Reader> Session<'_, R> {
         }
         if !self.are_encrypted(&version.blobs)? {
             return Ok(self.refuse(Outcome::NotEncrypted, &version.blobs, changes));
+        }
+        if !self.accept_blobs(&mut version.blobs) {
+            return Ok(self.refuse(Outcome::DriveRemoved, &version.blobs, changes));
         }
         let version = self.add_version(name, &record, state, version, changes)?;
         Ok(Outcome::Written { version })

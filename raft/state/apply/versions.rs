@@ -9,9 +9,7 @@ use crate::state::command::Outcome;
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{
-    BlobListRecord, BucketRecord, Bytes16, NullRecord, Record, VersionRecord, Versioning,
-};
+use crate::state::record::{BucketRecord, Bytes16, NullRecord, Record, VersionRecord, Versioning};
 
 /// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded.
 pub(super) struct KeyState {
@@ -113,17 +111,30 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Writes the row of the newest version, plus a blob list row if the version has several blobs.
+    /// Writes and indexes the rows of a new newest version: its own, and one per blob if it has several.
     fn put_newest(&mut self, name: Name<'_>, mut version: VersionRecord) -> VersionRecord {
+        self.count_object(&version, u64::wrapping_add);
         version.has_blob_list = version.blobs.len() > 1;
         if !version.has_blob_list {
             self.rows.put(name.newest(), version.to_row());
+            version.blobs.iter().for_each(|blob| self.index_blob(name.version(version.version_id), blob));
             return version;
         }
-        let list = BlobListRecord { blobs: std::mem::take(&mut version.blobs) };
+        let blobs = std::mem::take(&mut version.blobs);
         self.rows.put(name.newest(), version.to_row());
-        self.rows.put(name.blob_list(version.version_id), list.to_row());
-        VersionRecord { blobs: list.blobs, has_blob_list: false, ..version }
+        for (position, blob) in (0..).zip(&blobs) {
+            let row = name.version_part(version.version_id, position);
+            self.index_blob(row.clone(), blob);
+            self.rows.put(row, blob.to_row());
+        }
+        VersionRecord { blobs, has_blob_list: false, ..version }
+    }
+
+    /// Adds a version to the totals, or subtracts it.
+    fn count_object(&mut self, version: &VersionRecord, change: fn(u64, u64) -> u64) {
+        let totals = self.totals();
+        totals.objects = change(totals.objects, u64::from(!version.is_delete_marker()));
+        totals.object_bytes = change(totals.object_bytes, version.size);
     }
 
     /// Removes the only version of a key whose bucket never kept versions.
@@ -223,10 +234,13 @@ impl<R: Reader> Session<'_, R> {
         version: &VersionRecord,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
+        self.count_object(version, u64::wrapping_sub);
         let listed;
         let blobs = if version.has_blob_list {
             listed = read::with_blobs(&self.rows, name, version.clone())?.blobs;
-            self.rows.delete(name.blob_list(version.version_id));
+            (0..)
+                .zip(&listed)
+                .for_each(|(position, _)| self.rows.delete(name.version_part(version.version_id, position)));
             &listed
         } else {
             &version.blobs

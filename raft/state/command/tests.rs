@@ -5,25 +5,8 @@ use prost::Message;
 use super::*;
 use crate::consensus::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
 use crate::state::record::tests::{checksum, id};
-use crate::state::record::{BlobRecord, ChecksumType};
+use crate::state::record::{BlobRecord, ChecksumType, ProfileRecord, ScrubRecord};
 use crate::{Error, Result};
-
-#[test]
-fn a_command_reports_whether_its_blob_is_degraded() {
-    let put = |size, k, m, nodes: &[u32]| {
-        let blob = BlobRecord { size, k, m, nodes: nodes.to_vec(), ..BlobRecord::default() };
-        CommandKind::PutPart(Box::new(PutPart {
-            part: PartRecord { blob, ..PartRecord::default() },
-            ..PutPart::default()
-        }))
-    };
-    assert!(!put(5, 1, 0, &[]).adds_degraded_blob(1));
-    assert!(put(5, 1, 0, &[]).adds_degraded_blob(2));
-    assert!(!put(5, 1, 2, &[1, 2, 3]).adds_degraded_blob(5));
-    assert!(put(5, 1, 1, &[1, 2]).adds_degraded_blob(5));
-    assert!(!put(1 << 20, 3, 2, &[1, 2, 3, 4, 5]).adds_degraded_blob(5));
-    assert!(put(1 << 20, 3, 2, &[1, 2, 0, 4, 5]).adds_degraded_blob(5));
-}
 
 fn command(kind: CommandKind) -> Command {
     Command { at_ms: 300, ..Command::new([7; 16], kind) }
@@ -75,19 +58,19 @@ pub(crate) fn one_of_each() -> Vec<Command> {
         CommandKind::Reclaimed(Reclaimed { data_ids: vec![id(9)], rows: vec![id(8)], node: 0 }),
         CommandKind::StartIncarnation(StartIncarnation { node: 1, nonce: 2, ..StartIncarnation::default() }),
         CommandKind::Join(Join {
-            issuer: vec![],
             token_id: id(10),
             expires_ms: 5,
             member: Some(MemberRecord { node_id: id(11), ..MemberRecord::default() }),
             replaces: Some(id(12)),
+            ..Join::default()
         }),
-        CommandKind::ChangeBlob(ChangeBlob {
+        CommandKind::ChangeBlob(Box::new(ChangeBlob {
             bucket: "b".into(),
             key: "k".into(),
             row: vec![1, 2],
             old: blob.clone(),
-            new: BlobRecord { nodes: vec![1, 2], ..blob },
-        }),
+            new: BlobRecord { drives: vec![1, 2], ..blob },
+        })),
         CommandKind::ChangeMember(ChangeMember { number: 2, from: 0, to: 1 }),
         CommandKind::ChangeBucket(ChangeBucket {
             name: "b".into(),
@@ -105,7 +88,7 @@ pub(crate) fn one_of_each() -> Vec<Command> {
         CommandKind::Noop(Noop {}),
     ]
     .into_iter()
-    .chain(encryption())
+    .chain(encryption().into_iter().chain(topology()))
     .map(command)
     .collect()
 }
@@ -116,14 +99,57 @@ fn encryption() -> [CommandKind; 2] {
             from: Some(EncryptionRecord { master: 1, retiring: None }),
             to: EncryptionRecord { master: 2, retiring: Some(1) },
         }),
-        CommandKind::RewrapKeys(RewrapKeys {
+        CommandKind::RewrapKeys(Box::new(RewrapKeys {
             bucket: "b".into(),
             key: "k".into(),
             row: vec![1, 2],
             retiring: 1,
-            keys: vec![RewrappedKey { data_id: id(9), key: WrappedKey { by: 2, ..WrappedKey::default() } }],
-        }),
+            new: RewrappedKey { data_id: id(9), key: WrappedKey { by: 2, ..WrappedKey::default() } },
+        })),
     ]
+}
+
+fn topology() -> [CommandKind; 5] {
+    let (change, profile) = (TopologyChange::Remove.into(), |k, m| Some(ProfileRecord { k, m }));
+    [
+        CommandKind::Join(Join { unavailable_drives: vec![2, 0x1_0001], force: true, ..Join::default() }),
+        CommandKind::ChangeTopology(ChangeTopology {
+            node: 3,
+            drive: Some(0),
+            change,
+            force: true,
+            may_lower_profile: true,
+            accepted_loss: 7,
+            accepted_profile: Some(StatedProfile::default()),
+            unavailable_drives: vec![2],
+        }),
+        CommandKind::ChangeLabels(ChangeLabels {
+            node: 3,
+            zone: Some("z".into()),
+            host: Some("h".into()),
+            capacity_bytes: Some(0),
+        }),
+        CommandKind::ChangeSettings(ChangeSettings {
+            repair_rate: Some(0),
+            out_delay_ms: Some(2),
+            scrub_interval_ms: Some(3),
+            scrub_rate: Some(4),
+            profile: profile(8, 4),
+            optimize: Some(false),
+            end_optimize: profile(2, 1),
+            scrub: Some(true),
+        }),
+        CommandKind::SaveScrub(SaveScrub { node: 3, progress: ScrubRecord::default() }),
+    ]
+}
+
+#[test]
+fn the_numbers_of_topology_changes_are_frozen_and_a_later_one_is_not_taken_for_a_drain() {
+    use TopologyChange::{Drain, MarkIn, MarkOut, Remove, Undrain};
+    assert_eq!([Drain, Undrain, Remove, MarkOut, MarkIn].map(i32::from), [0, 1, 2, 3, 4]);
+    let of =
+        |change| command(CommandKind::ChangeTopology(ChangeTopology { change, ..ChangeTopology::default() }));
+    assert!(of(4).is_known() && !of(5).is_known());
 }
 
 /// Encodes a log entry as earlier releases did: the version byte and one command.
@@ -251,4 +277,10 @@ const GOLDEN: &[&str] = &[
      000110100000000000000",
     "010a1209070707070707070711070707070707070710ac028a02340a016212016b1a0201022101000000000000002a1\
      f0a120909090909090909091109090909090909091209110200000000000000",
+    "010a1209070707070707070711070707070707070710ac02d2010a0a003204028180043801",
+    "010a1209070707070707070711070707070707070710ac029202130803100018022001280130073a010242020a00",
+    "010a1209070707070707070711070707070707070710ac029a020a080312017a1a01682000",
+    "010a1209070707070707070711070707070707070710ac02a2021808001002180320042a040808100430003a04080210\
+     014001",
+    "010a1209070707070707070711070707070707070710ac02aa0208080312042a003200",
 ];

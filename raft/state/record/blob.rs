@@ -1,8 +1,10 @@
-//! The record of a blob (the bytes of one PUT or one part): its id, erasure-coding profile, nodes and data key.
+//! The record of a blob (the bytes of one PUT or one part): its id, erasure-coding profile, drives and data key.
 
 use engine::ids::DataId;
-use engine::placement::Profile;
-use engine::shard::BlobRef;
+use engine::limits::SMALL_BLOB_BYTES;
+use engine::placement::group::Group;
+use engine::placement::{DriveId, DriveIds, Profile};
+use engine::shard::{BlobRef, ShardAddress};
 
 use super::{Bytes16, WrappedKey};
 
@@ -36,32 +38,85 @@ pub struct BlobRecord {
     /// The part's checksum by the version's algorithm; empty where there is none, and for the body of a PUT.
     #[prost(bytes = "vec", tag = "9")]
     pub checksum: Vec<u8>,
-    /// The numbers of the nodes that hold its shards, in order; 0 for a shard that is missing. Read it with `holders()`.
+    /// The [`DriveId`] of each shard, in order; 0 for a shard that was never written. Empty for a blob whose only shard is on
+    /// [`DriveId::FIRST`]. Read it with `shards()`.
     #[prost(uint32, repeated, tag = "10")]
-    pub nodes: Vec<u32>,
+    pub drives: Vec<u32>,
     /// Its wrapped data key, if it is encrypted.
     #[prost(message, optional, boxed, tag = "11")]
     pub key: Option<Box<WrappedKey>>,
+    /// The id under which each shard is stored. Empty while all are stored under `data_id`, until one is moved or rebuilt.
+    #[prost(message, repeated, tag = "12")]
+    pub stored_as: Vec<Bytes16>,
+    /// The shards that their drives have reported as missing or corrupt: bit i is shard i.
+    #[prost(uint64, tag = "13")]
+    pub damaged: u64,
+    /// Its profile was not the cluster's when it was committed, so repair re-encodes it. Apply decides this.
+    #[prost(bool, tag = "14")]
+    pub is_provisional: bool,
 }
 
 /// The number of partitions, which can never change.
 const PARTITIONS: u32 = 4096;
 
-/// Returns the nodes that hold a blob's shards. An empty list means node 1: the founding node wrote the blob while it
-/// was the only member.
-fn holders(nodes: &[u32]) -> &[u32] {
-    if nodes.is_empty() { &[1] } else { nodes }
+/// Converts a stored list of drives, in which the empty list stands for [`DriveId::FIRST`].
+pub(super) fn drive_ids(drives: &[u32]) -> impl Iterator<Item = DriveId> + Clone {
+    let drives = if drives.is_empty() { &[DriveId::FIRST.0] } else { drives };
+    drives.iter().map(|drive| DriveId(*drive))
 }
 
-/// Whether a node holds a shard of a blob.
-pub(super) fn is_held_by(nodes: &[u32], node: u16) -> bool {
-    holders(nodes).contains(&node.into())
+/// The inverse of [`drive_ids`].
+pub(super) fn stored_drives(drives: &[DriveId]) -> Vec<u32> {
+    if drives == [DriveId::FIRST] { Vec::new() } else { drives.iter().map(|drive| drive.0).collect() }
 }
 
 impl BlobRecord {
-    /// The numbers of the nodes that hold its shards, in order; 0 for a shard that is missing.
-    pub fn holders(&self) -> &[u32] {
-        holders(&self.nodes)
+    /// Where its shards are stored, in order.
+    pub fn shards(&self) -> impl Iterator<Item = ShardAddress> + Clone {
+        drive_ids(&self.drives).enumerate().map(|(index, drive)| ShardAddress {
+            drive,
+            stored_as: DataId(self.stored_as.get(index).unwrap_or(&self.data_id).to_bytes()),
+            is_damaged: index < 64 && self.damaged >> index & 1 == 1,
+        })
+    }
+
+    /// The shards that were written, and that `other` does not name.
+    pub fn shards_not_in(&self, other: &BlobRecord) -> impl Iterator<Item = ShardAddress> {
+        self.shards().filter(|shard| {
+            let is_same = |it: ShardAddress| (it.drive, it.stored_as) == (shard.drive, shard.stored_as);
+            shard.drive != DriveId::NONE && !other.shards().any(is_same)
+        })
+    }
+
+    /// Sets the drives of a blob that was just written.
+    pub fn set_drives(&mut self, drives: &[DriveId]) {
+        (self.drives, self.stored_as, self.damaged) = (stored_drives(drives), Vec::new(), 0);
+    }
+
+    /// Returns the record with a new, intact instance of the shard with this index.
+    pub fn with_shard(&self, index: usize, drive: DriveId, stored_as: DataId) -> BlobRecord {
+        let new = |(at, shard): (usize, ShardAddress)| {
+            if at == index { (drive, stored_as) } else { (shard.drive, shard.stored_as) }
+        };
+        let (drives, ids): (DriveIds, Vec<DataId>) = self.shards().enumerate().map(new).unzip();
+        let stored_as = ids.into_iter().map(|id| id.0.into()).collect();
+        BlobRecord {
+            drives: stored_drives(&drives),
+            stored_as,
+            damaged: self.damaged & !(1 << index),
+            ..self.clone()
+        }
+    }
+
+    /// Its placement group; `None` if it is empty, and so has no shards, or if a field is out of range.
+    pub fn group(&self) -> Option<Group> {
+        let BlobRef { partition, profile, size, .. } =
+            self.to_ref().filter(|blob| blob.size > 0 && blob.profile.is_valid())?;
+        let mut drives: DriveIds = drive_ids(&self.drives).collect();
+        drives.resize(profile.shards(), DriveId::NONE);
+        let (is_small, damaged) =
+            (size <= SMALL_BLOB_BYTES as u64, self.damaged & (u64::MAX >> (64 - profile.shards())));
+        Some(Group { partition, profile, is_small, is_provisional: self.is_provisional, damaged, drives })
     }
 
     /// Returns the blob's id and layout in the byte store's form; `None` if a field is out of range.
@@ -77,16 +132,30 @@ impl BlobRecord {
 
     /// Whether a node holds a shard of it.
     pub fn is_held_by(&self, node: u16) -> bool {
-        is_held_by(&self.nodes, node)
+        drive_ids(&self.drives).any(|drive| drive.node() == node)
     }
 
     pub(crate) fn check(&self) -> Result<(), &'static str> {
-        if self.k == 0 || self.k.saturating_add(self.m) > 255 {
+        if self.k == 0 || self.k.saturating_add(self.m) > u64::BITS {
             return Err("a blob's profile is out of range");
+        }
+        if self.drives.len() > 64
+            || !(self.stored_as.is_empty() || self.stored_as.len() == self.drives.len().max(1))
+        {
+            return Err("a blob's lists of drives and shard ids do not match");
         }
         if self.partition >= PARTITIONS {
             return Err("a blob's partition is out of range");
         }
         Ok(())
+    }
+}
+
+/// A `w/` row.
+impl super::Record for BlobRecord {
+    const NAME: &'static str = "blob record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        BlobRecord::check(self)
     }
 }

@@ -17,6 +17,42 @@ pub enum MemberState {
     Removed = 3,
     /// It was admitted and has never served. It follows the log, and counts for neither quorum nor profile.
     Joining = 4,
+    /// An operator has removed it. It holds no shards, and is removed once it has given up its vote.
+    Leaving = 5,
+}
+
+/// The state of a drive. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum DriveState {
+    /// It holds shards and gets new ones.
+    Active = 0,
+    /// It has been missing or faulty for so long that its shards are rebuilt elsewhere.
+    Out = 1,
+    /// Its shards move elsewhere.
+    Draining = 2,
+    /// It has left the cluster, and its number is never reused.
+    Removed = 3,
+}
+
+/// A drive of a member.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct DriveRecord {
+    /// Its number on its node.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// Its directory at the node's last start.
+    #[prost(string, tag = "2")]
+    pub path: String,
+    /// The size of its file system, bytes. It sets the drive's share of its node's shards.
+    #[prost(uint64, tag = "3")]
+    pub capacity_bytes: u64,
+    /// Read it with `state()`.
+    #[prost(enumeration = "DriveState", tag = "4")]
+    pub state: i32,
+    /// Its node has given it up for other drives: it is drained, and then removed without a command.
+    #[prost(bool, tag = "5")]
+    pub is_retired: bool,
 }
 
 /// A node of the cluster. Its number is in the row's key.
@@ -37,7 +73,7 @@ pub struct MemberRecord {
     /// Label: the zone.
     #[prost(string, tag = "5")]
     pub zone: String,
-    /// Its weight in placement, bytes.
+    /// Its weight in placement, bytes; 0 for the size of its drives.
     #[prost(uint64, tag = "6")]
     pub capacity_bytes: u64,
     /// Number of its cores.
@@ -62,6 +98,12 @@ pub struct MemberRecord {
     /// The root credential and region of its last start; `None` if it does not serve S3.
     #[prost(message, optional, tag = "13")]
     pub signing: Option<SigningRecord>,
+    /// Its drives, including removed ones. Empty until its first start.
+    #[prost(message, repeated, tag = "14")]
+    pub drives: Vec<DriveRecord>,
+    /// It has replaced a member, and has not served yet. Apply decides this.
+    #[prost(bool, tag = "15")]
+    pub is_replacement: bool,
 }
 
 impl MemberRecord {
@@ -72,7 +114,7 @@ impl MemberRecord {
 
     /// Whether the member counts for quorum and profile: it has served, and was not removed.
     pub fn is_counted(&self) -> bool {
-        !matches!(self.state(), MemberState::Joining | MemberState::Removed)
+        !matches!(self.state(), MemberState::Joining | MemberState::Leaving | MemberState::Removed)
     }
 }
 

@@ -16,7 +16,9 @@ mod headers;
 mod incarnation;
 mod lock;
 mod member;
+mod placement;
 mod reclaim;
+mod settings;
 mod tag;
 mod upload;
 mod version;
@@ -32,11 +34,13 @@ pub use encryption::{EncryptionRecord, WrappedKey};
 pub use headers::{ObjectHeaders, UserMetadata};
 pub use incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
 pub use lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
-pub use member::{Member, MemberRecord, MemberState, SigningRecord, TokenRecord};
+pub use member::{DriveRecord, DriveState, Member, MemberRecord, MemberState, SigningRecord, TokenRecord};
+pub use placement::{CensusRecord, IndexRecord, Totals};
 pub use reclaim::{ReclaimEntry, ReclaimRecord, ReleasedBlob};
+pub use settings::{ProfileRecord, ScrubFindings, ScrubRecord, SettingsRecord};
 pub use tag::{Tag, Tags};
 pub use upload::{PartRecord, UploadRecord};
-pub use version::{BlobListRecord, NullRecord, VersionKind, VersionRecord, public_id};
+pub use version::{NullRecord, VersionKind, VersionRecord, public_id};
 
 use crate::error::corrupt;
 

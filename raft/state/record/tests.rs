@@ -1,4 +1,5 @@
 use engine::hash::{self, ChecksumAlgorithm};
+use engine::placement::DriveId;
 use proptest::prelude::*;
 
 use super::*;
@@ -28,8 +29,7 @@ fn full_blob() -> BlobRecord {
         part_number: 3,
         md5: Some(id(0xe5)),
         checksum: vec![1, 2, 3, 4],
-        nodes: Vec::new(),
-        key: None,
+        ..BlobRecord::default()
     }
 }
 
@@ -92,7 +92,7 @@ fn the_bytes_of_a_version_are_frozen() {
 
 #[test]
 fn the_bytes_of_the_rows_beside_a_version_are_frozen() {
-    assert_golden(&BlobListRecord { blobs: vec![full_blob()] }, GOLDEN_BLOB_LIST);
+    assert_golden(&full_blob(), GOLDEN_BLOB);
     assert_golden(&NullRecord { version_id: id(1) }, "010a12090101010101010101110101010101010101");
 }
 
@@ -141,7 +141,7 @@ fn the_bytes_of_encryption_are_frozen() {
     );
     let key = WrappedKey { bytes: vec![1, 2], by: 3, by_client: true, encrypted_as: Some(id(4)) };
     let blob = BlobRecord { key: Some(key.into()), ..blob(1, 5) };
-    assert_golden(&BlobListRecord { blobs: vec![blob] }, GOLDEN_ENCRYPTED_BLOB);
+    assert_golden(&blob, GOLDEN_ENCRYPTED_BLOB);
     let upload = UploadRecord { customer_key: Some(3), ..UploadRecord::default() };
     assert_golden(&upload, GOLDEN_ENCRYPTED_UPLOAD);
 }
@@ -195,8 +195,52 @@ fn the_numbers_of_checksum_algorithms_are_frozen() {
 
 #[test]
 fn the_bytes_of_a_reclaim_record_are_frozen() {
-    let blobs = vec![ReleasedBlob::of(&full_blob(), 300)];
+    let blobs = vec![ReleasedBlob::new(id(0xd1), 4095, &[DriveId(2), DriveId::new(1, 1)])];
     assert_golden(&ReclaimRecord { blobs }, GOLDEN_RECLAIM);
+}
+
+#[test]
+fn the_bytes_of_the_placement_index_are_frozen() {
+    let (drives, stored_as) = (vec![2, 0x1_0001], vec![id(1), id(2)]);
+    let moved = BlobRecord { m: 1, drives, stored_as, damaged: 2, is_provisional: true, ..blob(1, 5) };
+    assert_golden(&moved, GOLDEN_MOVED_BLOB);
+    assert_golden(&IndexRecord { owner: vec![1, 2], size: 300, stored_as: vec![id(2)] }, GOLDEN_INDEX);
+    let totals = Totals { buckets: 1, objects: 2, object_bytes: 3 };
+    assert_golden(&CensusRecord { checkpoint: 4, totals, counts: vec![5, 6] }, GOLDEN_CENSUS);
+}
+
+#[test]
+fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
+    let state = DriveState::Draining.into();
+    let drives =
+        vec![DriveRecord { number: 1, path: "/d".into(), capacity_bytes: 300, state, is_retired: true }];
+    let state = MemberState::Leaving.into();
+    assert_golden(
+        &MemberRecord { state, drives, is_replacement: true, ..MemberRecord::default() },
+        GOLDEN_MEMBER,
+    );
+    assert_eq!([DriveState::Active, DriveState::Out, DriveState::Removed].map(i32::from), [0, 1, 3]);
+    let settings = SettingsRecord {
+        repair_rate: 1,
+        out_delay_ms: 2,
+        scrub_interval_ms: 3,
+        scrub_bytes_per_second: 4,
+        profile: Some(ProfileRecord { k: 8, m: 4 }),
+        optimize_to: Some(ProfileRecord { k: 2, m: 1 }),
+        scrub_request: 7,
+        is_scrub_cancelled: true,
+    };
+    assert_golden(&settings, GOLDEN_SETTINGS);
+    let scrub = ScrubRecord {
+        cursor: vec![1],
+        started_ms: 2,
+        started_request: 3,
+        finished_request: 4,
+        current: ScrubFindings { shards: 5, bytes: 6, damaged: 7, skipped: 8 },
+        last: ScrubFindings::default(),
+        last_finished_ms: 9,
+    };
+    assert_golden(&scrub, GOLDEN_SCRUB);
 }
 
 #[test]
@@ -244,6 +288,8 @@ fn records_that_contradict_themselves_are_refused() {
     assert!(refused(|v| v.blobs[0].k = 0));
     assert!(refused(|v| v.blobs[0].m = u32::MAX));
     assert!(refused(|v| v.blobs[0].partition = 4096));
+    assert!(refused(|v| v.blobs[0].drives = vec![1; 65]));
+    assert!(refused(|v| v.blobs[0].stored_as = vec![id(1); 2]));
     assert!(refused(|v| v.blobs = vec![blob(1, u64::MAX), blob(2, u64::MAX)]));
     assert!(refused(|v| v.checksum.as_mut().unwrap().value.push(0)));
     assert!(refused(|v| v.checksum.as_mut().unwrap().algorithm = 99));
@@ -301,7 +347,7 @@ prop_compose! {
     fn any_blob()(data_id in any_id(), size in 0..1u64 << 40, partition in 0..4096u32, k in 1..9u32, m in 0..5u32,
         codec in 0..3u32, part_number in 0..10_001u32, md5 in prop::option::of(any_id()),
         checksum in prop::collection::vec(any::<u8>(), 0..33)) -> BlobRecord {
-        BlobRecord { data_id, size, partition, k, m, codec, part_number, md5, checksum, nodes: Vec::new(), key: None }
+        BlobRecord { data_id, size, partition, k, m, codec, part_number, md5, checksum, ..blob(0, 0) }
     }
 }
 
@@ -330,8 +376,9 @@ proptest! {
     #[test]
     fn a_version_round_trips(version in any_version()) {
         prop_assert_eq!(VersionRecord::from_row(&version.to_row()).unwrap(), version.clone());
-        let list = BlobListRecord { blobs: version.blobs };
-        prop_assert_eq!(BlobListRecord::from_row(&list.to_row()).unwrap(), list);
+        for blob in version.blobs {
+            prop_assert_eq!(BlobRecord::from_row(&blob.to_row()).unwrap(), blob);
+        }
     }
 
     #[test]
@@ -343,7 +390,7 @@ proptest! {
         prop_assert_eq!(BucketRecord::from_row(&bucket.to_row()).unwrap(), bucket);
         let upload = UploadRecord { upload_id, bucket: name, key, created_ms, ..UploadRecord::default() };
         prop_assert_eq!(UploadRecord::from_row(&upload.to_row()).unwrap(), upload);
-        let reclaim = ReclaimRecord { blobs: vec![ReleasedBlob::of(&blob, created_ms)] };
+        let reclaim = ReclaimRecord { blobs: vec![ReleasedBlob::new(blob.data_id, blob.partition, &[DriveId(number)])] };
         prop_assert_eq!(ReclaimRecord::from_row(&reclaim.to_row()).unwrap(), reclaim);
         let part = PartRecord { number, size: blob.size, blob, md5, modified_ms: created_ms, checksum: vec![1] };
         prop_assert_eq!(PartRecord::from_row(&part.to_row()).unwrap(), part);
@@ -353,7 +400,7 @@ proptest! {
     fn no_bytes_make_decoding_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
         let mut row = vec![RECORD_VERSION];
         row.extend(bytes);
-        let _ = (VersionRecord::from_row(&row), BlobListRecord::from_row(&row), UploadRecord::from_row(&row));
+        let _ = (VersionRecord::from_row(&row), BlobRecord::from_row(&row), UploadRecord::from_row(&row));
         let _ = (PartRecord::from_row(&row), BucketRecord::from_row(&row), ReclaimRecord::from_row(&row));
     }
 }
@@ -364,7 +411,7 @@ const GOLDEN_VERSION: &str = "010a1209111111111111111111111111111111111110012080
      d1d1d1d1d110c096b10218ff1f2004280230013803421209e5e5e5e5e5e5e5e511e5e5e5e5e5e5e5e54a04010203045a\
      0b5354414e444152445f49417212093333333333333333113333333333333333";
 const GOLDEN_MARKER: &str = "010a12090101010101010101110101010101010101180120053200";
-const GOLDEN_BLOB_LIST: &str = "010a3e0a1209d1d1d1d1d1d1d1d111d1d1d1d1d1d1d1d110c096b10218ff1f2004280230013803421209\
+const GOLDEN_BLOB: &str = "010a1209d1d1d1d1d1d1d1d111d1d1d1d1d1d1d1d110c096b10218ff1f2004280230013803421209\
      e5e5e5e5e5e5e5e511e5e5e5e5e5e5e5e54a0401020304";
 const GOLDEN_BUCKET: &str = "010a016210ac021a016f2002";
 const GOLDEN_LOCKED_VERSION: &str = "010a0032008201090a05080110ac0210018a01080a060a016b120176";
@@ -374,7 +421,14 @@ const GOLDEN_UPLOAD: &str =
     "010a120933333333333333331133333333333333331201621a016b20ac022a050a03612f623204080510013a0158";
 const GOLDEN_PART: &str = "010803121a0a1209d1d1d1d1d1d1d1d111d1d1d1d1d1d1d1d11009180720011809221209e5e5e5e5e5e5e5e511e5e5e5\
      e5e5e5e5e528ad0232020102";
-const GOLDEN_RECLAIM: &str = "010a230a1209d1d1d1d1d1d1d1d111d1d1d1d1d1d1d1d110ff1f1804200228c096b10230ac02";
+const GOLDEN_RECLAIM: &str = "010a1d0a1209d1d1d1d1d1d1d1d111d1d1d1d1d1d1d1d110ff1f3a0402818004";
 
-const GOLDEN_ENCRYPTED_BLOB: &str = "010a3f0a120901010101010101011101010101010101011005180720015a230a02010211030000000000000018012212090404040404040404110404040404040404";
+const GOLDEN_ENCRYPTED_BLOB: &str = "010a120901010101010101011101010101010101011005180720015a230a02010211030000000000000018012212090404040404040404110404040404040404";
 const GOLDEN_ENCRYPTED_UPLOAD: &str = "010a00590300000000000000";
+const GOLDEN_MOVED_BLOB: &str = "010a12090101010101010101110101010101010101100518072001280152040281800462120901010101010101011101\
+     01010101010101621209020202020202020211020202020202020268027001";
+const GOLDEN_INDEX: &str = "010a02010210ac021a12090202020202020202110202020202020202";
+const GOLDEN_CENSUS: &str = "01080412060801100218031a020506";
+const GOLDEN_MEMBER: &str = "010a005005720d080112022f6418ac02200228017801";
+const GOLDEN_SETTINGS: &str = "0108011002180320042a040808100432040802100138074001";
+const GOLDEN_SCRUB: &str = "010a01011002180320042a08080510061807200832003809";

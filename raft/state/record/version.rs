@@ -1,4 +1,4 @@
-//! The records of object versions: the version itself (`v/` row), its blob list (`w/` row), and the pointer to a key's
+//! The records of object versions: the version itself (`v/` row) and the pointer to a key's
 //! null version (`n/` row).
 
 use super::{BlobRecord, Bytes16, Checksum, ObjectHeaders, ObjectLock, Record, Tags};
@@ -55,7 +55,7 @@ pub struct VersionRecord {
     /// versions completed before this field existed.
     #[prost(message, optional, tag = "14")]
     pub upload_id: Option<Bytes16>,
-    /// Set in the stored row if the version has several blobs. They are then in a `w/` row, so that listings do not
+    /// Set in the stored row if the version has several blobs. Each is then in a `w/` row, so that listings do not
     /// read them.
     #[prost(bool, tag = "15")]
     pub has_blob_list: bool,
@@ -89,22 +89,6 @@ impl VersionRecord {
     /// Whether it is a delete marker.
     pub fn is_delete_marker(&self) -> bool {
         self.kind() == VersionKind::DeleteMarker
-    }
-}
-
-/// The `w/` row: the blobs of a version that has several.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct BlobListRecord {
-    /// The blobs, in order.
-    #[prost(message, repeated, tag = "1")]
-    pub blobs: Vec<BlobRecord>,
-}
-
-impl Record for BlobListRecord {
-    const NAME: &'static str = "blob list record";
-
-    fn check(&self) -> Result<(), &'static str> {
-        self.blobs.iter().try_for_each(BlobRecord::check)
     }
 }
 

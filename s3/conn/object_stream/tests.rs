@@ -2,14 +2,19 @@
 
 use std::rc::Rc;
 
+use engine::blob::RateLimiter;
+use engine::blob::rebuild::{Target, rebuild_shard};
 use engine::blob::write::BlobWriter;
+use engine::buf::Buf;
 use engine::hash;
 use engine::ids::DataId;
 use engine::io::unix_ms;
 use engine::limits::SMALL_BLOB_BYTES;
+use engine::placement::DriveId;
+use engine::segment::Files;
 use engine::shard::Placement;
-use raft::state::command::{CommandKind, PutVersion};
-use raft::state::record::VersionKind;
+use raft::state::command::{ChangeBlob, CommandKind, Outcome, PutVersion};
+use raft::state::record::{Bytes16, VersionKind};
 
 use super::*;
 use crate::service::Service;
@@ -21,16 +26,24 @@ const PART_BYTES: usize = SMALL_BLOB_BYTES + 1;
 const PARTITION: u16 = 7;
 
 fn content(part: usize) -> Vec<u8> {
-    vec![b'0' + (part % 10) as u8; PART_BYTES]
+    (0..PART_BYTES).map(|at| b'0' + ((part + at) % 73) as u8).collect()
+}
+
+fn drive(service: &Service) -> LocalDrive {
+    service.bytes.drive(DriveId::FIRST).unwrap()
 }
 
 async fn stored(service: Rc<Service>, part: usize) -> BlobRecord {
+    BlobRecord { part_number: part as u32 + 1, ..write(&service, &content(part)).await }
+}
+
+async fn write(service: &Service, content: &[u8]) -> BlobRecord {
     let (bytes, holder) = (&service.bytes, service.bytes.budget().holder());
     let id = service.metadata.new_data_id();
-    let (size, plan) = (Some(PART_BYTES as u64), hash::Plan::default());
+    let (size, plan) = (Some(content.len() as u64), hash::Plan::default());
     let mut writer =
-        BlobWriter::new(bytes, Placement::local(bytes), &holder, PARTITION, id, size, plan).unwrap();
-    let content = content(part);
+        BlobWriter::new(bytes, Placement::local(&drive(service)), &holder, PARTITION, id, size, plan)
+            .unwrap();
     while writer.received() < size.unwrap() {
         let from = writer.received() as usize;
         let space = writer.space().await.unwrap();
@@ -42,10 +55,9 @@ async fn stored(service: Rc<Service>, part: usize) -> BlobRecord {
     finished.store().await.unwrap().keep();
     BlobRecord {
         data_id: id.0.into(),
-        size: PART_BYTES as u64,
+        size: content.len() as u64,
         partition: PARTITION.into(),
         k: 1,
-        part_number: part as u32 + 1,
         ..BlobRecord::default()
     }
 }
@@ -101,12 +113,12 @@ async fn read(stream: &mut ObjectStream, count: usize) -> (Vec<u8>, Option<S3Err
 /// Deletes the blobs, as reclaim does after an object is replaced.
 async fn reclaim(service: &Service, blobs: &[BlobRecord]) {
     let ids = blobs.iter().map(|blob| DataId(blob.data_id.to_bytes())).collect();
-    service.bytes.delete(PARTITION, ids).await.unwrap();
+    drive(service).delete(PARTITION, ids).await.unwrap();
 }
 
 /// Returns the number of parts that are still stored.
 fn stored_parts(service: &Service) -> usize {
-    let home = service.bytes.home();
+    let home = service.bytes.homes().next().unwrap();
     home.release_leases();
     let framed = (PART_BYTES + 3 * engine::limits::BLOCK_TRAILER_BYTES).next_multiple_of(4096);
     home.segments().stats().extent_live_bytes as usize / framed
@@ -116,6 +128,115 @@ fn stored_parts(service: &Service) -> usize {
 fn memory_is_free(service: &Service) -> bool {
     let budget = service.bytes.budget();
     budget.held(Class::Small) + budget.held(Class::Large) == 0
+}
+
+/// Commits a version under the key `long`. Returns it as it was stored.
+async fn commit(service: &Service, version: &VersionRecord) -> Arc<VersionRecord> {
+    let (bucket, key) = ("bucket".to_owned(), "long".to_owned());
+    let put = PutVersion { bucket, key, version: version.clone(), precondition: None };
+    match service.metadata.commit(CommandKind::PutVersion(Box::new(put))).await.unwrap() {
+        Outcome::Written { version } => version,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Moves a blob of `long`, or re-encodes it if its `content` is given. Its old shard is deleted, and overwritten so that a
+/// pin does not help.
+async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -> Bytes16 {
+    let (metadata, drive) = (&service.metadata, drive(service));
+    let (row, old) = metadata.find_blob(PARTITION, DataId(data_id.to_bytes())).await.unwrap().unwrap();
+    let new = match content {
+        Some(content) => BlobRecord { part_number: old.part_number, ..write(service, content).await },
+        None => {
+            let (stored_as, holders) = (metadata.new_data_id(), service.cluster.holders(old.shards()));
+            let (target, limiter) =
+                (Target { index: 0, drive: drive.clone(), stored_as }, RateLimiter::new(u64::MAX));
+            let copy = rebuild_shard(
+                &service.bytes,
+                &holders,
+                old.to_ref().unwrap(),
+                target,
+                &limiter,
+                Rc::new(drop),
+            );
+            copy.await.unwrap().keep();
+            old.with_shard(0, drive.id(), stored_as)
+        }
+    };
+    let (stored_as, new_id) = (old.shards().next().unwrap().stored_as, new.data_id);
+    let change = ChangeBlob { bucket: "bucket".to_owned(), key: "long".to_owned(), row, old, new };
+    assert_eq!(metadata.commit(CommandKind::ChangeBlob(Box::new(change))).await, Ok(Outcome::Done));
+    for at in drive.locate(PARTITION, stored_as, 0, Hold::All).await.unwrap().locations.iter() {
+        let (file, len) =
+            (Files::new(drive.disk().path()).get(0, at.class, at.segment).await, at.length as usize);
+        let mut zeros = Buf::with_capacity(len.next_multiple_of(4096));
+        zeros.extend_from_slice(&vec![0; len.next_multiple_of(4096)]);
+        file.unwrap().write_at(zeros, at.offset).await.unwrap();
+    }
+    drive.delete(PARTITION, vec![stored_as]).await.unwrap();
+    new_id
+}
+
+/// Reads a range in steps, and moves or re-encodes the blob at the position and all later ones before each step.
+async fn read_while_relocated(service: &Service, contents: &[Vec<u8>], range: Range<usize>, steps: &[usize]) {
+    let (whole, mut version) = (contents.concat(), VersionRecord::default());
+    for content in contents {
+        version.blobs.push(write(service, content).await);
+    }
+    (version.version_id, version.size) = (service.new_id(unix_ms()).into(), whole.len() as u64);
+    let mut ids: Vec<Bytes16> = version.blobs.iter().map(|blob| blob.data_id).collect();
+    let mut stream =
+        open(service, &commit(service, &version).await, range.start as u64..range.end as u64).await;
+    stream.follow_moves(&service.metadata, "bucket", "long");
+    let mut found = Vec::new();
+    for (round, step) in steps.iter().chain(&[usize::MAX]).enumerate() {
+        stream.release().await;
+        for (id, content) in
+            ids.iter_mut().zip(contents).skip((range.start + found.len()) / contents[0].len())
+        {
+            *id = relocate(service, *id, (round % 2 == 1).then_some(content)).await;
+        }
+        let (bytes, error) = read(&mut stream, *step).await;
+        assert!(error.is_none(), "{range:?} after {} bytes: {error:?}", found.len());
+        found.extend(bytes);
+        assert_eq!(stream.left() as usize, range.len() - found.len());
+    }
+    assert!(found == whole[range.clone()], "{range:?}");
+}
+
+#[test]
+fn a_download_continues_at_its_offset_after_each_move_or_reencoding_of_its_blob() {
+    on_a_node(async |service, _| {
+        let contents = [(0..20).flat_map(content).collect::<Vec<u8>>()];
+        for range in [0..contents[0].len(), 70_001..2_000_003] {
+            read_while_relocated(&service, &contents, range, &[1, 65_503, 1_000_000]).await;
+        }
+    });
+}
+
+#[test]
+fn a_download_follows_its_parts_within_a_part_between_parts_and_beyond_the_window() {
+    on_a_node(async |service, _| {
+        let contents: Vec<Vec<u8>> = (0..WINDOW + 3).map(content).collect();
+        let range = PART_BYTES - 5..contents.len() * PART_BYTES - 9;
+        read_while_relocated(&service, &contents, range, &[5, WINDOW * PART_BYTES + 77, PART_BYTES]).await;
+        read_while_relocated(&service, &contents[..3], PART_BYTES + 1..2 * PART_BYTES - 1, &[70_000]).await;
+    });
+}
+
+#[test]
+fn a_download_does_not_continue_in_the_object_that_has_replaced_its_own() {
+    on_a_node(async |service, _| {
+        let version = commit(&service, &*object(&service, WINDOW + 1).await).await;
+        let mut stream = open(&service, &version, 0..version.size).await;
+        stream.follow_moves(&service.metadata, "bucket", "long");
+        commit(&service, &*object(&service, WINDOW + 1).await).await;
+        reclaim(&service, &version.blobs).await;
+        assert_eq!(
+            read(&mut stream, usize::MAX).await.1.map(|error| error.code()),
+            Some(Code::InternalError)
+        );
+    });
 }
 
 #[test]
@@ -195,13 +316,7 @@ fn a_part_that_was_reclaimed_before_the_window_reached_it_ends_the_read() {
 fn a_download_whose_later_parts_were_reclaimed_is_aborted() {
     on_a_node(async |service, address| {
         let version = object(&service, PARTS).await;
-        let put = PutVersion {
-            bucket: "bucket".to_owned(),
-            key: "long".to_owned(),
-            version: VersionRecord::clone(&version),
-            precondition: None,
-        };
-        service.metadata.commit(CommandKind::PutVersion(Box::new(put))).await.unwrap();
+        commit(&service, &version).await;
         reclaim(&service, &version.blobs[WINDOW..]).await;
         let mut client = Client::connect(address).await;
         client.send("GET /bucket/long", &[], "").await;

@@ -12,7 +12,7 @@ fn a_large_body_that_does_not_match_its_digest_leaves_nothing_behind() {
     on_a_node(async |service, address| {
         let mut client = Client::connect(address).await;
         let body = "x".repeat(500_000);
-        let segments = || service.bytes.home().segments().clone();
+        let segments = || service.bytes.homes().next().unwrap().segments().clone();
         // A lone body is hashed as it arrives; with concurrent requests, its tail is hashed after it is stored.
         for others in [0, 5] {
             let _others: Vec<_> = (0..others).map(|_| begin_request()).collect();
@@ -22,7 +22,7 @@ fn a_large_body_that_does_not_match_its_digest_leaves_nothing_behind() {
                 "{refused}"
             );
             assert_eq!(segments().stats().extent_live_bytes, 0);
-            assert!(!segments().may_hold_orphans());
+            assert_eq!(segments().disk().orphan_events(), 0);
             assert!(client.request("GET /bucket/key", &[], "").await.0.starts_with("HTTP/1.1 404 "));
         }
         assert!(client.request("PUT /bucket/key", &[], &body).await.0.starts_with("HTTP/1.1 200 "));

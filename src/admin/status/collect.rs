@@ -1,115 +1,146 @@
-//! Builds the status report from this node's counters and the reports of its peers.
+//! Builds the status report from the census, this node's counters and the reports of its peers. Reads no rows.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use engine::drives::DriveStatus;
 use engine::ids::NodeId;
-use engine::io::{self, Fallback, spawn};
+use engine::io::{self, Fallback, spawn, timeout, unix_ms};
+use engine::placement::DriveId;
+use engine::placement::layout::Role;
+use engine::placement::plan::{Condition, Reason, Topology};
+use engine::placement::redundancy::{Redundancy, State};
 use engine::transport::wire;
-use hdrhistogram::Histogram;
+use futures_lite::future;
 use prost::Message;
-use raft::state::record;
+use raft::state::record::{self, DriveRecord};
 
 use super::{
-    ClassLatency, Core, DiskFault, Encryption, IoBackend, Member, MemberRole, MemberState, NamedCount, Raft,
-    Status,
+    Data, DiskFault, Drive, DriveState, Encryption, IoBackend, Job, Member, MemberRole, MemberState, Pending,
+    Raft, Status, cores, eta_seconds, tolerance, verdict,
 };
 use crate::admin::Admin;
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
 use crate::cluster::RpcResult;
-use crate::cluster::peer_pool::PeerPool;
 use crate::config::master_keys::format_fingerprint;
-use crate::identity::NodeRecord;
-use crate::telemetry::metrics::{CoreStats, Latency, StatsRegistry, StatsWindow};
+use crate::telemetry::metrics::JobStats;
+
+/// How long `status` waits for a quorum before it reports counts that may be stale.
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The own reports of peers, by number.
+type Reports = BTreeMap<u16, Status>;
 
 /// Handles [`GetStatus`].
 pub async fn get(admin: &Admin, request: StatusRequest) -> RpcResult<Status> {
-    Ok(gather(&admin.record, &admin.stats, members(&admin.peers, !request.local_only).await))
+    let status = if request.local_only { local(admin) } else { exact(admin).await };
+    Ok(Status { cores: cores::all(&admin.stats), ..status })
 }
 
-/// Returns the members as this node sees them. With `fetch`, includes the own status of each peer that responds in time.
-pub async fn members(peers: &PeerPool, fetch: bool) -> Vec<Member> {
-    let start_call = |member: record::Member| {
-        let is_called = fetch && member.number != peers.number() && peers.cluster.is_reachable(member.number);
-        let call = is_called.then(|| {
-            let (dialler, record) = (peers.dialler(), member.record.clone());
-            let request =
-                wire::encode(GetStatus::KIND, |out| StatusRequest { local_only: true }.encode_raw(out));
-            spawn(async move { dialler.call(&record, &request, GetStatus::KIND + 1).await })
-        });
-        (member, call)
+/// Returns the report without asking anyone. Its counts are about a second old, and it lists no cores.
+pub fn local(admin: &Admin) -> Status {
+    build(admin, &admin.peers.cluster.topology(), &admin.stats.redundancy(), None, has_quorum(admin))
+}
+
+/// Like [`local`], with the own report of each peer that responds in time.
+pub async fn with_peers(admin: &Admin) -> Status {
+    let reports = ask_peers(admin).await;
+    build(admin, &admin.peers.cluster.topology(), &admin.stats.redundancy(), Some(reports), has_quorum(admin))
+}
+
+/// Like [`with_peers`], with counts that include every acknowledged change if a quorum responds in time.
+async fn exact(admin: &Admin) -> Status {
+    let current = async {
+        if !admin.started.is_open() {
+            return None;
+        }
+        timeout(BARRIER_TIMEOUT, admin.current_topology()).await.ok()?.ok()
     };
-    let calls: Vec<_> = peers.members().into_iter().map(start_call).collect();
-    let mut members = Vec::with_capacity(calls.len());
-    for (record::Member { number, record }, call) in calls {
-        let status = match call {
-            Some(call) => call.await.and_then(Result::ok).map(Box::new),
-            None => None,
-        };
-        let state = match record.state() {
-            record::MemberState::Joining => MemberState::Joining,
-            record::MemberState::Active => MemberState::Active,
-            record::MemberState::Out => MemberState::Out,
-            record::MemberState::Draining => MemberState::Draining,
-            record::MemberState::Removed => continue,
-        };
-        let disk_fault = peers.cluster.disk_fault(number).map(|fault| match fault {
-            io::DiskFault::Hung => DiskFault::Hung,
-            io::DiskFault::Failing => DiskFault::Failing,
-        });
-        members.push(Member {
-            node_id: NodeId(record.node_id.to_bytes()).to_string(),
-            state: state.into(),
-            public_key: hex::encode(&record.public_key),
-            name: record.name,
-            listen: record.address,
-            host: record.host,
-            zone: record.zone,
-            capacity_bytes: record.capacity_bytes,
-            role: MemberRole::Learner.into(),
-            number: number.into(),
-            version: record.version,
-            reachable: peers.cluster.is_reachable(number),
-            disk_fault: disk_fault.map(Into::into),
-            status,
-        });
-    }
-    members
+    let (current, reports) = future::zip(current, ask_peers(admin)).await;
+    let is_current = current.is_some();
+    // The layout may have changed while the peers were asked, and the census with it.
+    let current = current.filter(|topology| admin.is_current(topology));
+    let mut topology = current.unwrap_or_else(|| admin.peers.cluster.topology());
+    apply_reports(&mut topology, &reports);
+    let redundancy = admin.assessor.assess(&topology).await;
+    build(admin, &topology, &redundancy, Some(reports), is_current)
 }
 
-/// Builds this node's status. `members` is empty until the Raft group has started; then only this node is listed.
-fn gather(record: &NodeRecord, registry: &StatsRegistry, mut members: Vec<Member>) -> Status {
-    let (raft, keys) = (registry.raft(), registry.keys());
-    if members.is_empty() {
+fn has_quorum(admin: &Admin) -> bool {
+    admin.started.is_open() && admin.group.stats().unavailable.is_none()
+}
+
+async fn ask_peers(admin: &Admin) -> Reports {
+    let peers = &admin.peers;
+    let start_call = |record::Member { number, record }| {
+        let dialler = peers.dialler();
+        let request = wire::encode(GetStatus::KIND, |out| StatusRequest { local_only: true }.encode_raw(out));
+        (number, spawn(async move { dialler.call(&record, &request, GetStatus::KIND + 1).await }))
+    };
+    let is_called = |member: &record::Member| {
+        member.number != peers.number() && peers.cluster.is_reachable(member.number)
+    };
+    let mut reports = Reports::new();
+    for (number, call) in peers.members().into_iter().filter(is_called).map(start_call).collect::<Vec<_>>() {
+        reports.extend(call.await.and_then(Result::ok).map(|report| (number, report)));
+    }
+    reports
+}
+
+/// Returns what a drive's own node has reported of it.
+fn reported(reports: &Reports, id: DriveId) -> Option<&Drive> {
+    let own = reports.get(&id.node())?.members.iter().find(|member| member.number == u32::from(id.node()))?;
+    own.drives.iter().find(|drive| drive.number == u32::from(id.number()))
+}
+
+/// Adds the faults that peers have reported of their drives, and that their links have not carried here yet.
+fn apply_reports(topology: &mut Topology, reports: &Reports) {
+    for (drive, condition) in topology.layout.drives().iter().zip(&mut topology.conditions) {
+        let Some(own) = reported(reports, drive.id).filter(|_| condition.is_available()) else { continue };
+        if own.fault.is_some() {
+            *condition = if own.fault() == DiskFault::Missing { Condition::Down } else { Condition::Faulty };
+        } else if !own.verified && !topology.unverified.contains(&drive.id) {
+            topology.unverified.push(drive.id);
+        }
+    }
+}
+
+fn build(
+    admin: &Admin,
+    topology: &Topology,
+    redundancy: &Redundancy,
+    reports: Option<Reports>,
+    is_current: bool,
+) -> Status {
+    let Admin { record, stats, .. } = admin;
+    let (raft, keys, asked_peers) = (admin.group.stats(), stats.keys(), reports.is_some());
+    let mut reports = reports.unwrap_or_default();
+    let mut members = Vec::new();
+    for known in known_members(admin) {
+        let number = u64::from(known.number);
+        let follower = if raft.voters.contains(&number) { MemberRole::Voter } else { MemberRole::Learner };
+        let drives = drives(admin, &known, topology, redundancy, &reports);
         members.push(Member {
-            node_id: record.node_id().to_string(),
-            name: record.node_name.clone(),
-            listen: record.listen.clone(),
-            host: record.host.clone(),
-            zone: record.zone.clone(),
-            capacity_bytes: record.capacity_bytes,
-            number: record.number().into(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            reachable: true,
-            ..Member::default()
+            role: if raft.leader == Some(number) { MemberRole::Leader } else { follower }.into(),
+            status: reports.remove(&known.number).map(Box::new),
+            ..member(admin, known, drives)
         });
     }
-    for member in &mut members {
-        let number = Some(u64::from(member.number));
-        let is_voter = raft.voters.iter().any(|voter| Some(*voter) == number);
-        let follower = if is_voter { MemberRole::Voter } else { MemberRole::Learner };
-        member.set_role(if raft.leader == number { MemberRole::Leader } else { follower });
-    }
-    Status {
+    let mut status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: record.cluster_id().to_string(),
         cluster_name: record.cluster_name.clone(),
         number: record.number().into(),
-        uptime_ms: registry.uptime().as_millis() as u64,
-        waits_for: registry.waits_for(),
-        warnings: registry.health().warnings,
+        uptime_ms: stats.uptime().as_millis() as u64,
+        waits_for: stats.waits_for(),
+        warnings: stats.health().warnings,
+        drive_notes: admin.drive_notes.clone(),
+        fallbacks: Fallback::describe_all(),
+        suspect_shards: admin.drives.suspects.waiting() as u64,
         io: if Fallback::Epoll.is_enabled() { IoBackend::Epoll } else { IoBackend::IoUring }.into(),
+        data: Data { is_current, ..data(admin, topology, redundancy, &members) },
         members,
-        cores: (0..registry.cores())
-            .filter_map(|core| registry.window(core).map(|span| core_status(core, &span)))
-            .collect(),
+        asked_peers,
         raft: Some(Raft {
             state: raft.state.into(),
             term: raft.term,
@@ -117,82 +148,196 @@ fn gather(record: &NodeRecord, registry: &StatsRegistry, mut members: Vec<Member
             committed: raft.committed,
             applied: raft.applied,
             snapshot: raft.snapshot,
+            voters: raft.voters.iter().map(|voter| *voter as u32).collect(),
         }),
         encryption: keys.record.map(|record| Encryption::new(record, keys.pending_blobs)),
         master_keys: keys.held.into_iter().map(format_fingerprint).collect(),
+        jobs: stats.jobs().into_iter().map(|it| job(&record.node_name, it)).collect(),
+        ..Status::default()
+    };
+    if asked_peers {
+        status.jobs = all_jobs(&status);
+    }
+    status.data.tolerates = tolerance::with_quorum(&status, status.data.tolerates);
+    status.health = verdict(&status);
+    status
+}
+
+/// Returns the members that were not removed; only this node until it has read its metadata.
+fn known_members(admin: &Admin) -> Vec<record::Member> {
+    let (mut members, own) = (admin.peers.members(), &admin.record);
+    if !members.iter().any(|member| member.number == own.number()) {
+        let record = record::MemberRecord {
+            node_id: own.node_id().0.into(),
+            name: own.node_name.clone(),
+            address: own.listen.clone(),
+            host: own.host.clone(),
+            zone: own.zone.clone(),
+            capacity_bytes: own.capacity_bytes,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            state: record::MemberState::Joining.into(),
+            ..record::MemberRecord::default()
+        };
+        members.push(record::Member { number: own.number(), record });
+    }
+    members
+}
+
+fn member(admin: &Admin, record::Member { number, record }: record::Member, drives: Vec<Drive>) -> Member {
+    let state = match record.state() {
+        record::MemberState::Joining => MemberState::Joining,
+        record::MemberState::Active => MemberState::Active,
+        record::MemberState::Out => MemberState::Out,
+        record::MemberState::Draining => MemberState::Draining,
+        record::MemberState::Leaving | record::MemberState::Removed => MemberState::Leaving,
+    };
+    let reachable = admin.peers.cluster.is_reachable(number);
+    let silence = admin.last_contact.borrow().get(&number).map(|at| at.elapsed().as_millis() as u64);
+    Member {
+        node_id: NodeId(record.node_id.to_bytes()).to_string(),
+        state: state.into(),
+        public_key: hex::encode(&record.public_key),
+        name: record.name,
+        listen: record.address,
+        host: record.host,
+        zone: record.zone,
+        capacity_bytes: match record.capacity_bytes {
+            0 => drives.iter().map(|drive| drive.capacity_bytes).sum(),
+            chosen => chosen,
+        },
+        number: number.into(),
+        version: record.version,
+        reachable,
+        last_contact_ms: if reachable { Some(0) } else { silence },
+        disk_fault: admin.peers.cluster.disk_fault(number).map(fault_number),
+        drives,
+        ..Member::default()
     }
 }
 
-fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
-    let latest = &*snapshots.latest;
-    let zero = CoreStats::default();
-    let earlier = snapshots.earlier.as_deref().unwrap_or(&zero);
-    // Without an earlier snapshot the window begins with the process.
-    let window = snapshots.earlier.as_ref().map_or(latest.total, |earlier| latest.at - earlier.at);
-    let seconds = window.as_secs_f64().max(1e-3);
-    let rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds;
+fn fault_number(fault: io::DiskFault) -> i32 {
+    i32::from(match fault {
+        io::DiskFault::Hung => DiskFault::Hung,
+        io::DiskFault::Failing => DiskFault::Failing,
+        io::DiskFault::Missing => DiskFault::Missing,
+    })
+}
 
-    let mut all: Option<Histogram<u64>> = None;
-    let mut classes = Vec::new();
-    for latency in &latest.latency {
-        let recent = since(latency, earlier);
-        classes.push(ClassLatency {
-            class: latency.class.to_owned(),
-            requests_per_second: recent.len() as f64 / seconds,
-            p50_us: recent.value_at_quantile(0.5),
-            p99_us: recent.value_at_quantile(0.99),
+fn drives(
+    admin: &Admin,
+    member: &record::Member,
+    topology: &Topology,
+    redundancy: &Redundancy,
+    reports: &Reports,
+) -> Vec<Drive> {
+    let describe = |record: &DriveRecord| {
+        let id = DriveId::new(member.number, record.number as u16);
+        let DriveStatus { fault, is_full, .. } = admin.peers.cluster.drive_status(id).unwrap_or_default();
+        let (stored, report) =
+            (redundancy.drives.get(&id).copied().unwrap_or_default(), reported(reports, id));
+        let disk = admin.drives.position(id).map(|at| &admin.drives.all()[at].disk);
+        // Asking a faulty disk for its free space could block the core.
+        let free = disk.filter(|_| fault.is_none()).and_then(|disk| io::free_bytes(disk.path()).ok());
+        let cause = disk.and_then(|disk| disk.missing_cause()).map(str::to_owned);
+        let state = match topology.layout.drive(id).map(|drive| drive.role) {
+            Some(Role::Active) => DriveState::Active,
+            Some(Role::Out) => DriveState::Out,
+            Some(Role::Draining) | None => DriveState::Draining,
+        };
+        Drive {
+            number: record.number,
+            path: record.path.clone(),
+            state: state.into(),
+            fault: report.and_then(|own| own.fault).or(fault.map(fault_number)),
+            cause: cause.or_else(|| report?.cause.clone()),
+            verified: topology.is_verified(id),
+            full: is_full || report.is_some_and(|own| own.full),
+            capacity_bytes: record.capacity_bytes,
+            used_bytes: stored.bytes,
+            free_bytes: free.or_else(|| report?.free_bytes),
+            shards: stored.blobs,
+        }
+    };
+    member
+        .record
+        .drives
+        .iter()
+        .filter(|drive| drive.state() != record::DriveState::Removed)
+        .map(describe)
+        .collect()
+}
+
+fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[Member]) -> Data {
+    let (totals, settings) = (admin.metadata.census().totals(), admin.metadata.settings());
+    let [healthy, misplaced, degraded, critical, unavailable, lost] =
+        State::ALL.map(|it| redundancy.count(it).into());
+    let [repair, drain, spread, optimize, rebalance] = redundancy.work.map(Into::into);
+    let drives = || members.iter().flat_map(|member| &member.drives);
+    let active = drives().filter(|drive| drive.state() == DriveState::Active);
+    Data {
+        is_current: false,
+        // The layout is empty only before a new node has read its metadata.
+        accepts_writes: topology.layout.drives().is_empty() || tolerance::accepts_writes(topology, |_| false),
+        profile: topology.layout.profile().to_string(),
+        pinned_profile: settings.profile.and_then(|pinned| pinned.profile()).map(|pinned| pinned.to_string()),
+        buckets: totals.buckets,
+        objects: totals.objects,
+        object_bytes: totals.object_bytes,
+        used_bytes: drives().map(|drive| drive.used_bytes).sum(),
+        free_bytes: active.filter_map(|drive| drive.free_bytes).sum(),
+        healthy,
+        misplaced,
+        degraded,
+        critical,
+        unavailable,
+        lost,
+        other_profile: redundancy.other_profile.into(),
+        stuck: redundancy.stuck.into(),
+        tolerates: redundancy.tolerance.map_or_else(|| tolerance::of_new_blobs(topology), Into::into),
+        pending: Pending { repair, drain, spread, optimize, rebalance },
+        out_delay_ms: settings.out_delay().as_millis() as u64,
+    }
+}
+
+fn job(node: &str, stats: JobStats) -> Job {
+    Job {
+        name: stats.name.to_owned(),
+        running: stats.is_busy,
+        done_blobs: stats.done.blobs,
+        done_bytes: stats.done.bytes,
+        read_bytes: stats.read_bytes,
+        written_bytes: stats.written_bytes,
+        bytes_per_second: stats.bytes_per_second,
+        eta_seconds: None,
+        fraction: stats.fraction,
+        errors: stats.errors,
+        last_error_age_ms: stats.last_error.as_ref().map(|(_, at_ms)| unix_ms().abs_diff(*at_ms)),
+        last_error: stats.last_error.map(|(error, _)| format!("{node}: {error}")),
+    }
+}
+
+/// Sums the jobs of all nodes, and estimates when they end. The planner's work comes first, most urgent first.
+fn all_jobs(status: &Status) -> Vec<Job> {
+    let named = |name: &str| Job { name: name.to_owned(), ..Job::default() };
+    let mut jobs = Vec::from(Reason::ALL.map(|reason| named(reason.name())));
+    for job in status.all().flat_map(|node| &node.jobs) {
+        let at = jobs.iter().position(|sum| sum.name == job.name).unwrap_or_else(|| {
+            jobs.push(named(&job.name));
+            jobs.len() - 1
         });
-        match &mut all {
-            Some(all) => drop(all.add(&recent)),
-            None => all = Some(recent),
+        jobs[at].add(job);
+    }
+    for (job, (_, pending)) in jobs.iter_mut().zip(status.data.pending.by_reason()) {
+        job.running |= pending.blobs > 0;
+        job.eta_seconds = eta_seconds(pending.bytes, job.bytes_per_second);
+    }
+    for job in jobs.iter_mut().filter(|job| job.running) {
+        if let Some(fraction) = job.fraction {
+            let unread = status.data.used_bytes as f64 * (1.0 - fraction);
+            job.eta_seconds = eta_seconds(unread as u64, job.bytes_per_second);
         }
     }
-    let quantile = |at: f64| all.as_ref().map_or(0, |all| all.value_at_quantile(at));
-    let total = latest.total.saturating_sub(earlier.total).as_secs_f64();
-    let busy = latest.busy.saturating_sub(earlier.busy).as_secs_f64();
-    Core {
-        core: u32::from(core),
-        requests_per_second: rate(request_count(latest), request_count(earlier)),
-        bytes_in_per_second: rate(latest.bytes_in, earlier.bytes_in),
-        bytes_out_per_second: rate(latest.bytes_out, earlier.bytes_out),
-        p50_us: quantile(0.5),
-        p99_us: quantile(0.99),
-        utilization: if total > 0.0 { (busy / total).min(1.0) } else { 0.0 },
-        connections: latest.connections_open,
-        queues: named(&latest.queues),
-        segments: named(&latest.segments),
-        live_bytes: latest.live_bytes,
-        dead_bytes: latest.dead_bytes,
-        requests_total: request_count(latest),
-        repair_pending_blobs: latest.repair.pending.blobs,
-        repair_pending_bytes: latest.repair.pending.bytes,
-        repaired_bytes_per_second: rate(latest.repair.repaired.bytes, earlier.repair.repaired.bytes),
-        degraded_blobs: latest.repair.degraded.blobs,
-        degraded_bytes: latest.repair.degraded.bytes,
-        critical_blobs: latest.repair.critical.blobs,
-        critical_bytes: latest.repair.critical.bytes,
-        classes,
-    }
-}
-
-/// Returns the latencies that a class has recorded since an earlier snapshot.
-fn since(latency: &Latency, earlier: &CoreStats) -> Histogram<u64> {
-    let mut recent = latency.histogram.clone();
-    if let Some(before) = earlier.latency.iter().find(|before| before.class == latency.class)
-        && recent.subtract(&before.histogram).is_err()
-    {
-        // The histograms are incompatible: fall back to all latencies since the start.
-        recent.clone_from(&latency.histogram);
-    }
-    recent
-}
-
-fn request_count(stats: &CoreStats) -> u64 {
-    stats.requests.iter().map(|request| request.count).sum()
-}
-
-fn named(pairs: &[(&'static str, u64)]) -> Vec<NamedCount> {
-    pairs.iter().map(|(name, count)| NamedCount { name: (*name).to_owned(), count: *count }).collect()
+    jobs
 }
 
 #[cfg(test)]

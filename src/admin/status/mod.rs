@@ -1,8 +1,17 @@
 //! The status report that `hamster status` prints. The same types are the wire format (protobuf) and the JSON output.
 
 mod collect;
+mod cores;
+mod data;
+#[cfg(test)]
+pub(crate) mod examples;
+pub mod health;
+pub(super) mod tolerance;
 
-pub(super) use collect::{get, members};
+pub(super) use collect::{get, local, with_peers};
+pub(super) use data::eta_seconds;
+pub use data::{Count, Data, Drive, DriveState, Job, Pending, Tolerates};
+pub use health::{Check, Health, Severity, verdict};
 use raft::Role;
 use raft::state::record::EncryptionRecord;
 use serde::{Serialize, Serializer};
@@ -37,9 +46,11 @@ pub enum MemberState {
     Out = 3,
     /// Its shards are moving to other nodes.
     Draining = 4,
+    /// It is removed once it has given up its vote.
+    Leaving = 5,
 }
 
-/// The reason why a member's disk accepts no writes. Numbers are frozen.
+/// The reason why a disk accepts no writes. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
@@ -48,6 +59,8 @@ pub enum DiskFault {
     Failing = 0,
     /// Writes do not complete.
     Hung = 1,
+    /// It is absent, unmounted or not the one that belongs there.
+    Missing = 2,
 }
 
 /// The kernel interface that a node uses for I/O. Numbers are frozen.
@@ -62,16 +75,30 @@ pub enum IoBackend {
 }
 
 /// Serialises a protobuf enum field by name; a number that this version does not know becomes `null`.
-fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, S: Serializer>(
+pub(super) fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, S: Serializer>(
     number: &N,
     out: S,
 ) -> Result<S::Ok, S::Error> {
     (*number).into().and_then(|number| E::try_from(number).ok()).serialize(out)
 }
 
+/// Returns the name that an enum has in the JSON output.
+pub fn json_name(value: impl Serialize) -> String {
+    serde_json::json!(value).as_str().unwrap_or_default().to_owned()
+}
+
 /// A node's response to the status call. Field numbers are frozen.
 #[derive(Clone, PartialEq, prost::Message, Serialize)]
 pub struct Status {
+    /// The verdict on everything else in this report.
+    #[prost(message, required, tag = "13")]
+    pub health: Health,
+    /// The stored data of the whole cluster.
+    #[prost(message, required, tag = "14")]
+    pub data: Data,
+    /// The background jobs of this node and of the members that responded.
+    #[prost(message, repeated, tag = "15")]
+    pub jobs: Vec<Job>,
     /// The running version.
     #[prost(string, tag = "1")]
     pub version: String,
@@ -112,6 +139,21 @@ pub struct Status {
     /// Problems that do not keep the node from serving.
     #[prost(string, repeated, tag = "20")]
     pub warnings: Vec<String>,
+    /// Those of the warnings that only name a slower way of doing I/O.
+    #[prost(string, repeated, tag = "21")]
+    #[serde(skip)]
+    pub fallbacks: Vec<String>,
+    /// A sentence for each file system that several of its drives share.
+    #[prost(string, repeated, tag = "24")]
+    #[serde(skip)]
+    pub drive_notes: Vec<String>,
+    /// The shards that reads could not use, and that this node has not verified yet.
+    #[prost(uint64, tag = "22")]
+    pub suspect_shards: u64,
+    /// Whether the other members were asked for their own reports.
+    #[prost(bool, tag = "23")]
+    #[serde(skip)]
+    pub asked_peers: bool,
 }
 
 /// The cluster's encryption settings. Master keys are identified by their fingerprints.
@@ -158,7 +200,7 @@ pub struct Member {
     /// Its zone.
     #[prost(string, tag = "5")]
     pub zone: String,
-    /// Its capacity in bytes.
+    /// Its weight in placement, bytes: the size of its drives, unless an operator has set it.
     #[prost(uint64, tag = "6")]
     pub capacity_bytes: u64,
     /// Its role in the Raft group: leader, voter or learner.
@@ -171,14 +213,14 @@ pub struct Member {
     /// The version that it last started with.
     #[prost(string, tag = "9")]
     pub version: String,
-    /// Its state: joining, active, out or draining.
+    /// Its state: joining, active, out, draining or leaving.
     #[prost(enumeration = "MemberState", tag = "15")]
     #[serde(serialize_with = "by_name::<MemberState, _, _>")]
     pub state: i32,
     /// Whether the reporting node can reach it.
     #[prost(bool, tag = "11")]
     pub reachable: bool,
-    /// `hung` or `failing` while its disk accepts no writes.
+    /// `hung` or `failing` while the disk of its data directory accepts no writes.
     #[prost(enumeration = "DiskFault", optional, tag = "16")]
     #[serde(serialize_with = "by_name::<DiskFault, _, _>")]
     pub disk_fault: Option<i32>,
@@ -189,9 +231,23 @@ pub struct Member {
     /// Its pinned public key, in hex.
     #[prost(string, tag = "20")]
     pub public_key: String,
+    /// Milliseconds since the reporting node could last reach it; absent if it has not since its start.
+    #[prost(uint64, optional, tag = "21")]
+    pub last_contact_ms: Option<u64>,
+    /// Its drives.
+    #[prost(message, repeated, tag = "22")]
+    pub drives: Vec<Drive>,
 }
 
-/// One core. Rates and latencies cover the last 5 to 10 seconds, unless a field says otherwise.
+impl Member {
+    /// Whether it has served, and is not being removed.
+    pub fn is_counted(&self) -> bool {
+        matches!(self.state(), MemberState::Active | MemberState::Out | MemberState::Draining)
+    }
+}
+
+/// One core. Rates and latencies cover the last 5 to 10 seconds, unless a field says otherwise. Tags 15 to 21
+/// are reserved.
 #[derive(Clone, PartialEq, prost::Message, Serialize)]
 pub struct Core {
     /// Its number.
@@ -236,27 +292,6 @@ pub struct Core {
     /// Latency by class of operation.
     #[prost(message, repeated, tag = "14")]
     pub classes: Vec<ClassLatency>,
-    /// Blobs that wait for repair by this core.
-    #[prost(uint64, tag = "15")]
-    pub repair_pending_blobs: u64,
-    /// Their bytes.
-    #[prost(uint64, tag = "16")]
-    pub repair_pending_bytes: u64,
-    /// Bytes of blobs repaired per second.
-    #[prost(double, tag = "17")]
-    pub repaired_bytes_per_second: f64,
-    /// Blobs of this core's partitions, on any node, that are degraded but can still lose another shard.
-    #[prost(uint64, tag = "18")]
-    pub degraded_blobs: u64,
-    /// Their bytes.
-    #[prost(uint64, tag = "19")]
-    pub degraded_bytes: u64,
-    /// Blobs of this core's partitions that have no redundancy left.
-    #[prost(uint64, tag = "20")]
-    pub critical_blobs: u64,
-    /// Their bytes.
-    #[prost(uint64, tag = "21")]
-    pub critical_bytes: u64,
 }
 
 /// A named number.
@@ -309,6 +344,9 @@ pub struct Raft {
     /// The last entry in a snapshot.
     #[prost(uint64, tag = "6")]
     pub snapshot: u64,
+    /// The numbers of the members that vote.
+    #[prost(uint32, repeated, tag = "8")]
+    pub voters: Vec<u32>,
 }
 
 impl Status {
@@ -319,6 +357,28 @@ impl Status {
             .map(|encryption| encryption.pending_blobs)
             .max()
             .unwrap_or(0)
+    }
+
+    /// Returns a member's own report; `None` if it was not asked or did not respond.
+    pub fn of<'a>(&'a self, member: &'a Member) -> Option<&'a Status> {
+        if member.number == self.number { Some(self) } else { member.status.as_deref() }
+    }
+
+    /// Whether a member serves, as far as this report knows.
+    pub fn is_ready(&self, member: &Member) -> bool {
+        let reports_ready = self.of(member).map_or(!self.asked_peers, |report| report.waits_for.is_empty());
+        member.reachable && member.disk_fault.is_none() && reports_ready
+    }
+
+    /// Returns the voters as each ready node knows them. The sets differ only while the voters change.
+    pub fn voter_sets(&self) -> impl Iterator<Item = &[u32]> {
+        let informed = self.all().filter(|node| node.number == self.number || node.waits_for.is_empty());
+        informed.filter_map(|node| Some(&node.raft.as_ref()?.voters[..])).filter(|voters| !voters.is_empty())
+    }
+
+    /// Returns the members with these numbers that are ready.
+    pub fn ready_among<'a>(&'a self, numbers: &'a [u32]) -> impl Iterator<Item = &'a Member> {
+        self.members.iter().filter(|member| numbers.contains(&member.number) && self.is_ready(member))
     }
 
     /// Returns the statuses of this node and of all members that responded.

@@ -1,188 +1,217 @@
 //! Formats the status report as text.
 
-use std::fmt::Write;
+use std::time::Duration;
 
-use serde::Serialize;
+use super::page::Page;
+use crate::admin::status::health::RECENT_ERROR;
+use crate::admin::status::{
+    Core, Drive, DriveState, Encryption, Job, Member, MemberState, Severity, Status, json_name,
+};
+use crate::admin::text::{bytes, counted, duration};
 
-use crate::admin::status::{Core, Encryption, Member, MemberState, NamedCount, Status};
-
-/// Formats the status as human-readable text.
+/// Formats the status: the verdict, the data, the members and their drives, the jobs, and this node's cores.
 pub fn table(status: &Status) -> String {
-    let mut out = String::new();
-    let ready = match status.waits_for.as_slice() {
-        [] => "ready".to_owned(),
-        waits => format!("waits for {}", waits.join(", ")),
-    };
-    let uptime = jiff::SignedDuration::from_secs((status.uptime_ms / 1000) as i64);
-    // Writing to a String can't fail.
-    let _ = writeln!(
-        out,
-        "cluster {} ({}), hamster {} on {}, {ready}, up {uptime:#}",
-        status.cluster_name,
-        status.cluster_id,
-        status.version,
-        name(status.io())
-    );
-    if let Some(raft) = &status.raft {
-        let _ = writeln!(
-            out,
-            "raft    {} in term {}, log {}, committed {}, applied {}, snapshot {}",
-            name(raft.state()),
-            raft.term,
-            raft.last_log,
-            raft.committed,
-            raft.applied,
-            raft.snapshot
-        );
+    let mut page = Page::default();
+    health(&mut page, status);
+    page.0.push('\n');
+    data(&mut page, status);
+    cluster(&mut page, status);
+    keys(&mut page, status);
+    let heads = ["member", "name", "host", "zone", "role", "state", "seen by", "contact", "used", "capacity"];
+    page.table(heads, status.members.iter().map(|member| member_row(status, member)));
+    let has_problem =
+        |drive: &Drive| drive.fault.is_some() || drive.full || drive.state() != DriveState::Active;
+    if status.members.iter().any(|member| member.drives.len() > 1 || member.drives.iter().any(has_problem)) {
+        let rows =
+            status.members.iter().flat_map(|member| member.drives.iter().map(|it| drive_row(member, it)));
+        page.table(["node", "drive", "path", "state", "shards", "used", "free", "capacity"], rows);
     }
-    keys(&mut out, status);
-    problems(&mut out, status);
-    out.push('\n');
+    // The planner is busy whenever one of its jobs is.
+    let is_shown =
+        |job: &&Job| job.running && job.name != "planner" || job.error_within(RECENT_ERROR).is_some();
+    jobs(&mut page, status, &status.jobs.iter().filter(is_shown).collect::<Vec<_>>());
+    let heads = ["node", "cluster port", "version", "lag", "req/s", "GB/s in", "GB/s out", "busy"];
+    page.table(heads, status.members.iter().map(|member| load_row(status, member)));
     let heads = [
-        "member",
-        "name",
-        "id",
-        "cluster port",
-        "host",
-        "zone",
-        "capacity",
-        "version",
-        "role",
-        "state",
-        "seen by",
-        "lag",
-        "req/s",
-        "GB/s in",
-        "GB/s out",
-        "busy",
-        "stored",
+        "core", "req/s", "GB/s in", "GB/s out", "p50 ms", "p99 ms", "busy", "conns", "queued", "live", "dead",
     ];
-    columns(&mut out, &heads, status.members.iter().map(|member| member_row(status, member)).collect());
-    repair(&mut out, status);
-    out.push('\n');
-    let heads = [
-        "core", "req/s", "GB/s in", "GB/s out", "p50 ms", "p99 ms", "busy", "conns", "queues", "segments",
-        "live", "dead",
-    ];
-    columns(&mut out, &heads, status.cores.iter().map(core_row).collect());
-    out
+    page.table(heads, status.cores.iter().map(core_row));
+    page.0
 }
 
-/// Writes the nodes that are not ready, and the warnings of all nodes that responded.
-fn problems(out: &mut String, status: &Status) {
-    for node in status.all() {
-        let member = status.members.iter().find(|member| member.number == node.number);
-        let name = member.map_or("a node", |member| &member.name);
-        if node.number != status.number && !node.waits_for.is_empty() {
-            let _ = writeln!(out, "health  {name} is NOT READY: it waits for {}", node.waits_for.join(", "));
+/// Formats all jobs, each with its last error.
+pub fn all_jobs(status: &Status) -> String {
+    let mut page = Page::default();
+    jobs(&mut page, status, &status.jobs.iter().collect::<Vec<_>>());
+    for job in &status.jobs {
+        if let (Some(error), Some(age_ms)) = (&job.last_error, job.last_error_age_ms) {
+            let age = duration(Duration::from_millis(age_ms));
+            page.paragraph("error", &format!("{}, {age} ago: {error}", job.name));
         }
-        for warning in &node.warnings {
-            let _ = writeln!(out, "health  {name}: {warning}");
-        }
+    }
+    for member in status.members.iter().filter(|member| member.is_counted() && status.of(member).is_none()) {
+        page.paragraph("note", &format!("{} did not respond, so its jobs are not counted", member.name));
+    }
+    page.0.trim_start().to_owned()
+}
+
+fn health(page: &mut Page, status: &Status) {
+    page.paragraph("health", &json_name(status.health.status()));
+    for check in &status.health.checks {
+        let label =
+            if check.status() == Severity::Ok { "note".to_owned() } else { json_name(check.status()) };
+        page.paragraph(&format!("  {label}"), &check.message);
+        page.paragraph("", &format!("next: {}", check.next_step));
+    }
+}
+
+fn data(page: &mut Page, status: &Status) {
+    let data = &status.data;
+    let scope = if data.tolerates.drives > 0 { " (drives: of object data, not of metadata)" } else { "" };
+    page.paragraph("tolerates", &format!("{}{scope}", data.tolerates));
+    let (used, free) = (bytes(data.used_bytes), bytes(data.free_bytes));
+    page.paragraph("space", &format!("{used} used, {free} free, profile {}", data.profile));
+    let (buckets, objects) = (counted(data.buckets, "bucket"), counted(data.objects, "object"));
+    page.paragraph("data", &format!("{buckets}, {objects}, {}", bytes(data.object_bytes)));
+    let states = data.by_state().filter(|(_, count)| count.blobs > 0);
+    let states: Vec<String> = states.map(|(state, count)| format!("{} {state}", count.blobs)).collect();
+    if !states.is_empty() {
+        page.paragraph("blobs", &states.join(", "));
+    }
+}
+
+fn cluster(page: &mut Page, status: &Status) {
+    page.paragraph("cluster", &format!("{} ({})", status.cluster_name, status.cluster_id));
+    let own = status.members.iter().find(|member| member.number == status.number);
+    let (name, io) = (own.map_or("", |member| &member.name), json_name(status.io()));
+    let ready = if status.waits_for.is_empty() { "ready" } else { "not ready" };
+    let uptime = duration(Duration::from_millis(status.uptime_ms));
+    page.paragraph("node", &format!("{name}, hamster {} on {io}, {ready}, up {uptime}", status.version));
+    if let Some(raft) = &status.raft {
+        let (role, term) = (json_name(raft.state()), raft.term);
+        let log = format!("log {}, committed {}, applied {}", raft.last_log, raft.committed, raft.applied);
+        page.paragraph("raft", &format!("{role} in term {term}, {log}, snapshot {}", raft.snapshot));
     }
 }
 
 /// Writes the encryption state, and the nodes that lack a required master key.
-fn keys(out: &mut String, status: &Status) {
+fn keys(page: &mut Page, status: &Status) {
     let Some(Encryption { master_key: master, retiring_key: retiring, .. }) = &status.encryption else {
         return;
     };
-    let _ = write!(out, "keys    AES-256-GCM, master key {master}");
+    let mut text = format!("AES-256-GCM, master key {master}");
     if !retiring.is_empty() {
-        let _ = write!(out, ", replaces {retiring}: {} blobs left", status.keys_left());
+        text.push_str(&format!(", replaces {retiring}: {} blobs left", status.keys_left()));
     }
-    out.push('\n');
-    let needed = || [master, retiring].into_iter().filter(|key| !key.is_empty());
-    for node in status.all() {
-        let name = status.members.iter().find(|member| member.number == node.number);
-        for lacking in needed().filter(|key| !node.master_keys.contains(key)) {
-            let name = name.map_or("a node", |member| &member.name);
-            let _ = writeln!(out, "keys    {name} LACKS the master key {lacking}: start it with that key");
+    page.paragraph("keys", &text);
+    for member in &status.members {
+        let lacks = |key: &&String| {
+            !key.is_empty() && status.of(member).is_some_and(|it| !it.master_keys.contains(key))
+        };
+        for key in [master, retiring].into_iter().filter(lacks) {
+            page.paragraph(
+                "keys",
+                &format!("{} LACKS the master key {key}: start it with that key", member.name),
+            );
         }
     }
 }
 
-/// Writes the counts of degraded and critical blobs, and the repair backlog of all nodes that responded. Omits zeros.
-fn repair(out: &mut String, status: &Status) {
-    let sum = |value: fn(&Core) -> u64| status.cores.iter().map(value).sum::<u64>();
-    let (degraded, critical) = (sum(|core| core.degraded_blobs), sum(|core| core.critical_blobs));
-    if degraded > 0 {
-        let size = bytes(sum(|core| core.degraded_bytes));
-        let _ = writeln!(out, "\ndata    degraded: {degraded} blobs ({size}) are not fully redundant");
-    }
-    if critical > 0 {
-        let size = bytes(sum(|core| core.critical_bytes));
-        let _ = writeln!(
-            out,
-            "\ndata    CRITICAL: {critical} blobs ({size}) have no redundancy left; start the nodes that are down, or \
-             wait for repair"
-        );
-    }
-    let cores = || status.all().flat_map(|node| &node.cores);
-    let (blobs, left) = cores().fold((0, 0), |(blobs, left), core| {
-        (blobs + core.repair_pending_blobs, left + core.repair_pending_bytes)
-    });
-    if blobs > 0 {
-        let rate: f64 = cores().map(|core| core.repaired_bytes_per_second).sum();
-        let eta =
-            if rate > 0.0 { format!(", {:.0} min left", left as f64 / rate / 60.0) } else { String::new() };
-        let _ = writeln!(out, "\nrepair  {blobs} blobs, {}, {}/s{eta}", bytes(left), bytes(rate as u64));
-    }
-}
-
-fn member_row(status: &Status, member: &Member) -> Vec<String> {
-    // The queried node's own entry has no nested status; its status is the top-level one.
-    let own = member.status.as_deref().unwrap_or(status);
-    let responded = member.status.is_some() || status.number == member.number;
-    let cores = if responded { &own.cores[..] } else { &[] };
-    // `sum` of nothing is -0.0.
-    let total = |value: fn(&Core) -> f64| cores.iter().map(value).fold(0.0, |sum, next| sum + next);
-    let sum = |value: fn(&Core) -> f64| {
-        if responded { format!("{:.3}", total(value)) } else { "-".to_owned() }
-    };
-    let others = |other: &&Status| other.number != member.number;
-    let observers: Vec<&Status> = status.all().filter(others).collect();
+fn member_row(status: &Status, member: &Member) -> [String; 10] {
+    let observers: Vec<&Status> = status.all().filter(|other| other.number != member.number).collect();
     let reaches = |observer: &&&Status| {
         observer.members.iter().any(|seen| seen.number == member.number && seen.reachable)
     };
-    let committed = status.raft.as_ref().map_or(0, |raft| raft.committed);
-    let applied = own.raft.as_ref().map_or(0, |raft| raft.applied);
-    let seen = match observers.len() {
-        0 => "-".to_owned(),
-        all => format!("{} of {all}", observers.iter().filter(reaches).count()),
-    };
-    let if_responded = |text: String| if responded { text } else { "-".to_owned() };
-    vec![
+    [
         member.number.to_string(),
         member.name.clone(),
-        member.node_id.clone(),
-        member.listen.clone(),
         member.host.clone(),
         member.zone.clone(),
-        bytes(member.capacity_bytes),
-        member.version.clone(),
-        name(member.role()),
+        json_name(member.role()),
         match member.disk_fault {
-            Some(_) => format!("disk {}", name(member.disk_fault())),
-            None if member.reachable || member.state() != MemberState::Active => name(member.state()),
+            Some(_) => format!("disk {}", json_name(member.disk_fault())),
+            None if member.reachable || member.state() != MemberState::Active => json_name(member.state()),
             None => "down".to_owned(),
         },
-        seen,
-        if_responded(committed.saturating_sub(applied).to_string()),
-        if_responded(format!("{:.0}", total(|core| core.requests_per_second))),
-        sum(|core| core.bytes_in_per_second / 1e9),
-        sum(|core| core.bytes_out_per_second / 1e9),
-        if_responded(format!("{:.0} %", 100.0 * total(|core| core.utilization) / cores.len().max(1) as f64)),
-        if_responded(bytes(cores.iter().map(|core| core.live_bytes).sum())),
+        match observers.len() {
+            0 => "-".to_owned(),
+            all => format!("{} of {all}", observers.iter().filter(reaches).count()),
+        },
+        match member.last_contact_ms {
+            _ if member.reachable => "now".to_owned(),
+            Some(ms) => format!("{} ago", duration(Duration::from_millis(ms))),
+            None => "-".to_owned(),
+        },
+        bytes(member.drives.iter().map(|drive| drive.used_bytes).sum()),
+        bytes(member.capacity_bytes),
     ]
 }
 
-fn core_row(core: &Core) -> Vec<String> {
-    let list = |list: &[NamedCount]| match list {
-        [] => "-".to_owned(),
-        list => list.iter().map(|one| format!("{} {}", one.name, one.count)).collect::<Vec<_>>().join(", "),
+fn drive_row(member: &Member, drive: &Drive) -> [String; 8] {
+    let condition = match drive.fault {
+        _ if !member.reachable => Some("down".to_owned()),
+        Some(_) => Some(json_name(drive.fault())),
+        None if !drive.verified => Some("unverified".to_owned()),
+        None => drive.full.then(|| "full".to_owned()),
     };
-    vec![
+    [
+        member.name.clone(),
+        drive.number.to_string(),
+        drive.path.clone(),
+        match (drive.state(), condition) {
+            (DriveState::Active, Some(condition)) => condition,
+            (state, Some(condition)) => format!("{}, {condition}", json_name(state)),
+            (state, None) => json_name(state),
+        },
+        drive.shards.to_string(),
+        bytes(drive.used_bytes),
+        drive.free_bytes.map_or("-".to_owned(), bytes),
+        bytes(drive.capacity_bytes),
+    ]
+}
+
+fn jobs(page: &mut Page, status: &Status, jobs: &[&Job]) {
+    let row = |job: &&Job| {
+        let pending = status.data.pending.by_reason().find(|(reason, _)| *reason == job.name);
+        [
+            job.name.clone(),
+            if job.running { "running" } else { "idle" }.to_owned(),
+            format!("{} ({})", job.done_blobs, bytes(job.done_bytes)),
+            match (pending, job.fraction) {
+                (Some((_, left)), _) if left.blobs > 0 => format!("{} ({})", left.blobs, bytes(left.bytes)),
+                (_, Some(fraction)) => format!("{:.0} %", 100.0 * (1.0 - fraction)),
+                _ => "-".to_owned(),
+            },
+            format!("{}/s", bytes(job.bytes_per_second as u64)),
+            job.eta_seconds.map_or("-".to_owned(), |eta| duration(Duration::from_secs(eta))),
+            job.errors.to_string(),
+        ]
+    };
+    if !jobs.is_empty() {
+        page.table(["job", "state", "done", "left", "rate", "ETA", "errors"], jobs.iter().map(row));
+    }
+}
+
+fn load_row(status: &Status, member: &Member) -> [String; 8] {
+    let load = |own: &Status| {
+        // `sum` of nothing is -0.0.
+        let total = |value: fn(&Core) -> f64| own.cores.iter().map(value).fold(0.0, |sum, next| sum + next);
+        let committed = status.raft.as_ref().map_or(0, |raft| raft.committed);
+        [
+            committed.saturating_sub(own.raft.as_ref().map_or(0, |raft| raft.applied)).to_string(),
+            format!("{:.0}", total(|core| core.requests_per_second)),
+            format!("{:.3}", total(|core| core.bytes_in_per_second / 1e9)),
+            format!("{:.3}", total(|core| core.bytes_out_per_second / 1e9)),
+            format!("{:.0} %", 100.0 * total(|core| core.utilization) / own.cores.len().max(1) as f64),
+        ]
+    };
+    let [lag, requests, received, sent, busy] =
+        status.of(member).map_or_else(|| ["-"; 5].map(str::to_owned), load);
+    [member.name.clone(), member.listen.clone(), member.version.clone(), lag, requests, received, sent, busy]
+}
+
+fn core_row(core: &Core) -> [String; 11] {
+    [
         core.core.to_string(),
         format!("{:.0}", core.requests_per_second),
         format!("{:.3}", core.bytes_in_per_second / 1e9),
@@ -191,76 +220,48 @@ fn core_row(core: &Core) -> Vec<String> {
         format!("{:.2}", core.p99_us as f64 / 1e3),
         format!("{:.0} %", core.utilization * 100.0),
         core.connections.to_string(),
-        list(&core.queues),
-        list(&core.segments),
+        core.queues.iter().map(|queue| queue.count).sum::<u64>().to_string(),
         bytes(core.live_bytes),
         bytes(core.dead_bytes),
     ]
 }
 
-/// Returns the name that an enum has in the JSON output.
-fn name(value: impl Serialize) -> String {
-    serde_json::json!(value).as_str().unwrap_or_default().to_owned()
-}
-
-/// Writes left-aligned columns, two spaces apart, each as wide as its longest cell.
-fn columns(out: &mut String, heads: &[&str], rows: Vec<Vec<String>>) {
-    let heads = heads.iter().map(|head| (*head).to_owned()).collect::<Vec<_>>();
-    let width =
-        |at: usize| rows.iter().chain([&heads]).map(|row| row[at].chars().count()).max().unwrap_or_default();
-    let widths: Vec<usize> = (0..heads.len()).map(width).collect();
-    for row in [&heads].into_iter().chain(&rows) {
-        let line = row
-            .iter()
-            .zip(&widths)
-            .fold(String::new(), |line, (cell, width)| line + &format!("{cell:<width$}  "));
-        out.push_str(line.trim_end());
-        out.push('\n');
-    }
-}
-
-/// Formats a number of bytes with a binary unit.
-pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::page::WIDTH;
     use super::*;
+    use crate::admin::status::examples::{cluster, kill, report};
+    use crate::admin::status::{Count, DiskFault, verdict};
 
     #[test]
-    fn the_table_shows_the_reachability_and_load_of_each_member() {
-        let node = |number: u32, reached: [bool; 3]| Status {
-            number,
-            members: (1..)
-                .zip(reached)
-                .map(|(number, reachable)| Member { number, reachable, ..Member::default() })
-                .collect(),
-            cores: vec![
-                Core {
-                    requests_per_second: 100.0 * f64::from(number),
-                    critical_blobs: 3,
-                    ..Core::default()
-                };
-                2
-            ],
-            ..Status::default()
-        };
-        let mut status = node(1, [true, true, false]);
-        status.members[1].status = Some(Box::new(node(2, [true, true, true])));
+    fn the_table_leads_with_the_verdict_and_shows_the_reachability_and_load_of_each_member() {
+        let mut status = cluster(3);
+        kill(&mut status, 2);
+        report(&mut status, 1).cores = vec![Core { requests_per_second: 200.0, ..Core::default() }; 2];
+        status.data.critical = Count { blobs: 6, bytes: 6 };
+        status.health = verdict(&status);
         let text = table(&status);
         let row = |start: &str| text.lines().find(|line| line.starts_with(start)).unwrap().to_owned();
-        assert!(row("1 ").contains("1 of 1") && row("1 ").contains(" 200 "), "{text}");
-        assert!(row("2 ").contains("1 of 1") && row("2 ").contains(" 400 "), "{text}");
-        assert!(row("3 ").contains("1 of 2"), "{text}");
-        assert!(text.contains(" on io_uring, ready") && row("0 ").contains(" 100 "), "{text}");
-        assert!(text.contains("CRITICAL: 6 blobs") && !text.contains("degraded"), "{text}");
+        assert!(text.starts_with("health    ERROR\n  ERROR   critical: 6 blobs"), "{text}");
+        assert!(row("2 ").contains("1 of 1") && row("n2 ").contains(" 400 "), "{text}");
+        assert!(row("3 ").contains("1 of 2") && row("3 ").contains(" down "), "{text}");
+        assert!(text.contains(" on io_uring, ready") && !text.contains("path"), "{text}");
+    }
+
+    #[test]
+    fn long_names_paths_and_errors_fit_the_width() {
+        let mut status = cluster(3);
+        for member in &mut status.members {
+            (member.name, member.host, member.zone) =
+                ("n".repeat(200) + "-end", "h".repeat(200), "z".repeat(200));
+            member.drives[0].path = "/é".repeat(200);
+            member.drives[0].set_fault(DiskFault::Missing);
+        }
+        let error = Some(format!("\x1b[2J{}", "k".repeat(1000)));
+        status.jobs.push(Job { last_error: error, last_error_age_ms: Some(0), ..Job::default() });
+        status.health = verdict(&status);
+        let text = table(&status) + &all_jobs(&status);
+        assert!(text.lines().all(|line| line.chars().count() <= WIDTH) && !text.contains('\x1b'), "{text}");
+        assert!(text.contains("n-end  h") && text.contains("  missing  "), "{text}");
     }
 }

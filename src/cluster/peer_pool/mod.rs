@@ -8,17 +8,17 @@ use std::cell::{OnceCell, RefCell};
 use std::io;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn};
-use engine::placement::layout::{Layout, LayoutNode};
 use engine::shard::{ByteStore, ClusterView, serve};
 use engine::transport::link::{Channel, Message};
 use engine::transport::link_pool::{Links, Peer, Serve};
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
+use raft::state::record::SettingsRecord;
 use raft::state::record::{Member, MemberRecord, MemberState};
+use raft::state::topology::layout;
 use raft::{Peers, RpcHandler};
 
 use super::dialler::Dialler;
@@ -81,15 +81,8 @@ pub struct PeerPool {
 }
 
 impl PeerPool {
-    /// Starts the links of a core with this byte store. `gc_trigger` counts the responses that did not reach a peer, each
-    /// of which may leave an orphaned shard here.
-    pub fn start(
-        local: &LocalNode,
-        handover: Handover,
-        bytes: &ByteStore,
-        gc_trigger: &Arc<AtomicU64>,
-        nonce: u64,
-    ) -> Rc<PeerPool> {
+    /// Starts the links of a core with this byte store.
+    pub fn start(local: &LocalNode, handover: Handover, bytes: &ByteStore, nonce: u64) -> Rc<PeerPool> {
         let Handover { core, inboxes, inbox } = handover;
         let keys = local.cluster_tls.clone();
         let dialler = Rc::new(Dialler::new(keys.clone(), &local.record, core, inboxes.len(), nonce));
@@ -110,15 +103,8 @@ impl PeerPool {
                 spawn(handle_raft_request(handler.clone(), member, channel));
             }
         };
-        let (store, gc_trigger) = (bytes.clone(), gc_trigger.clone());
-        let serve_data = move |_, channel| {
-            let (served, gc_trigger) = (serve(store.clone(), channel), gc_trigger.clone());
-            spawn(async move {
-                if !served.await {
-                    gc_trigger.fetch_add(1, Ordering::AcqRel);
-                }
-            });
-        };
+        let store = bytes.clone();
+        let serve_data = move |_, channel| drop(spawn(serve(store.clone(), channel)));
         let number = local.record.number();
         let pool = Rc::new_cyclic(|this| {
             let data_links = links(this, PURPOSE_DATA, Box::new(serve_data));
@@ -131,7 +117,7 @@ impl PeerPool {
                 roster: RefCell::new(initial_roster(local)),
                 handshakes: Handshakes::default(),
                 raft_links: links(this, PURPOSE_RAFT, Box::new(serve_raft)),
-                cluster: ClusterView::new(number, bytes.clone(), data_links.clone()),
+                cluster: ClusterView::new(bytes.clone(), data_links.clone()),
                 data_links,
                 dialler,
                 members: RefCell::default(),
@@ -193,7 +179,7 @@ impl PeerPool {
     }
 
     /// Applies a new member list to the roster, the links and the placement layout. Exits if this node was removed.
-    pub fn update_members(&self, members: &[Member]) {
+    pub fn update_members(&self, members: &[Member], settings: &SettingsRecord) {
         let is_member = |member: &&Member| member.record.state() != MemberState::Removed;
         members.iter().for_each(|member| self.roster.borrow_mut().update(member.number, &member.record));
         if members.iter().any(|member| member.number == self.number && !is_member(&member)) {
@@ -201,7 +187,7 @@ impl PeerPool {
         }
         self.evict_guests();
         self.sync_links();
-        self.cluster.set_layout(layout(members));
+        self.cluster.set_layout(layout(members, settings));
         *self.members.borrow_mut() = members.iter().filter(is_member).cloned().collect();
     }
 
@@ -259,20 +245,6 @@ fn initial_roster(LocalNode { record, public_key, .. }: &LocalNode) -> Roster {
     let (node_id, public_key) = (record.node_id().0.into(), public_key.clone());
     roster.update(record.number(), &MemberRecord { node_id, public_key, ..MemberRecord::default() });
     roster
-}
-
-/// Returns the placement layout for new shards.
-fn layout(members: &[Member]) -> Layout {
-    // A member that is out is unreachable but still counts, because the profile does not depend on health.
-    let takes_shards = |member: &&Member| member.record.is_counted();
-    let node = |member: &Member| LayoutNode {
-        number: member.number,
-        weight: member.record.capacity_bytes.max(1),
-        zone: member.record.zone.clone(),
-        host: member.record.host.clone(),
-        draining: member.record.state() == MemberState::Draining,
-    };
-    Layout::new(members.iter().filter(takes_shards).map(node).collect())
 }
 
 /// Handles the Raft request on one channel.

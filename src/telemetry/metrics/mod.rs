@@ -7,21 +7,26 @@
 //!
 //! Metrics, dashboard, alert rules and `docs/MONITORING.md` must agree: `monitoring_tests.rs` compares them.
 
+mod cluster;
 mod families;
+mod jobs;
 #[cfg(test)]
 mod monitoring_tests;
 mod prometheus;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+pub use cluster::{ClusterStats, DriveStats};
 use engine::budget::Shortages;
 use engine::io::Instant;
+use engine::placement::redundancy::Redundancy;
 use engine::transport::link_pool::Peer;
 use hdrhistogram::Histogram;
+pub use jobs::{JobProgress, JobStats};
 pub use prometheus::render;
-use raft::state::record::{BlobRecord, EncryptionRecord};
+use raft::state::record::EncryptionRecord;
 
 /// How often a snapshot is retained, to become the start of a window.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -97,40 +102,8 @@ pub struct CoreStats {
     pub cache_misses: u64,
     /// Small objects served from the blob cache.
     pub blob_cache_hits: u64,
-    /// The repair job's counters.
-    pub repair: RepairCounts,
     /// The state of this core's links to the other nodes.
     pub peers: Vec<PeerStats>,
-}
-
-/// A number of blobs and their total size.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BlobCount {
-    /// The number of blobs.
-    pub blobs: u64,
-    /// Their total size, as clients sent them.
-    pub bytes: u64,
-}
-
-impl BlobCount {
-    /// Counts a blob.
-    pub fn add(&mut self, blob: &BlobRecord) {
-        self.blobs += 1;
-        self.bytes += blob.size;
-    }
-}
-
-/// The counters of one core's repair job.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct RepairCounts {
-    /// Blobs of this core's partitions that were degraded at the last scan, but could still lose another shard.
-    pub degraded: BlobCount,
-    /// Blobs of this core's partitions that had no redundancy left at the last scan.
-    pub critical: BlobCount,
-    /// Blobs that are waiting for this core to repair them.
-    pub pending: BlobCount,
-    /// Blobs that were repaired since the start.
-    pub repaired: BlobCount,
 }
 
 /// The statistics of a core's links to another node.
@@ -207,6 +180,9 @@ pub struct StatsRegistry {
     raft: Mutex<raft::consensus::node::Stats>,
     system: Mutex<SystemStats>,
     keys: Mutex<KeyStats>,
+    jobs: Mutex<BTreeMap<&'static str, Arc<JobProgress>>>,
+    redundancy: Mutex<Arc<Redundancy>>,
+    cluster: Mutex<Option<ClusterStats>>,
     waits_for: Mutex<Vec<String>>,
     health: Mutex<Health>,
     started: Instant,
@@ -236,6 +212,9 @@ impl StatsRegistry {
             raft: Mutex::default(),
             system: Mutex::default(),
             keys: Mutex::default(),
+            jobs: Mutex::default(),
+            redundancy: Mutex::default(),
+            cluster: Mutex::default(),
             waits_for: Mutex::new(vec!["start".to_owned()]),
             health: Mutex::default(),
             started: engine::io::now(),
@@ -269,6 +248,36 @@ impl StatsRegistry {
     /// Publishes the state of the master keys.
     pub fn publish_keys(&self, keys: KeyStats) {
         *lock(&self.keys) = keys;
+    }
+
+    /// Publishes the redundancy of the stored blobs.
+    pub fn publish_redundancy(&self, redundancy: Redundancy) {
+        *lock(&self.redundancy) = Arc::new(redundancy);
+    }
+
+    /// The redundancy of the stored blobs, about a second ago.
+    pub fn redundancy(&self) -> Arc<Redundancy> {
+        lock(&self.redundancy).clone()
+    }
+
+    /// Publishes the cluster's health.
+    pub fn publish_cluster(&self, cluster: ClusterStats) {
+        *lock(&self.cluster) = Some(cluster);
+    }
+
+    /// The cluster's health; `None` until it was first published.
+    pub fn cluster(&self) -> Option<ClusterStats> {
+        lock(&self.cluster).clone()
+    }
+
+    /// Returns where the job with this name reports its progress.
+    pub fn job(&self, name: &'static str) -> Arc<JobProgress> {
+        lock(&self.jobs).entry(name).or_insert_with(|| Arc::new(JobProgress::new(name))).clone()
+    }
+
+    /// Returns a snapshot of each job that has run, by name.
+    pub fn jobs(&self) -> Vec<JobStats> {
+        lock(&self.jobs).values().map(|job| job.stats()).collect()
     }
 
     /// Publishes the node's problems.

@@ -32,7 +32,7 @@ pub fn gather(registry: &StatsRegistry) -> Families {
     requests(&mut families, &cores);
     commits(&mut families, &cores);
     storage(&mut families, &cores);
-    repair(&mut families, &cores);
+    super::cluster::gather(&mut families, registry);
     peers(&mut families, &cores);
     core_resources(&mut families, &cores);
     raft(&mut families, registry);
@@ -150,29 +150,6 @@ fn storage(out: &mut Families, cores: &Cores) {
     let help = "Damaged regions found in segments, at start-up or later";
     let family = out.gauge("hamster_damaged_regions", help, &["core"]);
     each(family, cores, |stats| stats.damaged as f64);
-}
-
-fn repair(out: &mut Families, cores: &Cores) {
-    let help = "Blobs in the whole cluster that are not fully redundant; critical: no redundancy is left";
-    let family = out.gauge("hamster_degraded_blobs", help, &["core", "state"]);
-    for (core, stats) in cores {
-        family.sample(&[core, "degraded"], stats.repair.degraded.blobs as f64);
-        family.sample(&[core, "critical"], stats.repair.critical.blobs as f64);
-    }
-    let family = out.gauge("hamster_degraded_bytes", "Size of degraded blobs", &["core", "state"]);
-    for (core, stats) in cores {
-        family.sample(&[core, "degraded"], stats.repair.degraded.bytes as f64);
-        family.sample(&[core, "critical"], stats.repair.critical.bytes as f64);
-    }
-    let help = "Blobs waiting for this core to rebuild a shard or to re-encode them";
-    let family = out.gauge("hamster_repair_pending_blobs", help, &["core"]);
-    each(family, cores, |stats| stats.repair.pending.blobs as f64);
-    let family = out.gauge("hamster_repair_pending_bytes", "Size of the blobs waiting for repair", &["core"]);
-    each(family, cores, |stats| stats.repair.pending.bytes as f64);
-    let family = out.counter("hamster_repaired_blobs_total", "Blobs repaired", &["core"]);
-    each(family, cores, |stats| stats.repair.repaired.blobs as f64);
-    let family = out.counter("hamster_repaired_bytes_total", "Size of the blobs repaired", &["core"]);
-    each(family, cores, |stats| stats.repair.repaired.bytes as f64);
 }
 
 /// Adds the peer metrics, aggregated over the cores to limit the number of series in large clusters.

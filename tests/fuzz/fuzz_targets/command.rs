@@ -1,19 +1,24 @@
 //! Fuzzes Raft log commands and the state machine. Decoded commands survive a round trip. Applying any command returns
-//! an outcome and leaves readable rows, and the rows do not depend on how commands are batched.
+//! an outcome and leaves readable rows, the placement index and the census match the records, and the rows do not depend
+//! on how commands are batched or when the node restarts.
 #![no_main]
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use engine::placement::group::{BlobCount, Group};
 use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
 use raft::consensus::proposal::{MAX_ENTRY_BYTES, Proposal};
 use raft::state::apply::Applier;
+use raft::state::census::Census;
 use raft::state::command::{Command, CommandKind, Outcome, Selector};
+use raft::state::index;
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
-    BlobListRecord, BucketRecord, Bytes16, NullRecord, PartRecord, ReclaimRecord, Record, UploadRecord,
-    VersionRecord, Versioning,
+    BlobRecord, BucketRecord, Bytes16, CensusRecord, NullRecord, PartRecord, ReclaimRecord, Record, Totals,
+    UploadRecord, VersionRecord, Versioning,
 };
 
 /// A store with a bucket of each kind.
@@ -26,6 +31,8 @@ fn store() -> MemoryKv {
         let record = BucketRecord { name: name.into(), versioning: versioning.into(), ..Default::default() };
         batch.put(key::bucket(name).expect("a name"), record.to_row());
     }
+    let totals = Totals { buckets: 3, ..Totals::default() };
+    batch.put(key::census(0), CensusRecord { totals, ..CensusRecord::default() }.to_row());
     kv.write(batch).expect("memory is written");
     kv
 }
@@ -44,7 +51,6 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::ChangeBucket(c)) => name(&mut c.name),
         Some(CommandKind::PutVersion(c)) => {
             (name(&mut c.bucket), name(&mut c.key), id(&mut c.version.version_id));
-            c.version.blobs.iter_mut().for_each(|blob| id(&mut blob.data_id));
         }
         Some(CommandKind::DeleteVersion(c)) => {
             (name(&mut c.bucket), name(&mut c.key), id(&mut c.marker_version_id));
@@ -64,7 +70,6 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::PutPart(c)) => {
             (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id), id(&mut c.part.md5));
             c.part.number = if c.part.number < 100 { c.part.number % 4 } else { c.part.number };
-            id(&mut c.part.blob.data_id);
         }
         Some(CommandKind::AbortUpload(c)) => (name(&mut c.bucket), name(&mut c.key), id(&mut c.upload_id)).0,
         Some(CommandKind::CompleteUpload(c)) => {
@@ -74,24 +79,56 @@ fn squeeze(command: &mut Command) {
                 id(&mut part.md5);
             }
         }
-        Some(CommandKind::Reclaimed(c)) => c.data_ids.iter_mut().chain(&mut c.rows).for_each(id),
-        Some(CommandKind::StartIncarnation(c)) => c.node %= 2,
+        Some(CommandKind::Reclaimed(c)) => {
+            c.data_ids.iter_mut().chain(&mut c.rows).for_each(|it| *it = data_id(it.to_bytes()[7].into()))
+        }
+        Some(CommandKind::StartIncarnation(c)) => c.node %= 4,
         Some(CommandKind::Join(c)) => {
             if let Some(member) = &mut c.member {
                 (name(&mut member.name), id(&mut member.node_id)).0
             }
         }
-        Some(CommandKind::ChangeBlob(c)) => {
-            (name(&mut c.bucket), name(&mut c.key));
-            (id(&mut c.old.data_id), id(&mut c.new.data_id));
+        Some(CommandKind::ChangeBlob(c)) => (name(&mut c.bucket), name(&mut c.key)).0,
+        Some(CommandKind::ChangeTopology(c)) => {
+            (c.node, c.drive) = (c.node % 4, c.drive.map(|drive| drive % 4))
         }
+        Some(CommandKind::ChangeLabels(c)) => c.node %= 4,
         Some(CommandKind::ChangeMember(c)) => c.number %= 4,
         Some(CommandKind::RewrapKeys(c)) => {
             (name(&mut c.bucket), name(&mut c.key));
-            c.keys.iter_mut().for_each(|new| id(&mut new.data_id));
+            c.new.data_id = data_id(c.new.data_id.to_bytes()[7].into());
         }
         Some(CommandKind::ChangeEncryption(c)) => c.to.master %= 4,
-        Some(CommandKind::Noop(_)) | None => {}
+        Some(CommandKind::Noop(_) | CommandKind::ChangeSettings(_) | CommandKind::SaveScrub(_)) | None => {}
+    }
+}
+
+fn data_id(number: u128) -> Bytes16 {
+    number.to_be_bytes().into()
+}
+
+/// Gives each new blob an id of its own, as nodes do. Points most changes of a blob at one that exists.
+fn name_blobs(commands: &mut [Command]) {
+    let (kv, mut applier, mut ids) = (store(), Applier::new(), (1..).map(data_id));
+    let mut name = |blob: &mut BlobRecord| blob.data_id = ids.next().expect("there is no last id");
+    for command in commands {
+        match &mut command.kind {
+            Some(CommandKind::PutVersion(c)) => c.version.blobs.iter_mut().for_each(&mut name),
+            Some(CommandKind::PutPart(c)) => name(&mut c.part.blob),
+            Some(CommandKind::ChangeBlob(c)) => {
+                let is_reencoded = c.new.data_id != c.old.data_id;
+                if let Some((row, old)) = records(&rows(&kv)).0.into_iter().nth(c.row.len()) {
+                    let object = key::object_name(&row).expect("a row with a blob");
+                    (c.bucket, c.key) = (object.bucket().to_owned(), object.key().to_owned());
+                    (c.new.data_id, c.new.size, c.row, c.old) = (old.data_id, old.size, row, old);
+                }
+                if is_reencoded {
+                    name(&mut c.new);
+                }
+            }
+            _ => {}
+        }
+        apply_batch(&kv, &mut applier, std::slice::from_ref(command));
     }
 }
 
@@ -112,26 +149,80 @@ fn commands(entry: &[u8]) -> Option<Vec<Command>> {
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Applies the commands in batches of `batch`.
-fn apply(commands: &[Command], batch: usize) -> (Vec<Option<Outcome>>, Rows) {
-    let (kv, mut applier, mut outcomes) = (store(), Applier::new(), Vec::new());
-    for some in commands.chunks(batch) {
-        let snapshot = kv.snapshot();
-        let mut session = applier.begin(&snapshot);
-        let mut changes = Vec::new();
-        for command in some {
-            session.begin_entry(raft::consensus::proposal::Stamp::at(1)).expect("memory is read");
-            outcomes.push(session.apply(command.clone(), &mut changes).expect("apply returns an outcome"));
-        }
-        kv.write(session.finish()).expect("memory is written");
+fn apply_batch(kv: &MemoryKv, applier: &mut Applier, commands: &[Command]) -> Vec<Option<Outcome>> {
+    let snapshot = kv.snapshot();
+    let (mut session, mut changes, mut outcomes) = (applier.begin(&snapshot), Vec::new(), Vec::new());
+    for command in commands {
+        session.begin_entry(raft::consensus::proposal::Stamp::at(1)).expect("memory is read");
+        outcomes.push(session.apply(command.clone(), &mut changes).expect("apply returns an outcome"));
     }
+    kv.write(session.finish()).expect("memory is written");
+    outcomes
+}
+
+fn rows(kv: &MemoryKv) -> Rows {
     let mut rows = Vec::new();
     let seen = kv.snapshot().scan(&[], &[0xff], &mut |key, value| {
         rows.push((key.to_vec(), value.to_vec()));
         Ok(ControlFlow::Continue(()))
     });
     seen.expect("memory is read");
-    (outcomes, rows)
+    rows
+}
+
+/// Applies the commands in batches of `batch`, with a restart after each if `restarts` is set.
+fn apply(commands: &[Command], batch: usize, restarts: bool) -> (Vec<Option<Outcome>>, Rows) {
+    let (kv, mut applier, mut outcomes) = (store(), Applier::new(), Vec::new());
+    for some in commands.chunks(batch) {
+        outcomes.extend(apply_batch(&kv, &mut applier, some));
+        if restarts {
+            applier.reset();
+        }
+    }
+    check_index(&kv);
+    (outcomes, rows(&kv))
+}
+
+/// Returns the blobs of all versions and parts with their rows, and the totals.
+fn records(rows: &Rows) -> (Vec<index::ReferencedBlob>, Totals) {
+    let (mut blobs, mut totals) = (Vec::new(), Totals::default());
+    for (row, value) in rows {
+        let found = match key::decode(row).expect("a row of a known kind") {
+            RowKey::Newest(_) | RowKey::Version(..) => {
+                let version = VersionRecord::from_row(value).expect("a version");
+                totals.objects += u64::from(!version.is_delete_marker());
+                totals.object_bytes = totals.object_bytes.wrapping_add(version.size);
+                version.blobs
+            }
+            RowKey::VersionPart(..) => vec![BlobRecord::from_row(value).expect("a blob")],
+            RowKey::Part(..) => vec![PartRecord::from_row(value).expect("a part").blob],
+            other => {
+                totals.buckets += u64::from(matches!(other, RowKey::Bucket(_)));
+                Vec::new()
+            }
+        };
+        blobs.extend(found.into_iter().map(|blob| (row.clone(), blob)));
+    }
+    (blobs, totals)
+}
+
+/// Checks that the index has exactly the non-empty blobs, that each entry leads to its record, and that the census
+/// counts them.
+fn check_index(kv: &MemoryKv) {
+    let (rows, reader) = (rows(kv), kv.snapshot());
+    let (mut blobs, totals) = records(&rows);
+    blobs.retain(|(_, blob)| blob.size > 0);
+    assert_eq!(rows.iter().filter(|(row, _)| row[0] == key::TAG_INDEX).count(), blobs.len());
+    let mut groups: BTreeMap<Group, BlobCount> = BTreeMap::new();
+    for (row, blob) in blobs {
+        let entry = index::find(&reader, blob.partition as u16, blob.data_id).expect("memory is read");
+        let entry = entry.expect("the blob is indexed");
+        assert_eq!(Some(&entry.group), blob.group().as_ref());
+        *groups.entry(entry.group.clone()).or_default() += BlobCount::one(blob.size);
+        assert_eq!(entry.resolve(&reader), Ok((row, blob)));
+    }
+    let census = Census::load(&reader).expect("a census");
+    assert_eq!((census.groups, census.totals), (groups, totals));
 }
 
 /// Checks that every row decodes, versions are in order, and blob lists and null-version rows each belong to a version.
@@ -146,14 +237,15 @@ fn check(rows: &Rows) {
                 let record = NullRecord::from_row(value).expect("a null version");
                 nulls.push((name.bucket().to_owned(), name.key().to_owned(), record));
             }
-            RowKey::BlobList(..) => {
-                assert!(BlobListRecord::from_row(value).expect("a list of blobs").blobs.len() > 1);
-                blob_lists.push(row.clone());
+            RowKey::VersionPart(name, id, position) => {
+                blob_lists.extend((position == 1).then(|| name.version_parts(id)));
+                let next_to = name.version_part(id, if position == 0 { 1 } else { position - 1 });
+                assert!(rows.binary_search_by(|(row, _)| row.cmp(&next_to)).is_ok(), "a blob is missing");
             }
             found @ (RowKey::Newest(name) | RowKey::Version(name, _)) => {
                 let version = VersionRecord::from_row(value).expect("a version");
                 if version.has_blob_list {
-                    apart.push(name.blob_list(version.version_id));
+                    apart.push(name.version_parts(version.version_id));
                 }
                 let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
                 if let RowKey::Version(_, id) = found {
@@ -179,8 +271,7 @@ fn check(rows: &Rows) {
                     "{id:?}"
                 );
             }
-            // Cluster time and incarnations.
-            RowKey::Cluster(_) => {}
+            RowKey::Cluster(_) | RowKey::Index | RowKey::Census(_) => {}
             other => panic!("apply wrote {other:?}"),
         }
     }
@@ -196,8 +287,9 @@ fuzz_target!(|data: &[u8]| {
         let length = usize::from(source.u16());
         commands.extend(self::commands(source.take(length)).unwrap_or_default());
     }
-    let alone = apply(&commands, 1);
+    name_blobs(&mut commands);
+    let alone = apply(&commands, 1, false);
     check(&alone.1);
-    assert_eq!(apply(&commands, 7), alone, "batches of 7 change the result");
-    assert_eq!(apply(&commands, usize::MAX), alone, "a single batch changes the result");
+    assert_eq!(apply(&commands, 7, true), alone, "restarts after batches of 7 change the result");
+    assert_eq!(apply(&commands, usize::MAX, false), alone, "a single batch changes the result");
 });

@@ -7,7 +7,8 @@ use libfuzzer_sys::fuzz_target;
 use raft::fuzz::AppliedState;
 use raft::state::key::{self, RowKey};
 use raft::state::record::{
-    BlobListRecord, BucketRecord, PartRecord, ReclaimRecord, Record, UploadRecord, VersionKind, VersionRecord,
+    BlobRecord, BucketRecord, CensusRecord, IndexRecord, MemberRecord, PartRecord, ReclaimRecord, Record,
+    ScrubRecord, SettingsRecord, UploadRecord, VersionKind, VersionRecord,
 };
 
 fn record<T: Record + PartialEq>(row: &[u8]) -> Option<T> {
@@ -36,7 +37,11 @@ fn row_key(row: &[u8]) {
         RowKey::Bucket(name) => key::bucket(name).expect("it was checked"),
         RowKey::Newest(name) => name.newest(),
         RowKey::Version(name, id) => name.version(id),
-        RowKey::BlobList(name, id) => name.blob_list(id),
+        RowKey::VersionPart(name, id, position) => name.version_part(id, position),
+        RowKey::Index => {
+            key::decode_index(row).map(|(group, id)| key::index(&group, id)).expect("it was checked")
+        }
+        RowKey::Census(number) => key::census(number),
         RowKey::Null(name) => name.null(),
         RowKey::Upload(name, id) => name.upload(id),
         RowKey::Part(name, id, number) => name.part(id, number),
@@ -58,14 +63,19 @@ fn mark(row: &[u8]) {
 
 fuzz_target!(|data: &[u8]| {
     let Some((choice, row)) = data.split_first() else { return };
-    match choice % 8 {
+    match choice % 13 {
         0 => version(row),
-        1 => drop(record::<BlobListRecord>(row)),
+        1 => drop(record::<BlobRecord>(row).map(|blob| (blob.group(), blob.shards().count()))),
         2 => drop(record::<BucketRecord>(row)),
         3 => drop(record::<UploadRecord>(row)),
         4 => drop(record::<PartRecord>(row)),
         5 => drop(record::<ReclaimRecord>(row)),
         6 => row_key(row),
-        _ => mark(row),
+        7 => mark(row),
+        8 => drop(record::<IndexRecord>(row)),
+        9 => drop(record::<CensusRecord>(row)),
+        10 => drop(record::<MemberRecord>(row)),
+        11 => drop(record::<SettingsRecord>(row)),
+        _ => drop(record::<ScrubRecord>(row)),
     }
 });

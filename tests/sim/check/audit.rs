@@ -3,12 +3,14 @@
 //! quorum of the Raft logs must have the last applied entry and a vote for its leader. The cluster is not disturbed.
 
 use engine::io::sim::control::DiskImage;
+use engine::placement::DriveId;
 use raft::consensus::wal::Wal;
 use raft::state::kv::MemoryKv;
 
 use super::blobs::{self, StopState};
 use super::replicas::applied_state;
 use super::{index, run_in_process};
+use crate::drive::{Drive, Loss};
 use crate::machine::Machine;
 
 /// The state of a node as a power loss would leave it.
@@ -16,14 +18,21 @@ pub struct CrashImage {
     number: u16,
     disk: DiskImage,
     kv: MemoryKv,
-    checks_shards: bool,
+    /// The drives whose shards are checked, each with its number of stores.
+    drives: Vec<(DriveId, u16, DiskImage)>,
 }
 
 impl CrashImage {
     /// Takes the crash image of a machine.
     pub fn of(machine: &Machine, checks_shards: bool) -> CrashImage {
         let (disk, kv) = (DiskImage::of(machine.id).crashed(), machine.kv().crash(0));
-        CrashImage { number: machine.number, disk, kv, checks_shards }
+        let image = |drive: &Drive| {
+            if drive.is_system() { disk.clone() } else { DiskImage::of(drive.disk).crashed() }
+        };
+        let intact =
+            machine.drives().into_iter().filter(|drive| checks_shards && drive.loss.get() == Loss::None);
+        let drives = intact.map(|drive| (drive.id, drive.stores, image(&drive))).collect();
+        CrashImage { number: machine.number, disk, kv, drives }
     }
 }
 
@@ -34,13 +43,15 @@ impl CrashImage {
 pub async fn check(spare: &Machine, rows: &MemoryKv, images: Vec<CrashImage>) -> Result<(), String> {
     let applied = applied_state(rows);
     let mut lacking = Vec::new();
-    for CrashImage { number, disk, kv, checks_shards } in images {
+    for CrashImage { number, disk, kv, drives } in images {
         let failed = |what: String| format!("audit: after a power loss at node {number}: {what}");
-        disk.install(spare.id);
-        if checks_shards && let Some(recovered) = index::recover(spare).await {
+        for (drive, stores, image) in drives {
+            image.install(spare.id);
+            let Some(recovered) = index::recover(spare, drive, stores).await else { continue };
             let left = StopState { settled: false, clean: false };
-            recovered.and_then(|recovered| blobs::check(rows, number, &recovered, left)).map_err(failed)?;
+            recovered.and_then(|recovered| blobs::check(rows, drive, &recovered, left)).map_err(failed)?;
         }
+        disk.install(spare.id);
         let config = spare.group().wal;
         let opened = async { Wal::open(config, |_| {}).await.map(|wal| (wal.last(), wal.vote())) };
         let Some(opened) = run_in_process(spare, opened).await else { continue };

@@ -1,52 +1,43 @@
-//! Checks that metadata and segments agree. Every blob (the bytes of one PUT or part) that metadata refers to is in its
-//! core's segments, and every stored blob is referenced or queued for reclaim. Once a node has settled, the reclaim
-//! queue is empty.
+//! Checks that metadata and segments agree. Every shard that metadata refers to is in its store on its drive, and every stored
+//! shard is referenced or queued for reclaim. Once a node has settled, the reclaim queue has nothing of its drives.
 
 use std::collections::BTreeSet;
 
 use engine::erasure::Layout;
 use engine::limits::SMALL_BLOB_BYTES;
-use engine::placement::{Profile, home_core};
+use engine::placement::{DriveId, Profile};
 use raft::state::key::{RowKey, decode};
 use raft::state::kv::MemoryKv;
-use raft::state::record::{BlobListRecord, BlobRecord, PartRecord, ReclaimRecord, Record, VersionRecord};
+use raft::state::record::{BlobRecord, PartRecord, ReclaimRecord, Record, ReleasedBlob, VersionRecord};
 
 use super::each_row;
 use super::index::Recovered;
 
-/// A blob with its home core.
-type Blob = (usize, [u8; 16]);
+/// A shard's store, and the id under which it is stored there.
+type Shard = (usize, [u8; 16]);
 
-/// Returns the blobs of which a node holds shards, as two sets: referenced by a version or part, and queued for
-/// reclaim.
-fn known(kv: &MemoryKv, node: u16, cores: usize) -> Result<(BTreeSet<Blob>, BTreeSet<Blob>), String> {
-    let (mut referred, mut queued) = (BTreeSet::new(), BTreeSet::new());
-    let home = |partition: u32| home_core(u16::try_from(partition).unwrap_or_default(), cores);
+/// Returns the shards on a drive that versions and parts refer to.
+fn referred(kv: &MemoryKv, drive: DriveId, stores: usize) -> Result<BTreeSet<Shard>, String> {
+    let mut referred = BTreeSet::new();
+    each_blob(kv, |blob| {
+        // An empty part has a record and no bytes, and a short blob leaves some shards empty.
+        let here =
+            blob.shards().enumerate().filter(|(at, it)| it.drive == drive && shard_bytes(blob, *at) > 0);
+        referred.extend(here.map(|(_, shard)| (blob.partition as usize % stores, shard.stored_as.0)));
+    })?;
+    Ok(referred)
+}
+
+/// Returns the reclaim queue.
+pub fn released(kv: &MemoryKv) -> Result<Vec<ReleasedBlob>, String> {
+    let mut released = Vec::new();
     each_row(kv, |key, value| {
-        let mut refer = |blob: &BlobRecord| {
-            // An empty part has a record and no bytes, and a short blob leaves some shards empty.
-            let index = blob.holders().iter().position(|holder| *holder == u32::from(node));
-            if index.is_none_or(|place| shard_bytes(blob, place) == 0) {
-                return;
-            }
-            referred.insert((home(blob.partition), blob.data_id.to_bytes()));
-        };
-        match decode(key)? {
-            RowKey::Newest(_) | RowKey::Version(..) => {
-                VersionRecord::from_row(value)?.blobs.iter().for_each(refer)
-            }
-            RowKey::BlobList(..) => BlobListRecord::from_row(value)?.blobs.iter().for_each(refer),
-            RowKey::Part(..) => refer(&PartRecord::from_row(value)?.blob),
-            RowKey::Reclaim(_) => {
-                let blobs = ReclaimRecord::from_row(value)?.blobs;
-                let here = blobs.iter().filter(|blob| blob.is_held_by(node));
-                queued.extend(here.map(|blob| (home(blob.partition), blob.data_id.to_bytes())));
-            }
-            _ => {}
+        if let RowKey::Reclaim(_) = decode(key)? {
+            released.extend(ReclaimRecord::from_row(value)?.blobs);
         }
         Ok(())
     })?;
-    Ok((referred, queued))
+    Ok(released)
 }
 
 /// Returns the number of payload bytes in the shard with this index.
@@ -65,7 +56,7 @@ pub fn each_blob(kv: &MemoryKv, mut with: impl FnMut(&BlobRecord)) -> Result<(),
             RowKey::Newest(_) | RowKey::Version(..) => {
                 VersionRecord::from_row(value)?.blobs.iter().for_each(&mut with)
             }
-            RowKey::BlobList(..) => BlobListRecord::from_row(value)?.blobs.iter().for_each(&mut with),
+            RowKey::VersionPart(..) => with(&BlobRecord::from_row(value)?),
             RowKey::Part(..) => with(&PartRecord::from_row(value)?.blob),
             _ => {}
         }
@@ -78,31 +69,37 @@ pub fn each_blob(kv: &MemoryKv, mut with: impl FnMut(&BlobRecord)) -> Result<(),
 pub struct StopState {
     /// It had time to reclaim.
     pub settled: bool,
-    /// It reported at shutdown that it left no orphans.
+    /// It knew of no orphans that were left to collect.
     pub clean: bool,
 }
 
-/// Compares the rows of a node that was shut down with what recovery found in its segments.
+/// Compares the rows of a node that was shut down with what recovery found in the stores of a drive.
 ///
 /// # Errors
-/// A blob is missing or orphaned.
-pub fn check(kv: &MemoryKv, node: u16, recovered: &[Recovered], left: StopState) -> Result<(), String> {
-    let (referred, queued) = known(kv, node, recovered.len())?;
-    let of_core = |(core, found): (usize, &Recovered)| -> Vec<Blob> {
-        found.blobs.iter().map(|id| (core, *id)).collect()
+/// A shard is missing or orphaned.
+pub fn check(kv: &MemoryKv, drive: DriveId, recovered: &[Recovered], left: StopState) -> Result<(), String> {
+    let referred = referred(kv, drive, recovered.len())?;
+    let here = released(kv)?.into_iter().filter(|blob| blob.drives().any(|it| it == drive));
+    let queued: BTreeSet<Shard> =
+        here.map(|blob| (blob.partition as usize % recovered.len(), blob.data_id.to_bytes())).collect();
+    let of_store = |(store, found): (usize, &Recovered)| -> Vec<Shard> {
+        found.blobs.iter().map(|id| (store, *id)).collect()
     };
-    let stored: BTreeSet<Blob> = recovered.iter().enumerate().flat_map(of_core).collect();
-    if let Some((core, id)) = referred.difference(&stored).next() {
+    let stored: BTreeSet<Shard> = recovered.iter().enumerate().flat_map(of_store).collect();
+    if let Some((store, id)) = referred.difference(&stored).next() {
         let id = hex::encode(id);
-        return Err(format!("blob {id} is referenced but missing from the segments of core {core}"));
+        return Err(format!("shard {id} is referenced but missing from store {store} of {drive}"));
+    }
+    if let Some((_, id)) = referred.intersection(&queued).next() {
+        return Err(format!("shard {} on {drive} is referenced and queued for reclaim", hex::encode(id)));
     }
     if left.settled && !queued.is_empty() {
-        return Err(format!("{} blobs are still queued for reclaim", queued.len()));
+        return Err(format!("{} shards on {drive} are still queued for reclaim", queued.len()));
     }
-    let unknown = |blob: &&Blob| !referred.contains(*blob) && !queued.contains(*blob);
+    let unknown = |shard: &&Shard| !referred.contains(*shard) && !queued.contains(*shard);
     match stored.iter().find(unknown).filter(|_| left.clean) {
-        Some((core, id)) => {
-            Err(format!("blob {} in the segments of core {core} is an orphan", hex::encode(id)))
+        Some((store, id)) => {
+            Err(format!("shard {} in store {store} of {drive} is an orphan", hex::encode(id)))
         }
         None => Ok(()),
     }

@@ -1,37 +1,47 @@
-//! Checks that each core's index matches its segments: recovery rebuilds the index that the core had in memory, and
-//! finds no corruption. Client reads check the individual entries.
+//! Checks that the stores' indexes match their segments: recovery rebuilds the indexes that the cores had in memory, and finds
+//! no corruption. Client reads check the individual entries.
 
 use std::collections::BTreeSet;
 
 use engine::io::DiskSpace;
+use engine::placement::DriveId;
 use engine::segment::{Config, Sizes, Store};
 
 use super::run_in_process;
-use crate::machine::{DATA_DIR, Machine, Setup};
+use crate::drive;
+use crate::machine::Machine;
 
-/// The amount of data that a core stores.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The amount of data that a node stores.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// Entries of its index.
+    /// Entries of its indexes.
     pub entries: u64,
     /// Bytes of extents in use.
     pub extent_bytes: u64,
 }
 
-/// The result of recovering a core's segments.
+impl Stored {
+    /// The sum of two amounts.
+    pub fn plus(self, other: Stored) -> Stored {
+        Stored { entries: self.entries + other.entries, extent_bytes: self.extent_bytes + other.extent_bytes }
+    }
+}
+
+/// The result of recovering the segments of a store.
 pub struct Recovered {
-    /// The blobs.
+    /// The ids under which its shards are stored.
     pub blobs: BTreeSet<[u8; 16]>,
-    stored: Stored,
+    pub stored: Stored,
     /// The corruption that recovery reported.
     damage: Option<String>,
 }
 
-async fn open(core: usize, sizes: Sizes) -> Result<Recovered, String> {
-    let config = Config { background: false, sizes, ..Config::new(&DiskSpace::new(DATA_DIR), core) };
+async fn open(drive: DriveId, number: usize, sizes: Sizes) -> Result<Recovered, String> {
+    let config =
+        Config { background: false, sizes, ..Config::new(&DiskSpace::new(drive::path(drive)), number) };
     let store = Store::open(config)
         .await
-        .map_err(|error| format!("the segments of core {core} can't be opened: {error}"))?;
+        .map_err(|error| format!("store {number} of {drive} can't be opened: {error}"))?;
     let (report, stats) = (store.report(), store.stats());
     Ok(Recovered {
         blobs: store.data_ids().into_iter().map(|id| id.0).collect(),
@@ -40,40 +50,31 @@ async fn open(core: usize, sizes: Sizes) -> Result<Recovered, String> {
     })
 }
 
-/// Opens the segments of each core of a stopped node. `None` if a fault kills the recovering process.
+/// Opens each store of a drive on a stopped machine. `None` if a fault kills the recovering process.
 ///
 /// # Errors
 /// The segments cannot be opened.
-pub async fn recover(machine: &Machine) -> Option<Result<Vec<Recovered>, String>> {
-    let Setup { cores, sizes, .. } = machine.setup;
+pub async fn recover(
+    machine: &Machine,
+    drive: DriveId,
+    stores: u16,
+) -> Option<Result<Vec<Recovered>, String>> {
+    let sizes = machine.setup.sizes;
     let recovered = run_in_process(machine, async move {
         let mut recovered = Vec::new();
-        for core in 0..cores {
-            recovered.push(open(core, sizes).await?);
+        for store in 0..stores.into() {
+            recovered.push(open(drive, store, sizes).await?);
         }
         Ok(recovered)
     });
     recovered.await
 }
 
-/// Compares the recovered state with each core's last reported stats.
+/// Checks the stores of a drive that no fault has damaged.
 ///
 /// # Errors
-/// They differ, or recovery found corruption.
-pub fn check(recovered: &[Recovered], reported: &[Option<Stored>]) -> Result<(), String> {
-    for (core, found) in recovered.iter().enumerate() {
-        if let Some(damage) = &found.damage {
-            return Err(format!("core {core} reports corruption: {damage}"));
-        }
-        match reported.get(core).copied().flatten() {
-            Some(reported) if reported != found.stored => {
-                return Err(format!(
-                    "core {core} had {reported:?}, and has {:?} after recovery",
-                    found.stored
-                ));
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+/// Recovery found corruption.
+pub fn check_intact(drive: DriveId, recovered: &[Recovered]) -> Result<(), String> {
+    let damage = recovered.iter().find_map(|found| found.damage.as_ref());
+    damage.map_or(Ok(()), |damage| Err(format!("{drive} reports corruption: {damage}")))
 }

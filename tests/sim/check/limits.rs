@@ -1,15 +1,21 @@
 //! Checks resource limits and leaks. Memory, reserved disk space and queues stay within their limits under load, and
 //! drop to zero when the node is idle: every request, even an aborted one, releases its resources.
 
+use std::time::Duration;
+
+use engine::io::sleep;
 use engine::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES, SPACE_BUDGET_BYTES};
 use hamster::telemetry::metrics::CoreStats;
 
 use super::index::Stored;
+use super::placement;
 use crate::machine::Machine;
 use crate::scenario::had_disk_fault;
 
 /// Maximum number of log segments of one core. With more, reclaim is not working: runs write far less.
 const LOG_SEGMENTS_MAX: u64 = 40;
+/// The time within which each core reports its counters again.
+const NEXT_REPORT: Duration = Duration::from_secs(11);
 
 fn each(machine: &Machine, check: impl Fn(&CoreStats) -> Result<(), String>) -> Result<(), String> {
     let Some(registry) = machine.registry() else { return Ok(()) };
@@ -61,8 +67,19 @@ pub fn check_idle(machine: &Machine) -> Result<(), String> {
     })
 }
 
+/// Checks an idle node, whose continuous scrub may hold a buffer at the moment of one report.
+///
+/// # Errors
+/// A resource has leaked.
+pub async fn check_no_leak(machine: &Machine) -> Result<(), String> {
+    if check_idle(machine).is_err() {
+        sleep(NEXT_REPORT).await;
+    }
+    check_idle(machine)
+}
+
 /// Checks that the last start collected at most one orphan per write with unknown outcome, unless a disk fault left
-/// more behind.
+/// more behind. It may also get to a released blob before reclaim does.
 ///
 /// # Errors
 /// It collected more.
@@ -70,7 +87,9 @@ pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), Strin
     let Some(registry) = machine.registry() else { return Ok(()) };
     let spans = (0..registry.cores()).filter_map(|core| registry.window(core));
     let collected: u64 = spans.map(|span| span.latest.orphans_deleted).sum();
-    if collected > unknown_writes && !had_disk_fault() {
+    let referenced = placement::blobs(&machine.kv());
+    let released = machine.known_blobs.borrow().iter().filter(|id| !referenced.contains_key(*id)).count();
+    if collected > unknown_writes + released as u64 && !had_disk_fault() {
         return Err(format!(
             "the start collected {collected} orphans, but only {unknown_writes} writes had an unknown outcome"
         ));
@@ -78,10 +97,11 @@ pub fn check_orphans(machine: &Machine, unknown_writes: u64) -> Result<(), Strin
     Ok(())
 }
 
-/// Returns the amount of data that each core last reported.
-pub fn stored(machine: &Machine) -> Vec<Option<Stored>> {
-    let Some(registry) = machine.registry() else { return Vec::new() };
-    let stored =
-        |core: &CoreStats| Stored { entries: core.index_entries, extent_bytes: core.extent_live_bytes };
-    (0..registry.cores()).map(|core| registry.window(core).map(|span| stored(&span.latest))).collect()
+/// Returns the amount of data that the cores last reported; `None` unless all have.
+pub fn stored(machine: &Machine) -> Option<Stored> {
+    let registry = machine.registry()?;
+    (0..registry.cores()).try_fold(Stored::default(), |sum, core| {
+        let latest = &registry.window(core)?.latest;
+        Some(sum.plus(Stored { entries: latest.index_entries, extent_bytes: latest.extent_live_bytes }))
+    })
 }

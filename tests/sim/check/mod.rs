@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod availability;
 pub mod blobs;
+pub mod census;
 pub mod corruption;
 pub mod durability;
 pub mod encryption;
@@ -17,6 +18,7 @@ pub mod placement;
 pub mod refusals;
 pub mod replicas;
 pub mod responses;
+pub mod tolerance;
 pub mod uploads;
 pub mod versions;
 pub mod voters;
@@ -30,6 +32,7 @@ use engine::io::sim::control;
 use engine::io::{sleep, spawn};
 use raft::state::kv::{Kv, MemoryKv, Reader};
 
+use crate::drive::Loss;
 use crate::machine::Machine;
 
 /// Calls `visit` with the key and the value of each row.
@@ -63,27 +66,37 @@ async fn run_in_process<T: 'static>(machine: &Machine, work: impl Future<Output 
     None
 }
 
-/// Checks the disk and metadata of a node that was shut down; `stored` is what its cores last reported. If the disk is
-/// `damaged`, the segments only have to open.
+/// Checks the drives and metadata of a node that was shut down; `reported` is what its cores last reported. The segments of a
+/// drive that may have lost shards only have to open.
 ///
 /// # Errors
 /// The invariant that does not hold.
 pub async fn stopped_node(
     machine: &Machine,
-    damaged: bool,
-    stored: &[Option<index::Stored>],
+    reported: Option<index::Stored>,
     left: blobs::StopState,
 ) -> Result<(), String> {
     let kv = machine.kv();
     versions::check(&kv)?;
     parts::check(&kv)?;
     encryption::check(&kv)?;
-    let Some(recovered) = index::recover(machine).await else { return Ok(()) };
-    let recovered = recovered?;
-    if damaged {
-        return Ok(());
+    census::check(&kv)?;
+    let (drives, mut stored) = (machine.drives(), index::Stored::default());
+    for drive in &drives {
+        let Some(recovered) = index::recover(machine, drive.id, drive.stores).await else { return Ok(()) };
+        let recovered = recovered?;
+        stored = recovered.iter().fold(stored, |sum, store| sum.plus(store.stored));
+        if drive.loss.get() == Loss::None {
+            index::check_intact(drive.id, &recovered)?;
+        }
+        if drive.loss.get() <= Loss::Repaired {
+            blobs::check(&kv, drive.id, &recovered, left)?;
+        }
     }
     // Recovery may find a batch whose write was reported as failed.
-    index::check(&recovered, if left.clean { stored } else { &[] })?;
-    blobs::check(&kv, machine.number, &recovered, left)
+    let is_comparable = left.clean && drives.iter().all(|drive| drive.loss.get() == Loss::None);
+    match reported.filter(|reported| is_comparable && *reported != stored) {
+        Some(reported) => Err(format!("the cores had {reported:?}, and recovery finds {stored:?}")),
+        None => Ok(()),
+    }
 }

@@ -1,19 +1,21 @@
-//! Checks shard placement. Each shard of a blob is on a different node, and at least k+1 exist. In a healthy cluster
-//! every blob is fully redundant and spread over zones and hosts. The rules are implemented again here, so that a bug
-//! in the server's version cannot hide.
+//! Checks shard placement. Each shard of a blob is on a different drive, and with several nodes the loss of any one leaves k.
+//! In a healthy cluster every blob is fully redundant and spread over zones, hosts and nodes. The rules are implemented again
+//! here, so that a bug in the server's version cannot hide.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 
 use engine::limits::SMALL_BLOB_BYTES;
-use raft::state::kv::MemoryKv;
-use raft::state::record::BlobRecord;
+use engine::placement::DriveId;
+use raft::state::kv::{Kv, MemoryKv};
+use raft::state::read;
+use raft::state::record::{BlobRecord, DriveRecord, DriveState, Member, MemberState};
 
 use super::blobs::each_blob;
-use crate::machine::Machine;
 
 /// The non-empty blobs, by data id.
 pub type Blobs = BTreeMap<[u8; 16], BlobRecord>;
+/// The numbers of data and parity shards.
+pub type Profile = (u32, u32);
 
 /// The blobs that versions and parts refer to.
 pub fn blobs(kv: &MemoryKv) -> Blobs {
@@ -24,57 +26,184 @@ pub fn blobs(kv: &MemoryKv) -> Blobs {
     blobs
 }
 
-/// Returns the numbers of data and parity shards of a large blob in a cluster with this many members.
-pub fn profile(members: usize) -> (u32, u32) {
-    [(1, 0), (1, 1), (2, 1), (2, 1), (3, 2), (4, 2)][members.clamp(1, 6) - 1]
+/// The members, including removed ones.
+pub fn members(kv: &MemoryKv) -> Vec<Member> {
+    read::members(&kv.snapshot()).expect("the rows are valid")
 }
 
-/// The number of a blob's shards that these nodes hold.
-pub fn shards_on(blob: &BlobRecord, nodes: &[u16]) -> u32 {
-    nodes.iter().filter(|node| blob.is_held_by(**node)).count() as u32
+/// The number of a blob's shards that are on these drives and not known to be damaged.
+pub fn shards_on(blob: &BlobRecord, drives: &[DriveId]) -> u32 {
+    blob.shards().filter(|shard| !shard.is_damaged && drives.contains(&shard.drive)).count() as u32
 }
 
-/// Checks the record of a blob that was written or repaired in a cluster of several nodes.
+/// A drive that was not removed, as the rows describe it.
+#[derive(Clone, Debug)]
+pub struct Site {
+    pub id: DriveId,
+    pub zone: String,
+    pub host: String,
+    pub is_out: bool,
+    pub is_draining: bool,
+}
+
+impl Site {
+    /// The number of failure domains, widest first, that it shares with another: zone, host and node.
+    fn shared_domains(&self, other: &Site) -> usize {
+        let shared = [self.zone == other.zone, self.host == other.host, self.id.node() == other.id.node()];
+        shared.into_iter().take_while(|is_shared| *is_shared).count()
+    }
+}
+
+/// The drives of a cluster, and the profile that an operator has pinned.
+pub struct Topology {
+    pub sites: Vec<Site>,
+    pinned: Option<Profile>,
+}
+
+impl Topology {
+    /// Reads the topology from the rows.
+    pub fn of(kv: &MemoryKv) -> Topology {
+        let mut sites = Vec::new();
+        for Member { number, mut record } in members(kv) {
+            let state = record.state();
+            if state == MemberState::Joining && record.is_replacement {
+                record.drives.push(DriveRecord::default());
+            } else if !record.is_counted() {
+                continue;
+            }
+            let present = record.drives.iter().filter(|drive| drive.state() != DriveState::Removed);
+            sites.extend(present.map(|drive| Site {
+                id: DriveId::new(number, drive.number as u16),
+                zone: record.zone.clone(),
+                host: record.host.clone(),
+                is_out: state == MemberState::Out || drive.state() == DriveState::Out,
+                is_draining: state == MemberState::Draining || drive.state() == DriveState::Draining,
+            }));
+        }
+        let pinned = read::settings(&kv.snapshot()).expect("the rows are valid").profile;
+        Topology { sites, pinned: pinned.map(|profile| (profile.k, profile.m)) }
+    }
+
+    /// The drives that are not draining.
+    pub fn staying(&self) -> Vec<DriveId> {
+        self.sites.iter().filter(|site| !site.is_draining).map(|site| site.id).collect()
+    }
+
+    /// Whether several nodes have drives that are not draining.
+    pub fn has_several_nodes(&self) -> bool {
+        node_count(&self.staying()) > 1
+    }
+
+    /// The maximum number of a blob's shards on one node.
+    fn node_limit(&self, m: u32) -> usize {
+        if self.has_several_nodes() { m.max(1) as usize } else { usize::MAX }
+    }
+
+    /// The number of shards that these drives can hold of a blob with `m` parity shards.
+    fn room(&self, drives: &[DriveId], m: u32) -> u32 {
+        let nodes = BTreeSet::from_iter(drives.iter().map(|drive| drive.node()));
+        let on = |node: &u16| drives.iter().filter(|drive| drive.node() == *node).count();
+        nodes.iter().map(|node| on(node).min(self.node_limit(m)) as u32).sum()
+    }
+
+    /// Whether the drives that stay can hold a profile.
+    pub fn fits(&self, (k, m): Profile) -> bool {
+        self.room(&self.staying(), m) >= k + m && (m > 0 || !self.has_several_nodes())
+    }
+
+    /// Whether a profile is pinned that does not fit.
+    pub fn ignores_pin(&self) -> bool {
+        self.pinned.is_some_and(|pinned| !self.fits(pinned))
+    }
+
+    /// The profile of large blobs.
+    pub fn profile(&self) -> Profile {
+        let staying = self.staying();
+        let steps = if self.has_several_nodes() { node_count(&staying) } else { staying.len() };
+        let default = [(1, 0), (1, 1), (2, 1), (2, 1), (3, 2), (4, 2)][steps.clamp(1, 6) - 1];
+        self.pinned.filter(|pinned| self.fits(*pinned)).unwrap_or(default)
+    }
+
+    /// The profile of a new blob of this one's size.
+    pub fn profile_of(&self, blob: &BlobRecord) -> Profile {
+        let (k, m) = self.profile();
+        (if blob.size <= SMALL_BLOB_BYTES as u64 { 1 } else { k }, m)
+    }
+
+    fn holders(&self, blob: &BlobRecord) -> impl Iterator<Item = &Site> {
+        self.sites.iter().filter(|site| blob.shards().any(|shard| shard.drive == site.id))
+    }
+
+    /// Checks that a blob is as redundant and as well spread as the `live` drives allow. Unless the cluster `is_optimized`, it
+    /// may keep an earlier profile that has enough parity and still fits.
+    ///
+    /// # Errors
+    /// It is degraded or misplaced.
+    pub fn check_settled(
+        &self,
+        blob: &BlobRecord,
+        live: &[DriveId],
+        is_optimized: bool,
+    ) -> Result<(), String> {
+        let live: Vec<DriveId> = self.staying().into_iter().filter(|drive| live.contains(drive)).collect();
+        let (own, (k, m)) = ((blob.k, blob.m), self.profile_of(blob));
+        let may_keep = !is_optimized && !blob.is_provisional && blob.m >= m && self.fits(own);
+        // Nothing is re-encoded while there are too few drives for the profile.
+        let has_profile = own == (k, m) || may_keep || self.room(&live, m) < k + m;
+        let shards = shards_on(blob, &live);
+        if !has_profile || shards < (blob.k + blob.m).min(self.room(&live, blob.m)) {
+            return Err(format!("a blob is degraded though {live:?} are healthy at {k}+{m}: {blob:?}"));
+        }
+        if shards < blob.k + blob.m {
+            return Ok(());
+        }
+        let chosen: Vec<&Site> = self.holders(blob).collect();
+        let on_node = |of: &Site| chosen.iter().filter(|site| site.id.node() == of.id.node()).count();
+        let is_free = |site: &&Site| live.contains(&site.id) && shards_on(blob, &[site.id]) == 0;
+        let has_room = |site: &&Site| on_node(site) < self.node_limit(blob.m);
+        let others: Vec<&Site> = self.sites.iter().filter(is_free).filter(has_room).collect();
+        if !others.is_empty() && chosen.iter().any(|site| on_node(site) > self.node_limit(blob.m)) {
+            return Err(format!("placement: a blob has too many shards at one node: {blob:?}"));
+        }
+        check_spread(&chosen, &others).map_err(|what| format!("placement: a shard is on {what}: {blob:?}"))
+    }
+}
+
+/// The number of nodes that these drives belong to.
+pub fn node_count(drives: &[DriveId]) -> usize {
+    BTreeSet::from_iter(drives.iter().map(|drive| drive.node())).len()
+}
+
+/// Whether the loss of any one node leaves k of a blob's shards on drives that `count`.
+pub fn survives_one_loss(blob: &BlobRecord, counts: impl Fn(DriveId) -> bool) -> bool {
+    let holders: Vec<DriveId> =
+        blob.shards().map(|it| it.drive).filter(|it| *it != DriveId::NONE && counts(*it)).collect();
+    let without = |lost: &DriveId| holders.iter().filter(|drive| drive.node() != lost.node()).count();
+    !holders.is_empty() && holders.iter().all(|lost| without(lost) >= blob.k as usize)
+}
+
+/// Checks that no two shards of a blob share a drive.
 ///
 /// # Errors
-/// The loss of one node would destroy the blob, or take two of its shards.
-pub fn survives_one_loss(blob: &BlobRecord) -> Result<(), String> {
-    let holders: Vec<&u32> = blob.holders().iter().filter(|node| **node > 0).collect();
-    if holders.len() <= blob.k as usize || BTreeSet::from_iter(&holders).len() < holders.len() {
-        return Err(format!("a blob has its shards on too few nodes: {blob:?}"));
+/// Two do.
+pub fn check_distinct(blob: &BlobRecord) -> Result<(), String> {
+    let drives: Vec<DriveId> = blob.shards().map(|it| it.drive).filter(|it| *it != DriveId::NONE).collect();
+    if BTreeSet::from_iter(&drives).len() < drives.len() {
+        return Err(format!("a blob has two shards on one drive: {blob:?}"));
     }
     Ok(())
 }
 
-/// Checks that a blob is as redundant as the `live` nodes allow in a cluster of size `members`.
+/// Checks that the `chosen` sites are spread evenly over zones, within each zone over hosts, and on each host over nodes.
 ///
 /// # Errors
-/// It is degraded.
-pub fn check_redundancy(blob: &BlobRecord, live: &[u16], members: usize) -> Result<(), String> {
-    let (k, m) = profile(members);
-    let wanted = (if blob.size <= SMALL_BLOB_BYTES as u64 { 1 } else { k }, m);
-    // Nothing is re-encoded while there are too few nodes for the profile.
-    let has_profile = (blob.k, blob.m) == wanted || (live.len() as u32) < k + m;
-    if !has_profile || shards_on(blob, live) < (blob.k + blob.m).min(live.len() as u32) {
-        return Err(format!("a blob is degraded though nodes {live:?} are healthy: {blob:?}"));
-    }
-    Ok(())
-}
-
-/// Checks that the `chosen` machines are spread evenly over zones, and within each zone over hosts.
-///
-/// # Errors
-/// Swapping a chosen machine for another would spread them better.
-pub fn check_spread(machines: &[Rc<Machine>], chosen: impl Fn(u16) -> bool) -> Result<(), String> {
-    let (chosen, others): (Vec<_>, Vec<_>) = machines.iter().partition(|machine| chosen(machine.number));
-    let in_zone = |of: &Machine| chosen.iter().filter(|machine| machine.zone == of.zone).count();
-    let on_host = |of: &Machine| chosen.iter().filter(|machine| machine.host == of.host).count();
+/// Swapping a chosen site for one of the `others` would spread them better.
+pub fn check_spread(chosen: &[&Site], others: &[&Site]) -> Result<(), String> {
+    let near = |of: &Site, level: usize| chosen.iter().filter(|site| site.shared_domains(of) > level).count();
     for (one, other) in chosen.iter().flat_map(|one| others.iter().map(move |other| (one, other))) {
-        if in_zone(one) > in_zone(other) + 1 || one.zone == other.zone && on_host(one) > on_host(other) + 1 {
-            return Err(format!(
-                "node {} on {} instead of node {} on {}",
-                one.number, one.host, other.number, other.host
-            ));
+        let level = one.shared_domains(other);
+        if near(one, level) > near(other, level) + 1 {
+            return Err(format!("{one:?} instead of {other:?}"));
         }
     }
     Ok(())

@@ -66,7 +66,7 @@ fn is_recent(fault: Fault, ago: Duration) -> bool {
 fn explains_500(ago: Duration) -> bool {
     // Corruption is permanent, and data that was unreadable at a start counts as corrupt until the next start.
     any(&[Fault::MisdirectedWrite, Fault::BitRot, Fault::ReadError])
-        || [Fault::WriteError, Fault::SyncError, Fault::NoSpace, Fault::ReadOnlyDisk]
+        || [Fault::WriteError, Fault::SyncError, Fault::NoSpace, Fault::ReadOnlyDisk, Fault::Drive]
             .into_iter()
             .any(|fault| is_recent(fault, ago))
 }

@@ -1,11 +1,12 @@
 //! Checks the version rows. A key's versions are in order, and at most one is the null version. A key in an unversioned
-//! bucket has only one version. Exactly the versions that store their blobs separately have a blob list row.
+//! bucket has only one version. Exactly the versions that store their blobs separately have rows for them,
+//! numbered without a gap.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::state::key::{RowKey, decode};
 use raft::state::kv::MemoryKv;
-use raft::state::record::{BlobListRecord, BucketRecord, Record, VersionRecord, Versioning};
+use raft::state::record::{BlobRecord, BucketRecord, Record, VersionRecord, Versioning};
 
 use super::each_row;
 
@@ -15,7 +16,7 @@ use super::each_row;
 /// The first row that is wrong.
 pub fn check(kv: &MemoryKv) -> Result<(), String> {
     let mut wrong = None;
-    let (mut apart, mut lists, mut keeping) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let (mut apart, mut lists, mut keeping) = (BTreeSet::new(), BTreeMap::new(), BTreeSet::new());
     // The id of the previous version, and whether its key has had a null version so far.
     let mut last = None;
     each_row(kv, |row, value| {
@@ -28,7 +29,7 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
             RowKey::Newest(name) | RowKey::Version(name, _) => {
                 let version = VersionRecord::from_row(value)?;
                 if version.has_blob_list {
-                    apart.insert((name.blob_list(version.version_id), version.size));
+                    apart.insert((name.version_parts(version.version_id), version.size));
                 }
                 let newer = last.take().filter(|_| matches!(decode(row), Ok(RowKey::Version(..))));
                 let (newer_id, had_null) = newer.unzip();
@@ -42,14 +43,18 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
                 }
                 last = Some((version.version_id, had_null || version.null_version));
             }
-            RowKey::BlobList(..) => {
-                let blobs = BlobListRecord::from_row(value)?.blobs;
-                lists.insert((row.to_vec(), blobs.iter().map(|blob| blob.size).sum()));
+            RowKey::VersionPart(name, id, position) => {
+                let (count, bytes) = lists.entry(name.version_parts(id)).or_insert((0, 0));
+                if position != *count {
+                    wrong.get_or_insert_with(|| format!("blob {count} is missing before {row:?}"));
+                }
+                (*count, *bytes) = (*count + 1, *bytes + BlobRecord::from_row(value)?.size);
             }
             _ => {}
         }
         Ok(())
     })?;
+    let lists = lists.into_iter().map(|(row, (_, bytes))| (row, bytes)).collect();
     if let Some((row, _)) = apart.symmetric_difference(&lists).next() {
         wrong.get_or_insert_with(|| format!("the blobs listed in {row:?} do not match its version"));
     }

@@ -1,13 +1,14 @@
 //! Checks the Raft voter set: it has the right size for the cluster, and is spread over zones and hosts. It shrinks
-//! only when a voter is removed, and a node that never served is not a voter.
+//! only when a member is removed, and a node that never served is not a voter.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use engine::placement::DriveId;
 use raft::state::kv::{Kv, MemoryKv};
-use raft::state::record::MemberState;
+use raft::state::record::{Member, MemberState};
 
-use super::placement::check_spread;
+use super::placement::{self, Site, check_spread};
 use super::replicas::applied_state;
 use crate::machine::Machine;
 
@@ -23,7 +24,7 @@ pub fn sets(kv: &MemoryKv) -> Vec<BTreeSet<u64>> {
 
 /// The state of a member.
 pub fn state(kv: &MemoryKv, number: u64) -> Option<MemberState> {
-    let members = raft::state::read::members(&kv.snapshot()).expect("the rows are valid");
+    let members = placement::members(kv);
     members.iter().find(|member| u64::from(member.number) == number).map(|member| member.record.state())
 }
 
@@ -36,8 +37,10 @@ pub fn check_change(before: &MemoryKv, after: &MemoryKv) -> Result<(), String> {
     if old == new || old.is_empty() {
         return Ok(());
     }
-    let is_removed = |voter: &u64| state(after, *voter) == Some(MemberState::Removed);
-    if new.len() < old.len() && !old.iter().any(is_removed) {
+    let is_removed =
+        |voter: &u64| matches!(state(after, *voter), Some(MemberState::Leaving | MemberState::Removed));
+    let counted = placement::members(after).iter().filter(|member| member.record.is_counted()).count();
+    if new.len() < old.len().min(voter_count(counted)) && !old.iter().any(is_removed) {
         return Err(format!("voters: {old:?} became {new:?} though none was removed"));
     }
     let has_started =
@@ -61,12 +64,24 @@ pub fn check_settled(kv: &MemoryKv, machines: &[Rc<Machine>], lost: Option<u16>)
     if voters.len() != seats || live < seats.min(machines.len()) {
         return Err(format!("voters: expected {seats}, found {voters:?}, of which {live} are alive"));
     }
-    if let Some(lost) = lost.filter(|lost| state(kv, (*lost).into()) != Some(MemberState::Out)) {
+    if let Some(lost) = lost.filter(|lost| state(kv, (*lost).into()) == Some(MemberState::Active)) {
         return Err(format!("the lost node {lost} is not out"));
     }
     let group = applied_state(kv).membership;
     if let Some((node, _)) = group.nodes().find(|(node, _)| state(kv, **node) == Some(MemberState::Removed)) {
         return Err(format!("the removed node {node} is still in the Raft group"));
     }
-    check_spread(machines, votes).map_err(|what| format!("voters: {voters:?} include {what}"))
+    let mut members = placement::members(kv);
+    // A draining member keeps its vote only if no other can take it, wherever it is.
+    members.retain(|member| member.record.state() == MemberState::Active);
+    let site = |Member { number, record }| Site {
+        id: DriveId::new(number, 0),
+        zone: record.zone,
+        host: record.host,
+        is_out: false,
+        is_draining: false,
+    };
+    let sites: Vec<Site> = members.into_iter().map(site).collect();
+    let (chosen, others): (Vec<&Site>, Vec<&Site>) = sites.iter().partition(|site| votes(site.id.node()));
+    check_spread(&chosen, &others).map_err(|what| format!("voters: {voters:?} include {what}"))
 }

@@ -8,17 +8,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::sim::control::PartitionKind;
-use engine::io::sim::{Fault, NetworkRates, Random, control};
+use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
 use engine::io::{now, sleep, spawn, timeout};
 
-use super::{Cluster, FAULT_BOUNDARY, Node, mistakes};
+use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, drives, mistakes, verbs};
 use crate::check::availability::{DISK_RECOVERY, RECOVERY};
-use crate::check::placement;
+use crate::drive::{Drive, Loss, is_segment};
 use crate::machine::WAL_DIR;
 use crate::scenario::wait_to_inject;
 
 /// The faults that find the most bugs. Runs draw them more often than the others.
-const FREQUENT: [Fault; 10] = [
+const FREQUENT: [Fault; 14] = [
     Fault::Crash,
     Fault::Crash,
     Fault::Partition,
@@ -29,6 +29,10 @@ const FREQUENT: [Fault; 10] = [
     Fault::HungDisk,
     Fault::WrongDirectory,
     Fault::Membership,
+    Fault::Drive,
+    Fault::Drive,
+    Fault::Operator,
+    Fault::Operator,
 ];
 /// The time within which a node must shut down, with or without a quorum. No fault lasts that long.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,11 +40,16 @@ pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 const SPACE_RECOVERY: Duration = Duration::from_secs(25);
 const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
-/// Draws the faults of a run.
-pub fn choose(random: &mut Random) -> Vec<Fault> {
+/// Draws the faults of a run that begins with this many nodes. A single node has faults of its drives, and often grows.
+pub fn choose(nodes: usize, random: &mut Random) -> Vec<Fault> {
     let count = [1, 2, 3, 5, 10][random.index(5)];
     let mut draw = |from: &[Fault]| from[random.index(from.len())];
-    (0..count).map(|index| draw(if index % 2 == 0 { &FREQUENT } else { &Fault::ALL })).collect()
+    let mut faults: Vec<Fault> =
+        (0..count).map(|index| draw(if index % 2 == 0 { &FREQUENT } else { &Fault::ALL })).collect();
+    if nodes == 1 {
+        faults.extend([Fault::Drive, draw(&[Fault::Membership, Fault::Operator])]);
+    }
+    faults
 }
 
 /// Injects some of these faults, and returns when they have ended.
@@ -71,7 +80,7 @@ pub fn up_to(limits_ms: &[u64], random: &mut Random) -> Duration {
 }
 
 /// Sleeps for the duration of a fault, and wakes the clients just before it ends.
-async fn wait_out(duration: Duration) {
+pub async fn wait_out(duration: Duration) {
     let lead = duration.min(Duration::from_millis(50));
     sleep(duration - lead).await;
     control::reach(FAULT_BOUNDARY);
@@ -86,6 +95,9 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
     let node = cluster.victim(random);
     for _ in 0..random.index(2) * random.index(12) {
         let _ = timeout(Duration::from_millis(300), control::wait_for_send(node.id)).await;
+    }
+    if node.is_gone.get() {
+        return;
     }
     let short = up_to(&[20, 300, 3000, 3000, 15_000], random);
     // Long enough that the other nodes must serve, and often that this node is marked out and its shards are rebuilt.
@@ -106,7 +118,7 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
             }
         }
         Fault::Pause if random.one_in(3) => {
-            control::stall_core(node.id, random.index(cluster.setup.cores), short);
+            control::stall_core(node.id, random.index(node.cores.get()), short);
             cluster.intermittent(short, DISK_RECOVERY).await;
         }
         Fault::Pause => {
@@ -123,33 +135,15 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
             cluster.intermittent(short, RECOVERY).await;
             control::set_network_rates(NetworkRates::default());
         }
-        Fault::HungDisk => {
-            control::hang_disk(node.id, any);
-            cluster.impair(&[node], any, DISK_RECOVERY).await;
+        Fault::HungDisk | Fault::ReadOnlyDisk => stop_disk(&cluster, node, fault, any, random).await,
+        Fault::NoSpace | Fault::SlowDisk | Fault::WriteError | Fault::SyncError => {
+            disturb_disk(&cluster, &node, fault, short, random).await
         }
-        Fault::ReadOnlyDisk => {
-            // A node that cannot write its Raft log exits. Otherwise it keeps running, and must get no shards.
-            control::make_read_only(node.id, any, random.one_in(2).then_some(WAL_DIR));
-            node.may_exit_until.set(node.may_exit_until.get().max(now() + any + DISK_RECOVERY));
-            cluster.impair(&[node], any, DISK_RECOVERY).await;
-        }
-        Fault::NoSpace => {
-            control::fill_disk(node.id, Some(random.below(12 << 20)));
-            node.may_exit_until.set(node.may_exit_until.get().max(now() + short + DISK_RECOVERY));
-            cluster.intermittent(short, SPACE_RECOVERY).await;
-            control::fill_disk(node.id, None);
-        }
-        Fault::SlowDisk => {
-            control::slow_disk(node.id, Some(short));
-            cluster.intermittent(short, DISK_RECOVERY).await;
-        }
-        Fault::WriteError | Fault::SyncError => disk_errors(&cluster, &node, fault, short, random).await,
         Fault::ReadError | Fault::MisdirectedWrite | Fault::BitRot => {
-            if let Some(node) = cluster.expendable(node) {
-                node.damaged.set(true);
-                disk_errors(&cluster, &node, fault, short, random).await;
-            }
+            damage_drive(&cluster, node, fault, short, random).await
         }
+        Fault::Drive => drives::inject(&cluster, node, any, random).await,
+        Fault::Operator => drop(cluster.shared.verify(verbs::act(&cluster, node, random).await)),
         // Clients cause the first two throughout a run. The others get a round of their own.
         Fault::HalfClose | Fault::Garbage | Fault::WrongDirectory | Fault::Membership => {}
     }
@@ -173,8 +167,8 @@ impl Cluster {
     pub(super) fn release(&self, node: &Node) {
         node.held.update(|count| count - 1);
         self.availability.excuse(if node.impaired.get() > 0 { DISK_RECOVERY } else { RECOVERY });
-        if node.held.get() == 0 && !control::is_running(node.id) {
-            node.start();
+        if node.held.get() == 0 && !control::is_running(node.id) && !node.is_gone.get() {
+            node.restart(CORES_MAX);
         }
     }
 
@@ -188,21 +182,9 @@ impl Cluster {
     }
 
     /// Waits out a fault under which any request may fail.
-    async fn intermittent(&self, duration: Duration, recovery: Duration) {
+    pub(super) async fn intermittent(&self, duration: Duration, recovery: Duration) {
         self.availability.excuse(duration + recovery);
         wait_out(duration).await;
-    }
-
-    /// Returns the node that may lose data now: the node that already has, or else `wanted`. `None` if a blob depends
-    /// on that node or a member is lost.
-    pub(super) fn expendable(&self, wanted: Rc<Node>) -> Option<Rc<Node>> {
-        let nodes = self.nodes();
-        let node = nodes.iter().find(|node| node.damaged.get()).cloned().unwrap_or(wanted);
-        let others: Vec<u16> =
-            nodes.iter().map(|other| other.number).filter(|other| *other != node.number).collect();
-        let blobs = placement::blobs(&self.rows());
-        let is_spare = blobs.values().all(|blob| placement::shards_on(blob, &others) >= blob.k);
-        (is_spare && self.lost.get().is_none()).then_some(node)
     }
 }
 
@@ -241,11 +223,11 @@ async fn shut_down(cluster: &Cluster, node: &Node, duration: Duration) {
 /// clients.
 async fn partition(cluster: &Cluster, node: Rc<Node>, duration: Duration, random: &mut Random) {
     let mut others = cluster.others(&node, random);
-    let mut group =
-        others.split_off(if random.one_in(3) { 1 + random.index(others.len()) } else { others.len() });
+    let outside = if random.one_in(3) { 1 + random.index(others.len()) } else { others.len() };
+    let mut group = others.split_off(outside.min(others.len()));
     group.push(node);
     let way = random.index(8);
-    if way == 0 {
+    if way == 0 || others.is_empty() {
         control::partition([PartitionKind::ToNodes, PartitionKind::ToClients][random.index(2)], duration / 4);
         return cluster.intermittent(duration / 4, RECOVERY).await;
     }
@@ -288,6 +270,10 @@ async fn move_clock(cluster: &Cluster, node: &Node, duration: Duration, random: 
         }
         return;
     }
+    // A single node has no other clock to go by.
+    if cluster.may_be_alone() {
+        return;
+    }
     let farthest_ms = [25_000, 25_000, 600_000, TEN_YEARS_MS, TEN_YEARS_MS][random.index(5)];
     let by_ms = random.between(farthest_ms / 4, farthest_ms).cast_signed();
     let duration = duration + Duration::from_secs(2);
@@ -308,8 +294,91 @@ async fn move_clock(cluster: &Cluster, node: &Node, duration: Duration, random: 
     control::reset_clock(node.id);
 }
 
-/// Makes a fraction of a disk's operations fail or corrupt data.
-async fn disk_errors(cluster: &Cluster, node: &Node, fault: Fault, duration: Duration, random: &mut Random) {
+/// Draws the disk that a fault hits: a drive with a disk of its own, or `None` for the disk of the data directory.
+fn any_disk(node: &Node, random: &mut Random) -> Option<Rc<Drive>> {
+    Some(node.any_drive(random)).filter(|drive| !drive.is_system() && !random.one_in(4))
+}
+
+/// Makes a disk hang or refuse all changes. Only the disk of the data directory keeps its node from serving.
+async fn stop_disk(cluster: &Cluster, node: Rc<Node>, fault: Fault, duration: Duration, random: &mut Random) {
+    let drive = any_disk(&node, random);
+    let disk = drive.as_ref().map_or(node.id, |drive| drive.disk);
+    if fault == Fault::HungDisk {
+        control::hang_disk(disk, duration);
+    } else {
+        control::make_read_only(disk, duration, random.one_in(2).then_some(WAL_DIR));
+    }
+    if let Some(drive) = drive {
+        return cluster.impair_drive(&drive, duration).await;
+    }
+    if fault == Fault::ReadOnlyDisk {
+        // A node that cannot write its Raft log exits. Otherwise it keeps running, and must get no shards.
+        node.may_exit_until.set(node.may_exit_until.get().max(now() + duration + DISK_RECOVERY));
+    }
+    cluster.impair(&[node], duration, DISK_RECOVERY).await;
+}
+
+/// Makes a disk full or slow, or makes some of its writes or syncs fail.
+async fn disturb_disk(cluster: &Cluster, node: &Node, fault: Fault, duration: Duration, random: &mut Random) {
+    let (drive, duration) = (any_disk(node, random), duration + Duration::from_secs(1));
+    let disk = drive.as_ref().map_or(node.id, |drive| drive.disk);
+    match drive {
+        Some(drive) => drive.may_be_missing.set(true),
+        None if fault == Fault::SlowDisk => {}
+        None => node.may_exit_until.set(node.may_exit_until.get().max(now() + duration + DISK_RECOVERY)),
+    }
+    match fault {
+        Fault::NoSpace => {
+            control::fill_disk(disk, Some(random.below(12 << 20)));
+            cluster.intermittent(duration, SPACE_RECOVERY).await;
+            control::fill_disk(disk, None);
+        }
+        Fault::SlowDisk => {
+            control::slow_disk(disk, Some(duration));
+            cluster.intermittent(duration, DISK_RECOVERY).await;
+        }
+        _ => {
+            control::set_rates(disk, error_rates(node, fault, random));
+            cluster.intermittent(duration, DISK_RECOVERY).await;
+            control::set_rates(disk, node.usual_rates);
+        }
+    }
+}
+
+/// Makes a drive corrupt data, or fail to read it. The other shards mask corruption at once, so it excuses no failure.
+async fn damage_drive(
+    cluster: &Cluster,
+    node: Rc<Node>,
+    fault: Fault,
+    duration: Duration,
+    random: &mut Random,
+) {
+    let Some((node, drive)) = cluster.expendable_drive(node, random) else { return };
+    if cluster.may_be_alone() {
+        return drives::corrupt(&node, &drive, 1 + random.index(20), is_segment);
+    }
+    node.note_loss(&drive, Loss::Silent);
+    drive.may_be_missing.set(true);
+    cluster.losing.update(|count| count + 1);
+    control::set_rates(drive.disk, error_rates(&node, fault, random));
+    if fault.damages() {
+        wait_out(duration + Duration::from_secs(1)).await;
+    } else {
+        let duration = duration + Duration::from_secs(1);
+        if drive.is_system() {
+            node.may_exit_until.set(node.may_exit_until.get().max(now() + duration + DISK_RECOVERY));
+        }
+        cluster.intermittent(duration, DISK_RECOVERY).await;
+    }
+    control::set_rates(drive.disk, node.usual_rates);
+    if !drive.is_system() {
+        drive.write_marker();
+    }
+    cluster.losing.update(|count| count - 1);
+}
+
+/// Draws the rates at which a fraction of a disk's operations fail or corrupt data.
+fn error_rates(node: &Node, fault: Fault, random: &mut Random) -> FaultRates {
     let mut rates = node.usual_rates;
     *match fault {
         Fault::WriteError => &mut rates.write_error,
@@ -318,15 +387,5 @@ async fn disk_errors(cluster: &Cluster, node: &Node, fault: Fault, duration: Dur
         Fault::MisdirectedWrite => &mut rates.misdirected_write,
         _ => &mut rates.bit_rot,
     } = [10_000, 50_000, 300_000][random.index(3)];
-    rates.sync_errors_in = ["", "extent-", "log-"][random.index(3)];
-    let duration = duration + Duration::from_secs(1);
-    control::set_rates(node.id, rates);
-    if fault.damages() {
-        // The other shards mask corruption immediately, so no failure is excused.
-        wait_out(duration).await;
-    } else {
-        node.may_exit_until.set(node.may_exit_until.get().max(now() + duration + DISK_RECOVERY));
-        cluster.intermittent(duration, DISK_RECOVERY).await;
-    }
-    control::set_rates(node.id, node.usual_rates);
+    FaultRates { sync_errors_in: ["", "extent-", "log-"][random.index(3)], ..rates }
 }

@@ -8,9 +8,10 @@ use engine::io::sim::{Fault, Random, control};
 use engine::io::{now, sleep, spawn};
 
 use super::faults::{SHUTDOWN_TIMEOUT, inject, up_to};
-use super::{Cluster, NODES_MAX, Node};
+use super::{Cluster, NODES_MAX, Node, verbs};
 use crate::check::availability::RECOVERY;
 use crate::check::voters;
+use crate::drive::Loss;
 use crate::machine::{Directory, Machine, WAL_DIR};
 
 /// The time within which a stale node that can reach all others must report that it is stale and exit.
@@ -18,7 +19,7 @@ const STALE_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts a node on a moved, duplicated, restored or emptied data directory.
 pub async fn wrong_directory(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
-    if cluster.lost.get().is_some() {
+    if cluster.lost.get().is_some() || cluster.nodes().len() < 2 {
         // Too few nodes may be left to confirm a directory.
         return Ok(());
     }
@@ -51,8 +52,15 @@ pub async fn change_members(
         }
         lose(cluster, &node, random);
         sleep(up_to(&[100, 10_000, 40_000], random)).await;
-        if random.one_in(3) {
-            return Ok(());
+        match random.index(4) {
+            0 => return Ok(()),
+            1 => {
+                let fault = spawn(inject(cluster.clone(), faults[random.index(faults.len())]));
+                verbs::remove_lost(cluster, node.number, random).await?;
+                fault.await;
+                return Ok(());
+            }
+            _ => {}
         }
         removed = Some(node);
     } else if count > NODES_MAX || random.one_in(4) {
@@ -225,7 +233,10 @@ async fn restore(cluster: &Cluster, node: &Node, kind: Backup, random: &mut Rand
     let served = never_serves(node, RECOVERY).await.is_err();
     witnesses.iter().for_each(|other| cluster.release(other));
     if kind == Backup::LiveFiles && (served || never_serves(node, STALE_EXIT_TIMEOUT).await.is_err()) {
-        node.damaged.set(true);
+        node.drives()
+            .iter()
+            .filter(|drive| drive.is_system())
+            .for_each(|it| node.note_loss(it, Loss::Detectable));
         node.stale.set(false);
         cluster.release(node);
         return Ok(());
@@ -256,8 +267,11 @@ async fn never_serves(machine: &Machine, duration: Duration) -> Result<(), Strin
 
 async fn expect_stale_exit(machine: &Machine) -> Result<(), String> {
     never_serves(machine, STALE_EXIT_TIMEOUT).await?;
+    let has_other_drives = machine.drives().iter().any(|drive| !drive.is_system());
     match control::exit_message(machine.id) {
         Some(why) if why.contains("stale") => Ok(()),
+        // A node that has only its drives left notices that before it asks any peer.
+        Some(why) if why.contains("the log and the metadata store are missing") && has_other_drives => Ok(()),
         why => Err(format!("node {} does not report that its directory is stale: {why:?}", machine.number)),
     }
 }

@@ -7,46 +7,158 @@ use std::time::Duration;
 
 use engine::io::sim::{Random, control};
 use engine::io::{now, sleep, timeout};
+use engine::placement::DriveId;
 use raft::state::kv::MemoryKv;
-use raft::state::record::MemberState;
+use raft::state::record::{BlobRecord, DriveState, Member, MemberState};
 
-use super::{Cluster, Node};
+use super::{CORES_MAX, Cluster, Node};
 use crate::check::audit::CrashImage;
-use crate::check::availability::RECOVERY;
-use crate::check::placement::{self, Blobs};
+use crate::check::availability::{DISK_RECOVERY, RECOVERY};
+use crate::check::placement::{self, Blobs, Topology};
 use crate::check::{self, voters};
+use crate::drive::Loss;
 use crate::machine::Machine;
 use crate::reach;
 
-const INTERVAL: Duration = Duration::from_millis(100);
+/// The time between two looks at the cluster.
+pub const INTERVAL: Duration = Duration::from_millis(100);
 /// A node that lags by more log entries than this is still catching up.
 const FAR_BEHIND: u64 = 50;
 
+/// The cluster's metadata at one moment.
+struct View {
+    rows: Arc<MemoryKv>,
+    members: Vec<Member>,
+    topology: Topology,
+    blobs: Blobs,
+}
+
+impl View {
+    fn of(rows: Arc<MemoryKv>) -> View {
+        let (members, blobs) = (placement::members(&rows), placement::blobs(&rows));
+        View { members, topology: Topology::of(&rows), blobs, rows }
+    }
+}
+
 /// Monitors the cluster until the run ends or finds a violation.
 pub async fn run(cluster: Rc<Cluster>) {
-    let (mut rows, mut blobs, mut random) = (cluster.rows(), Blobs::new(), control::random());
-    // The number of intervals since two nodes first served.
+    let (mut view, mut random, mut working) = (View::of(cluster.rows()), control::random(), Vec::new());
+    // The number of intervals since several nodes have had drives.
     let mut several_for = 0;
     while !cluster.has_failed() {
         sleep(INTERVAL).await;
-        let (newest, nodes) = (cluster.rows(), cluster.nodes());
-        if !Arc::ptr_eq(&rows, &newest) {
-            cluster.shared.verify(voters::check_change(&rows, &newest));
-            let before = std::mem::replace(&mut blobs, placement::blobs(&newest));
-            let is_placed = |id, holders| before.get(id).is_none_or(|old| old.holders() != holders);
-            for (id, blob) in &blobs {
-                if is_placed(id, blob.holders()) && (blob.m > 0 || several_for > 10) {
-                    cluster.shared.verify(placement::survives_one_loss(blob));
-                }
+        let newest = cluster.rows();
+        if !Arc::ptr_eq(&view.rows, &newest) {
+            let before = std::mem::replace(&mut view, View::of(newest));
+            several_for *= u32::from(view.topology.has_several_nodes());
+            cluster.shared.verify(voters::check_change(&before.rows, &view.rows));
+            // All replicas have the same rows at the same index.
+            cluster.shared.verify(check::census::check(&view.rows));
+            for blob in view.blobs.values() {
+                cluster.shared.verify(check_placed(&cluster, blob, &before, &view, several_for > 10));
             }
-            rows = newest;
+            cluster.shared.verify(destroy_removed(&cluster, &view, &mut random));
         }
-        several_for += u32::from(several_for > 0 || nodes.iter().filter(|node| node.is_ready()).count() > 1);
-        for node in &nodes {
+        several_for += 1;
+        if cluster.is_loaded.get() && !view.topology.has_several_nodes() {
+            cluster.was_alone.set(Some(now()));
+        }
+        for node in &cluster.nodes() {
             cluster.shared.verify(supervise(&cluster, node, &mut random));
         }
-        cluster.shared.verify(update_availability(&cluster, &rows, &blobs));
+        cluster.shared.verify(watch_drives(&cluster, &mut working, &mut random));
+        cluster.shared.verify(update_availability(&cluster, &view));
     }
+}
+
+/// Checks a blob that was written or moved between two views.
+fn check_placed(
+    cluster: &Cluster,
+    blob: &BlobRecord,
+    before: &View,
+    after: &View,
+    has_several_nodes: bool,
+) -> Result<(), String> {
+    let old = before.blobs.get(&blob.data_id.to_bytes());
+    if old.is_some_and(|old| old.drives == blob.drives) {
+        return Ok(());
+    }
+    placement::check_distinct(blob)?;
+    let has_other_profile = |view: &View| (blob.k, blob.m) != view.topology.profile_of(blob);
+    if old.is_none() && !blob.is_provisional && has_other_profile(before) && has_other_profile(after) {
+        return Err(format!("a blob with another profile than the cluster's is not provisional: {blob:?}"));
+    }
+    // The node that gets a shard commits the move, so it is alive even if it is still marked out.
+    let is_in = |drive| {
+        old.is_some_and(|old| old.shards().all(|shard| shard.drive != drive))
+            || after.topology.sites.iter().all(|site| site.id != drive || !site.is_out)
+    };
+    let is_on_one_node = placement::node_count(&Vec::from_iter(blob.shards().map(|shard| shard.drive))) == 1;
+    let is_unsafe = match old {
+        Some(old) => placement::survives_one_loss(old, is_in) && !placement::survives_one_loss(blob, is_in),
+        // A slow write may have begun before the second node had drives.
+        None if cluster.was_alone.get().is_some() && (blob.is_provisional || is_on_one_node) => false,
+        None => !placement::survives_one_loss(blob, |_| true),
+    };
+    if has_several_nodes && is_unsafe {
+        return Err(format!("a blob has its shards on too few nodes: {blob:?}, formerly {old:?}"));
+    }
+    Ok(())
+}
+
+/// Destroys the nodes and drives that the cluster has removed after a drain. They must hold no shards.
+fn destroy_removed(
+    cluster: &Cluster,
+    View { members, blobs, .. }: &View,
+    random: &mut Random,
+) -> Result<(), String> {
+    let mut removed = Vec::new();
+    for node in cluster.nodes() {
+        let Some(Member { record, .. }) = members.iter().find(|it| it.number == node.number) else {
+            continue;
+        };
+        if record.state() == MemberState::Removed && node.is_leaving.get() {
+            control::trace(|| format!("the removed member {} is destroyed", node.number));
+            cluster.stop(&node, random);
+            node.is_gone.set(true);
+            removed.extend(node.drives());
+            cluster.set_nodes(cluster.others(&node, random));
+        }
+        let is_removed = |number: u16| {
+            record.drives.iter().any(|it| it.number == u32::from(number) && it.state() == DriveState::Removed)
+        };
+        for drive in node.drives().iter().filter(|drive| is_removed(drive.id.number())) {
+            control::trace(|| format!("the removed {} is destroyed", drive.id));
+            drive.destroy();
+            removed.push(drive.clone());
+        }
+    }
+    let is_removed = |drive: DriveId| removed.iter().any(|it| it.id == drive);
+    let needed = blobs.values().find(|blob| blob.shards().any(|shard| is_removed(shard.drive)));
+    needed.map_or(Ok(()), |blob| Err(format!("a drive was removed though it holds a shard of {blob:?}")))
+}
+
+/// Restarts the nodes that do not use a drive which works again, as an operator would. `working` lists the drives that worked
+/// at the last call.
+fn watch_drives(cluster: &Cluster, working: &mut Vec<DriveId>, random: &mut Random) -> Result<(), String> {
+    let before = std::mem::replace(working, cluster.working_drives(Loss::Silent));
+    for node in cluster.nodes().iter().filter(|node| node.is_healthy()) {
+        for drive in node.drives().iter().filter(|drive| drive.is_healthy()) {
+            let Some(cause) = node.missing_cause(drive) else { continue };
+            if !drive.may_be_missing.get() {
+                return Err(format!("{} is not used though it had no fault: {cause}", drive.id));
+            }
+            if before.contains(&drive.id) {
+                cluster.availability.excuse(DISK_RECOVERY);
+            }
+            if random.one_in(30) {
+                control::trace(|| format!("member {} restarts to use {}", node.number, drive.id));
+                cluster.stop(node, random);
+                cluster.release(node);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Checks a running node, or restarts a node that has exited.
@@ -65,7 +177,9 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
         control::is_running(node.id)
             && node.registry().is_some_and(|registry| registry.waits_for().iter().any(|it| it == step))
     };
-    if node.damaged.get() && waits_for("segments") {
+    if waits_for("segments")
+        && node.drives().iter().any(|drive| drive.loss.get() != Loss::None || !drive.is_healthy())
+    {
         cluster.availability.excuse(RECOVERY);
     }
     // A node that shuts down receives shards until its process ends, which slow clients can delay by 20 s.
@@ -75,28 +189,26 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
     if control::is_running(node.id) || node.held.get() > 0 {
         return check::limits::check_busy(node).and_then(|()| check::corruption::check(node));
     }
-    if let Some(why) = control::exit_message(node.id).filter(|_| now() > node.may_exit_until.get()) {
+    let is_expected = |why: &String| node.is_leaving.get() && why.contains("was removed from the cluster");
+    let exit = control::exit_message(node.id).filter(|why| !is_expected(why));
+    if let Some(why) = exit.filter(|_| now() > node.may_exit_until.get()) {
         return Err(format!("node {} exited without a disk fault: {why}", node.number));
     }
     if node.impaired.get() == 0 {
         cluster.availability.excuse(RECOVERY);
     }
     if random.one_in(8) {
-        node.start();
+        node.restart(CORES_MAX);
     }
     Ok(())
 }
 
 /// Passes the nodes that must serve to the availability check, and checks the readiness that nodes report.
-fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Result<(), String> {
-    let mut healthy = cluster.nodes();
+fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
+    let (mut healthy, rows) = (cluster.nodes(), &*view.rows);
     let members = healthy.len() + usize::from(cluster.lost.get().is_some());
     healthy.retain(|node| node.is_healthy());
-    let intact: Vec<u16> =
-        healthy.iter().filter(|node| !node.damaged.get()).map(|node| node.number).collect();
-    if blobs.values().any(|blob| placement::shards_on(blob, &intact) < blob.k) {
-        cluster.availability.lacked_shards_at.set(now());
-    }
+    excuse_by_drives(cluster, view);
     // A change of the voters may be in force before any node has applied it, so any node that is down may be a voter.
     let down = members - healthy.len();
     let has_quorum = voters::sets(rows).iter().all(|voters| {
@@ -123,9 +235,11 @@ fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Res
     cluster.availability.set_servers(healthy.iter().map(|node| node.address()).collect());
     for node in healthy.iter().filter(|_| cluster.availability.is_steady_since(now())) {
         let (number, state) = (node.number, voters::state(rows, node.number.into()));
+        let is_in = state == Some(MemberState::Active)
+            || node.may_drain.get() && state == Some(MemberState::Draining);
         // A node whose clock is far off serves, but asks load balancers to avoid it.
         let has_excuse = node.is_ready() && now() < cluster.availability.wrong_clock_until.get();
-        if !(is_ready(node) || has_excuse) || state != Some(MemberState::Active) {
+        if !(is_ready(node) || has_excuse) || !is_in {
             let waits_for = node.registry().map(|registry| registry.waits_for());
             return Err(format!(
                 "availability: the healthy node {number} is {state:?} and waits for {waits_for:?}"
@@ -133,6 +247,25 @@ fn update_availability(cluster: &Cluster, rows: &MemoryKv, blobs: &Blobs) -> Res
         }
     }
     Ok(())
+}
+
+/// Excuses failures while too few drives work to read or to write, and while a member gives up its vote.
+fn excuse_by_drives(cluster: &Cluster, view: &View) {
+    // A cluster that says what it tolerates has to know of every loss that it could detect.
+    let intact =
+        cluster.working_drives(if cluster.promises.get() > 0 { Loss::Detectable } else { Loss::Repaired });
+    if view.blobs.values().any(|blob| placement::shards_on(blob, &intact) < blob.k) {
+        cluster.availability.lacked_shards_at.set(now());
+    }
+    let mut writable = cluster.working_drives(Loss::Silent);
+    writable.retain(|drive| view.topology.sites.iter().any(|site| site.id == *drive));
+    let can_write = placement::node_count(&writable) > usize::from(view.topology.has_several_nodes());
+    let is_whole = |node: &Rc<Node>| node.working_drives().len() == node.drives().len();
+    // Without a quorum no node has to serve, but then none may report that it is ready.
+    let lacks_drives = !can_write && !cluster.nodes().iter().filter(|node| node.is_healthy()).all(is_whole);
+    if lacks_drives || view.members.iter().any(|member| member.record.state() == MemberState::Leaving) {
+        cluster.availability.excuse(RECOVERY);
+    }
 }
 
 /// Runs durability audits at random times until the clients stop, mostly just after a write or a repair.
@@ -148,8 +281,7 @@ pub async fn audit(cluster: Rc<Cluster>) {
         }
         let (rows, nodes) = (cluster.rows(), cluster.nodes());
         let current = nodes.iter().filter(|node| !node.stale.get());
-        let remains =
-            current.map(|node| CrashImage::of(node, !node.damaged.get() && random.one_in(2))).collect();
+        let remains = current.map(|node| CrashImage::of(node, random.one_in(2))).collect();
         cluster.shared.verify(check::audit::check(&spare, &rows, remains).await);
     }
 }

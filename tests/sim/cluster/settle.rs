@@ -1,35 +1,52 @@
 //! The final phase of a multi-node run. Without faults the cluster must converge: every key is readable at every node,
 //! every blob is fully redundant, the voter set is correct, and no memory or disk space has leaked.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::sim::{Fault, Random, control};
-use engine::io::sleep;
+use engine::io::{now, sleep};
+use engine::placement::DriveId;
+use hamster::admin::api::{ChangeProfile, JobAction, Optimize, ProfileRequest, ProgressState, Scrub};
 
 use super::faults::SHUTDOWN_TIMEOUT;
-use super::{Cluster, FAST_REPAIR, Node};
+use super::{CONVERGE_TIMEOUT, Cluster, Node, drives, promises, verbs};
 use crate::check::blobs::StopState;
+use crate::check::placement::Topology;
 use crate::check::replicas::applied_state;
+use crate::check::tolerance::{self, Level};
 use crate::check::{self, placement, voters};
+use crate::drive::Loss;
 use crate::operator;
 use crate::scenario::can_get;
 use crate::workload::{Worker, race};
 
 /// The time within which an idle cluster deletes its unreferenced shards and reports that.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
-/// The number of bits that the corruption test flips on one node's disk.
+/// The number of bits that the corruption test flips on each drive of one node.
 const FLIPPED_BITS: usize = 30;
 /// After this many passes over all keys, reads must find no more corruption.
 const READ_PASSES_MAX: usize = 8;
 
 /// Checks a cluster whose faults and clients have ended, and shuts it down.
 pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
-    let (machines, lost) = (cluster.machines(), cluster.lost.get());
-    machines.iter().for_each(|machine| machine.set_repair_rate(FAST_REPAIR));
     cluster.wait_until_ready().await?;
     cluster.availability.wait_until_steady().await;
+    cluster.hurry().await?;
+    if let Some(lost) = cluster.lost.get().filter(|_| random.one_in(3)) {
+        verbs::remove_lost(cluster, lost, random).await?;
+    }
+    verbs::tidy_up(cluster, random).await?;
+    let (machines, lost) = (cluster.machines(), cluster.lost.get());
     cluster.eventually(|| voters::check_settled(&cluster.rows(), &machines, lost)).await?;
-    cluster.eventually(|| check_redundancy(cluster)).await?;
+    if Topology::of(&cluster.rows()).ignores_pin() {
+        cluster.demand::<ChangeProfile>(&auto_profile()).await?;
+    }
+    heal(cluster, random).await?;
+    if random.one_in(2) && lost.is_none() {
+        optimize(cluster, random).await?;
+    }
+    check_statuses(cluster, random).await?;
     check_reads(cluster).await?;
     check_new_blobs(cluster).await?;
     match random.index(6) {
@@ -49,32 +66,132 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         match random.index(4) {
             0 => check_read_repair(cluster, &node).await?,
             1 | 2 if machines.len() >= 3 => check_node_loss(cluster, &node, random).await?,
-            _ => {}
+            _ => promises::take_at_its_word(cluster, random).await?,
         }
     }
     sleep(SETTLE_TIME).await;
-    check_redundancy(cluster)?;
+    cluster.eventually(|| check_drives_used(cluster)).await?;
+    cluster.eventually(|| check_redundancy(cluster, false)).await?;
+    cluster.eventually(|| check_collected(cluster)).await?;
     let newest = applied_state(&cluster.rows()).last;
     let agrees = || machines.iter().all(|machine| applied_state(&machine.kv()).last >= newest);
     cluster.eventually(|| agrees().then_some(()).ok_or("a node does not apply the log".to_owned())).await?;
     shut_down(cluster).await
 }
 
-fn check_redundancy(cluster: &Cluster) -> Result<(), String> {
-    let live: Vec<u16> = cluster.nodes().iter().map(|node| node.number).collect();
-    let members = live.len() + usize::from(cluster.lost.get().is_some());
-    placement::blobs(&cluster.rows())
-        .values()
-        .try_for_each(|blob| placement::check_redundancy(blob, &live, members))
+/// Lets the cluster find and repair all damage without any client's read.
+async fn heal(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
+    // Only recovery reads the records that say where shards lie, and finds a batch whose write was reported as failed.
+    let had_fault = |node: &&Rc<Node>| {
+        node.damaged.get()
+            || node.may_exit_until.get() != Default::default()
+            || node.drives().iter().any(|drive| drive.may_be_missing.get())
+    };
+    for node in cluster.nodes().iter().filter(had_fault) {
+        cluster.stop(node, random);
+        cluster.release(node);
+    }
+    cluster.eventually(|| check_drives_used(cluster)).await?;
+    cluster.wait_until_ready().await?;
+    cluster.availability.wait_until_steady().await;
+    cluster.demand::<Scrub>(&verbs::job(JobAction::Start)).await?;
+    retry(cluster, async || {
+        let report = cluster.demand::<Scrub>(&verbs::job(JobAction::Show)).await?;
+        let finished = report.nodes.iter().filter(|node| node.finished && node.reachable).count();
+        let is_done = report.progress.state() == ProgressState::Done || cluster.lost.get().is_some();
+        (is_done && finished == cluster.nodes().len())
+            .then_some(())
+            .ok_or(format!("the scrub does not end: {report:?}"))
+    })
+    .await?;
+    cluster.eventually(|| check_redundancy(cluster, false)).await?;
+    for node in cluster.nodes() {
+        node.damaged.set(false);
+        node.drives().iter().for_each(|drive| drive.loss.set(drive.loss.get().min(Loss::Repaired)));
+    }
+    Ok(())
+}
+
+/// Repeats a check that asks the cluster, until it passes.
+async fn retry(cluster: &Cluster, mut check: impl AsyncFnMut() -> Result<(), String>) -> Result<(), String> {
+    let began = now();
+    while let Err(what) = check().await {
+        if began.elapsed() > CONVERGE_TIMEOUT || cluster.has_failed() {
+            return Err(format!("liveness: {what}"));
+        }
+        sleep((began.elapsed() / 4).max(Duration::from_millis(500))).await;
+    }
+    Ok(())
+}
+
+/// Re-encodes all blobs to the cluster's profile, and checks that they have it once the cluster says so.
+async fn optimize(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
+    if random.one_in(2) {
+        cluster.demand::<ChangeProfile>(&auto_profile()).await?;
+    }
+    cluster.demand::<Optimize>(&verbs::job(JobAction::Start)).await?;
+    retry(cluster, async || match cluster.demand::<Optimize>(&verbs::job(JobAction::Show)).await? {
+        progress if progress.state() == ProgressState::Done => Ok(()),
+        progress => Err(format!("optimize does not end: {progress:?}")),
+    })
+    .await?;
+    let rows = cluster.rows();
+    let (topology, blobs) = (Topology::of(&rows), placement::blobs(&rows));
+    if let Some(blob) = blobs.values().find(|blob| (blob.k, blob.m) != topology.profile_of(blob)) {
+        return Err(format!("optimize has left out {blob:?}"));
+    }
+    cluster.eventually(|| check_redundancy(cluster, true)).await
+}
+
+fn auto_profile() -> ProfileRequest {
+    ProfileRequest { profile: Some("auto".to_owned()), confirmed: true }
+}
+
+/// Checks that each node comes to report the true state of the cluster.
+async fn check_statuses(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
+    for node in cluster.nodes() {
+        let checked = retry(cluster, async || promises::check_status(cluster, &node, random).await).await;
+        checked.map_err(|what| format!("{what}, at node {}", node.number))?;
+    }
+    Ok(())
+}
+
+fn check_drives_used(cluster: &Cluster) -> Result<(), String> {
+    let all_work = cluster.working_drives(Loss::Silent).len() == cluster.drives().len();
+    all_work.then_some(()).ok_or("a drive is not used".to_owned())
+}
+
+fn check_redundancy(cluster: &Cluster, is_optimized: bool) -> Result<(), String> {
+    let (rows, live) = (cluster.rows(), live_drives(cluster));
+    let topology = Topology::of(&rows);
+    if let Some(site) = topology.sites.iter().find(|site| site.is_draining && cluster.lost.get().is_none()) {
+        return Err(format!("{} is still draining", site.id));
+    }
+    placement::blobs(&rows).values().try_for_each(|blob| topology.check_settled(blob, &live, is_optimized))
+}
+
+fn live_drives(cluster: &Cluster) -> Vec<DriveId> {
+    cluster.drives().iter().map(|drive| drive.id).collect()
+}
+
+/// Checks that only a lost member is left in the reclaim queue, and that no node knows of an orphan.
+fn check_collected(cluster: &Cluster) -> Result<(), String> {
+    let lost = cluster.lost.get();
+    let released = check::blobs::released(&cluster.rows())?;
+    if let Some(blob) = released.iter().find(|blob| blob.drives().any(|drive| Some(drive.node()) != lost)) {
+        return Err(format!("{blob:?} stays in the reclaim queue"));
+    }
+    match cluster.nodes().iter().find(|node| lost.is_none() && !node.has_collected_orphans()) {
+        Some(node) => Err(format!("node {} does not finish collecting orphans", node.number)),
+        None => Ok(()),
+    }
 }
 
 /// Checks that a node holds no resources, is ready, and reports no degraded blob unless a member is lost.
 fn check_idle(node: &Node, lost: Option<u16>) -> Result<(), String> {
     check::limits::check_idle(node).map_err(|what| format!("node {}: {what}", node.number))?;
     let Some(registry) = node.registry() else { return Ok(()) };
-    let counts =
-        (0..registry.cores()).filter_map(|core| registry.window(core)).map(|span| span.latest.repair);
-    let degraded: u64 = counts.map(|counts| counts.degraded.blobs + counts.critical.blobs).sum();
+    let degraded: u64 = registry.redundancy().states[1..].iter().map(|count| count.blobs).sum();
     let waits_for = registry.waits_for();
     if degraded > 0 && lost.is_none() || !waits_for.is_empty() {
         return Err(format!(
@@ -111,10 +228,10 @@ async fn check_reads(cluster: &Cluster) -> Result<(), String> {
 async fn check_new_blobs(cluster: &Cluster) -> Result<(), String> {
     let before = placement::blobs(&cluster.rows());
     cluster.probes.write_some(5).await;
-    check_redundancy(cluster)?;
-    for (_, blob) in placement::blobs(&cluster.rows()).iter().filter(|(id, _)| !before.contains_key(*id)) {
-        placement::check_spread(&cluster.machines(), |node| blob.is_held_by(node))
-            .map_err(|what| format!("placement: a new blob has a shard at {what}: {blob:?}"))?;
+    let (rows, live) = (cluster.rows(), live_drives(cluster));
+    let topology = Topology::of(&rows);
+    for (_, blob) in placement::blobs(&rows).iter().filter(|(id, _)| !before.contains_key(*id)) {
+        topology.check_settled(blob, &live, true).map_err(|what| format!("when it is new, {what}"))?;
     }
     Ok(())
 }
@@ -131,12 +248,15 @@ async fn restart_without_old_key(cluster: &Cluster) -> Result<(), String> {
     check_reads(cluster).await
 }
 
-/// Checks that every key can be read with m nodes down. This reads parity and rebuilt shards, which may be unread so
+/// Checks that every key can be read with as many nodes down as its shards and the voters allow. This reads parity and rebuilt shards, which may be unread so
 /// far.
 async fn check_node_loss(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {
     let others = cluster.others(node, random);
-    let (_, m) = placement::profile(others.len() + 1);
-    let (victims, left) = others.split_at(m as usize - 1);
+    let rows = cluster.rows();
+    let domains = Level::Node.domains(&Topology::of(&rows));
+    let tolerated = tolerance::tolerated(&placement::blobs(&rows), &domains, &live_drives(cluster));
+    let count = tolerated.unwrap_or(1).clamp(1, (voters::voter_count(others.len() + 1) - 1) / 2);
+    let (victims, left) = others.split_at(count - 1);
     let victims: Vec<&Node> = victims.iter().map(|victim| &**victim).chain([node]).collect();
     control::record_fault(Fault::Crash, "as many nodes crash as the profile tolerates");
     victims.iter().for_each(|victim| cluster.stop(victim, random));
@@ -152,9 +272,8 @@ async fn check_node_loss(cluster: &Cluster, node: &Node, random: &mut Random) ->
 /// Corrupts large blobs at one node. Checks that every key stays readable, and that the corruption found by reads is
 /// repaired.
 async fn check_read_repair(cluster: &Cluster, victim: &Node) -> Result<(), String> {
-    victim.damaged.set(true);
-    for _ in 0..FLIPPED_BITS {
-        control::flip_bit(victim.id, |path| path.to_string_lossy().contains("extent-"));
+    for drive in victim.drives() {
+        drives::corrupt(victim, &drive, FLIPPED_BITS, |path| path.to_string_lossy().contains("extent-"));
     }
     let found =
         || cluster.machines().iter().map(|machine| check::corruption::corrupt_reads(machine)).sum::<u64>();
@@ -180,13 +299,9 @@ async fn shut_down(cluster: &Cluster) -> Result<(), String> {
     }
     for node in cluster.nodes() {
         let failed = |what| format!("node {}: {what}", node.number);
-        // The next start may find a batch whose write or sync failed, and collects its orphans then.
-        let tidy = node.clean.get() || node.may_exit_until.get() == Default::default();
         // A shard is known to be an orphan only if its writer confirms it or has been removed.
-        let tidy = tidy && cluster.lost.get().is_none();
-        check::stopped_node(&node, node.damaged.get(), &[], StopState { settled: true, clean: tidy })
-            .await
-            .map_err(failed)?;
+        let left = StopState { settled: true, clean: cluster.lost.get().is_none() };
+        check::stopped_node(&node, None, left).await.map_err(failed)?;
         check::log::check(&node).await.map_err(failed)?;
     }
     Ok(())

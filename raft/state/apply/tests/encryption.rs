@@ -62,7 +62,7 @@ fn blobs_that_violate_the_encryption_settings_are_refused_and_released() {
 }
 
 #[test]
-fn a_rotation_replaces_the_keys_of_all_blobs_in_a_row_that_still_have_the_old_one() {
+fn a_rotation_replaces_only_the_key_of_the_named_blob_and_only_if_it_is_still_the_old_one() {
     let mut world = World::with_bucket(Versioning::Unversioned);
     let key = |by, by_client| Some(Box::new(WrappedKey { by, by_client, ..WrappedKey::default() }));
     let mut version = version(1);
@@ -78,13 +78,20 @@ fn a_rotation_replaces_the_keys_of_all_blobs_in_a_row_that_still_have_the_old_on
         data_id: id(number),
         key: WrappedKey { by: NEW, bytes: vec![number as u8], ..WrappedKey::default() },
     };
-    let change = |row| {
-        let (bucket, key, keys) = ("b".into(), "k".into(), vec![new(13), new(12), new(11), new(10), new(9)]);
-        CommandKind::RewrapKeys(RewrapKeys { bucket, key, row, retiring: OLD, keys })
+    let change = |row, number| {
+        let (bucket, key) = ("b".into(), "k".into());
+        CommandKind::RewrapKeys(Box::new(RewrapKeys { bucket, key, row, retiring: OLD, new: new(number) }))
     };
-    assert_eq!(world.run(change(name.newest())), Outcome::Done);
-    assert_eq!(world.changes, [], "its blobs are in another row");
-    assert_eq!(world.run(change(name.blob_list(id(1)))), Outcome::Done);
+    assert_eq!(world.run(change(name.newest(), 12)), Outcome::Done);
+    assert_eq!(world.changes, [], "its blobs are in other rows");
+    for (position, number) in (0..4).flat_map(|position| (9..=13).map(move |number| (position, number))) {
+        assert_eq!(world.run(change(name.version_part(id(1), position), number)), Outcome::Done);
+        let changed = Change::Blobs { bucket: "b".into(), key: "k".into() };
+        assert_eq!(
+            world.changes,
+            Vec::from_iter([(0, 12), (3, 10)].contains(&(position, number)).then_some(changed))
+        );
+    }
     let found = crate::state::read::current(&world.kv.snapshot(), name).unwrap().expect("there is one");
     let keys = found.blobs.iter().flat_map(|blob| &blob.key);
     let keys: Vec<_> = keys.map(|key| (key.by, key.by_client, key.bytes.clone())).collect();
@@ -92,5 +99,4 @@ fn a_rotation_replaces_the_keys_of_all_blobs_in_a_row_that_still_have_the_old_on
         keys,
         [(NEW, false, vec![12]), (OLD, true, vec![]), (NEW, false, vec![]), (NEW, false, vec![10])]
     );
-    assert!(matches!(&world.changes[..], [Change::Key { current: Some(current), .. }] if **current == found));
 }

@@ -10,7 +10,7 @@ fn join(world: &mut World, token: u64, node: u64, name: &str) -> Outcome {
         expires_ms: 5000,
         member: Some(member),
         replaces,
-        issuer: vec![],
+        ..Join::default()
     }))
 }
 
@@ -26,7 +26,7 @@ fn a_node_takes_the_place_and_the_name_of_the_member_that_it_replaces() {
             expires_ms: 5000,
             member,
             replaces,
-            issuer: vec![],
+            ..Join::default()
         }))
     };
     assert_eq!(replace(2, 11, 12), Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
@@ -107,7 +107,7 @@ fn the_tokens_and_commands_of_a_removed_member_are_refused() {
     let from = |proposer| Stamp { proposer, ..Stamp::at(1000) };
     world.run(CommandKind::Join(request(1, 10, 1)));
     assert!(world.run_stamped(from(1), put("k", 1, None)).is_some());
-    let replacement = Join { replaces: Some(id(10)), issuer: vec![1], ..request(2, 11, 2) };
+    let replacement = Join { replaces: Some(id(10)), issuer: vec![1], force: true, ..request(2, 11, 2) };
     assert_eq!(world.run(CommandKind::Join(replacement)), Outcome::Joined { number: 2 });
     let late = Join { issuer: vec![1], ..request(3, 12, 3) };
     assert_eq!(world.run(CommandKind::Join(late)), Outcome::JoinRefused(JoinRefusal::IssuerRemoved));
@@ -125,38 +125,4 @@ fn the_root_credential_changes_once_all_members_have_the_new_one() {
             crate::state::read::record(&world.kv.snapshot(), key::SIGNING).unwrap();
         assert_eq!(row.unwrap().credential, agreed);
     }
-}
-
-/// The row of the newest version of `k`, and its only blob.
-fn only_blob(world: &World) -> (Vec<u8>, BlobRecord) {
-    let name = Name::new("b", "k").unwrap();
-    let newest = crate::state::read::newest_row(&world.kv.snapshot(), name).unwrap().expect("there is one");
-    (name.newest(), newest.blobs[0].clone())
-}
-
-#[test]
-fn a_repaired_blob_takes_its_place_only_where_the_record_is_still_the_same() {
-    let mut world = World::with_bucket(Versioning::Unversioned);
-    world.put("k", 1);
-    let (row, old) = only_blob(&world);
-    let change = |old: &BlobRecord, new: &BlobRecord| {
-        let (bucket, key) = ("b".to_owned(), "k".to_owned());
-        CommandKind::ChangeBlob(ChangeBlob {
-            bucket,
-            key,
-            row: row.clone(),
-            old: old.clone(),
-            new: new.clone(),
-        })
-    };
-    let moved = BlobRecord { nodes: vec![3], ..old.clone() };
-    assert_eq!(world.run(change(&old, &moved)), Outcome::Done);
-    assert_eq!((only_blob(&world).1, world.reclaimed_now()), (moved.clone(), vec![]));
-    let reencoded = BlobRecord { data_id: id(7), ..moved.clone() };
-    // This command was proposed before the previous one took effect, so its new blob is released.
-    assert_eq!(world.run(change(&old, &reencoded)), Outcome::PreconditionFailed);
-    assert_eq!((only_blob(&world).1, world.reclaimed_now()), (moved.clone(), vec![id(7)]));
-    let reencoded = BlobRecord { data_id: id(8), ..moved.clone() };
-    assert_eq!(world.run(change(&moved, &reencoded)), Outcome::Done);
-    assert_eq!((only_blob(&world).1, world.reclaimed_now()), (reencoded, vec![id(1)]));
 }

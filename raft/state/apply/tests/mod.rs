@@ -1,5 +1,6 @@
 //! Tests of apply: the outcomes of each command, and random histories checked against the invariants.
 
+mod blobs;
 mod buckets;
 mod encryption;
 mod history;
@@ -9,8 +10,13 @@ mod members;
 mod multipart;
 mod objects;
 mod random;
+mod scan;
+mod topology;
 
 use std::ops::ControlFlow;
+
+use engine::placement::DriveId;
+use scan::{check_index, referenced_blobs};
 
 use super::*;
 use crate::consensus::proposal::{Proposal, Stamp};
@@ -20,8 +26,8 @@ use crate::state::kv::{Kv, MemoryKv};
 use crate::state::list;
 use crate::state::record::tests::blob;
 use crate::state::record::{
-    BlobListRecord, NullRecord, ObjectHeaders, PartRecord, ReclaimRecord, UploadRecord, VersionKind,
-    Versioning,
+    DriveRecord, MemberRecord, NullRecord, ObjectHeaders, PartRecord, ReclaimRecord, UploadRecord,
+    VersionKind, Versioning,
 };
 
 fn id(number: u64) -> Bytes16 {
@@ -55,6 +61,7 @@ impl World {
     }
 
     fn set_bucket(&mut self, name: &str, versioning: Versioning) {
+        self.run(CommandKind::CreateBucket(CreateBucket { name: name.into(), ..CreateBucket::default() }));
         let record = BucketRecord { name: name.into(), versioning: versioning.into(), ..Default::default() };
         let mut batch = Batch::default();
         batch.put(key::bucket(name).unwrap(), record.to_row());
@@ -89,6 +96,9 @@ impl World {
         let batch = session.finish();
         self.kv.write(batch).unwrap();
         check_invariants(&self.kv.snapshot());
+        if !outcomes.is_empty() {
+            check_index(&self.kv.snapshot(), &self.applier);
+        }
         outcomes
     }
 
@@ -100,6 +110,27 @@ impl World {
         let outcome = session.apply(Command::new([0; 16], kind), &mut self.changes).unwrap();
         self.kv.write(session.finish()).unwrap();
         outcome
+    }
+
+    /// Creates a world with bucket `b`, and members 1, 2, … with these numbers of drives.
+    fn with_members(drives: &[u32]) -> Self {
+        let mut world = Self::with_bucket(Versioning::Unversioned);
+        for (node, count) in (1..).zip(drives) {
+            let drives = (0..*count).map(|number| DriveRecord { number, ..DriveRecord::default() }).collect();
+            world.start(node, MemberRecord { drives, ..MemberRecord::default() });
+        }
+        world
+    }
+
+    /// Starts a node, which reports this record.
+    fn start(&mut self, node: u32, reported: MemberRecord) {
+        let member = Some(MemberRecord { node_id: id(node.into()), name: node.to_string(), ..reported });
+        let start = StartIncarnation { node, nonce: 1, member, ..StartIncarnation::default() };
+        assert_eq!(self.run(CommandKind::StartIncarnation(start)), Outcome::Done);
+    }
+
+    fn all_rows(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
+        scan::rows(&self.kv.snapshot())
     }
 
     fn put(&mut self, key: &str, number: u64) -> Outcome {
@@ -159,6 +190,46 @@ fn put(key: &str, number: u64, precondition: Option<Precondition>) -> CommandKin
     CommandKind::PutVersion(Box::new(PutVersion { bucket, key, version: version(number), precondition }))
 }
 
+/// Writes a small blob with a copy on each of these drives.
+fn put_on(key: &str, number: u64, drives: &[DriveId]) -> CommandKind {
+    let mut kind = put(key, number, None);
+    if let CommandKind::PutVersion(put) = &mut kind {
+        put.version.blobs[0].m = drives.len() as u32 - 1;
+    }
+    kind.set_drives(drives);
+    kind
+}
+
+fn change_blob(row: &[u8], old: &BlobRecord, new: &BlobRecord) -> CommandKind {
+    let name = key::object_name(row).expect("a row with a blob");
+    let (bucket, key, row) = (name.bucket().to_owned(), name.key().to_owned(), row.to_vec());
+    CommandKind::ChangeBlob(Box::new(ChangeBlob { bucket, key, row, old: old.clone(), new: new.clone() }))
+}
+
+/// Removes a drive, whatever it holds.
+fn force_remove(drive: DriveId) -> CommandKind {
+    let (node, drive, change) =
+        (drive.node().into(), Some(drive.number().into()), TopologyChange::Remove.into());
+    CommandKind::ChangeTopology(ChangeTopology {
+        node,
+        drive,
+        change,
+        force: true,
+        may_lower_profile: true,
+        accepted_loss: u64::MAX,
+        ..ChangeTopology::default()
+    })
+}
+
+/// A stored shard: the id under which it is stored, and its drive.
+type Shard = (Bytes16, DriveId);
+
+fn shards_of(blob: &BlobRecord) -> impl Iterator<Item = Shard> {
+    blob.shards()
+        .filter(|shard| shard.drive != DriveId::NONE)
+        .map(|shard| (shard.stored_as.0.into(), shard.drive))
+}
+
 fn delete(key: &str, selector: Selector, marker: u64) -> CommandKind {
     CommandKind::DeleteVersion(DeleteVersion {
         bucket: "b".into(),
@@ -177,22 +248,22 @@ fn written(outcome: &Outcome) -> &VersionRecord {
 }
 
 /// Checks the invariants that hold after every batch: a key with versions has a newest one; ids and times never ascend
-/// in its list; an older null version has an `n/` row; exactly the versions with several blobs have a blob list row;
-/// each blob is referenced once; an unversioned bucket has only null versions; and every row has a bucket.
+/// in its list; an older null version has an `n/` row; exactly the versions with several blobs have `w/` rows;
+/// each shard is referenced or queued once; an unversioned bucket has only null versions; and every row has a bucket.
 ///
-/// Returns all blobs that rows refer to.
-fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
+/// Returns all shards that rows refer to.
+fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
     let mut above: BTreeMap<(String, String), VersionRecord> = BTreeMap::new();
     let (mut nulls, mut older_nulls) = (BTreeMap::new(), BTreeMap::new());
-    let (mut apart, mut blob_lists) = (Vec::new(), Vec::new());
-    let mut blobs: Vec<Bytes16> = Vec::new();
+    let (mut apart, mut blob_lists) = (Vec::new(), BTreeMap::new());
+    let mut shards: Vec<Shard> =
+        referenced_blobs(reader).iter().flat_map(|(_, blob)| shards_of(blob)).collect();
     reader
         .scan(&[0], &[0xff], &mut |row, value| {
             let names = |name: Name<'_>| (name.bucket().to_owned(), name.key().to_owned());
             let bucket = match key::decode(row)? {
                 found @ (RowKey::Newest(name) | RowKey::Version(name, _)) => {
                     let version = VersionRecord::from_row(value)?;
-                    blobs.extend(version.blobs.iter().map(|blob| blob.data_id));
                     if version.has_blob_list {
                         apart.push((names(name), version.version_id));
                     }
@@ -218,11 +289,9 @@ fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
                     }
                     name.bucket().to_owned()
                 }
-                RowKey::BlobList(name, id) => {
-                    let list = BlobListRecord::from_row(value)?.blobs;
-                    assert!(list.len() > 1);
-                    blobs.extend(list.iter().map(|blob| blob.data_id));
-                    blob_lists.push((names(name), id));
+                RowKey::VersionPart(name, id, position) => {
+                    let count: &mut u16 = blob_lists.entry((names(name), id)).or_default();
+                    assert_eq!(std::mem::replace(count, position + 1), position, "no position is skipped");
                     name.bucket().to_owned()
                 }
                 RowKey::Null(name) => {
@@ -233,7 +302,6 @@ fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
                 RowKey::Part(name, upload, number) => {
                     let part = PartRecord::from_row(value)?;
                     assert_eq!(part.number, u32::from(number));
-                    blobs.push(part.blob.data_id);
                     assert!(
                         crate::state::read::upload(reader, name, upload)?.is_some(),
                         "a part has its upload"
@@ -243,7 +311,9 @@ fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
                 RowKey::Reclaim(data_id) => {
                     let released = ReclaimRecord::from_row(value)?.blobs;
                     assert!(!released.is_empty(), "row {data_id:?}");
-                    blobs.extend(released.iter().map(|blob| blob.data_id));
+                    shards.extend(
+                        released.iter().flat_map(|blob| blob.drives().map(|drive| (blob.data_id, drive))),
+                    );
                     return Ok(ControlFlow::Continue(()));
                 }
                 _ => return Ok(ControlFlow::Continue(())),
@@ -254,10 +324,9 @@ fn check_invariants(reader: &impl Reader) -> Vec<Bytes16> {
         .unwrap();
     assert_eq!(nulls, older_nulls, "each older null version has an `n/` row");
     apart.sort();
-    assert_eq!(blob_lists, apart, "blobs are listed where there are several");
-    let count = blobs.len();
-    blobs.sort();
-    blobs.dedup();
-    assert_eq!(blobs.len(), count, "each blob is referenced once");
-    blobs
+    assert!(blob_lists.values().all(|count| *count > 1));
+    assert_eq!(Vec::from_iter(blob_lists.into_keys()), apart, "blobs are listed where there are several");
+    shards.sort();
+    assert!(shards.windows(2).all(|pair| pair[0] != pair[1]), "each shard is referenced once");
+    shards
 }

@@ -42,8 +42,8 @@ fn a_put_replaces_the_only_version_and_releases_its_blob() {
     assert_eq!((bucket.as_str(), key.as_str()), ("b", "k"));
     assert_eq!(current.as_deref(), Some(written(&second)));
     let rows: Vec<_> = crate::state::read::reclaim_queue(&world.kv.snapshot(), None, 9).unwrap().0;
-    let ReleasedBlob { data_id, partition, since_ms, .. } = rows[0].blob;
-    assert_eq!((rows.len(), data_id, partition, since_ms), (1, id(2), 7, 1000));
+    let ReleasedBlob { data_id, partition, .. } = rows[0].blob;
+    assert_eq!((rows.len(), data_id, partition), (1, id(2), 7));
     assert!(crate::state::read::reclaim_queue(&world.kv.snapshot(), Some(id(2)), 9).unwrap().0.is_empty());
     world.run(CommandKind::Reclaimed(Reclaimed {
         data_ids: vec![id(2), id(77)],
@@ -84,7 +84,7 @@ fn a_released_blob_is_known_until_each_of_its_nodes_has_deleted_it() {
     let mut world = World::with_bucket(Versioning::Unversioned);
     let upload = UploadRecord { upload_id: id(1), bucket: "b".into(), key: "k".into(), ..Default::default() };
     world.run(CommandKind::CreateUpload(Box::new(CreateUpload { upload })));
-    let blob = BlobRecord { data_id: id(1), m: 1, nodes: vec![1, 2], ..blob(0, 1) };
+    let blob = BlobRecord { data_id: id(1), m: 1, drives: vec![1, 2], ..blob(0, 1) };
     let part = PartRecord { number: 1, blob, size: 1, ..Default::default() };
     let (bucket, key) = ("b".into(), "k".into());
     world.run(CommandKind::PutPart(Box::new(PutPart { bucket, key, upload_id: id(1), part })));
@@ -100,7 +100,7 @@ fn a_released_blob_is_known_until_each_of_its_nodes_has_deleted_it() {
 }
 
 #[test]
-fn a_new_key_costs_one_read_and_one_row() {
+fn a_new_key_costs_one_read_and_a_row_each_in_versions_index_and_census() {
     struct Reads<R>(R, std::cell::RefCell<Vec<u8>>);
     impl<R: Reader> Reader for Reads<R> {
         fn get(&self, key: &[u8]) -> Result<Option<crate::state::kv::Slice>> {
@@ -122,7 +122,7 @@ fn a_new_key_costs_one_read_and_one_row() {
     let mut session = world.applier.begin(&reads);
     session.apply(Command::new([0; 16], put("k", 2, None)), &mut Vec::new()).unwrap();
     let tags: Vec<u8> = session.finish().changes.iter().map(|(key, _)| key[0]).collect();
-    assert_eq!((tags.as_slice(), reads.1.borrow().as_slice()), (&b"v"[..], &b"v"[..]));
+    assert_eq!((tags.as_slice(), reads.1.borrow().as_slice()), (&b"cpv"[..], &b"v"[..]));
 }
 
 #[test]

@@ -1,30 +1,88 @@
 //! Property tests over random command histories: the invariants hold after every batch, versions match a simple model,
-//! no blob is lost or leaked, and batching does not affect the rows.
+//! no shard is lost or leaked, and batching does not affect the rows.
 
 use std::collections::BTreeSet;
 
+use engine::ids::DataId;
 use proptest::prelude::*;
 
 use super::*;
 
 #[derive(Clone, Debug)]
 enum Op {
-    Put { key: u8, clock: u8, if_absent: bool },
-    Delete { key: u8 },
-    DeleteNull { key: u8 },
-    DeleteNth { key: u8, nth: u8 },
+    Put {
+        key: u8,
+        clock: u8,
+        if_absent: bool,
+    },
+    Delete {
+        key: u8,
+    },
+    DeleteNull {
+        key: u8,
+    },
+    DeleteNth {
+        key: u8,
+        nth: u8,
+    },
     Versioning(Versioning),
-    CreateUpload { key: u8 },
-    PutPart { upload: u8, number: u8 },
-    Complete { upload: u8, parts: u8 },
-    Abort { upload: u8 },
-    Reclaim,
+    CreateUpload {
+        key: u8,
+    },
+    PutPart {
+        upload: u8,
+        number: u8,
+    },
+    Complete {
+        upload: u8,
+        parts: u8,
+    },
+    Abort {
+        upload: u8,
+    },
+    Reclaim {
+        node: u16,
+    },
+    /// Changes a blob, by a record that was read `age` operations ago.
+    Change {
+        nth: u8,
+        age: usize,
+        how: How,
+    },
+    RemoveDrive(u8),
+    /// Makes apply load the census from its rows.
+    Restart,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum How {
+    Move { shard: usize, to: u8 },
+    Damage { shard: usize },
+    Reencode,
+}
+
+/// The numbers of drives of the members.
+const MEMBERS: [u32; 3] = [2, 2, 2];
+/// Blob ids are multiples of this. The ids of a blob's new shards, and of its re-encoded successors, lie in between.
+const ID_STEP: u64 = 1000;
+
+fn drive(nth: u8) -> DriveId {
+    DriveId::new(u16::from(nth % 3) + 1, u16::from(nth / 3 % 2))
+}
+
+fn number_of(id: Bytes16) -> u64 {
+    u128::from_be_bytes(id.to_bytes()) as u64
 }
 
 fn any_op() -> impl Strategy<Value = Op> {
     let key = 0..3u8;
     let upload = 0..4u8;
     let states = prop_oneof![Just(Versioning::Enabled), Just(Versioning::Suspended)];
+    let how = prop_oneof![
+        3 => (0..2usize, 0..6u8).prop_map(|(shard, to)| How::Move { shard, to }),
+        1 => (0..2usize).prop_map(|shard| How::Damage { shard }),
+        1 => Just(How::Reencode),
+    ];
     prop_oneof![
         6 => (key.clone(), 0..3u8, prop::bool::weighted(0.2))
             .prop_map(|(key, clock, if_absent)| Op::Put { key, clock, if_absent }),
@@ -36,7 +94,9 @@ fn any_op() -> impl Strategy<Value = Op> {
         4 => (upload.clone(), 1..5u8).prop_map(|(upload, number)| Op::PutPart { upload, number }),
         2 => (upload.clone(), 0..16u8).prop_map(|(upload, parts)| Op::Complete { upload, parts }),
         1 => upload.prop_map(|upload| Op::Abort { upload }),
-        1 => Just(Op::Reclaim),
+        1 => (1..=3u16).prop_map(|node| Op::Reclaim { node }),
+        8 => (0..6u8, prop::sample::select(vec![0, 0, 0, 1, 3]), how).prop_map(|(nth, age, how)| Op::Change { nth, age, how }),
+        1 => (0..12u8).prop_map(|nth| if nth < 3 { Op::RemoveDrive(nth) } else { Op::Restart }),
     ]
 }
 
@@ -55,7 +115,10 @@ struct Model {
     keys: BTreeMap<String, Vec<ModelVersion>>,
     /// Key, id, and content by part number, of every upload.
     uploads: Vec<(String, u64, BTreeMap<u32, u64>)>,
-    introduced: BTreeSet<Bytes16>,
+    introduced: BTreeSet<Shard>,
+    removed: BTreeSet<DriveId>,
+    /// The referenced blobs before each operation.
+    seen: Vec<Vec<(Vec<u8>, BlobRecord)>>,
     number: u64,
 }
 
@@ -76,20 +139,72 @@ impl Model {
     /// An id that no other version has, from a clock that is ahead by `clock` steps.
     fn next(&mut self, clock: u8) -> u64 {
         self.number += 1;
-        (self.number + 5000 * u64::from(clock)) * 1000
+        (self.number + 5000 * u64::from(clock)) * ID_STEP
     }
 
     fn upload(&self, upload: u8) -> Option<usize> {
         (!self.uploads.is_empty()).then(|| usize::from(upload) % self.uploads.len())
     }
 
+    /// Writes the two copies of a new blob. Also returns whether its drives still exist.
+    fn write(&mut self, content: u64, size: u64) -> (BlobRecord, bool) {
+        let drives = [0, 1].map(|copy| drive((self.number % 4) as u8 + copy));
+        let mut blob = BlobRecord { data_id: id(content), m: 1, ..blob(0, size) };
+        blob.set_drives(&drives);
+        self.introduced.extend(shards_of(&blob));
+        (blob, !drives.iter().any(|drive| self.removed.contains(drive)))
+    }
+
     fn put(&mut self, key: &str, content: u64, if_absent: bool) -> CommandKind {
-        self.introduced.insert(id(content));
-        if !(if_absent && self.has_object(key)) {
+        let (blob, has_drives) = self.write(content, 10);
+        if has_drives && !(if_absent && self.has_object(key)) {
             self.add(key, vec![content]);
         }
-        let precondition = Precondition { if_none_match_any: if_absent, ..Default::default() };
-        super::put(key, content, Some(precondition))
+        let precondition = Some(Precondition { if_none_match_any: if_absent, ..Default::default() });
+        let version = VersionRecord { blobs: vec![blob], ..version(content) };
+        CommandKind::PutVersion(Box::new(PutVersion {
+            bucket: "b".into(),
+            key: key.into(),
+            version,
+            precondition,
+        }))
+    }
+
+    fn change(&mut self, nth: u8, age: usize, how: How) -> Option<CommandKind> {
+        let blobs = self.seen.iter().nth_back(age).filter(|blobs| !blobs.is_empty())?;
+        let (row, old) = blobs[usize::from(nth) % blobs.len()].clone();
+        self.number += 1;
+        let fresh = number_of(old.data_id) / ID_STEP * ID_STEP + self.number;
+        let new = match how {
+            How::Move { shard, to } => {
+                let other = old.shards().nth(1 - shard)?.drive;
+                old.with_shard(
+                    shard,
+                    Some(drive(to)).filter(|to| *to != other)?,
+                    DataId(id(fresh).to_bytes()),
+                )
+            }
+            How::Damage { shard } => BlobRecord { damaged: old.damaged ^ 1 << shard, ..old.clone() },
+            How::Reencode => self.write(fresh, old.size).0,
+        };
+        self.introduced.extend(shards_of(&new).filter(|(stored_as, _)| *stored_as == id(fresh)));
+        Some(change_blob(&row, &old, &new))
+    }
+
+    /// Confirms that a node has deleted its shards in the first rows of the queue.
+    fn reclaim(&mut self, node: u16, world: &World) -> CommandKind {
+        let mut queue = crate::state::read::reclaim_queue(&world.kv.snapshot(), None, usize::MAX).unwrap().0;
+        let last = queue.get(3).map(|released| released.row);
+        queue.retain(|released| {
+            released.blob.is_held_by(node) && last.is_none_or(|last| released.row <= last)
+        });
+        for ReclaimEntry { blob, .. } in &queue {
+            for drive in blob.drives().filter(|drive| drive.node() == node) {
+                self.introduced.remove(&(blob.data_id, drive));
+            }
+        }
+        let (data_ids, rows) = queue.iter().map(|released| (released.blob.data_id, released.row)).unzip();
+        CommandKind::Reclaimed(Reclaimed { data_ids, rows, node: node.into() })
     }
 
     fn delete(&mut self, key: &str) -> CommandKind {
@@ -127,10 +242,11 @@ impl Model {
     fn put_part(&mut self, upload: u8, number: u8) -> Option<CommandKind> {
         let content = self.next(0);
         let at = self.upload(upload)?;
-        self.introduced.insert(id(content));
+        let (blob, has_drives) = self.write(content, 5 << 20);
         let (key, upload, parts) = &mut self.uploads[at];
-        parts.insert(number.into(), content);
-        let blob = BlobRecord { data_id: id(content), ..blob(0, 5 << 20) };
+        if has_drives {
+            parts.insert(number.into(), content);
+        }
         let part = PartRecord {
             number: number.into(),
             size: blob.size,
@@ -205,14 +321,15 @@ impl Model {
                 let (key, upload, _) = self.uploads.remove(self.upload(upload)?);
                 Some(CommandKind::AbortUpload(AbortUpload { bucket: "b".into(), key, upload_id: id(upload) }))
             }
-            Op::Reclaim => {
-                let mut queue =
-                    crate::state::read::reclaim_queue(&world.kv.snapshot(), None, usize::MAX).unwrap().0;
-                queue.truncate(3);
-                let data_ids: Vec<_> = queue.iter().map(|released| released.blob.data_id).collect();
-                let rows = queue.iter().map(|released| released.row).collect();
-                self.introduced.retain(|id| !data_ids.contains(id));
-                Some(CommandKind::Reclaimed(Reclaimed { data_ids, rows, node: 0 }))
+            Op::Reclaim { node } => Some(self.reclaim(node, world)),
+            Op::Change { nth, age, how } => self.change(nth, age, how),
+            Op::RemoveDrive(nth) => {
+                self.removed.insert(drive(nth));
+                Some(force_remove(drive(nth)))
+            }
+            Op::Restart => {
+                world.applier.reset();
+                None
             }
         }
     }
@@ -232,11 +349,7 @@ fn stored(world: &World) -> BTreeMap<String, Vec<ModelVersion>> {
         let list = keys.entry(key).or_default();
         assert_eq!(is_latest, list.is_empty());
         let seen = ModelVersion {
-            blobs: version
-                .blobs
-                .iter()
-                .map(|blob| u128::from_be_bytes(blob.data_id.to_bytes()) as u64)
-                .collect(),
+            blobs: version.blobs.iter().map(|blob| number_of(blob.data_id) / ID_STEP * ID_STEP).collect(),
             null: version.null_version,
             marker: version.is_delete_marker(),
         };
@@ -245,59 +358,41 @@ fn stored(world: &World) -> BTreeMap<String, Vec<ModelVersion>> {
     keys
 }
 
-fn all_rows(world: &World) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut rows = Vec::new();
-    world
-        .kv
-        .snapshot()
-        .scan(&[0], &[0xff], &mut |key, value| {
-            rows.push((key.to_vec(), value.to_vec()));
-            Ok(ControlFlow::Continue(()))
-        })
-        .unwrap();
-    rows
-}
-
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn random_histories_keep_the_invariants(ops in prop::collection::vec(any_op(), 0..60)) {
-        let mut world = World::with_bucket(Versioning::Unversioned);
+    fn random_histories_keep_the_invariants(ops in prop::collection::vec(any_op(), 0..80)) {
+        let mut world = World::with_members(&MEMBERS);
         let mut model = Model {
             versioning: Versioning::Unversioned,
             keys: BTreeMap::new(),
             uploads: Vec::new(),
             introduced: BTreeSet::new(),
+            removed: BTreeSet::new(),
+            seen: Vec::new(),
             number: 0,
         };
         let mut history = Vec::new();
         for op in &ops {
-            let Some(kind) = model.command(op, &mut world) else {
-                history.push(Err(model.versioning));
-                continue;
-            };
+            model.seen.push(referenced_blobs(&world.kv.snapshot()));
+            let Some(kind) = model.command(op, &mut world) else { continue };
             // The clock jumps now and then, in either direction.
             world.at_ms = model.number * 7919 % 5000;
-            history.push(Ok((world.at_ms, kind.clone())));
+            history.push((world.at_ms, kind.clone()));
             world.run(kind);
             model.keys.retain(|_, list| !list.is_empty());
             prop_assert_eq!(&stored(&world), &model.keys, "after {:?}", op);
-            let blobs: BTreeSet<_> = check_invariants(&world.kv.snapshot()).into_iter().collect();
-            prop_assert_eq!(&blobs, &model.introduced, "a blob is lost or leaked after {:?}", op);
-        }
-        // Replay the history in the largest possible batches.
-        let mut again = World::with_bucket(Versioning::Unversioned);
-        let mut batch = Vec::new();
-        for step in history {
-            match step {
-                Ok(command) => batch.push(command),
-                Err(versioning) => {
-                    again.run_at(std::mem::take(&mut batch));
-                    again.set_bucket("b", versioning);
-                }
+            // The shards on a removed drive need not be queued.
+            let mut shards = BTreeSet::from_iter(check_invariants(&world.kv.snapshot()));
+            for shards in [&mut shards, &mut model.introduced] {
+                shards.retain(|(_, drive)| !model.removed.contains(drive));
             }
+            prop_assert_eq!(&shards, &model.introduced, "a shard is lost or leaked after {:?}", op);
         }
-        again.run_at(batch);
-        prop_assert_eq!(all_rows(&again), all_rows(&world), "batches make no difference");
+        for size in [3, usize::MAX] {
+            let mut again = World::with_members(&MEMBERS);
+            history.chunks(size).for_each(|batch| drop(again.run_at(batch.to_vec())));
+            prop_assert_eq!(again.all_rows(), world.all_rows(), "batches and restarts make no difference");
+        }
     }
 }

@@ -1,58 +1,65 @@
-use std::time::Duration;
+use std::rc::Rc;
 
-use engine::io::Instant;
-use prost::Message;
+use engine::placement::layout::{Layout, LayoutDrive};
 
 use super::*;
-use crate::telemetry::metrics::{RequestCount, histogram};
+use crate::admin::status::Count;
+use crate::admin::status::examples::{cluster, report};
 
-fn stats(second: u64, requests: u64, micros: u64) -> CoreStats {
-    let mut latency = histogram();
-    latency.saturating_record_n(micros, requests);
-    CoreStats {
-        at: Instant(second * 1_000_000_000),
-        requests: vec![RequestCount { operation: "GetObject", status: 200, count: requests }],
-        latency: vec![Latency { class: "get", histogram: latency }],
-        bytes_out: requests * 1000,
-        busy: Duration::from_secs(second / 2),
-        total: Duration::from_secs(second),
-        segments: vec![("log", 2)],
-        live_bytes: 3 << 20,
-        ..CoreStats::default()
-    }
+#[test]
+fn the_jobs_of_all_nodes_are_summed_and_the_latest_error_is_kept() {
+    let repair = |error: &str, age_ms| Job {
+        name: "repair".into(),
+        done_blobs: 2,
+        bytes_per_second: 10.0,
+        errors: 1,
+        last_error: Some(error.into()),
+        last_error_age_ms: Some(age_ms),
+        ..Job::default()
+    };
+    let mut status = cluster(3);
+    status.jobs = vec![repair("old", 900)];
+    report(&mut status, 1).jobs = vec![repair("new", 5)];
+    report(&mut status, 2).jobs = vec![repair("older", 1000)];
+    status.data.pending.repair = Count { blobs: 1, bytes: 300 };
+    let jobs = all_jobs(&status);
+    let Job { running, done_blobs, errors, eta_seconds, .. } = jobs[0];
+    assert_eq!((running, done_blobs, errors, eta_seconds), (true, 6, 3, Some(10)));
+    assert_eq!(jobs[0].last_error.as_deref(), Some("new"));
+    assert!(jobs[1..].iter().all(|job| !job.running));
 }
 
 #[test]
-fn rates_and_percentiles_are_those_of_the_window() {
-    let registry = StatsRegistry::new(1);
-    registry.publish(0, stats(10, 100, 1000));
-    let mut later = stats(18, 100, 1000);
-    later.requests[0].count = 900;
-    later.latency[0].histogram.saturating_record_n(50, 800);
-    registry.publish(0, later);
-    let status = gather(&NodeRecord::default(), &registry, Vec::new());
-    let core = &status.cores[0];
-    assert_eq!(core.requests_per_second, 100.0);
-    assert_eq!((core.p50_us, core.p99_us), (50, 50));
-    assert_eq!(core.utilization, 0.5);
-    assert_eq!(core.requests_total, 900);
+fn a_peers_own_report_can_only_make_its_drives_look_worse() {
+    let id = |node| DriveId::new(node, 0);
+    let drive = |node| LayoutDrive {
+        id: id(node),
+        weight: 1,
+        zone: String::new(),
+        host: String::new(),
+        role: Role::Active,
+    };
+    let mut topology = Topology::healthy(Rc::new(Layout::new((1..=4).map(drive).collect(), None, None)));
+    topology.conditions[3] = Condition::Down;
+    let mut status = cluster(4);
+    report(&mut status, 1).members[1].drives[0].set_fault(DiskFault::Hung);
+    report(&mut status, 2).members[2].drives[0].verified = false;
+    let reports = (1..4).map(|at| (at as u16 + 1, report(&mut status, at).clone())).collect();
+    apply_reports(&mut topology, &reports);
+    assert_eq!(topology.conditions, [Condition::Up, Condition::Faulty, Condition::Up, Condition::Down]);
+    assert_eq!(topology.unverified, [id(3)]);
 }
 
 #[test]
 fn protobuf_round_trips_and_json_names_enums() {
-    let registry = StatsRegistry::new(2);
-    registry.publish(0, stats(10, 100, 1000));
-    registry.publish(1, stats(10, 0, 1));
-    let status = gather(&NodeRecord::default(), &registry, Vec::new());
-    assert_eq!((status.cores.len(), &status.waits_for[0][..]), (2, "start"));
+    let mut status = cluster(2);
+    status.members[0].drives[0].set_fault(DiskFault::Missing);
+    status.health = verdict(&status);
     assert_eq!(Status::decode(status.encode_to_vec().as_slice()).unwrap(), status);
     let json = serde_json::to_string(&status).unwrap();
-    for field in [
-        r#""requests_per_second":10.0"#,
-        r#""role":"learner""#,
-        r#""state":"starting""#,
-        r#""disk_fault":null"#,
-    ] {
+    for field in
+        [r#""health":{"status":"WARN""#, r#""role":"voter""#, r#""fault":"missing""#, r#""disk_fault":null"#]
+    {
         assert!(json.contains(field), "{field} is not in {json}");
     }
 }

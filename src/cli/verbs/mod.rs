@@ -1,17 +1,21 @@
 //! The table of verbs, with their help texts.
 
+mod cluster;
+
 use clap::Args;
 
-use super::{
-    Verb, can_stop, encrypt, flags, help, init, join, metrics, quickstart, rotate_key, serve, status, token,
-    tune, version,
-};
+use super::{Verb, encrypt, flags, help, init, join, quickstart, rotate_key, serve, token, version};
 
 /// The groups of verbs, in the order that help lists them.
 pub const GROUPS: [&str; 5] = ["run", "observe", "operate", "security", "other"];
 
-/// All verbs.
-pub const VERBS: [Verb; 13] = [
+/// Returns all verbs.
+pub fn all() -> impl Iterator<Item = &'static Verb> {
+    VERBS.iter().chain(&cluster::VERBS)
+}
+
+/// The verbs of the groups `run`, `security` and `other`.
+const VERBS: [Verb; 9] = [
     Verb {
         name: "quickstart",
         group: "run",
@@ -81,56 +85,6 @@ same variables with the suffix _FILE. All nodes need the same credential.",
         ],
         flags: serve::ServeFlags::augment_args,
         run: |matches, out| serve::run(flags(matches)?, out),
-    },
-    Verb {
-        name: "status",
-        group: "observe",
-        summary: "Show the health of the cluster and the load of this node",
-        description: "\
-Asks the running node for the members, their health, degraded blobs and repair progress, and the
-load of each of its cores. Rates and latencies cover the last 5 to 10 seconds.
-
-  seen by    how many of the other responding nodes can reach the member
-  lag        committed Raft entries that the member has not applied yet
-  busy       share of time in which the cores ran tasks
-  queues     operations that wait, by queue
-  segments   data files, by class
-  live       stored bytes that are still needed; `stored` is their sum over a node's cores
-  dead       bytes of deleted small objects that compaction has not reclaimed yet",
-        examples: &["hamster status --data-dir /var/lib/hamster", "hamster status --json"],
-        flags: status::Flags::augment_args,
-        run: |matches, out| status::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "metrics",
-        group: "observe",
-        summary: "Print a running node's Prometheus metrics",
-        description: "Prints the same text as /metrics on the admin port.",
-        examples: &["hamster metrics --data-dir /var/lib/hamster"],
-        flags: metrics::Flags::augment_args,
-        run: |matches, out| metrics::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "can-stop",
-        group: "operate",
-        summary: "Check whether a node can be stopped safely",
-        description: "\
-Says YES if the other nodes are ready, keep a quorum, and can read every object without the node.
-It scans all metadata, which takes longer with more objects.
-
-Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.",
-        examples: &["hamster can-stop --data-dir /var/lib/hamster --node node-2"],
-        flags: can_stop::Flags::augment_args,
-        run: |matches, out| can_stop::run(&flags(matches)?, out),
-    },
-    Verb {
-        name: "tune",
-        group: "operate",
-        summary: "Show or change a running node's settings",
-        description: "A change applies to this node only, and lasts until the node restarts.",
-        examples: &["hamster tune --data-dir /var/lib/hamster --repair-rate 200MiB"],
-        flags: tune::Flags::augment_args,
-        run: |matches, out| tune::run(&flags(matches)?, out),
     },
     Verb {
         name: "encrypt",

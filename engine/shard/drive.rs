@@ -1,85 +1,110 @@
-//! One interface for writing and reading a shard, whether it is on this node or on a remote node.
+//! One interface for writing and reading a shard, whether its drive is on this node or on another node.
 
 use std::ops::Range;
-use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::client::{RemoteNode, RemoteReader, RemoteWriter};
+use super::client::{RemoteDrive, RemoteReader, RemoteWriter};
+use super::pin::ShardName;
 use super::reader::LocalReader;
 use super::writer::LocalWriter;
-use super::{BlobRef, Blocks, ByteStore, Hold, LocatedShard, SmallBlob};
+use super::{BlobRef, Blocks, Hold, LocalDrive, LocatedShard, SmallBlob};
 use crate::budget::BudgetHolder;
 use crate::buf::Buf;
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::ids::DataId;
 use crate::limits::PIECE_BLOCKS;
-use crate::placement::Partition;
+use crate::placement::{DriveId, Partition};
 use crate::transport::link_pool::HEDGE_DELAY_MAX;
 
-/// A node that holds shards.
+/// A drive that holds shards.
 #[derive(Clone)]
-pub enum Node {
-    /// This node.
-    Local(ByteStore),
-    /// Another node.
-    Remote(RemoteNode),
+pub enum Drive {
+    /// A drive of this node.
+    Local(LocalDrive),
+    /// A drive of another node.
+    Remote(RemoteDrive),
 }
 
-impl From<ByteStore> for Node {
-    fn from(bytes: ByteStore) -> Node {
-        Node::Local(bytes)
+/// One shard of a stored blob, on its drive; see [`super::ShardAddress`].
+#[derive(Clone)]
+pub struct Holder {
+    /// The drive.
+    pub drive: Drive,
+    /// The id under which the drive stores the shard; `None` for the blob's data id.
+    pub stored_as: Option<DataId>,
+    /// Whether the shard is known to be missing or corrupt.
+    pub is_damaged: bool,
+}
+
+impl From<Drive> for Holder {
+    fn from(drive: Drive) -> Holder {
+        Holder { drive, stored_as: None, is_damaged: false }
     }
 }
 
-impl Node {
-    /// Whether this is the store `bytes` of the current core.
-    pub(crate) fn is_local(&self, bytes: &ByteStore) -> bool {
-        matches!(self, Node::Local(here) if Rc::ptr_eq(&here.0, &bytes.0))
-    }
-
-    /// Returns a sort key for reads, lowest first: this node, peers by latency, then nodes with a faulty disk or no
-    /// link.
+impl Holder {
+    /// Returns a sort key for reads, lowest first: this node, peers by latency, then shards that are damaged or whose
+    /// drives are faulty or down.
     pub(crate) fn read_rank(&self) -> (bool, Duration) {
+        let latency = match &self.drive {
+            Drive::Local(_) => Duration::ZERO,
+            Drive::Remote(drive) => drive.hedge_delay(),
+        };
+        (self.is_damaged || self.drive.is_avoided(), latency)
+    }
+}
+
+impl Drive {
+    /// Its id.
+    pub fn id(&self) -> DriveId {
         match self {
-            Node::Local(bytes) => (bytes.disk().fault().is_some(), Duration::ZERO),
-            Node::Remote(node) => (node.is_avoided(), node.hedge_delay()),
+            Drive::Local(drive) => drive.id(),
+            Drive::Remote(drive) => drive.id,
+        }
+    }
+
+    /// Whether it is down or faulty.
+    pub(crate) fn is_avoided(&self) -> bool {
+        match self {
+            Drive::Local(drive) => drive.disk().fault().is_some(),
+            Drive::Remote(drive) => drive.is_avoided(),
         }
     }
 
     /// Stores a small blob. It is durable on return.
     pub(crate) async fn store(&self, blob: SmallBlob) -> Result<()> {
         match self {
-            Node::Local(bytes) => bytes.store(blob).await.map(drop),
-            Node::Remote(node) => node.store(blob).await,
+            Drive::Local(drive) => drive.store(blob).await.map(drop),
+            Drive::Remote(drive) => drive.store(blob).await,
         }
     }
 
     /// Deletes blobs of one partition. The delete is durable on return.
     pub(crate) async fn delete(&self, partition: Partition, data_ids: Vec<DataId>) -> Result<()> {
         match self {
-            Node::Local(bytes) => bytes.wait_for_write(pin!(bytes.delete(partition, data_ids))).await?,
-            Node::Remote(node) => node.delete(partition, &data_ids).await,
+            Drive::Local(drive) => drive.delete(partition, data_ids).await,
+            Drive::Remote(drive) => drive.delete(partition, &data_ids).await,
         }
     }
 }
 
-/// Writes one shard to a node. Dropping it before it finishes discards the shard.
+/// Writes one shard to a drive. Dropping it before it finishes discards the shard.
 pub(crate) enum ShardWriter {
     Local(Box<LocalWriter>),
     Remote(Box<RemoteWriter>),
 }
 
 impl ShardWriter {
-    /// Creates a writer for shard `shard` on a node. `total` is the framed length of the shard, if known in advance.
-    pub(crate) fn new(node: &Node, partition: Partition, shard: u8, total: Option<u64>) -> ShardWriter {
-        match node {
-            Node::Local(bytes) => {
-                ShardWriter::Local(Box::new(LocalWriter::new(bytes, partition, shard, total)))
+    /// Creates a writer for shard `shard` on a drive. `total` is the framed length of the shard, if known in advance.
+    pub(crate) fn new(drive: &Drive, partition: Partition, shard: u8, total: Option<u64>) -> ShardWriter {
+        match drive {
+            Drive::Local(drive) => {
+                ShardWriter::Local(Box::new(LocalWriter::new(drive, partition, shard, total)))
             }
-            Node::Remote(node) => {
-                ShardWriter::Remote(Box::new(RemoteWriter::new(node, partition, shard, total)))
+            Drive::Remote(drive) => {
+                ShardWriter::Remote(Box::new(RemoteWriter::new(drive, partition, shard, total)))
             }
         }
     }
@@ -147,7 +172,15 @@ impl ShardWriter {
     }
 }
 
-/// Reads one shard from a node. A clone shares the located shard.
+/// The shard that a reader reads.
+#[derive(Clone, Copy)]
+pub(super) struct StoredShard {
+    pub(super) blob: BlobRef,
+    pub(super) name: ShardName,
+    is_damaged: bool,
+}
+
+/// Reads one shard from a drive. A clone shares the located shard.
 #[derive(Clone)]
 pub(crate) enum ShardReader {
     Local(LocalReader),
@@ -155,33 +188,54 @@ pub(crate) enum ShardReader {
 }
 
 impl ShardReader {
-    /// Creates a reader for the shard at `index` in the blob's node list. `located` is its local location, if known.
+    /// Creates a reader for the shard at `index` in the blob's drive list. `located` is its local location, if known.
     pub(crate) fn new(
-        node: &Node,
+        holder: &Holder,
         blob: BlobRef,
         index: u8,
         hold: Hold,
         located: Option<LocatedShard>,
     ) -> ShardReader {
-        match node {
-            Node::Local(bytes) => ShardReader::Local(LocalReader::new(bytes, blob, index, hold, located)),
-            Node::Remote(node) => ShardReader::Remote(Rc::new(RemoteReader::new(node, blob, index))),
+        let name = ShardName::of(&blob, holder, index);
+        let shard = StoredShard { blob, name, is_damaged: holder.is_damaged };
+        match &holder.drive {
+            Drive::Local(drive) => ShardReader::Local(LocalReader::new(drive, shard, hold, located)),
+            Drive::Remote(drive) => ShardReader::Remote(Rc::new(RemoteReader::new(drive, shard))),
         }
     }
 
-    /// Whether the shard is read only as a last resort: its node is down or has a faulty disk.
-    pub(crate) fn is_avoided(&self) -> bool {
+    fn shard(&self) -> &StoredShard {
         match self {
-            ShardReader::Local(reader) => reader.is_avoided(),
-            ShardReader::Remote(reader) => reader.node.is_avoided(),
+            ShardReader::Local(reader) => &reader.shard,
+            ShardReader::Remote(reader) => &reader.shard,
         }
+    }
+
+    pub(super) fn drive(&self) -> Drive {
+        match self {
+            ShardReader::Local(reader) => Drive::Local(reader.drive.clone()),
+            ShardReader::Remote(reader) => Drive::Remote(reader.drive.clone()),
+        }
+    }
+
+    pub(super) fn blob(&self) -> &BlobRef {
+        &self.shard().blob
+    }
+
+    pub(super) fn is_known_damaged(&self) -> bool {
+        self.shard().is_damaged
+    }
+
+    /// Whether the shard is read only as a last resort: it is damaged, or its drive is down or faulty.
+    pub(crate) fn is_avoided(&self) -> bool {
+        self.is_known_damaged() || self.drive().is_avoided()
     }
 
     /// Returns how long to wait for a read before hedging it with a read from another node.
     pub(crate) fn hedge_delay(&self) -> Duration {
         match self {
             ShardReader::Local(_) => HEDGE_DELAY_MAX,
-            ShardReader::Remote(reader) => reader.node.hedge_delay().min(HEDGE_DELAY_MAX),
+            ShardReader::Remote(reader) => reader.drive.hedge_delay().min(HEDGE_DELAY_MAX),
         }
     }
 

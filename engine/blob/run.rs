@@ -1,0 +1,169 @@
+//! Reads a run of consecutive blocks of one shard and verifies each, for rebuilding and for the scrub. A bad block or an
+//! unreadable sector costs only its own stripe.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use super::rate::RateLimiter;
+use crate::budget::Class;
+use crate::buf::Buf;
+use crate::erasure::{Layout, Position};
+use crate::error::{Corrupt, Error, Result};
+use crate::frame::{BlockId, Content, block_count, block_len, content_of, verify_block};
+use crate::io;
+use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
+use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
+
+/// The intact blocks of a run.
+#[derive(Default)]
+pub(super) struct Run {
+    buffers: Vec<Buf>,
+    /// For each intact block: its stripe, its buffer, and its range in that buffer.
+    blocks: Vec<(u64, usize, Range<usize>)>,
+}
+
+impl Run {
+    /// The framed block of a stripe, if it is intact.
+    pub(super) fn block(&self, stripe: u64) -> Option<&[u8]> {
+        let (_, buffer, range) = self.blocks.iter().find(|(at, ..)| *at == stripe)?;
+        Some(&self.buffers[*buffer][range.clone()])
+    }
+
+    /// The size of the intact blocks, bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.blocks.iter().map(|(.., range)| range.len()).sum()
+    }
+
+    /// Reads `stripes`, and keeps the intact blocks.
+    ///
+    /// # Errors
+    /// Those of the read; [`Error::Corrupt`] if any block is not intact.
+    async fn read(
+        &mut self,
+        reader: &ShardReader,
+        blob: BlobRef,
+        shard: u8,
+        stripes: Range<u64>,
+    ) -> Result<()> {
+        let (buf, start) = reader.read(stripes.clone()).await?;
+        let (layout, mut result) = (Layout { profile: blob.profile, size: blob.size }, Ok(()));
+        for (stripe, from) in stripes.zip((start..).step_by(BLOCK_BYTES)) {
+            let payload = layout.payload(Position { shard, stripe });
+            let (range, id) = (
+                from..from + block_len(payload),
+                BlockId { data_id: blob.data_id, shard, block: stripe as u32 },
+            );
+            match buf.get(range.clone()).map(|block| verify_block(block, id)) {
+                Some(Ok(content)) if content.payload.len() == payload => {
+                    self.blocks.push((stripe, self.buffers.len(), range))
+                }
+                _ => result = Err(Corrupt::Block(id.block).into()),
+            }
+            io::yield_if_needed().await;
+        }
+        self.buffers.push(buf);
+        result
+    }
+}
+
+/// Returns the content of a block of a [`Run`], or the empty content if the block's `payload` is 0 bytes.
+pub(super) fn verified(block: Option<&[u8]>, payload: usize, stripe: u64) -> Option<Content<'_>> {
+    match payload {
+        0 => Some(Content { payload: &[], tag: None }),
+        _ => content_of(block?, stripe as u32).ok(),
+    }
+}
+
+fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
+    block_count(Layout { profile: blob.profile, size: blob.size }.shard_payload(blob.shard_at(index)))
+}
+
+/// Reads the blocks that the shard with this index has in `stripes`, and reports it if any is bad.
+///
+/// # Errors
+/// Those of the read, if no block is intact.
+pub(super) async fn read_run(
+    bytes: ByteStore,
+    reader: Rc<ShardReader>,
+    blob: BlobRef,
+    index: u8,
+    stripes: Range<u64>,
+) -> Result<Run> {
+    let (mut run, shard) = (Run::default(), blob.shard_at(index));
+    let stripes = stripes.start..stripes.end.min(blocks_of_shard(&blob, index));
+    if stripes.is_empty() {
+        return Ok(run);
+    }
+    let Err(error) = run.read(&reader, blob, shard, stripes.clone()).await else { return Ok(run) };
+    bytes.note_failed_read(&reader, &error);
+    if run.buffers.is_empty() && matches!(error, Error::Io { .. } | Error::Corrupt(_)) {
+        for stripe in stripes {
+            // A block that fails is left out; the failure was reported above.
+            run.read(&reader, blob, shard, stripe..stripe + 1).await.ok();
+        }
+    }
+    if run.blocks.is_empty() { Err(error) } else { Ok(run) }
+}
+
+/// The result of verifying a shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Every block is intact. Holds the number of bytes that were read.
+    Intact(u64),
+    /// The shard is missing, corrupt or unreadable.
+    Damaged(Error),
+}
+
+/// Reads of a failing run before its shard counts as damaged. A read error or a bad transfer may not recur.
+const ATTEMPTS: usize = 3;
+
+/// Reads all blocks of the shard with this index, and verifies their checksums. It needs no keys. While the core serves
+/// requests, it pauses after each read for as long as the read took.
+///
+/// # Errors
+/// The drive is missing or faulty, or the node is busy or stopping: the state of the shard is then unknown.
+pub async fn verify_shard(
+    bytes: &ByteStore,
+    holder: &Holder,
+    blob: BlobRef,
+    index: u8,
+    limiter: Option<&RateLimiter>,
+) -> Result<Verdict> {
+    let (blocks, mut total) = (blocks_of_shard(&blob, index), 0);
+    let open = || ShardReader::new(holder, blob, index, Hold::All, None);
+    let (mut reader, memory) = (open(), bytes.budget().background_holder());
+    let step = REBUILD_BLOCKS.max(4);
+    for stripes in (0..blocks).step_by(step).map(|start| start..blocks.min(start + step as u64)) {
+        let len = blob.framed(blob.shard_at(index), &stripes);
+        if let Some(limiter) = limiter {
+            limiter.acquire(len.max(io::ALIGNMENT)).await;
+        }
+        let (held, began) = (memory.acquire(Class::Large, len + io::ALIGNMENT).await?, io::now());
+        for attempt in 1.. {
+            match Run::default().read(&reader, blob, blob.shard_at(index), stripes.clone()).await {
+                Ok(()) => break,
+                Err(error) if !is_damage(&error) => return Err(error),
+                Err(_) if holder.drive.is_avoided() => return Err(Error::Busy("the drive is faulty")),
+                Err(error) if attempt == ATTEMPTS => return Ok(Verdict::Damaged(error)),
+                Err(_) => reader = open(),
+            }
+        }
+        drop(held);
+        total += len as u64;
+        if limiter.is_some() && io::requests_in_flight() > 0 {
+            io::sleep(began.elapsed()).await;
+        }
+    }
+    Ok(Verdict::Intact(total))
+}
+
+/// Whether an error of a read is the shard's fault, rather than a shortage of this process, such as of file descriptors.
+fn is_damage(error: &Error) -> bool {
+    match error {
+        Error::NotFound | Error::Corrupt(_) => true,
+        Error::Io { during, kind, .. } => {
+            *during != crate::segment::OPEN_A_SEGMENT || *kind == std::io::ErrorKind::NotFound
+        }
+        _ => false,
+    }
+}

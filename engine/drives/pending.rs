@@ -1,0 +1,116 @@
+//! Shards of this node that a background job has to compare with the metadata. Any core adds them.
+
+use std::collections::BTreeSet;
+use std::hash::BuildHasher;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hashbrown::HashMap;
+
+use crate::ids::{DataId, FixedState};
+use crate::io::{Instant, now};
+use crate::limits::{MAX_ARRIVALS, MAX_SUSPECTS};
+use crate::placement::{DriveId, Partition};
+
+/// The number of separately locked tables of [`Arrivals`].
+const TABLES: usize = 16;
+
+/// A blob's shard on one drive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnconfirmedShard {
+    /// The drive.
+    pub drive: DriveId,
+    /// The blob's partition.
+    pub partition: Partition,
+    /// The blob.
+    pub data_id: DataId,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// For each shard, its partition and the time at which its write ended.
+type Table = HashMap<(DriveId, DataId), (Partition, Option<Instant>), FixedState>;
+
+/// The shards that peers have stored here, until a command names them or their writer deletes them. Those that stay are the
+/// only orphans that a peer's failure can leave, so collecting them needs no scan.
+#[derive(Debug, Default)]
+pub struct Arrivals([Mutex<Table>; TABLES]);
+
+impl Arrivals {
+    fn table(&self, data_id: DataId) -> MutexGuard<'_, Table> {
+        lock(&self.0[(FixedState.hash_one(data_id.0) >> 32) as usize % TABLES])
+    }
+
+    /// Adds a shard that is about to be stored. Returns false if the table is full.
+    pub(crate) fn begin(&self, shard: UnconfirmedShard) -> bool {
+        let mut table = self.table(shard.data_id);
+        let has_room = table.len() < MAX_ARRIVALS / TABLES;
+        if has_room {
+            table.insert((shard.drive, shard.data_id), (shard.partition, None));
+        }
+        has_room
+    }
+
+    /// Records that a shard's write has ended, successfully or not.
+    pub(crate) fn end(&self, shard: UnconfirmedShard) {
+        if let Some((_, ended)) = self.table(shard.data_id).get_mut(&(shard.drive, shard.data_id)) {
+            *ended = Some(now());
+        }
+    }
+
+    /// Forgets a shard whose write has ended: it is referenced, queued for reclaim, or deleted.
+    pub fn remove(&self, drive: DriveId, data_id: DataId) {
+        let mut table = self.table(data_id);
+        if table.get(&(drive, data_id)).is_some_and(|(_, ended)| ended.is_some()) {
+            table.remove(&(drive, data_id));
+        }
+    }
+
+    /// Returns the shards whose writes ended at least `age` ago, in order.
+    pub fn older_than(&self, age: Duration) -> Vec<UnconfirmedShard> {
+        let (mut found, now) = (Vec::new(), now());
+        for table in &self.0 {
+            for (&(drive, data_id), &(partition, ended)) in lock(table).iter() {
+                if ended.is_some_and(|ended| now - ended >= age) {
+                    found.push(UnconfirmedShard { drive, partition, data_id });
+                }
+            }
+        }
+        found.sort_unstable();
+        found
+    }
+}
+
+/// The shards of this node that reads, here or at a peer, found missing or corrupt. The node verifies each before it reports
+/// damage, because the read may have raced with a delete or a move.
+#[derive(Debug, Default)]
+pub struct Suspects(Mutex<BTreeSet<UnconfirmedShard>>);
+
+impl Suspects {
+    /// Adds a shard. Returns false if the queue is full.
+    pub fn add(&self, shard: UnconfirmedShard) -> bool {
+        let mut all = lock(&self.0);
+        let has_room = all.len() < MAX_SUSPECTS;
+        if has_room {
+            all.insert(shard);
+        }
+        has_room
+    }
+
+    /// Returns up to `count` shards. They go on waiting until they are removed.
+    pub fn first(&self, count: usize) -> Vec<UnconfirmedShard> {
+        lock(&self.0).iter().take(count).copied().collect()
+    }
+
+    /// Removes a shard whose state is known.
+    pub fn remove(&self, shard: &UnconfirmedShard) {
+        lock(&self.0).remove(shard);
+    }
+
+    /// The number of shards that wait.
+    pub fn waiting(&self) -> usize {
+        lock(&self.0).len()
+    }
+}

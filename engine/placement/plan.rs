@@ -1,0 +1,290 @@
+//! The planner: decides the next step for the blobs of a placement group. Does no I/O.
+//!
+//! Repair, drain, replacement, rebalancing and `optimize` differ only in the layout that they give it. A step moves one
+//! shard or re-encodes the blob, which puts the blob into another group; the planner is then asked again. With a fixed
+//! topology the steps end: each fills a hole, empties a draining drive, spreads the shards better, or keeps their spread
+//! and brings them closer to the partition's own drives.
+
+use std::rc::Rc;
+
+use smallvec::SmallVec;
+
+use super::group::Group;
+use super::layout::{Layout, LayoutDrive, Role};
+use super::{DriveId, DriveIds, Profile};
+
+/// What a node observes of a drive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// It is missing, or its node does not respond.
+    Down,
+    /// It is hung, failing or read-only. Its shards do not count as available, but reads may still work.
+    Faulty,
+    /// It works, and has no room for more shards.
+    Full,
+    /// It works.
+    Up,
+}
+
+impl Condition {
+    /// Whether the drive's shards count as available.
+    pub fn is_available(self) -> bool {
+        matches!(self, Condition::Full | Condition::Up)
+    }
+}
+
+/// A layout, and what one node observes of its drives at one moment.
+#[derive(Clone, Debug)]
+pub struct Topology {
+    /// The layout.
+    pub layout: Rc<Layout>,
+    /// The condition of each drive of the layout, in its order.
+    pub conditions: Vec<Condition>,
+    /// The available drives that have not yet compared their contents with the placement index.
+    pub unverified: Vec<DriveId>,
+}
+
+impl PartialEq for Topology {
+    fn eq(&self, other: &Topology) -> bool {
+        Rc::ptr_eq(&self.layout, &other.layout)
+            && self.conditions == other.conditions
+            && self.unverified == other.unverified
+    }
+}
+
+/// Why a group has work. The order is that of urgency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Reason {
+    /// A shard is missing, or the profile is smaller than the cluster's.
+    Repair,
+    /// A shard is on a draining drive, or the remaining drives cannot hold the profile.
+    Drain,
+    /// The shards share more failure domains than necessary.
+    Spread,
+    /// `hamster optimize` asked for the cluster's profile.
+    Optimize,
+    /// A shard is not on one of the partition's own drives.
+    Rebalance,
+}
+
+impl Reason {
+    /// All reasons, in order.
+    pub const ALL: [Reason; 5] =
+        [Reason::Repair, Reason::Drain, Reason::Spread, Reason::Optimize, Reason::Rebalance];
+
+    /// The name in `status`, in metrics and in the log.
+    pub fn name(self) -> &'static str {
+        ["repair", "drain", "spread", "optimize", "rebalance"][self as usize]
+    }
+}
+
+/// What to do with each blob of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Put a shard on a drive: a copy as far as the old shard is readable, otherwise rebuilt from the others.
+    Move {
+        /// The shard's index.
+        shard: usize,
+        /// The drive, which may be that of the damaged old shard.
+        to: DriveId,
+    },
+    /// Write the blob again.
+    Reencode {
+        /// The new profile.
+        profile: Profile,
+        /// The drives of the new shards.
+        to: DriveIds,
+    },
+}
+
+/// The next step for a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// Why it is needed.
+    pub reason: Reason,
+    /// The group's available shards minus k.
+    pub margin: i32,
+    /// The step.
+    pub action: Action,
+}
+
+impl Step {
+    /// The node that carries the step out: the one that gets the (first) new shard.
+    pub fn node(&self) -> u16 {
+        match &self.action {
+            Action::Move { to, .. } => to.node(),
+            Action::Reencode { to, .. } => to[0].node(),
+        }
+    }
+
+    /// The sort key of steps, most urgent first: repairs by margin, then the others by reason.
+    pub fn priority(&self) -> (Reason, i32) {
+        (self.reason, self.margin)
+    }
+}
+
+impl Topology {
+    /// The topology in which every drive works, except those that are out.
+    pub fn healthy(layout: Rc<Layout>) -> Topology {
+        let condition =
+            |drive: &LayoutDrive| if drive.role == Role::Out { Condition::Down } else { Condition::Up };
+        Topology {
+            conditions: layout.drives().iter().map(condition).collect(),
+            layout,
+            unverified: Vec::new(),
+        }
+    }
+
+    /// The condition of a drive; [`Condition::Down`] if it is not in the layout.
+    pub fn condition(&self, drive: DriveId) -> Condition {
+        self.layout.position(drive).map_or(Condition::Down, |at| self.conditions[at])
+    }
+
+    /// Whether a drive's shards count as available.
+    pub fn is_available(&self, drive: DriveId) -> bool {
+        self.condition(drive).is_available()
+    }
+
+    /// Whether a drive's shards count as available, and the drive has confirmed that it has them.
+    pub fn is_verified(&self, drive: DriveId) -> bool {
+        self.is_available(drive) && !self.unverified.contains(&drive)
+    }
+
+    /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
+    pub fn plan(&self, group: &Group) -> Option<Step> {
+        let planner = Planner { topology: self, layout: &self.layout, group };
+        let margin = group.margin(|drive| self.is_available(drive));
+        let (reason, action) = planner.next()?;
+        // A draining drive that is down has left its blobs degraded.
+        let is_degraded = margin < group.profile.m.into();
+        let reason = if reason == Reason::Drain && is_degraded { Reason::Repair } else { reason };
+        Some(Step { reason, margin, action })
+    }
+}
+
+/// Returns why a group must be re-encoded, or why an operator wants it to be.
+pub fn reencode_reason(layout: &Layout, group: &Group) -> Option<Reason> {
+    let wanted = group.wanted(layout.profile());
+    if group.profile == wanted {
+        None
+    } else if group.profile.m < wanted.m || group.is_provisional {
+        Some(Reason::Repair)
+    } else if !layout.fits(group.profile, |drive| drive.role != Role::Draining) {
+        Some(Reason::Drain)
+    } else {
+        layout.is_optimizing().then_some(Reason::Optimize)
+    }
+}
+
+struct Planner<'a> {
+    topology: &'a Topology,
+    layout: &'a Layout,
+    group: &'a Group,
+}
+
+type Positions = SmallVec<[usize; 8]>;
+
+impl Planner<'_> {
+    fn next(&self) -> Option<(Reason, Action)> {
+        let reencode =
+            reencode_reason(self.layout, self.group).and_then(|reason| Some((reason, self.reencode()?)));
+        if reencode.as_ref().is_some_and(|(reason, _)| *reason != Reason::Optimize) {
+            return reencode;
+        }
+        let shards = || 0..self.group.drives.len();
+        let is_lost = |shard: &usize| {
+            self.group.is_damaged(*shard) || self.role(*shard).is_none_or(|role| role == Role::Out)
+        };
+        if let Some(action) = shards().filter(is_lost).find_map(|shard| self.relocate(shard)) {
+            return Some((Reason::Repair, action));
+        }
+        let mut draining = shards().filter(|shard| self.role(*shard) == Some(Role::Draining));
+        let drain = draining.find_map(|shard| self.relocate(shard)).map(|action| (Reason::Drain, action));
+        // The optional steps wait until the group is whole, so that they never compete with its repair.
+        let is_whole =
+            shards().all(|shard| self.stays(shard) && self.topology.is_available(self.group.drives[shard]));
+        if drain.is_some() || !is_whole {
+            return drain;
+        }
+        reencode
+            .or_else(|| Some((Reason::Spread, self.spread()?)))
+            .or_else(|| Some((Reason::Rebalance, self.rebalance()?)))
+    }
+
+    fn role(&self, shard: usize) -> Option<Role> {
+        self.layout.drive(self.group.drives[shard]).map(|drive| drive.role)
+    }
+
+    /// Whether a shard is intact and may remain on its drive.
+    fn stays(&self, shard: usize) -> bool {
+        !self.group.is_damaged(shard) && self.role(shard) == Some(Role::Active)
+    }
+
+    /// Whether some blocks of a shard may be readable.
+    fn is_source(&self, shard: usize) -> bool {
+        self.topology.condition(self.group.drives[shard]) != Condition::Down
+    }
+
+    fn accepts_shards(&self, at: usize) -> bool {
+        self.topology.conditions[at] == Condition::Up && self.layout.drives()[at].role == Role::Active
+    }
+
+    /// The positions of the other shards, except those that will be rebuilt elsewhere because their drives are out.
+    fn others(&self, shard: usize) -> Positions {
+        let others = (0..self.group.drives.len())
+            .filter(|other| *other != shard && self.role(*other) != Some(Role::Out));
+        others.filter_map(|other| self.layout.position(self.group.drives[other])).collect()
+    }
+
+    fn reencode(&self) -> Option<Action> {
+        let sources = (0..self.group.drives.len()).filter(|shard| self.is_source(*shard)).count();
+        // A damaged shard helps only where the others have good blocks, so it needs at least one spare.
+        let needed = usize::from(self.group.profile.k)
+            + usize::from(self.group.margin(|drive| self.topology.condition(drive) != Condition::Down) < 0);
+        let profile = self.group.wanted(self.layout.profile());
+        let to = self.layout.choose(self.group.partition, profile, |at| self.accepts_shards(at));
+        (sources >= needed && to.len() == profile.shards()).then_some(Action::Reencode { profile, to })
+    }
+
+    /// Moves a shard to the drive that spreads it best, if the shard can be copied or rebuilt.
+    fn relocate(&self, shard: usize) -> Option<Action> {
+        let Group { partition, profile, drives, .. } = self.group;
+        let can_copy = self.is_source(shard) && !self.group.is_damaged(shard);
+        let sources = (0..drives.len()).filter(|other| *other != shard && self.is_source(*other));
+        if !can_copy && sources.count() < profile.k.into() {
+            return None;
+        }
+        let at = self.layout.best(*partition, *profile, &self.others(shard), |at| self.accepts_shards(at))?;
+        Some(Action::Move { shard, to: self.layout.drives()[at].id })
+    }
+
+    /// Moves a shard out of a failure domain that has more shards than necessary.
+    fn spread(&self) -> Option<Action> {
+        let Group { partition, profile, drives, .. } = self.group;
+        (0..drives.len()).rev().find_map(|shard| {
+            let (from, others) = (self.layout.position(drives[shard])?, self.others(shard));
+            let to = self.layout.best(*partition, *profile, &others, |at| self.accepts_shards(at))?;
+            let is_better =
+                self.layout.crowding(*profile, to, &others) < self.layout.crowding(*profile, from, &others);
+            is_better.then(|| Action::Move { shard, to: self.layout.drives()[to].id })
+        })
+    }
+
+    /// Moves a shard to one of the drives that a new blob would get if all active drives worked.
+    fn rebalance(&self) -> Option<Action> {
+        let Group { partition, profile, drives, .. } = self.group;
+        let own =
+            self.layout.choose(*partition, *profile, |at| self.layout.drives()[at].role == Role::Active);
+        (0..drives.len()).filter(|shard| !own.contains(&drives[*shard])).find_map(|shard| {
+            let (from, others) = (self.layout.position(drives[shard])?, self.others(shard));
+            let is_own = |at: usize| self.accepts_shards(at) && own.contains(&self.layout.drives()[at].id);
+            let to = self.layout.best(*partition, *profile, &others, is_own)?;
+            let is_no_worse =
+                self.layout.crowding(*profile, to, &others) <= self.layout.crowding(*profile, from, &others);
+            is_no_worse.then(|| Action::Move { shard, to: self.layout.drives()[to].id })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

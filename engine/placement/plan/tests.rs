@@ -1,0 +1,196 @@
+use proptest::prelude::*;
+
+use super::*;
+use crate::placement::generate::{
+    drive, group, group_seeds, healthy, layouts, nodes, profile, spread, topologies, with_role,
+};
+use crate::placement::redundancy::{State, Tolerance};
+
+/// The group that a step puts its blobs into.
+fn after(group: &Group, action: &Action) -> Group {
+    let mut next = group.clone();
+    match action {
+        Action::Move { shard, to } => {
+            (next.drives[*shard], next.damaged) = (*to, next.damaged & !(1 << shard))
+        }
+        Action::Reencode { profile, to } => {
+            next = Group { profile: *profile, drives: to.clone(), damaged: 0, is_provisional: false, ..next };
+        }
+    }
+    next
+}
+
+fn tolerance(topology: &Topology, group: &Group) -> Tolerance {
+    Topology { unverified: Vec::new(), ..topology.clone() }.assess(topology, group).tolerance
+}
+
+fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
+    let (layout, next) = (&topology.layout, after(group, &step.action));
+    let (old, new) = (tolerance(topology, group), tolerance(topology, &next));
+    assert!(next.margin(|drive| topology.is_available(drive)) >= step.margin);
+    let on_node = next.intact().filter(|drive| drive.node() == step.node());
+    let staying = on_node.filter(|id| layout.drive(*id).is_some_and(|drive| drive.role != Role::Out));
+    assert!(!layout.has_several_nodes() || staying.count() <= group.profile.m.max(1).into());
+    if group.is_damaged(shard) || !topology.is_available(group.drives[shard]) {
+        assert!(new.zones >= old.zones && new.hosts >= old.hosts && new.nodes >= old.nodes);
+    }
+    if step.reason > Reason::Drain {
+        assert_eq!(step.margin, i32::from(group.profile.m), "an optional step waits for repair");
+        // A shard may join another on a node to leave a crowded zone or host, but one node can still be lost.
+        assert!(new.nodes >= old.nodes.min(layout.has_several_nodes().into()), "{old:?} to {new:?}");
+        let is_flat = spread(layout, &layout.drives().iter().map(|drive| drive.id).collect::<Vec<_>>());
+        if is_flat[0].len() == 1 && is_flat[1] == is_flat[2] {
+            assert!(new.nodes >= old.nodes, "{old:?} to {new:?}");
+        }
+        assert!(new.zones >= old.zones, "{old:?} to {new:?}");
+    }
+    if step.reason == Reason::Rebalance {
+        assert_eq!(old, new);
+    }
+}
+
+/// Follows the planner to its end, and checks each step. Returns the last group.
+fn follow(topology: &Topology, mut group: Group) -> Group {
+    let layout = &topology.layout;
+    for _ in 0..100 {
+        let Some(step) = topology.plan(&group) else { return group };
+        let next = after(&group, &step.action);
+        let written: Vec<DriveId> = next.drives.iter().copied().filter(|id| *id != DriveId::NONE).collect();
+        assert!((1..written.len()).all(|at| !written[..at].contains(&written[at])), "{next:?}");
+        let targets = match &step.action {
+            Action::Move { shard, to } => {
+                check_move(topology, &group, &step, *shard);
+                std::slice::from_ref(to)
+            }
+            Action::Reencode { profile, to } => {
+                assert_eq!((*profile, to.len()), (group.wanted(layout.profile()), profile.shards()));
+                let is_forced = !layout.fits(group.profile, |drive| drive.role != Role::Draining);
+                assert!(
+                    profile.m > group.profile.m
+                        || group.is_provisional
+                        || is_forced
+                        || layout.is_optimizing()
+                );
+                to
+            }
+        };
+        for target in targets {
+            assert_eq!(topology.condition(*target), Condition::Up);
+            assert_eq!(layout.drive(*target).map(|drive| drive.role), Some(Role::Active));
+        }
+        group = next;
+    }
+    panic!("the steps do not end: {group:?}");
+}
+
+fn sorted(drives: &[DriveId]) -> Vec<DriveId> {
+    let mut drives = drives.to_vec();
+    drives.sort();
+    drives
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(3000))]
+
+    #[test]
+    fn the_steps_end_and_none_does_harm(topology in topologies(), seed in group_seeds()) {
+        follow(&topology, seed.in_layout(&topology.layout));
+    }
+
+    #[test]
+    fn a_readable_group_ends_whole_on_the_drives_that_a_new_blob_would_get(
+        layout in layouts(),
+        seed in group_seeds(),
+    ) {
+        let (group, topology) = (seed.in_layout(&layout), Topology::healthy(Rc::new(layout)));
+        let is_readable = group.margin(|drive| topology.is_available(drive)) >= 0;
+        let (end, layout) = (follow(&topology, group), &topology.layout);
+        let own = layout.choose(end.partition, end.profile, |at| layout.drives()[at].role == Role::Active);
+        let wanted = end.wanted(layout.profile());
+        if is_readable && own.len() == end.profile.shards() {
+            prop_assert_eq!((end.damaged, sorted(&end.drives)), (0, sorted(&own)));
+        }
+        if is_readable && layout.drives().iter().all(|drive| drive.role != Role::Out) && !own.is_empty() {
+            prop_assert_eq!(topology.assess(&topology, &end).state, State::Healthy);
+            prop_assert!(end.profile.m >= wanted.m && (end.profile == wanted || !layout.is_optimizing()));
+        }
+    }
+
+    #[test]
+    fn a_new_blob_needs_no_step(layout in layouts(), partition in 0..4096u16, is_small: bool) {
+        let topology = Topology::healthy(Rc::new(layout));
+        let is_active = |id| topology.layout.drive(id).is_some_and(|drive| drive.role == Role::Active);
+        let placed = topology.layout.place(partition, is_active);
+        if let Some((large, drives)) = placed.filter(|(profile, _)| *profile == topology.layout.profile()) {
+            let profile = if is_small { large.for_small() } else { large };
+            let group = Group { profile, is_small, drives: drives[..profile.shards()].into(), ..Group::first_of(partition) };
+            prop_assert_eq!(topology.plan(&group), None);
+        }
+    }
+}
+
+fn reason(topology: &Topology, group: &Group) -> Option<Reason> {
+    topology.plan(group).map(|step| step.reason)
+}
+
+#[test]
+fn a_shard_on_a_node_that_is_down_waits_until_the_node_is_out() {
+    let group = group(2, 1, &[1, 2, 3]);
+    assert_eq!(healthy(nodes(&[1; 4])).with(2, Condition::Down).plan(&group), None);
+    let step = healthy(with_role(nodes(&[1; 4]), 2, Role::Out)).plan(&group).expect("a step");
+    let action = Action::Move { shard: 1, to: DriveId(4) };
+    assert_eq!((step.node(), step), (4, Step { reason: Reason::Repair, margin: 0, action }));
+    assert_eq!(healthy(with_role(nodes(&[4; 3]), 2, Role::Out)).plan(&group), None, "no node may hold two");
+}
+
+#[test]
+fn a_damaged_shard_is_rebuilt_in_place_if_no_other_drive_is_free() {
+    let (topology, group) = (healthy(nodes(&[1; 3])), Group { damaged: 0b10, ..group(2, 1, &[1, 2, 3]) });
+    assert_eq!(topology.plan(&group).expect("a step").action, Action::Move { shard: 1, to: DriveId(2) });
+    assert_eq!(topology.clone().with(2, Condition::Full).plan(&group), None);
+    assert_eq!(topology.with(3, Condition::Down).plan(&group), None, "too few sources");
+}
+
+#[test]
+fn draining_a_dead_node_is_a_repair_and_comes_first() {
+    let (topology, group) = (healthy(with_role(nodes(&[1; 4]), 2, Role::Draining)), group(2, 1, &[1, 2, 3]));
+    let [alive, dead] = [Condition::Up, Condition::Down]
+        .map(|condition| topology.clone().with(2, condition).plan(&group).expect("a step"));
+    assert_eq!((alive.reason, dead.reason), (Reason::Drain, Reason::Repair));
+    assert!(dead.priority() < alive.priority() && dead.action == alive.action);
+}
+
+#[test]
+fn reencoding_is_automatic_only_if_it_adds_parity_or_undoes_a_degraded_write() {
+    let reencodes = |topology: &Topology, group: &Group| {
+        topology
+            .plan(group)
+            .filter(|step| matches!(step.action, Action::Reencode { .. }))
+            .map(|step| step.reason)
+    };
+    let (three, pair) = (healthy(nodes(&[1; 3])), group(1, 1, &[1, 2]));
+    assert_eq!(reencodes(&three, &group(1, 0, &[1])), Some(Reason::Repair));
+    assert_eq!(reencodes(&three, &pair), None);
+    assert_eq!(reencodes(&three, &Group { is_provisional: true, ..pair.clone() }), Some(Reason::Repair));
+    let optimizing = |to| Topology::healthy(Rc::new(Layout::new(nodes(&[1; 3]), None, Some(to))));
+    assert_eq!(reencodes(&optimizing(profile(2, 1)), &pair), Some(Reason::Optimize));
+    assert_eq!(reencodes(&optimizing(profile(2, 1)), &Group { is_small: true, ..pair.clone() }), None);
+    assert_eq!(reencodes(&optimizing(profile(4, 2)), &pair), None, "it was asked for another profile");
+    let wide = group(2, 1, &[1, 2, 3]);
+    assert_eq!(reencodes(&healthy(with_role(nodes(&[1; 3]), 3, Role::Out)), &wide), None);
+    assert_eq!(reencodes(&healthy(with_role(nodes(&[1; 3]), 3, Role::Draining)), &wide), Some(Reason::Drain));
+}
+
+#[test]
+fn repair_chooses_the_zone_that_lacks_a_shard_and_spread_restores_it_later() {
+    let drives: Vec<_> = (1..).zip(["a", "a", "b", "c"]).map(|(node, zone)| drive(node, 0, zone)).collect();
+    for partition in 0..50 {
+        let holed = Group { partition, ..group(2, 1, &[1, 3, 0]) };
+        let topology = healthy(drives.clone());
+        assert_eq!(topology.plan(&holed).expect("a step").action, Action::Move { shard: 2, to: DriveId(4) });
+        let crowded = follow(&topology.clone().with(4, Condition::Down), holed);
+        assert_eq!(sorted(&crowded.drives), [1, 2, 3].map(DriveId));
+        assert_eq!(reason(&topology, &crowded), Some(Reason::Spread));
+        assert_eq!(tolerance(&topology, &follow(&topology, crowded)).zones, 1);
+    }
+}

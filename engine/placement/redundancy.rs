@@ -1,0 +1,170 @@
+//! Computes the redundancy of all stored blobs from the placement groups and the state of the drives. Does no I/O, and
+//! its cost depends on the number of groups, not of blobs.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+use super::DriveId;
+use super::group::{BlobCount, Group};
+use super::layout::Role;
+use super::plan::{Reason, Topology, reencode_reason};
+
+/// The state of the blobs of a group, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    /// All shards are available, and spread as well as the drives allow.
+    Healthy,
+    /// All shards are available, but share more failure domains than necessary, or are on a draining drive.
+    Misplaced,
+    /// A shard is not available, or the profile is smaller than the cluster's. Another shard can be lost.
+    Degraded,
+    /// Degraded, and no further shard can be lost.
+    Critical,
+    /// Fewer than k shards are available until drives return.
+    Unavailable,
+    /// Fewer than k intact shards exist.
+    Lost,
+}
+
+impl State {
+    /// All states, in order.
+    pub const ALL: [State; 6] =
+        [State::Healthy, State::Misplaced, State::Degraded, State::Critical, State::Unavailable, State::Lost];
+
+    /// The name in `status` and in metrics.
+    pub fn name(self) -> &'static str {
+        ["healthy", "misplaced", "degraded", "critical", "unavailable", "lost"][self as usize]
+    }
+}
+
+/// How many further failures of each kind leave every blob readable, whichever they hit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tolerance {
+    /// Drives.
+    pub drives: u32,
+    /// Nodes.
+    pub nodes: u32,
+    /// Hosts.
+    pub hosts: u32,
+    /// Zones.
+    pub zones: u32,
+}
+
+/// The state of one group in one topology.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Assessment {
+    /// The state of its blobs.
+    pub state: State,
+    /// The failures that they tolerate. Shards on unverified drives do not count.
+    pub tolerance: Tolerance,
+    /// The reason of its next step, if one can be taken now.
+    pub work: Option<Reason>,
+    /// Whether its profile differs from the cluster's.
+    pub has_other_profile: bool,
+}
+
+/// The sum of the assessments of all groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Redundancy {
+    /// The blobs in each [`State`].
+    pub states: [BlobCount; State::ALL.len()],
+    /// The blobs whose next step can be taken now, by [`Reason`].
+    pub work: [BlobCount; Reason::ALL.len()],
+    /// The misplaced, degraded and critical blobs for which no step can be taken now.
+    pub stuck: BlobCount,
+    /// The blobs whose profile differs from the cluster's.
+    pub other_profile: BlobCount,
+    /// The failures that all blobs tolerate; `None` without blobs.
+    pub tolerance: Option<Tolerance>,
+    /// For each drive that records name: the number of its shards, and their size in bytes.
+    pub drives: BTreeMap<DriveId, BlobCount>,
+}
+
+impl Redundancy {
+    /// Adds the blobs of a group.
+    pub fn add(&mut self, group: &Group, count: BlobCount, assessment: Assessment) {
+        self.states[assessment.state as usize] += count;
+        if let Some(reason) = assessment.work {
+            self.work[reason as usize] += count;
+        } else if (State::Misplaced..=State::Critical).contains(&assessment.state) {
+            self.stuck += count;
+        }
+        if assessment.has_other_profile {
+            self.other_profile += count;
+        }
+        let (all, own) = (self.tolerance.get_or_insert(assessment.tolerance), assessment.tolerance);
+        (all.drives, all.nodes) = (all.drives.min(own.drives), all.nodes.min(own.nodes));
+        (all.hosts, all.zones) = (all.hosts.min(own.hosts), all.zones.min(own.zones));
+        for drive in group.drives.iter().filter(|drive| **drive != DriveId::NONE) {
+            *self.drives.entry(*drive).or_default() += BlobCount { bytes: group.shard_bytes(count), ..count };
+        }
+    }
+
+    /// The blobs in a state.
+    pub fn count(&self, state: State) -> BlobCount {
+        self.states[state as usize]
+    }
+}
+
+impl Topology {
+    /// Assesses a group. `healthy` is [`Topology::healthy`] of the same layout.
+    pub fn assess(&self, healthy: &Topology, group: &Group) -> Assessment {
+        let is_misplaced = || {
+            let is_draining =
+                |drive: &DriveId| self.layout.drive(*drive).is_some_and(|drive| drive.role != Role::Active);
+            group.drives.iter().any(is_draining)
+                || healthy.plan(group).is_some_and(|step| step.reason <= Reason::Spread)
+        };
+        let state = self
+            .availability(group)
+            .unwrap_or_else(|| if is_misplaced() { State::Misplaced } else { State::Healthy });
+        Assessment {
+            state,
+            tolerance: self.tolerance(group),
+            work: self.plan(group).map(|step| step.reason),
+            has_other_profile: group.profile != group.wanted(self.layout.profile()),
+        }
+    }
+
+    /// Returns the state of a group if it is degraded or worse.
+    pub fn availability(&self, group: &Group) -> Option<State> {
+        let margin = group.margin(|drive| self.is_available(drive));
+        if group.margin(|drive| self.layout.position(drive).is_some()) < 0 {
+            Some(State::Lost)
+        } else if margin < 0 {
+            Some(State::Unavailable)
+        } else if margin < group.profile.m.into()
+            || reencode_reason(&self.layout, group) == Some(Reason::Repair)
+        {
+            Some(if margin == 0 { State::Critical } else { State::Degraded })
+        } else {
+            None
+        }
+    }
+
+    fn tolerance(&self, group: &Group) -> Tolerance {
+        let verified = group.intact().filter(|drive| self.is_verified(*drive));
+        let domains: SmallVec<[_; 8]> = verified
+            .filter_map(|drive| self.layout.position(drive))
+            .map(|at| self.layout.domains(at))
+            .collect();
+        let margin = domains.len().saturating_sub(group.profile.k.into());
+        // The worst failures hit the domains with the most shards.
+        let tolerated = |level: usize| {
+            let mut all: SmallVec<[u16; 8]> = domains.iter().map(|domains| domains[level]).collect();
+            all.sort_unstable();
+            let mut sizes: SmallVec<[usize; 8]> = all.chunk_by(u16::eq).map(<[u16]>::len).collect();
+            sizes.sort_unstable_by(|a, b| b.cmp(a));
+            let lost = sizes.iter().scan(0, |lost, size| {
+                *lost += size;
+                Some(*lost)
+            });
+            lost.take_while(|lost| *lost <= margin).count() as u32
+        };
+        Tolerance { drives: margin as u32, zones: tolerated(0), hosts: tolerated(1), nodes: tolerated(2) }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,319 @@
+//! A drive of this node, as one core uses it: routes each operation to the core that owns the partition's store.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::deadline;
+use super::{
+    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, Reply, Request, ReservedSpace,
+    SmallBlob, StoreId, WrittenExtent,
+};
+use crate::drives::{NodeDrive, NodeDrives};
+use crate::error::{Error, Result};
+use crate::ids::DataId;
+use crate::io::{DiskFault, DiskSpace, spawn};
+use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES};
+use crate::placement::{DriveId, Partition};
+use crate::segment::{Config, Files, Location};
+
+pub(super) const DRIVE_MISSING: Error = Error::Busy("a drive is missing");
+
+/// One core's state of one drive.
+pub(super) struct DriveState {
+    /// By store; `None` for the stores of other cores, and of a missing drive.
+    pub(super) homes: Vec<Option<Home>>,
+    files: Rc<Files>,
+    /// Whether a read has timed out.
+    pub(super) read_timed_out: Cell<bool>,
+}
+
+/// Opens the stores of `core` on all drives, concurrently. A drive that fails or hangs is marked as missing.
+///
+/// # Errors
+/// Those of [`Home::open`], for the data directory only.
+pub(super) async fn open_stores(
+    drives: &NodeDrives,
+    core: usize,
+    configure: impl Fn(Config) -> Config,
+) -> Result<Vec<DriveState>> {
+    let start = |drive: &NodeDrive, store: usize| {
+        let is_own = drives.core_of(drive, store) == core && drive.disk.fault() != Some(DiskFault::Missing);
+        is_own.then(|| spawn(Home::open(configure(Config::new(&drive.disk, store)))))
+    };
+    let opening: Vec<Vec<_>> = drives
+        .all()
+        .iter()
+        .map(|drive| (0..drive.stores).map(|store| start(drive, store)).collect())
+        .collect();
+    let mut states = Vec::new();
+    for (drive, tasks) in drives.all().iter().zip(opening) {
+        let (mut homes, is_system) = (Vec::new(), Arc::ptr_eq(&drive.disk, &drives.system));
+        for task in tasks {
+            let Some(task) = task else {
+                homes.push(None);
+                continue;
+            };
+            let is_hung = || !is_system && drive.disk.fault() == Some(DiskFault::Hung);
+            let opened = deadline::wait(pin!(task), std::time::Duration::MAX, is_hung).await;
+            match opened.flatten().unwrap_or(Err(deadline::DISK_STALLED)) {
+                Err(error) if is_system => return Err(error),
+                opened => {
+                    let failed =
+                        |error: &Error| drive.disk.set_missing(format!("cannot open its segments: {error}"));
+                    homes.push(opened.inspect_err(failed).ok());
+                }
+            }
+        }
+        let limit = (MAX_OPEN_FILES / drives.all().len()).max(MIN_OPEN_FILES);
+        let files = Rc::new(Files::with_limit(drive.disk.path(), limit));
+        spawn(Files::keep_closing_idle(Rc::downgrade(&files)));
+        states.push(DriveState { homes, files, read_timed_out: Cell::new(false) });
+    }
+    Ok(states)
+}
+
+/// A drive of this node. Cheap to clone.
+#[derive(Clone)]
+pub struct LocalDrive {
+    pub(super) bytes: ByteStore,
+    /// Its position in [`NodeDrives::all`].
+    pub(super) position: usize,
+}
+
+impl ByteStore {
+    /// The drives of this node, as all cores share them.
+    pub fn node_drives(&self) -> &Arc<NodeDrives> {
+        &self.0.drives
+    }
+
+    /// Returns a drive of this node.
+    pub fn drive(&self, id: DriveId) -> Option<LocalDrive> {
+        self.0.drives.position(id).map(|position| LocalDrive { bytes: self.clone(), position })
+    }
+
+    /// Returns all drives of this node.
+    pub fn drives(&self) -> impl Iterator<Item = LocalDrive> {
+        (0..self.0.states.len()).map(|position| LocalDrive { bytes: self.clone(), position })
+    }
+
+    /// The stores that this core owns.
+    pub fn homes(&self) -> impl Iterator<Item = &Home> {
+        self.0.states.iter().flat_map(|state| state.homes.iter().flatten())
+    }
+
+    /// Closes this core's stores. Durable data is kept, and further operations are refused. It does not wait for a hung
+    /// drive, and returns whether there was none.
+    pub async fn close(&self) -> bool {
+        let mut all = true;
+        for home in self.homes() {
+            let is_hung = || home.segments().disk().is_hung();
+            all &= deadline::wait(pin!(home.close()), std::time::Duration::MAX, is_hung).await.is_some();
+        }
+        all
+    }
+}
+
+impl LocalDrive {
+    /// The drive, as all cores share it.
+    pub fn shared(&self) -> &NodeDrive {
+        &self.bytes.0.drives.all()[self.position]
+    }
+
+    /// All drives of its node.
+    pub fn node_drives(&self) -> &NodeDrives {
+        &self.bytes.0.drives
+    }
+
+    /// Its id.
+    pub fn id(&self) -> DriveId {
+        self.shared().id
+    }
+
+    /// Its directory, free space and health.
+    pub fn disk(&self) -> &Arc<DiskSpace> {
+        &self.shared().disk
+    }
+
+    pub(super) fn state(&self) -> &DriveState {
+        &self.bytes.0.states[self.position]
+    }
+
+    pub(crate) fn files(&self) -> &Files {
+        &self.state().files
+    }
+
+    /// The core that owns a partition's store.
+    pub fn core_of(&self, partition: Partition) -> usize {
+        self.bytes.0.drives.core_of(self.shared(), self.shared().store_of(partition))
+    }
+
+    /// A partition's store, if this core owns it.
+    pub fn home(&self, partition: Partition) -> Option<&Home> {
+        self.state().homes[self.shared().store_of(partition)].as_ref()
+    }
+
+    /// Returns this core's share of half the free space, in bytes. Reserving more counts as disk pressure.
+    pub(super) fn disk_share(&self) -> usize {
+        let share = self.disk().unclaimed_bytes() / (2 * self.bytes.cores() as u64);
+        usize::try_from(share).unwrap_or(usize::MAX)
+    }
+
+    /// Stores a small blob. It is durable on return.
+    pub async fn store(&self, blob: SmallBlob) -> Result<Location> {
+        match self.call(blob.header.partition, Request::Store(blob)).await? {
+            Reply::Stored(location) => Ok(location),
+            other => unexpected(&other),
+        }
+    }
+
+    /// Reserves space for an extent of `bytes` framed bytes.
+    pub async fn reserve(&self, partition: Partition, bytes: u64) -> Result<ReservedSpace> {
+        match self.call(partition, Request::Reserve { bytes }).await? {
+            Reply::Reserved(space) => Ok(space),
+            other => unexpected(&other),
+        }
+    }
+
+    /// Syncs and publishes the extents of one shard. They are durable on return.
+    pub async fn publish(&self, partition: Partition, extents: Vec<WrittenExtent>) -> Result<()> {
+        self.call(partition, Request::Publish(extents)).await.map(drop)
+    }
+
+    /// Locates a shard.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] if none of it is stored; [`Error::Busy`] if the drive is missing.
+    pub async fn locate(
+        &self,
+        partition: Partition,
+        data_id: DataId,
+        shard: u8,
+        hold: Hold,
+    ) -> Result<LocatedShard> {
+        if let Some(home) = self.home(partition) {
+            return self.check_present().and_then(|()| home.locate(data_id, shard, hold));
+        }
+        match self.call(partition, Request::Locate { data_id, shard, hold }).await? {
+            Reply::Located(located) => Ok(located),
+            other => unexpected(&other),
+        }
+    }
+
+    /// Deletes blobs of one partition. The delete is durable on return.
+    pub async fn delete(&self, partition: Partition, data_ids: Vec<DataId>) -> Result<()> {
+        self.call(partition, Request::Delete(data_ids)).await.map(drop)
+    }
+
+    /// Deletes blobs of any partitions. The delete is durable on return.
+    pub async fn delete_all(&self, blobs: impl IntoIterator<Item = (Partition, DataId)>) -> Result<()> {
+        for (store, data_ids) in self.by_store(blobs) {
+            self.delete(store, data_ids).await?;
+        }
+        Ok(())
+    }
+
+    /// Groups blobs by store. The number of a store is also the lowest of its partitions.
+    fn by_store(
+        &self,
+        blobs: impl IntoIterator<Item = (Partition, DataId)>,
+    ) -> BTreeMap<Partition, Vec<DataId>> {
+        let mut by_store: BTreeMap<Partition, Vec<DataId>> = BTreeMap::new();
+        for (partition, data_id) in blobs {
+            by_store.entry(self.shared().store_of(partition) as Partition).or_default().push(data_id);
+        }
+        by_store
+    }
+
+    fn stores(&self) -> std::ops::Range<Partition> {
+        0..self.shared().stores as Partition
+    }
+
+    /// Begins an inventory: removes all marks. Shards that are stored from now on are marked.
+    pub async fn unmark(&self) -> Result<()> {
+        for store in self.stores() {
+            self.call(store, Request::Unmark).await?;
+        }
+        Ok(())
+    }
+
+    /// Marks shards as referenced. Returns those that the drive lacks, wholly or in part.
+    pub async fn mark(&self, shards: impl IntoIterator<Item = (Partition, DataId)>) -> Result<Vec<DataId>> {
+        let mut missing = Vec::new();
+        for (store, data_ids) in self.by_store(shards) {
+            missing.extend(self.call_for_ids(store, Request::Mark(data_ids)).await?);
+        }
+        Ok(missing)
+    }
+
+    /// Returns the shards that are not marked, each with a partition of its store.
+    pub async fn unmarked(&self) -> Result<Vec<(Partition, DataId)>> {
+        let mut found = Vec::new();
+        for store in self.stores() {
+            found
+                .extend(self.call_for_ids(store, Request::Unmarked).await?.into_iter().map(|id| (store, id)));
+        }
+        Ok(found)
+    }
+
+    /// Deletes shards that no record references or ever will, and counts them.
+    pub async fn delete_orphans(&self, shards: impl IntoIterator<Item = (Partition, DataId)>) -> Result<()> {
+        for (store, data_ids) in self.by_store(shards) {
+            for some in data_ids.chunks(crate::limits::ORPHANS_PER_BATCH) {
+                self.call(store, Request::DeleteOrphans(some.to_vec())).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the stores reuse the space that recovery withheld, except the stores of the `hidden` partitions, where damage
+    /// may hide the location of a large shard. Returns whether any space is still withheld.
+    pub async fn end_withholding(&self, hidden: impl Iterator<Item = Partition> + Clone) -> Result<bool> {
+        let mut withholds = false;
+        for store in self.stores() {
+            let is_needed =
+                hidden.clone().any(|partition| self.shared().store_of(partition) == usize::from(store));
+            withholds |=
+                matches!(self.call(store, Request::Withhold(is_needed)).await?, Reply::Withholds(true));
+        }
+        Ok(withholds)
+    }
+
+    async fn call_for_ids(&self, partition: Partition, request: Request) -> Result<Vec<DataId>> {
+        match self.call(partition, request).await? {
+            Reply::Blobs(data_ids) => Ok(data_ids),
+            other => unexpected(&other),
+        }
+    }
+
+    pub(super) fn check_present(&self) -> Result<()> {
+        if self.disk().fault() == Some(DiskFault::Missing) { Err(DRIVE_MISSING) } else { Ok(()) }
+    }
+
+    pub(super) async fn call(&self, partition: Partition, request: Request) -> Result<Reply> {
+        self.check_present()?;
+        let store = StoreId { drive: self.position, store: self.shared().store_of(partition) };
+        let lane = if matches!(request, Request::Locate { .. }) { Lane::Read } else { Lane::Write };
+        match self
+            .bytes
+            .0
+            .mesh
+            .call(self.core_of(partition), lane, MeshRequest::Bytes(store, request))
+            .await?
+        {
+            MeshResponse::Bytes(reply) => reply,
+            _ => Err(Error::Closed),
+        }
+    }
+}
+
+/// A reply of a different kind than the request.
+fn unexpected<T>(reply: &Reply) -> Result<T> {
+    debug_assert!(false, "unexpected {reply:?}");
+    Err(Error::Invalid("another core sent an unexpected kind of response"))
+}
+
+#[cfg(test)]
+mod tests;

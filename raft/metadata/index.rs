@@ -1,0 +1,176 @@
+//! The reads of background jobs: the placement index, and all blob records. They run on a thread of their own, in bounded
+//! chunks, so that they never queue in front of a client's read. None has a read barrier unless it says so.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use engine::ids::DataId;
+use engine::placement::group::Group;
+use engine::placement::{PARTITIONS, Partition};
+
+use super::Metadata;
+use super::reader_pool::{Snapshot, View};
+use crate::Result;
+use crate::limits::JOB_BATCH;
+use crate::state::census::SharedCensus;
+use crate::state::index::{self, IndexEntry, ReferencedBlob};
+use crate::state::key::{self, RowKey, TAG_UPLOAD, TAG_VERSION, TAG_VERSION_PART};
+use crate::state::kv::{Reader, ScanBudget};
+use crate::state::read;
+use crate::state::record::{BlobRecord, PartRecord, Record, ScrubRecord, VersionRecord};
+
+/// A position in a scan of a node's shards in the placement index.
+pub struct IndexCursor {
+    node: u16,
+    /// The next row; `None` at the end.
+    next: Option<Vec<u8>>,
+    /// The view in which the current partition was begun.
+    view: Option<Snapshot>,
+}
+
+impl IndexCursor {
+    /// Starts a scan of the blobs that have a shard on this node.
+    pub fn new(node: u16) -> IndexCursor {
+        IndexCursor { node, next: Some(key::index_of_partition(0)), view: None }
+    }
+}
+
+fn has_shard_on(group: &Group, node: u16) -> bool {
+    group.drives.iter().any(|drive| drive.node() == node)
+}
+
+impl Metadata {
+    /// The counts of the placement groups, as far as this node has applied the log.
+    pub fn census(&self) -> &SharedCensus {
+        &self.0.progress.census
+    }
+
+    /// Reads the next entries of a scan; `None` at its end. Each partition is read from one view, so the scan sees every blob
+    /// that exists throughout, even if it moves to another group.
+    ///
+    /// # Errors
+    /// The store can't be read. The scan cannot be continued then.
+    pub async fn next_entries(&self, cursor: &mut IndexCursor) -> Result<Option<Vec<IndexEntry>>> {
+        let (Some(start), node, held) = (cursor.next.clone(), cursor.node, cursor.view.take()) else {
+            return Ok(None);
+        };
+        let last = key::index_of_partition(PARTITIONS);
+        // A held view serves only the rest of its partition.
+        let end = if held.is_some() {
+            key::index_of_partition(key::partition_in_index(&start) + 1)
+        } else {
+            last.clone()
+        };
+        let after = (end != last).then(|| end.clone());
+        let chunk = move |view: &View<'_>| {
+            index::entries(view, (&start, &end), ScanBudget::default(), |group| has_shard_on(group, node))
+        };
+        let (view, (entries, next)) = self.0.readers.background_in(held, chunk).await?;
+        (cursor.view, cursor.next) = (next.is_some().then_some(view), next.or(after));
+        Ok(Some(entries))
+    }
+
+    /// Reads some entries of the blobs that have a shard on `node`, from the row `start` to the partition `end` (exclusive).
+    /// Also returns the next `start`, unless the range has ended. A blob that moves between two calls may be missed.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn entries_on(
+        &self,
+        node: u16,
+        start: Vec<u8>,
+        end: Partition,
+    ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
+        let chunk = move |view: &View<'_>| {
+            let (end, budget) = (key::index_of_partition(end), ScanBudget { rows_left: JOB_BATCH });
+            index::entries(view, (&start, &end), budget, |group| has_shard_on(group, node))
+        };
+        self.0.readers.background(chunk).await
+    }
+
+    /// Reads some entries of a group with their blobs' records, from the row `start` on, or from the beginning if that is
+    /// `None`. Also returns the next `start`, unless the group has ended.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn blobs_of(
+        &self,
+        group: &Group,
+        start: Option<Vec<u8>>,
+    ) -> Result<(Vec<(IndexEntry, ReferencedBlob)>, Option<Vec<u8>>)> {
+        let prefix = key::index_of_group(group);
+        let chunk = move |view: &View<'_>| {
+            let (end, budget) = (key::prefix_end(&prefix), ScanBudget { rows_left: JOB_BATCH });
+            let (entries, next) = index::entries(view, (&start.unwrap_or(prefix), &end), budget, |_| true)?;
+            let resolve = |entry: IndexEntry| entry.resolve(view).map(|blob| (entry, blob));
+            Ok((entries.into_iter().map(resolve).collect::<Result<_>>()?, next))
+        };
+        self.0.readers.background(chunk).await
+    }
+
+    /// Finds the record of a blob; `None` if no version or part references it.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn find_blob(&self, partition: Partition, data_id: DataId) -> Result<Option<ReferencedBlob>> {
+        let find = move |view: &View<'_>| {
+            index::find(view, partition, data_id.0.into())?.map(|entry| entry.resolve(view)).transpose()
+        };
+        self.0.readers.background(find).await
+    }
+
+    /// Reads the saved progress of each node's scrub, by node number.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn scrubs(&self) -> Result<BTreeMap<u16, ScrubRecord>> {
+        Ok(self.0.readers.read(|view| read::scrubs(view)).await?.1)
+    }
+
+    /// Reads some of the blobs that parts and versions reference, from the row `start` on, or from the beginning if that is
+    /// `None`. Also returns the next `start`, unless the scan has ended.
+    ///
+    /// A blob that exists throughout a scan is visited, even if it moves from a part to a version or its version becomes the
+    /// newest. A blob created during the scan may be missed.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn all_blobs(&self, start: Option<Vec<u8>>) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
+        const _: () = assert!(TAG_UPLOAD < TAG_VERSION && TAG_VERSION < TAG_VERSION_PART);
+        self.0
+            .readers
+            .background(move |view| referenced_blobs(view, &start.unwrap_or(vec![TAG_UPLOAD])))
+            .await
+    }
+}
+
+/// Returns the blobs in one batch of rows from `start` on, and the key at which to continue. No row has more than one blob.
+fn referenced_blobs(reader: &impl Reader, start: &[u8]) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
+    let mut blobs = Vec::new();
+    let mut add =
+        |row: &[u8], found: Option<BlobRecord>| blobs.extend(found.map(|blob| (row.to_vec(), blob)));
+    let seen_last = start.split_last().map(|(_, last)| key::decode(last));
+    if let Some(Ok(RowKey::Newest(name) | RowKey::Version(name, _))) = seen_last {
+        // Since the previous batch, an older version in a row not yet scanned may have become this key's newest.
+        add(&name.newest(), read::newest_row(reader, name)?.unwrap_or_default().blobs.pop());
+    }
+    let (mut rows, mut next) = (0, None);
+    reader.scan_with_tombstones(start, &[TAG_VERSION_PART + 1], &mut |row, value| {
+        let found = match key::decode(row)? {
+            _ if value.is_empty() => None,
+            RowKey::Part(..) => Some(PartRecord::from_row(value)?.blob),
+            RowKey::Newest(_) | RowKey::Version(..) => VersionRecord::from_row(value)?.blobs.pop(),
+            RowKey::VersionPart(..) => Some(BlobRecord::from_row(value)?),
+            _ => None,
+        };
+        add(row, found);
+        rows += 1;
+        if rows < JOB_BATCH {
+            return Ok(ControlFlow::Continue(()));
+        }
+        // The next possible row: this key and a zero byte.
+        next = Some([row, &[0]].concat());
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok((blobs, next))
+}

@@ -1,0 +1,66 @@
+//! Checks the placement index and the census against a scan of all records.
+
+use engine::placement::group::{BlobCount, Group};
+
+use super::*;
+use crate::state::census::Census;
+use crate::state::index::{self, ReferencedBlob};
+use crate::state::kv::ScanBudget;
+use crate::state::record::Totals;
+
+pub(super) fn rows(reader: &impl Reader) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    let mut rows = BTreeMap::new();
+    let scanned = reader.scan(&[0], &[0xff], &mut |key, value| {
+        rows.insert(key.to_vec(), value.to_vec());
+        Ok(ControlFlow::Continue(()))
+    });
+    scanned.map(|()| rows).unwrap()
+}
+
+fn scan(reader: &impl Reader) -> (Vec<ReferencedBlob>, Totals) {
+    let (mut blobs, mut totals) = (Vec::new(), Totals::default());
+    for (row, value) in rows(reader) {
+        let found = match key::decode(&row).unwrap() {
+            RowKey::Newest(_) | RowKey::Version(..) => {
+                let version = VersionRecord::from_row(&value).unwrap();
+                totals.objects += u64::from(version.kind() == VersionKind::Object);
+                totals.object_bytes = totals.object_bytes.wrapping_add(version.size);
+                version.blobs
+            }
+            RowKey::VersionPart(..) => vec![BlobRecord::from_row(&value).unwrap()],
+            RowKey::Part(..) => vec![PartRecord::from_row(&value).unwrap().blob],
+            other => {
+                totals.buckets += u64::from(matches!(other, RowKey::Bucket(_)));
+                Vec::new()
+            }
+        };
+        blobs.extend(found.into_iter().map(|blob| (row.clone(), blob)));
+    }
+    (blobs, totals)
+}
+
+/// The blobs of all versions and parts, with their rows.
+pub(super) fn referenced_blobs(reader: &impl Reader) -> Vec<ReferencedBlob> {
+    scan(reader).0
+}
+
+/// Checks that the index has exactly the non-empty blobs, that each entry leads to its record, and that the census
+/// counts them: both the one in the rows and the one in memory.
+pub(super) fn check_index(reader: &impl Reader, applier: &Applier) {
+    let (mut blobs, totals) = scan(reader);
+    blobs.retain(|(_, blob)| blob.size > 0);
+    let all = ([key::TAG_INDEX], [key::TAG_INDEX + 1]);
+    let budget = ScanBudget { rows_left: usize::MAX };
+    assert_eq!(index::entries(reader, (&all.0, &all.1), budget, |_| true).unwrap().0.len(), blobs.len());
+    let mut groups: BTreeMap<Group, BlobCount> = BTreeMap::new();
+    for (row, blob) in blobs {
+        let entry = index::find(reader, blob.partition as u16, blob.data_id).unwrap().expect("it is indexed");
+        assert_eq!((Some(&entry.group), entry.record.size), (blob.group().as_ref(), blob.size));
+        assert!(blob.shards().enumerate().all(|(index, shard)| entry.shard(index) == shard));
+        *groups.entry(entry.group.clone()).or_default() += BlobCount::one(blob.size);
+        assert_eq!(entry.resolve(reader), Ok((row, blob)));
+    }
+    let stored = Census::load(reader).unwrap();
+    assert_eq!((&stored.groups, stored.totals), (&groups, totals));
+    assert_eq!(applier.derived.census, stored);
+}

@@ -1,0 +1,144 @@
+//! Decides whether a node can be stopped without loss of availability.
+
+use engine::placement::DriveId;
+use serde::Serialize;
+
+use super::status::{self, Member, MemberState, Status, tolerance};
+use super::{Admin, dependents, find_member};
+use crate::cluster::RpcResult;
+
+/// The request of [`super::api::CanStop`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct CanStopRequest {
+    /// The node's name, number or id; by default the node that is asked.
+    #[prost(string, optional, tag = "1")]
+    pub node: Option<String>,
+}
+
+/// The response of [`super::api::CanStop`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct StopVerdict {
+    /// Whether reads and writes of all objects go on without the node.
+    #[prost(bool, tag = "1")]
+    pub can_stop: bool,
+    /// The node's name.
+    #[prost(string, tag = "2")]
+    pub node: String,
+    /// Why it cannot be stopped; empty if it can.
+    #[prost(string, tag = "3")]
+    pub reason: String,
+}
+
+pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
+    admin.wait_for_start().await?;
+    // A NO needs no quorum, so it does not wait for one.
+    let (node, mut reason) = judge_members(admin, &request).await?;
+    if reason.is_none() {
+        let topology = admin.current_topology().await?;
+        let on_node = |drive: DriveId| u32::from(drive.node()) == node.number;
+        let found = dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
+        let writes = |excluded: &dyn Fn(DriveId) -> bool| tolerance::accepts_writes(&topology, excluded);
+        reason = if found.count.blobs > 0 {
+            Some(format!("{found} can't be read without {}; wait for repair to finish", node.name))
+        } else if writes(&|_| false) && !writes(&on_node) {
+            Some("too few drives with room would be left for new objects".to_owned())
+        } else {
+            // The barrier may have brought changes of the members, and a node may have failed meanwhile.
+            judge_members(admin, &request).await?.1
+        };
+    }
+    Ok(StopVerdict { can_stop: reason.is_none(), node: node.name, reason: reason.unwrap_or_default() })
+}
+
+/// Asks the peers. Returns the requested node, and the [`objection`] to stopping it.
+async fn judge_members(admin: &Admin, request: &CanStopRequest) -> RpcResult<(Member, Option<String>)> {
+    let status = status::with_peers(admin).await;
+    let text = request.node.clone().unwrap_or_else(|| admin.record.node_id().to_string());
+    let node = find_member(&text, &status.members, |it| (&it.name, it.number, it.node_id.parse().ok()))?;
+    Ok((node.clone(), objection(&status, node)))
+}
+
+/// Returns the reason why the state of the other members does not allow stopping `node`, if there is one.
+fn objection(status: &Status, node: &Member) -> Option<String> {
+    let others = || status.members.iter().filter(|member| member.number != node.number);
+    if others().all(|member| member.state() == MemberState::Joining) {
+        return Some("it is the only node".to_owned());
+    }
+    for member in others() {
+        let (name, is_needed) = (&member.name, member.state() == MemberState::Active);
+        match status.of(member) {
+            None if is_needed && member.reachable => return Some(format!("{name} does not respond")),
+            None if is_needed => return Some(format!("{name} is down")),
+            Some(report) if is_needed && !report.waits_for.is_empty() => {
+                return Some(format!("{name} is not ready: it waits for {}", report.waits_for.join(", ")));
+            }
+            Some(report) if report.suspect_shards > 0 => {
+                return Some(format!("{name} is verifying shards that may be damaged; try again"));
+            }
+            _ => {}
+        }
+    }
+    let is_cut_off = |member: &&Member| {
+        let misses = |seen: &Member| {
+            seen.number != node.number && seen.state() == MemberState::Active && !seen.reachable
+        };
+        member.state() == MemberState::Active
+            && status.of(member).is_some_and(|it| it.members.iter().any(misses))
+    };
+    if let Some(member) = others().find(is_cut_off) {
+        return Some(format!("{} cannot reach all other nodes", member.name));
+    }
+    // A voter that is out still counts towards the size of the quorum.
+    status.voter_sets().find_map(|voters| {
+        let (all, left) =
+            (voters.len(), status.ready_among(voters).filter(|it| it.number != node.number).count());
+        (2 * left <= all).then(|| format!("{left} of {all} voters would be left, which is not a quorum"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::examples::{cluster, kill, report};
+
+    fn objection_to(status: &Status, number: usize) -> String {
+        objection(status, &status.members[number - 1]).unwrap_or_default()
+    }
+
+    #[test]
+    fn a_node_can_stop_if_the_others_are_ready_and_keep_a_quorum() {
+        assert_eq!(objection_to(&cluster(3), 1), "");
+        assert_eq!(objection_to(&cluster(3), 3), "");
+        assert_eq!(objection_to(&cluster(1), 1), "it is the only node");
+        assert_eq!(objection_to(&cluster(2), 2), "1 of 2 voters would be left, which is not a quorum");
+
+        let mut status = cluster(3);
+        kill(&mut status, 2);
+        assert_eq!(objection_to(&status, 1), "n3 is down");
+        assert_eq!(objection_to(&status, 3), "", "it is down already");
+        status.members[2].set_state(MemberState::Out);
+        assert_eq!(objection_to(&status, 1), "1 of 3 voters would be left, which is not a quorum");
+
+        let mut status = cluster(3);
+        status.members.push(Member { number: 4, state: MemberState::Joining.into(), ..Member::default() });
+        assert_eq!(objection_to(&status, 1), "", "a node that has never served");
+    }
+
+    #[test]
+    fn what_only_a_peer_knows_is_an_objection_too() {
+        let after = |change: fn(&mut Status)| {
+            let mut status = cluster(3);
+            change(report(&mut status, 1));
+            objection_to(&status, 3)
+        };
+        assert_eq!(
+            after(|peer| peer.waits_for.push("metadata".into())),
+            "n2 is not ready: it waits for metadata"
+        );
+        assert_eq!(after(|peer| peer.members[0].reachable = false), "n2 cannot reach all other nodes");
+        assert_eq!(after(|peer| peer.members[2].reachable = false), "", "it misses only the node to stop");
+        assert!(after(|peer| peer.suspect_shards = 1).starts_with("n2 is verifying"));
+        assert!(after(|peer| peer.raft.as_mut().unwrap().voters.truncate(0)).is_empty());
+        assert!(after(|peer| peer.raft.as_mut().unwrap().voters = vec![2, 3]).starts_with("1 of 2 voters"));
+    }
+}

@@ -1,0 +1,166 @@
+//! Lists the objects that are unavailable or lost. It reads only the index rows of their groups.
+
+use std::collections::BTreeMap;
+
+use engine::io::spawn;
+use engine::placement::group::Group;
+use engine::placement::redundancy::State;
+use raft::Metadata;
+use raft::state::command::Selector;
+use raft::state::key::{self, RowKey};
+use raft::state::record::public_id;
+use serde::Serialize;
+
+use super::Admin;
+use super::status::by_name;
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::limits::DAMAGED_PAGE_BLOBS;
+
+/// The request of [`super::api::ListDamaged`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct DamagedRequest {
+    /// The cursor of the previous page; empty for the first.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cursor: Vec<u8>,
+}
+
+/// Why an object cannot be read. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum Damage {
+    /// It can be read again when drives return.
+    Unavailable = 0,
+    /// Too few intact shards exist.
+    Lost = 1,
+}
+
+/// An object version or an open upload that cannot be read. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct DamagedObject {
+    /// Its bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// Its key.
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// The version id as clients know it, which may be `null`; absent for an upload.
+    #[prost(string, optional, tag = "3")]
+    pub version: Option<String>,
+    /// The upload id; absent for a version.
+    #[prost(string, optional, tag = "4")]
+    pub upload_id: Option<String>,
+    /// The state of its worst blob.
+    #[prost(enumeration = "Damage", tag = "5")]
+    #[serde(serialize_with = "by_name::<Damage, _, _>")]
+    pub state: i32,
+}
+
+/// The response of [`super::api::ListDamaged`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct DamagedPage {
+    /// The objects, each once. An object of several parts can also be on other pages.
+    #[prost(message, repeated, tag = "1")]
+    pub objects: Vec<DamagedObject>,
+    /// Where the next page begins; empty after the last.
+    #[prost(bytes = "vec", tag = "2")]
+    pub cursor: Vec<u8>,
+}
+
+/// Damaged objects, each once and in order.
+#[derive(Default)]
+pub struct DamagedSet(BTreeMap<[Option<String>; 4], DamagedObject>);
+
+impl DamagedSet {
+    /// Adds an object, or worsens its state.
+    pub fn add(&mut self, object: DamagedObject) {
+        let DamagedObject { bucket, key, version, upload_id, state } = object.clone();
+        let known = self.0.entry([Some(bucket), Some(key), version, upload_id]).or_insert(object);
+        known.state = known.state.max(state);
+    }
+
+    /// The number of objects.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the objects.
+    pub fn into_objects(self) -> Vec<DamagedObject> {
+        self.0.into_values().collect()
+    }
+}
+
+pub(super) async fn list(admin: &Admin, DamagedRequest { cursor }: DamagedRequest) -> RpcResult<DamagedPage> {
+    admin.wait_for_start().await?;
+    let topology = admin.current_topology().await?;
+    // By the first possible row of each group.
+    let mut groups = BTreeMap::new();
+    let visit = |group: Group, _| {
+        let damage = match topology.availability(&group) {
+            Some(State::Unavailable) => Damage::Unavailable,
+            Some(State::Lost) => Damage::Lost,
+            _ => return,
+        };
+        let first = key::index_of_group(&group);
+        if first >= cursor || cursor.starts_with(&first) {
+            groups.insert(first, (group, damage));
+        }
+    };
+    admin.metadata.census().for_each(|_| true, visit).await;
+    let (mut lookups, mut next) = (Vec::new(), None);
+    for (first, (group, damage)) in groups {
+        next = Some(first.max(cursor.clone()));
+        while let Some(start) = next.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS) {
+            let (blobs, rest) = admin.metadata.blobs_of(&group, Some(start)).await?;
+            let look_up = |owner| spawn(describe(admin.metadata.clone(), owner, damage));
+            lookups.extend(blobs.into_iter().map(|(entry, _)| look_up(entry.record.owner)));
+            next = rest;
+        }
+        if next.is_some() {
+            break;
+        }
+    }
+    let mut found = DamagedSet::default();
+    for lookup in lookups {
+        found.add(lookup.await.ok_or(ErrorCode::Unavailable.with("the node is stopping"))??);
+    }
+    Ok(DamagedPage { objects: found.into_objects(), cursor: next.unwrap_or_default() })
+}
+
+/// Names the object that owns a blob, given the `owner` row of its index entry.
+async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResult<DamagedObject> {
+    let (name, version, upload_id) = match key::decode(&owner)? {
+        RowKey::Part(name, upload, _) => (name, None, Some(upload.to_hex())),
+        RowKey::Version(name, id) | RowKey::VersionPart(name, id, _) => {
+            let null = metadata.resolve(name.bucket(), name.key(), Selector::Null(true)).await?;
+            (name, Some(public_id(id, null.is_some_and(|null| null.version_id == id))), None)
+        }
+        _ => return Err(ErrorCode::Internal.with("an entry of the placement index names no object")),
+    };
+    let (bucket, key) = (name.bucket().to_owned(), name.key().to_owned());
+    Ok(DamagedObject { bucket, key, version, upload_id, state: damage.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_is_listed_once_with_the_state_of_its_worst_part() {
+        let mut set = DamagedSet::default();
+        for (version, damage) in [
+            ("b", Damage::Unavailable),
+            ("b", Damage::Lost),
+            ("a", Damage::Unavailable),
+            ("b", Damage::Unavailable),
+        ] {
+            set.add(DamagedObject {
+                version: Some(version.into()),
+                state: damage.into(),
+                ..DamagedObject::default()
+            });
+        }
+        let states: Vec<Damage> = set.into_objects().iter().map(DamagedObject::state).collect();
+        assert_eq!(states, [Damage::Unavailable, Damage::Lost]);
+    }
+}

@@ -1,0 +1,99 @@
+//! Publishes this node's view of the cluster's health for the metrics, and logs each change once. It asks no peer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use engine::io::{DiskFault, now, sleep, timeout};
+use engine::placement::DriveId;
+
+use super::Admin;
+use super::status::{self, Health, Severity, Status, json_name};
+use crate::limits::REPORT_INTERVAL;
+use crate::telemetry::metrics::{ClusterStats, DriveStats};
+
+/// For this long after the start, the verdict is not logged: the links and the drives' checks are not complete yet.
+const START_GRACE: Duration = Duration::from_secs(5);
+/// The timeout of reading the scrub's progress.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Runs for as long as the core runs.
+pub async fn run(admin: Admin) {
+    let (mut verdict, mut faults, mut scrub_finished_ms) = Default::default();
+    loop {
+        let cluster = &admin.peers.cluster;
+        for member in admin.peers.members().iter().filter(|member| cluster.is_reachable(member.number)) {
+            admin.last_contact.borrow_mut().insert(member.number, now());
+        }
+        if let Ok(Ok(scrubs)) = timeout(READ_TIMEOUT, admin.metadata.scrubs()).await {
+            scrub_finished_ms =
+                scrubs.get(&cluster.number()).map(|it| it.last_finished_ms).filter(|ms| *ms > 0);
+        }
+        let status = status::local(&admin);
+        let scrub_interval = admin.metadata.settings().scrub_interval();
+        admin.stats.publish_cluster(ClusterStats { scrub_finished_ms, scrub_interval, ..stats(&status) });
+        log_drive_faults(&admin, &mut faults);
+        if admin.stats.uptime() > START_GRACE {
+            log_verdict(&status.health, &mut verdict);
+        }
+        sleep(REPORT_INTERVAL).await;
+    }
+}
+
+fn stats(status: &Status) -> ClusterStats {
+    let mut checks = BTreeMap::new();
+    for check in &status.health.checks {
+        // The worst comes first.
+        checks.entry(check.name.clone()).or_insert(check.status);
+    }
+    let own = status.members.iter().filter(|member| member.number == status.number);
+    let drives = own.flat_map(|member| &member.drives).map(|drive| DriveStats {
+        number: drive.number,
+        state: json_name(drive.state()),
+        has_fault: drive.fault.is_some(),
+        used_bytes: drive.used_bytes,
+        free_bytes: drive.free_bytes,
+    });
+    ClusterStats {
+        health: status.health.status,
+        checks,
+        tolerates: status.data.tolerates.by_domain().into(),
+        drives: drives.collect(),
+        ..ClusterStats::default()
+    }
+}
+
+/// Logs the verdict if its problems are not the `logged` ones.
+fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
+    let problems = health.checks.iter().filter(|check| check.status() != Severity::Ok);
+    let names: BTreeSet<String> = problems.map(|check| check.name.clone()).collect();
+    if names == *logged {
+        return;
+    }
+    let checks = names.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+    match health.status() {
+        Severity::Ok => tracing::info!("the cluster's health is OK"),
+        other => tracing::warn!(checks, "the cluster's health is {}: see `hamster status`", json_name(other)),
+    }
+    *logged = names;
+}
+
+/// Logs each drive of a peer whose fault is not the `logged` one.
+fn log_drive_faults(admin: &Admin, logged: &mut BTreeMap<DriveId, Option<DiskFault>>) {
+    let cluster = &admin.peers.cluster;
+    for id in
+        cluster.layout().drives().iter().map(|drive| drive.id).filter(|id| id.node() != cluster.number())
+    {
+        // A link that is new has carried no report yet.
+        let Some(status) = cluster.drive_status(id).filter(|it| it.fault.is_some() || it.is_verified) else {
+            continue;
+        };
+        if logged.insert(id, status.fault).flatten() == status.fault {
+            continue;
+        }
+        let (node, drive) = (id.node(), id.number());
+        match status.fault {
+            Some(fault) => tracing::warn!(node, drive, "a peer is down for writes on one drive: {fault}"),
+            None => tracing::info!(node, drive, "a peer's disk works again"),
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Reports the progress of a drain and a removal, and starts, cancels and reports `optimize` and the scrub.
+
+use engine::placement::PARTITIONS;
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::layout::Role;
+use engine::placement::plan::{Reason, Topology};
+use raft::state::command::{ChangeSettings, TopologyChange};
+use raft::state::key;
+use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
+use serde::Serialize;
+
+use super::Admin;
+use super::status::{self, Count, Member, by_name, eta_seconds, health};
+use super::topology::Target;
+use crate::cluster::RpcResult;
+use crate::limits::REPAIR_BACKOFF_MAX;
+
+/// The state of a long operation. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum ProgressState {
+    /// Work is left.
+    Running = 0,
+    /// It is complete.
+    Done = 1,
+    /// It was cancelled or undone, or never began.
+    Cancelled = 2,
+}
+
+/// The progress of a long operation. Field numbers are frozen.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct Progress {
+    /// Its state.
+    #[prost(enumeration = "ProgressState", tag = "1")]
+    #[serde(serialize_with = "by_name::<ProgressState, _, _>")]
+    pub state: i32,
+    /// The blobs that are left. For a scrub: an estimate of the shards.
+    #[prost(message, required, tag = "2")]
+    pub left: Count,
+    /// The recent rate of all nodes together.
+    #[prost(double, tag = "3")]
+    pub bytes_per_second: f64,
+    /// The time that the rest takes at that rate, if known.
+    #[prost(uint64, optional, tag = "4")]
+    pub eta_seconds: Option<u64>,
+    /// What keeps it from advancing, with the next step; empty if nothing is known to.
+    #[prost(string, tag = "5")]
+    pub obstacle: String,
+}
+
+impl Progress {
+    fn new(state: ProgressState, left: BlobCount) -> Progress {
+        Progress { state: state.into(), left: left.into(), ..Progress::default() }
+    }
+
+    fn at_rate(self, bytes_per_second: f64) -> Progress {
+        Progress { bytes_per_second, eta_seconds: eta_seconds(self.left.bytes, bytes_per_second), ..self }
+    }
+}
+
+impl AsRef<Progress> for Progress {
+    fn as_ref(&self) -> &Progress {
+        self
+    }
+}
+
+/// What to do with a job. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum JobAction {
+    /// Only report its progress.
+    Show = 0,
+    /// Start it.
+    Start = 1,
+    /// Cancel it.
+    Cancel = 2,
+}
+
+/// The request of [`super::api::Optimize`] and [`super::api::Scrub`]. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct JobRequest {
+    /// What to do.
+    #[prost(enumeration = "JobAction", tag = "1")]
+    pub action: i32,
+}
+
+impl JobRequest {
+    /// Returns whether to start or to cancel the job; `None` for neither.
+    fn starts(self) -> Option<bool> {
+        (self.action() != JobAction::Show).then_some(self.action() == JobAction::Start)
+    }
+}
+
+/// One node's part in the requested scrub. Field numbers are frozen.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct NodeScrub {
+    /// The node's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Whether it is up. A node that is down does its part when it returns.
+    #[prost(bool, tag = "2")]
+    pub reachable: bool,
+    /// Whether its pass is complete.
+    #[prost(bool, tag = "3")]
+    pub finished: bool,
+    /// The completed part of its pass, from 0 to 1.
+    #[prost(double, tag = "4")]
+    pub fraction: f64,
+    /// The shards that it has read.
+    #[prost(uint64, tag = "5")]
+    pub shards: u64,
+    /// Bytes of the intact ones.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// The shards that are missing or corrupt.
+    #[prost(uint64, tag = "7")]
+    pub damaged: u64,
+    /// The shards that it has not read, because their drive is missing or faulty.
+    #[prost(uint64, tag = "8")]
+    pub skipped: u64,
+}
+
+/// The response of [`super::api::Scrub`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct ScrubReport {
+    /// The progress of the nodes that are up.
+    #[prost(message, required, tag = "1")]
+    pub progress: Progress,
+    /// Each node's part.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: Vec<NodeScrub>,
+}
+
+impl AsRef<Progress> for ScrubReport {
+    fn as_ref(&self) -> &Progress {
+        &self.progress
+    }
+}
+
+pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> {
+    admin.wait_for_start().await?;
+    let (topology, command) = (admin.current_topology().await?, target.command(TopologyChange::Drain));
+    let is_there = |drive| command.concerns(drive) && topology.layout.position(drive).is_some();
+    let mut drives = topology.layout.drives().iter().filter(|drive| command.concerns(drive.id));
+    let is_wanted = drives.all(|drive| drive.role == Role::Draining);
+    let progress = planned(admin, &topology, |group| group.drives.iter().any(|drive| is_there(*drive))).await;
+    Ok(if is_wanted { progress } else { Progress { state: ProgressState::Cancelled.into(), ..progress } })
+}
+
+/// Passes no read barrier, which a node that is being removed might not get.
+pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress> {
+    let members = admin.metadata.members();
+    let member = members.iter().find(|member| u32::from(member.number) == target.node);
+    let is_present =
+        member.is_some_and(|it| target.command(TopologyChange::Remove).applied_to(&it.record).is_some());
+    let state = match member.map(|member| member.record.state()) {
+        _ if !is_present => ProgressState::Done,
+        Some(MemberState::Leaving) => ProgressState::Running,
+        _ => ProgressState::Cancelled,
+    };
+    let obstacle = "the node has not given up its vote, which needs a quorum of the other voters: start those that are down";
+    let obstacle = if state == ProgressState::Running { obstacle.to_owned() } else { String::new() };
+    Ok(Progress { obstacle, ..Progress::new(state, BlobCount::default()) })
+}
+
+pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
+    admin.wait_for_start().await?;
+    if let optimize @ Some(_) = request.starts() {
+        admin.change_settings(ChangeSettings { optimize, ..ChangeSettings::default() }).await?;
+    }
+    let topology = admin.current_topology().await?;
+    let profile = topology.layout.profile();
+    let mut progress = planned(admin, &topology, |group| group.profile != group.wanted(profile)).await;
+    if progress.state() == ProgressState::Running && !topology.layout.is_optimizing() {
+        progress.set_state(ProgressState::Cancelled);
+    }
+    Ok(progress)
+}
+
+/// Reports the planner's progress with the groups that are `left`.
+async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) -> bool) -> Progress {
+    let (mut left, mut has_step, mut is_readable) = (BlobCount::default(), false, false);
+    let visit = |group: Group, count| {
+        if is_left(&group) {
+            left += count;
+            has_step = has_step || topology.plan(&group).is_some();
+            is_readable |= group.margin(|drive| topology.is_available(drive)) >= 0;
+        }
+    };
+    admin.metadata.census().for_each(|_| true, visit).await;
+    if left.blobs == 0 {
+        return Progress::new(ProgressState::Done, left);
+    }
+    let status = status::with_peers(admin).await;
+    let is_planned = |job: &str| Reason::ALL.iter().any(|reason| reason.name() == job);
+    let jobs = || status.jobs.iter().filter(|job| is_planned(&job.name));
+    let rate: f64 = jobs().map(|job| job.bytes_per_second).sum();
+    let error = jobs().find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
+    // A large blob takes long without changing the counts, so failed steps count only while no other runs.
+    let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
+    let is_working = peers_jobs.any(|job| job.running && is_planned(&job.name))
+        || admin.stats.jobs().iter().any(|job| job.is_busy && is_planned(job.name));
+    let obstacle = match error {
+        _ if !is_readable => {
+            "they cannot be read: bring back what is down, or see `hamster damaged`".to_owned()
+        }
+        _ if !has_step => {
+            let (why, next_step) = health::why_stuck(&status);
+            format!("{why}: {next_step}")
+        }
+        Some(error) if !is_working => format!("{error}; see `hamster jobs`"),
+        _ => String::new(),
+    };
+    Progress { obstacle, ..Progress::new(ProgressState::Running, left) }.at_rate(rate)
+}
+
+pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<ScrubReport> {
+    admin.wait_for_start().await?;
+    if let scrub @ Some(_) = request.starts() {
+        admin.change_settings(ChangeSettings { scrub, ..ChangeSettings::default() }).await?;
+    }
+    admin.metadata.read_barrier().await?;
+    let (settings, records) = (admin.metadata.settings(), admin.metadata.scrubs().await?);
+    let status = status::with_peers(admin).await;
+    let (mut nodes, mut left) = (Vec::new(), BlobCount::default());
+    for member in status.members.iter().filter(|member| member.is_counted()) {
+        let record = records.get(&(member.number as u16)).cloned().unwrap_or_default();
+        let node = node_scrub(member, &record, settings.scrub_request);
+        let unread = |stored: u64| (stored as f64 * (1.0 - node.fraction)) as u64;
+        for drive in member.drives.iter().filter(|_| node.reachable) {
+            left += BlobCount { blobs: unread(drive.shards), bytes: unread(drive.used_bytes) };
+        }
+        nodes.push(node);
+    }
+    let state = if settings.is_scrub_cancelled || settings.scrub_request == 0 {
+        ProgressState::Cancelled
+    } else if nodes.iter().all(|node| node.finished || !node.reachable) {
+        ProgressState::Done
+    } else {
+        ProgressState::Running
+    };
+    let job = status.jobs.iter().find(|job| job.name == "scrub").cloned().unwrap_or_default();
+    let obstacle = job.error_within(health::RECENT_ERROR).unwrap_or_default().to_owned();
+    Ok(ScrubReport {
+        progress: Progress { obstacle, ..Progress::new(state, left) }.at_rate(job.bytes_per_second),
+        nodes,
+    })
+}
+
+fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub {
+    let finished = record.finished_request >= request;
+    let (ScrubFindings { shards, bytes, damaged, skipped }, fraction) = if finished {
+        (record.last, 1.0)
+    } else if record.started_request >= request {
+        (record.current, f64::from(key::partition_in_index(&record.cursor)) / f64::from(PARTITIONS))
+    } else {
+        Default::default()
+    };
+    NodeScrub {
+        name: member.name.clone(),
+        reachable: member.reachable,
+        finished,
+        fraction,
+        shards,
+        bytes,
+        damaged,
+        skipped,
+    }
+}

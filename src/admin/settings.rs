@@ -1,0 +1,286 @@
+//! The handlers of `tune` and `profile`, whose settings live in the metadata.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::placement::Profile;
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::plan::{Reason, reencode_reason};
+use raft::state::command::{ChangeLabels, ChangeSettings, CommandKind, Outcome, TopologyRefusal};
+use raft::state::record::{Member, ProfileRecord, SettingsRecord};
+use raft::state::topology::layout;
+use serde::Serialize;
+
+use super::status::Count;
+use super::topology::{profile_change, refused};
+use super::{Admin, unexpected};
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::identity::check_label;
+
+/// The shortest out delay and scrub interval.
+const SHORTEST_TIME: Duration = Duration::from_secs(1);
+
+/// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct TuneRequest {
+    /// The bytes per second that each node writes for repair, drain and rebalancing.
+    #[prost(uint64, optional, tag = "1")]
+    pub repair_rate: Option<u64>,
+    /// The bytes per second that each node's scrub reads at most.
+    #[prost(uint64, optional, tag = "2")]
+    pub scrub_rate: Option<u64>,
+    /// The duration of a pass of the continuous scrub, milliseconds.
+    #[prost(uint64, optional, tag = "3")]
+    pub scrub_interval_ms: Option<u64>,
+    /// How long a node or drive is down before its shards are rebuilt elsewhere, milliseconds.
+    #[prost(uint64, optional, tag = "4")]
+    pub out_delay_ms: Option<u64>,
+    /// The name, number or id of the node whose labels change.
+    #[prost(string, optional, tag = "5")]
+    pub node: Option<String>,
+    /// Its zone.
+    #[prost(string, optional, tag = "6")]
+    pub zone: Option<String>,
+    /// Its host.
+    #[prost(string, optional, tag = "7")]
+    pub host: Option<String>,
+    /// Its weight in placement, bytes; by default the size of its drives.
+    #[prost(uint64, optional, tag = "8")]
+    pub capacity_bytes: Option<u64>,
+}
+
+/// The settings in effect. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Settings {
+    /// The repair rate of the node that was asked, bytes per second.
+    #[prost(uint64, tag = "1")]
+    pub repair_rate: u64,
+    /// Whether the cluster sets that rate. If not, each node has its own default.
+    #[prost(bool, tag = "2")]
+    pub is_repair_rate_set: bool,
+    /// The highest scrub rate of each node, bytes per second.
+    #[prost(uint64, tag = "3")]
+    pub scrub_rate: u64,
+    /// The duration of a pass of the continuous scrub, milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub scrub_interval_ms: u64,
+    /// The out delay, milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub out_delay_ms: u64,
+    /// The labels of the requested node.
+    #[prost(message, optional, tag = "6")]
+    pub node: Option<Labels>,
+}
+
+/// A node's labels. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Labels {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Its zone.
+    #[prost(string, tag = "2")]
+    pub zone: String,
+    /// Its host.
+    #[prost(string, tag = "3")]
+    pub host: String,
+    /// Its weight in placement, bytes; absent if that is the size of its drives.
+    #[prost(uint64, optional, tag = "4")]
+    pub capacity_bytes: Option<u64>,
+}
+
+/// The request of [`super::api::ChangeProfile`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ProfileRequest {
+    /// The profile to pin as `K+M`, or `auto` to unpin it; absent to change nothing.
+    #[prost(string, optional, tag = "1")]
+    pub profile: Option<String>,
+    /// The operator has agreed to less parity.
+    #[prost(bool, tag = "2")]
+    pub confirmed: bool,
+}
+
+/// The response of [`super::api::ChangeProfile`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct ProfileReport {
+    /// Whether the request was carried out. If not, it needs to be confirmed.
+    #[prost(bool, tag = "1")]
+    pub applied: bool,
+    /// The profile that applies after the request, as `K+M`.
+    #[prost(string, tag = "2")]
+    pub profile: String,
+    /// The pinned profile after the request. It differs from `profile` if the drives cannot hold it.
+    #[prost(string, optional, tag = "3")]
+    pub pinned: Option<String>,
+    /// The consequences, one sentence each.
+    #[prost(string, repeated, tag = "4")]
+    pub facts: Vec<String>,
+    /// What the operator must agree to; empty if nothing.
+    #[prost(string, tag = "5")]
+    pub question: String,
+}
+
+impl Admin {
+    /// Commits a change of the settings.
+    pub(super) async fn change_settings(&self, change: ChangeSettings) -> RpcResult<()> {
+        match self.metadata.commit(CommandKind::ChangeSettings(change)).await? {
+            Outcome::Done => Ok(()),
+            Outcome::TopologyRefused(refusal) => {
+                let ProfileRecord { k, m } = change.profile.unwrap_or_default();
+                Err(refused(refusal, &format!("{k}+{m}")))
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Settings> {
+    check(&request).map_err(|why| ErrorCode::InvalidRequest.with(why))?;
+    admin.wait_for_start().await?;
+    admin.metadata.read_barrier().await?;
+    let TuneRequest {
+        repair_rate,
+        scrub_rate,
+        scrub_interval_ms,
+        out_delay_ms,
+        node,
+        zone,
+        host,
+        capacity_bytes,
+    } = request;
+    if let Some(member) = node.as_ref().map(|text| admin.member(text)).transpose()?
+        && (zone.is_some() || host.is_some() || capacity_bytes.is_some())
+    {
+        let change = ChangeLabels { node: member.number.into(), zone, host, capacity_bytes };
+        match admin.metadata.commit(CommandKind::ChangeLabels(change)).await? {
+            Outcome::Done => {}
+            Outcome::TopologyRefused(refusal) => return Err(refused(refusal, &member.record.name)),
+            other => return Err(unexpected(&other)),
+        }
+    }
+    let change = ChangeSettings {
+        repair_rate,
+        scrub_rate,
+        scrub_interval_ms,
+        out_delay_ms,
+        ..ChangeSettings::default()
+    };
+    if change != ChangeSettings::default() {
+        admin.change_settings(change).await?;
+    }
+    let labels = |Member { record, .. }| Labels {
+        name: record.name,
+        zone: record.zone,
+        host: record.host,
+        capacity_bytes: Some(record.capacity_bytes).filter(|bytes| *bytes > 0),
+    };
+    let settings = admin.metadata.settings();
+    Ok(Settings {
+        repair_rate: admin.repair_limiter.rate(),
+        is_repair_rate_set: settings.repair_rate > 0,
+        scrub_rate: settings.scrub_rate(),
+        scrub_interval_ms: settings.scrub_interval().as_millis() as u64,
+        out_delay_ms: settings.out_delay().as_millis() as u64,
+        node: node.map(|text| admin.member(&text).map(labels)).transpose()?,
+    })
+}
+
+fn check(request: &TuneRequest) -> Result<(), String> {
+    for (flag, time_ms) in
+        [("out-delay", request.out_delay_ms), ("scrub-interval", request.scrub_interval_ms)]
+    {
+        if time_ms.is_some_and(|ms| ms > 0 && Duration::from_millis(ms) < SHORTEST_TIME) {
+            return Err(format!("--{flag} must be at least {SHORTEST_TIME:?}"));
+        }
+    }
+    for (flag, label) in [("zone", &request.zone), ("host", &request.host)] {
+        label.iter().try_for_each(|label| check_label(flag, label)).map_err(|error| error.to_string())?;
+    }
+    if request.host.as_deref() == Some("default") {
+        return Err(
+            "--host has no default that the cluster knows: give the name of the node's machine".to_owned()
+        );
+    }
+    let has_label = request.zone.is_some() || request.host.is_some() || request.capacity_bytes.is_some();
+    if has_label && request.node.is_none() {
+        return Err("--zone, --host and --capacity need --node".to_owned());
+    }
+    Ok(())
+}
+
+pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult<ProfileReport> {
+    let wanted = request.profile.as_deref().map(parse_profile).transpose()?;
+    admin.wait_for_start().await?;
+    let (before, settings) = (admin.current_topology().await?.layout, admin.metadata.settings());
+    if let Some(profile) = wanted.flatten().filter(|profile| !before.allows(*profile)) {
+        return Err(refused(TopologyRefusal::ProfileDoesNotFit, &profile.to_string()));
+    }
+    let pinned = wanted.unwrap_or(settings.profile.and_then(ProfileRecord::profile));
+    let settings = SettingsRecord { profile: pinned.map(Into::into), ..settings };
+    let after = Rc::new(layout(&admin.metadata.members(), &settings));
+    let (mut now, mut later, profile) = (BlobCount::default(), BlobCount::default(), after.profile());
+    let visit = |group: Group, count| match reencode_reason(&after, &group) {
+        Some(Reason::Repair | Reason::Drain | Reason::Optimize) => now += count,
+        _ if group.profile != group.wanted(profile) => later += count,
+        _ => {}
+    };
+    admin.metadata.census().for_each(|_| true, visit).await;
+    let mut facts = profile_change(&before, &after);
+    facts.extend((now.blobs > 0).then(|| format!("re-encoded now: {}", Count::from(now))));
+    facts.extend(
+        (later.blobs > 0).then(|| format!("re-encoded only by `hamster optimize`: {}", Count::from(later))),
+    );
+    let lowers_parity = profile.m < before.profile().m;
+    let applied = request.confirmed || !lowers_parity;
+    if applied && wanted.is_some() {
+        let profile = Some(settings.profile.unwrap_or_default());
+        admin.change_settings(ChangeSettings { profile, ..ChangeSettings::default() }).await?;
+    }
+    let question = if lowers_parity { format!("Lower the profile to {profile}?") } else { String::new() };
+    Ok(ProfileReport {
+        applied,
+        profile: profile.to_string(),
+        pinned: pinned.map(|it| it.to_string()),
+        facts,
+        question,
+    })
+}
+
+/// Parses `K+M`, or `auto` as `None`.
+fn parse_profile(text: &str) -> RpcResult<Option<Profile>> {
+    let parsed =
+        text.split_once('+').and_then(|(k, m)| Some(Profile { k: k.parse().ok()?, m: m.parse().ok()? }));
+    match parsed.filter(|profile| profile.is_supported()) {
+        None if text != "auto" => Err(ErrorCode::InvalidRequest.with(format!(
+            "{text:?} is not a profile: give auto, 1+0, or K+M from 1+1 to {}, such as 4+2",
+            Profile::MAX
+        ))),
+        profile => Ok(profile),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_profile_is_auto_or_a_supported_pair() {
+        assert_eq!(["auto", "4+2"].map(parse_profile), [Ok(None), Ok(Some(Profile { k: 4, m: 2 }))]);
+        for text in ["", "4", "0+1", "2+0", "17+1", "4+9", "4+2+1", "300+1"] {
+            assert!(parse_profile(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn values_out_of_range_are_refused() {
+        let allows = |change: fn(&mut TuneRequest)| {
+            let mut request = TuneRequest { node: Some("n1".into()), ..TuneRequest::default() };
+            change(&mut request);
+            check(&request).is_ok()
+        };
+        assert!(allows(|it| it.out_delay_ms = Some(0)) && allows(|it| it.out_delay_ms = Some(1000)));
+        assert!(!allows(|it| it.out_delay_ms = Some(999)) && !allows(|it| it.scrub_interval_ms = Some(1)));
+        assert!(allows(|it| it.zone = Some("a".into())) && !allows(|it| it.zone = Some("a b".into())));
+        assert!(!allows(|it| (it.node, it.capacity_bytes) = (None, Some(1))));
+    }
+}

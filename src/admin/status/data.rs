@@ -1,0 +1,299 @@
+//! The parts of the status report that describe the stored data, the drives and the jobs. Field numbers are frozen.
+
+use std::fmt;
+
+use engine::placement::group::BlobCount;
+use engine::placement::plan::Reason;
+use engine::placement::redundancy::{State, Tolerance};
+use serde::Serialize;
+
+use super::{DiskFault, by_name};
+use crate::admin::text::{bytes, counted};
+
+/// A number of blobs, and their size as clients sent them.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Count {
+    /// The number of blobs.
+    #[prost(uint64, tag = "1")]
+    pub blobs: u64,
+    /// Their size, bytes.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+
+impl From<BlobCount> for Count {
+    fn from(BlobCount { blobs, bytes }: BlobCount) -> Count {
+        Count { blobs, bytes }
+    }
+}
+
+impl fmt::Display for Count {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} ({})", counted(self.blobs, "blob"), bytes(self.bytes))
+    }
+}
+
+/// How many further failures of one kind leave every object readable, whichever they hit.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Tolerates {
+    /// Drives. This counts object data only: a node also needs the disk of its data directory.
+    #[prost(uint32, tag = "1")]
+    pub drives: u32,
+    /// Nodes. Like hosts and zones, they must also leave a quorum.
+    #[prost(uint32, tag = "2")]
+    pub nodes: u32,
+    /// Hosts.
+    #[prost(uint32, tag = "3")]
+    pub hosts: u32,
+    /// Zones.
+    #[prost(uint32, tag = "4")]
+    pub zones: u32,
+}
+
+impl From<Tolerance> for Tolerates {
+    fn from(Tolerance { drives, nodes, hosts, zones }: Tolerance) -> Tolerates {
+        Tolerates { drives, nodes, hosts, zones }
+    }
+}
+
+impl Tolerates {
+    /// Returns each kind of failure with its count.
+    pub fn by_domain(self) -> [(&'static str, u32); 4] {
+        [("drive", self.drives), ("node", self.nodes), ("host", self.hosts), ("zone", self.zones)]
+    }
+}
+
+impl fmt::Display for Tolerates {
+    /// Completes the sentence "it tolerates ...".
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Tolerates::default() {
+            return out.write_str("no failure");
+        }
+        let [drives, nodes, hosts, zones] = self.by_domain().map(|(domain, count)| counted(count, domain));
+        write!(out, "the loss of {drives}, {nodes}, {hosts} or {zones}")
+    }
+}
+
+/// The blobs whose next step can be taken now, by its reason.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Pending {
+    /// A shard is missing, or the profile has less parity than the cluster's.
+    #[prost(message, required, tag = "1")]
+    pub repair: Count,
+    /// A shard is on a draining drive, or the remaining drives cannot hold the profile.
+    #[prost(message, required, tag = "2")]
+    pub drain: Count,
+    /// The shards share more failure domains than necessary.
+    #[prost(message, required, tag = "3")]
+    pub spread: Count,
+    /// `hamster optimize` asked for the cluster's profile.
+    #[prost(message, required, tag = "4")]
+    pub optimize: Count,
+    /// A shard moves to even out the usage of the drives.
+    #[prost(message, required, tag = "5")]
+    pub rebalance: Count,
+}
+
+impl Pending {
+    /// Returns each reason's name with its blobs.
+    pub fn by_reason(self) -> impl Iterator<Item = (&'static str, Count)> {
+        let counts = [self.repair, self.drain, self.spread, self.optimize, self.rebalance];
+        Reason::ALL.map(Reason::name).into_iter().zip(counts)
+    }
+}
+
+/// The stored data of the whole cluster.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Data {
+    /// Whether the node is in contact with a quorum. If not, the counts may be stale.
+    #[prost(bool, tag = "1")]
+    pub is_current: bool,
+    /// Whether enough drives work and have room for a new blob.
+    #[prost(bool, tag = "2")]
+    pub accepts_writes: bool,
+    /// The profile of new large blobs while all drives work, as `K+M`.
+    #[prost(string, tag = "3")]
+    pub profile: String,
+    /// The profile that an operator has pinned. It differs from `profile` if the drives cannot hold it.
+    #[prost(string, optional, tag = "4")]
+    pub pinned_profile: Option<String>,
+    /// Buckets.
+    #[prost(uint64, tag = "5")]
+    pub buckets: u64,
+    /// Object versions, without delete markers and open uploads.
+    #[prost(uint64, tag = "6")]
+    pub objects: u64,
+    /// Their size, bytes.
+    #[prost(uint64, tag = "7")]
+    pub object_bytes: u64,
+    /// The size of all shards, bytes.
+    #[prost(uint64, tag = "8")]
+    pub used_bytes: u64,
+    /// The free space of the active drives whose nodes have reported it, bytes.
+    #[prost(uint64, tag = "9")]
+    pub free_bytes: u64,
+    /// All shards are available, and spread as well as the drives allow.
+    #[prost(message, required, tag = "10")]
+    pub healthy: Count,
+    /// All shards are available, but share a failure domain needlessly or are on a draining drive.
+    #[prost(message, required, tag = "11")]
+    pub misplaced: Count,
+    /// Not fully redundant, but another shard can be lost.
+    #[prost(message, required, tag = "12")]
+    pub degraded: Count,
+    /// Not fully redundant, and no further shard can be lost.
+    #[prost(message, required, tag = "13")]
+    pub critical: Count,
+    /// Unreadable until drives return.
+    #[prost(message, required, tag = "14")]
+    pub unavailable: Count,
+    /// Too few intact shards exist.
+    #[prost(message, required, tag = "15")]
+    pub lost: Count,
+    /// The blobs, in any state, whose profile differs from the cluster's.
+    #[prost(message, required, tag = "16")]
+    pub other_profile: Count,
+    /// The misplaced, degraded and critical blobs for which no step can be taken now.
+    #[prost(message, required, tag = "17")]
+    pub stuck: Count,
+    /// The failures that all objects tolerate now; without objects, those that a new one would.
+    #[prost(message, required, tag = "18")]
+    pub tolerates: Tolerates,
+    /// The work that can be done now.
+    #[prost(message, required, tag = "19")]
+    pub pending: Pending,
+    /// How long a node or drive is down before its shards are rebuilt elsewhere, milliseconds.
+    #[prost(uint64, tag = "20")]
+    pub out_delay_ms: u64,
+}
+
+impl Data {
+    /// Returns each state's name with its blobs.
+    pub fn by_state(&self) -> impl Iterator<Item = (&'static str, Count)> + use<> {
+        let counts =
+            [self.healthy, self.misplaced, self.degraded, self.critical, self.unavailable, self.lost];
+        State::ALL.map(State::name).into_iter().zip(counts)
+    }
+}
+
+/// A drive's committed state, which includes that of its node. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum DriveState {
+    /// Holds shards and receives new ones.
+    Active = 0,
+    /// Down for so long that its shards are rebuilt elsewhere.
+    Out = 1,
+    /// Its shards are moving elsewhere.
+    Draining = 2,
+}
+
+/// A drive of a member.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Drive {
+    /// Its number on its node; 0 for the data directory.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// Its directory.
+    #[prost(string, tag = "2")]
+    pub path: String,
+    /// Its state: active, out or draining.
+    #[prost(enumeration = "DriveState", tag = "3")]
+    #[serde(serialize_with = "by_name::<DriveState, _, _>")]
+    pub state: i32,
+    /// Why it accepts no writes; absent if it works or its node is down.
+    #[prost(enumeration = "DiskFault", optional, tag = "4")]
+    #[serde(serialize_with = "by_name::<DiskFault, _, _>")]
+    pub fault: Option<i32>,
+    /// What its node knows about the fault.
+    #[prost(string, optional, tag = "5")]
+    pub cause: Option<String>,
+    /// Whether it works, and has compared its contents with the placement index since its node started.
+    #[prost(bool, tag = "6")]
+    pub verified: bool,
+    /// Whether it recently had no room for new data.
+    #[prost(bool, tag = "7")]
+    pub full: bool,
+    /// The size of its file system, bytes.
+    #[prost(uint64, tag = "8")]
+    pub capacity_bytes: u64,
+    /// The size of the shards that records place on it, bytes.
+    #[prost(uint64, tag = "9")]
+    pub used_bytes: u64,
+    /// The free space of its file system, bytes; absent unless its node has reported it.
+    #[prost(uint64, optional, tag = "10")]
+    pub free_bytes: Option<u64>,
+    /// The number of shards that records place on it.
+    #[prost(uint64, tag = "11")]
+    pub shards: u64,
+}
+
+/// A background job, summed over the nodes that responded. Counters start at zero with each process.
+#[derive(Clone, PartialEq, prost::Message, Serialize)]
+pub struct Job {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Whether it has work.
+    #[prost(bool, tag = "2")]
+    pub running: bool,
+    /// The blobs that it has completed. The scrub counts shards.
+    #[prost(uint64, tag = "3")]
+    pub done_blobs: u64,
+    /// Their size, bytes.
+    #[prost(uint64, tag = "4")]
+    pub done_bytes: u64,
+    /// Bytes of shards that it has read.
+    #[prost(uint64, tag = "5")]
+    pub read_bytes: u64,
+    /// Bytes of shards that it has written.
+    #[prost(uint64, tag = "6")]
+    pub written_bytes: u64,
+    /// The recent growth of `done_bytes`.
+    #[prost(double, tag = "7")]
+    pub bytes_per_second: f64,
+    /// The time that its pending work takes at that rate, if known.
+    #[prost(uint64, optional, tag = "8")]
+    pub eta_seconds: Option<u64>,
+    /// The completed part of the current pass on the slowest node, from 0 to 1, for a job that works in passes.
+    #[prost(double, optional, tag = "9")]
+    pub fraction: Option<f64>,
+    /// The number of errors.
+    #[prost(uint64, tag = "10")]
+    pub errors: u64,
+    /// The last error, with the name of its node.
+    #[prost(string, optional, tag = "11")]
+    pub last_error: Option<String>,
+    /// Milliseconds since that error.
+    #[prost(uint64, optional, tag = "12")]
+    pub last_error_age_ms: Option<u64>,
+}
+
+impl Job {
+    /// Adds the same job of another node.
+    pub(super) fn add(&mut self, other: &Job) {
+        self.running |= other.running;
+        self.done_blobs += other.done_blobs;
+        self.done_bytes += other.done_bytes;
+        self.read_bytes += other.read_bytes;
+        self.written_bytes += other.written_bytes;
+        self.bytes_per_second += other.bytes_per_second;
+        self.fraction = self.fraction.into_iter().chain(other.fraction).reduce(f64::min);
+        self.errors += other.errors;
+        if other.last_error_age_ms.is_some_and(|age| self.last_error_age_ms.is_none_or(|own| age < own)) {
+            (self.last_error, self.last_error_age_ms) = (other.last_error.clone(), other.last_error_age_ms);
+        }
+    }
+
+    /// Returns the last error, if it happened within this time.
+    pub fn error_within(&self, time: std::time::Duration) -> Option<&str> {
+        let is_recent = self.last_error_age_ms.is_some_and(|age| u128::from(age) <= time.as_millis());
+        self.last_error.as_deref().filter(|_| is_recent)
+    }
+}
+
+/// Returns the seconds that `bytes` take at a rate; `None` if nothing is left or nothing moves.
+pub fn eta_seconds(bytes: u64, bytes_per_second: f64) -> Option<u64> {
+    (bytes > 0 && bytes_per_second > 0.0).then(|| (bytes as f64 / bytes_per_second).ceil() as u64)
+}

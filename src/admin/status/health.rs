@@ -1,0 +1,341 @@
+//! The health verdict: a pure function of a status report. `status`, the metrics and the event log all show its result.
+//!
+//! ERROR means that requests fail, or that one more failure loses data which should be redundant. WARN means that something
+//! is down, faulty or not fully redundant. A check with the status OK is a note, and needs no action.
+
+use std::time::Duration;
+
+use engine::limits::RESERVE_BYTES;
+use serde::Serialize;
+
+use super::{DiskFault, Drive, DriveState, Member, MemberState, Status, by_name};
+use crate::admin::text::{bytes, counted, duration};
+use crate::limits::JOB_BACKOFF_MAX;
+
+/// A job's error counts for this long. A job that keeps failing fails again within it.
+pub const RECENT_ERROR: Duration = JOB_BACKOFF_MAX.saturating_mul(2);
+/// A drive is almost full when less than this part of the space for its shards is free: one twentieth.
+const ALMOST_FULL_DIVISOR: u64 = 20;
+
+/// How bad a finding is. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+#[repr(i32)]
+pub enum Severity {
+    /// No action is needed.
+    Ok = 0,
+    /// Something is down, faulty or not fully redundant.
+    Warn = 1,
+    /// Requests fail, or data is at risk now.
+    Error = 2,
+}
+
+/// One finding. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Check {
+    /// The name of the check. It occurs once for each node, drive or job that it concerns.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// `OK` for a note, `WARN` or `ERROR`.
+    #[prost(enumeration = "Severity", tag = "2")]
+    #[serde(serialize_with = "by_name::<Severity, _, _>")]
+    pub status: i32,
+    /// What was found.
+    #[prost(string, tag = "3")]
+    pub message: String,
+    /// What the operator should do.
+    #[prost(string, tag = "4")]
+    pub next_step: String,
+}
+
+/// The verdict. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Health {
+    /// The worst status of the checks.
+    #[prost(enumeration = "Severity", tag = "1")]
+    #[serde(serialize_with = "by_name::<Severity, _, _>")]
+    pub status: i32,
+    /// The findings, worst first.
+    #[prost(message, repeated, tag = "2")]
+    pub checks: Vec<Check>,
+}
+
+impl Health {
+    fn add(
+        &mut self,
+        severity: Severity,
+        name: &str,
+        message: impl Into<String>,
+        next_step: impl Into<String>,
+    ) {
+        self.set_status(self.status().max(severity));
+        let (name, message, next_step) = (name.to_owned(), message.into(), next_step.into());
+        self.checks.push(Check { name, status: severity.into(), message, next_step });
+    }
+}
+
+/// Judges the cluster by everything that the report holds, including the reports of peers.
+pub fn verdict(status: &Status) -> Health {
+    let mut health = Health::default();
+    service(&mut health, status);
+    blobs(&mut health, status);
+    for member in &status.members {
+        liveness(&mut health, status, member);
+        status.of(member).into_iter().for_each(|report| own_report(&mut health, &member.name, report));
+        if member.reachable && member.is_counted() {
+            member.drives.iter().for_each(|it| drive(&mut health, member, it));
+        }
+    }
+    for job in &status.jobs {
+        if let Some(error) = job.error_within(RECENT_ERROR) {
+            let message = format!("the job {} has failed, and tries again: {error}", job.name);
+            health.add(Severity::Warn, "job_failing", message, "see `hamster jobs` and that node's log");
+        }
+    }
+    notes(&mut health, status);
+    health.checks.sort_by_key(|check| std::cmp::Reverse(check.status));
+    health
+}
+
+/// Says why no step can be taken for blobs that need one, and what the operator should do.
+pub fn why_stuck(status: &Status) -> (String, &'static str) {
+    let counted = || status.members.iter().filter(|member| member.is_counted());
+    let drives = || counted().flat_map(|member| member.drives.iter().map(move |drive| (member, drive)));
+    let active = || drives().filter(|(_, drive)| drive.state() == DriveState::Active);
+    if active().any(|(member, drive)| !member.reachable || drive.fault.is_some()) {
+        let delay = duration(Duration::from_millis(status.data.out_delay_ms));
+        let why = format!("a node or drive is down, and its shards are rebuilt elsewhere only after {delay}");
+        (why, "bring it back, or run `hamster drain` on it to rebuild them now")
+    } else if active().any(|(_, drive)| drive.full) {
+        (
+            "the drives that could take their shards are full".to_owned(),
+            "add a drive or a node, or delete objects",
+        )
+    } else {
+        let next_step = "bring back or replace what is out, add a drive or a node, or run `hamster drain` on what is out \
+                         to lower the profile";
+        ("no drive is left that may take their shards".to_owned(), next_step)
+    }
+}
+
+fn service(health: &mut Health, status: &Status) {
+    if !status.data.is_current {
+        let message =
+            "this node is starting or has no quorum, so it serves no requests and its counts may be stale";
+        let next_step = "start the voters that are down, and check the network between the nodes";
+        health.add(Severity::Error, "no_quorum", message, next_step);
+    } else if !status.members.iter().any(|member| status.is_ready(member)) {
+        health.add(Severity::Error, "no_node_ready", "no node is ready", "give the nodes what they wait for");
+    }
+    if !status.data.accepts_writes {
+        let message = "new objects cannot be stored: too few drives work and have room";
+        let next_step = "bring back the nodes and drives that are down, add a drive, or delete objects";
+        health.add(Severity::Error, "writes_impossible", message, next_step);
+    }
+}
+
+fn blobs(health: &mut Health, status: &Status) {
+    use Severity::{Error, Warn};
+    let data = &status.data;
+    let is_down =
+        |member: &Member| !member.reachable || member.drives.iter().any(|drive| drive.fault.is_some());
+    let restore = match status.members.iter().filter(|member| member.is_counted()).any(is_down) {
+        true => {
+            "first bring back what is down, whose shards may still repair them; `hamster damaged` lists the objects"
+        }
+        false => "`hamster damaged` lists the objects: upload them again, or delete them",
+    };
+    let bring_back = "bring back the nodes and drives that are down; `hamster damaged` lists the objects";
+    let hurry =
+        "stop no other node; bring back what is down, or wait for repair (`hamster tune --repair-rate`)";
+    let wait = "bring back what is down, or wait for repair";
+    let shares = "with shards that share a failure domain or are on a draining drive";
+    for (severity, name, count, meaning, next_step) in [
+        (Error, "lost", data.lost, "with too few intact shards", restore),
+        (Error, "unavailable", data.unavailable, "that cannot be read now", bring_back),
+        (Error, "critical", data.critical, "with no redundancy left", hurry),
+        (Warn, "degraded", data.degraded, "with less than full redundancy", wait),
+        (Warn, "misplaced", data.misplaced, shares, "wait for the shards to move"),
+    ] {
+        if count.blobs > 0 {
+            health.add(severity, name, format!("{name}: {count} {meaning}"), next_step);
+        }
+    }
+    if data.stuck.blobs > 0 {
+        let (why, next_step) = why_stuck(status);
+        health.add(
+            Warn,
+            "stuck",
+            format!("{} cannot be repaired or moved now: {why}", data.stuck),
+            next_step,
+        );
+    }
+}
+
+fn liveness(health: &mut Health, status: &Status, member: &Member) {
+    let name = &member.name;
+    let remove = format!("`hamster remove --node {name}`");
+    match member.state() {
+        MemberState::Unknown => {}
+        MemberState::Joining => {
+            let message = format!("{name} was admitted, and has not served yet");
+            health.add(Severity::Ok, "node_joining", message, format!("start it, or run {remove}"));
+        }
+        MemberState::Leaving => {
+            let message = format!("{name} is being removed, once it has given up its vote");
+            health.add(
+                Severity::Ok,
+                "node_leaving",
+                message,
+                format!("wait, or run `hamster undrain --node {name}`"),
+            );
+        }
+        state if !member.reachable => {
+            let since =
+                member.last_contact_ms.map(|ms| format!(" for {}", duration(Duration::from_millis(ms))));
+            let out = if state == MemberState::Out { ", and marked out" } else { "" };
+            let next_step = format!("start it; if it is lost, replace it, or drain it and run {remove}");
+            let message = format!("{name} is down{}{out}", since.unwrap_or_default());
+            health.add(Severity::Warn, "node_down", message, next_step);
+        }
+        MemberState::Out => {
+            let next_step = "wait: it becomes active when the leader reaches it";
+            health.add(Severity::Warn, "node_out", format!("{name} is marked out"), next_step);
+        }
+        MemberState::Draining => {
+            let shards = counted(member.drives.iter().map(|drive| drive.shards).sum::<u64>(), "shard");
+            let message = format!("{name} is draining, and holds {shards}");
+            health.add(Severity::Ok, "node_draining", message, format!("run {remove} once it holds none"));
+        }
+        MemberState::Active => {}
+    }
+    if !member.reachable || !member.is_counted() {
+        return;
+    }
+    if status.asked_peers && status.of(member).is_none() {
+        let message = format!("{name} is connected, but did not report its state in time");
+        health.add(Severity::Warn, "node_silent", message, "check its load and its log");
+    }
+    let misses =
+        |report: &Status| report.members.iter().any(|it| it.number == member.number && !it.reachable);
+    let cut_off =
+        status.members.iter().filter(|peer| peer.is_counted() && status.of(peer).is_some_and(misses));
+    let names: Vec<&str> = cut_off.map(|peer| &peer.name[..]).collect();
+    if !names.is_empty() {
+        let message = format!("{name} cannot be reached by {}", names.join(", "));
+        health.add(Severity::Warn, "partition", message, "check the routes and firewalls between them");
+    }
+}
+
+fn own_report(health: &mut Health, name: &str, report: &Status) {
+    if !report.waits_for.is_empty() {
+        let message = format!("{name} is NOT READY: it waits for {}", report.waits_for.join(", "));
+        health.add(Severity::Warn, "node_not_ready", message, "see its log if this lasts");
+    }
+    for warning in &report.warnings {
+        let with_advice = warning.strip_suffix(')').and_then(|rest| rest.split_once(" ("));
+        let (problem, advice) = with_advice.unwrap_or((warning, "see its log"));
+        let (severity, check) = if report.fallbacks.contains(warning) {
+            (Severity::Ok, "fallback")
+        } else {
+            (Severity::Warn, "node_warning")
+        };
+        health.add(severity, check, format!("{name}: {problem}"), advice);
+    }
+    for note in &report.drive_notes {
+        health.add(
+            Severity::Ok,
+            "shared_file_system",
+            format!("{name}: {note}"),
+            "give each drive its own disk",
+        );
+    }
+    if report.suspect_shards > 0 {
+        let message = format!(
+            "{name} is verifying {} that reads could not use",
+            counted(report.suspect_shards, "shard")
+        );
+        health.add(Severity::Warn, "suspect_shards", message, "wait: repair rebuilds those that are damaged");
+    }
+}
+
+fn drive(health: &mut Health, member: &Member, drive: &Drive) {
+    let name = format!("drive {} of {} ({})", drive.number, member.name, drive.path);
+    let flags = format!("--node {} --drive {}", member.name, drive.number);
+    let mut warn = |check, problem: &str, next_step: &str| {
+        health.add(Severity::Warn, check, format!("{name} {problem}"), next_step);
+    };
+    let is_low =
+        |free: &u64| *free < RESERVE_BYTES + free.saturating_add(drive.used_bytes) / ALMOST_FULL_DIVISOR;
+    let make_room = "add a drive or a node, enlarge it, or delete objects";
+    if drive.fault.is_some() {
+        let (fault, action) = match drive.fault() {
+            DiskFault::Missing => ("missing", "mount it and restart the node"),
+            DiskFault::Hung => ("hung", "check dmesg"),
+            DiskFault::Failing => ("failing or read-only", "check dmesg"),
+        };
+        let cause = drive.cause.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default();
+        let next_step =
+            format!("{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it");
+        warn("drive_fault", &format!("is {fault}{cause}"), &next_step);
+    } else if !drive.verified {
+        warn(
+            "drive_unverified",
+            "has not checked its contents since the start",
+            "wait: until then its shards do not count",
+        );
+    } else if drive.state() == DriveState::Draining {
+        if member.state() != MemberState::Draining {
+            let message = format!("{name} is draining, and holds {}", counted(drive.shards, "shard"));
+            health.add(
+                Severity::Ok,
+                "drive_draining",
+                message,
+                format!("run `hamster remove {flags}` once it holds none"),
+            );
+        }
+    } else if drive.state() == DriveState::Out && member.state() != MemberState::Out {
+        warn("drive_out", "is marked out", "wait: it works again, and becomes active shortly");
+    } else if drive.full {
+        warn("drive_full", "is full", make_room);
+    } else if let Some(free) = drive.free_bytes.filter(is_low) {
+        warn("drive_almost_full", &format!("is almost full: {} are free", bytes(free)), make_room);
+    }
+}
+
+fn notes(health: &mut Health, status: &Status) {
+    let (data, mut note) = (&status.data, |name, message: &str, next_step: &str| {
+        health.add(Severity::Ok, name, message, next_step);
+    });
+    let staying = |member: &&Member| member.is_counted() && member.state() != MemberState::Draining;
+    match &status.members.iter().filter(staying).collect::<Vec<_>>()[..] {
+        [only] if only.drives.len() > 1 => note(
+            "single_node",
+            "this is a single node: its metadata still depends on the data directory, whose loss loses every object",
+            "keep the data directory on mirrored storage, or grow to three nodes",
+        ),
+        [_] => note(
+            "single_drive",
+            "this is a single node with one drive: it tolerates no failure",
+            "for redundancy, add drives with `hamster serve --drive`, or nodes with `hamster join`",
+        ),
+        [_, _] => note("two_nodes", "with two nodes, requests fail while either is down", "add a third node"),
+        _ => {}
+    }
+    if let Some(pinned) = data.pinned_profile.as_ref().filter(|pinned| **pinned != data.profile) {
+        let message =
+            format!("the drives cannot hold the pinned profile {pinned}, so {} applies", data.profile);
+        note("pinned_profile", &message, "add drives or nodes, or run `hamster profile auto`");
+    }
+    if data.other_profile.blobs > 0 {
+        let message = format!("{} with another profile than {}", data.other_profile, data.profile);
+        note("other_profile", &message, "`hamster optimize` re-encodes those that repair leaves as they are");
+    }
+    if data.pending.rebalance.blobs > 0 {
+        let message = format!("rebalancing {} to even out the drives", data.pending.rebalance);
+        note("rebalance", &message, "none: it runs at the lowest priority");
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,80 @@
+//! Computes the failures that new blobs and the Raft quorum tolerate. Does no I/O.
+
+use std::collections::BTreeMap;
+
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::plan::{Condition, Topology};
+use engine::placement::redundancy::Redundancy;
+use engine::placement::{DriveId, PARTITIONS};
+
+use super::{Member, Status, Tolerates};
+
+/// The number of partitions that stand for all. They differ only if the failure domains have unequal sizes.
+const SAMPLED_PARTITIONS: usize = 32;
+
+/// Whether a new blob can be written without the `excluded` drives.
+pub fn accepts_writes(topology: &Topology, excluded: impl Fn(DriveId) -> bool) -> bool {
+    topology.layout.place(0, |drive| !excluded(drive) && topology.condition(drive) == Condition::Up).is_some()
+}
+
+/// Returns the failures that a new large blob would tolerate.
+pub fn of_new_blobs(topology: &Topology) -> Tolerates {
+    let mut redundancy = Redundancy::default();
+    for partition in (0..PARTITIONS).take(SAMPLED_PARTITIONS) {
+        let placed = topology.layout.place(partition, |drive| topology.condition(drive) == Condition::Up);
+        if let Some((profile, drives)) = placed {
+            let group = Group { profile, drives, ..Group::first_of(partition) };
+            redundancy.add(&group, BlobCount::one(0), topology.assess(topology, &group));
+        }
+    }
+    redundancy.tolerance.unwrap_or_default().into()
+}
+
+/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of ready voters.
+pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
+    if !status.data.is_current {
+        return Tolerates { drives: tolerates.drives, ..Tolerates::default() };
+    }
+    for voters in status.voter_sets() {
+        let ready: Vec<&Member> = status.ready_among(voters).collect();
+        let spare = ready.len().saturating_sub(voters.len() / 2 + 1);
+        tolerates.nodes = tolerates.nodes.min(spare as u32);
+        tolerates.hosts =
+            tolerates.hosts.min(domains_within(ready.iter().map(|it| (&it.zone, &it.host)), spare));
+        tolerates.zones = tolerates.zones.min(domains_within(ready.iter().map(|it| &it.zone), spare));
+    }
+    tolerates
+}
+
+/// Returns how many of the largest domains together hold at most `spare` voters, given the domain of each voter.
+fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) -> u32 {
+    let mut sizes = BTreeMap::new();
+    domains.for_each(|domain| *sizes.entry(domain).or_insert(0) += 1);
+    let mut sizes: Vec<usize> = sizes.into_values().collect();
+    sizes.sort_unstable();
+    sizes.iter().rev().map_while(|size| spare.checked_sub(*size).map(|rest| spare = rest)).count() as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::examples::cluster;
+
+    #[test]
+    fn failures_are_tolerated_only_if_they_leave_a_quorum() {
+        let data = Tolerates { drives: 2, nodes: 2, hosts: 2, zones: 1 };
+        let counts = |status: &Status| with_quorum(status, data).by_domain().map(|(_, count)| count);
+        assert_eq!(counts(&cluster(2)), [2, 0, 0, 0]);
+        assert_eq!(counts(&cluster(3)), [2, 1, 1, 1]);
+        let mut five = cluster(5);
+        assert_eq!(counts(&five), [2, 2, 2, 1]);
+        five.members[..3].iter_mut().for_each(|member| member.zone = "a".to_owned());
+        assert_eq!(counts(&five), [2, 2, 2, 0], "three of five voters share a zone");
+        five.members[1].host = five.members[0].host.clone();
+        assert_eq!(counts(&five), [2, 2, 1, 0]);
+        five.members[4].reachable = false;
+        assert_eq!(counts(&five), [2, 1, 0, 0]);
+        five.data.is_current = false;
+        assert_eq!(counts(&five), [2, 0, 0, 0]);
+    }
+}

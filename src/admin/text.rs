@@ -1,0 +1,43 @@
+//! Formats sizes, durations and counts for operators.
+
+use std::time::Duration;
+
+/// Formats a number of bytes with a binary unit.
+pub fn bytes(count: u64) -> String {
+    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+    let mut value = count as f64;
+    let mut unit = 0;
+    while value >= 1024.0 && unit + 1 < UNITS.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    if unit == 0 { format!("{count} B") } else { format!("{value:.1} {}", UNITS[unit]) }
+}
+
+/// Formats a duration with its two largest units, such as `1h 5m`.
+pub fn duration(time: Duration) -> String {
+    let seconds = time.as_secs();
+    let parts =
+        [(seconds / 86_400, 'd'), (seconds / 3600 % 24, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
+    let largest = parts.iter().skip_while(|(count, _)| *count == 0).take(2).filter(|(count, _)| *count > 0);
+    let words: Vec<String> = largest.map(|(count, unit)| format!("{count}{unit}")).collect();
+    if words.is_empty() { "0s".to_owned() } else { words.join(" ") }
+}
+
+/// Formats a count with a noun whose plural ends in `s`.
+pub fn counted(count: impl Into<u64>, noun: &str) -> String {
+    let count = count.into();
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_shows_its_two_largest_units() {
+        let text =
+            [0, 59, 600, 3661, 86_460, 14 * 86_400].map(|seconds| duration(Duration::from_secs(seconds)));
+        assert_eq!(text, ["0s", "59s", "10m", "1h 1m", "1d", "14d"]);
+    }
+}

@@ -1,0 +1,380 @@
+//! The handlers of `drain`, `undrain` and `remove`.
+//!
+//! Each states the consequences of its change. If they need the operator's consent, and the request is not confirmed, it
+//! changes nothing and returns a question. Apply repeats the checks that protect data, in log order.
+
+mod preview;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+
+use engine::placement::DriveId;
+use engine::placement::group::BlobCount;
+use engine::placement::layout::{Layout, Role};
+use engine::placement::plan::Topology;
+pub(super) use preview::profile_change;
+use raft::state::apply::lowers_profile;
+use raft::state::command::{
+    ChangeTopology, CommandKind, Outcome, StatedProfile, TopologyChange, TopologyRefusal,
+};
+use raft::state::record::{DriveRecord, DriveState, Member};
+use raft::state::topology::layout;
+use serde::Serialize;
+
+use super::status::{self, Count, Status};
+use super::text::bytes;
+use super::{Admin, dependents, unexpected};
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+
+/// The request to drain, undrain or remove a node or a drive. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ChangeRequest {
+    /// The node's name, number or id.
+    #[prost(string, tag = "1")]
+    pub node: String,
+    /// The number or path of one of its drives; absent for the whole node.
+    #[prost(string, optional, tag = "2")]
+    pub drive: Option<String>,
+    /// Remove it although it holds shards.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
+    /// The operator has agreed to the consequences.
+    #[prost(bool, tag = "4")]
+    pub confirmed: bool,
+    /// The number of blobs whose loss the operator has agreed to.
+    #[prost(uint64, tag = "5")]
+    pub accepted_loss: u64,
+    /// The profile that the operator has agreed to; absent for any.
+    #[prost(message, optional, tag = "6")]
+    pub accepted_profile: Option<StatedProfile>,
+}
+
+/// A node, or one of its drives. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Target {
+    /// The node's number.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// The drive's number on that node.
+    #[prost(uint32, optional, tag = "2")]
+    pub drive: Option<u32>,
+}
+
+impl Target {
+    /// Returns the command that makes this change, without force.
+    pub(super) fn command(self, change: TopologyChange) -> ChangeTopology {
+        ChangeTopology {
+            node: self.node,
+            drive: self.drive,
+            change: change.into(),
+            ..ChangeTopology::default()
+        }
+    }
+}
+
+/// The response to a [`ChangeRequest`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct ChangeReport {
+    /// Whether the change was made. If not, it needs a confirmed request.
+    #[prost(bool, tag = "1")]
+    pub applied: bool,
+    /// The node or drive.
+    #[prost(message, required, tag = "2")]
+    pub target: Target,
+    /// Its name in sentences.
+    #[prost(string, tag = "3")]
+    pub name: String,
+    /// Whether the target is the node that was asked. Its process exits when it is removed.
+    #[prost(bool, tag = "4")]
+    pub is_local: bool,
+    /// The consequences of the change, one sentence each.
+    #[prost(string, repeated, tag = "5")]
+    pub facts: Vec<String>,
+    /// What the operator must agree to; empty if nothing.
+    #[prost(string, tag = "6")]
+    pub question: String,
+    /// The blobs that a forced removal loses.
+    #[prost(message, required, tag = "7")]
+    pub lost: Count,
+    /// The profile after the change.
+    #[prost(message, required, tag = "8")]
+    #[serde(skip)]
+    pub profile: StatedProfile,
+}
+
+/// A change that is not committed yet.
+struct Proposal {
+    command: ChangeTopology,
+    /// The member as it is now.
+    member: Member,
+    /// The topology now, and the layout after the change.
+    topology: Topology,
+    after: Rc<Layout>,
+    report: ChangeReport,
+}
+
+impl Proposal {
+    async fn new(admin: &Admin, request: &ChangeRequest, change: TopologyChange) -> RpcResult<Proposal> {
+        admin.wait_for_start().await?;
+        let topology = admin.current_topology().await?;
+        let member = admin.member(&request.node)?;
+        let drive = request.drive.as_ref().map(|text| find_drive(&member, text)).transpose()?;
+        let target = Target { node: member.number.into(), drive };
+        let node = &member.record.name;
+        let name = drive.map_or_else(|| node.clone(), |number| format!("drive {number} of {node}"));
+        let (command, mut members) = (target.command(change), admin.metadata.members().to_vec());
+        for changed in members.iter_mut().filter(|it| it.number == member.number) {
+            changed.record =
+                command.applied_to(&changed.record).ok_or(refused(TopologyRefusal::NotFound, &name))?;
+        }
+        let after = Rc::new(layout(&members, &admin.metadata.settings()));
+        if change != TopologyChange::Undrain
+            && after.drives().iter().all(|drive| drive.role == Role::Draining)
+        {
+            return Err(refused(TopologyRefusal::LastDrive, &name));
+        }
+        let is_local = member.number == admin.peers.number() && drive.is_none();
+        let facts = profile_change(&topology.layout, &after);
+        let report = ChangeReport {
+            target,
+            name,
+            is_local,
+            facts,
+            profile: (&*after).into(),
+            ..ChangeReport::default()
+        };
+        let command = ChangeTopology { accepted_profile: request.accepted_profile, ..command };
+        Ok(Proposal { command, member, topology, after, report })
+    }
+
+    fn lowers_profile(&self) -> bool {
+        lowers_profile(&self.topology.layout, &self.after)
+    }
+
+    /// Commits the change, unless it has a question and is not `confirmed`.
+    async fn commit(self, admin: &Admin, confirmed: bool) -> RpcResult<ChangeReport> {
+        if !self.report.question.is_empty() && !confirmed {
+            return Ok(self.report);
+        }
+        let command = ChangeTopology { may_lower_profile: confirmed, ..self.command };
+        let (change, force) = (command.change(), command.force);
+        match admin.metadata.commit(CommandKind::ChangeTopology(command)).await? {
+            Outcome::Done => {
+                tracing::info!(?change, force, "an operator changed {}", self.report.name);
+                Ok(ChangeReport { applied: true, ..self.report })
+            }
+            Outcome::TopologyRefused(refusal) => Err(refused(refusal, &self.report.name)),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+pub(super) async fn drain(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
+    let mut proposal = Proposal::new(admin, &request, TopologyChange::Drain).await?;
+    let Proposal { command, member, after, .. } = &proposal;
+    if !member.record.is_counted() {
+        let name = &member.record.name;
+        let message =
+            format!("{name} has not served yet, or is being removed: run `hamster remove --node {name}`");
+        return Err(ErrorCode::FailedPrecondition.with(message));
+    }
+    let is_new = command.applied_to(&member.record).as_ref() != Some(&member.record);
+    let mut forecast = preview::Forecast::new(after.clone(), &free_space(&status::with_peers(admin).await));
+    admin.metadata.census().for_each(|_| true, |group, count| forecast.add(group, count)).await;
+    let asks = is_new && (proposal.lowers_profile() || forecast.without_room.blobs > 0);
+    let report = &mut proposal.report;
+    report.facts.push(format!(
+        "to move: {}, for which {} are written",
+        Count::from(forecast.moved),
+        bytes(forecast.written_bytes)
+    ));
+    if forecast.without_room.blobs > 0 {
+        let short = Count::from(forecast.without_room);
+        report
+            .facts
+            .push(format!("space is short: the drives that may take the shards have no room for {short}"));
+    }
+    if forecast.without_drive.blobs > 0 {
+        let blocked = Count::from(forecast.without_drive);
+        report.facts.push(format!(
+            "{blocked} cannot move until the nodes or drives that are out return or are replaced"
+        ));
+    }
+    if asks {
+        report.question = format!("Drain {}?", report.name);
+    }
+    proposal.commit(admin, request.confirmed).await
+}
+
+pub(super) async fn undrain(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
+    let mut proposal = Proposal::new(admin, &request, TopologyChange::Undrain).await?;
+    let Proposal { command, member, after, report, .. } = &mut proposal;
+    if member.record.drives.iter().any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "{} was given up by --drive or --replaces-drive, and would drain again at the next start: name a data \
+             directory with --drive to keep it; add a replaced drive again, emptied, after its removal",
+            report.name
+        )));
+    }
+    if after.drives().iter().any(|drive| command.concerns(drive.id) && drive.role == Role::Draining) {
+        report.facts.push(match command.drive {
+            Some(_) => "its node is still draining: undrain the node too".to_owned(),
+            None => "a drive that was drained by itself stays so: undrain it with --drive".to_owned(),
+        });
+    }
+    proposal.commit(admin, true).await
+}
+
+pub(super) async fn remove(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
+    let mut proposal = Proposal::new(admin, &request, TopologyChange::Remove).await?;
+    let lowers_profile = proposal.lowers_profile();
+    let Proposal { command, topology, report, .. } = &mut proposal;
+    (command.force, command.accepted_loss) = (request.force, request.accepted_loss);
+    command.unavailable_drives = dependents::unverified_drives(topology);
+    let leaving = |drive: DriveId| command.concerns(drive) && topology.layout.position(drive).is_some();
+    let mut held = BlobCount::default();
+    admin
+        .metadata
+        .census()
+        .for_each(
+            |_| true,
+            |group, count| {
+                if group.drives.iter().any(|drive| leaving(*drive)) {
+                    held += count;
+                }
+            },
+        )
+        .await;
+    if held.blobs > 0 && !request.force {
+        return Err(refused(TopologyRefusal::HoldsShards(held), &report.name));
+    }
+    if command.drive.is_none() {
+        check_quorum(&status::with_peers(admin).await, command.node, &report.name)?;
+    }
+    if request.force {
+        let lost =
+            dependents::find(admin, leaving, |drive| dependents::is_dependable(topology, drive)).await?;
+        report.lost = lost.count.into();
+        report.facts.push(match lost.count.blobs {
+            0 => format!(
+                "no object is lost; {} lose a shard, which repair rebuilds where it can",
+                Count::from(held)
+            ),
+            _ => format!("removing {} loses {lost}, unless drives that are down now return", report.name),
+        });
+    }
+    if report.lost.blobs > 0 {
+        report.question = format!("Remove {} and lose {}?", report.name, report.lost);
+    } else if lowers_profile {
+        report.question = format!("Remove {}?", report.name);
+    }
+    proposal.commit(admin, request.confirmed).await
+}
+
+/// Refuses to remove a node if the voters after that would have no quorum of ready nodes.
+fn check_quorum(status: &Status, node: u32, name: &str) -> RpcResult<()> {
+    let voters = status.raft.as_ref().map_or(&[][..], |raft| &raft.voters);
+    let staying = || status.members.iter().filter(|member| member.number != node && member.is_counted());
+    let mut seats: Vec<_> = staying().filter(|member| voters.contains(&member.number)).collect();
+    if voters.contains(&node) {
+        // A learner takes over the vote.
+        seats.extend(staying().find(|member| !voters.contains(&member.number) && status.is_ready(member)));
+    }
+    let (all, ready) = (seats.len(), seats.iter().filter(|member| status.is_ready(member)).count());
+    if 2 * ready > all {
+        return Ok(());
+    }
+    Err(ErrorCode::FailedPrecondition.with(format!(
+        "without {name}, {ready} of {all} voters would be ready, which is not a quorum: first start or remove the nodes \
+         that are down"
+    )))
+}
+
+/// Returns the free bytes of the drives whose nodes have reported them.
+fn free_space(status: &Status) -> BTreeMap<DriveId, u64> {
+    let drives =
+        status.members.iter().flat_map(|member| member.drives.iter().map(|drive| (member.number, drive)));
+    drives
+        .filter_map(|(node, it)| Some((DriveId::new(node as u16, it.number as u16), it.free_bytes?)))
+        .collect()
+}
+
+/// Returns the number of the member's drive that `text` names by number or path.
+fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
+    let is_named = |drive: &&DriveRecord| {
+        drive.state() != DriveState::Removed
+            && (text.parse() == Ok(drive.number) || Path::new(text) == Path::new(&drive.path))
+    };
+    let (mut found, name) = (member.record.drives.iter().filter(is_named), &member.record.name);
+    match (found.next(), found.next()) {
+        (Some(drive), None) => Ok(drive.number),
+        (None, _) => Err(ErrorCode::NotFound.with(format!(
+            "{name} has no drive with the number or path {text:?}: `hamster status` lists the drives"
+        ))),
+        (Some(first), Some(second)) => Err(ErrorCode::InvalidRequest.with(format!(
+            "the drives {} and {} of {name} have the path {text:?}: give the number",
+            first.number, second.number
+        ))),
+    }
+}
+
+/// Explains why apply refuses a change of `name`, which is a node, a drive or a profile.
+pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
+    ErrorCode::FailedPrecondition.with(match refusal {
+        TopologyRefusal::NotFound => format!("{name} was removed meanwhile: see `hamster status`"),
+        TopologyRefusal::LastDrive => {
+            format!("without {name}, no drive would be left for the shards: add a drive or a node first")
+        }
+        TopologyRefusal::HoldsShards(held) => format!(
+            "{name} still holds shards of {}: run `hamster drain` first, or give them up with --force",
+            Count::from(held)
+        ),
+        TopologyRefusal::WouldLoseData(lost) => format!(
+            "removing {name} would now lose {}, which is more than was stated, so nothing was changed: run the command again",
+            Count::from(lost)
+        ),
+        TopologyRefusal::LowersProfile { from, to } => {
+            format!("without {name}, the profile would now drop from {from} to {to}: run the command again")
+        }
+        TopologyRefusal::ProfileDoesNotFit => format!(
+            "the profile {name} does not fit: it needs K+M drives that are not draining and, with several nodes, M of at \
+             least 1 and at most M shards on each node"
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::state::record::MemberRecord;
+
+    use super::*;
+    use crate::admin::status::examples::{cluster, kill};
+
+    #[test]
+    fn a_node_is_removed_only_if_the_remaining_voters_have_a_quorum() {
+        let allows = |status: &Status, node| check_quorum(status, node, "n").is_ok();
+        assert!(allows(&cluster(2), 1));
+        let mut three = cluster(3);
+        kill(&mut three, 2);
+        assert!(allows(&three, 3) && !allows(&three, 2));
+        let mut four = cluster(4);
+        four.raft.as_mut().unwrap().voters.pop();
+        kill(&mut four, 2);
+        assert!(allows(&four, 2), "the learner takes over");
+        kill(&mut four, 3);
+        assert!(!allows(&four, 2));
+    }
+
+    #[test]
+    fn a_drive_is_found_by_number_or_path_unless_that_is_ambiguous() {
+        let drive =
+            |(number, path): (u32, &str)| DriveRecord { number, path: path.into(), ..DriveRecord::default() };
+        let mut drives = Vec::from([(1, "/a"), (2, "/b"), (3, "/b"), (4, "/a")].map(drive));
+        drives[0].set_state(DriveState::Removed);
+        let member = Member { number: 1, record: MemberRecord { drives, ..MemberRecord::default() } };
+        let find = |text| find_drive(&member, text).map_err(|error| error.code());
+        assert_eq!(["2", "/a/"].map(find), [Ok(2), Ok(4)]);
+        assert_eq!(["1", "/b"].map(find), [Err(ErrorCode::NotFound), Err(ErrorCode::InvalidRequest)]);
+    }
+}

@@ -1,0 +1,189 @@
+//! Predicts the consequences of a new layout. Does no I/O.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use engine::limits::RESERVE_BYTES;
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::layout::{Layout, Role};
+use engine::placement::plan::{Action, Condition, Reason, Topology};
+use engine::placement::{DriveId, Profile};
+
+use crate::admin::status::tolerance;
+
+/// Describes how the profile and the tolerated failures of new blobs change; nothing if they do not.
+pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
+    let mut facts = Vec::new();
+    let (old, new) = (before.profile(), after.profile());
+    if old != new {
+        let [was, is] = [old, new].map(|profile: Profile| profile.shards() as f64 / f64::from(profile.k));
+        facts.push(format!("profile: {old} -> {new}; storage overhead: {was:.2}x -> {is:.2}x"));
+    }
+    let [was, is] = [before, after].map(|layout| tolerance::of_new_blobs(&Topology::healthy(layout.clone())));
+    if old != new || was != is {
+        let describe = |((domain, was), (_, is)): ((&str, u32), (&str, u32))| match was.cmp(&is) {
+            std::cmp::Ordering::Equal => format!("{domain}s {is}"),
+            std::cmp::Ordering::Less => format!("{domain}s {was} -> {is}"),
+            std::cmp::Ordering::Greater => format!("{domain}s {was} -> {is} (REDUCED)"),
+        };
+        let domains: Vec<String> = was.by_domain().into_iter().zip(is.by_domain()).map(describe).collect();
+        facts.push(format!("failures that the profile tolerates: {}", domains.join(", ")));
+    }
+    facts
+}
+
+/// Runs the planner on the groups, without moving anything, to learn what a drain writes and whether that fits.
+pub struct Forecast {
+    /// The new layout, in which every drive works that is not out.
+    healthy: Topology,
+    /// The same, with the drives marked full that have no room for the current step.
+    limited: Topology,
+    /// The bytes that each drive of the layout can still take.
+    room: Vec<u64>,
+    /// The blobs that must move.
+    pub moved: BlobCount,
+    /// The size of the shards that are written for them, bytes.
+    pub written_bytes: u64,
+    /// The blobs for which the drives have no room.
+    pub without_room: BlobCount,
+    /// The blobs that cannot move whatever the free space.
+    pub without_drive: BlobCount,
+}
+
+impl Forecast {
+    /// Begins a forecast. A drive whose `free` bytes are unknown counts as having room.
+    pub fn new(layout: Rc<Layout>, free: &BTreeMap<DriveId, u64>) -> Forecast {
+        let room_of = |id| free.get(&id).map_or(u64::MAX, |free| free.saturating_sub(RESERVE_BYTES));
+        let room = layout.drives().iter().map(|drive| room_of(drive.id)).collect();
+        let healthy = Topology::healthy(layout);
+        let (moved, written_bytes, without_room, without_drive) = Default::default();
+        Forecast {
+            limited: healthy.clone(),
+            healthy,
+            room,
+            moved,
+            written_bytes,
+            without_room,
+            without_drive,
+        }
+    }
+
+    /// Adds the blobs of a group.
+    pub fn add(&mut self, mut group: Group, count: BlobCount) {
+        if !self.must_move(&group) {
+            return;
+        }
+        self.moved += count;
+        while self.must_move(&group) {
+            let Some(action) = next_action(&self.healthy, &group) else { return self.without_drive += count };
+            let size = match action {
+                Action::Move { .. } => group.shard_bytes(count),
+                Action::Reencode { profile, .. } => count.bytes.div_ceil(profile.k.into()),
+            };
+            for (at, condition) in self.limited.conditions.iter_mut().enumerate() {
+                if condition.is_available() {
+                    *condition = if self.room[at] < size { Condition::Full } else { Condition::Up };
+                }
+            }
+            let Some(action) = next_action(&self.limited, &group) else { return self.without_room += count };
+            self.take(&mut group, count, action);
+        }
+    }
+
+    fn must_move(&self, group: &Group) -> bool {
+        let layout = &self.healthy.layout;
+        let is_draining = |id: &DriveId| layout.drive(*id).is_some_and(|drive| drive.role == Role::Draining);
+        group.drives.iter().any(is_draining)
+            || !layout.fits(group.profile, |drive| drive.role != Role::Draining)
+    }
+
+    /// Changes the group as the action would, and accounts for its space.
+    fn take(&mut self, group: &mut Group, count: BlobCount, action: Action) {
+        let old_size = group.shard_bytes(count);
+        let (released, written) = match action {
+            Action::Move { shard, to } => {
+                group.damaged &= !(1 << shard);
+                (vec![std::mem::replace(&mut group.drives[shard], to)], vec![to])
+            }
+            Action::Reencode { profile, to } => {
+                (group.profile, group.damaged, group.is_provisional) = (profile, 0, false);
+                (std::mem::replace(&mut group.drives, to.clone()).to_vec(), to.to_vec())
+            }
+        };
+        let (layout, size) = (&self.healthy.layout, group.shard_bytes(count));
+        for at in written.into_iter().filter_map(|drive| layout.position(drive)) {
+            self.room[at] = self.room[at].saturating_sub(size);
+            self.written_bytes += size;
+        }
+        for at in released.into_iter().filter_map(|drive| layout.position(drive)) {
+            self.room[at] = self.room[at].saturating_add(old_size);
+        }
+    }
+}
+
+/// Returns a group's next step, unless that is optional.
+fn next_action(topology: &Topology, group: &Group) -> Option<Action> {
+    topology.plan(group).filter(|step| step.reason <= Reason::Drain).map(|step| step.action)
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::placement::layout::LayoutDrive;
+
+    use super::*;
+
+    const BLOBS: BlobCount = BlobCount { blobs: 3, bytes: 600 };
+
+    fn layout(drives: &[(u16, u16, Role)]) -> Rc<Layout> {
+        let drive = |&(node, number, role): &(u16, u16, Role)| LayoutDrive {
+            id: DriveId::new(node, number),
+            weight: 1,
+            zone: node.to_string(),
+            host: node.to_string(),
+            role,
+        };
+        Rc::new(Layout::new(drives.iter().map(drive).collect(), None, None))
+    }
+
+    /// Forecasts one 2+1 group on drive 1 of the nodes 1 to 3, given the room of each drive.
+    fn forecast(drives: &[(u16, u16, Role)], room: &[u64]) -> (u64, u64, u64) {
+        let free = drives
+            .iter()
+            .zip(room)
+            .map(|(drive, room)| (DriveId::new(drive.0, drive.1), room + RESERVE_BYTES));
+        let mut forecast = Forecast::new(layout(drives), &free.collect());
+        let drives = (1..=3).map(|node| DriveId::new(node, 1)).collect();
+        forecast.add(Group { profile: Profile { k: 2, m: 1 }, drives, ..Group::first_of(0) }, BLOBS);
+        (forecast.written_bytes, forecast.without_room.blobs, forecast.without_drive.blobs)
+    }
+
+    #[test]
+    fn with_as_many_nodes_as_shards_only_the_same_node_can_take_a_drives_shards() {
+        use Role::{Active, Draining};
+        let drives = [(1, 1, Draining), (1, 2, Active), (2, 1, Active), (2, 2, Active), (3, 1, Active)];
+        assert_eq!(forecast(&drives, &[0, 300, 0, 0, 0]), (300, 0, 0));
+        assert_eq!(forecast(&drives, &[0, 299, 9000, 9000, 9000]), (0, 3, 0));
+    }
+
+    #[test]
+    fn a_lower_profile_needs_room_for_all_of_its_shards() {
+        use Role::{Active, Draining, Out};
+        let drives = [(1, 1, Active), (2, 1, Active), (3, 1, Draining)];
+        assert_eq!(forecast(&drives, &[600, 600, 0]), (1200, 0, 0));
+        assert_eq!(forecast(&drives, &[600, 599, 0]), (0, 3, 0));
+        assert_eq!(
+            forecast(&[(1, 1, Active), (2, 1, Active), (3, 1, Draining), (4, 1, Out)], &[9000; 4]),
+            (0, 0, 3)
+        );
+    }
+
+    #[test]
+    fn a_change_states_the_overhead_and_what_is_no_longer_tolerated() {
+        use Role::{Active, Draining};
+        let two = layout(&[(1, 1, Active), (2, 1, Active)]);
+        assert!(profile_change(&two, &two).is_empty());
+        let facts = profile_change(&two, &layout(&[(1, 1, Active), (2, 1, Draining)]));
+        assert_eq!(facts[0], "profile: 1+1 -> 1+0; storage overhead: 2.00x -> 1.00x");
+        assert!(facts[1].contains("nodes 1 -> 0 (REDUCED)"), "{facts:?}");
+    }
+}

@@ -1,0 +1,48 @@
+//! `hamster damaged`: lists the objects that are unavailable or lost.
+
+use super::Out;
+use super::remote::Remote;
+use crate::admin::api::{DamagedObject, DamagedRequest, DamagedSet, ListDamaged};
+use crate::admin::status::json_name;
+use crate::error::Result;
+
+/// The flags of `damaged`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Maximum number of objects to list
+    #[arg(long, value_name = "N", default_value_t = 1000)]
+    limit: usize,
+}
+
+/// Prints one line for each object version or open upload.
+pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
+    let (mut found, mut cursor) = (DamagedSet::default(), Vec::new());
+    loop {
+        let page = remote.call::<ListDamaged>(&DamagedRequest { cursor })?;
+        page.objects.into_iter().for_each(|object| found.add(object));
+        cursor = page.cursor;
+        if cursor.is_empty() || found.count() > limit {
+            break;
+        }
+    }
+    let (truncated, mut objects) = (found.count() > limit, found.into_objects());
+    objects.truncate(limit);
+    let mut lines: Vec<String> = objects.iter().map(line).collect();
+    if truncated {
+        lines.push(format!("more than {limit} objects are damaged: raise --limit to list them all"));
+    } else if objects.is_empty() {
+        lines.push("no object is unavailable or lost".to_owned());
+    }
+    remote.print(out, &serde_json::json!({ "objects": objects, "truncated": truncated }), &lines.join("\n"))
+}
+
+/// The key is quoted, because clients choose it and it may hold control characters.
+fn line(object: &DamagedObject) -> String {
+    let id = match (&object.version, &object.upload_id) {
+        (Some(version), _) => format!("version {version}"),
+        (None, upload) => format!("upload {}", upload.as_deref().unwrap_or_default()),
+    };
+    format!("{:<11}  {}  {:?}  {id}", json_name(object.state()), object.bucket, object.key)
+}

@@ -1,0 +1,102 @@
+//! `hamster optimize` and `hamster scrub`, which start and watch a job, and `hamster jobs`, which shows all jobs.
+
+use super::Out;
+use super::remote::Remote;
+use super::status::table;
+use crate::admin::api::{self, JobAction, JobRequest, NodeScrub, ProgressState, StatusRequest};
+use crate::admin::text::{bytes, counted};
+use crate::error::{Error, Result};
+
+/// The flags of `optimize` and `scrub`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Stop the job instead of starting it
+    #[arg(long)]
+    cancel: bool,
+    /// Return at once, without showing the progress
+    #[arg(long)]
+    no_wait: bool,
+}
+
+impl Flags {
+    fn request(&self) -> JobRequest {
+        JobRequest { action: if self.cancel { JobAction::Cancel } else { JobAction::Start }.into() }
+    }
+}
+
+/// Shows the jobs of all nodes.
+pub fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
+    let status = remote.call::<api::GetStatus>(&StatusRequest::default())?;
+    remote.print(out, &serde_json::json!({ "jobs": status.jobs }), &table::all_jobs(&status))
+}
+
+/// Re-encodes all blobs to the cluster's profile.
+pub fn optimize(flags: &Flags, out: Out<'_>) -> Result<()> {
+    const DONE: &str = "all blobs have the cluster's profile";
+    let remote = &flags.remote;
+    let first = remote.call::<api::Optimize>(&flags.request())?;
+    if first.state() == ProgressState::Done {
+        return remote.print(out, &first, DONE);
+    } else if flags.cancel {
+        return remote.print(out, &first, &format!("optimize is cancelled, with {} left", first.left));
+    } else if flags.no_wait {
+        return remote.print(
+            out,
+            &first,
+            &format!("re-encoding {}: `hamster jobs` shows the progress", first.left),
+        );
+    }
+    remote.say(out, &format!("re-encoding {}; Ctrl-C stops only the watching", first.left))?;
+    let progress = remote.watch(out, || remote.call::<api::Optimize>(&JobRequest::default()))?;
+    remote.conclude(out, &progress, &progress, "optimize", DONE)
+}
+
+/// Reads and verifies every shard now. Fails if a shard is damaged or was not read.
+pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
+    let remote = &flags.remote;
+    let first = remote.call::<api::Scrub>(&flags.request())?;
+    if flags.cancel {
+        return remote.print(out, &first, "the scrub is cancelled; the continuous scrub goes on");
+    } else if flags.no_wait {
+        return remote.print(out, &first, "the scrub has started: `hamster jobs` shows the progress");
+    }
+    remote.say(out, "scrubbing all drives; Ctrl-C stops only the watching")?;
+    let report = remote.watch(out, || remote.call::<api::Scrub>(&JobRequest::default()))?;
+    let lines: Vec<String> = report.nodes.iter().map(node_line).collect();
+    remote.conclude(out, &report, &report.progress, "the scrub", &lines.join("\n"))?;
+    match scrub_problems(&report.nodes)[..] {
+        [] => remote.say(out, "the scrub found no damage"),
+        ref problems => Err(Error::failed(format!("{}: see `hamster status`", problems.join("; ")))),
+    }
+}
+
+fn node_line(node: &NodeScrub) -> String {
+    let NodeScrub { name, damaged, skipped, .. } = node;
+    if !node.finished {
+        return format!("{name}: down, not scrubbed");
+    }
+    let read = format!("{} ({})", counted(node.shards, "shard"), bytes(node.bytes));
+    format!("{name}: {read} read, {damaged} damaged, {skipped} skipped")
+}
+
+fn scrub_problems(nodes: &[NodeScrub]) -> Vec<String> {
+    let mut problems = Vec::new();
+    let damaged: u64 = nodes.iter().map(|node| node.damaged).sum();
+    if damaged > 0 {
+        problems.push(format!(
+            "the scrub found {}, which repair rebuilds where it can",
+            counted(damaged, "damaged shard")
+        ));
+    }
+    for NodeScrub { name, finished, skipped, .. } in nodes {
+        if !finished {
+            problems.push(format!("{name} is down, and scrubs its drives when it returns"));
+        } else if *skipped > 0 {
+            problems
+                .push(format!("{name} skipped {} on missing or faulty drives", counted(*skipped, "shard")));
+        }
+    }
+    problems
+}

@@ -1,0 +1,39 @@
+//! `hamster profile`: shows or pins the erasure-coding profile.
+
+use super::Out;
+use super::remote::Remote;
+use crate::admin::api::{ChangeProfile, ProfileReport, ProfileRequest};
+use crate::error::Result;
+
+/// The flags of `profile`.
+#[derive(clap::Args)]
+pub struct Flags {
+    /// Data and parity shards to pin, such as 4+2, or auto to follow the size of the cluster
+    #[arg(value_name = "K+M|auto")]
+    profile: Option<String>,
+    #[command(flatten)]
+    remote: Remote,
+    /// Do not ask, even if the profile has less parity
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Changes the profile if one is given, and prints the profile that applies.
+pub fn run(Flags { profile, remote, yes }: Flags, out: Out<'_>) -> Result<()> {
+    let request = ProfileRequest { profile, confirmed: false };
+    let mut report = remote.call::<ChangeProfile>(&request)?;
+    report.facts.iter().try_for_each(|fact| remote.say(out, fact))?;
+    if !report.applied {
+        remote.confirm(out, &report, &report.question, yes)?;
+        report = remote.call::<ChangeProfile>(&ProfileRequest { confirmed: true, ..request })?;
+    }
+    let ProfileReport { profile, pinned, .. } = &report;
+    let origin = match pinned {
+        None => "auto".to_owned(),
+        Some(pinned) if pinned == profile => "pinned".to_owned(),
+        Some(pinned) => {
+            format!("the pinned profile {pinned} no longer fits: add drives, or run `hamster profile auto`")
+        }
+    };
+    remote.print(out, &report, &format!("profile {profile} ({origin})"))
+}

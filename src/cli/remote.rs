@@ -1,0 +1,153 @@
+//! What the verbs that ask a running node share: their flags, their output, questions, and watching a long operation.
+
+use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use engine::io::now;
+use serde::Serialize;
+
+use super::{Out, print_line};
+use crate::admin::api::{Operation, Progress, ProgressState};
+use crate::admin::client;
+use crate::admin::text::{bytes, duration};
+use crate::config;
+use crate::error::{Error, Result};
+
+/// The interval at which progress is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two lines of progress.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// Watching ends when an operation has had an obstacle, and made no progress, for this long.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Watching ends when the node could not be asked for this long.
+const ASK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The node to ask, and the format of the output.
+#[derive(clap::Args)]
+pub struct Remote {
+    /// Data directory of a running node
+    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
+    pub data_dir: PathBuf,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl Remote {
+    /// Runs an operation at the node. An argument that only the node can reject, such as a name, counts as a refusal.
+    pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
+        client::call::<O>(&self.data_dir, request).map_err(|error| match error {
+            Error::Usage(cause) => Error::Failed(cause),
+            other => other,
+        })
+    }
+
+    /// Prints a line for people. With `--json` it goes to standard error, which leaves the output to the result.
+    pub fn say(&self, out: Out<'_>, line: &str) -> Result<()> {
+        let out = if self.json { &mut std::io::stderr() } else { out };
+        print_line(out, format_args!("{line}"))
+    }
+
+    /// Prints the result: `value` with `--json`, otherwise `text`.
+    pub fn print(&self, out: Out<'_>, value: &impl Serialize, text: &str) -> Result<()> {
+        if !self.json {
+            return print_line(out, format_args!("{}", text.trim_end()));
+        }
+        let json = serde_json::to_string_pretty(value)
+            .map_err(|error| Error::failed(format!("cannot encode the result: {error}")))?;
+        print_line(out, format_args!("{json}"))
+    }
+
+    /// Polls an operation and shows its progress, until it no longer runs or is stuck. Returns the last response.
+    pub fn watch<R: AsRef<Progress>>(&self, out: Out<'_>, poll: impl Fn() -> Result<R>) -> Result<R> {
+        let (mut answered, mut advanced, mut left, mut shown) = (now(), now(), None, None);
+        loop {
+            match poll() {
+                Ok(response) => {
+                    let progress = response.as_ref();
+                    answered = now();
+                    if left.replace(progress.left) != Some(progress.left) || progress.obstacle.is_empty() {
+                        advanced = now();
+                    }
+                    if progress.state() != ProgressState::Running || advanced.elapsed() > STUCK_TIMEOUT {
+                        return Ok(response);
+                    }
+                    if progress.left.blobs > 0 && shown.is_none_or(|at| now() - at >= LINE_INTERVAL) {
+                        self.say(out, &progress_line(progress))?;
+                        shown = Some(now());
+                    }
+                }
+                Err(Error::Refused(_)) if answered.elapsed() < ASK_TIMEOUT => {}
+                Err(Error::Refused(cause)) => {
+                    return Err(Error::refused(format!("{cause}; the operation goes on in the cluster")));
+                }
+                Err(error) => return Err(error),
+            }
+            park_timeout(POLL_INTERVAL);
+        }
+    }
+
+    /// Prints the result of a watched operation, which `what` names. Fails unless the operation is done.
+    pub fn conclude(
+        &self,
+        out: Out<'_>,
+        value: &impl Serialize,
+        progress: &Progress,
+        what: &str,
+        done: &str,
+    ) -> Result<()> {
+        if self.json || progress.state() == ProgressState::Done {
+            self.print(out, value, done)?;
+        }
+        let left =
+            if progress.left.blobs > 0 { format!(" with {} left", progress.left) } else { String::new() };
+        match progress.state() {
+            ProgressState::Done => Ok(()),
+            ProgressState::Cancelled => Err(Error::failed(format!("{what} was cancelled meanwhile{left}"))),
+            ProgressState::Running => Err(Error::failed(format!(
+                "{what} is stuck{left}, and goes on when it can: {}",
+                progress.obstacle
+            ))),
+        }
+    }
+
+    /// Asks the operator, unless `yes` is set. If the answer is no, prints `report` as the JSON result and fails.
+    pub fn confirm(&self, out: Out<'_>, report: &impl Serialize, question: &str, yes: bool) -> Result<()> {
+        let answer = if yes { Ok(()) } else { ask(question) };
+        if answer.is_err() && self.json {
+            self.print(out, report, "")?;
+        }
+        answer
+    }
+}
+
+fn ask(question: &str) -> Result<()> {
+    let (input, mut answer) = (std::io::stdin(), String::new());
+    if !input.is_terminal() {
+        return Err(Error::failed(format!(
+            "{question} Nothing was changed: to agree without a terminal, give --yes"
+        )));
+    }
+    let asked = write!(std::io::stderr(), "{question} [y/N] ").and_then(|()| input.read_line(&mut answer));
+    asked.map_err(|error| Error::failed(format!("cannot read the answer: {error}")))?;
+    match &answer.trim().to_lowercase()[..] {
+        "y" | "yes" => Ok(()),
+        _ => Err(Error::failed("nothing was changed")),
+    }
+}
+
+fn progress_line(progress: &Progress) -> String {
+    let eta = progress.eta_seconds.map(|eta| format!(", about {}", duration(Duration::from_secs(eta))));
+    let mut line = format!(
+        "{} left, {}/s{}",
+        progress.left,
+        bytes(progress.bytes_per_second as u64),
+        eta.unwrap_or_default()
+    );
+    if !progress.obstacle.is_empty() {
+        line = format!("{line}; waiting: {}", progress.obstacle);
+    }
+    line
+}

@@ -1,0 +1,140 @@
+//! `hamster drain`, `undrain` and `remove`: take a node or a drive out of the cluster, or back in.
+
+use serde::Serialize;
+
+use super::Out;
+use super::remote::Remote;
+use crate::admin::api::{self, ChangeReport, ChangeRequest, Operation, Progress, ProgressState};
+use crate::admin::client;
+use crate::error::{Error, Result};
+
+/// The flags of `undrain`, which the other two verbs share.
+#[derive(clap::Args)]
+pub struct TargetFlags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Name, number or id of the node
+    #[arg(long, value_name = "NODE")]
+    node: String,
+    /// Number or path of one of its drives, as `hamster status` shows them [default: the whole node]
+    #[arg(long, value_name = "DRIVE")]
+    drive: Option<String>,
+}
+
+/// The flags of `drain`.
+#[derive(clap::Args)]
+pub struct DrainFlags {
+    #[command(flatten)]
+    target: TargetFlags,
+    /// Do not ask, even if the profile is lowered or space is short
+    #[arg(long)]
+    yes: bool,
+    /// Return at once, without showing the progress
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// The flags of `remove`.
+#[derive(clap::Args)]
+pub struct RemoveFlags {
+    #[command(flatten)]
+    target: TargetFlags,
+    /// Remove it although it holds shards
+    #[arg(long)]
+    force: bool,
+    /// Do not ask, even if objects are lost or the profile is lowered
+    #[arg(long)]
+    yes: bool,
+}
+
+/// The JSON result of a verb that has waited.
+#[derive(Serialize)]
+struct Watched<'a> {
+    #[serde(flatten)]
+    report: &'a ChangeReport,
+    progress: &'a Progress,
+}
+
+/// Starts a drain, and waits until the node or drive holds no shards.
+pub fn drain(DrainFlags { target, yes, no_wait }: DrainFlags, out: Out<'_>) -> Result<()> {
+    let (report, remote) = (target.change::<api::Drain>(out, false, yes)?, &target.remote);
+    let (name, flags) = (&report.name, target.to_flags());
+    if no_wait {
+        return remote.print(
+            out,
+            &report,
+            &format!("{name} is draining: `hamster status` shows the progress"),
+        );
+    }
+    remote.say(out, &format!("draining {name}; Ctrl-C stops only the watching"))?;
+    let progress = &remote.watch(out, || remote.call::<api::GetDrainProgress>(&report.target))?;
+    let done = format!("{name} is drained: remove it with `hamster remove {flags}`");
+    remote.conclude(
+        out,
+        &Watched { report: &report, progress },
+        progress,
+        &format!("the drain of {name}"),
+        &done,
+    )
+}
+
+/// Undoes a drain, or a removal that is not complete.
+pub fn undrain(target: &TargetFlags, out: Out<'_>) -> Result<()> {
+    let report = target.change::<api::Undrain>(out, false, true)?;
+    target.remote.print(out, &report, &format!("{} is undrained", report.name))
+}
+
+/// Removes a node or drive, and waits until that is complete.
+pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> Result<()> {
+    let (report, remote) = (target.change::<api::Remove>(out, force, yes)?, &target.remote);
+    let poll = || match remote.call::<api::GetRemovalProgress>(&report.target) {
+        // The process of a node exits when the node is removed.
+        Err(_) if report.is_local && client::is_stopped(&remote.data_dir) => {
+            Ok(Progress { state: ProgressState::Done.into(), ..Progress::default() })
+        }
+        Err(error) if report.is_local => Err(Error::refused(error.to_string())),
+        polled => polled,
+    };
+    let (name, progress) = (&report.name, &remote.watch(out, poll)?);
+    let next = match report.target.drive {
+        Some(_) => "take it out of the node's --drive flags",
+        None => "its process exits, and its data directory cannot be used again",
+    };
+    let (what, done) = (format!("the removal of {name}"), format!("{name} was removed: {next}"));
+    remote.conclude(out, &Watched { report: &report, progress }, progress, &what, &done)
+}
+
+impl TargetFlags {
+    /// Makes a change. Prints its consequences, and first asks the operator if the node wants that.
+    fn change<O>(&self, out: Out<'_>, force: bool, yes: bool) -> Result<ChangeReport>
+    where
+        O: Operation<Request = ChangeRequest, Response = ChangeReport>,
+    {
+        let request = ChangeRequest {
+            node: self.node.clone(),
+            drive: self.drive.clone(),
+            force,
+            ..ChangeRequest::default()
+        };
+        let report = self.remote.call::<O>(&request)?;
+        report.facts.iter().try_for_each(|fact| self.remote.say(out, fact))?;
+        if report.applied {
+            return Ok(report);
+        }
+        self.remote.confirm(out, &report, &report.question, yes)?;
+        self.remote.call::<O>(&ChangeRequest {
+            confirmed: true,
+            accepted_loss: report.lost.blobs,
+            accepted_profile: Some(report.profile),
+            ..request
+        })
+    }
+
+    fn to_flags(&self) -> String {
+        format!(
+            "--node {}{}",
+            self.node,
+            self.drive.as_ref().map(|it| format!(" --drive {it}")).unwrap_or_default()
+        )
+    }
+}

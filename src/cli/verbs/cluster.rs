@@ -1,0 +1,166 @@
+//! The verbs that observe and operate a running cluster.
+
+use clap::Args;
+
+use crate::cli::remote::Remote;
+use crate::cli::{Verb, can_stop, damaged, flags, jobs, metrics, profile, status, topology, tune};
+
+/// The verbs of the groups `observe` and `operate`.
+pub const VERBS: [Verb; 12] = [
+    Verb {
+        name: "status",
+        group: "observe",
+        summary: "Show the health of the cluster and the load of this node",
+        description: "\
+Prints the verdict (OK, WARN or ERROR) with its reasons and next steps, the failures that the stored
+data tolerates now, the space, the members and their drives, the running jobs, and this node's cores.
+It also works without a quorum. Rates and latencies cover the last 5 to 10 seconds.
+
+  tolerates  further failures of one kind that leave every object readable; those of nodes, hosts
+             and zones also leave a quorum
+  seen by    how many of the other responding nodes can reach the member
+  contact    when this node last had a connection to the member
+  used       size of the shards that belong there
+  lag        committed Raft entries that the member has not applied yet
+  busy       share of time in which the cores ran tasks
+  queued     operations that wait; --json lists them by queue
+  live       stored bytes that are still needed
+  dead       bytes of deleted small objects that compaction has not reclaimed yet",
+        examples: &["hamster status --data-dir /var/lib/hamster", "hamster status --json"],
+        flags: Remote::augment_args,
+        run: |matches, out| status::run(&flags(matches)?, out),
+    },
+    Verb {
+        name: "metrics",
+        group: "observe",
+        summary: "Print a running node's Prometheus metrics",
+        description: "Prints the same text as /metrics on the admin port.",
+        examples: &["hamster metrics --data-dir /var/lib/hamster"],
+        flags: metrics::Flags::augment_args,
+        run: |matches, out| metrics::run(&flags(matches)?, out),
+    },
+    Verb {
+        name: "jobs",
+        group: "observe",
+        summary: "Show the progress and the errors of the background jobs",
+        description: "\
+Sums each job over the nodes that respond. `done` counts blobs since each node started, and shards
+for the scrub. The planner chooses the work of repair, drain, spread, optimize and rebalance.",
+        examples: &["hamster jobs --data-dir /var/lib/hamster"],
+        flags: Remote::augment_args,
+        run: |matches, out| jobs::list(&flags(matches)?, out),
+    },
+    Verb {
+        name: "damaged",
+        group: "observe",
+        summary: "List the objects that cannot be read",
+        description: "\
+Prints the state, bucket, key and version of each object, or the id of an open upload. An unavailable
+object can be read again when its nodes and drives return. A lost object has too few intact shards.",
+        examples: &["hamster damaged --data-dir /var/lib/hamster", "hamster damaged --limit 100000 --json"],
+        flags: damaged::Flags::augment_args,
+        run: |matches, out| damaged::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "can-stop",
+        group: "operate",
+        summary: "Check whether a node can be stopped safely",
+        description: "\
+Says YES if the other nodes are ready, keep a quorum, and can read every object and store new ones
+without the node. Any member gives the exact answer.
+
+Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.",
+        examples: &["hamster can-stop --data-dir /var/lib/hamster --node node-2"],
+        flags: can_stop::Flags::augment_args,
+        run: |matches, out| can_stop::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "drain",
+        group: "operate",
+        summary: "Move all shards off a node or a drive",
+        description: "\
+States what will move, and asks first if that lowers the profile or space is short. The shards of a
+node or drive that is down are rebuilt from the others. The command waits until none are left, or
+fails if the drain is stuck. Ctrl-C stops only the waiting; `hamster undrain` undoes the drain.",
+        examples: &[
+            "hamster drain --node node-3",
+            "hamster drain --node node-3 --drive /mnt/disk2 --no-wait",
+        ],
+        flags: topology::DrainFlags::augment_args,
+        run: |matches, out| topology::drain(flags(matches)?, out),
+    },
+    Verb {
+        name: "undrain",
+        group: "operate",
+        summary: "Let a drained node or drive hold shards again",
+        description: "\
+Rebalancing moves shards back to it. This also cancels a node's removal that is not complete yet.",
+        examples: &["hamster undrain --node node-3", "hamster undrain --node node-3 --drive 2"],
+        flags: topology::TargetFlags::augment_args,
+        run: |matches, out| topology::undrain(&flags(matches)?, out),
+    },
+    Verb {
+        name: "remove",
+        group: "operate",
+        summary: "Take a drained node or drive out of the cluster for good",
+        description: "\
+Refuses while it holds shards, or if the remaining voters would have no quorum. With --force it gives
+up the shards, after stating which objects that loses. A removal cannot be undone: the node's process
+exits, and the machine can return only with a new data directory.",
+        examples: &["hamster remove --node node-3", "hamster remove --node node-3 --drive 2 --force"],
+        flags: topology::RemoveFlags::augment_args,
+        run: |matches, out| topology::remove(flags(matches)?, out),
+    },
+    Verb {
+        name: "optimize",
+        group: "operate",
+        summary: "Re-encode all objects to the cluster's current profile",
+        description: "\
+After the cluster has grown, repair re-encodes objects only where that adds parity. This command
+re-encodes the others, which usually saves space. It runs at the repair rate, and waits until it is
+done. Ctrl-C stops only the waiting.",
+        examples: &["hamster optimize --data-dir /var/lib/hamster", "hamster optimize --cancel"],
+        flags: jobs::Flags::augment_args,
+        run: |matches, out| jobs::optimize(&flags(matches)?, out),
+    },
+    Verb {
+        name: "scrub",
+        group: "operate",
+        summary: "Read and verify every shard now",
+        description: "\
+Each node begins a new pass at the scrub rate, and repair rebuilds what is damaged. Without this
+command, a pass takes the scrub interval. Ctrl-C stops only the waiting.
+
+Exit code: 0 all shards are intact, 1 some are damaged or were not read.",
+        examples: &["hamster scrub --data-dir /var/lib/hamster", "hamster scrub --cancel"],
+        flags: jobs::Flags::augment_args,
+        run: |matches, out| jobs::scrub(&flags(matches)?, out),
+    },
+    Verb {
+        name: "profile",
+        group: "operate",
+        summary: "Show or pin the erasure-coding profile",
+        description: "\
+An object is stored as K data and M parity shards, and survives the loss of any M. By default the
+profile follows the number of nodes or, on a single node, of drives. Existing objects are re-encoded
+at once if the new profile has more parity, and otherwise by `hamster optimize`.",
+        examples: &["hamster profile", "hamster profile 8+3", "hamster profile auto --yes"],
+        flags: profile::Flags::augment_args,
+        run: |matches, out| profile::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "tune",
+        group: "operate",
+        summary: "Show or change the cluster's settings and a node's labels",
+        description: "\
+A change applies to the whole cluster, and survives restarts. The value `default` resets a setting.
+After a change of labels, shards move to restore their spread over zones and hosts.",
+        examples: &[
+            "hamster tune --data-dir /var/lib/hamster --repair-rate 200MiB",
+            "hamster tune --out-delay 1h --scrub-interval default",
+            "hamster tune --node node-3 --zone rack-2 --capacity 10TiB",
+        ],
+        flags: tune::Flags::augment_args,
+        run: |matches, out| tune::run(flags(matches)?, out),
+    },
+];

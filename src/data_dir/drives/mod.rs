@@ -1,0 +1,454 @@
+//! Matches the directories of `--drive` with the drives that this node has had, at each start.
+//!
+//! The file `drives` in the data directory lists the drives, and the file `drive` on each one identifies it. So a drive is
+//! recognised at any path, and is remembered when its flag is left out. A directory is written only if it holds a drive of this
+//! node, or if it is empty and has never held one: an empty directory where a drive was may be a bare mount point.
+//!
+//! |     | found                                                 | meaning                          | action                                             |
+//! |-----|-------------------------------------------------------|----------------------------------|----------------------------------------------------|
+//! | V1  | no `--drive`, and no drive on record                  | the default                      | the data directory is the drive                    |
+//! | V2  | an empty or absent directory at a new path            | a new drive                      | add it; retire the data directory's default drive  |
+//! | V3  | a drive on record, at any path                        | mounted as before, or elsewhere  | use it                                             |
+//! | V4  | an empty or absent directory where a drive was        | unmounted, wiped or replaced     | the drive is missing; nothing is written           |
+//! | V5  | as V4, with `--replaces-drive`                        | a new disk                       | add it; retire the old drive                       |
+//! | V6  | other files, a corrupt `drive`, another node's drive  | swapped or overwritten           | skip it; a drive that was there is missing         |
+//! | V7  | a drive that was removed                              | its flag was left in             | skip it                                            |
+//! | V8  | a drive of this node that is newer than `drives`      | a crash while it was added       | add it                                             |
+//! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it                                            |
+//! | V10 | no usable directory, and no drive on record           | wrong flags                      | refuse                                             |
+//! | V11 | a drive with a higher probe count                     | a restored data directory        | refuse                                             |
+
+mod probe;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+pub use probe::MARKER_FILE;
+use probe::{Found, Marker, Opened};
+
+use super::files::{self, Secrecy};
+use super::record::{self, RecordType};
+use super::{DRIVES_FILE, DataDir};
+use crate::error::{Error, Result};
+
+const DRIVES_RECORD: RecordType = RecordType { tag: *b"drvs", version: 1 };
+/// The maximum number of `--drive` flags.
+pub const DRIVES_MAX: usize = 256;
+
+/// The contents of the file `drives`. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct DrivesRecord {
+    #[prost(message, repeated, tag = "1")]
+    drives: Vec<Known>,
+    /// The highest number that a drive has had.
+    #[prost(uint32, tag = "2")]
+    last_number: u32,
+}
+
+/// A drive on record. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct Known {
+    #[prost(uint32, tag = "1")]
+    number: u32,
+    /// Its directory at the last start; empty for the data directory.
+    #[prost(string, tag = "2")]
+    path: String,
+    /// See [`Marker::nonce`].
+    #[prost(fixed64, tag = "3")]
+    nonce: u64,
+    #[prost(uint32, tag = "4")]
+    stores: u32,
+    /// It is the data directory, and no `--drive` has named it.
+    #[prost(bool, tag = "5")]
+    is_default: bool,
+    #[prost(bool, tag = "6")]
+    is_retired: bool,
+}
+
+/// The inputs of [`DataDir::open_drives`].
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    /// This node's id.
+    pub node: &'a [u8],
+    /// The number of cores.
+    pub cores: u16,
+    /// The values of `--drive`.
+    pub paths: &'a [PathBuf],
+    /// The values of `--replaces-drive`.
+    pub replaces: &'a [u16],
+    /// The drives that the metadata shows as removed.
+    pub removed: &'a [u32],
+}
+
+/// A drive of this node at start-up.
+#[derive(Debug)]
+pub struct Drive {
+    /// Its number.
+    pub number: u16,
+    /// Its directory.
+    pub path: PathBuf,
+    /// The number of its stores.
+    pub stores: u16,
+    /// Whether the node has given it up for other drives.
+    pub is_retired: bool,
+    /// The contents of its [`MARKER_FILE`]; `None` for the data directory.
+    pub marker: Option<Vec<u8>>,
+    /// The size of its file system in bytes, or why it is missing.
+    pub size: std::result::Result<u64, String>,
+}
+
+/// The result of [`DataDir::open_drives`].
+#[derive(Debug, Default)]
+pub struct Drives {
+    /// All drives that were not removed, including the missing ones.
+    pub all: Vec<Drive>,
+    /// A sentence for each `--drive` that is not used and is no missing drive either.
+    pub skipped: Vec<String>,
+    /// The locks of the directories: keep them for as long as the node runs.
+    pub locks: Vec<File>,
+    /// A sentence for each file system that several drives share.
+    pub notes: Vec<String>,
+    /// The [`engine::io::probe_count`] from which the data directory goes on.
+    pub probe_count: u64,
+}
+
+/// The state of the matching.
+struct Matcher<'a> {
+    request: Request<'a>,
+    record: DrivesRecord,
+    /// For each drive on record: its open directory, or why it is missing.
+    states: Vec<Option<std::result::Result<Opened, String>>>,
+    skipped: Vec<String>,
+    /// The highest number on record before this start.
+    last_recorded: u32,
+    added: usize,
+}
+
+impl DataDir {
+    /// Finds this node's drives, adds the new ones, and records the result.
+    ///
+    /// # Errors
+    /// The flags contradict each other or leave no drive, the data directory is older than a drive, or the file `drives`
+    /// cannot be read or written.
+    pub fn open_drives(&self, request: Request<'_>) -> Result<Drives> {
+        let file = self.path.join(DRIVES_FILE);
+        let old: DrivesRecord = match file.exists() {
+            true => record::decode(DRIVES_RECORD, &files::read(&file, Secrecy::Secret)?, &file)?,
+            false => DrivesRecord::default(),
+        };
+        let (given, names_data_dir) = self.given_paths(request.paths)?;
+        let states = old.drives.iter().map(|_| None).collect();
+        let mut matcher = Matcher {
+            request,
+            record: old.clone(),
+            states,
+            skipped: Vec::new(),
+            last_recorded: old.last_number,
+            added: 0,
+        };
+        matcher.match_directories(&given);
+        let probe_count = matcher.check_age(&self.path)?;
+        matcher.match_data_dir(names_data_dir, given.is_empty());
+        matcher.retire_replaced()?;
+        let is_wanted = |known: &Known| given.contains(&known.path) || known.path.is_empty();
+        let (record, drives) = matcher.finish(&self.path, is_wanted)?;
+        if record != old {
+            files::replace_secret(&file, &record::encode(DRIVES_RECORD, &record))?;
+        }
+        Ok(Drives { probe_count: self.count_start(&drives, probe_count), ..drives })
+    }
+
+    /// Raises the probe count on all drives, so that even the shortest run outdates a copy of the data directory. Returns
+    /// the count of the data directory.
+    fn count_start(&self, drives: &Drives, before: u64) -> u64 {
+        let others = drives.all.iter().filter(|drive| drive.marker.is_some() && drive.size.is_ok());
+        let (paths, count): (Vec<_>, _) = (others.map(|drive| drive.path.clone()).collect(), before + 2);
+        if paths.is_empty() {
+            return before;
+        }
+        if let Err(error) = probe::write_probe_count(&self.path, count) {
+            tracing::warn!("{error}");
+            return before;
+        }
+        let results = probe::for_each(paths, move |path| probe::write_probe_count(path, count));
+        results.into_iter().filter_map(|result| result.err()).for_each(|error| tracing::warn!("{error}"));
+        count
+    }
+
+    /// Returns the absolute paths of the drives other than the data directory, and whether that is among them.
+    fn given_paths(&self, paths: &[PathBuf]) -> Result<(Vec<String>, bool)> {
+        if paths.len() > DRIVES_MAX {
+            return Err(Error::usage(format!("a node can have at most {DRIVES_MAX} drives")));
+        }
+        let normal =
+            |path: &Path| std::path::absolute(path).map(|path| path.components().collect::<PathBuf>());
+        let (mut given, mut names_data_dir) = (Vec::new(), false);
+        for path in paths {
+            let path = normal(path).map_err(|error| files::cannot("find", path, &error))?;
+            let text = path
+                .to_str()
+                .ok_or_else(|| Error::usage(format!("--drive {} is not UTF-8", path.display())))?;
+            if normal(&self.path).is_ok_and(|own| own == path) {
+                names_data_dir = true;
+            } else if given
+                .iter()
+                .any(|other: &String| path.starts_with(other) || Path::new(other).starts_with(&path))
+            {
+                return Err(Error::usage(format!(
+                    "--drive {text} is, contains or lies in another --drive: give separate directories"
+                )));
+            } else {
+                given.push(text.to_owned());
+            }
+        }
+        Ok((given, names_data_dir))
+    }
+}
+
+impl Matcher<'_> {
+    fn is_removed(&self, at: usize) -> bool {
+        self.request.removed.contains(&self.record.drives[at].number)
+    }
+
+    fn is_replaced(&self, at: usize) -> bool {
+        self.request.replaces.iter().any(|number| u32::from(*number) == self.record.drives[at].number)
+    }
+
+    fn positions(&self) -> std::ops::Range<usize> {
+        0..self.record.drives.len()
+    }
+
+    fn match_directories(&mut self, given: &[String]) {
+        let remembered =
+            self.positions().filter(|at| !self.is_removed(*at)).map(|at| self.record.drives[at].path.clone());
+        // The remembered paths come first, so that a drive wins over its copy.
+        let mut paths: Vec<String> = Vec::new();
+        for path in remembered.chain(given.iter().cloned()).filter(|path| !path.is_empty()) {
+            paths.extend((!paths.contains(&path)).then_some(path));
+        }
+        let node = self.request.node.to_vec();
+        let found = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
+            probe::examine(path, &node)
+        });
+        let (before, mut others) = (self.record.drives.clone(), Vec::new());
+        for (path, found) in paths.into_iter().zip(found) {
+            match found.unwrap_or_else(Found::Unusable) {
+                Found::Own(marker, opened) => {
+                    others.extend(self.recognise(&path, &marker, opened).map(|cause| (path, Some(cause))))
+                }
+                Found::Unusable(cause) => others.push((path, Some(cause))),
+                Found::Empty => others.push((path, None)),
+            }
+        }
+        for (path, cause) in others {
+            // The drive that belongs here: the last one that was, or one that has traded places with it.
+            let is_absent = |at: &usize| self.states[*at].is_none();
+            let was_here =
+                self.positions().rev().find(|at| before.get(*at).is_some_and(|known| known.path == path));
+            let is_displaced = |at: &usize| {
+                self.record.drives.iter().filter(|it| it.path == self.record.drives[*at].path).count() > 1
+            };
+            let expected = was_here.and_then(|at| {
+                Some(at).filter(is_absent).or(self.positions().filter(is_absent).find(is_displaced))
+            });
+            let is_free = expected.is_none_or(|at| self.is_replaced(at));
+            let cause = match cause {
+                None if !given.contains(&path) => "its directory is empty or absent".to_owned(),
+                None if is_free => match self.format(&path) {
+                    Ok(()) => continue,
+                    Err(cause) => cause,
+                },
+                None => format!(
+                    "its directory is empty or absent: mount the drive, or if this is a new disk, restart with --replaces-drive {}",
+                    expected.map_or(0, |at| self.record.drives[at].number)
+                ),
+                Some(cause) => cause,
+            };
+            match expected.filter(|at| !self.is_removed(*at)) {
+                Some(at) => (self.record.drives[at].path, self.states[at]) = (path, Some(Err(cause))),
+                None if given.contains(&path) => {
+                    self.skipped.push(format!("--drive {path} is not used: {cause}"))
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards that its
+    /// metadata does not name. Returns the probe count from which the node goes on.
+    fn check_age(&self, data_dir: &Path) -> Result<u64> {
+        let counts =
+            self.record.drives.iter().zip(&self.states).filter_map(|(known, state)| {
+                Some((state.as_ref()?.as_ref().ok()?.probe_count?, &known.path))
+            });
+        match (probe::read_probe_count(data_dir), counts.max()) {
+            // A crash may have lost the last count, after a restart had read it.
+            (Some(own), Some((count, path))) if count.saturating_sub(own) > 1 => {
+                Err(Error::refused(format!(
+                    "{} is an older copy of the data directory that used the drive {path}, and would delete the newer \
+                 objects: start with the current data directory, or give up those objects by deleting the file `{}` on \
+                 every drive",
+                    data_dir.display(),
+                    engine::io::PROBE_FILE
+                )))
+            }
+            (Some(own), _) => Ok(own),
+            // Counts rise more slowly than seconds, so this also exceeds those of the drives that are missing.
+            (None, newest) => Ok((engine::io::unix_ms() / 1000).max(newest.map_or(0, |(count, _)| count))),
+        }
+    }
+
+    /// Uses a drive of this node, or returns why not.
+    fn recognise(&mut self, path: &str, marker: &Marker, opened: Opened) -> Option<String> {
+        let is_it = |known: &Known| (known.number, known.nonce) == (marker.number, marker.nonce);
+        let is_taken = self.record.drives.iter().any(|known| known.number == marker.number);
+        match self.record.drives.iter().position(is_it).filter(|at| !self.is_removed(*at)) {
+            Some(at) if self.states[at].is_some() => {
+                return Some(format!("it holds a copy of drive {}", marker.number));
+            }
+            Some(at) => (self.record.drives[at].path, self.states[at]) = (path.to_owned(), Some(Ok(opened))),
+            None if marker.number > self.last_recorded && !is_taken => {
+                self.add(path, marker.clone(), Some(Ok(opened)))
+            }
+            None => {
+                return Some(format!(
+                    "it holds drive {}, which was removed; leave out its flag",
+                    marker.number
+                ));
+            }
+        }
+        None
+    }
+
+    fn format(&mut self, path: &str) -> std::result::Result<(), String> {
+        if self.record.last_number >= u16::MAX.into() {
+            return Err("this node has used all of its drive numbers".to_owned());
+        }
+        let marker = Marker {
+            node: self.request.node.to_vec(),
+            number: self.record.last_number + 1,
+            nonce: engine::io::random_u64(),
+        };
+        let written = marker.clone();
+        let opened =
+            probe::for_each(vec![path.into()], move |path| probe::format(path, &written)).remove(0)?;
+        self.add(path, marker, Some(Ok(opened)));
+        Ok(())
+    }
+
+    fn add(
+        &mut self,
+        path: &str,
+        Marker { number, nonce, .. }: Marker,
+        state: Option<std::result::Result<Opened, String>>,
+    ) {
+        self.record.last_number = self.record.last_number.max(number);
+        self.record.drives.push(Known { number, path: path.to_owned(), nonce, ..Known::default() });
+        self.states.push(state);
+        self.added += 1;
+    }
+
+    fn match_data_dir(&mut self, is_named: bool, has_no_other_flag: bool) {
+        let last = self.record.drives.iter().rposition(|known| known.path.is_empty());
+        let has_others = self.states.iter().any(|state| matches!(state, Some(Ok(_))));
+        if let Some(known) = last.filter(|at| !self.is_removed(*at)).map(|at| &mut self.record.drives[at]) {
+            known.is_default &= !is_named;
+            known.is_retired = match known.is_default {
+                true => has_others || known.is_retired && !has_no_other_flag,
+                false => known.is_retired && !is_named,
+            };
+        } else if is_named
+            && last.is_some_and(|at| !self.is_replaced(at) && !self.record.drives[at].is_retired)
+        {
+            self.skipped.push(
+                "the data directory is not used as a drive: that drive was removed; leave out its flag"
+                    .to_owned(),
+            );
+        } else if is_named || has_no_other_flag && self.positions().all(|at| self.is_removed(at)) {
+            let number = if last.is_some() { self.record.last_number + 1 } else { 0 };
+            // The stores of an earlier drive are still there.
+            let stores = last.map_or(0, |at| self.record.drives[at].stores);
+            self.add("", Marker { number, ..Marker::default() }, None);
+            self.record
+                .drives
+                .last_mut()
+                .into_iter()
+                .for_each(|known| (known.is_default, known.stores) = (!is_named, stores));
+        }
+    }
+
+    fn retire_replaced(&mut self) -> Result<()> {
+        if let Some(number) =
+            self.request.replaces.iter().find(|number| u32::from(**number) > self.record.last_number)
+        {
+            return Err(Error::usage(format!(
+                "--replaces-drive {number}: this node has no such drive; `hamster status` lists the drives"
+            )));
+        }
+        let is_new = |at: &usize| {
+            self.is_replaced(*at) && !self.is_removed(*at) && !self.record.drives[*at].is_retired
+        };
+        let replaced: Vec<usize> = self.positions().filter(is_new).collect();
+        for (count, at) in replaced.into_iter().enumerate() {
+            let known = &mut self.record.drives[at];
+            known.is_retired = count < self.added;
+            if !known.is_retired {
+                self.skipped.push(format!(
+                    "--replaces-drive {} has no effect: no --drive names a new, empty directory",
+                    known.number
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the new record and the drives. A removed drive stays on record for as long as `is_wanted` holds for it.
+    fn finish(self, data_dir: &Path, is_wanted: impl Fn(&Known) -> bool) -> Result<(DrivesRecord, Drives)> {
+        let Matcher { request, mut record, states, skipped, .. } = self;
+        let is_removed = |known: &Known| request.removed.contains(&known.number);
+        let staying = record.drives.iter().filter(|known| !is_removed(known) && !known.is_retired).count();
+        if record.drives.is_empty() {
+            return Err(Error::refused(format!("this node has no drive: {}", skipped.join("; "))));
+        }
+        let (mut drives, mut devices) = (Drives { skipped, ..Drives::default() }, BTreeMap::new());
+        for (known, state) in record.drives.iter_mut().zip(states).filter(|(known, _)| !is_removed(known)) {
+            let path = if known.path.is_empty() { data_dir.to_owned() } else { PathBuf::from(&known.path) };
+            if known.stores == 0 {
+                // A drive that is newer than a restored record has its stores already.
+                let existing = super::core_dirs(&path)?.last().map(|last| *last as u32 + 1);
+                known.stores = existing.unwrap_or(u32::from(request.cores).div_ceil(staying.max(1) as u32));
+            }
+            let measured = match state {
+                None if known.path.is_empty() => probe::measure(data_dir),
+                None => Err("another drive is at its path".to_owned()),
+                Some(opened) => opened.map(|Opened { lock, size, device, .. }| {
+                    drives.locks.push(lock);
+                    (size, device)
+                }),
+            };
+            if let Some((_, device)) = measured.as_ref().ok().filter(|_| !known.is_retired) {
+                let sharing: &mut Vec<String> = devices.entry(*device).or_default();
+                sharing.push(known.number.to_string());
+            }
+            let marker = Marker { node: request.node.to_vec(), number: known.number, nonce: known.nonce };
+            drives.all.push(Drive {
+                number: known.number as u16,
+                stores: known.stores.clamp(1, super::CORES_MAX.into()) as u16,
+                is_retired: known.is_retired,
+                marker: (!known.path.is_empty()).then(|| marker.to_file()),
+                size: measured.map(|(size, _)| size),
+                path,
+            });
+        }
+        let note = |numbers: Vec<String>| {
+            format!("the drives {} share a file system, and one failure takes them all", numbers.join(", "))
+        };
+        drives.notes = devices.into_values().filter(|numbers| numbers.len() > 1).map(note).collect();
+        record.drives.retain(|known| !is_removed(known) || is_wanted(known));
+        Ok((record, drives))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,171 @@
+//! Finds out what a drive's directory holds, and makes an empty directory a drive. A drive may hang, so each call runs on a
+//! thread of its own, with a deadline.
+
+use std::fs::{File, TryLockError};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use engine::io::PROBE_FILE;
+
+use crate::data_dir::files::{self, Secrecy};
+use crate::data_dir::record::{self, RecordType};
+
+/// The file that identifies a drive.
+pub const MARKER_FILE: &str = "drive";
+const MARKER_RECORD: RecordType = RecordType { tag: *b"driv", version: 1 };
+/// The names that a directory may hold and still count as empty.
+const IGNORED: [&str; 2] = ["lost+found", "drive.new"];
+/// The time within which a drive must respond at start-up. It may have to spin up first.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The contents of [`MARKER_FILE`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Marker {
+    /// The id of the node that owns the drive.
+    #[prost(bytes = "vec", tag = "1")]
+    pub node: Vec<u8>,
+    /// The drive's number on that node.
+    #[prost(uint32, tag = "2")]
+    pub number: u32,
+    /// Random; tells the drive from another that got the same number in a start that crashed.
+    #[prost(fixed64, tag = "3")]
+    pub nonce: u64,
+}
+
+impl Marker {
+    /// The bytes of the file.
+    pub fn to_file(&self) -> Vec<u8> {
+        record::encode(MARKER_RECORD, self)
+    }
+}
+
+/// A drive's directory that this process has locked and can write.
+#[derive(Debug)]
+pub struct Opened {
+    /// The lock, which lasts as long as the descriptor.
+    pub lock: File,
+    /// The size of its file system, bytes.
+    pub size: u64,
+    /// The device of its file system.
+    pub device: u64,
+    /// See [`engine::io::probe_count`].
+    pub probe_count: Option<u64>,
+}
+
+/// What a directory holds.
+#[derive(Debug)]
+pub enum Found {
+    /// Nothing, or it does not exist.
+    Empty,
+    /// A drive of this node.
+    Own(Marker, Opened),
+    /// Anything else, or it cannot be used: the cause, as the end of a sentence.
+    Unusable(String),
+}
+
+/// Runs `work` for each path, concurrently. A path whose work does not end in time gets `Err`.
+pub fn for_each<T: Send + 'static>(
+    paths: Vec<PathBuf>,
+    work: impl Fn(&Path) -> Result<T, String> + Clone + Send + 'static,
+) -> Vec<Result<T, String>> {
+    let start = |path: PathBuf| {
+        let ((sender, result), work) = (mpsc::channel(), work.clone());
+        engine::io::spawn_thread("drive-probe", move || drop(sender.send(work(&path)))).map(|_| result)
+    };
+    let (threads, deadline) = (paths.into_iter().map(start).collect::<Vec<_>>(), engine::io::now() + TIMEOUT);
+    let wait = |thread: std::io::Result<mpsc::Receiver<_>>| {
+        let result = thread.map_err(|error| format!("no thread can be started for it: {error}"))?;
+        result
+            .recv_timeout(deadline - engine::io::now())
+            .map_err(|_| format!("it did not respond within {TIMEOUT:?}"))?
+    };
+    threads.into_iter().map(wait).collect()
+}
+
+/// Examines a directory. It writes only to a drive of this `node`.
+pub fn examine(path: &Path, node: &[u8]) -> Result<Found, String> {
+    let names =
+        match std::fs::read_dir(path).and_then(|names| names.map(|name| Ok(name?.file_name())).collect()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            names => names.map_err(|error| format!("it cannot be listed: {error}"))?,
+        };
+    if !names.iter().any(|name| name == MARKER_FILE) {
+        return match names.iter().find(|name| !IGNORED.iter().any(|ignored| name == ignored)) {
+            Some(name) => Err(format!(
+                "it holds {name:?}, but no file `{MARKER_FILE}`; empty it to use it as a new drive"
+            )),
+            None => Ok(Found::Empty),
+        };
+    }
+    let file = path.join(MARKER_FILE);
+    let bytes = files::read(&file, Secrecy::Public).map_err(|error| error.to_string())?;
+    let marker: Marker = record::decode(MARKER_RECORD, &bytes, &file).map_err(|_| {
+        format!("its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing")
+    })?;
+    if marker.node != node {
+        return Err("it holds a drive of another node".to_owned());
+    }
+    Ok(Found::Own(marker, open(path)?))
+}
+
+/// Locks a directory, and checks that it can be written.
+fn open(path: &Path) -> Result<Opened, String> {
+    let lock = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
+    lock.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => "another process uses it, or it was given twice".to_owned(),
+        TryLockError::Error(error) => format!("it cannot be locked: {error}"),
+    })?;
+    // A full drive is still readable, and gets room again when shards are deleted.
+    let probe =
+        std::fs::OpenOptions::new().write(true).create(true).truncate(false).open(path.join(PROBE_FILE));
+    // A frozen file system blocks a write, but neither the open nor the sync.
+    match probe.and_then(|mut probe| probe.write_all(&[0]).and_then(|()| probe.sync_all())) {
+        Err(error) if error.kind() != ErrorKind::StorageFull => {
+            return Err(format!(
+                "it cannot be written ({error}); to keep its shards, copy it with `cp -a` to another disk"
+            ));
+        }
+        _ => {}
+    }
+    let (size, device) = measure(path)?;
+    Ok(Opened { lock, size, device, probe_count: read_probe_count(path) })
+}
+
+/// Returns a directory's [`engine::io::probe_count`]; `None` if it cannot be read, as after a crash while it was written.
+pub fn read_probe_count(path: &Path) -> Option<u64> {
+    engine::io::probe_count(&std::fs::read(path.join(PROBE_FILE)).ok()?)
+}
+
+/// Returns the size in bytes and the device of a directory's file system.
+pub fn measure(path: &Path) -> Result<(u64, u64), String> {
+    let failed = |error: std::io::Error| format!("its file system cannot be queried: {error}");
+    let stat = rustix::fs::statvfs(path).map_err(|error| failed(error.into()))?;
+    Ok((stat.f_blocks * stat.f_frsize, std::fs::metadata(path).map_err(failed)?.dev()))
+}
+
+/// Makes an empty directory a drive.
+pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
+    let create = || {
+        files::make_private_dir(path)?;
+        files::sync_dir(path.parent().unwrap_or(path))
+    };
+    create().map_err(|error| error.to_string())?;
+    let claim = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
+    if claim.try_lock().is_err() || path.join(MARKER_FILE).exists() {
+        return Err("another process uses it, or it was given twice".to_owned());
+    }
+    files::replace_secret(&path.join(MARKER_FILE), &marker.to_file()).map_err(|error| error.to_string())?;
+    drop(claim);
+    open(path)
+}
+
+/// Overwrites a directory's [`engine::io::probe_count`], durably.
+pub fn write_probe_count(path: &Path, count: u64) -> Result<(), String> {
+    let file =
+        std::fs::OpenOptions::new().write(true).create(true).truncate(false).open(path.join(PROBE_FILE));
+    file.and_then(|mut file| file.write_all(&engine::io::probe_page(count)).and_then(|()| file.sync_all()))
+        .map_err(|error| format!("cannot write the file `{PROBE_FILE}` in {}: {error}", path.display()))
+}

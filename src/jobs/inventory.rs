@@ -1,0 +1,211 @@
+//! Compares the contents of this node's drives with the placement index, by mark and sweep: at each start, and after a failed
+//! write or delete. It reads no shards.
+//!
+//! A shard that the index names and the drive lacks is recorded as damaged; only then does the drive count as verified. A
+//! shard that the drive has and the index does not name is deleted, under the rule of [`super::orphan_gc`].
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::drives::UnconfirmedShard;
+use engine::erasure::Layout;
+use engine::ids::{DataId, Origin};
+use engine::io::{Instant, now};
+use engine::placement::group::BlobCount;
+use engine::placement::{PARTITIONS, Partition};
+use engine::shard::LocalDrive;
+use raft::metadata::IndexCursor;
+use raft::state::index::IndexEntry;
+
+use super::{Context, Job, JobError, Next};
+use crate::limits::{HIDDEN_RETRY_DELAY, INVENTORY_INTERVAL, ORPHAN_GC_INTERVAL};
+use crate::telemetry::metrics::JobProgress;
+
+/// The inventory job.
+pub struct Inventory {
+    context: Context,
+    drives: Vec<DriveState>,
+    /// When the writers of undecided shards were last asked.
+    asked: Instant,
+}
+
+struct DriveState {
+    drive: LocalDrive,
+    /// When its last inventory began, and its count of orphan events then; `None` before the first.
+    last: Option<(Instant, u64)>,
+    withholds_space: bool,
+    /// The shards that no record named, and whose writes may still have been in flight.
+    undecided: BTreeSet<DataId>,
+}
+
+impl DriveState {
+    fn works(&self) -> bool {
+        self.drive.disk().fault().is_none()
+    }
+
+    /// The time until the next inventory; `None` if it needs none.
+    fn due_in(&self) -> Option<Duration> {
+        let Some((at, events)) = self.last else { return Some(Duration::ZERO) };
+        let has_events = events != self.drive.disk().orphan_events();
+        let delay = if has_events {
+            Some(INVENTORY_INTERVAL)
+        } else {
+            self.withholds_space.then_some(HIDDEN_RETRY_DELAY)
+        };
+        delay.map(|delay| delay.saturating_sub(at.elapsed()))
+    }
+}
+
+/// The findings of a pass on one drive.
+#[derive(Default)]
+struct Findings {
+    /// The partitions in which a large shard is missing.
+    hidden: BTreeSet<Partition>,
+    missing: u64,
+}
+
+impl Inventory {
+    /// Creates the job.
+    pub fn new(context: Context) -> Inventory {
+        let state =
+            |drive| DriveState { drive, last: None, withholds_space: false, undecided: BTreeSet::new() };
+        Inventory { drives: context.bytes.drives().map(state).collect(), context, asked: now() }
+    }
+
+    /// Marks the shards that the index names on the `due` drives, and records which are damaged.
+    async fn mark(&self, due: &[usize], progress: &JobProgress) -> Result<Vec<Findings>, JobError> {
+        let Context { metadata, cluster, .. } = &self.context;
+        let mut cursor = IndexCursor::new(cluster.number());
+        let mut findings: Vec<Findings> = due.iter().map(|_| Findings::default()).collect();
+        while let Some(entries) = metadata.next_entries(&mut cursor).await? {
+            for (at, findings) in due.iter().zip(&mut findings) {
+                let suspects = mark_entries(&self.drives[*at].drive, &entries, findings).await?;
+                for is_damaged in self.context.verify_all(&suspects).await {
+                    findings.missing += u64::from(is_damaged?);
+                }
+            }
+            if let Some(last) = entries.last() {
+                progress.set_fraction(Some(f64::from(last.group.partition) / f64::from(PARTITIONS)));
+            }
+        }
+        progress.set_fraction(None);
+        Ok(findings)
+    }
+
+    /// Takes the inventory of the `due` drives. No command can newly reference the shards in `ended`.
+    async fn run(
+        &mut self,
+        due: &[usize],
+        ended: &BTreeSet<DataId>,
+        progress: &JobProgress,
+    ) -> Result<(), JobError> {
+        let began: Vec<_> =
+            due.iter().map(|at| (now(), self.drives[*at].drive.disk().orphan_events())).collect();
+        for state in due.iter().map(|at| &self.drives[*at]) {
+            // Recovery leaves all shards unmarked. New shards are marked, but their writes may have been abandoned since.
+            // A pass that only decides about earlier shards keeps the marks, or under load it would always find new ones.
+            if state.drive.disk().orphan_events() != state.last.map_or(0, |(_, events)| events) {
+                state.drive.unmark().await?;
+            }
+        }
+        let incarnations = self.context.metadata.incarnations().await?;
+        let findings = self.mark(due, progress).await?;
+        due.iter().for_each(|at| self.drives[*at].drive.shared().set_verified());
+        // A core that lags may still hand out a record that names an unmarked shard.
+        self.context.metadata.wait_for_cores().await?;
+        let is_orphan = |(_, id): &(Partition, DataId)| {
+            let is_current = |origin: Origin| incarnations.get(&origin.node) == Some(&origin.incarnation);
+            ended.contains(id) || !Origin::of(id.0).is_some_and(|(origin, _)| is_current(origin))
+        };
+        for ((at, began), findings) in due.iter().zip(began).zip(findings) {
+            let state = &mut self.drives[*at];
+            let (orphans, others): (Vec<_>, Vec<_>) =
+                state.drive.unmarked().await?.into_iter().partition(is_orphan);
+            let (drive, missing, blobs) = (state.drive.id(), findings.missing, orphans.len() as u64);
+            state.drive.delete_orphans(orphans).await?;
+            progress.add(BlobCount { blobs, bytes: 0 });
+            state.withholds_space = state.drive.end_withholding(findings.hidden.iter().copied()).await?;
+            (state.last, state.undecided) = (Some(began), others.into_iter().map(|(_, id)| id).collect());
+            if missing > 0 {
+                tracing::error!(%drive, shards = missing, "a drive lacks shards; repair rebuilds them where it can");
+            }
+            if blobs > 0 {
+                tracing::info!(%drive, blobs, "orphan collection finished");
+            }
+            if state.withholds_space {
+                engine::reach!("space-withheld-for-a-hidden-blob");
+                tracing::warn!(%drive, "a damaged segment hides a blob; free space near it is not reused");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Marks a drive's shards of these entries. Returns those whose presence contradicts their records.
+async fn mark_entries(
+    drive: &LocalDrive,
+    entries: &[IndexEntry],
+    findings: &mut Findings,
+) -> Result<Vec<UnconfirmedShard>, JobError> {
+    let shard_of = |entry: &'_ IndexEntry| {
+        let (index, blob) = (entry.group.drives.iter().position(|it| *it == drive.id())?, entry.blob());
+        // A blob of a few blocks leaves some shards empty.
+        let is_stored =
+            Layout { profile: blob.profile, size: blob.size }.shard_payload(blob.shard_at(index as u8)) > 0;
+        is_stored.then(|| (blob, entry.group.is_small, entry.shard(index)))
+    };
+    let shards: Vec<_> = entries.iter().filter_map(shard_of).collect();
+    let missing = BTreeSet::from_iter(
+        drive.mark(shards.iter().map(|(blob, _, shard)| (blob.partition, shard.stored_as))).await?,
+    );
+    let mut suspects = Vec::new();
+    for (blob, is_small, shard) in shards {
+        let is_missing = missing.contains(&shard.stored_as);
+        findings.hidden.extend((is_missing && !is_small).then_some(blob.partition));
+        let suspect =
+            UnconfirmedShard { drive: drive.id(), partition: blob.partition, data_id: blob.data_id };
+        match (is_missing, shard.is_damaged) {
+            (true, false) => suspects.push(suspect),
+            // Its file may have been put back. Reading it takes long, and the record already errs on the safe side.
+            (false, true) => drop(drive.node_drives().suspects.add(suspect)),
+            _ => {}
+        }
+    }
+    Ok(suspects)
+}
+
+impl Job for Inventory {
+    const NAME: &'static str = "inventory";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let working: Vec<usize> = (0..self.drives.len()).filter(|at| self.drives[*at].works()).collect();
+        let undecided = || working.iter().flat_map(|at| self.drives[*at].undecided.iter().copied());
+        let mut ended = BTreeSet::new();
+        if undecided().next().is_some() && self.asked.elapsed() >= ORPHAN_GC_INTERVAL {
+            ended = self.context.ended_writes(undecided()).await?;
+            self.asked = now();
+            // A write of this node that is still in flight deletes its shard itself, or reports that it could not.
+            let own = self.context.cluster.number();
+            let is_kept = |id: &DataId| {
+                ended.contains(id) || Origin::of(id.0).is_none_or(|(origin, _)| origin.node != own)
+            };
+            self.drives.iter_mut().for_each(|state| state.undecided.retain(is_kept));
+        }
+        let is_due = |state: &DriveState| {
+            state.due_in() == Some(Duration::ZERO) || !state.undecided.is_disjoint(&ended)
+        };
+        let due: Vec<usize> = working.iter().copied().filter(|at| is_due(&self.drives[*at])).collect();
+        if due.is_empty() {
+            let has_work = |state: &DriveState| !state.undecided.is_empty() || state.due_in().is_some();
+            return Ok(if working.iter().any(|at| has_work(&self.drives[*at])) {
+                Next::Wait
+            } else {
+                Next::Idle
+            });
+        }
+        let _busy = progress.busy();
+        tracing::info!(drives = due.len(), "inventory started");
+        self.run(&due, &ended, progress).await.map(|()| Next::Continue)
+    }
+}

@@ -1,0 +1,225 @@
+//! The repair job: carries out the planner's steps ([`engine::placement::plan`]), for repair, drain, spreading, `optimize`
+//! and rebalancing.
+//!
+//! There is no coordinator. Each core plans the groups of its share of the partitions, and takes the steps whose new shards
+//! go to its node, most urgent first. The placement index is the queue: a blob leaves its group when its step is committed.
+//! A record changes by compare-and-swap, so two nodes that disagree only waste work.
+
+mod step;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::blob::RateLimiter;
+use engine::crypto::KeyRing;
+use engine::io::{ALIGNMENT, Instant, Semaphore, now, spawn};
+use engine::limits::SMALL_BLOB_BYTES;
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::home_core;
+use engine::placement::plan::{Step, Topology};
+use raft::state::index::ReferencedBlob;
+use raft::state::record::Bytes16;
+
+use super::{Context, Job, JobError, Next, backoff, object_of};
+use crate::limits::{JOB_POLL_INTERVAL, REPAIR_BACKOFF_MAX, REPAIR_CONCURRENCY};
+use crate::telemetry::metrics::JobProgress;
+
+/// After this long, the job plans again before it starts another group, because more urgent work may have come up.
+const PLAN_LIFETIME: Duration = Duration::from_secs(5);
+/// A blob counts towards [`REPAIR_CONCURRENCY`] once per this many bytes, and for at most a quarter of it.
+const BYTES_PER_PERMIT: u64 = 512 << 10;
+
+/// The repair job of one core.
+pub struct Repair {
+    shared: Rc<Shared>,
+    permits: Semaphore,
+    /// The topology of `settled` and of the back-off.
+    topology: Option<Topology>,
+    /// The groups in which this node has nothing to do.
+    settled: BTreeSet<Group>,
+    /// The version of the census in which all groups were settled.
+    idle_at: Option<u64>,
+    /// Whether the log says that the job has started.
+    is_announced: bool,
+}
+
+/// The state that the job shares with its tasks.
+struct Shared {
+    context: Context,
+    /// The master keys of this node.
+    keys: Arc<KeyRing>,
+    /// Limits the bytes that the node writes.
+    limiter: Arc<RateLimiter>,
+    /// The blobs that are being worked on.
+    in_flight: RefCell<BTreeSet<Bytes16>>,
+    /// The groups in which a blob has failed: in how many rounds, and when to try again.
+    failed: RefCell<BTreeMap<Group, (u32, Instant)>>,
+    /// The blobs that were completed since the job was last idle.
+    done: RefCell<BlobCount>,
+}
+
+impl Repair {
+    /// Creates the job.
+    pub fn new(context: Context, keys: Arc<KeyRing>, limiter: Arc<RateLimiter>) -> Repair {
+        let (in_flight, failed, done) = Default::default();
+        Repair {
+            shared: Rc::new(Shared { context, keys, limiter, in_flight, failed, done }),
+            permits: Semaphore::new(REPAIR_CONCURRENCY),
+            topology: None,
+            settled: BTreeSet::new(),
+            idle_at: None,
+            is_announced: false,
+        }
+    }
+
+    /// Returns this core's steps, most urgent first.
+    async fn plan(&mut self, topology: &Topology) -> Vec<(Group, Step)> {
+        let Context { metadata, bytes, cluster, .. } = &self.shared.context;
+        let (mut steps, mut groups) = (Vec::new(), 0);
+        let plan = |group: Group, _| {
+            groups += 1;
+            if !self.settled.contains(&group) {
+                match topology.plan(&group).filter(|step| step.node() == cluster.number()) {
+                    Some(step) => steps.push((group, step)),
+                    None => drop(self.settled.insert(group)),
+                }
+            }
+        };
+        metadata
+            .census()
+            .for_each(|partition| home_core(partition, bytes.cores()) == bytes.core(), plan)
+            .await;
+        // Groups that no longer exist must not pile up. `steps` is still ordered by group.
+        if self.settled.len() > 2 * groups {
+            self.settled.clear();
+        }
+        self.shared
+            .failed
+            .borrow_mut()
+            .retain(|group, _| steps.binary_search_by(|(it, _)| it.cmp(group)).is_ok());
+        // A blob with too few intact shards can rarely be repaired, and must not hold up the endangered ones.
+        steps.sort_by_key(|(_, step)| (step.reason, step.margin < 0, step.priority()));
+        engine::reach!(
+            "most-endangered-repaired-first",
+            steps.windows(2).any(|two| two[0].1.margin < two[1].1.margin)
+        );
+        steps
+    }
+
+    /// Starts a task for each blob of a group, for as long as the topology stays the same. Returns whether it started any.
+    async fn start_group(&self, topology: &Topology, group: Group, step: Step) -> Result<bool, JobError> {
+        let Shared { context: Context { metadata, cluster, .. }, limiter, in_flight, .. } = &*self.shared;
+        let (planned, mut start, mut started, mut checked) = (Rc::new((group, step)), None, false, now());
+        loop {
+            let (blobs, next) = metadata.blobs_of(&planned.0, start).await?;
+            for (_, (row, blob)) in
+                blobs.into_iter().filter(|(entry, _)| !in_flight.borrow().contains(&entry.data_id))
+            {
+                let weight = usize::try_from(blob.size.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
+                let permit = self.permits.acquire(weight.min(REPAIR_CONCURRENCY.div_ceil(4))).await;
+                if blob.size <= SMALL_BLOB_BYTES as u64 {
+                    limiter.acquire((blob.size as usize).max(ALIGNMENT)).await;
+                }
+                if checked.elapsed() > JOB_POLL_INTERVAL / 4 {
+                    checked = now();
+                    if cluster.topology() != *topology {
+                        return Ok(true);
+                    }
+                }
+                in_flight.borrow_mut().insert(blob.data_id);
+                let (shared, planned) = (self.shared.clone(), planned.clone());
+                spawn(async move {
+                    shared.run(&planned.0, &planned.1, (row, blob)).await;
+                    drop(permit);
+                });
+                started = true;
+            }
+            let Some(next) = next else { return Ok(started) };
+            start = Some(next);
+        }
+    }
+
+    /// Logs the beginning and the end of a run of work.
+    fn announce(&mut self, first: Option<&Step>) {
+        let core = self.shared.context.bytes.core();
+        match (std::mem::replace(&mut self.is_announced, first.is_some()), first) {
+            (false, Some(step)) => tracing::info!(core, reason = step.reason.name(), "repair started"),
+            (true, None) => {
+                let BlobCount { blobs, bytes } = self.shared.done.take();
+                tracing::info!(core, blobs, bytes, "repair finished");
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Job for Repair {
+    const NAME: &'static str = "planner";
+
+    async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let Context { metadata, cluster, .. } = self.shared.context.clone();
+        let (topology, version) = (cluster.topology(), metadata.census().versions().groups);
+        if self.topology.as_ref() != Some(&topology) {
+            (self.topology, self.idle_at) = (Some(topology.clone()), None);
+            self.settled.clear();
+            self.shared.failed.borrow_mut().clear();
+        }
+        if self.idle_at == Some(version) {
+            return Ok(Next::Idle);
+        }
+        let steps = self.plan(&topology).await;
+        self.announce(steps.first().map(|(_, step)| step));
+        if steps.is_empty() {
+            self.idle_at = Some(version);
+            return Ok(Next::Idle);
+        }
+        let (began, mut started) = (now(), false);
+        for (group, step) in steps {
+            if started && (began.elapsed() > PLAN_LIFETIME || cluster.topology() != topology) {
+                break;
+            }
+            if self.shared.failed.borrow().get(&group).is_none_or(|(_, retry_at)| *retry_at <= now()) {
+                started |= self.start_group(&topology, group, step).await?;
+            }
+        }
+        Ok(if started { Next::Continue } else { Next::Wait })
+    }
+}
+
+impl Shared {
+    /// Takes a step for one blob, and records the result.
+    async fn run(&self, group: &Group, step: &Step, (row, blob): ReferencedBlob) {
+        let (progress, id, size) = (self.context.registry.job(step.reason.name()), blob.data_id, blob.size);
+        let _busy = progress.busy();
+        let result = self.take(step, &row, blob.clone(), &progress).await;
+        if result.as_ref().is_ok_and(|is_committed| *is_committed) {
+            progress.add(BlobCount::one(size));
+            *self.done.borrow_mut() += BlobCount::one(size);
+        } else if !self.has_left(group, &blob).await {
+            let cause = result
+                .err()
+                .map_or("its record or the drives changed meanwhile".to_owned(), |error| error.to_string());
+            progress.fail(&format_args!("cannot write a new shard of {}: {cause}", object_of(&row)));
+            let mut failed = self.failed.borrow_mut();
+            let (rounds, retry_at) = failed.entry(group.clone()).or_default();
+            if *retry_at <= now() {
+                *rounds += 1;
+                *retry_at = now() + backoff(*rounds, REPAIR_BACKOFF_MAX);
+            }
+        }
+        self.in_flight.borrow_mut().remove(&id);
+    }
+
+    /// Whether a blob is known to have left its group, so that a failed step no longer matters.
+    async fn has_left(&self, group: &Group, blob: &raft::state::record::BlobRecord) -> bool {
+        let metadata = &self.context.metadata;
+        let find = async {
+            metadata.read_barrier().await?;
+            metadata.find_blob(group.partition, engine::ids::DataId(blob.data_id.to_bytes())).await
+        };
+        find.await.is_ok_and(|found| found.is_none_or(|(_, current)| current.group().as_ref() != Some(group)))
+    }
+}

@@ -1,0 +1,133 @@
+//! Takes one step of the planner for one blob: writes the new shards, then commits the record that names them. Apply
+//! releases the old shards, or the new ones if the record has changed meanwhile.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use engine::blob::read::BlobReader;
+use engine::blob::rebuild::{Target, rebuild_shard};
+use engine::blob::write::BlobWriter;
+use engine::erasure::Layout;
+use engine::frame::framed_len;
+use engine::hash::Plan;
+use engine::limits::{RESERVE_BYTES, SMALL_BLOB_BYTES};
+use engine::placement::plan::{Action, Reason, Step};
+use engine::placement::{DriveId, Profile};
+use engine::shard::{BlobRef, Durable};
+use raft::state::command::Outcome;
+use raft::state::record::BlobRecord;
+use s3::request::encryption::KeyResolver;
+
+use super::Shared;
+use crate::jobs::{Context, JobError, change_blob};
+use crate::telemetry::metrics::JobProgress;
+
+/// Rebalancing leaves this much of a drive for clients and for repair, bytes.
+const REBALANCE_RESERVE_BYTES: u64 = 2 * RESERVE_BYTES;
+
+/// The stored size of one shard, bytes.
+fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
+    framed_len(Layout { profile: blob.profile, size: blob.size }.shard_payload(blob.shard_at(index)))
+}
+
+impl Shared {
+    /// Takes a step for the blob that `row` references. Returns whether the new record was committed.
+    pub(super) async fn take(
+        &self,
+        step: &Step,
+        row: &[u8],
+        old: BlobRecord,
+        progress: &Arc<JobProgress>,
+    ) -> Result<bool, JobError> {
+        let blob = old.to_ref().ok_or("the blob's record is out of range")?;
+        let (durable, new) = match &step.action {
+            Action::Move { shard, to } => {
+                self.move_shard(&old, blob, (*shard as u8, *to), step.reason, progress).await?
+            }
+            Action::Reencode { profile, to } => self.reencode(&old, blob, *profile, to, progress).await?,
+        };
+        Ok(self.context.metadata.commit_durable(durable, change_blob(row, old, new)).await? == Outcome::Done)
+    }
+
+    async fn move_shard(
+        &self,
+        old: &BlobRecord,
+        blob: BlobRef,
+        (index, to): (u8, DriveId),
+        reason: Reason,
+        progress: &Arc<JobProgress>,
+    ) -> Result<(Durable, BlobRecord), JobError> {
+        let Context { metadata, bytes, cluster, .. } = &self.context;
+        let drive = bytes.drive(to).ok_or_else(|| format!("{to} is missing"))?;
+        let size = shard_bytes(&blob, index);
+        if reason == Reason::Rebalance && drive.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + size {
+            return Err(format!("{to} is almost full: lower its node's capacity with `hamster tune`").into());
+        }
+        let (stored_as, holders, counter) =
+            (metadata.new_data_id(), cluster.holders(old.shards()), progress.clone());
+        let on_read = Rc::new(move |bytes| counter.add_traffic(bytes as u64, 0));
+        let durable =
+            rebuild_shard(bytes, &holders, blob, Target { index, drive, stored_as }, &self.limiter, on_read)
+                .await?;
+        engine::reach!("shard-rebuilt");
+        progress.add_traffic(0, size);
+        Ok((durable, old.with_shard(index.into(), to, stored_as)))
+    }
+
+    async fn reencode(
+        &self,
+        old: &BlobRecord,
+        blob: BlobRef,
+        profile: Profile,
+        to: &[DriveId],
+        progress: &JobProgress,
+    ) -> Result<(Durable, BlobRecord), JobError> {
+        let Context { metadata, bytes, cluster, .. } = &self.context;
+        let _permit = bytes.copy_permit(blob.size).await;
+        let [reading, writing] = [(); 2].map(|()| bytes.budget().background_holder());
+        // An encrypted blob stays encrypted with the same key. This node need not know the key, which may be a client's.
+        let key = KeyResolver::new(&self.keys, None).data_key(old).ok().flatten();
+        let reader =
+            BlobReader::new(bytes, &cluster.holders(old.shards()), &reading, blob, None, 0..blob.size);
+        let mut reader = reader.as_stored(key);
+        let (data_id, placement) = (metadata.new_data_id(), cluster.place_on(profile, to)?);
+        let mut writer = BlobWriter::new(
+            bytes,
+            placement,
+            &writing,
+            blob.partition,
+            data_id,
+            Some(blob.size),
+            Plan::default(),
+        )?;
+        while let Some((tag, mut rest)) = reader.next_as_stored().await? {
+            writer.set_tag(tag);
+            progress.add_traffic(rest.len() as u64, 0);
+            if blob.size > SMALL_BLOB_BYTES as u64 {
+                self.limiter.acquire(rest.len()).await;
+            }
+            while !rest.is_empty() {
+                let space = writer.space().await?;
+                let count = space.len().min(rest.len());
+                space[..count].copy_from_slice(&rest[..count]);
+                writer.advance(count).await?;
+                rest = &rest[count..];
+            }
+        }
+        let durable = writer.finish().await?.0.store().await?;
+        // The old shards may tolerate more failures than an incomplete set of new ones.
+        if durable.drives().contains(&DriveId::NONE) {
+            return Err("a drive did not store its shard".into());
+        }
+        engine::reach!("blob-written-anew");
+        let stored = durable.blob();
+        progress.add_traffic(0, (0..profile.shards() as u8).map(|index| shard_bytes(&stored, index)).sum());
+        let (k, m, codec) = (stored.profile.k.into(), stored.profile.m.into(), stored.codec.into());
+        let mut new = BlobRecord { data_id: data_id.0.into(), k, m, codec, ..old.clone() };
+        new.set_drives(durable.drives());
+        if let Some(key) = &mut new.key {
+            key.encrypted_as.get_or_insert(old.data_id);
+        }
+        Ok((durable, new))
+    }
+}

@@ -1,0 +1,81 @@
+//! Computes the cluster's redundancy from the census and this node's view of the drives, and keeps the published result
+//! current. It reads no rows.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use engine::placement::group::Group;
+use engine::placement::plan::Topology;
+use engine::placement::redundancy::{Assessment, Redundancy};
+use raft::Metadata;
+use raft::state::census::CensusVersions;
+
+use super::{Context, Job, JobError, Next};
+use crate::telemetry::metrics::JobProgress;
+
+type Assessments = BTreeMap<Group, Assessment>;
+
+/// Assesses the groups, and remembers the results for as long as the topology stays the same. Cheap to clone.
+#[derive(Clone)]
+pub struct Assessor {
+    metadata: Metadata,
+    known: Rc<RefCell<Option<(Topology, Assessments)>>>,
+}
+
+impl Assessor {
+    /// Creates an assessor that remembers nothing.
+    pub fn new(metadata: Metadata) -> Assessor {
+        Assessor { metadata, known: Rc::default() }
+    }
+
+    /// Returns the redundancy of all blobs in a topology, as far as this node has applied the log.
+    pub async fn assess(&self, topology: &Topology) -> Redundancy {
+        // A concurrent call finds nothing here, and assesses all groups itself.
+        let mut known =
+            self.known.take().filter(|(of, _)| of == topology).map(|(_, known)| known).unwrap_or_default();
+        let (healthy, mut redundancy, mut groups) =
+            (Topology::healthy(topology.layout.clone()), Redundancy::default(), 0);
+        let add = |group: Group, count| {
+            let assessment = known
+                .get(&group)
+                .copied()
+                .unwrap_or_else(|| *known.entry(group.clone()).or_insert(topology.assess(&healthy, &group)));
+            redundancy.add(&group, count, assessment);
+            groups += 1;
+        };
+        self.metadata.census().for_each(|_| true, add).await;
+        // Groups that no longer exist must not pile up.
+        self.known.replace((known.len() <= 2 * groups).then(|| (topology.clone(), known)));
+        redundancy
+    }
+}
+
+/// The job that publishes the redundancy.
+pub struct Survey {
+    context: Context,
+    assessor: Assessor,
+    published: Option<(Topology, CensusVersions)>,
+}
+
+impl Survey {
+    /// Creates the job.
+    pub fn new(context: Context, assessor: Assessor) -> Survey {
+        Survey { context, assessor, published: None }
+    }
+}
+
+impl Job for Survey {
+    const NAME: &'static str = "survey";
+
+    async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let Context { metadata, cluster, registry, .. } = &self.context;
+        let inputs = (cluster.topology(), metadata.census().versions());
+        if self.published.as_ref() != Some(&inputs) {
+            registry.publish_redundancy(self.assessor.assess(&inputs.0).await);
+            self.published = Some(inputs);
+        }
+        Ok(Next::Idle)
+    }
+}

@@ -1,0 +1,111 @@
+//! Verifies single shards of this node, and records the result in their blobs' records. Reads, the inventory and the scrub
+//! only raise suspicions: they may have raced with a delete or a move.
+//!
+//! A damaged shard stays in its record, so that its good blocks can still be used. If it is found intact again, as after its
+//! file was restored, the mark is removed.
+
+use std::sync::Arc;
+
+use engine::blob::{Verdict, verify_shard};
+use engine::drives::UnconfirmedShard;
+use engine::io::spawn;
+use engine::placement::group::BlobCount;
+use raft::state::command::Outcome;
+use raft::state::record::BlobRecord;
+
+use super::{Context, Job, JobError, Next, change_blob, object_of};
+use crate::limits::VERIFY_CONCURRENCY;
+use crate::telemetry::metrics::JobProgress;
+
+/// How often a shard is verified again because its record changed meanwhile.
+const ATTEMPTS: usize = 8;
+
+impl Context {
+    /// Verifies a shard, and commits the result if it differs from the record. Returns whether the shard is damaged; false
+    /// if no record names it.
+    pub(super) async fn verify(&self, shard: UnconfirmedShard) -> Result<bool, JobError> {
+        for _ in 0..ATTEMPTS {
+            let Some((row, old)) = self.metadata.find_blob(shard.partition, shard.data_id).await? else {
+                return Ok(false);
+            };
+            let found = (0..).zip(old.shards()).find(|(_, address)| address.drive == shard.drive);
+            let (Some((index, address)), Some(blob)) = (found, old.to_ref()) else { return Ok(false) };
+            let holder = self.cluster.holders([address].into_iter()).remove(0);
+            let verdict = verify_shard(&self.bytes, &holder, blob, index, None).await?;
+            let is_damaged = matches!(verdict, Verdict::Damaged(_));
+            if is_damaged == address.is_damaged {
+                return Ok(is_damaged);
+            }
+            let new = BlobRecord { damaged: old.damaged ^ 1 << index, ..old.clone() };
+            if self.metadata.commit(change_blob(&row, old, new)).await? != Outcome::Done {
+                continue;
+            }
+            let (object, drive) = (object_of(&row), shard.drive);
+            engine::reach!("damaged-blob-found", is_damaged);
+            match verdict {
+                Verdict::Damaged(error) => {
+                    tracing::error!(object, %drive, %error, "a shard is missing or corrupt; check the drive")
+                }
+                Verdict::Intact(_) => {
+                    tracing::info!(object, %drive, "a shard that was damaged is intact again")
+                }
+            }
+            return Ok(is_damaged);
+        }
+        Err(format!(
+            "cannot record the state of a shard of blob {}: its record keeps changing",
+            shard.data_id
+        )
+        .into())
+    }
+
+    /// Verifies shards concurrently. Returns the result for each, in order.
+    pub(super) async fn verify_all(&self, shards: &[UnconfirmedShard]) -> Vec<Result<bool, JobError>> {
+        let mut results = Vec::with_capacity(shards.len());
+        for some in shards.chunks(VERIFY_CONCURRENCY) {
+            let start = |shard: &UnconfirmedShard| {
+                let (context, shard) = (self.clone(), *shard);
+                spawn(async move { context.verify(shard).await })
+            };
+            for task in some.iter().map(start).collect::<Vec<_>>() {
+                results.push(task.await.unwrap_or(Err("the node is stopping".into())));
+            }
+        }
+        results
+    }
+}
+
+/// The job that verifies the shards that reads could not use.
+pub struct Verify(pub Context);
+
+impl Job for Verify {
+    const NAME: &'static str = "verify";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let (context, suspects) = (&self.0, &self.0.bytes.node_drives().suspects);
+        if suspects.waiting() == 0 {
+            return Ok(Next::Idle);
+        }
+        let _busy = progress.busy();
+        // A faulty drive counts as down, and cannot tell which of its shards are damaged.
+        let (shards, on_faulty): (Vec<_>, Vec<_>) =
+            suspects.first(VERIFY_CONCURRENCY).into_iter().partition(|shard| {
+                context.bytes.drive(shard.drive).is_some_and(|drive| drive.disk().fault().is_none())
+            });
+        on_faulty.iter().for_each(|shard| suspects.remove(shard));
+        // The reader may have seen a record that this node has not applied yet.
+        context.metadata.read_barrier().await?;
+        let results = context.verify_all(&shards).await;
+        let mut next = Ok(Next::Continue);
+        for (shard, result) in shards.into_iter().zip(results) {
+            match result {
+                Ok(_) => {
+                    suspects.remove(&shard);
+                    progress.add(BlobCount::one(0));
+                }
+                Err(error) => next = Err(error),
+            }
+        }
+        next
+    }
+}

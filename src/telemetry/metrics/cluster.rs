@@ -1,0 +1,123 @@
+//! The metrics of the cluster's health, the stored blobs, this node's drives and its jobs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use engine::placement::plan::Reason;
+use engine::placement::redundancy::State;
+
+use super::families::Families;
+use super::{JobStats, StatsRegistry};
+
+/// The cluster's health as this node sees it without asking its peers.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterStats {
+    /// The verdict: 0 for OK, 1 for WARN, 2 for ERROR.
+    pub health: i32,
+    /// The same for each check that has a finding.
+    pub checks: BTreeMap<String, i32>,
+    /// The tolerated failures, by domain.
+    pub tolerates: Vec<(&'static str, u32)>,
+    /// This node's drives.
+    pub drives: Vec<DriveStats>,
+    /// When this node last completed a scrub pass, milliseconds since 1970.
+    pub scrub_finished_ms: Option<u64>,
+    /// The time that a pass of the continuous scrub should take.
+    pub scrub_interval: Duration,
+}
+
+/// One drive of this node.
+#[derive(Clone, Debug)]
+pub struct DriveStats {
+    /// Its number.
+    pub number: u32,
+    /// `active`, `out` or `draining`.
+    pub state: String,
+    /// Whether it is missing, hung or failing.
+    pub has_fault: bool,
+    /// The size of its shards, bytes.
+    pub used_bytes: u64,
+    /// The free space of its file system, bytes; `None` if it cannot be measured.
+    pub free_bytes: Option<u64>,
+}
+
+/// Adds the families of this module.
+pub(super) fn gather(out: &mut Families, registry: &StatsRegistry) {
+    // Before the first verdict there are no samples, rather than samples that look healthy.
+    let cluster = registry.cluster();
+    health(out, cluster.as_ref());
+    blobs(out, registry);
+    drives(out, cluster.as_ref().map_or(&[], |cluster| &cluster.drives));
+    jobs(out, &registry.jobs());
+    let help = "When this node last completed a scrub pass, in seconds since 1970";
+    let family = out.gauge("hamster_scrub_finished_timestamp_seconds", help, &[]);
+    cluster.iter().flat_map(|it| it.scrub_finished_ms).for_each(|ms| family.sample(&[], ms as f64 / 1e3));
+    let family = out.gauge("hamster_scrub_interval_seconds", "Time that a scrub pass should take", &[]);
+    cluster.iter().for_each(|it| family.sample(&[], it.scrub_interval.as_secs_f64()));
+}
+
+fn health(out: &mut Families, cluster: Option<&ClusterStats>) {
+    let help = "The cluster's health as this node sees it: 0 OK, 1 WARN, 2 ERROR";
+    let family = out.gauge("hamster_health_status", help, &[]);
+    cluster.iter().for_each(|it| family.sample(&[], it.health.into()));
+    let help = "Each health check that has a finding: 0 note, 1 WARN, 2 ERROR";
+    let family = out.gauge("hamster_health_check", help, &["check"]);
+    for (name, status) in cluster.iter().flat_map(|it| &it.checks) {
+        family.sample(&[name], (*status).into());
+    }
+    let help = "Further failures of drives, nodes, hosts or zones that leave every object readable";
+    let family = out.gauge("hamster_tolerated_failures", help, &["domain"]);
+    for (domain, count) in cluster.iter().flat_map(|it| &it.tolerates) {
+        family.sample(&[domain], (*count).into());
+    }
+}
+
+fn blobs(out: &mut Families, registry: &StatsRegistry) {
+    let redundancy = registry.redundancy();
+    let states = || State::ALL.map(State::name).into_iter().zip(redundancy.states);
+    let family = out.gauge("hamster_blobs", "Blobs of the whole cluster, by state", &["state"]);
+    states().for_each(|(state, count)| family.sample(&[state], count.blobs as f64));
+    let family = out.gauge("hamster_blob_bytes", "Size of those blobs as clients sent them", &["state"]);
+    states().for_each(|(state, count)| family.sample(&[state], count.bytes as f64));
+    let work = || Reason::ALL.map(Reason::name).into_iter().zip(redundancy.work);
+    let help = "Blobs of the whole cluster that can be repaired, moved or re-encoded now, by reason";
+    let family = out.gauge("hamster_pending_blobs", help, &["reason"]);
+    work().for_each(|(reason, count)| family.sample(&[reason], count.blobs as f64));
+    let family = out.gauge("hamster_pending_bytes", "Size of the pending blobs", &["reason"]);
+    work().for_each(|(reason, count)| family.sample(&[reason], count.bytes as f64));
+}
+
+fn drives(out: &mut Families, drives: &[DriveStats]) {
+    let help = "1 for the state of each drive of this node: active, out or draining";
+    let family = out.gauge("hamster_drive_state", help, &["drive", "state"]);
+    drives.iter().for_each(|drive| family.sample(&[&drive.number.to_string(), &drive.state], 1.0));
+    let mut gauge = |name, help, value: fn(&DriveStats) -> Option<u64>| {
+        let family = out.gauge(name, help, &["drive"]);
+        for drive in drives {
+            value(drive)
+                .into_iter()
+                .for_each(|value| family.sample(&[&drive.number.to_string()], value as f64));
+        }
+    };
+    gauge("hamster_drive_fault", "1 when the drive is missing, hung or failing", |it| {
+        Some(it.has_fault.into())
+    });
+    gauge("hamster_drive_used_bytes", "Size of the shards on the drive", |it| Some(it.used_bytes));
+    gauge("hamster_drive_free_bytes", "Free bytes on the file system of the drive", |it| it.free_bytes);
+}
+
+fn jobs(out: &mut Families, jobs: &[JobStats]) {
+    let mut counter = |name, help, value: fn(&JobStats) -> u64| {
+        let family = out.counter(name, help, &["name"]);
+        jobs.iter().for_each(|job| family.sample(&[job.name], value(job) as f64));
+    };
+    counter("hamster_job_done_blobs_total", "Blobs that the job has completed on this node", |it| {
+        it.done.blobs
+    });
+    counter("hamster_job_done_bytes_total", "Size of the completed blobs", |it| it.done.bytes);
+    counter("hamster_job_read_bytes_total", "Bytes of shards that the job has read", |it| it.read_bytes);
+    counter("hamster_job_written_bytes_total", "Bytes of shards that the job has written", |it| {
+        it.written_bytes
+    });
+    counter("hamster_job_errors_total", "Errors of the job; it tries again", |it| it.errors);
+}

@@ -1,0 +1,115 @@
+//! The progress and the errors of this node's background jobs.
+
+use std::collections::VecDeque;
+use std::fmt::Display;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use engine::io::{Instant, now, unix_ms};
+use engine::placement::group::BlobCount;
+
+use super::lock;
+
+/// A job's rate covers about this much time.
+const RATE_WINDOW: Duration = Duration::from_secs(10);
+
+/// A snapshot of one job on this node. Counters start at zero with the process.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct JobStats {
+    /// Its name.
+    pub name: &'static str,
+    /// Whether it has work on any core.
+    pub is_busy: bool,
+    /// The blobs that it has completed, and their size as clients sent them. The scrub counts shards and their size.
+    pub done: BlobCount,
+    /// The recent growth of `done.bytes` per second.
+    pub bytes_per_second: f64,
+    /// Bytes of shards that it has read.
+    pub read_bytes: u64,
+    /// Bytes of shards that it has written.
+    pub written_bytes: u64,
+    /// The completed part of the current pass, from 0 to 1, for a job that works in passes.
+    pub fraction: Option<f64>,
+    /// The number of errors.
+    pub errors: u64,
+    /// The last error, and its time in milliseconds since 1970.
+    pub last_error: Option<(String, u64)>,
+}
+
+#[derive(Default)]
+struct State {
+    stats: JobStats,
+    busy: usize,
+    /// The value of `done.bytes` about once a second, oldest first.
+    samples: VecDeque<(Instant, u64)>,
+}
+
+/// Where a job reports its progress. Its instances on all cores share one.
+pub struct JobProgress(Mutex<State>);
+
+/// Shows a job as busy until it is dropped.
+pub struct Busy(Arc<JobProgress>);
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        lock(&self.0.0).busy -= 1;
+    }
+}
+
+impl JobProgress {
+    pub(super) fn new(name: &'static str) -> JobProgress {
+        JobProgress(Mutex::new(State { stats: JobStats { name, ..JobStats::default() }, ..State::default() }))
+    }
+
+    /// Shows the job as busy until the result is dropped.
+    pub fn busy(self: &Arc<Self>) -> Busy {
+        lock(&self.0).busy += 1;
+        Busy(self.clone())
+    }
+
+    /// Counts completed work.
+    pub fn add(&self, done: BlobCount) {
+        let (state, now) = (&mut *lock(&self.0), now());
+        if state.samples.back().is_none_or(|(at, _)| now - *at >= Duration::from_secs(1)) {
+            state.samples.retain(|(at, _)| now - *at <= RATE_WINDOW);
+            state.samples.push_back((now, state.stats.done.bytes));
+        }
+        state.stats.done += done;
+    }
+
+    /// Counts bytes of shards that were read and written.
+    pub fn add_traffic(&self, read_bytes: u64, written_bytes: u64) {
+        let stats = &mut lock(&self.0).stats;
+        (stats.read_bytes, stats.written_bytes) =
+            (stats.read_bytes + read_bytes, stats.written_bytes + written_bytes);
+    }
+
+    /// Sets the completed part of the current pass.
+    pub fn set_fraction(&self, fraction: Option<f64>) {
+        lock(&self.0).stats.fraction = fraction;
+    }
+
+    /// Logs and counts an error.
+    pub fn fail(&self, error: &dyn Display) {
+        let mut state = lock(&self.0);
+        (state.stats.errors, state.stats.last_error) =
+            (state.stats.errors + 1, Some((error.to_string(), unix_ms())));
+        let job = state.stats.name;
+        drop(state);
+        tracing::warn!(job, %error, "a background job failed, and will try again");
+    }
+
+    /// Returns a snapshot.
+    pub fn stats(&self) -> JobStats {
+        let (state, now) = (lock(&self.0), now());
+        let oldest = state.samples.iter().find(|(at, _)| now - *at <= RATE_WINDOW);
+        let rate = |(at, bytes): &(Instant, u64)| {
+            (state.stats.done.bytes - bytes) as f64 / (now - *at).as_secs_f64().max(1.0)
+        };
+        JobStats {
+            is_busy: state.busy > 0,
+            bytes_per_second: oldest.map_or(0.0, rate),
+            ..state.stats.clone()
+        }
+    }
+}

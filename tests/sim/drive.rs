@@ -1,0 +1,152 @@
+//! A drive of a simulated machine, and what the test has done to it. The server's matching of directories and drives uses the
+//! host's file system, so the test tells each process which drives it has.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use engine::drives::DriveConfig;
+use engine::io::sim::control::{self, Attachment};
+use engine::io::sim::{Fault, NodeId};
+use engine::io::{ALIGNMENT, DiskSpace};
+use engine::placement::DriveId;
+use hamster::data_dir::drives::MARKER_FILE;
+use raft::state::record::DriveRecord;
+
+use crate::machine::DATA_DIR;
+
+/// What a drive may have lost, from least to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Loss {
+    #[default]
+    None,
+    /// It had lost shards, and a scrub and repair have completed since.
+    Repaired,
+    /// It lost files while its node was stopped, which the node's next start can detect.
+    Detectable,
+    /// It has corruption that only a read can find.
+    Silent,
+}
+
+/// A drive.
+pub struct Drive {
+    pub id: DriveId,
+    /// Its disk, which is the machine's own for drive 0.
+    pub disk: NodeId,
+    /// The number of its stores.
+    pub stores: u16,
+    /// Its node has given it up for another drive.
+    pub is_retired: Cell<bool>,
+    /// An operator is draining it.
+    pub is_leaving: Cell<bool>,
+    /// It is gone for good.
+    pub is_destroyed: Cell<bool>,
+    /// The number of faults that keep it unmounted.
+    pub detached: Cell<u32>,
+    /// The number of faults that keep it from working though it is mounted.
+    pub impaired: Cell<u32>,
+    /// A fault may have made a process take it out of use.
+    pub may_be_missing: Cell<bool>,
+    pub loss: Cell<Loss>,
+}
+
+/// The directory of the drive with this id.
+pub fn path(id: DriveId) -> PathBuf {
+    if id.number() == 0 { DATA_DIR.into() } else { format!("/drive-{}", id.number()).into() }
+}
+
+impl Drive {
+    /// Creates an empty drive on a machine. Every drive but the data directory gets a disk of `disk_bytes` bytes.
+    pub fn new(machine: NodeId, id: DriveId, disk_bytes: u64, stores: usize) -> Drive {
+        Drive {
+            id,
+            disk: if id.number() == 0 { machine } else { control::add_disk(machine, &path(id), disk_bytes) },
+            stores: stores as u16,
+            is_retired: Cell::default(),
+            is_leaving: Cell::default(),
+            is_destroyed: Cell::default(),
+            detached: Cell::default(),
+            impaired: Cell::default(),
+            may_be_missing: Cell::default(),
+            loss: Cell::default(),
+        }
+    }
+
+    /// Whether it is the data directory.
+    pub fn is_system(&self) -> bool {
+        self.id.number() == 0
+    }
+
+    /// Whether it is neither being drained nor gone.
+    pub fn stays(&self) -> bool {
+        !(self.is_retired.get() || self.is_leaving.get() || self.is_destroyed.get())
+    }
+
+    /// Whether it is mounted and no fault affects it.
+    pub fn is_healthy(&self) -> bool {
+        self.detached.get() + self.impaired.get() == 0 && !self.is_destroyed.get()
+    }
+
+    /// Records that it may have lost shards.
+    pub fn note_loss(&self, loss: Loss) {
+        self.loss.set(self.loss.get().max(loss));
+    }
+
+    /// Unmounts or unplugs it until [`Drive::attach`].
+    pub fn detach(&self, attachment: Attachment) {
+        self.detached.update(|count| count + 1);
+        self.may_be_missing.set(true);
+        control::record_fault(Fault::Drive, &format!("{} is {attachment:?}", self.id));
+        control::attach(self.disk, attachment);
+    }
+
+    /// Mounts it again, unless another fault keeps it unmounted.
+    pub fn attach(&self) {
+        self.detached.update(|count| count - 1);
+        if self.detached.get() == 0 {
+            control::attach(self.disk, Attachment::Mounted);
+        }
+    }
+
+    /// Unplugs it for good. The data directory only loses its segments, and only if its node is stopped.
+    pub fn destroy(&self) {
+        self.is_destroyed.set(true);
+        if !self.is_system() {
+            self.detach(Attachment::Unplugged);
+        } else if !control::is_running(self.disk) {
+            control::remove_files(self.disk, is_segment);
+        }
+    }
+
+    /// Writes its marker, as an operator would restore one that is corrupt, and returns the contents.
+    pub fn write_marker(&self) -> Vec<u8> {
+        let marker = vec![self.id.number() as u8; ALIGNMENT];
+        control::write_file(self.disk, &path(self.id).join(MARKER_FILE), &marker)
+            .expect("the marker has its page");
+        marker
+    }
+
+    /// Describes it to a process that is about to start, whose data directory is on `system`.
+    pub fn open(&self, system: &Arc<DiskSpace>) -> (DriveConfig, DriveRecord) {
+        let (number, path) = (self.id.number(), path(self.id));
+        let disk = if self.is_system() { system.clone() } else { DiskSpace::new(&path) };
+        if self.detached.get() > 0 {
+            disk.set_missing("its directory is empty or absent".to_owned());
+        } else if !self.is_system() {
+            disk.expect_marker(MARKER_FILE, self.write_marker());
+        }
+        let record = DriveRecord {
+            number: number.into(),
+            path: path.display().to_string(),
+            capacity_bytes: if self.detached.get() > 0 { 0 } else { u64::from(1 + number % 3) << 40 },
+            is_retired: self.is_retired.get(),
+            ..DriveRecord::default()
+        };
+        (DriveConfig { number, disk, stores: self.stores }, record)
+    }
+}
+
+/// Whether a file belongs to a store.
+pub fn is_segment(path: &std::path::Path) -> bool {
+    path.to_string_lossy().contains("/core-")
+}
