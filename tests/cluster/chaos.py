@@ -21,6 +21,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
 from support.cluster import Cluster, ClusterWorker, enter_network, run_workers  # noqa: E402
 from support.disk import MIB, fill, mounted  # noqa: E402
+from support.lab import until  # noqa: E402
 from support.load import verify_all  # noqa: E402
 from support.server import temp_dir  # noqa: E402
 from support.session import Session  # noqa: E402
@@ -162,8 +163,8 @@ def key_rotated(cluster, node, seconds):
 
 
 def rotten(cluster, node, _):
-    """Flips bits in the node's extent segments. This event comes last, since only reads detect the corruption."""
-    cluster.wait_for("hamster_repair_pending_blobs", 0, 300)
+    """Flips bits in the node's extent segments. Reads find some of the corruption, and a scrub finds the rest."""
+    cluster.wait_healed(300)
     node.kill()
     for path in node.data_dir.glob("core-*/extent-*.seg"):
         with open(path, "r+b") as file:
@@ -173,6 +174,8 @@ def rotten(cluster, node, _):
                 file.seek(at)
                 file.write(bytes([byte ^ 1]))
     node.start()
+    node.cli("scrub", "--no-wait", "--data-dir", node.data_dir)
+    until(lambda: "scrub finished" in node.log_path.read_text(errors="replace"), 600, "the scrub")
 
 
 EVENTS = (
@@ -236,8 +239,7 @@ def main():
             raise SystemExit("\n".join([f"cluster: LOST after {name}", *failures[:20]]))
         rates = f"{before:4.0f} operations/s before, {during:4.0f} during, {after:4.0f} after"
         print(f"{name:>15}: {rates}; the slowest ({operation}) took {slowest:.1f} s", flush=True)
-    time.sleep(12)  # Wait until every node has scanned its records.
-    took = cluster.wait_for("hamster_degraded_blobs", 0, 300)
+    took = cluster.wait_healed(300)
     print(f"fully redundant after {took:.0f} s", flush=True)
     for key, content in large.items():
         assert Session(rng.choice(cluster.nodes), 60).get("large", key).body == content, key

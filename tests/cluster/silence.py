@@ -137,7 +137,7 @@ def main():
         took = ", ".join(f"{name} {seconds:.2f} s" for name, seconds in slowest.items())
         print(f"{event:>15}: at most {took}; {refused} refused with 503", flush=True)
         wake(victim)
-        cluster.wait_for("hamster_repair_pending_blobs", 0, 300)
+        cluster.wait_healed(300)
     for node in cluster.nodes:
         node.stop()
     if failures:

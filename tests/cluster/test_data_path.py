@@ -12,10 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from support import disk
-from support.lab import BUCKET, until
+from support.disk import frozen
+from support.lab import BUCKET, KIB, MIB, until
 from support.wire import RawClient
 
-KIB, MIB = 1 << 10, 1 << 20
 # More than `LINK_CALLS` in engine/limits.rs.
 CROWD = 300
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
@@ -119,15 +119,6 @@ def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
             assert reply.status == 200 and reply.body == body, key
 
 
-@contextlib.contextmanager
-def frozen(point):
-    subprocess.run(["fsfreeze", "-f", point], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["fsfreeze", "-u", point], check=True)
-
-
 def hung(node):
     return frozen(node.data_dir.parent)
 
@@ -181,7 +172,7 @@ def test_writes_avoid_a_faulty_disk_until_it_recovers(lab, fault):
     objects = {**writer.fill("small", 8, 40_000), **writer.fill("large", 8, 300_000)}
 
     def seen():
-        return next(member for member in writer.status()["members"] if member["name"] == sick.name).get("disk_fault")
+        return writer.member(sick).get("disk_fault")
 
     def is_noticed():
         assert put_statuses(writer) <= {200, 503}

@@ -51,4 +51,4 @@ def test_orphan_collection_is_logged(lab):
         return "orphan collection finished" in node.log()
 
     until(crash_and_restart, 180, "an orphan")
-    assert "orphan collection started" in node.log()
+    assert "inventory started" in node.log()

@@ -121,9 +121,9 @@ def refusals_say_what_to_do():
     founded.init()
     print("  init twice:", refused_in_one_line(founded, None, [binary(), "init", "--data-dir", founded.data_dir], "already"))
     assert node.alive() and node.admin("/health/live")[0] == 200
-    more_cores = Server(data_dir=node.data_dir, cores=3)
     assert node.stop() == 0
-    print("  another --cores:", refused_in_one_line(more_cores, None, None, "cores"))
+    (node.data_dir / "drives").rename(node.data_dir / "cores")
+    print("  an earlier format:", refused_in_one_line(node, None, None, "earlier version"))
 
 
 def main():

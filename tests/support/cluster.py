@@ -4,7 +4,6 @@ The namespaces belong to the test's processes, so they disappear when the test e
 """
 
 import atexit
-import json
 import os
 import random
 import shutil
@@ -14,6 +13,7 @@ import sys
 import threading
 import time
 
+from .lab import flaws
 from .load import Worker
 from .server import Server, binary, clean_env
 from .session import FAULTS, Session
@@ -68,7 +68,7 @@ class Node(Server):
     def wipe(self):
         """Deletes the data directory. At its next start the node joins as a new member that replaces the old one."""
         shutil.rmtree(self.data_dir)
-        members = json.loads(self.first.cli("status", "--json", "--data-dir", self.first.data_dir))["members"]
+        members = self.first.status()["members"]
         self.joining = ["--replaces", next(member["node_id"] for member in members if member["name"] == self.name)]
         self.founded = False
 
@@ -131,11 +131,11 @@ class Cluster:
                     return node
             time.sleep(0.1)
 
-    def wait_for(self, what, wanted, seconds):
-        """Waits until a metric, summed over all nodes, equals `wanted`. Returns the seconds waited."""
+    def wait_healed(self, seconds):
+        """Waits until every node reports full redundancy and no pending work. Returns the seconds waited."""
         began = time.monotonic()
-        while (found := sum(node.metric(what) for node in self.nodes)) != wanted:
-            assert time.monotonic() - began < seconds, f"{what} is {found}, not {wanted}"
+        while found := [flaw for node in self.nodes for flaw in flaws(node.status())]:
+            assert time.monotonic() - began < seconds, f"not healed: {found}"
             time.sleep(0.5)
         return time.monotonic() - began
 
@@ -144,13 +144,19 @@ class ClusterSession:
     """A client that sends each request to a random node and retries it if it fails."""
 
     def __init__(self, cluster, timeout=10):
-        self.sessions = [Session(node, timeout) for node in cluster.nodes]
+        self.cluster, self.timeout, self.sessions = cluster, timeout, {}
         self.rng = random.Random()
         self.slowest = (0, "")
 
     def close(self):
-        for session in self.sessions:
+        for session in self.sessions.values():
             session.close()
+
+    def _pick(self):
+        node = self.rng.choice(self.cluster.nodes)
+        if node not in self.sessions:
+            self.sessions[node] = Session(node, self.timeout)
+        return self.sessions[node]
 
     def __getattr__(self, name):
         """Wraps the `Session` method `name` in SDK-style retries."""
@@ -158,7 +164,7 @@ class ClusterSession:
         def call(*args, **more):
             began = time.monotonic()
             while True:
-                session = self.rng.choice(self.sessions)
+                session = self._pick()
                 late = time.monotonic() - began > PATIENCE_SECONDS
                 pause = self.rng.uniform(0.05, 0.3)
                 try:

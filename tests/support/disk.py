@@ -1,6 +1,7 @@
-"""Small loop-mounted file systems that tests can fill."""
+"""Small loop-mounted file systems that tests can fill or freeze, and damage to stored shards."""
 
 import atexit
+import contextlib
 import os
 import subprocess
 
@@ -45,3 +46,35 @@ def fill(point, left):
     with open(ballast, "wb") as file:
         os.posix_fallocate(file.fileno(), 0, max(1, free_bytes(point) - left))
     return ballast
+
+
+@contextlib.contextmanager
+def frozen(point):
+    """Makes all writes to a file system hang."""
+    subprocess.run(["fsfreeze", "-f", point], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["fsfreeze", "-u", point], check=True)
+
+
+def rot(path, offsets):
+    """Corrupts four bytes of a file at each offset."""
+    with open(path, "r+b") as file:
+        for offset in offsets:
+            file.seek(offset)
+            file.write(b"rot!")
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def overwrite(paths):
+    """Overwrites files in place with random bytes."""
+    noise = os.urandom(MIB)
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "r+b") as file:
+            size = os.fstat(file.fileno()).st_size
+            for offset in range(0, size, MIB):
+                file.write(noise[: size - offset])
+            file.flush()
+            os.fsync(file.fileno())

@@ -1,14 +1,21 @@
 """Clusters of real processes on loopback, for the scenarios in tests/cluster. Needs no root."""
 
+import contextlib
 import json
 import os
+import pathlib
 import shutil
 import subprocess
+import tempfile
 import time
 
 from .server import Server, binary
 
 BUCKET = "lab"
+KIB, MIB = 1 << 10, 1 << 20
+# The width of a terminal that `hamster status` must fit.
+COLUMNS = 100
+UNHEALTHY = ("misplaced", "degraded", "critical", "unavailable", "lost")
 
 
 def until(condition, seconds=30, what=None):
@@ -20,6 +27,17 @@ def until(condition, seconds=30, what=None):
     return value
 
 
+def flaws(status):
+    """Lists what keeps a status from showing full redundancy with no work left."""
+    data = status["data"]
+    counts = {**{state: data[state] for state in UNHEALTHY}, **data["pending"]}
+    found = [f"{name}: {count['blobs']} blobs" for name, count in counts.items() if count["blobs"]]
+    for member in status["members"]:
+        drives = member["drives"] if member["reachable"] else []
+        found += [f"{member['name']}: {drive['path']} is not verified" for drive in drives if not (drive["verified"] or drive["fault"])]
+    return found
+
+
 def start_together(nodes):
     """Starts nodes that need each other for a quorum."""
     for node in nodes:
@@ -29,11 +47,33 @@ def start_together(nodes):
 
 
 class Member(Server):
-    """A node in a `Lab`. `extra_env` is added to its environment at its next start."""
+    """A node in a `Lab`. `extra_env` is added to its environment at its next start, and each of `drives` is a `--drive`."""
 
-    def __init__(self, extra_env=(), **settings):
+    def __init__(self, extra_env=(), drives=0, zone=None, machine=None, **settings):
         super().__init__(**{"cores": 1, **settings})
-        self.extra_env = dict(extra_env)
+        self.extra_env, self.drives = dict(extra_env), []
+        self.zone, self.machine = zone, machine
+        for _ in range(drives):
+            self.add_drive()
+
+    def add_drive(self):
+        """Adds a directory beside the data directory to `drives`, and returns it."""
+        self.drives.append(pathlib.Path(tempfile.mkdtemp(prefix="drive-", dir=self.data_dir.parent)))
+        return self.drives[-1]
+
+    def labels(self):
+        return ["--node", self.name, "--host", self.machine or self.name, *(["--zone", self.zone] if self.zone else [])]
+
+    def command(self):
+        return [*super().command(), *(flag for path in self.drives for flag in ("--drive", path))]
+
+    def delete(self):
+        for path in (self.data_dir, *self.drives):
+            shutil.rmtree(path, True)
+
+    def restart(self):
+        assert self.stop() == 0
+        self.start()
 
     def env(self):
         return {**super().env(), **self.extra_env}
@@ -41,11 +81,55 @@ class Member(Server):
     def verb(self, name, *flags):
         """Runs a CLI subcommand on this node's data directory. Returns (exit code, output)."""
         command = [binary(), name, "--data-dir", self.data_dir, *flags]
-        done = subprocess.run(command, env=self.env(), capture_output=True, text=True, timeout=120)
+        done = subprocess.run(command, env=self.env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=180)
         return done.returncode, done.stdout + done.stderr
 
-    def status(self):
-        return json.loads(self.cli("status", "--json", "--data-dir", self.data_dir))
+    def does(self, name, *flags):
+        """Runs a verb that must succeed. Returns its output."""
+        code, said = self.verb(name, *flags)
+        assert code == 0, f"{name} exited with {code}: {said}"
+        return said
+
+    def refuses(self, name, *flags):
+        """Runs a verb that must be refused. Returns its output."""
+        code, said = self.verb(name, *flags)
+        assert code == 1, f"{name} exited with {code}: {said}"
+        return said
+
+    def report(self, name, *flags):
+        return json.loads(self.cli(name, "--json", "--data-dir", self.data_dir, *flags))
+
+    def screen(self):
+        """Returns the text of `hamster status`, which must fit a terminal."""
+        text = self.cli("status", "--data-dir", self.data_dir)
+        assert max(map(len, text.splitlines())) <= COLUMNS, text
+        return text
+
+    def shows(self, condition, seconds=60):
+        """Waits until `condition` holds for this node's status, and returns that status. Checks the text meanwhile."""
+        deadline = time.monotonic() + seconds
+        while True:
+            status, text = self.status(), self.screen()
+            if condition(status):
+                return status
+            assert time.monotonic() < deadline, f"timed out after {seconds} s at {self.name}: {flaws(status)}\n{text}"
+            time.sleep(0.25)
+
+    def blobs(self, *states):
+        """Counts the cluster's blobs in these states."""
+        data = self.status()["data"]
+        return sum(data[state]["blobs"] for state in states)
+
+    def drive(self, path, owner=None):
+        """Returns the entry for the newest drive at `path` of `owner`, or of this node, in this node's status."""
+        return [drive for drive in self.member(owner or self)["drives"] if drive["path"] == str(path)][-1]
+
+    def job(self, name):
+        """Returns the entry for a job in this node's status. It is the sum over the nodes that are up."""
+        return next(job for job in self.status()["jobs"] if job["name"] == name)
+
+    def wait_down(self, other):
+        until(lambda: not self.member(other)["reachable"], what=f"{other.name} to be down")
 
     def member(self, other):
         """Returns the entry for `other` in this node's status."""
@@ -91,8 +175,13 @@ class Member(Server):
 class Lab:
     """The nodes of one test."""
 
+    bucket = BUCKET
+
     def __init__(self):
         self.nodes = []
+
+    def running(self):
+        return [node for node in self.nodes if node.alive()]
 
     def node(self, **settings):
         """Creates a node without starting it. It will join the first running node, or found a cluster if none runs."""
@@ -113,11 +202,12 @@ class Lab:
             node.s3(6).create_bucket(Bucket=BUCKET)
         return node
 
-    def replace(self, lost):
+    def replace(self, lost, **settings):
         """Starts a new node that replaces the stopped node `lost`."""
-        node = self.node()
+        node = self.node(**settings)
         until(lambda: node.first.is_ready() and not node.first.member(lost)["reachable"])
-        node.first.fill("quorum", 1, 1)
+        # This write waits for a quorum, and leaves no object.
+        node.first.s3(6).delete_bucket_tagging(Bucket=BUCKET)
         node.joining = ["--replaces", lost.name]
         node.start()
         return node
@@ -129,7 +219,7 @@ class Lab:
 
     def settle(self):
         """Waits until the running nodes reach each other and all voters are chosen."""
-        running = [node for node in self.nodes if node.alive()]
+        running = self.running()
         seats = 3 if len(running) == 4 else min(len(running), 5)
 
         def is_settled(node):
@@ -144,12 +234,42 @@ class Lab:
 
         return until(lambda: next(filter(leads, self.nodes), None), what="a leader")
 
+    def follower(self, *but):
+        leader = self.leader()
+        return next(node for node in self.running() if node is not leader and node not in but)
+
+    def healed(self, seconds=120):
+        """Waits until every running node reports full redundancy and no pending work. Returns the last one's `data`."""
+        return [node.shows(lambda status: not flaws(status), seconds) for node in self.running()][-1]["data"]
+
+    def retire(self, node, *flags):
+        """Drains and removes a node, by verbs at another one. If it runs, it must exit by itself."""
+        asked = next(other for other in reversed(self.running()) if other is not node)
+        asked.does("drain", "--node", node.name, *flags)
+        asked.does("remove", "--node", node.name, *flags)
+        node.process.wait(60)
+        node.delete()
+
+    @contextlib.contextmanager
+    def without(self, *nodes):
+        """Kills these nodes, and starts them again afterwards. Yields another node, once it serves."""
+        for node in nodes:
+            node.kill()
+        survivor = self.running()[0]
+        for node in nodes:
+            survivor.wait_down(node)
+        self.leader()
+        survivor.wait_ready()
+        yield survivor
+        start_together(nodes)
+        self.settle()
+
     def close(self):
         for node in self.nodes:
             node.kill()
             print(f"--- log of {node.name}\n{node.log_tail()}")
             if not os.environ.get("HAMSTER_TEST_KEEP"):
-                shutil.rmtree(node.data_dir, True)
+                node.delete()
 
 
 def server_under_test(nodes, **settings):

@@ -38,7 +38,7 @@ class Worker(threading.Thread):
     `stop` is set or its connection fails, with the cause in `fault`. Incorrect server behaviour is stored in
     `error`."""
 
-    def __init__(self, number, server, bucket, seeds, stop, keys=40, before=None):
+    def __init__(self, number, server, bucket, seeds, stop, keys=40, before=None, pause_seconds=0):
         super().__init__(daemon=True)
         self.number, self.server, self.bucket, self.stop_event, self.keys = number, server, bucket, stop, keys
         self.rng = random.Random(seeds.randrange(1 << 60))
@@ -46,6 +46,7 @@ class Worker(threading.Thread):
         self.next_seed = before.next_seed if before else number * 1_000_000_000
         self.writes, self.deletes, self.reads = (before.writes, before.deletes, before.reads) if before else (0, 0, 0)
         self.error = self.fault = None
+        self.pause_seconds = pause_seconds
         self.session = Session(server, timeout=30)
 
     def prefix(self):
@@ -71,7 +72,7 @@ class Worker(threading.Thread):
 
     def run(self):
         try:
-            while not self.stop_event.is_set():
+            while not self.stop_event.wait(self.pause_seconds):
                 step = self.rng.choices(list(STEPS), list(STEPS.values()))[0]
                 getattr(self, step)(self.key())
         except FAULTS as error:

@@ -10,6 +10,7 @@ import uuid
 
 from awscrt.checksums import crc32c
 
+VERSION = 3
 HELLO, STATUS, STATUS_REPLY, JOIN, JOINED, PROPOSE, LINK_GREETING = 1, 3, 4, 7, 8, 39, 64
 CONTROL, RAFT = 1, 2
 LAST_SEEN = 8
@@ -85,7 +86,7 @@ class Peer:
 
     def call(self, kind, fields, expected):
         body = protobuf(fields)
-        self._send(b"HMCP" + struct.pack("<HHI", 2, kind, len(body)), body)
+        self._send(b"HMCP" + struct.pack("<HHI", VERSION, kind, len(body)), body)
         kind, length = struct.unpack("<6xHI4x", self.reader.read(16))
         body = self.reader.read(length)
         if kind != expected:

@@ -2,6 +2,7 @@
 
 import atexit
 import http.client
+import json
 import os
 import pathlib
 import random
@@ -114,11 +115,14 @@ class Server:
     def env(self):
         return clean_env(HAMSTER_ACCESS_KEY_ID=self.access_key, HAMSTER_SECRET_ACCESS_KEY=self.secret_key)
 
+    def labels(self):
+        return ["--node", self.name, "--host", self.name]
+
     def init(self):
         if self.founded or (self.data_dir.exists() and any(p.name != "lost+found" for p in self.data_dir.iterdir())):
             self.founded = True
             return
-        names = ["--node", self.name, "--host", self.name] if self.name else []
+        names = self.labels() if self.name else []
         if self.first:
             token = self.cli("token", "--data-dir", self.first.data_dir).split()[-1]
             self.joining += ["--token", token, *names]
@@ -131,6 +135,9 @@ class Server:
         done = subprocess.run([binary(), *command], env=self.env(), capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, f"{command[0]} failed: {done.stdout}{done.stderr}"
         return done.stdout
+
+    def status(self):
+        return json.loads(self.cli("status", "--json", "--data-dir", self.data_dir))
 
     def command(self):
         return [

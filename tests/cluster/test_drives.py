@@ -1,0 +1,316 @@
+"""A node with several drives: they are added, drained and replaced, and one that fails is named and skipped."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from support import disk
+from support.lab import BUCKET, MIB, until
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+
+
+def mixed(node, prefix):
+    return {**node.fill(f"{prefix}-small", 12, 5000), **node.fill(f"{prefix}-large", 12, 300_000)}
+
+
+def numbers(status):
+    return [drive["number"] for drive in status["members"][0]["drives"]]
+
+
+def wait_named(node, path, *faults):
+    """Waits until status gives one of `faults` for the drive at `path`, and warns of it. Returns the drive's entry."""
+    until(lambda: node.drive(path)["fault"] in faults, 60, f"{path} to be {faults}")
+    node.shows(lambda status: status["health"]["status"] != "OK" and any(str(path) in check["message"] for check in status["health"]["checks"]))
+    return node.drive(path)
+
+
+def check_without(node, path, objects):
+    """Proves that the other drives suffice."""
+    node.stop()
+    shutil.rmtree(path)
+    node.start()
+    node.check(objects)
+
+
+@pytest.mark.short
+def test_a_missing_drive_is_skipped_and_then_replaced(lab):
+    node = lab.add(drives=3)
+    objects, lost = mixed(node, "before"), node.drives[1]
+    data = lab.healed()
+    assert (data["profile"], data["tolerates"]["drives"], data["tolerates"]["nodes"]) == ("2+1", 1, 0)
+    assert "metadata" in node.screen()
+    check_without(node, lost, objects)
+    assert "--replaces-drive 2" in wait_named(node, lost, "missing")["cause"] and not lost.exists()
+    objects.update(mixed(node, "during"))
+    node.serve_args += ["--replaces-drive", "2"]
+    node.restart()
+    node.shows(lambda status: numbers(status) == [1, 3, 4])
+    assert lab.healed()["other_profile"]["blobs"] == 0
+    # The flag is harmless if it is left in.
+    check_without(node, node.drives[0], objects)
+    assert numbers(node.status()) == [1, 3, 4]
+
+
+def test_a_drive_is_added_filled_drained_and_removed(lab):
+    node = lab.add(drives=3)
+    objects, old = {**mixed(node, "k"), **node.fill("many", 200, 140_000)}, node.drives[0]
+    new = node.add_drive()
+    node.restart()
+    until(lambda: node.drive(new)["shards"], what="rebalancing")
+    lab.healed()
+    used = [drive["used_bytes"] for drive in node.member(node)["drives"]]
+    assert used == pytest.approx([sum(used) / 4] * 4, rel=0.2)
+    assert "drain" in node.refuses("remove", "--node", node.name, "--drive", old)
+    node.does("drain", "--node", node.name, "--drive", old)
+    assert (node.drive(old)["state"], node.drive(old)["shards"]) == ("draining", 0)
+    job = until(lambda: not (job := node.job("drain"))["running"] and job)
+    assert 0 < job["read_bytes"] <= 1.1 * job["written_bytes"]
+    node.does("undrain", "--node", node.name, "--drive", "1")
+    until(lambda: node.drive(old)["shards"], what="shards to return")
+    node.does("drain", "--node", node.name, "--drive", "1")
+    node.does("remove", "--node", node.name, "--drive", "1")
+    node.shows(lambda status: numbers(status) == [2, 3, 4])
+    node.restart()
+    assert "was removed" in node.screen() and numbers(node.status()) == [2, 3, 4]
+    node.drives.remove(old)
+    shutil.rmtree(old)
+    check_without(node, new, objects)
+
+
+def test_a_drive_that_still_works_is_replaced_without_a_loss_of_redundancy(lab):
+    node = lab.add(drives=3)
+    objects, old = mixed(node, "k"), node.drives.pop(0)
+    node.restart()
+    assert lab.healed()["tolerates"]["drives"] == 1 and node.drive(old)["state"] == "active", "its flag was only left out"
+    node.add_drive()
+    node.serve_args += ["--replaces-drive", "1"]
+    node.restart()
+    node.shows(lambda status: numbers(status) == [2, 3, 4])
+    assert node.job("drain")["done_blobs"] and not node.job("repair")["done_blobs"]
+    shutil.rmtree(old)
+    check_without(node, node.drives[0], objects)
+
+
+def test_the_data_directory_stays_a_drive_only_if_it_is_named(lab):
+    node = lab.add()
+    objects = mixed(node, "k")
+    node.drives = [node.data_dir]
+    other = node.add_drive()
+    node.restart()
+    node.shows(lambda status: numbers(status) == [0, 1] and status["data"]["profile"] == "1+1")
+    assert lab.healed()["tolerates"]["drives"] == 1 and node.drive(node.data_dir)["state"] == "active"
+    check_without(node, other, objects)
+
+
+def test_drives_are_recognised_at_each_others_paths(lab):
+    node = lab.add(drives=3)
+    objects, (first, second, _) = mixed(node, "k"), node.drives
+    node.stop()
+    exchange(first, second)
+    node.start()
+    assert lab.healed() and (node.drive(first)["number"], node.drive(second)["number"]) == (2, 1)
+    assert not node.job("repair")["done_blobs"]
+    check_without(node, node.drives[2], objects)
+
+
+def exchange(first, second):
+    spare = first.with_name("spare")
+    for old, new in ((first, spare), (second, first), (spare, second)):
+        old.rename(new)
+
+
+def files(path):
+    return {file: (file.stat().st_size, file.stat().st_mtime_ns) for file in path.rglob("*")}
+
+
+def test_a_drive_of_another_node_is_left_alone(lab):
+    node, stranger = lab.add(drives=3), lab.node(drives=1, first=None)
+    stranger.start()
+    stranger.stop()
+    objects, path = mixed(node, "before"), node.drives[0]
+    node.stop()
+    exchange(path, stranger.drives[0])
+    before = files(path)
+    node.start()
+    assert "another node" in wait_named(node, path, "missing")["cause"]
+    objects.update(mixed(node, "during"))
+    node.check(objects)
+    node.stop()
+    assert files(path) == before
+    exchange(path, stranger.drives[0])
+    node.start()
+    lab.healed()
+    check_without(node, node.drives[1], objects)
+
+
+@pytest.mark.parametrize("drives", [0, 3])
+def test_the_number_of_cores_can_change(lab, drives):
+    node, objects = lab.add(cores=2, drives=drives), {}
+    for cores, stop in ((1, node.stop), (4, node.kill), (3, node.kill)):
+        objects.update(mixed(node, f"to-{cores}"))
+        stop()
+        node.cores = cores
+        node.start()
+        node.shows(lambda status: len(status["cores"]) == cores)
+        node.check(objects)
+    assert lab.healed()["healthy"]["blobs"] == len(objects) and not node.job("repair")["done_blobs"]
+
+
+@pytest.mark.short
+def test_a_directory_of_the_previous_format_is_refused_and_not_changed(lab):
+    node = lab.add()
+    node.stop()
+    (node.data_dir / "drives").rename(node.data_dir / "cores")
+    before = files(node.data_dir)
+    assert "earlier version" in node.refusal()
+    assert {path.name for path, _ in files(node.data_dir).items() ^ before.items()} <= {"lock"}
+
+
+def node_with_own_disk(lab):
+    """Returns a node with three drives, of which the last is a mount point."""
+    node = lab.node(drives=2)
+    node.drives.append(disk.mounted("a faulty drive", 1024))
+    node.start()
+    node.s3(6).create_bucket(Bucket=BUCKET)
+    return node, node.drives[-1]
+
+
+@contextlib.contextmanager
+def hung(node, point):
+    with disk.frozen(point):
+        yield ("hung",)
+
+
+@contextlib.contextmanager
+def read_only(node, point):
+    """As after errors: ext4 stops all writes, also to open files."""
+    subprocess.run(["chattr", "-R", "+i", point], check=True)
+    try:
+        yield ("failing",)
+    finally:
+        subprocess.run(["chattr", "-R", "-i", point], check=True)
+
+
+@contextlib.contextmanager
+def unmounted(node, point):
+    subprocess.run(["umount", "-l", point], check=True)
+    yield ("missing",)
+    node.stop()
+    assert not list(point.iterdir()), "the bare mount point was written"
+    subprocess.run(["mount", "-o", "loop", point.parent / "image", point], check=True)
+    node.start()
+
+
+@contextlib.contextmanager
+def unmounted_at_the_start(node, point):
+    node.stop()
+    with unmounted(node, point) as faults:
+        node.start()
+        yield faults
+
+
+@contextlib.contextmanager
+def read_only_at_the_start(node, point):
+    node.stop()
+    until(lambda: disk.quiet("mount", "-o", "remount,ro", point).returncode == 0, what="the files to be closed")
+    node.start()
+    assert "Read-only" in node.drive(point)["cause"]
+    yield ("missing",)
+    subprocess.run(["mount", "-o", "remount,rw", point], check=True)
+    node.restart()
+
+
+@contextlib.contextmanager
+def hung_at_the_start(node, point):
+    node.stop()
+    with disk.frozen(point):
+        node.start()
+        yield ("missing",)
+    node.restart()
+
+
+@needs_root
+@pytest.mark.parametrize("fault", [hung, read_only, unmounted, unmounted_at_the_start, read_only_at_the_start, hung_at_the_start])
+def test_a_faulty_drive_is_named_and_skipped_until_it_works_again(lab, fault):
+    node, point = node_with_own_disk(lab)
+    objects = mixed(node, "before")
+    with fault(node, point) as faults:
+        objects.update(mixed(node, "first"))
+        wait_named(node, point, *faults)
+        assert node.is_ready() and node.status()["data"]["tolerates"]["drives"] == 0
+        s3 = node.s3()
+        for size in (5000, 300_000) * 8:
+            s3.put_object(Bucket=BUCKET, Key="without retries", Body=bytes(size))
+        node.check(objects)
+    until(lambda: not node.drive(point)["fault"], what="the drive to recover")
+    assert lab.healed()["other_profile"]["blobs"] == 0
+    check_without(node, node.drives[0], objects)
+
+
+@needs_root
+def test_a_full_drive_is_named_and_skipped(lab):
+    node, point = node_with_own_disk(lab)
+    objects, ballast = mixed(node, "before"), disk.fill(point, 20 * MIB)
+    # More than the space that the drive has already reserved.
+    objects.update(node.fill("during", 20, 16 * MIB))
+    node.shows(lambda status: any(str(point) in check["message"] and "full" in check["message"] for check in status["health"]["checks"]))
+    assert node.blobs("other_profile") and not node.blobs("unavailable", "lost")
+    node.restart()
+    node.check(objects)
+    node.does("tune", "--repair-rate", "400MiB")
+    ballast.unlink()
+    assert lab.healed()["other_profile"]["blobs"] == 0
+    check_without(node, node.drives[0], objects)
+
+
+@needs_root
+def test_a_shutdown_gives_up_on_a_hung_drive(lab):
+    node, point = node_with_own_disk(lab)
+    objects = mixed(node, "before")
+    with disk.frozen(point):
+        objects.update(mixed(node, "during"))
+        wait_named(node, point, "hung")
+        node.process.terminate()
+        # The kernel keeps the process until its writes have ended.
+        node.wait_logged(f"cannot close {point}")
+    assert node.process.wait(30) == 1
+    node.start()
+    lab.healed()
+    node.check(objects)
+
+
+def test_an_older_copy_of_the_data_directory_is_refused(lab):
+    node = lab.add(drives=3)
+    old, current = node.data_dir.with_name("old"), node.data_dir.with_name("current")
+    objects = mixed(node, "before")
+    node.stop()
+    shutil.copytree(node.data_dir, old)
+    node.start()
+    objects.update(mixed(node, "after"))
+    node.kill()
+    node.data_dir.rename(current)
+    old.rename(node.data_dir)
+    started = subprocess.run(node.command(), env=node.env(), capture_output=True, text=True, timeout=30)
+    assert started.returncode != 0 and "older copy" in started.stderr
+    shutil.rmtree(node.data_dir)
+    current.rename(node.data_dir)
+    node.start()
+    node.check(objects)
+
+
+def test_a_drive_whose_stores_are_deleted_gets_no_more_writes(lab):
+    node = lab.add(drives=3)
+    objects, emptied = mixed(node, "before"), node.drives[0]
+    assert "share a file system" in node.screen()
+    for store in emptied.glob("core-*"):
+        shutil.rmtree(store)
+    wait_named(node, emptied, "missing")
+    objects.update(mixed(node, "after"))
+    node.restart()
+    until(lambda: node.drive(emptied)["verified"])
+    lab.healed()
+    check_without(node, node.drives[1], objects)
