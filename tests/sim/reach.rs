@@ -121,16 +121,19 @@ pub const REACHED: &[&str] = &[
     "keys-replaced",
     // Several nodes.
     "another-copy-read",
+    "arrivals-overflow",
     "blob-written-anew",
     "census-checkpoint",
     "commands-forwarded",
     "damaged-blob-found",
     "drive-out-or-back",
+    "extent-file-missing",
     "leaving-leader-hands-over",
     "link-broken",
     "link-handed-over",
     "member-out-or-back",
     "membership-changed",
+    "most-endangered-repaired-first",
     "orphans-of-a-live-writer",
     "piece-crosses-extents",
     "read-gives-up-on-the-log",
@@ -143,6 +146,7 @@ pub const REACHED: &[&str] = &[
     "shard-left-out",
     "shard-rebuilt",
     "snapshot-received",
+    "space-withheld-for-a-hidden-blob",
     "vote-withheld-after-a-restart",
     "written-narrower",
     "written-round-a-full-node",
@@ -151,16 +155,12 @@ pub const REACHED: &[&str] = &[
 /// The states that such a run may miss, grouped by reason.
 pub const RARE: &[&str] = &[
     // Only one seed in hundreds reaches these.
-    "arrivals-overflow",
     "blob-on-a-removed-drive",
     "download-follows-a-move",
-    "most-endangered-repaired-first",
     "unreadable-record-left-behind",
     // These need corruption, which is usually detected elsewhere first.
     "older-batch-at-the-end",
     "extent-outside-its-file",
-    "extent-file-missing",
-    "space-withheld-for-a-hidden-blob",
     "log-ends-before-the-store",
     // A crash or an error has to hit one short moment.
     "last-log-sealed-at-open",
