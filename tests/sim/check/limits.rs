@@ -15,7 +15,7 @@ use crate::scenario::had_disk_fault;
 /// Maximum number of log segments of one core. With more, reclaim is not working: runs write far less.
 const LOG_SEGMENTS_MAX: u64 = 40;
 /// The time within which each core reports its counters again.
-const NEXT_REPORT: Duration = Duration::from_secs(11);
+pub const NEXT_REPORT: Duration = Duration::from_secs(11);
 
 fn each(machine: &Machine, check: impl Fn(&CoreStats) -> Result<(), String>) -> Result<(), String> {
     let Some(registry) = machine.registry() else { return Ok(()) };

@@ -354,7 +354,7 @@ async fn damage_drive(
     random: &mut Random,
 ) {
     let Some((node, drive)) = cluster.expendable_drive(node, random) else { return };
-    if cluster.may_be_alone() {
+    if cluster.may_be_alone() || fault == Fault::BitRot && random.one_in(3) {
         return drives::corrupt(&node, &drive, 1 + random.index(20), is_segment);
     }
     node.note_loss(&drive, Loss::Silent);

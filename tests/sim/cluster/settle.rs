@@ -12,6 +12,7 @@ use hamster::admin::api::{ChangeProfile, JobAction, Optimize, ProfileRequest, Pr
 use super::faults::SHUTDOWN_TIMEOUT;
 use super::{CONVERGE_TIMEOUT, Cluster, Node, drives, promises, verbs};
 use crate::check::blobs::StopState;
+use crate::check::limits::NEXT_REPORT;
 use crate::check::placement::Topology;
 use crate::check::replicas::applied_state;
 use crate::check::tolerance::{self, Level};
@@ -63,8 +64,9 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         restart_without_old_key(cluster).await?;
     }
     if let Some(node) = cluster.expendable(cluster.victim(random)) {
-        match random.index(4) {
+        match random.index(5) {
             0 => check_read_repair(cluster, &node).await?,
+            3 => check_scrub(cluster, &node, random).await?,
             1 | 2 if machines.len() >= 3 => check_node_loss(cluster, &node, random).await?,
             _ => promises::take_at_its_word(cluster, random).await?,
         }
@@ -269,14 +271,35 @@ async fn check_node_loss(cluster: &Cluster, node: &Node, random: &mut Random) ->
     cluster.wait_until_ready().await
 }
 
-/// Corrupts large blobs at one node. Checks that every key stays readable, and that the corruption found by reads is
-/// repaired.
-async fn check_read_repair(cluster: &Cluster, victim: &Node) -> Result<(), String> {
+fn corrupt_large_blobs(victim: &Node) {
     for drive in victim.drives() {
         drives::corrupt(victim, &drive, FLIPPED_BITS, |path| path.to_string_lossy().contains("extent-"));
     }
-    let found =
-        || cluster.machines().iter().map(|machine| check::corruption::corrupt_reads(machine)).sum::<u64>();
+}
+
+fn corrupt_reads(cluster: &Cluster) -> u64 {
+    cluster.machines().iter().map(|machine| check::corruption::corrupt_reads(machine)).sum()
+}
+
+/// Corrupts large blobs at one node. Checks that a scrub and repair leave no corruption for clients to find.
+async fn check_scrub(cluster: &Cluster, victim: &Node, random: &mut Random) -> Result<(), String> {
+    corrupt_large_blobs(victim);
+    heal(cluster, random).await?;
+    sleep(NEXT_REPORT).await;
+    let before = corrupt_reads(cluster);
+    check_reads(cluster).await?;
+    sleep(NEXT_REPORT).await;
+    match corrupt_reads(cluster) - before {
+        0 => Ok(()),
+        found => Err(format!("{found} reads find corruption after a scrub and repair")),
+    }
+}
+
+/// Corrupts large blobs at one node. Checks that every key stays readable, and that the corruption found by reads is
+/// repaired.
+async fn check_read_repair(cluster: &Cluster, victim: &Node) -> Result<(), String> {
+    corrupt_large_blobs(victim);
+    let found = || corrupt_reads(cluster);
     // Each pass may read from other nodes, and find more corruption.
     for _ in 0..READ_PASSES_MAX {
         let before = found();
