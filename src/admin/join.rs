@@ -56,12 +56,13 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
     }
     match (admin.metadata.commit(CommandKind::Join(join)).await?, loss) {
         (Outcome::Joined { number }, loss) => {
-            let warning =
-                loss.filter(|_| candidate.force).map(|loss| format!("{loss}; continuing because of --force"));
-            warning.iter().for_each(|warning| tracing::warn!("{warning}"));
-            Ok(Admission { number, members: admin.metadata.members().to_vec(), warning })
+            let loss = loss.filter(|_| candidate.force);
+            loss.iter().for_each(|loss| tracing::warn!("{loss}; continuing because of --force"));
+            Ok(Admission { number, members: admin.metadata.members().to_vec(), loss })
         }
-        (Outcome::JoinRefused(JoinRefusal::WouldLoseData(_)), Some(loss)) => Err(would_lose(&loss)),
+        (Outcome::JoinRefused(JoinRefusal::WouldLoseData(_)), Some(loss)) => {
+            Err(ErrorCode::DataLoss.with(loss))
+        }
         (Outcome::JoinRefused(refusal), _) => Err(refused(refusal, &candidate.name)),
         (other, _) => Err(unexpected(&other)),
     }
@@ -78,12 +79,6 @@ async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32
     let lost =
         dependents::find(admin, |id| id.node() == member.number, |id| is_dependable(&topology, id)).await?;
     Ok((dependents::unverified_drives(&topology), lost))
-}
-
-fn would_lose(loss: &str) -> RpcError {
-    ErrorCode::FailedPrecondition.with(format!(
-        "{loss}: start the nodes that are down and wait for repair, or accept the loss with --force"
-    ))
 }
 
 fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
@@ -109,7 +104,7 @@ fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
             NotFound.with("the member that --replaces names was removed meanwhile: see `hamster status`")
         }
         JoinRefusal::WouldLoseData(lost) => {
-            would_lose(&format!("the replacement loses {} blobs", lost.blobs))
+            ErrorCode::DataLoss.with(format!("the replacement loses {} blobs", lost.blobs))
         }
         JoinRefusal::Full => FailedPrecondition.with("the cluster has used all of its 65,535 member numbers"),
     }

@@ -11,7 +11,7 @@ use engine::io::{now, unix_ms};
 
 use super::client::{Connection, Socket, dial};
 use super::join_server::{Join, Joined};
-use super::{RpcKind, encode, tls};
+use super::{ErrorCode, RpcError, RpcKind, encode, tls};
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result, note};
 use crate::identity::{Applicant, NodeRecord, Token, fingerprint};
@@ -39,6 +39,53 @@ pub fn join(
     let mut applicant =
         Applicant::new(data, &NodeRecord { cluster: token.cluster.clone(), ..record.clone() })?;
 
+    let mut call = Join {
+        token: text.to_owned(),
+        node: Some(applicant.record.clone()),
+        request: applicant.request()?,
+        replaces: replaces.map(str::to_owned),
+        unix_ms: 0,
+        force: false,
+    };
+    // The first request is never forced, so that a loss is stated before it happens.
+    let mut stated = None;
+    let joined: Joined = loop {
+        let mut connection = connect(&token, record)?;
+        call.unix_ms = unix_ms();
+        let error = match connection.call(&encode(RpcKind::Join, &call), RpcKind::Joined as u16) {
+            Ok(joined) => break joined,
+            Err(error) => error,
+        };
+        if RpcError::from_io(&error).is_none_or(|error| error.code() != ErrorCode::DataLoss) || call.force {
+            return Err(Error::failed(format!("cannot join through {address}: {error}")));
+        }
+        if !force {
+            return Err(Error::failed(format!(
+                "cannot join through {address}: {error}: start the nodes that are down and wait for repair, or accept the loss with --force"
+            )));
+        }
+        note(format_args!("{error}; continuing because of --force"));
+        (stated, call.force) = (Some(error.to_string()), true);
+    };
+    let ca_fingerprint =
+        certificates(joined.ca_certificate.as_bytes()).map(|all| fingerprint(&all[0]).to_vec());
+    if ca_fingerprint.ok() != Some(token.ca_fingerprint) {
+        return Err(Error::failed(format!(
+            "the node at {address} sent the CA of another cluster: join through another member"
+        )));
+    }
+    if let Some(loss) = joined.loss.as_ref().filter(|_| joined.loss != stated) {
+        note(format_args!("the loss has changed meanwhile: {loss}"));
+    }
+    applicant.record.number = joined.number;
+    applicant.record.cluster_name = joined.cluster_name;
+    applicant.record.members = joined.members;
+    applicant.finish(joined.certificate, joined.ca_certificate, &zeroize::Zeroizing::new(joined.ca_key))
+}
+
+/// Connects to the member that issued a token, for the new node `record`.
+fn connect(token: &Token, record: &NodeRecord) -> Result<Connection> {
+    let address = &token.address;
     let unreachable = |error: io::Error| {
         Error::failed(format!(
             "cannot connect to {address} ({error}): start the node there, and check that its cluster port is reachable"
@@ -52,36 +99,11 @@ pub fn join(
     let any_node = NodeId::default();
     let connection = tls::joining_client(&token.ca_fingerprint, &token.issuer)
         .and_then(|config| Connection::new(socket, config, any_node));
-    let mut connection = connection.map_err(|error| {
+    connection.map_err(|error| {
         Error::failed(format!(
             "{address} is not the member that issued the token ({error}): check the address; if it is right, the connection may be intercepted"
         ))
-    })?;
-    let call = Join {
-        token: text.to_owned(),
-        node: Some(applicant.record.clone()),
-        request: applicant.request()?,
-        replaces: replaces.map(str::to_owned),
-        unix_ms: unix_ms(),
-        force,
-    };
-    let joined: Joined = connection
-        .call(&encode(RpcKind::Join, &call), RpcKind::Joined as u16)
-        .map_err(|error| Error::failed(format!("cannot join through {address}: {error}")))?;
-    let ca_fingerprint =
-        certificates(joined.ca_certificate.as_bytes()).map(|all| fingerprint(&all[0]).to_vec());
-    if ca_fingerprint.ok() != Some(token.ca_fingerprint) {
-        return Err(Error::failed(format!(
-            "the node at {address} sent the CA of another cluster: join through another member"
-        )));
-    }
-    if let Some(warning) = &joined.warning {
-        note(format_args!("{warning}"));
-    }
-    applicant.record.number = joined.number;
-    applicant.record.cluster_name = joined.cluster_name;
-    applicant.record.members = joined.members;
-    applicant.finish(joined.certificate, joined.ca_certificate, &zeroize::Zeroizing::new(joined.ca_key))
+    })
 }
 
 /// Connects to a node that may still be starting.

@@ -70,7 +70,7 @@ pub struct Joined {
     pub ca_key: String,
     /// The data that a forced replacement has lost, for the operator.
     #[prost(string, optional, tag = "8")]
-    pub warning: Option<String>,
+    pub loss: Option<String>,
 }
 
 /// A validated join request that has not been committed yet.
@@ -110,7 +110,7 @@ pub struct Admission {
     /// All members.
     pub members: Vec<Member>,
     /// The data that a forced replacement has lost.
-    pub warning: Option<String>,
+    pub loss: Option<String>,
 }
 
 /// Handles an encoded [`Join`] request.
@@ -137,7 +137,7 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         cluster_name: server.record.cluster_name.clone(),
         members: admission.members.into_iter().map(|member| (member.number.into(), member.record)).collect(),
         ca_key: ca.key(),
-        warning: admission.warning,
+        loss: admission.loss,
     })
 }
 

@@ -20,6 +20,8 @@ pub enum ErrorCode {
     Unavailable = 5,
     /// The caller was removed from the cluster, and must stop.
     Removed = 6,
+    /// The operation would lose data. The message states the loss, and the caller adds the next step.
+    DataLoss = 7,
 }
 
 impl ErrorCode {

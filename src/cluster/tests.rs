@@ -114,7 +114,7 @@ impl Handler for FakeNode {
         let record =
             |member: &Candidate| MemberRecord { address: member.address.clone(), ..MemberRecord::default() };
         let members = (2..).zip(members.iter().map(record)).map(|(number, record)| Member { number, record });
-        Ok(Admission { number: at as u16 + 2, members: members.collect(), warning: None })
+        Ok(Admission { number: at as u16 + 2, members: members.collect(), loss: None })
     }
 
     async fn call(&self, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
