@@ -82,8 +82,8 @@ pub enum Outcome {
     },
     /// Refused: the node may not join.
     JoinRefused(JoinRefusal),
-    /// Refused: a drive with one of the blob's shards was removed during the write. Try again.
-    DriveRemoved,
+    /// Refused: during the write, one of the blob's drives was removed, or a second node joined. Try again.
+    LayoutChanged,
     /// Refused: a change of a node, a drive or the profile.
     TopologyRefused(TopologyRefusal),
     /// Refused: the bucket name or the key can't be part of a row key.

@@ -25,8 +25,8 @@ pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::Superseded => {
             Code::SlowDown.with("A concurrent write conflicted with this request. Try again.")
         }
-        Outcome::DriveRemoved => {
-            Code::SlowDown.with("A drive left the cluster during this write. Try again.")
+        Outcome::LayoutChanged => {
+            Code::SlowDown.with("The cluster's drives changed during this write. Try again.")
         }
         Outcome::NoSuchUpload => Code::NoSuchUpload.into(),
         Outcome::InvalidPart { number } => Code::InvalidPart.field("PartNumber", number.to_string()),

@@ -156,6 +156,7 @@ pub const REACHED: &[&str] = &[
 pub const RARE: &[&str] = &[
     // Only one seed in hundreds reaches these.
     "blob-on-a-removed-drive",
+    "blob-on-one-of-several-nodes",
     "download-follows-a-move",
     "unreadable-record-left-behind",
     // These need corruption, which is usually detected elsewhere first.

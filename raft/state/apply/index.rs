@@ -67,13 +67,17 @@ impl<R: Reader> Session<'_, R> {
         layout.drives().is_empty() || layout.position(drive).is_some()
     }
 
-    /// Prepares new blobs for their records: notes which have another profile than the cluster's. Returns false if a drive
-    /// of theirs was removed while they were written.
+    /// Prepares new blobs for their records: notes which have another profile than the cluster's. Returns false if, while
+    /// they were written, a drive of theirs was removed, or a second node got drives and they do not survive the loss of a node.
     pub(super) fn accept_blobs(&self, blobs: &mut [BlobRecord]) -> bool {
         let layout = &self.applier.derived.layout;
         for blob in blobs.iter_mut().filter(|blob| blob.size > 0) {
             if blob.shards().any(|shard| shard.drive != DriveId::NONE && !self.exists(shard.drive)) {
                 engine::reach!("blob-on-a-removed-drive");
+                return false;
+            }
+            if layout.has_several_nodes() && !survives_node_loss(blob) {
+                engine::reach!("blob-on-one-of-several-nodes");
                 return false;
             }
             let wanted = layout.profile().for_size(blob.size);
@@ -112,4 +116,10 @@ impl<R: Reader> Session<'_, R> {
             census.rows_for(&changed[from..]).into_iter().for_each(|(row, value)| self.rows.put(row, value));
         }
     }
+}
+
+/// Whether k shards of a blob remain after the loss of any one node.
+fn survives_node_loss(blob: &BlobRecord) -> bool {
+    let nodes = || blob.shards().filter(|shard| shard.drive != DriveId::NONE).map(|shard| shard.drive.node());
+    nodes().all(|lost| nodes().filter(|node| *node != lost).count() >= blob.k as usize)
 }

@@ -71,7 +71,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(self.refuse(Outcome::NotEncrypted, new_blobs, changes));
         }
         if !has_drives {
-            return Ok(self.refuse(Outcome::DriveRemoved, new_blobs, changes));
+            return Ok(self.refuse(Outcome::LayoutChanged, new_blobs, changes));
         }
         let row = name.part(command.upload_id, number);
         if let Some(replaced) = self.record::<PartRecord>(&row)? {

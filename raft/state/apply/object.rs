@@ -45,7 +45,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(self.refuse(Outcome::NotEncrypted, &version.blobs, changes));
         }
         if !self.accept_blobs(&mut version.blobs) {
-            return Ok(self.refuse(Outcome::DriveRemoved, &version.blobs, changes));
+            return Ok(self.refuse(Outcome::LayoutChanged, &version.blobs, changes));
         }
         let version = self.add_version(name, &record, state, version, changes)?;
         Ok(Outcome::Written { version })

@@ -55,7 +55,7 @@ pub async fn run(cluster: Rc<Cluster>) {
             // All replicas have the same rows at the same index.
             cluster.shared.verify(check::census::check(&view.rows));
             for blob in view.blobs.values() {
-                cluster.shared.verify(check_placed(&cluster, blob, &before, &view, several_for > 10));
+                cluster.shared.verify(check_placed(blob, &before, &view, several_for > 10));
             }
             cluster.shared.verify(destroy_removed(&cluster, &view, &mut random));
         }
@@ -73,7 +73,6 @@ pub async fn run(cluster: Rc<Cluster>) {
 
 /// Checks a blob that was written or moved between two views.
 fn check_placed(
-    cluster: &Cluster,
     blob: &BlobRecord,
     before: &View,
     after: &View,
@@ -93,11 +92,8 @@ fn check_placed(
         old.is_some_and(|old| old.shards().all(|shard| shard.drive != drive))
             || after.topology.sites.iter().all(|site| site.id != drive || !site.is_out)
     };
-    let is_on_one_node = placement::node_count(&Vec::from_iter(blob.shards().map(|shard| shard.drive))) == 1;
     let is_unsafe = match old {
         Some(old) => placement::survives_one_loss(old, is_in) && !placement::survives_one_loss(blob, is_in),
-        // A slow write may have begun before the second node had drives.
-        None if cluster.was_alone.get().is_some() && (blob.is_provisional || is_on_one_node) => false,
         None => !placement::survives_one_loss(blob, |_| true),
     };
     if has_several_nodes && is_unsafe {

@@ -109,11 +109,21 @@ fn a_change_of_the_size_or_through_the_row_of_another_key_is_refused() {
     assert_eq!(world.only_blob(), old);
 }
 
+/// A write that began on a single node used to be acknowledged after a second node had joined.
+#[test]
+fn with_several_nodes_a_blob_that_depends_on_one_of_them_is_refused() {
+    let (mut world, row, old) = with_blob();
+    assert_eq!(world.run(put_on("k", 2, &[C, C1])), Outcome::LayoutChanged);
+    assert_eq!(world.run(change_blob(&row, &old, &reencoded(&old, 3, &[A]))), Outcome::PreconditionFailed);
+    assert_eq!((world.only_blob(), world.queued()), (old, vec![(id(2), C), (id(2), C1), (id(3), A)]));
+    written(&World::with_members(&[2]).run(put_on("k", 1, &[A, DriveId::new(1, 1)])));
+}
+
 #[test]
 fn nothing_is_written_or_moved_to_a_removed_drive_and_nothing_is_queued_for_it() {
     let (mut world, row, old) = with_blob();
     world.run(force_remove(C1));
-    assert_eq!(world.run(put_on("k", 2, &[A, C1])), Outcome::DriveRemoved);
+    assert_eq!(world.run(put_on("k", 2, &[A, C1])), Outcome::LayoutChanged);
     for new in [moved(&old, 0, C1, 3), reencoded(&old, 4, &[B, C1])] {
         assert_eq!(world.run(change_blob(&row, &old, &new)), Outcome::PreconditionFailed);
     }

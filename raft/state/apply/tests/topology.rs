@@ -89,7 +89,7 @@ fn a_node_or_drive_is_removed_only_once_it_is_empty_or_by_force() {
         let (delete, remove) = (delete("k", Selector::Current(true), 9), CommandKind::ChangeTopology(remove));
         let outcomes = world.run_all(vec![delete.clone(), late(2), remove.clone(), delete, remove, late(3)]);
         assert_eq!(outcomes[2], Outcome::TopologyRefused(held.unwrap_err()));
-        assert_eq!(outcomes[4..], [Outcome::Done, Outcome::DriveRemoved]);
+        assert_eq!(outcomes[4..], [Outcome::Done, Outcome::LayoutChanged]);
         assert_eq!(world.change(ChangeTopology { force: true, ..agreed(change(1, None, Remove)) }), Ok(()));
     }
     let mut world = World::with_members(&[1; 4]);
