@@ -25,8 +25,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// `limit` is the time that the node may spend on the request.
 ///
 /// # Errors
-/// [`Error::Refused`] if the node cannot be asked or cannot answer now; [`Error::Usage`] if the request is invalid or names
-/// nothing; [`Error::Failed`] if the node refuses it.
+/// `Error::Refused` if the node cannot be asked or cannot answer now; `Error::Usage` if the request is invalid or names
+/// nothing; `Error::Failed` if the node refuses it.
 pub fn call_at<M: Message + Default>(
     identity: &Identity,
     address: SocketAddr,
