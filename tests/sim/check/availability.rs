@@ -36,6 +36,8 @@ pub struct Availability {
     servers: RefCell<Vec<SocketAddr>>,
     /// The last time at which a blob had fewer than k shards on healthy nodes.
     pub lacked_shards_at: Cell<Instant>,
+    /// The last time at which only one node had drives that were not draining.
+    pub was_alone_at: Cell<Instant>,
     /// Until this time, a clock is off by more than ordinary skew, or other nodes may still believe it is.
     pub wrong_clock_until: Cell<Instant>,
     /// Set while concurrent writers are numerous enough that a command may exceed a simulated node's 1 s timeout.
@@ -101,7 +103,10 @@ impl Availability {
                 let is_overload =
                     matches!(response.status, 200 | 503) && (needs_no_fault(message) || has_timed_out);
                 owed.overloaded += u64::from(is_overload);
-                !is_overload && !has_lost_its_spill(message)
+                // The write began on a single node, and would not survive the loss of one of several.
+                let is_outgrown =
+                    message.contains("drives changed") && self.was_alone_at.get() + RECOVERY > invoked;
+                !is_overload && !is_outgrown && !has_lost_its_spill(message)
             }),
             Err(Failed::TimedOut) => Some("no response".to_owned()),
             Err(failed) => {

@@ -253,6 +253,9 @@ fn excuse_by_drives(cluster: &Cluster, view: &View) {
     if view.blobs.values().any(|blob| placement::shards_on(blob, &intact) < blob.k) {
         cluster.availability.lacked_shards_at.set(now());
     }
+    if !view.topology.has_several_nodes() {
+        cluster.availability.was_alone_at.set(now());
+    }
     let mut writable = cluster.working_drives(Loss::Silent);
     writable.retain(|drive| view.topology.sites.iter().any(|site| site.id == *drive));
     let can_write = placement::node_count(&writable) > usize::from(view.topology.has_several_nodes());
