@@ -89,7 +89,9 @@ def test_a_drain_goes_on_when_nobody_watches_and_after_a_restart(lab):
     objects, asked = nodes[0].fill("k", 12, 8 * MIB), lab.follower()
     node = max((node for node in nodes if node is not asked), key=lambda node: shards(asked, node))
     asked.does("tune", "--repair-rate", "1MiB")
-    watcher = subprocess.Popen([binary(), "drain", "--data-dir", asked.data_dir, "--node", node.name], env=asked.env())
+    # A shell makes its background jobs, and so perhaps this test, ignore SIGINT.
+    command = ["env", "--default-signal=INT", binary(), "drain", "--data-dir", asked.data_dir, "--node", node.name]
+    watcher = subprocess.Popen(command, env=asked.env())
     asked.shows(lambda status: any(job["name"] == "drain" and job["eta_seconds"] for job in status["jobs"]))
     watcher.send_signal(signal.SIGINT)
     watcher.wait(10)
