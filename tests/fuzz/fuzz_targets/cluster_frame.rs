@@ -39,7 +39,8 @@ fn raw(mut frame: Vec<u8>, at: usize, bit: u8) {
     if frame.len() < HEAD_BYTES {
         return;
     }
-    frame[..6].copy_from_slice(b"HMCP\x02\0");
+    frame[..4].copy_from_slice(b"HMCP");
+    frame[4..6].copy_from_slice(&wire::VERSION.to_le_bytes());
     let body = frame.len() - HEAD_BYTES;
     put_u32(&mut frame, 8, body as u32);
     let sum = crc32c(&[&frame[..12], &frame[HEAD_BYTES..]]);
