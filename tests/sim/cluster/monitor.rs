@@ -1,12 +1,13 @@
 //! Monitors a cluster throughout its run: restarts nodes, determines which nodes must serve, and checks the invariants
 //! that hold at all times.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::sim::{Random, control};
-use engine::io::{now, sleep, timeout};
+use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
 use raft::state::kv::MemoryKv;
 use raft::state::record::{BlobRecord, DriveState, Member, MemberState};
@@ -24,6 +25,8 @@ use crate::reach;
 pub const INTERVAL: Duration = Duration::from_millis(100);
 /// A node that lags by more log entries than this is still catching up.
 const FAR_BEHIND: u64 = 50;
+/// A rebuild that began while a drive was out may still be committed this long after the drive has returned.
+const REBUILD_IN_FLIGHT: Duration = Duration::from_secs(10);
 
 /// The cluster's metadata at one moment.
 struct View {
@@ -45,8 +48,12 @@ pub async fn run(cluster: Rc<Cluster>) {
     let (mut view, mut random, mut working) = (View::of(cluster.rows()), control::random(), Vec::new());
     // The number of intervals since several nodes have had drives.
     let mut several_for = 0;
+    // When each drive was last out, if that is recent.
+    let mut was_out = BTreeMap::<DriveId, Instant>::new();
     while !cluster.has_failed() {
         sleep(INTERVAL).await;
+        was_out.retain(|_, at| now() - *at < REBUILD_IN_FLIGHT);
+        was_out.extend(view.topology.sites.iter().filter(|site| site.is_out).map(|site| (site.id, now())));
         let newest = cluster.rows();
         if !Arc::ptr_eq(&view.rows, &newest) {
             let before = std::mem::replace(&mut view, View::of(newest));
@@ -55,7 +62,7 @@ pub async fn run(cluster: Rc<Cluster>) {
             // All replicas have the same rows at the same index.
             cluster.shared.verify(check::census::check(&view.rows));
             for blob in view.blobs.values() {
-                cluster.shared.verify(check_placed(blob, &before, &view, several_for > 10));
+                cluster.shared.verify(check_placed(blob, &before, &view, &was_out, several_for > 10));
             }
             cluster.shared.verify(destroy_removed(&cluster, &view, &mut random));
         }
@@ -76,6 +83,7 @@ fn check_placed(
     blob: &BlobRecord,
     before: &View,
     after: &View,
+    was_out: &BTreeMap<DriveId, Instant>,
     has_several_nodes: bool,
 ) -> Result<(), String> {
     let old = before.blobs.get(&blob.data_id.to_bytes());
@@ -92,8 +100,9 @@ fn check_placed(
         old.is_some_and(|old| old.shards().all(|shard| shard.drive != drive))
             || after.topology.sites.iter().all(|site| site.id != drive || !site.is_out)
     };
+    let was_in = |drive| is_in(drive) && !was_out.contains_key(&drive);
     let is_unsafe = match old {
-        Some(old) => placement::survives_one_loss(old, is_in) && !placement::survives_one_loss(blob, is_in),
+        Some(old) => placement::survives_one_loss(old, was_in) && !placement::survives_one_loss(blob, is_in),
         None => !placement::survives_one_loss(blob, |_| true),
     };
     if has_several_nodes && is_unsafe {
