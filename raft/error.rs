@@ -29,6 +29,17 @@ pub enum Error {
     Store(String),
     /// The node can't run on this data directory. The message gives the operator's next step.
     Refused(String),
+    /// The cluster uses a [generation](crate::state::generation) that this binary does not support.
+    TooOld {
+        /// The generation of the data.
+        needed: u32,
+        /// The latest generation of this binary.
+        supported: u32,
+    },
+    /// The command needs this generation, which some member does not support yet. It had no effect.
+    UpgradeIncomplete(u32),
+    /// The files of the metadata store are corrupt.
+    StoreDamaged(String),
     /// An earlier [`Error::Store`] poisoned the store.
     Poisoned,
     /// Stored or received bytes are corrupt, or were written by a later version.
@@ -55,6 +66,17 @@ impl fmt::Display for Error {
             Self::Bytes(error) => error.fmt(f),
             Self::Store(why) => write!(f, "the metadata store failed ({why}): check the disk, then restart"),
             Self::Refused(why) => f.write_str(why),
+            Self::TooOld { needed, supported } => write!(
+                f,
+                "the cluster has reached generation {needed}, and this binary supports only up to {supported}: start a later \
+                 version of Hamster"
+            ),
+            Self::UpgradeIncomplete(needed) => write!(
+                f,
+                "this operation needs generation {needed}, which some members do not support: finish the upgrade, which \
+                 `hamster status` shows"
+            ),
+            Self::StoreDamaged(why) => write!(f, "the metadata store is damaged ({why})"),
             Self::Poisoned => write!(f, "the metadata store failed earlier: check the disk, then restart"),
             Self::Corrupt { what, why } => write!(f, "corrupt {what}: {why}"),
         }
@@ -65,14 +87,14 @@ impl std::error::Error for Error {}
 
 /// The operator's next step when part of a node's data is lost. Restoring only that part would leave it older than the
 /// rest.
-pub const RESTORE_ADVICE: &str = "replace this node (--token and --replaces), or if it is the only one, restore its whole data directory from one backup";
+pub const RESTORE_ADVICE: &str = "run `hamster join --readmit` with a token of the cluster, or if no quorum of other members is left, `hamster recover`";
 
 impl Error {
     /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
     pub(crate) fn stale(cause: &str) -> Error {
         Error::Refused(format!(
-            "this data directory is stale: {cause}. Put this node's current directory back, or start a new node on an empty \
-             directory with --token and --replaces. Keep this directory until you have checked the cluster's objects"
+            "this data directory is stale: {cause}. Put this node's current directory back, or keep this one and its shards \
+             with `hamster join --readmit`, or start a new node on an empty directory with --token and --replaces"
         ))
     }
 

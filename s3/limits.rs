@@ -78,3 +78,8 @@ pub const LOCATE_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 32 };
 pub const UNCHARGED_REPLY_BYTES: usize = if cfg!(sim) { 1 << 10 } else { engine::limits::FREE_INPUT_BYTES };
 /// The number of concurrent deletes per DeleteObjects request: enough to share group commits.
 pub const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };
+/// The number of requests of one class that a core works on at the same time. It exceeds what fills the disks and the group
+/// commits, so that only overload queues.
+pub const WORKING_REQUESTS: usize = if cfg!(sim) { 16 } else { 256 };
+/// A request that has waited this long for its turn is refused.
+pub const QUEUE_DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });

@@ -429,6 +429,11 @@ impl BudgetHolder {
         self.waits_since.get().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
+    /// Whether the request waits for its client.
+    pub fn is_waiting(&self) -> bool {
+        self.waits_since.get().is_some()
+    }
+
     /// Resets the stall time and any pending demand. Call it when a new request or phase begins.
     pub fn reset_stall(&self) {
         self.waits_since.set(None);

@@ -23,11 +23,21 @@ pub struct DriveStatus {
     pub is_full: bool,
     /// Whether it has compared its contents with the placement index since the node started.
     pub is_verified: bool,
+    /// Whether it works, but takes much too long.
+    pub is_slow: bool,
 }
 
 impl DriveStatus {
     fn encode(self) -> u8 {
-        u8::from(self.is_full) | u8::from(self.is_verified) << 1 | DiskFault::encode(self.fault) << 2
+        u8::from(self.is_full)
+            | u8::from(self.is_verified) << 1
+            | DiskFault::encode(self.fault) << 2
+            | u8::from(self.is_slow) << 4
+    }
+
+    /// Whether reads use it only if the other drives are not enough.
+    pub(crate) fn is_avoided(self) -> bool {
+        self.fault.is_some() || self.is_slow
     }
 
     /// Finds a drive in a node's report; see [`NodeDrives::report`]. A drive that the node does not list is missing.
@@ -35,7 +45,8 @@ impl DriveStatus {
         let entry = report.as_chunks::<3>().0.iter().find(|entry| entry[..2] == number.to_le_bytes());
         let missing = DriveStatus { fault: Some(DiskFault::Missing), ..DriveStatus::default() };
         entry.map_or(missing, |[_, _, status]| DriveStatus {
-            fault: DiskFault::decode(status >> 2),
+            fault: DiskFault::decode(status >> 2 & 3),
+            is_slow: status & 16 != 0,
             is_full: status & 1 != 0,
             is_verified: status & 2 != 0,
         })
@@ -138,12 +149,13 @@ impl NodeDrives {
         DriveStatus {
             fault: drive.disk.fault().or(self.system.fault()),
             is_full: drive.disk.is_full(),
+            is_slow: drive.disk.is_slow(),
             is_verified: drive.is_verified.load(Ordering::Relaxed),
         }
     }
 
     /// Returns the status of all drives as a pong carries it. Each drive has three bytes: its number (little-endian), and
-    /// 1 if it is full, plus 2 if it is verified, plus 4 times its fault.
+    /// 1 if it is full, plus 2 if it is verified, plus 4 times its fault, plus 16 if it is slow.
     pub(crate) fn report(&self) -> Vec<u8> {
         let entry = |drive: &NodeDrive| {
             let [low, high] = drive.id.number().to_le_bytes();

@@ -3,16 +3,16 @@
 //! Writers report their operations with [`DiskSpace::track`], and a periodic probe write checks an idle disk. Once a
 //! second the monitor derives the disk's state from the counts. The monitor counts its own ticks rather than time, so a
 //! paused process does not mistake the pause for a hang. A disk that completes writes, however long its queue, is busy
-//! and not hung.
+//! and not hung. If the probes take long it is *slow*, which is no fault: reads prefer other drives, and writes go on.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU8, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
-use super::{ALIGNMENT, DiskSpace, File, sleep, spawn, sync_dir};
+use super::{ALIGNMENT, DiskSpace, File, sleep, spawn_urgent, sync_dir};
 use crate::buf::Buf;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -21,6 +21,10 @@ pub const PROBE_FILE: &str = "probe";
 /// The offset in [`PROBE_FILE`] of the probe count, which is followed by its complement.
 const COUNT_OFFSET: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// A probe is slow if it takes this long. A hard disk with a full queue needs about a third of it.
+const SLOW_PROBE: Duration = Duration::from_millis(500);
+/// This many probes in a row make a disk slow, and as many fast ones end that.
+const SLOW_PROBES: u32 = 3;
 /// Reads of a marker with the wrong contents before the drive counts as missing.
 const MARKER_READS: usize = 3;
 /// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
@@ -101,6 +105,7 @@ const SOURCES: usize = 4;
 pub(super) struct Health {
     sources: [Counters; SOURCES],
     fault: AtomicU8,
+    is_slow: AtomicBool,
     /// Why the drive is missing.
     missing: OnceLock<String>,
     /// The file that identifies the drive, and its contents.
@@ -157,6 +162,27 @@ impl DiskSpace {
         match self.health.missing.get() {
             Some(_) => Some(DiskFault::Missing),
             None => DiskFault::decode(self.health.fault.load(Relaxed)),
+        }
+    }
+
+    /// Whether the last probes were slow.
+    pub fn is_slow(&self) -> bool {
+        self.health.is_slow.load(Relaxed)
+    }
+
+    /// Records the duration of a probe. `streak` counts the probes in a row that contradict [`DiskSpace::is_slow`].
+    fn note_probe(&self, took: Duration, streak: &mut u32) {
+        *streak = if (took >= SLOW_PROBE) == self.is_slow() { 0 } else { *streak + 1 };
+        if *streak < SLOW_PROBES {
+            return;
+        }
+        *streak = 0;
+        let path = self.path().display();
+        match self.health.is_slow.fetch_xor(true, Relaxed) {
+            false => {
+                tracing::warn!(%path, "the disk is slow: one page takes {took:.1?}; reads prefer other drives")
+            }
+            true => tracing::info!(%path, "the disk is no longer slow"),
         }
     }
 
@@ -266,8 +292,8 @@ impl DiskSpace {
     /// Keeps [`DiskSpace::fault`] current for as long as this core runs. Call it on one core. `system` is the disk of
     /// the data directory, which may be this one.
     pub fn start_monitor(self: &Arc<DiskSpace>, system: &Arc<DiskSpace>) {
-        spawn(self.clone().probe(system.clone()));
-        spawn(self.clone().monitor());
+        spawn_urgent(self.clone().probe(system.clone()));
+        spawn_urgent(self.clone().monitor());
     }
 
     async fn monitor(self: Arc<DiskSpace>) {
@@ -301,9 +327,10 @@ impl DiskSpace {
 
     async fn probe(self: Arc<DiskSpace>, system: Arc<DiskSpace>) {
         let path = self.path().join(PROBE_FILE);
-        let (mut open, mut was_failing) = (None, false);
+        let (mut open, mut was_failing, mut streak) = (None, false, 0);
         while self.missing_cause().is_none() {
             sleep(PROBE_INTERVAL).await;
+            let began = super::now();
             let write = async {
                 self.check_marker().await?;
                 self.check_stores().await?;
@@ -326,6 +353,7 @@ impl DiskSpace {
                 tracing::warn!(path = %path.display(), %error, "cannot write the disk probe");
             }
             was_failing = result.is_err();
+            self.note_probe(began.elapsed(), &mut streak);
         }
     }
 }
@@ -394,6 +422,16 @@ impl Detector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_is_slow_after_three_slow_probes_in_a_row_until_three_fast_ones() {
+        let (disk, mut streak) = (DiskSpace::new(""), 0);
+        let states = [1, 1, 0, 1, 1, 1, 0, 0, 1, 0, 0, 0].map(|seconds| {
+            disk.note_probe(Duration::from_secs(seconds), &mut streak);
+            u8::from(disk.is_slow())
+        });
+        assert_eq!(states, [0, 0, 0, 0, 0, 1, 1, 1, 1, 1, 1, 0]);
+    }
 
     /// Runs the detector on one letter per tick for the segments, the Raft log, the probe and optionally the apply
     /// thread: `w`aits, `o`k, `e`rror, or idle.

@@ -31,8 +31,8 @@ pub use machine::{
     Accepted, Executors, File, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool, Stream,
     begin_request, block_on, busy_share, create_dir_all, end_process, file_exists, file_identity,
     fill_random, free_bytes, log_line, now, preemption_point, read_dir, read_small_file, remove_file, rename,
-    requests_in_flight, resolve, run_executors, sleep, spawn, spawn_thread, spawn_worker, sync_dir, unix_ms,
-    yield_if_needed,
+    requests_in_flight, resolve, run_executors, sleep, spawn, spawn_thread, spawn_urgent, spawn_worker,
+    sync_dir, unix_ms, yield_if_needed,
 };
 pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
 pub use pacer::{Pacer, Writer, Writers};

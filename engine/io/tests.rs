@@ -413,3 +413,24 @@ fn a_task_that_is_always_ready_lets_others_run() {
         }
     });
 }
+
+#[cfg(not(feature = "glommio"))]
+#[test]
+fn an_urgent_task_overtakes_a_backlog_and_does_not_starve_it() {
+    let finished = std::rc::Rc::new(std::cell::Cell::new(0));
+    let seen = block_on(async {
+        let count =
+            |finished: std::rc::Rc<std::cell::Cell<u32>>| async move { finished.update(|count| count + 1) };
+        (0..1000).for_each(|_| drop(spawn(count(finished.clone()))));
+        let finished = finished.clone();
+        let urgent = spawn_urgent(async move {
+            let first = finished.get();
+            while finished.get() < 1000 {
+                yield_now().await;
+            }
+            first
+        });
+        urgent.await
+    });
+    assert_eq!(seen.unwrap(), Some(0));
+}

@@ -80,9 +80,9 @@ impl RemoteDrive {
         self.links.hedge_delay(self.id.node())
     }
 
-    /// Whether the node is down or the drive is faulty.
+    /// Whether the node is down, or the drive is faulty or slow.
     pub(super) fn is_avoided(&self) -> bool {
-        self.links.link(self.id.node()).is_none_or(|link| link.drive_status(self.id.number()).fault.is_some())
+        self.links.link(self.id.node()).is_none_or(|link| link.drive_status(self.id.number()).is_avoided())
     }
 
     /// Waits for a step that writes to the peer's disk.

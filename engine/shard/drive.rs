@@ -46,7 +46,7 @@ impl From<Drive> for Holder {
 
 impl Holder {
     /// Returns a sort key for reads, lowest first: this node, peers by latency, then shards that are damaged or whose
-    /// drives are faulty or down.
+    /// drives are faulty, slow or down.
     pub(crate) fn read_rank(&self) -> (bool, Duration) {
         let latency = match &self.drive {
             Drive::Local(_) => Duration::ZERO,
@@ -65,10 +65,10 @@ impl Drive {
         }
     }
 
-    /// Whether it is down or faulty.
+    /// Whether it is down, faulty or slow.
     pub(crate) fn is_avoided(&self) -> bool {
         match self {
-            Drive::Local(drive) => drive.disk().fault().is_some(),
+            Drive::Local(drive) => drive.disk().fault().is_some() || drive.disk().is_slow(),
             Drive::Remote(drive) => drive.is_avoided(),
         }
     }
@@ -226,7 +226,7 @@ impl ShardReader {
         self.shard().is_damaged
     }
 
-    /// Whether the shard is read only as a last resort: it is damaged, or its drive is down or faulty.
+    /// Whether the shard is read only as a last resort: it is damaged, or its drive is down, faulty or slow.
     pub(crate) fn is_avoided(&self) -> bool {
         self.is_known_damaged() || self.drive().is_avoided()
     }

@@ -15,7 +15,7 @@ use futures_lite::future::BoxedLocal;
 
 use super::link::{Channel, End, Link, Message, Traffic};
 use crate::drives::NodeDrives;
-use crate::io::{DiskFault, Event, Instant, Stream, now, sleep, spawn};
+use crate::io::{DiskFault, Event, Instant, Stream, now, sleep, spawn_urgent};
 
 /// Opens a mutually authenticated connection to a node at an address. It applies its own timeout and reports its
 /// errors.
@@ -135,7 +135,7 @@ impl Links {
         let mut nodes = self.0.nodes.borrow_mut();
         let known = nodes.entry(node).or_insert_with(|| {
             let peer = Rc::new(PeerLinks::default());
-            spawn(keep_linked(Rc::downgrade(&self.0), node, Rc::downgrade(&peer)));
+            spawn_urgent(keep_linked(Rc::downgrade(&self.0), node, Rc::downgrade(&peer)));
             peer
         });
         known.clone()

@@ -28,8 +28,8 @@ use crate::state::apply::{self, Change};
 use crate::state::command::CommandKind;
 use crate::state::key::{APPLIED, DIGEST};
 use crate::state::kv::{Batch, Kv, Reader};
-use crate::state::record::Record;
-use crate::state::{read, snapshot};
+use crate::state::record::{BackupRecord, Record, SettingsRecord};
+use crate::state::{generation, read, snapshot};
 
 /// A write to the store that takes longer than this counts as a stall, microseconds.
 const STALL_US: u64 = 10_000;
@@ -41,6 +41,28 @@ const OLD_LAYOUT: &str = "the metadata store was written by an earlier version, 
 
 /// The callback that reports a fatal error and stops the node.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
+
+/// Keeps a node from storing data of a generation that it does not support, or that its data directory does not announce.
+#[derive(Clone)]
+pub struct GenerationGuard {
+    /// The latest generation that this node supports.
+    pub supported: u32,
+    /// Durably records the cluster's generation in the data directory, where an older binary looks first. Blocks.
+    pub record: Arc<dyn Fn(u32) -> crate::Result<()> + Send + Sync>,
+}
+
+impl Default for GenerationGuard {
+    fn default() -> Self {
+        GenerationGuard { supported: generation::GENERATION, record: Arc::new(|_| Ok(())) }
+    }
+}
+
+impl GenerationGuard {
+    fn enter(&self, settings: &SettingsRecord) -> crate::Result<()> {
+        generation::require(settings.generation(), self.supported)?;
+        (self.record)(settings.generation())
+    }
+}
 
 /// How far the log has been applied to the store.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -123,7 +145,7 @@ type Reply<T> = oneshot::Sender<crate::Result<T>>;
 enum Job {
     Apply(Vec<Entry>, Reply<()>),
     Persist(Reply<AppliedState>),
-    Export(snapshot::Target, Reply<AppliedState>),
+    Export(snapshot::Target, Option<BackupRecord>, Reply<AppliedState>),
     Install(snapshot::Source, AppliedState, Reply<AppliedState>),
     Clear(Reply<()>),
 }
@@ -154,8 +176,12 @@ impl ApplierHandle {
     }
 
     /// Writes a point-in-time copy of all rows to `target`, without blocking apply.
-    pub async fn export(&self, target: snapshot::Target) -> io::Result<AppliedState> {
-        self.call(|reply| Job::Export(target, reply)).await
+    pub async fn export(
+        &self,
+        target: snapshot::Target,
+        backup: Option<BackupRecord>,
+    ) -> io::Result<AppliedState> {
+        self.call(|reply| Job::Export(target, backup, reply)).await
     }
 
     /// Replaces all rows with those of a snapshot that was taken at `state`.
@@ -184,6 +210,7 @@ pub fn start<K: Kv>(
     kv: Arc<K>,
     feeds: Vec<Sender<Feed>>,
     progress: Arc<Progress>,
+    generation: GenerationGuard,
     on_fatal: OnFatal,
 ) -> crate::Result<(ApplierHandle, StoreContents)> {
     let found = StoreContents::of(&kv.snapshot())?;
@@ -197,6 +224,7 @@ pub fn start<K: Kv>(
         applied: found.applied.clone(),
         applier: apply::Applier::new(),
         stats: stats.clone(),
+        generation,
     };
     spawn_worker("apply", move || thread.run(queue, on_fatal))
         .map_err(|error| crate::Error::Store(format!("can't start the apply thread: {error}")))?;
@@ -212,6 +240,7 @@ struct ApplyThread<K> {
     stats: Arc<ApplierStats>,
     /// This node's drives, which are told which of their new shards a command has named.
     drives: Arc<NodeDrives>,
+    generation: GenerationGuard,
 }
 
 impl<K: Kv> ApplyThread<K> {
@@ -224,8 +253,8 @@ impl<K: Kv> ApplyThread<K> {
             let failed = match job {
                 Job::Apply(entries, reply) => respond(self.apply(&entries).await, reply),
                 Job::Persist(reply) => self.persist(reply, &on_fatal),
-                Job::Export(target, reply) => {
-                    self.export(target, reply);
+                Job::Export(target, backup, reply) => {
+                    self.export(target, backup, reply);
                     None
                 }
                 Job::Install(source, state, reply) => respond(self.install(source, &state).await, reply),
@@ -244,6 +273,7 @@ impl<K: Kv> ApplyThread<K> {
         let (members, encryption) = (Arc::new(read::members(&rows)?), read::encryption(&rows)?);
         self.progress.digests.load(&rows)?;
         let settings = read::settings(&rows)?;
+        self.generation.enter(&settings)?;
         self.progress.census.replace(Census::load(&rows)?);
         drop(rows);
         for feed in &self.feeds {
@@ -272,9 +302,14 @@ impl<K: Kv> ApplyThread<K> {
     }
 
     /// Exports all rows on a separate thread. A failure is not fatal, since it does not affect the store.
-    fn export(&self, target: snapshot::Target, reply: Reply<AppliedState>) {
+    fn export(&self, target: snapshot::Target, backup: Option<BackupRecord>, reply: Reply<AppliedState>) {
         let rows = self.kv.snapshot();
-        let export = async move || drop(reply.send(snapshot::export(&rows, target)));
+        let export = async move || {
+            drop(reply.send(match &backup {
+                Some(backup) => snapshot::export_backup(&rows, backup, target),
+                None => snapshot::export(&rows, target),
+            }));
+        };
         if let Err(error) = spawn_worker("export", export) {
             tracing::error!("cannot start a thread to export a snapshot: {error}");
         }
@@ -334,7 +369,8 @@ impl<K: Kv> ApplyThread<K> {
                 }
                 Payload::Normal(proposal) => proposal,
             };
-            let Commands { at_ms, commands, stamp, .. } = proposal.take_commands()?;
+            let Commands { at_ms, commands, stamp, generation } = proposal.take_commands()?;
+            generation::require(generation, self.generation.supported)?;
             if let Some(stamp) = stamp {
                 self.progress.digests.add(entry.log_id.index, proposal.bytes(), stamp.digest)?;
             }
@@ -354,6 +390,11 @@ impl<K: Kv> ApplyThread<K> {
                 let arrived: SmallVec<[_; 2]> =
                     shards.filter(|shard| is_foreign && shard.drive.node() == self.drives.node).collect();
                 let Some(outcome) = session.apply(command, &mut changes)? else { continue };
+                for change in &changes {
+                    if let Change::Settings(settings) = change {
+                        self.generation.enter(settings)?;
+                    }
+                }
                 arrived.iter().for_each(|shard| self.drives.arrivals.remove(shard.drive, shard.stored_as));
                 changes.retain(|change| !matches!(change, Change::Reclaim(released) if !released.blob.is_held_by(self.drives.node)));
                 distribute(updates, home_core(partition, updates.len()), &mut changes);
@@ -417,11 +458,10 @@ impl<K: Kv> ApplyThread<K> {
     }
 }
 
-/// Applies entries to a store one by one, as the apply thread does. Used by tests and the simulator's checks.
+/// Applies entries to a store one by one, as the apply thread does. Used by a recovery and by tests.
 ///
 /// # Errors
 /// The store can't be read.
-#[cfg(any(sim, test))]
 pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
     let applied = AppliedState::read(&kv.snapshot())?;
     // The receiver is dropped, so updates are discarded.
@@ -436,6 +476,7 @@ pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
         applied,
         applier,
         stats,
+        generation: GenerationGuard::default(),
     };
     for entry in entries {
         thread.apply(std::slice::from_ref(entry)).await?;

@@ -21,7 +21,8 @@ use prost::Message;
 
 use crate::state::record::Bytes16;
 
-const FILE_NAME: &str = "processes";
+/// The name of the file in the log's directory.
+pub const FILE_NAME: &str = "processes";
 /// The first bytes of the file; the last digit is the version of the format.
 const MAGIC: &[u8; 8] = b"HAMPROC2";
 const MAGIC_1: &[u8; 8] = b"HAMPROC1";
@@ -93,6 +94,11 @@ impl History {
     /// Returns the nonces of all recorded starts.
     pub fn nonces(&self) -> Vec<u64> {
         self.starts.iter().map(|start| start.nonce).collect()
+    }
+
+    /// Whether a start was committed.
+    pub fn has_served(&self) -> bool {
+        self.starts.iter().any(|start| start.incarnation > 0)
     }
 
     /// Records a start; `incarnation` is 0 until the start is committed.

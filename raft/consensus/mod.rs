@@ -1,11 +1,13 @@
 //! Raft consensus: the log, replication of commands, and membership. Only this module uses openraft directly.
 
 pub(crate) mod applier;
+pub(crate) mod compaction;
 pub(crate) mod digest;
 pub(crate) mod group;
 pub(crate) mod incarnation;
 pub(crate) mod log;
 pub mod node;
+pub mod offline;
 pub mod proposal;
 pub(crate) mod proposer;
 pub(crate) mod reconcile;

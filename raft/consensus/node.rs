@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use engine::drives::NodeDrives;
 use engine::io::{
-    DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, now, random_u64, sleep, spawn, unix_ms,
+    DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn, unix_ms,
 };
 use engine::transport::link::Message;
 use futures_lite::future::BoxedLocal;
@@ -22,7 +22,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 
-use super::applier::{self, ApplierHandle, OnFatal};
+use super::applier::{self, ApplierHandle, GenerationGuard, OnFatal};
+use super::compaction::compact_log;
 use super::group::{
     Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, RaftHandle, RpcHandler,
     Shared, Unavailable, maintain_membership,
@@ -41,18 +42,15 @@ use crate::metadata::reader_pool::{self, Readers};
 use crate::metadata::{LocalIncarnation, Metadata, MetadataInit, Submission};
 use crate::state::command::{Command, CommandKind, StartIncarnation};
 use crate::state::kv::Kv;
-use crate::state::record::{MemberRecord, SigningRecord};
+use crate::state::record::{BackupRecord, MemberRecord, SigningRecord};
+use crate::state::snapshot::Target;
 use crate::state::{key, read};
 use crate::{Error, Result};
 
 /// Maximum number of proposals queued for the Raft core.
 const SUBMIT_MAILBOX: usize = 8192;
-/// A snapshot is taken early once more segments than this are in use.
-const MAX_SEGMENTS: usize = 4;
-/// Interval between checks for log entries that can be purged.
-const PURGE_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two early snapshots.
-const EARLY_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks of whether openraft has failed.
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A copy of the only voter's directory waits this long before it serves, so that members that joined after the copy
 /// can connect.
 const COPY_DELAY: Duration = Duration::from_secs(3);
@@ -64,6 +62,10 @@ pub struct GroupConfig {
     pub node_id: u64,
     /// Whether the node may found (bootstrap) the group: only between `init` and its first complete start.
     pub founds: bool,
+    /// Whether the node has given up its log and its store, and gets them from the leader again.
+    pub resyncs: bool,
+    /// The generations that this node supports.
+    pub generation: GenerationGuard,
     /// The member record that this node publishes at each start.
     pub member: MemberRecord,
     /// The group's name in log messages.
@@ -95,6 +97,8 @@ impl GroupConfig {
         GroupConfig {
             node_id,
             founds: false,
+            resyncs: false,
+            generation: GenerationGuard::default(),
             member: MemberRecord::default(),
             cluster_name: "hamster".to_owned(),
             drives: NodeDrives::single(node_id as u16, cores, disk.clone()),
@@ -138,7 +142,14 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec
         u16::try_from(config.node_id).map_err(|_| Error::Refused("the node id exceeds 65535".to_owned()))?;
     let process = Arc::new(LocalIncarnation { node, nonce: random_u64().max(1), number: OnceLock::new() });
     let (drives, on_fatal) = (config.drives.clone(), config.on_fatal.clone());
-    let (applier, store) = applier::start(drives, kv.clone(), feeds.clone(), progress.clone(), on_fatal)?;
+    let (applier, store) = applier::start(
+        drives,
+        kv.clone(),
+        feeds.clone(),
+        progress.clone(),
+        config.generation.clone(),
+        on_fatal,
+    )?;
     let readers = reader_pool::start(kv)?;
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));
@@ -172,6 +183,7 @@ struct Inner {
     readers: Readers,
     wal: Wal,
     applier: ApplierHandle,
+    outbox: Outbox,
     proposals: Rc<Cell<ProposalCounts>>,
 }
 
@@ -237,6 +249,8 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         enable_pre_vote: Some(true),
         // A follower whose log went backwards stops at the handshake. If it does not, it must not stop the leader.
         allow_log_reversion: Some(true),
+        // The monitor allows elections once the log is long enough to name the current voters.
+        enable_elect: !config.resyncs,
         election_timeout_min: 600,
         election_timeout_max: 1000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
@@ -269,11 +283,16 @@ impl NodeInit {
         let contents = log_contents(&wal, &self.store);
         let start = reconcile::decide(&contents, &self.store, self.config.node_id)?;
         match start {
+            StartAction::New if self.config.resyncs => {}
             StartAction::New => may_found.await?,
             StartAction::ClearStore => self.applier.clear().await.map_err(fatal)?,
             StartAction::Apply => {}
         }
-        if start == StartAction::New && self.config.node_id == FOUNDER && !self.config.founds {
+        if start == StartAction::New
+            && self.config.node_id == FOUNDER
+            && !self.config.founds
+            && !self.config.resyncs
+        {
             return Err(Error::stale(
                 "it has the founder's identity but no Raft log, and a cluster is founded only once, in the directory where \
                  `hamster init` ran (if that node never served, run `hamster init` on an empty directory)",
@@ -286,10 +305,10 @@ impl NodeInit {
             peers,
             alone: self.alone.clone(),
             progress: self.progress.clone(),
-            fence: Fence::open(dir.clone(), self.config.on_fatal.clone())?,
+            fence: Fence::open(dir.clone(), self.config.resyncs, self.config.on_fatal.clone())?,
             clocks: Default::default(),
         });
-        let network = Network { shared: shared.clone(), outbox };
+        let network = Network { shared: shared.clone(), outbox: outbox.clone() };
         let group = Raft::new(id, raft_config(&self.config)?, network, LogStore::new(wal.clone()), machine)
             .await
             .map_err(|error| Error::Store(format!("raft: {error}")))?;
@@ -306,7 +325,8 @@ impl NodeInit {
         let monitor = Monitor::start(raft.clone(), wal.clone(), self.config.wal.disk.clone());
         let (applier, readers) = (self.applier.clone(), self.readers.clone());
         let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir);
-        let node = Node(Rc::new(Inner { raft, monitor, readers, wal, applier, proposals: Rc::default() }));
+        let node =
+            Node(Rc::new(Inner { raft, monitor, readers, wal, applier, outbox, proposals: Rc::default() }));
         Ok(Starting { init: self, node, handler })
     }
 
@@ -333,7 +353,7 @@ async fn found_group(RaftHandle { id, group, .. }: &RaftHandle, address: &str) -
 /// Ends the process if openraft fails.
 async fn exit_on_raft_failure(raft: RaftHandle, on_fatal: OnFatal) {
     while raft.is_running() {
-        sleep(PURGE_INTERVAL).await;
+        sleep(FAILURE_CHECK_INTERVAL).await;
     }
     let state = raft.group.metrics().borrow_watched().running_state.clone();
     if let Some(error) = state.err().filter(|error| !matches!(error, Fatal::Stopped)) {
@@ -390,12 +410,17 @@ impl Starting {
         let counts = node.0.proposals.clone();
         spawn(proposer::run(raft.clone(), init.submissions, pacer, init.feeds, counts));
         spawn(maintain_membership(raft.clone(), init.readers));
-        spawn(compact_log(node.clone(), init.config.snapshot_every));
+        spawn(compact_log(
+            raft.clone(),
+            node.0.wal.clone(),
+            node.0.outbox.clone(),
+            init.config.snapshot_every,
+        ));
         Ok(node)
     }
 }
 
-fn log_contents(wal: &Wal, store: &StoreContents) -> LogContents {
+pub(super) fn log_contents(wal: &Wal, store: &StoreContents) -> LogContents {
     LogContents {
         voted: wal.vote().is_some(),
         purged: wal.purged(),
@@ -434,9 +459,9 @@ impl Node {
         let (raft, node, nonce) = (&self.0.raft, process.node, process.nonce);
         let fence = &raft.shared.fence;
         self.read_barrier().await?;
-        let (known, member) = (fence.record_start(nonce).await?, Some(config.member.clone()));
-        let start =
-            StartIncarnation { node: node.into(), nonce, member, known_nonces: known, check_known: true };
+        let (known_nonces, check_known) = (fence.record_start(nonce).await?, fence.knows_starts());
+        let member = Some(MemberRecord { generation: config.generation.supported, ..config.member.clone() });
+        let start = StartIncarnation { node: node.into(), nonce, member, known_nonces, check_known };
         let proposal =
             Proposal::of(unix_ms(), vec![Command::new([0; 16], CommandKind::StartIncarnation(start))]);
         while raft.propose(proposal.clone()).await != ProposalResult::Committed && raft.is_running() {
@@ -522,12 +547,13 @@ impl Node {
         self.0.raft.group.trigger().snapshot().await.map_err(|error| Error::Store(error.to_string()))
     }
 
-    /// Writes a point-in-time copy of all metadata rows as one checksummed stream.
+    /// Writes a backup: a point-in-time copy of all metadata rows as one checksummed stream. Returns the index of its last
+    /// log entry.
     ///
     /// # Errors
     /// The store can't be read, or the target can't be written.
-    pub async fn export(&self, target: Box<dyn std::io::Write + Send>) -> Result<()> {
-        self.0.applier.export(target).await.map(drop).map_err(|error| Error::Store(error.to_string()))
+    pub async fn export(&self, backup: BackupRecord, target: Target) -> std::io::Result<u64> {
+        Ok(self.0.applier.export(target, Some(backup)).await?.last.map_or(0, |last| last.index))
     }
 
     /// Stops Raft and closes the log. Unacknowledged commands may be lost.
@@ -538,33 +564,5 @@ impl Node {
         let failed = |error: &dyn std::fmt::Display| Error::Store(error.to_string());
         self.0.raft.group.shutdown().await.map_err(|error| failed(&error))?;
         self.0.wal.clone().close().await.map_err(|error| failed(&error))
-    }
-}
-
-/// Purges entries that a snapshot covers, except the last `kept_entries`, from which a briefly down member catches up.
-/// When large entries have filled the log, takes a snapshot early and purges all entries before it.
-async fn compact_log(node: Node, kept_entries: u64) {
-    let group = &node.0.raft.group;
-    let (mut last_early, mut purged) = (now(), 0);
-    while group.metrics().borrow_watched().running_state.is_ok() {
-        sleep(PURGE_INTERVAL).await;
-        let log = node.0.wal.stats();
-        // On a full disk, the log can continue only in segments that a snapshot frees.
-        let is_long = log.segments > MAX_SEGMENTS || log.disk_full;
-        if is_long && last_early.elapsed() >= EARLY_SNAPSHOT_INTERVAL {
-            engine::reach!("early-snapshot");
-            last_early = now();
-            if let Err(error) = node.snapshot().await {
-                tracing::warn!("cannot take a snapshot of the metadata: {error}");
-            }
-        }
-        let snapshot = group.metrics().borrow_watched().snapshot.map_or(0, |last| last.index);
-        let upto = if is_long { snapshot } else { snapshot.saturating_sub(kept_entries) };
-        if upto > purged {
-            purged = upto;
-            if let Err(error) = group.trigger().purge_log(upto).await {
-                tracing::warn!("cannot purge the Raft log up to entry {upto}: {error}");
-            }
-        }
     }
 }

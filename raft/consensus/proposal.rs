@@ -3,7 +3,7 @@
 //! An entry is encoded as one version byte (2) and a protobuf message whose field numbers are frozen. A version 1 entry
 //! holds a single command. The commands of an entry are applied in order, and either all or none of them.
 //!
-//! Each entry names its generation (the version of the command and record formats). A node stops before an entry of an
+//! Each entry names the latest [`generation`] that one of its commands needs. A node stops before an entry of an
 //! unknown generation, so it never applies a command, or writes a record, with fields that it does not know.
 
 use std::fmt;
@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use prost::Message;
 
 use crate::error::corrupt;
-use crate::state::command::{Command, MAX_COMMAND_BYTES};
+use crate::state::command::{Command, CommandKind, MAX_COMMAND_BYTES};
+use crate::state::generation::{self, FIRST_GENERATION, GENERATION};
 use crate::state::record::DigestRecord;
 use crate::{Error, Result};
 
@@ -23,9 +24,6 @@ pub const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + 8 + FRAME_BYTES;
 const VERSION: u8 = 2;
 /// The version of entries that hold a single command.
 const VERSION_SINGLE_COMMAND: u8 = 1;
-/// The latest generation of commands and records that this program knows. 2 adds multi-node clusters; 3 bucket
-/// settings, locks and tags; 4 stamps and joining members.
-const GENERATION: u32 = 4;
 
 /// The encoded commands of an entry. Clones share them.
 ///
@@ -46,7 +44,7 @@ pub struct Commands {
     pub at_ms: u64,
     /// The format generation that the commands require.
     #[prost(uint32, tag = "2")]
-    generation: u32,
+    pub generation: u32,
     /// The commands, in order.
     #[prost(message, repeated, tag = "3")]
     pub commands: Vec<Command>,
@@ -95,7 +93,9 @@ impl Proposal {
     /// Encodes commands that this node proposes at `at_ms`, milliseconds since 1970. Their [`Proposal::bytes_of`] must
     /// total at most [`MAX_ENTRY_BYTES`] minus [`FRAME_BYTES`].
     pub fn of(at_ms: u64, commands: Vec<Command>) -> Proposal {
-        let message = Commands { at_ms, generation: GENERATION, commands, stamp: None };
+        let kinds = commands.iter().filter_map(|command| command.kind.as_ref());
+        let generation = kinds.map(CommandKind::generation).max().unwrap_or(FIRST_GENERATION);
+        let message = Commands { at_ms, generation, commands, stamp: None };
         let mut bytes = Vec::with_capacity(1 + message.encoded_len());
         bytes.push(VERSION);
         message.encode_raw(&mut bytes);
@@ -161,7 +161,7 @@ fn decode(entry: &[u8]) -> Result<Commands> {
         Some((&VERSION, message)) => Commands::decode(message),
         Some((&VERSION_SINGLE_COMMAND, message)) => Command::decode(message).map(|command| Commands {
             at_ms: command.at_ms,
-            generation: GENERATION,
+            generation: FIRST_GENERATION,
             commands: vec![command],
             stamp: None,
         }),
@@ -169,7 +169,7 @@ fn decode(entry: &[u8]) -> Result<Commands> {
         None => return Err(corrupt(WHAT, "empty")),
     };
     let commands = commands.map_err(|_| corrupt(WHAT, "not a protobuf message"))?;
-    if commands.generation > GENERATION { Err(Error::later_version()) } else { Ok(commands) }
+    generation::require(commands.generation, GENERATION).map(|()| commands)
 }
 
 impl fmt::Debug for Proposal {

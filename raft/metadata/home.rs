@@ -66,6 +66,10 @@ impl Metadata {
             self.0.core,
             "commands are committed on their home core"
         );
+        if kind.generation() > self.generation() {
+            engine::reach!("command-awaits-the-upgrade");
+            return Err(Error::UpgradeIncomplete(kind.generation()));
+        }
         let affects_all_cores = matches!(
             kind,
             CommandKind::CreateBucket(_)

@@ -31,7 +31,9 @@ pub use blobs::Resolved;
 use cache::{Cache, CacheStats};
 use engine::FixedState;
 use engine::ids::{DataId, Origin};
-use engine::io::{Instant, OneshotSender, Receiver, Semaphore, Sender, Writers, spawn, timeout};
+use engine::io::{
+    Instant, OneshotSender, Receiver, Semaphore, Sender, Writers, spawn, spawn_urgent, timeout,
+};
 use engine::placement::{home_core, partition_of_key};
 use engine::shard::{ByteStore, Lane, Responder, SmallBlob};
 use feed::{Feed, Progress, partition_of};
@@ -48,7 +50,8 @@ use crate::state::key::Name;
 use crate::state::read;
 use crate::state::read::UploadState;
 use crate::state::record::{
-    BucketRecord, Bytes16, EncryptionRecord, Member, MemberState, SettingsRecord, UploadRecord, VersionRecord,
+    BucketRecord, Bytes16, CaRecord, EncryptionRecord, Member, MemberState, SettingsRecord, UploadRecord,
+    VersionRecord,
 };
 use crate::{Error, Result};
 use engine::placement::DriveId;
@@ -208,7 +211,7 @@ impl MetadataInit {
                 Metadata(part).handle_request(request, responder);
             }
         });
-        spawn(metadata.clone().consume_feed(self.feed));
+        spawn_urgent(metadata.clone().consume_feed(self.feed));
         spawn(metadata.clone().expire_pending());
         metadata
     }
@@ -400,6 +403,19 @@ impl Metadata {
     /// Returns this core's view of the cluster's settings.
     pub fn settings(&self) -> SettingsRecord {
         self.0.settings.get()
+    }
+
+    /// Returns the cluster's [generation](crate::state::generation), as far as this core knows it. It never falls.
+    pub fn generation(&self) -> u32 {
+        self.settings().generation()
+    }
+
+    /// Reads the state of the CA's rotation from this node's rows. Call [`Metadata::read_barrier`] first for the current one.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn local_ca(&self) -> Result<CaRecord> {
+        Ok(self.0.readers.read(|view| read::ca(view)).await?.1)
     }
 
     fn set_settings(&self, settings: SettingsRecord) {

@@ -133,6 +133,10 @@ impl Metadata {
     /// Deletes a batch of blobs and removes them from the store's queue. Waits for all cores first, because a core that
     /// lags behind the change feed may still resolve a version that references these blobs.
     async fn reclaim(&self, batch: Vec<ReclaimEntry>, reclaimer: &Reclaimer) -> Result<()> {
+        // Until a recovery is confirmed, the operator may turn to another copy of the metadata, which still names these shards.
+        while self.settings().is_recovering {
+            sleep(BATCH_DELAY).await;
+        }
         self.wait_for_cores().await?;
         let requested = batch.len();
         let mut rows: Vec<Bytes16> = batch.iter().map(|released| released.row).collect();

@@ -8,17 +8,19 @@
 //! A command may be proposed several times, for example if the leader failed before it responded. Apply executes it
 //! once.
 
+mod member;
 mod topology;
 
 use engine::placement::DriveId;
 
+pub use self::member::{CaStep, ChangeCa, Join, StartIncarnation};
 pub use self::topology::{
     ChangeLabels, ChangeSettings, ChangeTopology, SaveScrub, StatedProfile, TopologyChange,
 };
 pub use super::outcome::{JoinRefusal, Outcome, TopologyRefusal};
 use super::record::{
-    BlobRecord, BucketLock, Bytes16, Checksum, EncryptionRecord, MemberRecord, MemberState, PartRecord,
-    Retention, Tags, UploadRecord, VersionRecord, Versioning, WrappedKey,
+    BlobRecord, BucketLock, Bytes16, Checksum, EncryptionRecord, MemberState, PartRecord, Retention, Tags,
+    UploadRecord, VersionRecord, Versioning, WrappedKey,
 };
 
 /// The maximum length of an encoded command: a Complete of 10,000 parts with SHA-512 checksums takes 890 KiB.
@@ -37,7 +39,7 @@ pub struct Command {
     /// The operation; `None` if the decoder does not know the kind.
     #[prost(
         oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38"
     )]
     pub kind: Option<CommandKind>,
 }
@@ -111,6 +113,9 @@ pub enum CommandKind {
     /// Saves the progress of a node's scrub: [`Outcome::Done`].
     #[prost(message, tag = "37")]
     SaveScrub(SaveScrub),
+    /// Advances the rotation of the CA: [`Outcome::Done`].
+    #[prost(message, tag = "38")]
+    ChangeCa(ChangeCa),
 }
 
 /// Creates a bucket.
@@ -405,53 +410,6 @@ pub struct Reclaimed {
     pub node: u32,
 }
 
-/// Begins a node's next incarnation. From then on, apply ignores commands from its earlier incarnations.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct StartIncarnation {
-    /// The node's number.
-    #[prost(uint32, tag = "1")]
-    pub node: u32,
-    /// Chosen randomly by the incarnation. Makes this command idempotent, and distinguishes incarnations.
-    #[prost(fixed64, tag = "2")]
-    pub nonce: u64,
-    /// The member record that the node reports.
-    #[prost(message, optional, tag = "3")]
-    pub member: Option<MemberRecord>,
-    /// The nonces of the incarnations recorded in the data directory, if `check_known` is set. Earlier releases
-    /// recorded none.
-    #[prost(fixed64, repeated, tag = "4")]
-    pub known_nonces: Vec<u64>,
-    /// Refuse the command unless the node's latest incarnation is in `known_nonces`.
-    #[prost(bool, tag = "5")]
-    pub check_known: bool,
-}
-
-/// Adds a node to the cluster.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Join {
-    /// The id of the single-use join token.
-    #[prost(message, required, tag = "1")]
-    pub token_id: Bytes16,
-    /// When the token expires, milliseconds since 1970.
-    #[prost(uint64, tag = "2")]
-    pub expires_ms: u64,
-    /// The node.
-    #[prost(message, optional, tag = "3")]
-    pub member: Option<MemberRecord>,
-    /// The id of the permanently lost member that the node replaces.
-    #[prost(message, optional, tag = "4")]
-    pub replaces: Option<Bytes16>,
-    /// The public key of the member that signed the token. Empty in logs of earlier releases.
-    #[prost(bytes = "vec", tag = "5")]
-    pub issuer: Vec<u8>,
-    /// The drives whose shards the proposer could not count on, because they were down or unverified.
-    #[prost(uint32, repeated, tag = "6")]
-    pub unavailable_drives: Vec<u32>,
-    /// Replace the member even if blobs cannot be rebuilt without it.
-    #[prost(bool, tag = "7")]
-    pub force: bool,
-}
-
 /// Replaces a blob record in the row that references it, if the record is unchanged.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeBlob {
@@ -558,6 +516,7 @@ impl Command {
             Some(CommandKind::ChangeBucket(change)) => change.setting.is_some(),
             Some(CommandKind::ChangeVersion(change)) => change.selector.is_some() && change.change.is_some(),
             Some(CommandKind::ChangeTopology(change)) => TopologyChange::try_from(change.change).is_ok(),
+            Some(CommandKind::ChangeCa(change)) => change.step.is_some(),
             kind => kind.is_some(),
         }
     }

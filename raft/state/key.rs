@@ -60,6 +60,10 @@ pub const APPLIED: &[u8] = b"sapplied";
 pub const DIGEST: &[u8] = b"sdigest";
 /// The row of the cluster's root credential and region.
 pub const SIGNING: &[u8] = b"ssigning";
+/// The row of the rotation of the cluster's CA.
+pub const CA: &[u8] = b"sca";
+/// The row that describes a backup.
+pub const BACKUP: &[u8] = b"sbackup";
 /// The row of the cluster's encryption settings.
 pub const ENCRYPTION: &[u8] = b"sencryption";
 

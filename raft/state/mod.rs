@@ -5,6 +5,7 @@
 pub mod apply;
 pub mod census;
 pub mod command;
+pub mod generation;
 pub mod index;
 pub mod key;
 pub mod kv;
@@ -12,5 +13,6 @@ pub mod list;
 pub(crate) mod outcome;
 pub mod read;
 pub mod record;
-pub(crate) mod snapshot;
+pub(crate) mod recovery;
+pub mod snapshot;
 pub mod topology;

@@ -113,6 +113,10 @@ pub enum JoinRefusal {
     ReplacesNonMember,
     /// These blobs could not be rebuilt without the node to replace.
     WouldLoseData(BlobCount),
+    /// The node to readmit is not a member.
+    NotAMember,
+    /// The node's binary does not support this generation, which the cluster has reached.
+    TooOld(u32),
 }
 
 /// Why a change of a node, a drive or the profile is refused.

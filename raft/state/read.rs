@@ -189,6 +189,16 @@ pub fn settings(reader: &impl Reader) -> Result<SettingsRecord> {
     Ok(record(reader, key::SETTINGS)?.unwrap_or_default())
 }
 
+/// Reads the description of a backup; `None` in any other rows.
+pub fn backup(reader: &impl Reader) -> Result<Option<super::record::BackupRecord>> {
+    record(reader, key::BACKUP)
+}
+
+/// Reads the state of the CA's rotation.
+pub fn ca(reader: &impl Reader) -> Result<super::record::CaRecord> {
+    Ok(record(reader, key::CA)?.unwrap_or_default())
+}
+
 /// Reads the saved progress of each node's scrub, by node number.
 pub fn scrubs(reader: &impl Reader) -> Result<BTreeMap<u16, ScrubRecord>> {
     let mut out = BTreeMap::new();

@@ -1,8 +1,8 @@
 //! Exports all rows of the store as a snapshot stream, and verifies and installs such streams.
 //!
 //! For log compaction, the store itself serves as the Raft snapshot: taking a snapshot persists the store and records
-//! its applied state, at a cost that does not grow with the number of rows. A stream is written only to initialise a
-//! follower from scratch.
+//! its applied state, at a cost that does not grow with the number of rows. A stream is written to initialise a
+//! follower from scratch. A backup is such a stream with one more row, which describes it.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -21,8 +21,11 @@ use std::ops::ControlFlow;
 
 use engine::hash::Crc32c;
 
-use super::key::APPLIED;
-use super::kv::{Kv, Reader};
+use super::apply::Overlay;
+use super::generation::{self, GENERATION};
+use super::key;
+use super::kv::{Batch, Kv, MemoryKv, Reader};
+use super::record::{BackupRecord, Record};
 use crate::consensus::applier::AppliedState;
 use crate::{Error, Result};
 
@@ -92,6 +95,17 @@ pub fn export(reader: &impl Reader, target: Target) -> Result<AppliedState> {
     AppliedState::read(reader)
 }
 
+/// Like [`export`], with the row that makes the stream a backup.
+pub(crate) fn export_backup(
+    reader: &impl Reader,
+    backup: &BackupRecord,
+    target: Target,
+) -> Result<AppliedState> {
+    let mut rows = Overlay::new(reader);
+    rows.put(key::BACKUP.to_vec(), backup.to_row());
+    export(&rows, target)
+}
+
 /// Replaces all rows of a store with those of a stream, and returns their applied state. `accept` is called with that
 /// state before anything changes, and may reject it.
 ///
@@ -111,16 +125,26 @@ pub fn install<K: Kv>(
 /// Verifies a whole stream, and returns its applied state. Blocks.
 ///
 /// # Errors
-/// The stream is damaged.
+/// Those of [`summary`].
 pub fn verify(source: &mut Source) -> Result<AppliedState> {
-    let mut mark = AppliedState::default();
+    AppliedState::read(&summary(source)?.snapshot())
+}
+
+/// Verifies a whole stream, and returns its rows of the cluster's state and of the census. Blocks.
+///
+/// # Errors
+/// The stream is damaged, or of a later generation.
+pub fn summary(source: &mut Source) -> Result<MemoryKv> {
+    let (mut batch, kv) = (Batch::default(), MemoryKv::new());
     for row in Rows::start(source)? {
         let (key, value) = row?;
-        if key == APPLIED {
-            mark = AppliedState::from_row(&value)?;
+        if matches!(key[0], key::TAG_CLUSTER | key::TAG_CENSUS) {
+            batch.put(key, value);
         }
     }
-    Ok(mark)
+    kv.write(batch)?;
+    generation::require(super::read::settings(&kv.snapshot())?.generation(), GENERATION)?;
+    Ok(kv)
 }
 
 /// An iterator over a stream's rows, which validates their order and the trailer.
@@ -212,7 +236,7 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use super::*;
-    use crate::state::kv::{Batch, MemoryKv};
+    use crate::state::key::APPLIED;
 
     #[derive(Clone, Default)]
     struct Shared(Arc<Mutex<Vec<u8>>>);

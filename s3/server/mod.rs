@@ -11,6 +11,7 @@ mod probe;
 use std::hash::BuildHasher;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,7 @@ use crate::http::head::{Method, RequestHead};
 use crate::iam::access::{self, Principal, Resource};
 use crate::limits;
 use crate::op::{self, Exchange};
+use crate::operation::Operation;
 use crate::request::name::{BucketName, ObjectKey};
 use crate::route::Route;
 use crate::service::deadline::Deadline;
@@ -286,13 +288,17 @@ async fn handle(
     let principal = verified.principal;
     record.access_key = principal.access_key().cloned();
     let route = authorised(&principal, route)?;
+    let mut admitted = service.admission.admit(route.operation.row().class).await?;
+    if matches!(route.operation, Operation::CopyObject | Operation::UploadPartCopy) {
+        admitted.release();
+    }
     let holder = wire.holder().clone();
     holder.set_account(account(principal.access_key(), record.peer));
     let (mut body, payload) = Body::new(wire, head, verified.payload)?;
     let (holder, body) = (&holder, &mut body);
     let mut exchange =
         Exchange { service, head, principal, route, now_ms, payload, holder, early_reply, body };
-    let mut result = op::dispatch(&mut exchange).await;
+    let mut result = admitted.run(holder, pin!(op::dispatch(&mut exchange))).await;
     record.bucket = exchange.route.bucket.map(BucketName::into_string);
     record.key = exchange.route.key.map(ObjectKey::into_string);
     if result.is_ok()

@@ -1,6 +1,7 @@
 //! The state that the connections of one core share: the stores, the verifier, the counters, and whether the core is
 //! draining.
 
+pub mod admission;
 pub(crate) mod balancer;
 pub mod counters;
 pub(crate) mod deadline;
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use admission::Admission;
 pub use balancer::{Balancer, Inbox};
 use counters::Counters;
 use deadline::Deadlines;
@@ -91,6 +93,8 @@ pub struct Service {
     pub(crate) deadlines: Deadlines,
     /// This core's request and connection counters.
     pub counters: Counters,
+    /// This core's queues of requests.
+    pub admission: Admission,
     ids: RefCell<IdGenerator>,
     verifier: RefCell<Verifier>,
     settings: Arc<Settings>,
@@ -124,6 +128,7 @@ impl Service {
             keys: config.keys,
             deadlines: Deadlines::default(),
             counters: Counters::default(),
+            admission: Admission::default(),
             ids: RefCell::new(ids),
             verifier: RefCell::new(Verifier::new(&config.settings.region, config.credentials)),
             settings: config.settings,

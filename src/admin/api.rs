@@ -7,13 +7,14 @@ use engine::io::timeout;
 use engine::transport::wire;
 use prost::Message;
 
+pub use super::backup::{BackupChunk, BackupRequest, Confirmed};
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 use super::status::{Encryption, Status};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
-use super::{Admin, can_stop, damaged, encryption, progress, settings, status, topology};
+use super::{Admin, backup, ca, can_stop, damaged, encryption, progress, settings, status, topology};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::telemetry::metrics::render;
 
@@ -93,6 +94,12 @@ operations! {
     ChangeProfile = 33: ProfileRequest => ProfileReport, TIMEOUT, settings::profile;
     /// Lists one page of the objects that are unavailable or lost.
     ListDamaged = 35: DamagedRequest => DamagedPage, TIMEOUT, damaged::list;
+    /// Starts or reports the rotation of the CA.
+    RotateCa = 37: JobRequest => Progress, TIMEOUT, ca::rotate;
+    /// Starts a backup of the metadata, or returns its next bytes.
+    ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read;
+    /// Confirms the last recovery, which resumes orphan collection.
+    ConfirmRecovery = 41: () => Confirmed, TIMEOUT, backup::confirm_recovery;
 }
 
 async fn metrics(admin: &Admin, (): ()) -> RpcResult<Metrics> {

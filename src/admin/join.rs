@@ -1,6 +1,7 @@
 //! Adds a member to the cluster through Raft, and removes the lost member that it may replace.
 //! [`crate::cluster::join_server`] has already checked the signature of its token.
 
+use engine::ids::NodeId;
 use raft::state::command::{CommandKind, Join, JoinRefusal, Outcome};
 use raft::state::record::{Bytes16, Member, MemberRecord};
 
@@ -14,11 +15,12 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
     let member = MemberRecord {
         node_id: candidate.node.0.into(),
         name: candidate.name.clone(),
-        address: candidate.address,
+        address: candidate.address.clone(),
         public_key: candidate.key,
         host: candidate.host,
         zone: candidate.zone,
         capacity_bytes: candidate.capacity_bytes,
+        generation: candidate.generation,
         ..MemberRecord::default()
     };
     let token_id = Bytes16::from_slice(&candidate.token).ok_or_else(|| {
@@ -32,7 +34,11 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         issuer: candidate.token_issuer,
         unavailable_drives: Vec::new(),
         force: candidate.force,
+        readmit: candidate.readmit,
     };
+    if candidate.readmit {
+        check_readmission(admin, candidate.node, candidate.former_log_end)?;
+    }
     let mut loss = None;
     if let Some(text) = &candidate.replaces {
         admin.metadata.read_barrier().await?;
@@ -49,6 +55,10 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         if !admin.metadata.members().iter().any(|member| member.record.node_id.to_bytes() == candidate.node.0)
         {
             let replaced = replaced?;
+            // Two machines may have the same host name, and a member may be down only for a restart.
+            if candidate.is_unattended && replaced.record.address != candidate.address {
+                return Err(refused(JoinRefusal::NameTaken, &candidate.name));
+            }
             let lost;
             (join.unavailable_drives, lost) = check_replacement(admin, &replaced).await?;
             loss = (lost.count.blobs > 0).then(|| format!("replacing {} loses {lost}", replaced.record.name));
@@ -66,6 +76,27 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         (Outcome::JoinRefused(refusal), _) => Err(refused(refusal, &candidate.name)),
         (other, _) => Err(unexpected(&other)),
     }
+}
+
+/// Refuses to readmit a member that is up, or whose log ends after the entry from which the cluster was recovered.
+fn check_readmission(admin: &Admin, node: NodeId, log_end: Option<(u64, u64)>) -> RpcResult<()> {
+    let members = admin.metadata.members();
+    let member = members.iter().find(|member| member.record.node_id.to_bytes() == node.0);
+    if member.is_some_and(|member| admin.peers.cluster.is_reachable(member.number)) {
+        return Err(
+            ErrorCode::FailedPrecondition.with("this member is still up: stop it before it is readmitted")
+        );
+    }
+    let settings = admin.metadata.settings();
+    let kept = (settings.recovered_term, settings.recovered_index);
+    if let Some((term, index)) = log_end.filter(|end| *end > kept) {
+        return Err(ErrorCode::DataLoss.with(format!(
+            "this node's log reaches entry {index} of term {term}, but the cluster was recovered from entry {} of term {}, and \
+             lacks the writes in between: stop the cluster and run `hamster recover` on this node, or accept the loss with --force",
+            kept.1, kept.0
+        )));
+    }
+    Ok(())
 }
 
 /// Refuses to replace a member that is up. Returns the drives that repair cannot rely on, and the blobs that it could not
@@ -98,7 +129,7 @@ fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
             Denied.with("this node was removed from the cluster: join with a new data directory")
         }
         JoinRefusal::NameTaken => {
-            FailedPrecondition.with(format!("another member is called {name}: give this node another --node"))
+            ErrorCode::NameTaken.with(format!("another member is called {name}: give this node another --node"))
         }
         JoinRefusal::ReplacesNonMember => {
             NotFound.with("the member that --replaces names was removed meanwhile: see `hamster status`")
@@ -106,6 +137,11 @@ fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
         JoinRefusal::WouldLoseData(lost) => {
             ErrorCode::DataLoss.with(format!("the replacement loses {} blobs", lost.blobs))
         }
+        JoinRefusal::NotAMember => {
+            NotFound.with("the cluster's metadata does not know this node, and so names none of its shards: join with a new data directory")
+        }
+        JoinRefusal::TooOld(generation) => FailedPrecondition
+            .with(format!("the cluster has reached generation {generation}, which this binary does not support: use a later version")),
         JoinRefusal::Full => FailedPrecondition.with("the cluster has used all of its 65,535 member numbers"),
     }
 }

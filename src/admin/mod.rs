@@ -4,6 +4,8 @@
 //! Every decision is made here, so the CLI only prints, asks and polls. `http` serves metrics and health checks.
 
 pub mod api;
+pub(crate) mod backup;
+mod ca;
 mod can_stop;
 pub(crate) mod client;
 mod damaged;
@@ -31,11 +33,12 @@ use engine::io::{Instant, Stream, timeout};
 use engine::placement::plan::Topology;
 use raft::Metadata;
 use raft::state::command::Outcome;
-use raft::state::record::{Member, MemberState};
+use raft::state::record::{CaRecord, Member, MemberState};
 
 use crate::cluster::join_server::{Admission, Candidate};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Handler;
+use crate::cluster::tls::ClusterKeys;
 use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcResult};
 use crate::identity::NodeRecord;
 use crate::latch::Latch;
@@ -61,6 +64,12 @@ pub struct Admin {
     pub peers: Rc<PeerPool>,
     /// This node's master keys.
     pub keys: Arc<KeyRing>,
+    /// This node's certificates.
+    pub cluster_keys: Arc<ClusterKeys>,
+    /// The state of the CA's rotation, about a second old.
+    pub ca: Rc<RefCell<CaRecord>>,
+    /// The backups that `hamster backup` is fetching.
+    pub(crate) backups: Rc<backup::Exports>,
     /// The drives of this node.
     pub drives: Arc<engine::drives::NodeDrives>,
     /// A sentence for each file system that several of them share.

@@ -58,6 +58,8 @@ fn stats(status: &Status) -> ClusterStats {
         checks,
         tolerates: status.data.tolerates.by_domain().into(),
         drives: drives.collect(),
+        generation: status.generation,
+        members: (status.members.len(), status.raft.as_ref().map_or(0, |raft| raft.voters.len())),
         ..ClusterStats::default()
     }
 }

@@ -47,6 +47,9 @@ pub struct TuneRequest {
     /// Its weight in placement, bytes; by default the size of its drives.
     #[prost(uint64, optional, tag = "8")]
     pub capacity_bytes: Option<u64>,
+    /// The time between two backups that each node writes to its drives, milliseconds.
+    #[prost(uint64, optional, tag = "9")]
+    pub backup_interval_ms: Option<u64>,
 }
 
 /// The settings in effect. Field numbers are frozen.
@@ -70,6 +73,9 @@ pub struct Settings {
     /// The labels of the requested node.
     #[prost(message, optional, tag = "6")]
     pub node: Option<Labels>,
+    /// The time between two backups, milliseconds.
+    #[prost(uint64, tag = "7")]
+    pub backup_interval_ms: u64,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -147,6 +153,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         zone,
         host,
         capacity_bytes,
+        backup_interval_ms,
     } = request;
     if let Some(member) = node.as_ref().map(|text| admin.member(text)).transpose()?
         && (zone.is_some() || host.is_some() || capacity_bytes.is_some())
@@ -163,6 +170,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         scrub_rate,
         scrub_interval_ms,
         out_delay_ms,
+        backup_interval_ms,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -181,14 +189,17 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         scrub_rate: settings.scrub_rate(),
         scrub_interval_ms: settings.scrub_interval().as_millis() as u64,
         out_delay_ms: settings.out_delay().as_millis() as u64,
+        backup_interval_ms: settings.backup_interval().as_millis() as u64,
         node: node.map(|text| admin.member(&text).map(labels)).transpose()?,
     })
 }
 
 fn check(request: &TuneRequest) -> Result<(), String> {
-    for (flag, time_ms) in
-        [("out-delay", request.out_delay_ms), ("scrub-interval", request.scrub_interval_ms)]
-    {
+    for (flag, time_ms) in [
+        ("out-delay", request.out_delay_ms),
+        ("scrub-interval", request.scrub_interval_ms),
+        ("backup-interval", request.backup_interval_ms),
+    ] {
         if time_ms.is_some_and(|ms| ms > 0 && Duration::from_millis(ms) < SHORTEST_TIME) {
             return Err(format!("--{flag} must be at least {SHORTEST_TIME:?}"));
         }

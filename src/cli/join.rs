@@ -5,12 +5,13 @@ use std::path::PathBuf;
 
 use super::init::Labels;
 use super::{Out, print_line};
-use crate::cluster::join_client;
+use crate::cluster::join_client::{self, Replaces};
 use crate::config::{self, parse_address};
-use crate::data_dir::DataDir;
 use crate::data_dir::files::{self, Secrecy};
+use crate::data_dir::{self, DataDir, drives};
 use crate::error::{Error, Result};
-use crate::identity::Token;
+use crate::identity::{self, NodeRecord, Token};
+use crate::node::recovery;
 
 /// The sources of a join token.
 #[derive(clap::Args)]
@@ -46,9 +47,16 @@ pub struct JoinFlags {
     /// Name, number or id of a permanently lost member that the new node replaces
     #[arg(long, value_name = "NODE", help_heading = "Joining")]
     pub replaces: Option<String>,
-    /// With --replaces: go ahead even if objects will be lost
-    #[arg(long, requires = "replaces", help_heading = "Joining")]
+    /// With --replaces or --readmit: go ahead even if objects will be lost
+    #[arg(long, help_heading = "Joining")]
     pub force: bool,
+}
+
+impl JoinFlags {
+    /// The member that the new node replaces.
+    pub fn replaces(&self) -> Replaces<'_> {
+        self.replaces.as_deref().map_or(Replaces::Nobody, |node| Replaces::Member { node, force: self.force })
+    }
 }
 
 /// The flags of `join`.
@@ -57,32 +65,66 @@ pub struct Flags {
     /// Data directory to create
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// Address of the cluster port, for traffic between nodes
-    #[arg(long, value_name = "IP:PORT", default_value_t = config::LISTEN_ADDRESS, value_parser = parse_address)]
-    listen: SocketAddr,
+    /// Address of the cluster port, for traffic between nodes [default: 127.0.0.1:7946; with --readmit, the last one]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    listen: Option<SocketAddr>,
     /// Host name or address that other nodes connect to [default: --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
     advertise: Option<String>,
     #[command(flatten)]
     join: JoinFlags,
+    /// Return as the member that this node was, with its shards; its log and metadata are set aside
+    #[arg(long, conflicts_with = "replaces", help_heading = "Joining")]
+    readmit: bool,
+    /// With --readmit: a surviving drive of a node whose data directory is lost; repeat it for each drive
+    #[arg(long, value_name = "DIR", help_heading = "Joining")]
+    drive: Vec<PathBuf>,
     #[command(flatten)]
     labels: Labels,
 }
 
 /// Joins and prints what to do next.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let record = flags.labels.record(flags.listen, flags.advertise.as_deref())?;
+    let record =
+        flags.labels.record(flags.listen.unwrap_or(config::LISTEN_ADDRESS), flags.advertise.as_deref())?;
     // Validate the token before taking the lock, which would create the directory.
     let token = flags.join.token.read()?.ok_or_else(|| {
         Error::usage("join needs a token: give --token or --token-file, or set HAMSTER_TOKEN")
     })?;
     Token::parse(&token)?;
-    let data = DataDir::lock(&flags.data_dir)?;
-    let record = join_client::join(&data, &token, &record, flags.join.replaces.as_deref(), flags.join.force)?;
+    let record = if flags.readmit {
+        let record = returning(flags, record)?;
+        let data = DataDir::lock(&flags.data_dir)?;
+        let log_end = if flags.join.force { None } else { recovery::local_end(&data) };
+        join_client::readmit(&data, &token, &record, &flags.drive, log_end)?
+    } else {
+        join_client::join(&DataDir::lock(&flags.data_dir)?, &token, &record, flags.join.replaces())?
+    };
     print_line(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
     print_line(
         out,
         format_args!("node    {} ({}), number {}", record.node_id(), record.node_name, record.number()),
     )?;
     print_line(out, format_args!("next    hamster serve --data-dir {}", flags.data_dir.display()))
+}
+
+/// Returns the record of the member that is readmitted: from its identity, or else from its drives and the record `new`.
+fn returning(flags: &Flags, new: NodeRecord) -> Result<NodeRecord> {
+    if !identity::exists(&flags.data_dir) {
+        let node = drives::owner(&flags.drive)?.ok_or_else(|| {
+            Error::refused(format!(
+                "{} holds no identity: name the node's surviving drives with --drive; if it ran without any, give an empty --data-dir \
+                 and --replaces instead of --readmit",
+                flags.data_dir.display()
+            ))
+        })?;
+        return Ok(NodeRecord { node, ..new });
+    }
+    let old = identity::load(&flags.data_dir)?.record;
+    let listen = flags.listen.or(data_dir::addresses(&flags.data_dir)?.map(|addresses| addresses.listen));
+    Ok(NodeRecord {
+        listen: listen.unwrap_or(old.listen_address()).to_string(),
+        advertise: flags.advertise.clone().unwrap_or(old.advertise),
+        ..old
+    })
 }

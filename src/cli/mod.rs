@@ -4,6 +4,7 @@
 //! line, 3 refused to start or could not ask the node (`Error::exit_code`); 128 + signal if a second signal ended
 //! `serve`.
 
+mod backup;
 mod can_stop;
 mod damaged;
 mod encrypt;
@@ -12,10 +13,13 @@ mod init;
 mod jobs;
 mod join;
 mod keys;
+mod manual;
 mod metrics;
 mod profile;
 mod quickstart;
+mod recover;
 mod remote;
+mod rotate_ca;
 mod rotate_key;
 mod serve;
 mod status;
@@ -129,6 +133,9 @@ fn version(_: &ArgMatches, out: Out<'_>) -> Result<()> {
 }
 
 fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
+    if let Some(directory) = matches.try_get_one::<std::path::PathBuf>("man").ok().flatten() {
+        return manual::write_pages(directory);
+    }
     // The root command has no such argument; `get_one` would panic there.
     match matches.try_get_one::<String>("verb").ok().flatten() {
         None => print_line(out, format_args!("{}", overview().trim_end())),

@@ -13,6 +13,8 @@ use super::init::Labels;
 use super::join::JoinFlags;
 use super::keys::KeyFlags;
 use super::{Out, print_line};
+use crate::cluster::discovery::ClusterSecret;
+use crate::cluster::forming;
 use crate::cluster::join_client::join;
 use crate::config::cpus::{self, CpuList};
 use crate::config::{self, Config, IoMode, TlsFiles, credentials, parse_address, parse_cores};
@@ -31,6 +33,9 @@ pub struct ServeFlags {
     serve: Flags,
     #[command(flatten)]
     join: JoinFlags,
+    /// Cluster port of a node with which to form a cluster unattended; repeat it for each node, this one too
+    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port, conflicts_with = "replaces", help_heading = "Joining")]
+    peer: Vec<String>,
     #[command(flatten)]
     labels: Labels,
 }
@@ -116,11 +121,17 @@ pub struct Flags {
 
 /// Runs the node.
 pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
-    let ServeFlags { serve, join: JoinFlags { token, replaces, force }, labels } = flags;
-    let token = match token.read() {
+    let ServeFlags { serve, join: join_flags, peer: peers, labels } = flags;
+    let secret = credentials::variable_or_file(&environment, "HAMSTER_CLUSTER_SECRET")?;
+    let secret = secret.map(|secret| ClusterSecret::new(&secret)).transpose()?;
+    if !peers.is_empty() && secret.is_none() {
+        return Err(Error::usage("--peer needs a secret that all nodes share: set HAMSTER_CLUSTER_SECRET"));
+    }
+    let token = match join_flags.token.read() {
+        Ok(None) if !peers.is_empty() => None,
         // The token file may have been deleted after the join.
         Err(_) if identity::exists(&serve.data_dir) => None,
-        Ok(None) if !describes_node(&labels, &serve.data_dir) || replaces.is_some() => {
+        Ok(None) if !describes_node(&labels, &serve.data_dir) || join_flags.replaces.is_some() => {
             return Err(Error::usage(
                 "--node, --host, --zone, --capacity and --replaces describe a new node: add --token",
             ));
@@ -135,10 +146,19 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     }
     let credentials = credentials.map_or(Ok(Vec::new()), |root| credentials::accepted(root, environment))?;
     // Validate the token or identity before taking the lock, which would create the directory.
-    let joining = joining(token, &labels, &config)?;
+    let forms = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
+    let joining = if forms { None } else { joining(token, &labels, &config)? };
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = joining {
-        join(&data, &token, &record, replaces.as_deref(), force)?;
+        join(&data, &token, &record, join_flags.replaces())?;
+    }
+    if let Some(secret) = secret.as_ref().filter(|_| forms) {
+        let record =
+            labels.record(config.listen.unwrap_or(config::LISTEN_ADDRESS), config.advertise.as_deref())?;
+        let shutdown = node::signals::watch()?;
+        if !forming::form(&data, record, (&peers, secret), &config.drives, || shutdown.is_open())? {
+            return Ok(());
+        }
     }
     let ready = Box::new(|addresses: &Addresses| {
         let _ = writeln!(std::io::stdout(), "{}", ready_line(addresses));
@@ -147,7 +167,9 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         out,
         format_args!("hamster {} is starting in {}", env!("CARGO_PKG_VERSION"), data.path().display()),
     )?;
-    node::run(startup::prepare(config, data, credentials, Vec::new(), ready)?)
+    let mut startup = startup::prepare(config, data, credentials, Vec::new(), ready)?;
+    startup.plan.cluster_secret = secret;
+    node::run(startup)
 }
 
 /// Whether the labels are absent, or repeat those of the existing node, as when `init` and `serve` share an environment.

@@ -14,8 +14,11 @@ pub struct TargetFlags {
     #[command(flatten)]
     remote: Remote,
     /// Name, number or id of the node
-    #[arg(long, value_name = "NODE")]
-    node: String,
+    #[arg(long, value_name = "NODE", required_unless_present = "operand")]
+    node: Option<String>,
+    /// The same as --node
+    #[arg(value_name = "NODE", conflicts_with = "node")]
+    operand: Option<String>,
     /// Number or path of one of its drives, as `hamster status` shows them [default: the whole node]
     #[arg(long, value_name = "DRIVE")]
     drive: Option<String>,
@@ -27,7 +30,7 @@ pub struct DrainFlags {
     #[command(flatten)]
     target: TargetFlags,
     /// Do not ask, even if the profile is lowered or space is short
-    #[arg(long)]
+    #[arg(long, alias = "reencode")]
     yes: bool,
     /// Return at once, without showing the progress
     #[arg(long)]
@@ -105,13 +108,17 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
 }
 
 impl TargetFlags {
+    fn node(&self) -> &str {
+        self.node.as_deref().or(self.operand.as_deref()).unwrap_or_default()
+    }
+
     /// Makes a change. Prints its consequences, and first asks the operator if the node wants that.
     fn change<O>(&self, out: Out<'_>, force: bool, yes: bool) -> Result<ChangeReport>
     where
         O: Operation<Request = ChangeRequest, Response = ChangeReport>,
     {
         let request = ChangeRequest {
-            node: self.node.clone(),
+            node: self.node().to_owned(),
             drive: self.drive.clone(),
             force,
             ..ChangeRequest::default()
@@ -133,7 +140,7 @@ impl TargetFlags {
     fn to_flags(&self) -> String {
         format!(
             "--node {}{}",
-            self.node,
+            self.node(),
             self.drive.as_ref().map(|it| format!(" --drive {it}")).unwrap_or_default()
         )
     }

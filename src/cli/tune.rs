@@ -26,6 +26,9 @@ pub struct Flags {
     /// How long a node or drive is down before its shards are rebuilt elsewhere [default: 10m]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     out_delay: Option<u64>,
+    /// Time between two backups of the metadata that each node writes to its drives [default: 1h]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
+    backup_interval: Option<u64>,
     /// Name, number or id of the node whose labels to show or change
     #[arg(long, value_name = "NODE", help_heading = "Labels")]
     node: Option<String>,
@@ -47,6 +50,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         scrub_rate: flags.scrub_rate,
         scrub_interval_ms: flags.scrub_interval,
         out_delay_ms: flags.out_delay,
+        backup_interval_ms: flags.backup_interval,
         node: flags.node,
         zone: flags.zone,
         host: flags.host,
@@ -57,6 +61,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
         format!("scrub-interval {}", duration(Duration::from_millis(settings.scrub_interval_ms))),
         format!("out-delay {}", duration(Duration::from_millis(settings.out_delay_ms))),
+        format!("backup-interval {}", duration(Duration::from_millis(settings.backup_interval_ms))),
     ];
     if let Some(Labels { name, zone, host, capacity_bytes }) = &settings.node {
         let capacity = capacity_bytes.map_or("default".to_owned(), bytes);

@@ -15,7 +15,7 @@ use super::{
     ErrorCode, Hello, PURPOSE_CONTROL, REPLY_BYTES_MAX, RpcError, RpcKind, decode_reply, encode, tls,
 };
 use crate::error::{Error, Result};
-use crate::identity::Identity;
+use crate::identity::{Identity, public_key};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The total time limit of the handshake and all responses.
@@ -55,6 +55,7 @@ pub fn call_at<M: Message + Default>(
         cluster: identity.record.cluster.clone(),
         node: identity.record.node.clone(),
         purpose: PURPOSE_CONTROL,
+        lineage: identity.record.lineage,
         ..Hello::default()
     };
     let socket = dial(address).map_err(unreachable)?;
@@ -80,12 +81,21 @@ pub fn dial(addresses: impl ToSocketAddrs) -> io::Result<Socket> {
             break;
         }
     }
-    let tcp = connected?;
-    tcp.set_nodelay(true)?;
-    Ok(Socket { tcp, deadline: now() + RESPONSE_TIMEOUT })
+    Socket::new(connected?)
 }
 
 impl Socket {
+    /// Wraps a connection, with the usual deadline.
+    pub(super) fn new(tcp: TcpStream) -> io::Result<Socket> {
+        tcp.set_nodelay(true)?;
+        Ok(Socket { tcp, deadline: now() + RESPONSE_TIMEOUT })
+    }
+
+    /// Sets another deadline.
+    pub(super) fn within(self, limit: Duration) -> Socket {
+        Socket { deadline: now() + limit, ..self }
+    }
+
     /// Returns this machine's address on the connection.
     pub fn local_ip(&self) -> io::Result<IpAddr> {
         Ok(self.tcp.local_addr()?.ip())
@@ -129,6 +139,11 @@ impl Connection {
         Ok(Connection(StreamOwned::new(session, socket)))
     }
 
+    /// Returns the public key in the node's certificate.
+    pub fn peer_key(&self) -> Vec<u8> {
+        self.0.conn.peer_certificates().and_then(|chain| public_key(chain.first()?)).unwrap_or_default()
+    }
+
     /// Gives the node `limit` to handle the next request, in addition to the usual timeout.
     pub fn extend_deadline(&mut self, limit: Duration) {
         self.0.sock.deadline = now() + RESPONSE_TIMEOUT + limit;
@@ -138,14 +153,32 @@ impl Connection {
     pub fn call<M: Message + Default>(&mut self, request: &[u8], expected: u16) -> io::Result<M> {
         self.0.write_all(request)?;
         self.0.flush()?;
-        let mut head = [0; HEAD_BYTES];
-        self.0.read_exact(&mut head)?;
-        let head = Head::decode(head, REPLY_BYTES_MAX)?;
-        let mut body = vec![0; head.length];
-        self.0.read_exact(&mut body)?;
-        head.check(&body)?;
-        decode_reply(head.kind, &body, expected)
+        let (kind, body) = receive(&mut self.0, REPLY_BYTES_MAX)?;
+        decode_reply(kind, &body, expected)
     }
+}
+
+/// Reads one message of at most `limit` bytes, and returns its kind and its body.
+pub(super) fn receive(stream: &mut impl Read, limit: usize) -> io::Result<(u16, Vec<u8>)> {
+    let mut head = [0; HEAD_BYTES];
+    stream.read_exact(&mut head)?;
+    let head = Head::decode(head, limit)?;
+    let mut body = vec![0; head.length];
+    stream.read_exact(&mut body)?;
+    head.check(&body)?;
+    Ok((head.kind, body))
+}
+
+/// Whether the member with this id answers at `address`, and has a certificate that `identity` trusts.
+pub fn answers(identity: &Identity, address: &str, node: NodeId) -> bool {
+    let connect = |config| Connection::new(dial(address)?.within(CONNECT_TIMEOUT), config, node);
+    tls::client(identity).is_ok_and(|config| connect(config).is_ok())
+}
+
+/// Returns the public key of the node that answers at `address`, whatever its certificate.
+pub fn key_at(address: &str) -> Option<Vec<u8>> {
+    let socket = dial(address).ok()?.within(CONNECT_TIMEOUT);
+    Some(Connection::new(socket, tls::discovering_client().ok()?, NodeId::default()).ok()?.peer_key())
 }
 
 /// Returns the address to dial for a listen address: the wildcard address becomes loopback.

@@ -56,6 +56,7 @@ impl Dialler {
             cluster: record.cluster.clone(),
             node: record.node.clone(),
             nonce,
+            lineage: record.lineage,
             cores: cores as u32,
             number: record.number().into(),
             core: core as u32,
@@ -79,7 +80,7 @@ impl Dialler {
         let node = NodeId(member.node_id.to_bytes());
         let connect = async {
             let stream = dial(address).await?;
-            let mut stream = stream.connect_tls(self.keys.client.clone(), tls::name(node)?).await?;
+            let mut stream = stream.connect_tls(self.keys.client(), tls::name(node)?).await?;
             if !member.has_key(&tls::peer_key(&stream)) {
                 return Err(io::Error::other(format!(
                     "the certificate at {address} does not have the pinned key of {}",
@@ -94,6 +95,9 @@ impl Dialler {
             // Simulated TLS verifies nothing, so there only the hello identifies the peer.
             if hello.node != node.0 {
                 return Err(io::Error::other(format!("the node at {address} is not {node}")));
+            }
+            if hello.lineage != self.hello.lineage {
+                return Err(io::Error::other(super::OTHER_LINEAGE));
             }
             Ok((stream, hello))
         };

@@ -1,85 +1,144 @@
 //! The client side of a join: a new node sends a join request to the member that its token names, and stores the
 //! identity that it receives.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::thread::park_timeout;
 use std::time::Duration;
 
 use engine::ids::NodeId;
 use engine::io::{now, unix_ms};
+use raft::state::generation::GENERATION;
+use raft::state::record::Member;
 
 use super::client::{Connection, Socket, dial};
 use super::join_server::{Join, Joined};
 use super::{ErrorCode, RpcError, RpcKind, encode, tls};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, replaced};
 use crate::error::{Error, Result, note};
-use crate::identity::{Applicant, NodeRecord, Token, fingerprint};
-use crate::net::tls::certificates;
+use crate::identity::{Applicant, NodeRecord, Token};
 
 /// How long to wait for the token's member to start listening. Operators often start several nodes together.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });
 /// The delay between connection attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The member whose place a new node takes.
+#[derive(Clone, Copy)]
+pub enum Replaces<'a> {
+    /// None.
+    Nobody,
+    /// The member with this name, number or id. With `force`, even if data is lost.
+    Member {
+        /// Identifies the member.
+        node: &'a str,
+        /// Accept a loss of data.
+        force: bool,
+    },
+    /// The member that has the new node's name and address, if there is one and no data is lost.
+    Namesake,
+}
+
 /// Joins the cluster that a token names, and stores the new identity in the data directory. `record` holds the
 /// operator's choices, as for `identity::init`.
 ///
 /// # Errors
 /// The error names the next step. A retry uses the same node id and key, whatever the outcome of this attempt.
-pub fn join(
-    data: &DataDir,
-    text: &str,
-    record: &NodeRecord,
-    replaces: Option<&str>,
-    force: bool,
-) -> Result<NodeRecord> {
+pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<'_>) -> Result<NodeRecord> {
     let token = Token::parse(text)?;
-    let address = &token.address;
-    let mut applicant =
-        Applicant::new(data, &NodeRecord { cluster: token.cluster.clone(), ..record.clone() })?;
-
-    let mut call = Join {
-        token: text.to_owned(),
-        node: Some(applicant.record.clone()),
-        request: applicant.request()?,
-        replaces: replaces.map(str::to_owned),
-        unix_ms: 0,
-        force: false,
-    };
+    let applicant = Applicant::new(data, &NodeRecord { cluster: token.cluster.clone(), ..record.clone() })?;
     // The first request is never forced, so that a loss is stated before it happens.
-    let mut stated = None;
-    let joined: Joined = loop {
-        let mut connection = connect(&token, record)?;
-        call.unix_ms = unix_ms();
-        let error = match connection.call(&encode(RpcKind::Join, &call), RpcKind::Joined as u16) {
+    let (mut call, mut stated) = (request(&applicant, text)?, None);
+    if let Replaces::Member { node, .. } = replaces {
+        call.replaces = Some(node.to_owned());
+    }
+    let joined = loop {
+        let error = match send(&token, &call, record)? {
             Ok(joined) => break joined,
             Err(error) => error,
         };
-        if RpcError::from_io(&error).is_none_or(|error| error.code() != ErrorCode::DataLoss) || call.force {
-            return Err(Error::failed(format!("cannot join through {address}: {error}")));
+        match (RpcError::from_io(&error).map(RpcError::code), replaces) {
+            (Some(ErrorCode::NameTaken), Replaces::Namesake) if call.replaces.is_none() => {
+                (call.replaces, call.is_unattended) = (Some(record.node_name.clone()), true);
+            }
+            (Some(ErrorCode::DataLoss), Replaces::Member { force: true, .. }) if !call.force => {
+                note(format_args!("{error}; continuing because of --force"));
+                (stated, call.force) = (Some(error.to_string()), true);
+            }
+            (Some(ErrorCode::DataLoss), _) => {
+                let advice =
+                    "start the nodes that are down and wait for repair, or accept the loss with --force";
+                return Err(refused(&token, &format_args!("{error}: {advice}")));
+            }
+            _ => return Err(refused(&token, &error)),
         }
-        if !force {
-            return Err(Error::failed(format!(
-                "cannot join through {address}: {error}: start the nodes that are down and wait for repair, or accept the loss with --force"
-            )));
-        }
-        note(format_args!("{error}; continuing because of --force"));
-        (stated, call.force) = (Some(error.to_string()), true);
     };
-    let ca_fingerprint =
-        certificates(joined.ca_certificate.as_bytes()).map(|all| fingerprint(&all[0]).to_vec());
-    if ca_fingerprint.ok() != Some(token.ca_fingerprint) {
-        return Err(Error::failed(format!(
-            "the node at {address} sent the CA of another cluster: join through another member"
-        )));
+    if call.is_unattended {
+        tracing::warn!("this node has no data, and has replaced the member {}", record.node_name);
     }
     if let Some(loss) = joined.loss.as_ref().filter(|_| joined.loss != stated) {
         note(format_args!("the loss has changed meanwhile: {loss}"));
     }
-    applicant.record.number = joined.number;
-    applicant.record.cluster_name = joined.cluster_name;
-    applicant.record.members = joined.members;
+    finish(applicant, joined)
+}
+
+/// Makes the stopped member that `record` names take part in the cluster again, with its shards. It gives up its log and its
+/// metadata. `drives` are directories at which its drives may be now. With a `log_end`, the term and the index of its last
+/// entry, the cluster refuses the node if a recovery has lost some of its entries.
+///
+/// # Errors
+/// The error names the next step. The directory is changed only after the cluster has agreed.
+pub fn readmit(
+    data: &DataDir,
+    text: &str,
+    record: &NodeRecord,
+    drives: &[PathBuf],
+    log_end: Option<(u64, u64)>,
+) -> Result<NodeRecord> {
+    let token = Token::parse(text)?;
+    if !record.cluster.is_empty() && record.cluster != token.cluster {
+        return Err(Error::refused("the token belongs to another cluster than this node: check both"));
+    }
+    let cluster = token.cluster.clone();
+    let mut applicant =
+        Applicant::returning(data, NodeRecord { cluster, members: BTreeMap::new(), ..record.clone() })?;
+    let (log_term, log_index) = log_end.unwrap_or_default();
+    let call = Join { readmit: true, log_term, log_index, ..request(&applicant, text)? };
+    let joined = send(&token, &call, record)?.map_err(|error| refused(&token, &error))?;
+    let own = joined.members.get(&joined.number).cloned().unwrap_or_default();
+    // The old log must be gone before the node has the certificate and the lineage to connect.
+    replaced::request_resync(data.path(), false)?;
+    data.adopt_drives(&own.drives, drives)?;
+    let NodeRecord { node_name, host, zone, capacity_bytes, .. } = &mut applicant.record;
+    (*node_name, *host, *zone, *capacity_bytes) = (own.name, own.host, own.zone, own.capacity_bytes);
+    finish(applicant, joined)
+}
+
+fn request(applicant: &Applicant<'_>, token: &str) -> Result<Join> {
+    let (token, node) = (token.to_owned(), Some(applicant.record.clone()));
+    Ok(Join { token, node, request: applicant.request()?, generation: GENERATION, ..Join::default() })
+}
+
+/// Sends a request. The inner error is that of the call.
+fn send(token: &Token, call: &Join, record: &NodeRecord) -> Result<io::Result<Joined>> {
+    let mut connection = connect(token, record)?;
+    let request = encode(RpcKind::Join, &Join { unix_ms: unix_ms(), ..call.clone() });
+    Ok(connection.call(&request, RpcKind::Joined as u16))
+}
+
+fn refused(token: &Token, cause: &dyn std::fmt::Display) -> Error {
+    Error::failed(format!("cannot join through {}: {cause}", token.address))
+}
+
+/// Stores the identity in a response. The connection has proven that it comes from the member that issued the token.
+fn finish(mut applicant: Applicant<'_>, joined: Joined) -> Result<NodeRecord> {
+    let member = |(number, record)| Some(Member { number: u16::try_from(number).ok()?, record });
+    let members: Vec<Member> = joined.members.into_iter().filter_map(member).collect();
+    let record = &mut applicant.record;
+    (record.number, record.lineage) = (joined.number, joined.lineage);
+    (record.cluster_name, record.members) = (joined.cluster_name, NodeRecord::roster(&members));
     applicant.finish(joined.certificate, joined.ca_certificate, &zeroize::Zeroizing::new(joined.ca_key))
 }
 
@@ -101,7 +160,7 @@ fn connect(token: &Token, record: &NodeRecord) -> Result<Connection> {
         .and_then(|config| Connection::new(socket, config, any_node));
     connection.map_err(|error| {
         Error::failed(format!(
-            "{address} is not the member that issued the token ({error}): check the address; if it is right, the connection may be intercepted"
+            "{address} is not the member that issued the token ({error}): check the address, and make a new token after `hamster rotate-ca`; otherwise the connection may be intercepted"
         ))
     })
 }

@@ -15,7 +15,7 @@ use rcgen::{PublicKey, PublicKeyData};
 
 use super::server::{Handler, Server};
 use super::{ErrorCode, RpcResult};
-use crate::identity::{self, NodeRecord, Token};
+use crate::identity::{self, Ca, Identity, NodeRecord, Token};
 
 /// How long the cluster may take to admit a node.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,6 +44,21 @@ pub struct Join {
     /// Replace the member even if data is lost.
     #[prost(bool, tag = "6")]
     pub force: bool,
+    /// The node is a member already, and gives up its metadata.
+    #[prost(bool, tag = "8")]
+    pub readmit: bool,
+    /// The latest generation that its binary supports.
+    #[prost(uint32, tag = "9")]
+    pub generation: u32,
+    /// With `readmit`: the term of the last entry of the node's log.
+    #[prost(uint64, tag = "10")]
+    pub log_term: u64,
+    /// The index of that entry.
+    #[prost(uint64, tag = "11")]
+    pub log_index: u64,
+    /// No operator has chosen the member that it replaces.
+    #[prost(bool, tag = "12")]
+    pub is_unattended: bool,
 }
 
 /// The response to a successful join. Field numbers are frozen.
@@ -52,7 +67,7 @@ pub struct Joined {
     /// The new member's certificate, PEM.
     #[prost(string, tag = "1")]
     pub certificate: String,
-    /// The CA certificate, PEM.
+    /// The certificates of the trusted CAs, PEM.
     #[prost(string, tag = "2")]
     pub ca_certificate: String,
     /// The new member's number.
@@ -71,6 +86,9 @@ pub struct Joined {
     /// The data that a forced replacement has lost, for the operator.
     #[prost(string, optional, tag = "8")]
     pub loss: Option<String>,
+    /// See [`NodeRecord::lineage`].
+    #[prost(fixed64, tag = "9")]
+    pub lineage: u64,
 }
 
 /// A validated join request that has not been committed yet.
@@ -100,6 +118,14 @@ pub struct Candidate {
     pub zone: String,
     /// Its capacity.
     pub capacity_bytes: u64,
+    /// It is a member already.
+    pub readmit: bool,
+    /// The latest generation that its binary supports.
+    pub generation: u32,
+    /// The term and the index at which its log ends, if that log is from before a recovery of the cluster.
+    pub former_log_end: Option<(u64, u64)>,
+    /// No operator has chosen the member that it replaces.
+    pub is_unattended: bool,
 }
 
 /// The result of a committed join.
@@ -116,11 +142,13 @@ pub struct Admission {
 /// Handles an encoded [`Join`] request.
 pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcResult<Joined> {
     let call = Join::decode(request)?;
-    let ca = server.keys.ca.as_ref().ok_or_else(|| {
-        ErrorCode::FailedPrecondition
-            .with("this node has no identity/ca.key: make the token at another member, and join there")
-    })?;
-    let token = Token::verify(&call.token, ca).map_err(|error| ErrorCode::Denied.with(error.to_string()))?;
+    let token = Token::verify(&call.token, issuer(&server.keys.identity())?)
+        .map_err(|error| ErrorCode::Denied.with(error.to_string()))?;
+    // A recovery may have lost the records of used tokens and of removed issuers.
+    if token.lineage != server.record.lineage {
+        return Err(ErrorCode::Denied
+            .with("the token is older than `hamster recover`: make another at a running member"));
+    }
     check_time(unix_ms(), call.unix_ms, token.expires_unix_ms).map_err(|why| ErrorCode::Denied.with(why))?;
     let key = identity::requested_key(&call.request)
         .ok_or_else(|| ErrorCode::InvalidRequest.with("the certificate signing request is not valid"))?;
@@ -130,14 +158,25 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
     let timed_out =
         |_| ErrorCode::Unavailable.with("the join timed out: check `hamster status` and try again");
     let admission = admission.map_err(timed_out)??;
+    // A rotation waits for the new member from now on, and may have advanced until then.
+    let identity = server.keys.identity();
+    let ca = issuer(&identity)?;
     Ok(Joined {
+        lineage: server.record.lineage,
         certificate: ca.certify(node, &key).map_err(|error| ErrorCode::Internal.with(error.to_string()))?,
-        ca_certificate: ca.certificate.clone(),
+        ca_certificate: identity.ca_certificate.clone(),
         number: admission.number.into(),
         cluster_name: server.record.cluster_name.clone(),
         members: admission.members.into_iter().map(|member| (member.number.into(), member.record)).collect(),
         ca_key: ca.key(),
         loss: admission.loss,
+    })
+}
+
+fn issuer(identity: &Identity) -> RpcResult<&Ca> {
+    identity.ca.as_ref().ok_or_else(|| {
+        ErrorCode::FailedPrecondition
+            .with("this node has no identity/ca.key: make the token at another member, and join there")
     })
 }
 
@@ -177,6 +216,10 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
         token: token.id,
         replaces: call.replaces,
         force: call.force,
+        readmit: call.readmit,
+        generation: call.generation,
+        former_log_end: (node.lineage != token.lineage).then_some((call.log_term, call.log_index)),
+        is_unattended: call.is_unattended,
         address: node.advertised(node.listen_address()),
         name: node.node_name,
         host: node.host,

@@ -5,10 +5,13 @@
 //! control connection then carries one call at a time. Other connections become links (long-lived and multiplexed),
 //! which [`peer_pool`] manages.
 //!
-//! A node that is not a member has no certificate. It can only send a join request, one per connection ([`join_server`]).
+//! A node that is not a member has no certificate. It can send one request per connection: to join ([`join_server`]),
+//! or for a token ([`discovery`]).
 
 pub mod client;
 pub mod dialler;
+pub mod discovery;
+pub mod forming;
 pub mod join_client;
 pub mod join_server;
 pub mod peer_pool;
@@ -49,6 +52,14 @@ pub enum RpcKind {
     ListMembers = 15,
     /// [`MemberList`].
     MemberList = 16,
+    /// Requests the key of the CA whose certificate is the body, a string.
+    GetCaKey = 201,
+    /// That key in PEM, a string.
+    CaKey = 202,
+    /// Asks whether a cluster exists: [`discovery::Discover`].
+    Discover = 203,
+    /// [`discovery::Discovered`].
+    Discovered = 204,
 }
 
 /// The first message of a connection. Field numbers are frozen.
@@ -81,6 +92,9 @@ pub struct Hello {
     /// In a reply: the connection is refused, because another process of the receiver's node is still connected.
     #[prost(bool, tag = "9")]
     pub duplicate: bool,
+    /// See [`NodeRecord::lineage`].
+    #[prost(fixed64, tag = "10")]
+    pub lineage: u64,
 }
 
 /// The purpose of connections that carry status and metrics calls.
@@ -89,6 +103,10 @@ pub const PURPOSE_CONTROL: u32 = 1;
 pub const PURPOSE_RAFT: u32 = 2;
 /// The purpose of connections that carry shard data.
 pub const PURPOSE_DATA: u32 = 3;
+
+/// The error message for a connection between two lineages.
+const OTHER_LINEAGE: &str = "`hamster recover` has separated these two nodes: run `hamster join --readmit` on the node that it \
+                             left out, with a token of the recovered cluster";
 
 /// The current members as one node knows them. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -108,36 +126,6 @@ pub struct LocalNode {
     pub public_key: Vec<u8>,
     /// The fingerprints of the credentials that the S3 port accepts, the root credential first.
     pub credentials: Vec<u64>,
-}
-
-#[cfg(sim)]
-impl LocalNode {
-    /// Creates the identity of a simulated member. Its connections are not encrypted, so the keys are arbitrary.
-    ///
-    /// # Panics
-    /// If key generation fails.
-    pub fn simulated(number: u16) -> LocalNode {
-        let record = NodeRecord {
-            cluster: vec![1; 16],
-            node: u128::from(number).to_be_bytes().to_vec(),
-            cluster_name: "simulated".to_owned(),
-            node_name: format!("node-{number}"),
-            listen: "10.0.0.1:7946".to_owned(),
-            host: format!("host-{number}"),
-            zone: "zone".to_owned(),
-            capacity_bytes: 1 << 40,
-            number: number.into(),
-            ..NodeRecord::default()
-        };
-        let minted = crate::identity::mint(record.clone());
-        let keys = minted.and_then(|(identity, _)| ClusterKeys::new(identity));
-        LocalNode {
-            record,
-            cluster_tls: keys.expect("keys"),
-            public_key: Vec::new(),
-            credentials: Vec::new(),
-        }
-    }
 }
 
 /// Encodes a message.

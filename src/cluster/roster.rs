@@ -25,6 +25,8 @@ pub enum Verdict {
     Member,
     /// The peer may have joined after the last entry that this node has applied.
     Unknown,
+    /// The peer has a member's id and another key. It may have been readmitted after the last entry that this node has applied.
+    OtherKey,
     Refused(&'static str),
 }
 
@@ -54,8 +56,8 @@ impl Roster {
     pub fn verdict(&self, peer: &PeerId) -> Verdict {
         match self.0.iter().find(|(_, record)| record.node_id.to_bytes() == peer.node.0) {
             Some((_, record)) if record.state() == MemberState::Removed => Verdict::Refused(REMOVED),
-            Some((_, record)) if !record.has_key(&peer.key) => {
-                Verdict::Refused("the certificate's key is not the key that this member joined with")
+            Some((number, record)) if *number == peer.number && !record.has_key(&peer.key) => {
+                Verdict::OtherKey
             }
             Some((number, _)) if *number == peer.number => Verdict::Member,
             None if peer.number > 0 && !self.0.contains_key(&peer.number) => Verdict::Unknown,
@@ -81,8 +83,11 @@ mod tests {
         let verdict = |(node, key, number)| {
             roster.verdict(&PeerId { node: NodeId([node; 16]), key: vec![key], number })
         };
-        assert_eq!([(1, 1, 1), (4, 4, 4)].map(verdict), [Verdict::Member, Verdict::Unknown]);
-        for peer in [(2, 2, 2), (1, 9, 1), (1, 1, 4), (4, 4, 1), (4, 4, 2), (4, 4, 0)] {
+        assert_eq!(
+            [(1, 1, 1), (4, 4, 4), (1, 9, 1)].map(verdict),
+            [Verdict::Member, Verdict::Unknown, Verdict::OtherKey]
+        );
+        for peer in [(2, 2, 2), (1, 1, 4), (4, 4, 1), (4, 4, 2), (4, 4, 0)] {
             assert!(matches!(verdict(peer), Verdict::Refused(_)), "{peer:?}");
         }
     }

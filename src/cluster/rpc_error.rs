@@ -22,6 +22,8 @@ pub enum ErrorCode {
     Removed = 6,
     /// The operation would lose data. The message states the loss, and the caller adds the next step.
     DataLoss = 7,
+    /// Another member has the name of the node that asks to join.
+    NameTaken = 8,
 }
 
 impl ErrorCode {
@@ -72,6 +74,7 @@ impl From<raft::Error> for RpcError {
         match error {
             raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown => ErrorCode::Unavailable
                 .with(format!("{error}; `hamster status` shows whether the cluster has a quorum")),
+            raft::Error::UpgradeIncomplete(_) => ErrorCode::FailedPrecondition.with(error.to_string()),
             _ => ErrorCode::Internal.with(format!("{error}; see the node's log")),
         }
     }

@@ -10,6 +10,7 @@ use engine::io::{Listener, Stream, timeout};
 use engine::transport::wire;
 use prost::Message;
 
+use super::discovery::{self, ClusterSecret};
 use super::join_server::{self, Admission, Candidate};
 use super::tls::{self, ClusterKeys};
 use super::{
@@ -50,6 +51,8 @@ pub(crate) struct Server<H> {
     pub cores: u16,
     /// The node's TLS configuration.
     pub keys: Arc<ClusterKeys>,
+    /// The secret with which new nodes obtain a token, if this node has one.
+    pub secret: Option<ClusterSecret>,
     /// Handles the requests.
     pub handler: H,
 }
@@ -71,8 +74,7 @@ impl<H: Handler> Server<H> {
     }
 
     async fn connection(&self, stream: Stream, slot: HandshakeSlot) -> io::Result<()> {
-        let mut stream =
-            with_timeout(EXCHANGE_TIMEOUT, stream.accept_tls(Arc::clone(&self.keys.server))).await?;
+        let mut stream = with_timeout(EXCHANGE_TIMEOUT, stream.accept_tls(self.keys.server())).await?;
         let has_certificate = tls::has_certificate(&stream);
         if !has_certificate && !tls::is_applicant(&stream) {
             return Ok(());
@@ -80,11 +82,16 @@ impl<H: Handler> Server<H> {
         let (kind, body) = with_timeout(EXCHANGE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
         if !has_certificate {
             let reply = match wire::kind(kind)? {
-                RpcKind::Join => join_server::admit(&body, self).await,
+                RpcKind::Join => {
+                    join_server::admit(&body, self).await.map(|joined| encode(RpcKind::Joined, &joined))
+                }
+                RpcKind::Discover => {
+                    discovery::answer_as_member(&body, self.secret.as_ref(), &self.keys.identity())
+                }
                 _ => Err(ErrorCode::Denied.with("this call is for members only: join the cluster first")),
             };
             let reply = reply.inspect_err(|error| tracing::warn!("refused a request to join: {error}"));
-            return finish(&mut stream, reply.map(|joined| encode(RpcKind::Joined, &joined))).await;
+            return finish(&mut stream, reply).await;
         }
         let hello = match self.check_hello(&stream, kind, &body) {
             Ok(hello) => hello,
@@ -101,6 +108,7 @@ impl<H: Handler> Server<H> {
             cluster: self.record.cluster.clone(),
             node: self.record.node.clone(),
             purpose: hello.purpose,
+            lineage: self.record.lineage,
             cores: self.cores.into(),
             number: self.record.number().into(),
             ..reply
@@ -120,6 +128,7 @@ impl<H: Handler> Server<H> {
                 Ok(_) if kind == RpcKind::ListMembers as u16 => {
                     Ok(encode(RpcKind::MemberList, &self.handler.members()))
                 }
+                Ok(_) if kind == RpcKind::GetCaKey as u16 => self.ca_key(&body),
                 Ok(_) => self.handler.call(kind, &body).await,
                 Err(error) => Err(error),
             };
@@ -128,6 +137,13 @@ impl<H: Handler> Server<H> {
                 error => return finish(&mut stream, error).await,
             }
         }
+    }
+
+    /// Handles [`RpcKind::GetCaKey`].
+    fn ca_key(&self, request: &[u8]) -> RpcResult<Vec<u8>> {
+        let ca = self.keys.identity().ca_of(&String::decode(request)?);
+        let ca = ca.ok_or_else(|| ErrorCode::NotFound.with("this node does not have the key of that CA"))?;
+        Ok(encode(RpcKind::CaKey, &ca.key()))
     }
 
     /// Decodes the client's hello, and checks it against the client's certificate.
@@ -143,6 +159,9 @@ impl<H: Handler> Server<H> {
         let node = NodeId(hello.node.as_slice().try_into().unwrap_or_default());
         if !tls::is_node(stream, node) {
             return Err(ErrorCode::Denied.with(format!("your certificate is not that of the node {node}")));
+        }
+        if hello.lineage != self.record.lineage {
+            return Err(ErrorCode::Denied.with(super::OTHER_LINEAGE));
         }
         match hello.purpose {
             PURPOSE_CONTROL | PURPOSE_RAFT | PURPOSE_DATA => Ok(hello),

@@ -44,9 +44,9 @@ fn init_cluster(name: &str) -> (tempfile::TempDir, Identity) {
 fn with_server<T: Send + 'static>(served: &Path, client: impl FnOnce(SocketAddr) -> T + Send + 'static) -> T {
     let identity = identity::load(served).unwrap();
     let record = identity.record.clone();
-    let keys = ClusterKeys::new(identity).unwrap();
+    let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
     block_on(async move {
-        let server = Server { record, cores: 1, keys, handler: FakeNode::default() };
+        let server = Server { record, cores: 1, keys, secret: None, handler: FakeNode::default() };
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         drop(spawn(server.run(listener)));
@@ -138,7 +138,7 @@ fn token(member: &Identity, address: SocketAddr, ttl: Duration) -> String {
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn join_in(dir: &Path, token: &str, name: &str) -> Result<NodeRecord> {
-    join(&DataDir::lock(dir).unwrap(), token, &new_node(name), None, false)
+    join(&DataDir::lock(dir).unwrap(), token, &new_node(name), super::join_client::Replaces::Nobody)
 }
 
 #[track_caller]
@@ -230,7 +230,7 @@ fn a_node_joins_and_connects_to_members() {
         let identity = identity::load(new.path()).unwrap();
         assert_eq!(identity.record, joined);
 
-        let keys = ClusterKeys::new(identity).unwrap();
+        let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
         let dialler = Dialler::new(keys.clone(), &joined, 0, 3, 1);
         let impostor = Dialler::new(keys.clone(), &NodeRecord { number: 77, ..joined.clone() }, 0, 3, 1);
         let pretender = Dialler::new(keys, &founder.record, 0, 3, 1);
@@ -315,10 +315,10 @@ fn the_wire_format_is_stable() {
 fn a_parked_connection_resumes_without_losing_bytes() {
     let (_dir, identity) = init_cluster("c");
     let node = identity.record.node_id();
-    let keys = ClusterKeys::new(identity).unwrap();
+    let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
     block_on(async move {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (address, client) = (listener.local_addr().unwrap(), keys.client.clone());
+        let (address, client) = (listener.local_addr().unwrap(), keys.client());
         let sent: Vec<u8> = (0..100_000).map(|at| (at % 251) as u8).collect();
         let mut received = vec![0; sent.len()];
         let expected = sent.clone();
@@ -330,16 +330,16 @@ fn a_parked_connection_resumes_without_losing_bytes() {
             stream.read(&mut response).await.unwrap();
             response
         });
-        let mut far = listener.accept().await.unwrap().accept_tls(keys.server.clone()).await.unwrap();
+        let mut far = listener.accept().await.unwrap().accept_tls(keys.server()).await.unwrap();
         // More has arrived than is read here.
         let mut filled = far.read(&mut received[..10]).await.unwrap();
-        let mut far: Stream = far.park().unwrap().into_stream(keys.server.clone()).await.unwrap();
+        let mut far: Stream = far.park().unwrap().into_stream(keys.server()).await.unwrap();
         while filled < received.len() {
             filled += far.read(&mut received[filled..]).await.unwrap();
         }
         assert!(received == expected);
         // Nothing is left to read now.
-        let mut far: Stream = far.park().unwrap().into_stream(keys.server.clone()).await.unwrap();
+        let mut far: Stream = far.park().unwrap().into_stream(keys.server()).await.unwrap();
         far.write_all(b"ok").await.unwrap();
         assert_eq!(near.await, Some(*b"ok"));
     })
@@ -350,10 +350,10 @@ fn a_parked_connection_resumes_without_losing_bytes() {
 fn a_truncated_tls_record_is_an_error_not_a_clean_close() {
     let (_dir, identity) = init_cluster("c");
     let name = tls::name(identity.record.node_id()).unwrap();
-    let keys = ClusterKeys::new(identity).unwrap();
+    let keys = ClusterKeys::new(identity, Box::new(|_| Ok(()))).unwrap();
     block_on(async move {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (address, client) = (listener.local_addr().unwrap(), keys.client.clone());
+        let (address, client) = (listener.local_addr().unwrap(), keys.client());
         let near = spawn_thread("near", move || {
             let mut socket = std::net::TcpStream::connect(address).unwrap();
             let mut session = rustls::ClientConnection::new(client, name).unwrap();
@@ -371,7 +371,7 @@ fn a_truncated_tls_record_is_an_error_not_a_clean_close() {
             socket.write_all(&records).unwrap();
         })
         .unwrap();
-        let mut far = listener.accept().await.unwrap().accept_tls(keys.server.clone()).await.unwrap();
+        let mut far = listener.accept().await.unwrap().accept_tls(keys.server()).await.unwrap();
         near.join().unwrap();
         let (mut received, mut buffer) = (0, vec![0; 100_000]);
         while received < 40_000 {

@@ -3,7 +3,7 @@
 //! A certificate names its node by id. A joining node has no certificate yet, and verifies the CA by its fingerprint.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use engine::ids::NodeId;
 use engine::io::Stream;
@@ -18,33 +18,77 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::error::Result;
-use crate::identity::{Ca, Identity, WITHIN_VALIDITY, fingerprint, invalid_file, public_key};
+use crate::error::{Error, Result};
+use crate::identity::{Identity, WITHIN_VALIDITY, fingerprint, invalid_file, public_key};
 use crate::net::tls::{certificates, provider};
 
 /// The ALPN protocol of joining nodes.
 const JOIN_ALPN: &[u8] = b"hamster-join";
 
-/// A node's TLS configurations for the cluster port, and its CA.
+/// Makes an identity durable. Blocks.
+pub type SaveIdentity = Box<dyn Fn(&Identity) -> Result<()> + Send + Sync>;
+
+/// A node's identity and its TLS configurations for the cluster port. New connections use the latest ones.
 pub struct ClusterKeys {
-    /// The server side. It rejects certificates of other clusters, but accepts peers without a certificate: check
-    /// [`has_certificate`].
-    pub server: Arc<ServerConfig>,
-    /// The client side: see [`client`].
-    pub client: Arc<ClientConfig>,
-    /// The CA, if this node has the CA key.
-    pub ca: Option<Ca>,
+    current: RwLock<Configs>,
+    save: Mutex<SaveIdentity>,
 }
 
-impl ClusterKeys {
-    /// Builds the TLS configurations from an identity.
-    pub fn new(identity: Identity) -> Result<Arc<ClusterKeys>> {
-        let (server, client) = (server(&identity)?, client(&identity)?);
-        Ok(Arc::new(ClusterKeys { server, client, ca: identity.ca }))
+#[derive(Clone)]
+struct Configs {
+    identity: Arc<Identity>,
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+}
+
+impl Configs {
+    fn new(identity: Identity) -> Result<Configs> {
+        Ok(Configs { server: server(&identity)?, client: client(&identity)?, identity: Arc::new(identity) })
     }
 }
 
-fn server(identity: &Identity) -> Result<Arc<ServerConfig>> {
+impl ClusterKeys {
+    /// Builds the TLS configurations from an identity, whose later changes go to `save`.
+    pub fn new(identity: Identity, save: SaveIdentity) -> Result<Arc<ClusterKeys>> {
+        Ok(Arc::new(ClusterKeys { current: RwLock::new(Configs::new(identity)?), save: Mutex::new(save) }))
+    }
+
+    fn current(&self) -> Configs {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The identity.
+    pub fn identity(&self) -> Arc<Identity> {
+        self.current().identity
+    }
+
+    /// The server side. It rejects certificates of other clusters, but accepts peers without a certificate: check
+    /// [`has_certificate`].
+    pub fn server(&self) -> Arc<ServerConfig> {
+        self.current().server
+    }
+
+    /// The client side: see [`client`].
+    pub fn client(&self) -> Arc<ClientConfig> {
+        self.current().client
+    }
+
+    /// Changes the identity durably, and then uses it. Blocks.
+    ///
+    /// # Errors
+    /// `change` fails, the files cannot be written, or an earlier change still waits for the disk.
+    pub fn update(&self, change: impl FnOnce(&Identity) -> Result<Identity>) -> Result<()> {
+        let save =
+            self.save.try_lock().map_err(|_| Error::failed("cannot save the identity: the disk hangs"))?;
+        let configs = Configs::new(change(&self.identity())?)?;
+        save(&configs.identity)?;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = configs;
+        Ok(())
+    }
+}
+
+/// Builds the server side of [`ClusterKeys::server`].
+pub(super) fn server(identity: &Identity) -> Result<Arc<ServerConfig>> {
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity)?), provider())
         .allow_unauthenticated()
         .build()
@@ -82,11 +126,17 @@ pub fn client(identity: &Identity) -> Result<Arc<ClientConfig>> {
 /// Builds a joining node's client configuration. It trusts only the member with the public key `issuer`, certified by
 /// the CA with this fingerprint. The CA alone is not enough, because removed nodes hold its key.
 pub fn joining_client(ca_fingerprint: &[u8], issuer: &[u8]) -> io::Result<Arc<ClientConfig>> {
-    let verifier = PinnedVerifier {
-        ca_fingerprint: ca_fingerprint.to_vec(),
-        issuer: issuer.to_vec(),
-        provider: provider(),
-    };
+    applicant_client(Some((ca_fingerprint.to_vec(), issuer.to_vec())))
+}
+
+/// Builds a client configuration that accepts any node which holds the key of its certificate. The caller must authenticate
+/// that key, as [`super::discovery`] does.
+pub(super) fn discovering_client() -> io::Result<Arc<ClientConfig>> {
+    applicant_client(None)
+}
+
+fn applicant_client(pins: Option<(Vec<u8>, Vec<u8>)>) -> io::Result<Arc<ClientConfig>> {
+    let verifier = PinnedVerifier { pins, provider: provider() };
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?
@@ -160,10 +210,8 @@ impl rustls::time_provider::TimeProvider for FixedTime {
 /// Accepts only a certificate from one pinned CA for one pinned key.
 #[derive(Debug)]
 struct PinnedVerifier {
-    /// The fingerprint of the CA certificate.
-    ca_fingerprint: Vec<u8>,
-    /// The public key of the member that issued the token.
-    issuer: Vec<u8>,
+    /// The fingerprint of the CA certificate, and the public key of the member that issued the token.
+    pins: Option<(Vec<u8>, Vec<u8>)>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -176,11 +224,12 @@ impl ServerCertVerifier for PinnedVerifier {
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> std::result::Result<ServerCertVerified, rustls::Error> {
-        let ca = chain.iter().find(|certificate| fingerprint(certificate)[..] == self.ca_fingerprint[..]);
+        let Some((ca_fingerprint, issuer)) = &self.pins else { return Ok(ServerCertVerified::assertion()) };
+        let ca = chain.iter().find(|certificate| fingerprint(certificate)[..] == ca_fingerprint[..]);
         let mut roots = RootCertStore::empty();
         roots.add(ca.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned())?;
         let algorithms = self.provider.signature_verification_algorithms.all;
-        if public_key(node).as_ref() != Some(&self.issuer) {
+        if public_key(node).as_ref() != Some(issuer) {
             return Err(rustls::Error::General("the token was issued by another node".to_owned()));
         }
         // Ignore the local clock: the member checks it during the join, and reports any skew.

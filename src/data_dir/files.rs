@@ -70,11 +70,6 @@ pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Like [`read`], but returns text.
-pub fn read_text(path: &Path, secrecy: Secrecy) -> Result<String> {
-    String::from_utf8(read(path, secrecy)?).map_err(|_| not_text(path))
-}
-
 /// Like [`read`], but returns text that is wiped on drop.
 pub fn read_secret_text(path: &Path, secrecy: Secrecy) -> Result<Zeroizing<String>> {
     let bytes = Zeroizing::new(read(path, secrecy)?);
@@ -111,6 +106,21 @@ pub fn replace_secret(path: &Path, bytes: &[u8]) -> Result<()> {
     create_secret(temp, bytes)?;
     fs::rename(temp, path).map_err(|error| cannot("write", path, &error))?;
     sync_dir(path.parent().unwrap_or(Path::new(".")))
+}
+
+/// Durably removes a file, or a directory with its contents, if it exists.
+pub fn remove(path: &Path) -> Result<()> {
+    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+        Ok(()) => sync_dir(path.parent().unwrap_or(Path::new("."))),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(cannot("remove", path, &error)),
+    }
+}
+
+/// Durably renames a file or a directory.
+pub fn rename(from: &Path, to: &Path) -> Result<()> {
+    fs::rename(from, to).map_err(|error| cannot("write", to, &error))?;
+    [to, from].into_iter().try_for_each(|path| sync_dir(path.parent().unwrap_or(Path::new("."))))
 }
 
 /// Makes the entries of a directory durable.

@@ -7,6 +7,8 @@
 //! | `drives`         | the drives that this node has                           | [`drives`]                     |
 //! | `addresses`      | the listen addresses of the running node                | here                           |
 //! | `founding`       | lets the first start after `init` create the Raft group | `src/identity`                 |
+//! | `generation`     | the generation that a binary needs for this directory   | here                           |
+//! | `replaced/`      | the log and store before a resynchronisation or recovery| [`replaced`], with its markers |
 //! | `probe`          | a page that is overwritten to test the disk             | `engine/io/health.rs`          |
 //! | `quickstart.env` | the credential that `quickstart` generated              | [`crate::config::credentials`] |
 //!
@@ -27,10 +29,12 @@
 //! | D9  | no `quickstart.env`                               | the first `quickstart`, or file lost | generate a new credential                             |
 //! | D10 | `quickstart.env.new`                              | a crash while it was written         | replace it                                            |
 //! | D11 | `quickstart.env`, empty, truncated or altered     | corruption                           | refuse: restore it, or remove it for a new credential |
+//! | D12 | `generation` above that of this binary            | a later version has used it          | refuse, before anything is changed                    |
 
 pub mod drives;
 pub(crate) mod files;
 pub mod record;
+pub mod replaced;
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
@@ -40,6 +44,8 @@ use std::path::{Path, PathBuf};
 
 use engine::io::file_identity;
 use files::Secrecy;
+use raft::state::generation::{self, GENERATION};
+use record::RecordType;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::{Error, Result};
@@ -48,6 +54,8 @@ use crate::error::{Error, Result};
 pub const CORES_MAX: u16 = 256;
 
 const DRIVES_FILE: &str = "drives";
+const GENERATION_FILE: &str = "generation";
+const GENERATION_RECORD: RecordType = RecordType { tag: *b"genr", version: 1 };
 /// A file that only versions without drives wrote.
 const OLD_CORES_FILE: &str = "cores";
 
@@ -95,8 +103,11 @@ fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> std::result::Result<Vec<So
 }
 
 impl DataDir {
-    /// Creates the directory if it is missing, and locks it.
+    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs a later version.
     pub fn lock(path: &Path) -> Result<Self> {
+        generation::require(recorded_generation(path)?, GENERATION).map_err(|error| {
+            Error::refused(format!("cannot use {}: {error}; nothing was changed", path.display()))
+        })?;
         files::make_private_dir(path)?;
         let lock_path = path.join("lock");
         let mut lock = OpenOptions::new()
@@ -145,6 +156,11 @@ impl DataDir {
         Ok(())
     }
 
+    /// Whether a node has started on this directory.
+    pub fn has_started(&self) -> bool {
+        self.path.join(DRIVES_FILE).exists()
+    }
+
     fn has_log(&self) -> Result<bool> {
         Ok(!names(&self.path.join(LOG_DIR))?.is_empty())
     }
@@ -184,6 +200,28 @@ impl DataDir {
             .map_err(|error| Error::failed(format!("cannot encode the addresses: {error}")))?;
         files::replace_secret(&self.path.join("addresses"), &text)
     }
+}
+
+/// Returns the generation that a binary must support to use a data directory; 0 if none is on record.
+fn recorded_generation(data_dir: &Path) -> Result<u32> {
+    let path = data_dir.join(GENERATION_FILE);
+    if !path.exists() {
+        return Ok(0);
+    }
+    record::decode(GENERATION_RECORD, &files::read(&path, Secrecy::Public)?, &path).map_err(|_| {
+        Error::refused(format!(
+            "{} is damaged: remove it, and start the version that ran last",
+            path.display()
+        ))
+    })
+}
+
+/// Durably records that a binary must support this generation to use a data directory, unless a later one is on record.
+pub fn record_generation(data_dir: &Path, generation: u32) -> Result<()> {
+    if recorded_generation(data_dir)? >= generation {
+        return Ok(());
+    }
+    files::replace_secret(&data_dir.join(GENERATION_FILE), &record::encode(GENERATION_RECORD, &generation))
 }
 
 /// Lists the names in a directory; empty if the directory is missing.

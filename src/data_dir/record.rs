@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 const MAGIC: [u8; 4] = *b"HMSR";
 const HEAD_BYTES: usize = 20;
 /// The maximum size of a body.
-pub const BODY_BYTES_MAX: usize = 64 * 1024;
+pub const BODY_BYTES_MAX: usize = 1000 * 1024;
 
 /// A record type: its four-letter tag, and the newest version that this binary knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

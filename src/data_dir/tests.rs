@@ -149,3 +149,57 @@ fn existing_data_is_detected() {
     assert!(!holds_data(directory(bare).path()).unwrap());
     assert!(!holds_data(&directory(&[]).path().join("none")).unwrap());
 }
+
+/// D12: the directory of a later generation.
+#[test]
+fn a_directory_of_a_later_generation_is_refused_untouched() {
+    let dir = tempfile::tempdir().unwrap();
+    for generation in [GENERATION + 1, GENERATION] {
+        record_generation(dir.path(), generation).unwrap();
+    }
+    let message = DataDir::lock(dir.path()).unwrap_err().to_string();
+    assert!(message.contains(&format!("generation {}", GENERATION + 1)), "{message}");
+    assert_eq!(names(dir.path()).unwrap(), [GENERATION_FILE]);
+}
+
+/// Creates a log and a store that each hold one file of this name.
+fn write_metadata(data: &DataDir, name: &str) {
+    data.create_private_dirs().unwrap();
+    [LOG_DIR, METADATA_DIR]
+        .iter()
+        .for_each(|dir| std::fs::write(data.path().join(dir).join(name), "").unwrap());
+}
+
+#[test]
+fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interruption() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = DataDir::lock(dir.path()).unwrap();
+    let holds = |place: &str| {
+        [LOG_DIR, METADATA_DIR].map(|name| names(&dir.path().join(place).join(name)).unwrap().concat())
+    };
+    write_metadata(&data, "first");
+    replaced::request_resync(dir.path(), true).unwrap();
+    data.set_aside(METADATA_DIR).unwrap();
+    assert_eq!(data.prepare_resync(), Ok(true), "R1: the store had moved");
+    assert_eq!(
+        (holds(""), holds("replaced")),
+        (["", ""].map(String::from), ["first", "first"].map(String::from))
+    );
+    write_metadata(&data, "partial");
+    replaced::request_resync(dir.path(), true).unwrap();
+    assert_eq!(data.prepare_resync(), Ok(true));
+    assert_eq!(holds("replaced"), ["first"; 2], "R2: damaged again");
+    write_metadata(&data, "partial");
+    data.begin_recovery().unwrap();
+    assert_eq!(holds(""), ["first"; 2], "R3: the other members are lost");
+    data.set_aside(LOG_DIR).unwrap();
+    assert!(data.prepare_resync().unwrap_err().to_string().contains("hamster recover"), "R4: interrupted");
+    data.begin_recovery().and_then(|()| data.end_recovery()).unwrap();
+    assert_eq!((data.prepare_resync(), &holds("replaced")[0][..]), (Ok(false), "first"));
+    data.begin_recovery().unwrap();
+    assert_eq!(
+        names(&dir.path().join("replaced.1").join(LOG_DIR)).unwrap(),
+        ["first"],
+        "a second recovery keeps it"
+    );
+}

@@ -31,10 +31,22 @@ impl<'a> Applicant<'a> {
     /// The data directory already holds a node.
     pub fn new(data: &'a DataDir, record: &NodeRecord) -> Result<Applicant<'a>> {
         refuse_used(data.path())?;
-        let mut record = complete_record(record);
+        Applicant::resume(data, complete_record(record), true)
+    }
+
+    /// Prepares the member that `record` names to be readmitted: with its key, or with a new one if its identity is lost.
+    pub fn returning(data: &'a DataDir, record: NodeRecord) -> Result<Applicant<'a>> {
+        match super::exists(data.path()) {
+            true => Ok(Applicant { data, key: super::load(data.path())?.node_key, record }),
+            false => Applicant::resume(data, record, false),
+        }
+    }
+
+    fn resume(data: &'a DataDir, mut record: NodeRecord, reuses_id: bool) -> Result<Applicant<'a>> {
         let directory = joining_dir(data.path());
         if let Ok((earlier, key)) = read(&directory)
             && earlier.cluster == record.cluster
+            && (reuses_id || earlier.node == record.node)
         {
             record.node = earlier.node;
             return Ok(Applicant { data, key, record });
@@ -58,11 +70,21 @@ impl<'a> Applicant<'a> {
         ca_certificate: String,
         ca_key: &str,
     ) -> Result<NodeRecord> {
-        let identity =
-            Identity { record: self.record, ca_certificate, node_certificate, node_key: self.key, ca: None };
-        certificates::check(&identity).and_then(|()| Ca::new(&identity.ca_certificate, ca_key)).map_err(
-            |_| Error::failed("the cluster sent an invalid certificate or CA key: try the join again"),
-        )?;
+        let invalid =
+            |_| Error::failed("the cluster sent an invalid certificate or CA key: try the join again");
+        let (ca, next_ca_key) = (Some(Ca::new(&ca_certificate, ca_key).map_err(invalid)?), None);
+        let identity = Identity {
+            record: self.record,
+            ca_certificate,
+            node_certificate,
+            node_key: self.key,
+            ca,
+            next_ca_key,
+        };
+        certificates::check(&identity).map_err(invalid)?;
+        if super::exists(self.data.path()) {
+            return super::save(self.data.path(), &identity).map(|()| identity.record);
+        }
         let joining = joining_dir(self.data.path());
         for (name, bytes) in [
             (CA_CERTIFICATE, identity.ca_certificate.as_bytes()),

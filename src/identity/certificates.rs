@@ -2,14 +2,14 @@
 //! are Ed25519.
 //!
 //! A certificate names its node by id (as a DNS name), so a peer can be verified at any address. Certificates are valid
-//! for 100 years and are never renewed, so that neither expiry nor a wrong clock stops a cluster. A node loses
+//! for 100 years and are replaced only by `rotate-ca`, so that neither expiry nor a wrong clock stops a cluster. A node loses
 //! trust when it is replaced, because the members check its pinned key.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::hash::{Checksum, ChecksumAlgorithm};
-use engine::ids::NodeId;
+use engine::ids::{ClusterId, NodeId};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKey, PublicKeyData,
@@ -18,7 +18,7 @@ use rcgen::{
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureScheme};
@@ -31,23 +31,15 @@ use crate::net::tls::provider;
 /// A time at which all certificates are valid. Validation uses it instead of the machine's clock.
 pub const WITHIN_VALIDITY: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
-/// Generates the CA of a new cluster and the first node's certificate. Also returns the CA key, in PEM.
-pub fn mint(record: NodeRecord) -> Result<(Identity, Zeroizing<String>)> {
-    let ca_pair = key_pair()?;
-    let ca_certificate =
-        ca_params(&record).self_signed(&ca_pair).map_err(|error| certificate_error(&error))?.pem();
-    let ca_key = Zeroizing::new(ca_pair.serialize_pem());
-    let ca = Ca::new(&ca_certificate, &ca_key)?;
-    let node_pair = key_pair()?;
-    let node_certificate = ca.certify(record.node_id(), &node_pair)?;
-    let node_key = Zeroizing::new(node_pair.serialize_pem());
-    let ca = Some(ca);
-    Ok((Identity { record, ca_certificate, node_certificate, node_key, ca }, ca_key))
+/// Generates the CA of a new cluster, and the key and the certificate of its first node.
+pub fn mint(record: NodeRecord) -> Result<Identity> {
+    Ca::generate(record.cluster_id())?.enrol(record)
 }
 
 /// The cluster's CA, with its private key.
+#[derive(Clone)]
 pub struct Ca {
-    issuer: Issuer<'static, KeyPair>,
+    issuer: Arc<Issuer<'static, KeyPair>>,
     /// Its certificate, PEM.
     pub certificate: String,
     /// The [`fingerprint`] of its certificate.
@@ -55,13 +47,35 @@ pub struct Ca {
 }
 
 impl Ca {
-    /// Loads the CA from its certificate and key, in PEM.
-    pub fn new(certificate: &str, key: &str) -> Result<Ca> {
-        let der = check_pair((CA_CERTIFICATE, certificate), (CA_KEY, key))?;
+    /// Generates a CA for a cluster.
+    pub fn generate(cluster: ClusterId) -> Result<Ca> {
+        let pair = key_pair()?;
+        let certificate =
+            ca_params(cluster, &pair).self_signed(&pair).map_err(|error| certificate_error(&error))?;
+        Ca::new(&certificate.pem(), &Zeroizing::new(pair.serialize_pem()))
+    }
+
+    /// Loads the CA from its key and the first of these certificates, in PEM.
+    pub fn new(certificates: &str, key: &str) -> Result<Ca> {
+        let der = check_pair((CA_CERTIFICATE, certificates), (CA_KEY, key))?;
         let key = KeyPair::from_pem(key).map_err(|error| invalid_file(CA_KEY, &error))?;
         let issuer =
             Issuer::from_ca_cert_der(&der, key).map_err(|error| invalid_file(CA_CERTIFICATE, &error))?;
-        Ok(Ca { issuer, certificate: certificate.to_owned(), fingerprint: fingerprint(&der) })
+        let certificate = split_pem(certificates).next().unwrap_or_default().to_owned();
+        Ok(Ca { issuer: Arc::new(issuer), certificate, fingerprint: fingerprint(&der) })
+    }
+
+    /// Returns the identity of a node that has a new key, and a certificate from this CA.
+    pub fn enrol(self, record: NodeRecord) -> Result<Identity> {
+        let pair = key_pair()?;
+        Ok(Identity {
+            node_certificate: self.certify(record.node_id(), &pair)?,
+            node_key: Zeroizing::new(pair.serialize_pem()),
+            ca_certificate: self.certificate.clone(),
+            ca: Some(self),
+            next_ca_key: None,
+            record,
+        })
     }
 
     /// Issues a node's certificate for this key, in PEM. The same arguments give the same certificate.
@@ -87,7 +101,7 @@ impl Ca {
 }
 
 impl Identity {
-    fn key_pair(&self) -> Result<KeyPair> {
+    pub(super) fn key_pair(&self) -> Result<KeyPair> {
         KeyPair::from_pem(&self.node_key).map_err(|error| invalid_file(NODE_KEY, &error))
     }
 
@@ -115,6 +129,11 @@ pub fn public_key(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     const ED25519: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
     let info = ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info();
     info.strip_prefix(&ED25519).map(<[u8]>::to_vec)
+}
+
+/// Splits a PEM file into its certificates.
+pub(super) fn split_pem(certificates: &str) -> impl Iterator<Item = &str> {
+    certificates.split_inclusive("-----END CERTIFICATE-----\n").filter(|text| !text.trim().is_empty())
 }
 
 /// The SHA-256 of a certificate.
@@ -175,11 +194,13 @@ fn check_pair(
     Ok(certificate)
 }
 
-fn ca_params(record: &NodeRecord) -> CertificateParams {
+fn ca_params(cluster: ClusterId, key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     // rcgen's default marks the name as a test; start from an empty one.
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, format!("hamster cluster {}", record.cluster_id()));
+    // During a rotation two CAs are trusted, and a certificate names its issuer only by name.
+    let name = format!("hamster cluster {cluster} {}", hex::encode(&key.public_key_raw()[..4]));
+    params.distinguished_name.push(DnType::CommonName, name);
     // It may sign end-entity certificates and no intermediate CAs.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -202,8 +223,15 @@ fn node_params(node: NodeId) -> Result<CertificateParams> {
     Ok(params)
 }
 
+/// Generates a key from the randomness of `engine::io`, so that a simulated rotation is deterministic.
 fn key_pair() -> Result<KeyPair> {
-    KeyPair::generate_for(&PKCS_ED25519).map_err(|error| certificate_error(&error))
+    /// The DER of a private key up to its 32 random bytes (RFC 8410, section 7).
+    const HEAD: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
+    let mut der = Zeroizing::new([0; 48]);
+    der[..16].copy_from_slice(&HEAD);
+    engine::io::fill_random(&mut der[16..]);
+    KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(&der[..]), &PKCS_ED25519)
+        .map_err(|error| certificate_error(&error))
 }
 
 /// Sets a validity of 100 years. It begins before the first release, so that no correct clock is earlier.

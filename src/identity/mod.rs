@@ -2,13 +2,15 @@
 //!
 //! It is stored in `<data-dir>/identity/` (mode 700, files mode 600):
 //!
-//! | file       | contents                                                    |
-//! |------------|-------------------------------------------------------------|
-//! | `ca.pem`   | the certificate of the cluster's certificate authority (CA) |
-//! | `ca.key`   | the CA key, which certifies new nodes; every member has it  |
-//! | `node.pem` | this node's certificate                                     |
-//! | `node.key` | this node's private key                                     |
-//! | `node`     | the node record ([`NodeRecord`])                            |
+//! | file          | contents                                                                              |
+//! |---------------|---------------------------------------------------------------------------------------|
+//! | `ca.pem`      | the certificate of the cluster's certificate authority (CA); during a rotation, two   |
+//! | `ca.key`      | the key of the first of them, which certifies new nodes; every member has it          |
+//! | `next-ca.key` | the key of the CA that a rotation introduces                                          |
+//! | `node.pem`    | this node's certificate                                                               |
+//! | `node.key`    | this node's private key                                                               |
+//! | `node`        | the node record ([`NodeRecord`])                                                      |
+//! | `update`      | the new contents of all these files, while they are replaced                          |
 //!
 //! The directory is written and synced as `identity.new` and then renamed, so it appears atomically. A joining node
 //! keeps its id and key in `identity.join`, which is renamed to `identity/` once the node is a member. Recovery after a
@@ -21,18 +23,21 @@
 //! | I3  | `identity/`, complete                     | created, even if `init` then crashed   | load it; `init` and `join` refuse                |
 //! | I4  | `identity/` and `identity.new`            | a stray copy                           | load `identity/`                                 |
 //! | I5  | no `identity/`, but a node's data         | the identity was lost                  | `init`, `serve`, `quickstart` refuse: restore it |
-//! | I6  | `identity/` with a file missing           | that file was lost                     | refuse and name the file: restore it             |
+//! | I6  | `identity/` with another file missing     | that file was lost                     | refuse and name the file: restore it             |
 //! | I7  | a file empty, truncated or altered        | corruption                             | as for I6                                        |
 //! | I8  | keys, certificates or record of two nodes | a copy of another node's file          | as for I6                                        |
 //! | I9  | a secret that other users can read        | a copy that lost its mode              | refuse with the `chmod` to run                   |
 //! | I10 | `identity` is not a directory             | an accident                            | refuse: move it away                             |
 //! | I11 | `identity.join`                           | the cluster may have admitted the node | `join` into that cluster reuses the id and key   |
 //! | I12 | the same for another cluster, or corrupt  | an abandoned join, or corruption       | the next `join` or `init` discards it            |
-//! | I13 | `identity/` of a joined node, no `ca.key` | joined with an earlier version         | load it; `token` refuses                         |
-//! | I14 | `identity/node.new`                       | a crash while storing a new address    | load `identity/node`                             |
+//! | I13 | `identity/` without `ca.key`              | that file was lost                     | load it; `token` refuses until `rotate-ca`       |
+//! | I14 | `identity/node.new`                       | a crash while that file was written    | load `identity/node`                             |
+//! | I15 | `identity/update`                         | a crash while the files were replaced  | load its contents instead of the other files     |
 
 mod applicant;
 mod certificates;
+mod rotation;
+mod stored;
 mod token;
 
 use std::collections::BTreeMap;
@@ -42,23 +47,23 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 pub use applicant::Applicant;
-#[cfg(sim)]
-pub use certificates::mint;
 pub use certificates::{Ca, WITHIN_VALIDITY, fingerprint, public_key, requested_key};
 use engine::ids::{ClusterId, IdGenerator, NodeId};
 use engine::io::{random_u128, unix_ms};
-use raft::state::record::MemberRecord;
+use raft::state::record::{Member, MemberRecord};
+pub use stored::{load, save};
 pub use token::Token;
 use zeroize::Zeroizing;
 
-use crate::data_dir::files::{self, Secrecy};
-use crate::data_dir::record::{self, RecordType};
+use crate::data_dir::files;
+use crate::data_dir::record::RecordType;
 use crate::data_dir::{self, DataDir};
 use crate::error::{Error, Result};
 
 const NODE_RECORD: RecordType = RecordType { tag: *b"node", version: 1 };
 const CA_CERTIFICATE: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
+const NEXT_CA_KEY: &str = "next-ca.key";
 const NODE_CERTIFICATE: &str = "node.pem";
 const NODE_KEY: &str = "node.key";
 const NODE: &str = "node";
@@ -102,9 +107,12 @@ pub struct NodeRecord {
     #[prost(string, tag = "11")]
     pub advertise: String,
     // Tag 12 is reserved: it held the addresses of the members.
-    /// The members, by number, when this node joined. The node trusts them until its own metadata supersedes this list.
+    /// The members, by number, as this node last knew them. It trusts them until its own metadata supersedes this list.
     #[prost(btree_map = "uint32, message", tag = "13")]
     pub members: BTreeMap<u32, MemberRecord>,
+    /// 0, or the random number that the cluster's last recovery drew. Nodes of different lineages refuse each other.
+    #[prost(fixed64, tag = "14")]
+    pub lineage: u64,
 }
 
 impl NodeRecord {
@@ -133,6 +141,30 @@ impl NodeRecord {
         if self.advertise.is_empty() { listen.to_string() } else { self.advertise.clone() }
     }
 
+    /// Returns the value of [`NodeRecord::members`] for these members: only the fields that a connection needs.
+    pub fn roster<'a>(members: impl IntoIterator<Item = &'a Member>) -> BTreeMap<u32, MemberRecord> {
+        let entry = |Member { number, record }: &Member| {
+            let MemberRecord { node_id, name, address, public_key, state, is_detached, .. } = record.clone();
+            let kept = MemberRecord {
+                node_id,
+                name,
+                address,
+                public_key,
+                state,
+                is_detached,
+                ..MemberRecord::default()
+            };
+            (u32::from(*number), kept)
+        };
+        members.into_iter().map(entry).collect()
+    }
+
+    /// Whether another member has a copy of the metadata.
+    pub fn has_peers(&self) -> bool {
+        let mut others = self.members.iter().filter(|(number, _)| **number != u32::from(self.number()));
+        others.any(|(_, member)| member.is_counted() && !member.is_detached)
+    }
+
     /// Whether the ids and addresses are well-formed.
     pub fn is_valid(&self) -> bool {
         self.cluster.len() == 16
@@ -159,10 +191,11 @@ impl NodeRecord {
 }
 
 /// A loaded identity: the node's record and keys.
+#[derive(Clone)]
 pub struct Identity {
     /// The node record.
     pub record: NodeRecord,
-    /// The CA certificate, PEM.
+    /// The certificates of the trusted CAs, PEM; see [`Identity::trusted`].
     pub ca_certificate: String,
     /// The node's certificate, PEM.
     pub node_certificate: String,
@@ -170,6 +203,8 @@ pub struct Identity {
     pub node_key: Zeroizing<String>,
     /// The CA, if this node has the CA key.
     pub ca: Option<Ca>,
+    /// The key of the CA that a rotation introduces, PEM.
+    pub next_ca_key: Option<Zeroizing<String>>,
 }
 
 impl fmt::Debug for Identity {
@@ -200,15 +235,15 @@ pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     refuse_used(data.path())?;
     discard(&joining_dir(data.path()))?;
     let record = NodeRecord { cluster: new_id(), number: 1, ..complete_record(record) };
-    let (identity, ca_key) = certificates::mint(record)?;
-    let files = [
-        (CA_CERTIFICATE, identity.ca_certificate.as_bytes()),
-        (CA_KEY, ca_key.as_bytes()),
-        (NODE_CERTIFICATE, identity.node_certificate.as_bytes()),
-        (NODE_KEY, identity.node_key.as_bytes()),
-        (NODE, &record::encode(NODE_RECORD, &identity.record)),
-    ];
     data.write_founding_mark()?;
+    create(data, record)
+}
+
+/// Creates the identity of the node that `record` describes, with a new key and a new CA.
+pub fn create(data: &DataDir, record: NodeRecord) -> Result<NodeRecord> {
+    let identity = certificates::mint(record)?;
+    let contents = stored::Contents::of(&identity);
+    let files: Vec<_> = contents.files().into_iter().filter(|(_, bytes)| !bytes.is_empty()).collect();
     write_dir(data, &identity_dir(data.path()), &files)?;
     Ok(identity.record)
 }
@@ -230,59 +265,8 @@ fn rename(data: &DataDir, from: &Path, to: &Path) -> Result<()> {
     files::sync_dir(data.path().parent().unwrap_or(Path::new("/")))
 }
 
-/// Stores a new advertised address in the node record.
-pub fn advertise(data: &DataDir, record: &mut NodeRecord, address: &str) -> Result<()> {
-    if record.advertise == address {
-        return Ok(());
-    }
-    address.clone_into(&mut record.advertise);
-    files::replace_secret(&identity_dir(data.path()).join(NODE), &record::encode(NODE_RECORD, record))
-}
-
-/// Loads the identity of a data directory, checking every file.
-pub fn load(data_dir: &Path) -> Result<Identity> {
-    let directory = identity_dir(data_dir);
-    match std::fs::metadata(&directory) {
-        Ok(meta) if meta.is_dir() => {}
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(files::cannot("read", &directory, &error));
-        }
-        Ok(_) => {
-            return Err(Error::refused(format!(
-                "{} is not a directory: move it away, and restore the node's identity from a backup",
-                directory.display()
-            )));
-        }
-        Err(_) => {
-            refuse_orphaned_data(data_dir)?;
-            return Err(Error::refused(format!(
-                "no node in {}: run `hamster init --data-dir {0}` for a new cluster, or `hamster join` for an existing one",
-                data_dir.display()
-            )));
-        }
-    }
-    let require = |name: &str| match directory.join(name) {
-        path if path.exists() => Ok(path),
-        path => Err(Error::refused(format!("{} is missing: restore it from a backup", path.display()))),
-    };
-    let path = require(NODE)?;
-    let record: NodeRecord = record::decode(NODE_RECORD, &files::read(&path, Secrecy::Secret)?, &path)?;
-    record.check(&path)?;
-    let ca_certificate = files::read_text(&require(CA_CERTIFICATE)?, Secrecy::Public)?;
-    let ca = match require(CA_KEY) {
-        Err(_) if record.number() > 1 => None,
-        // Anyone who can read the CA key can sign certificates of this cluster.
-        path => Some(Ca::new(&ca_certificate, &files::read_secret_text(&path?, Secrecy::Secret)?)?),
-    };
-    let node_certificate = files::read_text(&require(NODE_CERTIFICATE)?, Secrecy::Public)?;
-    let node_key = files::read_secret_text(&require(NODE_KEY)?, Secrecy::Secret)?;
-    let identity = Identity { record, ca_certificate, node_certificate, node_key, ca };
-    certificates::check(&identity)?;
-    Ok(identity)
-}
-
 /// Refuses a data directory that holds a node.
-fn refuse_used(data_dir: &Path) -> Result<()> {
+pub fn refuse_used(data_dir: &Path) -> Result<()> {
     if exists(data_dir) {
         return Err(Error::refused(format!(
             "{} already holds a node: run `hamster serve --data-dir {0}`, or give another --data-dir",
@@ -297,7 +281,7 @@ fn refuse_orphaned_data(data_dir: &Path) -> Result<()> {
     match data_dir::holds_data(data_dir)? {
         false => Ok(()),
         true => Err(Error::refused(format!(
-            "{} holds a node's data, but its identity directory is missing: restore it from a backup, or give another --data-dir",
+            "{} holds a node's data, but its identity directory is missing: restore it from a backup, run `hamster join --readmit` or `hamster recover`, or give another --data-dir",
             data_dir.display()
         ))),
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use prost::Message;
 
 use super::*;
+use crate::data_dir::record;
 
 const FILES: [&str; 5] = [CA_CERTIFICATE, CA_KEY, NODE_CERTIFICATE, NODE_KEY, NODE];
 
@@ -126,7 +127,8 @@ fn a_damaged_identity_is_refused_by_the_name_of_its_file() {
         }),
     ];
     for name in FILES {
-        for (row, change) in changes {
+        // A node without the CA key still serves, and `rotate-ca` gives it a new one.
+        for (row, change) in changes.into_iter().skip(usize::from(name == CA_KEY)) {
             let dir = changed(|directory| change(&directory.join(name)));
             let word = if row == "changed" { "identity/" } else { name };
             refused(&format!("{row}: {name}"), load(dir.path()), &[word, "restore it from a backup"]);
@@ -178,6 +180,7 @@ fn the_node_record_format_is_stable() {
         number: 0,
         advertise: String::new(),
         members: BTreeMap::new(),
+        lineage: 0,
     };
     let golden = concat!(
         "484d53526e6f64650100000045000000",
@@ -290,7 +293,8 @@ fn a_new_advertised_address_is_stored() {
     assert_eq!(load(dir.path()).unwrap().record, record);
     let (listen, address) = (record.listen_address(), "node.example:1");
     assert_eq!(record.advertised(listen), listen.to_string());
-    advertise(&data, &mut record, address).unwrap();
+    record.advertise = address.to_owned();
+    save(dir.path(), &Identity { record, ..load(dir.path()).unwrap() }).unwrap();
     assert_eq!(load(dir.path()).unwrap().record.advertised(listen), address);
 }
 
@@ -315,4 +319,31 @@ fn a_truncated_altered_or_foreign_token_is_refused() {
     let other = changed(|_| {});
     let other = load(other.path()).unwrap().ca.unwrap();
     refused("another cluster's", Token::verify(&text, &other), &["another cluster"]);
+}
+
+/// I15: a crash after any of the files of an update was replaced.
+#[test]
+fn an_interrupted_update_loads_as_the_new_identity() {
+    use raft::state::record::CaPhase;
+    let dir = tempfile::tempdir().unwrap();
+    init(&DataDir::lock(dir.path()).unwrap(), &new_node()).unwrap();
+    let (old, directory) = (load(dir.path()).unwrap(), identity_dir(dir.path()));
+    let ca = Ca::generate(old.record.cluster_id()).unwrap();
+    let new =
+        old.after(CaPhase::Trust, &ca).and_then(|trusting| trusting.after(CaPhase::Reissue, &ca)).unwrap();
+    for name in [CA_CERTIFICATE, CA_KEY, NODE_CERTIFICATE] {
+        save(dir.path(), &old).unwrap();
+        let obstacle = directory.join(format!("{name}.new"));
+        fs::create_dir(&obstacle).unwrap();
+        assert!(save(dir.path(), &new).is_err());
+        let loaded = load(dir.path()).unwrap();
+        assert_eq!(
+            (loaded.ca_certificate, loaded.node_certificate),
+            (new.ca_certificate.clone(), new.node_certificate.clone())
+        );
+        fs::remove_dir(&obstacle).unwrap();
+    }
+    assert_eq!(new.trusted().collect::<Vec<_>>(), [&ca.certificate, &old.ca_certificate]);
+    assert_eq!(new.after(CaPhase::Drop, &ca).unwrap().ca_certificate, ca.certificate);
+    assert_eq!(new.public_key(), old.public_key());
 }

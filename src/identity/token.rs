@@ -42,6 +42,9 @@ pub struct Token {
     /// The public key of the issuing member.
     #[prost(bytes = "vec", tag = "6")]
     pub issuer: Vec<u8>,
+    /// The issuer's [`super::NodeRecord::lineage`].
+    #[prost(fixed64, tag = "7")]
+    pub lineage: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -62,13 +65,14 @@ impl Token {
     /// Issues a token that is valid for `ttl`, and returns its text.
     pub fn issue(issuer: &Identity, address: String, ttl: Duration) -> Result<String> {
         let ca = issuer.ca.as_ref().ok_or_else(|| {
-            Error::refused("this node has no identity/ca.key: copy that file from another member and restart, or make the token there")
+            Error::refused("this node has no identity/ca.key: make the token at another member, or run `hamster rotate-ca`")
         })?;
         let token = Token {
             address,
             cluster: issuer.record.cluster.clone(),
             issuer: issuer.public_key()?,
             ca_fingerprint: ca.fingerprint.to_vec(),
+            lineage: issuer.record.lineage,
             id: new_id(),
             expires_unix_ms: unix_ms() + ttl.as_millis() as u64,
         };
@@ -89,7 +93,7 @@ impl Token {
         let signed = SignedToken::parse(text)?;
         if !ca.has_signed(&signed_text(&signed.token), &signed.signature) {
             return Err(Error::refused(
-                "the token belongs to another cluster: make one with `hamster token` in this cluster",
+                "the token belongs to another cluster, or is older than `hamster rotate-ca`: make one with `hamster token` in this cluster",
             ));
         }
         let token = signed.token()?;

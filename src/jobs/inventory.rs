@@ -2,7 +2,8 @@
 //! write or delete. It reads no shards.
 //!
 //! A shard that the index names and the drive lacks is recorded as damaged; only then does the drive count as verified. A
-//! shard that the drive has and the index does not name is deleted, under the rule of [`super::orphan_gc`].
+//! shard that the drive has and the index does not name is deleted, under the rule of [`super::orphan_gc`]. After a
+//! recovery such shards are kept until the operator confirms it: a better copy of the metadata may name them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,6 +38,8 @@ struct DriveState {
     withholds_space: bool,
     /// The shards that no record named, and whose writes may still have been in flight.
     undecided: BTreeSet<DataId>,
+    /// The last inventory has kept its orphans, because a recovery was not confirmed.
+    keeps_orphans: bool,
 }
 
 impl DriveState {
@@ -68,8 +71,13 @@ struct Findings {
 impl Inventory {
     /// Creates the job.
     pub fn new(context: Context) -> Inventory {
-        let state =
-            |drive| DriveState { drive, last: None, withholds_space: false, undecided: BTreeSet::new() };
+        let state = |drive| DriveState {
+            drive,
+            last: None,
+            withholds_space: false,
+            undecided: BTreeSet::new(),
+            keeps_orphans: false,
+        };
         Inventory { drives: context.bytes.drives().map(state).collect(), context, asked: now() }
     }
 
@@ -120,8 +128,9 @@ impl Inventory {
         };
         for ((at, began), findings) in due.iter().zip(began).zip(findings) {
             let state = &mut self.drives[*at];
-            let (orphans, others): (Vec<_>, Vec<_>) =
-                state.drive.unmarked().await?.into_iter().partition(is_orphan);
+            state.keeps_orphans = self.context.metadata.settings().is_recovering;
+            let unmarked = if state.keeps_orphans { Vec::new() } else { state.drive.unmarked().await? };
+            let (orphans, others): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
             let (drive, missing, blobs) = (state.drive.id(), findings.missing, orphans.len() as u64);
             state.drive.delete_orphans(orphans).await?;
             progress.add(BlobCount { blobs, bytes: 0 });
@@ -192,8 +201,11 @@ impl Job for Inventory {
             };
             self.drives.iter_mut().for_each(|state| state.undecided.retain(is_kept));
         }
+        let is_recovering = self.context.metadata.settings().is_recovering;
         let is_due = |state: &DriveState| {
-            state.due_in() == Some(Duration::ZERO) || !state.undecided.is_disjoint(&ended)
+            state.due_in() == Some(Duration::ZERO)
+                || state.keeps_orphans && !is_recovering
+                || !state.undecided.is_disjoint(&ended)
         };
         let due: Vec<usize> = working.iter().copied().filter(|at| is_due(&self.drives[*at])).collect();
         if due.is_empty() {

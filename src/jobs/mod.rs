@@ -10,9 +10,13 @@
 //! | [`scrub`] | the last core | reads and verifies every shard |
 //! | [`topology`] | the leader | marks drives out and in; ends `optimize` and the retirement of drives |
 //! | [`key_rotation`] | the leader | rewraps data keys |
+//! | [`identity`] | core 0 of every node | takes this node through a rotation of the CA; saves the list of members |
+//! | [`backup`] | core 0 of every node | writes backups of the metadata to the drives |
 //!
 //! A job works in bounded steps. The runner repeats them, backs off after errors, and logs and counts each error.
 
+pub(crate) mod backup;
+pub(crate) mod identity;
 pub(crate) mod inventory;
 pub(crate) mod key_rotation;
 pub(crate) mod orphan_gc;
@@ -25,7 +29,7 @@ pub(crate) mod verify;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::{sleep, spawn, yield_if_needed};
+use engine::io::{sleep, spawn, spawn_worker, timeout, yield_if_needed};
 use engine::shard::{ByteStore, ClusterView};
 use raft::Metadata;
 use raft::state::command::{ChangeBlob, CommandKind};
@@ -99,6 +103,17 @@ pub fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
             }
         }
     });
+}
+
+/// Runs a call that may block on a thread of its own. After `limit` it fails, and the thread goes on alone.
+async fn blocking<T: Send + 'static>(
+    limit: Duration,
+    call: impl FnOnce() -> crate::error::Result<T> + Send + 'static,
+) -> Result<T, JobError> {
+    let (sender, result) = flume::bounded(1);
+    spawn_worker("job", async move || drop(sender.send(call())))?;
+    let result = timeout(limit, result.recv_async()).await;
+    Ok(result.map_err(|_| format!("the disk did not respond within {limit:?}"))???)
 }
 
 /// Builds the command that replaces the record of the blob that `row` references, if it is still `old`.

@@ -71,6 +71,9 @@ impl Job for OrphanGc {
     const NAME: &'static str = "orphan-gc";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        if self.context.metadata.settings().is_recovering {
+            return Ok(Next::Idle);
+        }
         if self.checked.elapsed() < ORPHAN_GC_INTERVAL {
             return Ok(if self.is_waiting { Next::Wait } else { Next::Idle });
         }

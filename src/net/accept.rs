@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use engine::io::{Event, Listener, Stream, sleep, spawn, yield_if_needed};
+use engine::io::{Event, Listener, Stream, sleep, spawn_urgent, yield_if_needed};
 use futures_lite::future;
 
 /// Maximum number of unauthenticated connections per port. At the limit the oldest is closed, so that idle connections
@@ -48,6 +48,6 @@ where
         let (held, evicted) = (Rc::new(()), Rc::new(Event::new()));
         slots.push_back((Rc::downgrade(&held), evicted.clone()));
         let connection = serve(stream, HandshakeSlot { _held: held });
-        drop(spawn(future::or(connection, async move { evicted.wait().await })));
+        drop(spawn_urgent(future::or(connection, async move { evicted.wait().await })));
     }
 }

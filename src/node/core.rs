@@ -1,7 +1,7 @@
 //! The main task of each core: opens its segments, metadata and ports, starts the background jobs, serves until
 //! shutdown, and then drains. Core 0 also runs the Raft node, the cluster port and the admin port.
 
-use std::cell::LazyCell;
+use std::cell::{LazyCell, RefCell};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::pin;
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use engine::ids::DataId;
-use engine::io::{self, Listener, sleep, spawn, timeout};
+use engine::io::{self, Listener, sleep, spawn, spawn_urgent, timeout};
 use engine::segment::Config;
 use engine::shard::{ByteStore, ClusterView, LocalDrive};
 use futures_lite::future;
@@ -27,9 +27,12 @@ use crate::admin::http::serve_admin;
 use crate::admin::{Admin, monitor};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
+use crate::data_dir::replaced::RESYNC_MARK;
 use crate::data_dir::{FOUNDING_MARK, LOG_DIR, METADATA_DIR};
 use crate::error::Error;
 use crate::fatal;
+use crate::jobs::backup::Backup;
+use crate::jobs::identity::IdentityUpkeep;
 use crate::jobs::inventory::Inventory;
 use crate::jobs::key_rotation::KeyRotation;
 use crate::jobs::orphan_gc::OrphanGc;
@@ -58,7 +61,10 @@ pub(super) const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub async fn run(core: usize, shared: Arc<NodeContext>) {
     let Some(parts) = shared.take_parts(core) else { return };
     if core == 0 {
-        spawn(serve_admin(bind("the admin port", shared.plan.addresses.admin), shared.plan.registry.clone()));
+        spawn_urgent(serve_admin(
+            bind("the admin port", shared.plan.addresses.admin),
+            shared.plan.registry.clone(),
+        ));
     }
     if core == 0 {
         shared.drives.start_monitors();
@@ -186,8 +192,11 @@ async fn start_raft(
     let (metadata, assessor) = (&context.metadata, Assessor::new(context.metadata.clone()));
     let starting = init.open(check_no_blobs(shared), peer_pool.peers()).await?;
     peer_pool.set_raft_handler(starting.rpc_handler());
-    let plan = &shared.plan;
+    let (plan, ca) = (&shared.plan, Rc::<RefCell<_>>::default());
     let admin = Admin {
+        cluster_keys: plan.identity.cluster_tls.clone(),
+        ca: ca.clone(),
+        backups: Rc::default(),
         record: plan.identity.record.clone(),
         stats: plan.registry.clone(),
         metadata: metadata.clone(),
@@ -204,8 +213,14 @@ async fn start_raft(
     };
     spawn(monitor::run(admin.clone()));
     let (record, keys) = (plan.identity.record.clone(), plan.identity.cluster_tls.clone());
-    let server = Server { record, cores: plan.registry.cores(), keys, handler: admin };
-    spawn(server.run(bind("the cluster port", plan.addresses.listen)));
+    let server = Server {
+        record,
+        cores: plan.registry.cores(),
+        keys: keys.clone(),
+        secret: plan.cluster_secret.clone(),
+        handler: admin,
+    };
+    spawn_urgent(server.run(bind("the cluster port", plan.addresses.listen)));
     let node = starting.node();
     node.serve_reads(metadata);
     let mut health = HealthCheck::new(shared.clone(), node.clone(), metadata.clone(), peer_pool.clone());
@@ -219,20 +234,26 @@ async fn start_raft(
     if shared.start_cancelled.load(Ordering::Acquire) {
         return Ok(node);
     }
-    let founded = remove_founding_mark(&shared.plan.config.data_dir).await;
-    founded
-        .map_err(|error| raft::Error::Store(format!("cannot remove the file {FOUNDING_MARK}: {error}")))?;
+    for mark in [FOUNDING_MARK, RESYNC_MARK] {
+        let removed = remove_mark(&shared.plan.config.data_dir, mark).await;
+        removed.map_err(|error| raft::Error::Store(format!("cannot remove the file {mark}: {error}")))?;
+    }
     peer_pool.set_started();
     health.check().await;
     spawn(async move { health.run::<()>().await });
     jobs::start(&plan.registry, Survey::new(context.clone(), assessor));
     jobs::start(&plan.registry, Upkeep::new(context.clone(), node.clone()));
     jobs::start(&plan.registry, KeyRotation::new(context.clone(), node.clone(), plan.keys.clone()));
+    let (group, dialler) = (node.clone(), peer_pool.dialler());
+    jobs::start(&plan.registry, IdentityUpkeep { context: context.clone(), group, keys, dialler, seen: ca });
+    if plan.keeps_backups {
+        jobs::start(&plan.registry, Backup::new(context.clone(), node.clone(), plan.identity.record.clone()));
+    }
     Ok(node)
 }
 
-async fn remove_founding_mark(data_dir: &Path) -> std::io::Result<()> {
-    let mark = data_dir.join(FOUNDING_MARK);
+async fn remove_mark(data_dir: &Path, name: &str) -> std::io::Result<()> {
+    let mark = data_dir.join(name);
     if !io::file_exists(&mark) {
         return Ok(());
     }

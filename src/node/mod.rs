@@ -4,9 +4,11 @@ pub(crate) mod checks;
 pub mod core;
 mod drives;
 mod health;
-mod signals;
+pub(crate) mod recovery;
+pub(crate) mod signals;
 pub(crate) mod startup;
 mod stats;
+mod store;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +19,7 @@ use engine::drives::NodeDrives;
 use engine::io::run_executors;
 use engine::segment::Sizes;
 use engine::shard;
-use raft::state::kv::{FjallKv, Kv};
+use raft::state::kv::Kv;
 use raft::state::record::{MemberRecord, SigningRecord};
 use raft::{GroupConfig, MetadataInit, NodeInit, OnFatal};
 use s3::auth::sigv4::keys::Credentials;
@@ -25,9 +27,10 @@ use s3::{Balancer, Inbox};
 use startup::Startup;
 
 use crate::cluster::LocalNode;
+use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::peer_pool::Handover;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_PER_CORE};
-use crate::data_dir::{Addresses, LOG_DIR, METADATA_DIR};
+use crate::data_dir::{Addresses, LOG_DIR};
 use crate::error::{Error, Result};
 use crate::fatal;
 use crate::identity::NodeRecord;
@@ -53,6 +56,10 @@ pub struct Plan {
     pub keys: Arc<KeyRing>,
     /// This node's identity and keys, as presented on the cluster port.
     pub identity: LocalNode,
+    /// The secret with which new nodes obtain a join token.
+    pub cluster_secret: Option<ClusterSecret>,
+    /// Whether the node writes backups of the metadata to its drives.
+    pub keeps_backups: bool,
     /// TLS of the S3 port, if it is on.
     pub s3_tls: Option<Arc<S3Tls>>,
     /// The registry in which cores publish their statistics.
@@ -236,14 +243,7 @@ fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>
 /// Runs a node until it has shut down.
 pub fn run(startup: Startup) -> Result<()> {
     let Startup { data, port_claims: _port_claims, cores, log_writer, mut plan } = startup;
-    let store_path = data.path().join(METADATA_DIR);
-    let kv = FjallKv::open(&store_path).map_err(|error| {
-        let store_path = store_path.display();
-        Error::refused(format!(
-            "cannot open {store_path}: {error}; if it is damaged, {}",
-            raft::RESTORE_ADVICE
-        ))
-    })?;
+    let (kv, resyncs) = store::open(&data, &plan.identity.cluster_tls)?;
     let drives::OpenDrives { shared: drives, records, locks: _locks } =
         drives::open(&data, &mut plan, cores, &kv.snapshot())?;
     let cores = usize::from(cores);
@@ -258,7 +258,8 @@ pub fn run(startup: Startup) -> Result<()> {
     // An interrupted `init` can leave the founding mark in a directory that `join` uses later.
     let founds = number == 1 && data.has_founding_mark()?;
     let group = GroupConfig::new(number, data.path().join(LOG_DIR), drives.system.clone(), cores, on_fatal());
-    let group = GroupConfig { member, founds, drives, ..group };
+    let group =
+        GroupConfig { member, founds, resyncs, drives, generation: store::generation_guard(&data), ..group };
     let shared = NodeContext::assemble(plan, group, Arc::new(kv))?;
 
     let closed = watch_exit(cores, shared.drives.clone())?;

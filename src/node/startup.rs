@@ -13,7 +13,7 @@ use crate::config::credentials::Credentials;
 use crate::config::{Config, cpus, master_keys};
 use crate::data_dir::{Addresses, DataDir, LOG_DIR};
 use crate::error::Result;
-use crate::identity;
+use crate::identity::{self, Identity, NodeRecord};
 use crate::net::tls::S3Tls;
 use crate::node::{Plan, Ready};
 use crate::telemetry::metrics::StatsRegistry;
@@ -51,7 +51,7 @@ pub fn prepare(
     ready: Ready,
 ) -> Result<Startup> {
     let identity = identity::load(data.path())?;
-    let mut record = identity.record.clone();
+    let record = identity.record.clone();
     let open_files = checks::open_files()?;
     data.check_format()?;
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
@@ -74,12 +74,16 @@ pub fn prepare(
         admin: port("--admin", config.admin)?,
     };
     let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);
-    let public_key = identity.public_key()?;
-    let cluster_tls = ClusterKeys::new(identity)?;
+    let (public_key, data_dir) = (identity.public_key()?, data.path().to_owned());
+    let cluster_tls =
+        ClusterKeys::new(identity, Box::new(move |identity| identity::save(&data_dir, identity)))?;
     let s3_tls = config.tls.as_ref().map(S3Tls::load).transpose()?;
     let registry = StatsRegistry::new(cores);
     let (logger, log_writer) = access_log::start(&config.access_log, &registry)?.unzip();
-    config.advertise.as_ref().map(|address| identity::advertise(&data, &mut record, address)).transpose()?;
+    let record = NodeRecord { advertise: config.advertise.clone().unwrap_or(record.advertise), ..record };
+    if record != cluster_tls.identity().record {
+        cluster_tls.update(|old| Ok(Identity { record: record.clone(), ..old.clone() }))?;
+    }
     data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
     let shutdown = signals::watch()?;
@@ -97,6 +101,8 @@ pub fn prepare(
         credentials: s3_is_on.then(|| Signers::new(credentials.into_iter().map(signer))),
         keys,
         identity: LocalNode { record, cluster_tls, public_key, credentials: fingerprints },
+        cluster_secret: None,
+        keeps_backups: true,
         s3_tls,
         registry,
         logger,

@@ -56,7 +56,7 @@ def refuse_without(server, folders, words):
         (server.data_dir / name).rename(away / name)
     server.spawn()
     code, line = server.process.wait(30), server.log_tail(1)
-    assert code == 3 and words in line and "restore" in line, f"without {folders}: {code}, {line}"
+    assert code == 3 and words in line and ("restore" in line or "hamster recover" in line), f"without {folders}: {code}, {line}"
     for name in folders:
         shutil.rmtree(server.data_dir / name, True)
         (away / name).rename(server.data_dir / name)

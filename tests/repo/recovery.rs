@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The letter of each table's rows, and the file that holds the table.
-const TABLES: [(char, &str); 7] = [
+const TABLES: [(char, &str); 8] = [
     ('S', "engine/segment/open.rs"),
     ('B', "engine/segment/recovery.rs"),
     ('L', "raft/consensus/wal/recovery.rs"),
     ('T', "raft/consensus/reconcile.rs"),
     ('D', "src/data_dir/mod.rs"),
     ('V', "src/data_dir/drives/mod.rs"),
+    ('R', "src/data_dir/replaced.rs"),
     ('I', "src/identity/mod.rs"),
 ];
 

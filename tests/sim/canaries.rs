@@ -40,6 +40,9 @@ const OF_CLUSTERS: &[&str] = &[
     "moved-blob-stays-in-its-group",
     "moved-shard-kept",
     "removed-with-its-shards",
+    "new-command-before-the-upgrade",
+    "ca-phase-ends-early",
+    "resynchronising-node-votes",
 ];
 
 /// Whether only seeds with several nodes can find a planted bug.

@@ -6,7 +6,10 @@ mod faults;
 mod mistakes;
 mod monitor;
 mod promises;
+mod recovery;
+mod rotation;
 mod settle;
+mod upgrade;
 mod verbs;
 
 use std::cell::{Cell, RefCell};
@@ -23,6 +26,7 @@ use engine::segment::Sizes;
 use engine::transport::link::{Link, Message};
 use raft::consensus::proposal::Proposal;
 use raft::state::command::{Command, CommandKind, Join};
+use raft::state::generation::GENERATION;
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::{Bytes16, MemberRecord};
 
@@ -73,6 +77,8 @@ struct Node {
     is_gone: Cell<bool>,
     /// Its current data directory may lack acknowledged writes.
     stale: Cell<bool>,
+    /// An operator has started an older version after a newer one, which the cluster may refuse.
+    is_rolled_back: Cell<bool>,
     /// Its applied index at the monitor's last check.
     applied: Cell<u64>,
 }
@@ -98,6 +104,8 @@ struct Cluster {
     /// The most drives that a new node has besides its data directory.
     most_drives: u64,
     repair_rate: u64,
+    /// The latest generation that a new node supports.
+    generation: Cell<u32>,
     /// The members that were started and are not lost.
     nodes: RefCell<Vec<Rc<Node>>>,
     /// The number of the node that joined last.
@@ -116,6 +124,8 @@ struct Cluster {
     is_loaded: Cell<bool>,
     /// The last time at which such clients worked while only one node had drives that were not draining.
     was_alone: Cell<Option<Instant>>,
+    /// The cluster is being recovered, which breaks the rules that the monitor checks.
+    is_recovered: Cell<bool>,
     shared: Rc<Shared>,
     probes: Rc<Probes>,
     availability: Rc<Availability>,
@@ -147,6 +157,8 @@ impl Cluster {
             domains: (random.between(1, 4), [2, 3, 1000][random.index(3)]),
             most_drives: if count == 1 { 3 } else { [0, 2, 3][random.index(3)] },
             repair_rate: [64 << 10, 512 << 10, FAST_REPAIR][random.index(3)],
+            generation: Cell::new(GENERATION - u32::from(random.one_in(2))),
+            is_recovered: Cell::default(),
             nodes: RefCell::default(),
             last: Cell::default(),
             lost: Cell::default(),
@@ -272,8 +284,6 @@ impl Cluster {
         let join = Join {
             token_id: Bytes16::from(u128::from(number).to_be_bytes()),
             expires_ms: u64::MAX,
-            issuer: Vec::new(),
-            member: Some(member),
             replaces: replaces.map(|lost| Bytes16::from(u128::from(lost).to_be_bytes())),
             ..Join::default()
         };
@@ -283,11 +293,18 @@ impl Cluster {
             if now() > end {
                 return Err(format!("liveness: node {number} was not admitted to the cluster in time"));
             }
-            let _ = timeout(Duration::from_secs(5), propose(&self.victim(&mut random), join.clone())).await;
+            let member = Some(MemberRecord { generation: self.generation.get(), ..member.clone() });
+            let _ = timeout(
+                Duration::from_secs(5),
+                propose(&self.victim(&mut random), Join { member, ..join.clone() }),
+            )
+            .await;
             sleep(Duration::from_millis(100)).await;
         }
-        machine.initial_members =
-            members().into_iter().map(|member| (member.number.into(), member.record)).collect();
+        machine.generation.set(self.generation.get());
+        if let Some(issuer) = rotation::members(self).first() {
+            machine.enrol(issuer, &members());
+        }
         Ok(machine)
     }
 
@@ -309,6 +326,7 @@ impl Cluster {
             may_drain: Cell::default(),
             is_gone: Cell::default(),
             stale: Cell::default(),
+            is_rolled_back: Cell::default(),
             applied: Cell::default(),
         });
         control::set_rates(node.id, node.usual_rates);
@@ -418,6 +436,9 @@ async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) ->
     if faults.contains(&Fault::Garbage) {
         tasks.push(spawn(workload::abuse(shared.clone(), control::random())));
     }
+    if random.one_in(2) {
+        tasks.push(spawn(rotation::rotate(cluster.clone())));
+    }
     if random.one_in(3) {
         let cluster = cluster.clone();
         tasks.push(spawn(operator::encrypt_and_rotate(
@@ -427,7 +448,8 @@ async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) ->
         )));
     }
     for _ in 0..2 + random.index(8) {
-        faults::round(cluster, faults, random).await?;
+        let upgrade = random.one_in(3).then(|| spawn(upgrade::step(cluster.clone())));
+        faults::round(cluster, faults, random, upgrade).await?;
         if cluster.has_failed() {
             return Ok(());
         }

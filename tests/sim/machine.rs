@@ -4,7 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,14 +17,17 @@ use engine::io::{DiskSpace, Executors, run_executors, sleep};
 use engine::placement::DriveId;
 use engine::segment::Sizes;
 use hamster::cluster::LocalNode;
+use hamster::cluster::tls::ClusterKeys;
 use hamster::config::Config;
 use hamster::data_dir::Addresses;
+use hamster::identity::{Ca, Identity, NodeRecord};
 use hamster::latch::{self, Opener};
 use hamster::node::{self, NodeContext, Plan, core, on_fatal};
 use hamster::telemetry::metrics::StatsRegistry;
 use raft::GroupConfig;
+use raft::state::generation::GENERATION;
 use raft::state::kv::MemoryKv;
-use raft::state::record::{DriveRecord, DriveState, MemberRecord};
+use raft::state::record::{DriveRecord, DriveState, Member, MemberRecord};
 use s3::auth::sigv4::keys::{Credentials, Secret};
 use s3::service::Settings;
 
@@ -97,8 +100,12 @@ pub struct Machine {
     pub host: String,
     /// Its weight in placement.
     pub capacity_bytes: u64,
-    /// The members at the time of its admission.
-    pub initial_members: BTreeMap<u32, MemberRecord>,
+    /// Its identity files, which are replaced atomically.
+    identity: Arc<Mutex<Identity>>,
+    /// The latest generation that its next process supports.
+    pub generation: Cell<u32>,
+    /// Whether it has given up its log and its store, and has not served since.
+    resyncs: Cell<bool>,
     /// Whether its next process founds the cluster. No fault is injected until that process serves.
     founds: Cell<bool>,
     /// Its repair rate while the cluster sets none, in bytes per second.
@@ -150,7 +157,62 @@ pub fn serving(address: SocketAddr) -> Option<u64> {
     SERVING.with_borrow(|serving| serving.get(&address).copied())
 }
 
+/// Creates the identity of a member, with a CA of its own. Simulated TLS verifies no certificate.
+fn new_identity(number: u16) -> Identity {
+    let record = NodeRecord {
+        cluster: vec![1; 16],
+        node: u128::from(number).to_be_bytes().to_vec(),
+        cluster_name: "simulated".to_owned(),
+        node_name: format!("node-{number}"),
+        listen: "10.0.0.1:7946".to_owned(),
+        number: number.into(),
+        ..NodeRecord::default()
+    };
+    Ca::generate(record.cluster_id()).and_then(|ca| ca.enrol(record)).expect("keys")
+}
+
 impl Machine {
+    /// The contents of its identity files.
+    pub fn identity(&self) -> Identity {
+        self.identity.lock().expect("no panic").clone()
+    }
+
+    /// Replaces the identity files of a stopped node.
+    pub fn set_identity(&self, identity: Identity) {
+        *self.identity.lock().expect("no panic") = identity;
+    }
+
+    /// Gives a stopped node the certificates and the lineage of the member that admits it, and the list of members.
+    pub fn enrol(&self, issuer: &Machine, members: &[Member]) {
+        let Identity { record: issuer, ca, ca_certificate, .. } = issuer.identity();
+        let (lineage, members) = (issuer.lineage, NodeRecord::roster(members));
+        let enrolled = ca.expect("a key").enrol(NodeRecord { lineage, members, ..self.identity().record });
+        self.set_identity(Identity { ca_certificate, ..enrolled.expect("keys") });
+    }
+
+    /// Its TLS configuration, through which a process changes the identity files.
+    pub fn keys(&self) -> Arc<ClusterKeys> {
+        let stored = self.identity.clone();
+        let save = move |identity: &Identity| {
+            *stored.lock().expect("no panic") = identity.clone();
+            Ok(())
+        };
+        ClusterKeys::new(self.identity(), Box::new(save)).expect("keys")
+    }
+
+    /// Deletes the log of a stopped node, and the history of its starts unless it is kept.
+    pub fn delete_log(&self, keeps_history: bool) {
+        let is_kept = |path: &Path| keeps_history && path.ends_with(raft::offline::HISTORY_FILE);
+        control::remove_files(self.id, |path| path.starts_with(WAL_DIR) && !is_kept(path));
+    }
+
+    /// Makes a stopped node give up its log and its store, and get them from the leader.
+    pub fn resync(&self, keeps_history: bool) {
+        self.delete_log(keeps_history);
+        self.kv.replace(Arc::default());
+        self.resyncs.set(true);
+    }
+
     /// Creates a machine whose only drive is its empty data directory.
     pub fn new(setup: Setup, number: u16) -> Machine {
         Machine::with_drives(setup, number, 0)
@@ -167,7 +229,9 @@ impl Machine {
             zone: "zone".to_owned(),
             host: format!("host-{number}"),
             capacity_bytes: 1 << 40,
-            initial_members: BTreeMap::new(),
+            identity: Arc::new(Mutex::new(new_identity(number))),
+            generation: Cell::new(GENERATION),
+            resyncs: Cell::new(false),
             founds: Cell::new(number == 1),
             repair_rate: None,
             cores: Cell::new(setup.cores),
@@ -190,11 +254,12 @@ impl Machine {
         SERVING.with_borrow_mut(|serving| serving.remove(&self.address()));
     }
 
-    /// Updates [`Machine::known_blobs`]. The rows of a process that has not served may lack some.
+    /// Updates [`Machine::known_blobs`] and the end of a resynchronisation. The rows of a process that has not served may lack some.
     fn note_known_blobs(&self) {
         let (kv, mut known) = (self.kv(), self.known_blobs.borrow_mut());
         if self.running.borrow().as_ref().is_some_and(|running| running.ready.load(Ordering::Relaxed)) {
             known.clear();
+            self.resyncs.set(false);
         }
         known.extend(placement::blobs(&kv).into_keys());
         known.extend(blobs::released(&kv).into_iter().flatten().map(|blob| blob.data_id.to_bytes()));
@@ -279,6 +344,7 @@ impl Machine {
         group.wal.cache_bytes = 64 << 10;
         group.snapshot_every = self.setup.snapshot_every;
         group.row_cache_bytes = self.setup.row_cache_bytes;
+        (group.generation.supported, group.resyncs) = (self.generation.get(), self.resyncs.get());
         group
     }
 
@@ -302,10 +368,10 @@ impl Machine {
         let shown = board.clone();
         let (opener, shutdown) = latch::latch();
         let (setup, id, number) = (self.setup, self.id, self.number);
-        let mut inner = LocalNode::simulated(self.number);
-        (inner.record.zone, inner.record.host) = (self.zone.clone(), self.host.clone());
-        inner.record.capacity_bytes = self.capacity_bytes;
-        inner.record.members.clone_from(&self.initial_members);
+        let (zone, host, capacity_bytes) = (self.zone.clone(), self.host.clone(), self.capacity_bytes);
+        let record = NodeRecord { zone, host, capacity_bytes, ..self.identity().record };
+        let inner =
+            LocalNode { record, cluster_tls: self.keys(), public_key: Vec::new(), credentials: Vec::new() };
         let keys = operator::keys(self.lacks_old_key.get());
         let addresses =
             Addresses { s3: vec![self.address()], listen: address(id, CLUSTER), admin: address(id, ADMIN) };
@@ -327,6 +393,8 @@ impl Machine {
             keys,
             identity: inner,
             s3_tls: None,
+            cluster_secret: None,
+            keeps_backups: false,
             registry: shown,
             logger: None,
             addresses,

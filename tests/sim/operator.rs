@@ -10,9 +10,7 @@ use engine::io::sim::{Random, control};
 use engine::io::{Stream, now, sleep, timeout};
 use engine::transport::wire;
 use hamster::admin::api::{ChangeEncryption, EncryptionRequest, Operation};
-use hamster::cluster::{
-    ErrorCode, Hello, LocalNode, PURPOSE_CONTROL, RpcError, RpcKind, RpcResult, encode, tls,
-};
+use hamster::cluster::{ErrorCode, Hello, PURPOSE_CONTROL, RpcError, RpcKind, RpcResult, encode, tls};
 use prost::Message;
 
 use crate::check::encryption::{self, Rotation};
@@ -38,13 +36,14 @@ pub fn keys(without_old: bool) -> Arc<KeyRing> {
 
 /// Connects to a node with the node's own identity, as CLI commands do.
 pub async fn connect(at: &Machine, purpose: u32) -> std::io::Result<Stream> {
-    let LocalNode { record, cluster_tls, .. } = LocalNode::simulated(at.number);
+    let (record, keys) = (at.identity().record, at.keys());
     let stream = Stream::connect(address(at.id, CLUSTER)).await?;
-    let mut stream = stream.connect_tls(cluster_tls.client.clone(), tls::name(record.node_id())?).await?;
+    let mut stream = stream.connect_tls(keys.client(), tls::name(record.node_id())?).await?;
     let hello = Hello {
         cluster: record.cluster,
         node: record.node,
         purpose,
+        lineage: record.lineage,
         number: at.number.into(),
         ..Hello::default()
     };

@@ -132,7 +132,10 @@ pub const REACHED: &[&str] = &[
     "link-broken",
     "link-handed-over",
     "member-out-or-back",
+    "ca-phase-completed",
+    "command-awaits-the-upgrade",
     "membership-changed",
+    "resynchronised",
     "most-endangered-repaired-first",
     "orphans-of-a-live-writer",
     "piece-crosses-extents",
@@ -157,6 +160,10 @@ pub const RARE: &[&str] = &[
     // Only one seed in hundreds reaches these.
     "blob-on-a-removed-drive",
     "blob-on-one-of-several-nodes",
+    "ca-given-up-after-a-removal",
+    "purge-waits-for-a-transfer",
+    "request-shed",
+    "snapshot-transfer-resumed",
     "download-follows-a-move",
     "unreadable-record-left-behind",
     // These need corruption, which is usually detected elsewhere first.

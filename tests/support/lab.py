@@ -135,6 +135,17 @@ class Member(Server):
         """Returns the entry for `other` in this node's status."""
         return next(member for member in self.status()["members"] if member["name"] == other.name)
 
+    def checks(self):
+        """Returns the messages of this node's health checks by name."""
+        return {check["name"]: check["message"] for check in self.status()["health"]["checks"]}
+
+    def readmit(self, through, *flags):
+        """Readmits this stopped node with a token of another, and starts it."""
+        token = self.cli("token", "--data-dir", through.data_dir).split()[-1]
+        self.does("join", "--readmit", "--token", token, "--listen", f"{self.host}:{self.cluster_port}", *flags)
+        self.founded, self.joining = True, []
+        self.start()
+
     def refusal(self):
         """Starts the node, which must exit with an error. Returns the last line of its log."""
         self.init()

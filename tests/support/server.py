@@ -96,6 +96,7 @@ class Server:
         self.host = host
         self.name, self.first = name, first
         self.joining = []
+        self.binary = binary()
         self.access_key, self.secret_key = credentials
         self.s3_port, self.cluster_port, self.admin_port = free_port(), free_port(), free_port()
         self.log_path = self.data_dir.parent / (self.data_dir.name + ".log")
@@ -141,7 +142,7 @@ class Server:
 
     def command(self):
         return [
-            binary(), "serve", "--data-dir", self.data_dir,
+            self.binary, "serve", "--data-dir", self.data_dir,
             "--s3", f"{self.host}:{self.s3_port}", "--listen", f"{self.host}:{self.cluster_port}",
             "--admin", f"{self.host}:{self.admin_port}", "--cores", str(self.cores), "--region", self.region,
             *self.serve_args, *self.joining,

@@ -17,6 +17,8 @@ mod executor;
 mod file;
 mod net;
 
+// This backend has a single queue of tasks.
+pub use executor::spawn as spawn_urgent;
 pub use executor::{JoinHandle, Sleep, block_on, run_executors, sleep, spawn, yield_if_needed};
 pub use file::File;
 pub use net::{Accepted, Listener, Stream};

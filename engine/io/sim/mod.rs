@@ -18,6 +18,8 @@ mod spool;
 mod world;
 
 pub use clock::{Sleep, busy_share, fill_random, is_planted, now, sleep, unix_ms};
+// Tasks run in random order, so an urgent one is like any other.
+pub use executor::spawn as spawn_urgent;
 pub use executor::{
     Executors, JoinHandle, RequestInFlight, begin_request, block_on, end_process, log_line, preemption_point,
     requests_in_flight, run_executors, spawn, spawn_thread, spawn_worker, yield_if_needed,

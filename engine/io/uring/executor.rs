@@ -3,6 +3,8 @@
 //! Each round of the event loop runs the ready tasks, then submits new entries and fetches completions in one system
 //! call. An idle core blocks in that same call. To wake a task of a sleeping core, another thread writes to the core's
 //! doorbell, an eventfd that the ring polls.
+//!
+//! Each round begins with the urgent tasks, so they wait for at most one time slice, however many other tasks are ready.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -16,7 +18,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use async_task::Runnable;
 use crossbeam::queue::SegQueue;
 use rustix::event::{EventfdFlags, eventfd};
 use slab::Slab;
@@ -35,6 +36,9 @@ const SLICE: Duration = Duration::from_micros(500);
 const POLLS_PER_CLOCK_READ: u32 = 16;
 /// Larger futures are boxed before they are spawned, which is cheaper than moving them into the task.
 const UNBOXED_BYTES_MAX: usize = 256;
+
+/// A task that is ready, and whether it is urgent.
+type Runnable = async_task::Runnable<bool>;
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Core>>> = const { RefCell::new(None) };
@@ -68,7 +72,7 @@ impl Remote {
             if let Some(core) = current.borrow().as_ref()
                 && Arc::ptr_eq(&core.remote, self)
             {
-                core.ready.borrow_mut().extend(runnable.take());
+                runnable.take().into_iter().for_each(|runnable| core.enqueue(runnable));
             }
         });
         if let Some(runnable) = runnable {
@@ -119,7 +123,8 @@ impl Executor for Remote {
 /// The executor of this thread.
 pub struct Core {
     remote: Arc<Remote>,
-    ready: RefCell<VecDeque<Runnable>>,
+    /// The ordinary tasks, and the urgent ones.
+    ready: RefCell<[VecDeque<Runnable>; 2]>,
     /// A waker of each unfinished task, so that the tasks can be cancelled when the executor stops.
     tasks: RefCell<Slab<Waker>>,
     pub timers: RefCell<Timers>,
@@ -193,6 +198,11 @@ impl Core {
 
     /// Runs ready tasks until none is left or the time slice is over.
     fn run_ready(&self) {
+        // Not those that become ready meanwhile: they could starve the others, and would send smaller batches.
+        let urgent = self.ready.borrow()[1].len();
+        for runnable in (0..urgent).map_while(|_| self.ready.borrow_mut()[1].pop_front()) {
+            runnable.run();
+        }
         let mut polls = 0_u32;
         while let Some(runnable) = self.next_ready() {
             runnable.run();
@@ -204,7 +214,11 @@ impl Core {
     }
 
     fn next_ready(&self) -> Option<Runnable> {
-        self.ready.borrow_mut().pop_front()
+        self.ready.borrow_mut().iter_mut().find_map(VecDeque::pop_front)
+    }
+
+    fn enqueue(&self, runnable: Runnable) {
+        self.ready.borrow_mut()[usize::from(*runnable.metadata())].push_back(runnable);
     }
 
     fn slice_is_over(&self) -> bool {
@@ -214,7 +228,7 @@ impl Core {
     /// Ends a round: polls for I/O events, blocking if no task is ready, and queues the woken tasks.
     fn poll_io(&self, more_to_do: impl Fn() -> bool) {
         let mut wakers = self.wakers.take();
-        let result = if !self.ready.borrow().is_empty() || more_to_do() {
+        let result = if self.ready.borrow().iter().any(|queue| !queue.is_empty()) || more_to_do() {
             self.driver.borrow_mut().poll_events(&mut wakers)
         } else {
             self.remote.asleep.store(true, Ordering::SeqCst);
@@ -242,7 +256,7 @@ impl Core {
         wakers.drain(..).for_each(Waker::wake);
         self.wakers.set(wakers);
         while let Some(runnable) = self.remote.woken.pop() {
-            self.ready.borrow_mut().push_back(runnable);
+            self.enqueue(runnable);
         }
     }
 
@@ -257,7 +271,11 @@ impl Core {
         }
     }
 
-    fn spawn<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> async_task::Task<T> {
+    fn spawn<T: 'static>(
+        &self,
+        future: impl Future<Output = T> + 'static,
+        is_urgent: bool,
+    ) -> async_task::Task<T, bool> {
         let mut tasks = self.tasks.borrow_mut();
         let slot = tasks.vacant_entry();
         let entry = TaskEntry(slot.key());
@@ -265,12 +283,12 @@ impl Core {
             let _entry = entry;
             future.await
         };
-        let remote = self.remote.clone();
+        let (remote, builder) = (self.remote.clone(), async_task::Builder::new().metadata(is_urgent));
         // SAFETY: the future is made, run and dropped on this thread only: a runnable is run by the executor of the
         // thread that spawned it, or dropped there by `cancel_tasks`, which leaves no unfinished task; future and
         // output are 'static; the schedule function is Send, Sync and 'static.
         let (runnable, task) =
-            unsafe { async_task::spawn_unchecked(future, move |runnable| remote.schedule(runnable)) };
+            unsafe { builder.spawn_unchecked(move |_| future, move |runnable| remote.schedule(runnable)) };
         slot.insert(runnable.waker());
         drop(tasks);
         runnable.schedule();
@@ -327,7 +345,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
 }
 
 /// A future for a task's result. Dropping it detaches the task.
-pub struct JoinHandle<T>(Option<async_task::FallibleTask<T>>);
+pub struct JoinHandle<T>(Option<async_task::FallibleTask<T, bool>>);
 
 impl<T> Future for JoinHandle<T> {
     type Output = Option<T>;
@@ -349,11 +367,20 @@ impl<T> Drop for JoinHandle<T> {
 
 /// Starts a task on this core. It runs to completion whether or not the handle is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
+    spawn_task(future, false)
+}
+
+/// Like [`spawn`], for a task that must not wait behind the requests of clients: consensus, liveness and administration.
+pub fn spawn_urgent<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
+    spawn_task(future, true)
+}
+
+fn spawn_task<T: 'static>(future: impl Future<Output = T> + 'static, is_urgent: bool) -> JoinHandle<T> {
     let task = if size_of_val(&future) > UNBOXED_BYTES_MAX {
         let future = Box::pin(future);
-        with(|core| core.spawn(future))
+        with(|core| core.spawn(future, is_urgent))
     } else {
-        with(|core| core.spawn(future))
+        with(|core| core.spawn(future, is_urgent))
     };
     JoinHandle(Some(task.fallible()))
 }

@@ -35,7 +35,7 @@ use task::Task;
 
 use crate::buf::Buf;
 use crate::drives::{DriveStatus, NodeDrives};
-use crate::io::{DiskFault, Event, Permit, Semaphore, Stream, spawn};
+use crate::io::{DiskFault, Event, Permit, Semaphore, Stream, spawn_urgent};
 use crate::limits::{LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_CALLS, LINK_STREAMS, QUEUE_TIMEOUT};
 
 /// A message of a channel.
@@ -129,7 +129,7 @@ impl Link {
             reason: OnceCell::new(),
             broke: Event::new(),
         });
-        spawn(Task::new(shared.clone(), connection, serve).run());
+        spawn_urgent(Task::new(shared.clone(), connection, serve).run());
         Link(shared)
     }
 

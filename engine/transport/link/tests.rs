@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::frame::{self, FrameType, Head};
 use super::*;
+use crate::io::spawn;
 use crate::io::{Listener, block_on, now, sleep, yield_now};
 use crate::limits::{
     LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_STREAM_SHARE_BYTES, LINK_WINDOW_BYTES, SMALL_BLOB_BYTES,

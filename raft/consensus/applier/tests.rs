@@ -16,7 +16,16 @@ fn thread<K: Kv>(kv: K, applied: AppliedState) -> ApplyThread<K> {
     let (applier, stats) = (apply::Applier::new(), Arc::default());
     let (feeds, progress) = (vec![mailbox(1).0], Arc::new(Progress::new(1)));
     let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
-    ApplyThread { drives, kv: Arc::new(kv), feeds, progress, applied, applier, stats }
+    ApplyThread {
+        drives,
+        kv: Arc::new(kv),
+        feeds,
+        progress,
+        applied,
+        applier,
+        stats,
+        generation: GenerationGuard::default(),
+    }
 }
 
 /// A store that asserts that each write was announced to the cores, and simulates a write by apply during a sync.
@@ -74,8 +83,16 @@ fn changes_are_announced_before_the_store_shows_them() {
     let (feed, mut updates) = mailbox(1);
     let (applier, applied, stats) = (apply::Applier::new(), AppliedState::default(), Arc::default());
     let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
-    let mut thread =
-        ApplyThread { drives, kv: kv.clone(), feeds: vec![feed], progress, applied, applier, stats };
+    let mut thread = ApplyThread {
+        drives,
+        kv: kv.clone(),
+        feeds: vec![feed],
+        progress,
+        applied,
+        applier,
+        stats,
+        generation: GenerationGuard::default(),
+    };
     let create =
         CreateBucket { name: "bucket".to_owned(), owner: "owner".to_owned(), ..CreateBucket::default() };
     let command = Command::new([1; 16], CommandKind::CreateBucket(create));

@@ -8,6 +8,9 @@
 //! entry are its [`Floor`], and it acts as if it had cast that vote and held that log. This follows the recovery
 //! protocol of Liskov and Cowling, "Viewstamped Replication Revisited", section 4.3. The directory is confirmed once
 //! the node has applied its own start.
+//!
+//! A node that *resynchronises* has given up a damaged log or store. It is unconfirmed too, and its short log is no sign of
+//! staleness. Until that log has reached the floor it may name an earlier set of voters, so the node does not campaign.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -43,6 +46,12 @@ pub struct Fence {
     floor: Cell<Option<Floor>>,
     /// The nonce of this incarnation, once its start is applied.
     started: Cell<Option<u64>>,
+    /// Whether this incarnation began without the log that the node once had.
+    resyncs: bool,
+    /// It resynchronises, and its log has not reached the floor yet.
+    is_catching_up: Cell<bool>,
+    /// False if the history was lost with the log. The node then succeeds whichever incarnation was the last.
+    knows_starts: bool,
     on_fatal: OnFatal,
 }
 
@@ -55,17 +64,43 @@ impl Fence {
     ///
     /// # Errors
     /// The history can't be read, or says that the directory is stale.
-    pub fn open(dir: PathBuf, on_fatal: OnFatal) -> Result<Fence> {
+    pub fn open(dir: PathBuf, resyncs: bool, on_fatal: OnFatal) -> Result<Fence> {
         let found = History::read(&dir).map_err(|error| disk_failed(&error))?;
         let is_new = found.is_none();
         let mut history = found.unwrap_or_default();
-        history.unconfirmed |= is_new;
+        history.unconfirmed |= is_new || resyncs;
+        let (knows_starts, is_catching_up) = (!resyncs || history.has_served(), Cell::new(resyncs));
         if !history.stale.is_empty() {
             return Err(Error::stale(&history.stale));
         }
         let floor = Cell::new((!history.unconfirmed).then(Floor::default));
         let (history, writing) = (RefCell::new(history), Semaphore::new(1));
-        Ok(Fence { dir, history, writing, floor, started: Cell::default(), on_fatal })
+        Ok(Fence {
+            dir,
+            history,
+            writing,
+            floor,
+            started: Cell::default(),
+            resyncs,
+            is_catching_up,
+            knows_starts,
+            on_fatal,
+        })
+    }
+
+    /// Whether the history shows which incarnations ran on this directory.
+    pub fn knows_starts(&self) -> bool {
+        self.knows_starts
+    }
+
+    /// Whether the node resynchronises, and its log has not reached the floor yet.
+    pub fn is_catching_up(&self) -> bool {
+        self.is_catching_up.get()
+    }
+
+    /// Notes that the node's log ends with `last`. Returns whether it has just caught up.
+    pub fn note_log(&self, last: Option<LogId>) -> bool {
+        self.allows_log(last) && self.is_catching_up.replace(false)
     }
 
     /// Returns the nonce of this incarnation; `None` until its start is applied.
@@ -109,11 +144,11 @@ impl Fence {
     /// Returns the cause if `last_seen` proves the directory stale. `log_index` is the end of this node's log.
     pub fn staleness(&self, last_seen: &LastSeen, log_index: u64) -> Option<String> {
         let LastSeen { incarnation, nonce, acknowledged, .. } = *last_seen;
-        if self.history.borrow().lacks(nonce, incarnation) {
+        if (self.knows_starts || self.is_confirmed()) && self.history.borrow().lacks(nonce, incarnation) {
             return Some(incarnation::ran_elsewhere(incarnation));
         }
         // An incarnation that has applied its own start has every entry committed before it, and loses none.
-        (log_index < acknowledged && self.started().is_none()).then(|| {
+        (log_index < acknowledged && self.started().is_none() && !self.resyncs).then(|| {
             format!("its log ends at entry {log_index}, but this node has acknowledged entry {acknowledged}")
         })
     }
@@ -157,6 +192,14 @@ impl Fence {
         io::Error::other(error)
     }
 
+    /// Ends the process with `error` if it has not started. Once it has, the cluster's generation cannot rise above its own, so
+    /// only a faulty peer sends data that is too new.
+    pub fn stop_unless_started(&self, error: &Error) {
+        if self.started().is_none() {
+            (self.on_fatal)(&error.to_string());
+        }
+    }
+
     async fn save(&self) -> Result<()> {
         let _permit = self.writing.acquire(1).await;
         let history = self.history.borrow().clone();
@@ -167,6 +210,9 @@ impl Fence {
 /// Returns the floor of an unconfirmed node; `None` until either all voters, or confirmed voters that intersect every
 /// quorum, have responded.
 fn floor(states: &BTreeMap<u64, PeerState>) -> Option<Floor> {
+    // A node that resynchronises knows nothing of what it has forgotten.
+    let states: BTreeMap<&u64, &PeerState> =
+        states.iter().filter(|(_, state)| !state.is_catching_up).collect();
     let latest = states.values().max_by_key(|state| state.last.map(LogId::from))?;
     let has_responded = |Voters { members }: &Voters| {
         let responses = || members.iter().filter_map(|voter| states.get(voter));
@@ -206,5 +252,20 @@ mod tests {
         assert_eq!(floor_of(&[(5, 3, false), (5, 3, true), (9, 5, true)]), None, "the cluster has grown");
         assert_eq!(floor_of(&[(5, 5, false), (5, 5, true), (9, 5, true), (7, 5, true)]), Some(9));
         assert_eq!(floor_of(&[(5, 5, false), (5, 5, false), (9, 5, true), (7, 5, true)]), None);
+    }
+
+    #[test]
+    fn a_node_that_resynchronises_trusts_neither_its_own_log_nor_another_such_node() {
+        let state = |voters, is_catching_up: bool| PeerState {
+            last: Some(log_id(1, 1, voters).into()),
+            voters: vec![Voters { members: (1..=voters).collect() }],
+            confirmed: !is_catching_up,
+            is_catching_up,
+            ..PeerState::default()
+        };
+        let opens = |states: &[PeerState]| floor(&(1..).zip(states.iter().cloned()).collect()).is_some();
+        assert!(!opens(&[state(1, true)]), "the founder has replayed only the time when it was alone");
+        assert!(!opens(&[state(3, true), state(3, true), state(3, false)]), "those two were a quorum");
+        assert!(opens(&[state(1, true), state(3, false), state(3, false)]));
     }
 }

@@ -139,7 +139,15 @@ impl RpcHandler {
         self.0.raft.shared.alone.store(false, Ordering::Release);
         let limit = if kind == RpcKind::Snapshot { SNAPSHOT_TIMEOUT } else { RPC_TIMEOUT };
         let response = timeout(limit, self.dispatch(from.into(), kind, &request.body, &request.bulk)).await;
-        response.map_err(|_| io::ErrorKind::TimedOut)?
+        let response = response.map_err(|_| io::ErrorKind::TimedOut)?;
+        let cause = response.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref());
+        // Only a leader's log says which generation the cluster has reached.
+        if let (RpcKind::Append | RpcKind::Snapshot, Some(error @ crate::Error::TooOld { .. })) =
+            (kind, cause)
+        {
+            self.0.raft.shared.fence.stop_unless_started(error);
+        }
+        response
     }
 
     async fn dispatch(&self, from: u64, kind: RpcKind, body: &[u8], bulk: &[u8]) -> io::Result<Message> {

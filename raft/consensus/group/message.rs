@@ -380,6 +380,9 @@ pub struct PeerState {
     /// From the leader: the last committed index that each member has acknowledged as durable.
     #[prost(btree_map = "uint64, uint64", tag = "7")]
     pub acknowledged: BTreeMap<u64, u64>,
+    /// It has given up its log, and has not caught up again.
+    #[prost(bool, tag = "8")]
+    pub is_catching_up: bool,
 }
 
 /// The sender's last known state of the receiver, exchanged in the handshake. The receiver's data directory is stale if

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::{DiskSpace, Instant, now, sleep, spawn, timeout, unix_ms};
+use engine::io::{DiskSpace, Instant, now, sleep, spawn, spawn_urgent, timeout, unix_ms};
 use openraft::async_runtime::WatchReceiver;
 
 use super::RaftHandle;
@@ -75,8 +75,8 @@ impl Monitor {
     pub fn start(raft: RaftHandle, wal: Wal, disk: Arc<DiskSpace>) -> Rc<Monitor> {
         let (quorum_at, awaited, acknowledged, offsets) = Default::default();
         let monitor = Rc::new(Monitor { raft, wal, disk, quorum_at, awaited, acknowledged, offsets });
-        spawn(monitor.clone().watch_peers());
-        spawn(monitor.clone().watch_quorum());
+        spawn_urgent(monitor.clone().watch_peers());
+        spawn_urgent(monitor.clone().watch_quorum());
         spawn(monitor.clone().invalidate_copies());
         monitor
     }
@@ -189,6 +189,7 @@ impl Monitor {
             voters: voters.map(|set| Voters { members: set.iter().copied().collect() }).collect(),
             confirmed: self.raft.shared.fence.is_confirmed(),
             can_lead,
+            is_catching_up: self.raft.shared.fence.is_catching_up(),
             acknowledged: metrics.replication.iter().flatten().filter_map(acknowledged).collect(),
         }
     }
@@ -207,7 +208,8 @@ impl Monitor {
         let fence = &self.raft.shared.fence;
         while self.raft.is_running() {
             let members = self.raft.shared.peers.connected();
-            let probes: Vec<_> = members.iter().map(|member| spawn(self.clone().probe(*member))).collect();
+            let probes: Vec<_> =
+                members.iter().map(|member| spawn_urgent(self.clone().probe(*member))).collect();
             let mut states = BTreeMap::new();
             for (member, probe) in members.into_iter().zip(probes) {
                 states.extend(probe.await.flatten().map(|state| (member, state)));
@@ -217,6 +219,11 @@ impl Monitor {
             states.insert(self.raft.id, self.state());
             states.values().for_each(|state| self.note_acknowledged(state));
             fence.try_open(&states);
+            // openraft takes the voters from an entry before that entry is applied.
+            if fence.note_log(self.raft.group.metrics().borrow_watched().last_applied) {
+                engine::reach!("resynchronised");
+                self.raft.group.runtime_config().elect(true);
+            }
             sleep(if fence.is_open() { PROBE_INTERVAL } else { CONFIRMATION_INTERVAL }).await;
         }
     }

@@ -41,6 +41,7 @@ use crate::consensus::proposal::{Proposal, Stamp};
 use crate::consensus::state_machine::SnapshotData;
 use crate::consensus::types::{TypeConfig, Vote};
 use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
+use crate::limits::TRANSFER_STALL_TIMEOUT;
 use crate::metadata::feed::Progress;
 use crate::{Error, Result};
 
@@ -185,16 +186,33 @@ impl PeerClient {
         vote: Vote,
         last: Option<crate::consensus::types::LogId>,
     ) -> io::Result<Vote> {
+        // A member that is down must not cost an export, or hold the log.
+        if !self.shared.peers.connected().contains(&self.number) {
+            return Err(io::ErrorKind::NotConnected.into());
+        }
+        let _transfer = self.outbox.keep_log(self.number, last);
         let snapshot = self.outbox.snapshot(last).await?;
         if snapshot.last().is_some_and(|last| last.leader_id > vote.leader_id) {
             return Err(io::Error::other("cannot send a snapshot that contains entries of a later leader"));
         }
-        let mut offset = None;
+        let (mut offset, mut advanced) = (None, now());
         loop {
             let (chunk, bytes) = snapshot.chunk(vote, offset).await?;
             let chunk = message(RpcKind::Snapshot, &chunk, &bytes);
-            let ack: SnapshotAck =
-                call(&*self.shared.peers, self.number, chunk, RpcKind::SnapshotAck, SNAPSHOT_TIMEOUT).await?;
+            let ack =
+                call(&*self.shared.peers, self.number, chunk, RpcKind::SnapshotAck, SNAPSHOT_TIMEOUT).await;
+            let ack: SnapshotAck = match ack {
+                Ok(ack) => ack,
+                // openraft would try again with a later snapshot, and so from the beginning.
+                Err(_) if advanced.elapsed() < TRANSFER_STALL_TIMEOUT => {
+                    engine::reach!("snapshot-transfer-resumed");
+                    offset = None;
+                    sleep(LEADER_CHECK_INTERVAL).await;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            advanced = if offset.is_some() { now() } else { advanced };
             if let Some(vote) = ack.vote.map(Vote::from) {
                 return validate::term(&vote).map(|()| vote);
             }
@@ -293,7 +311,7 @@ pub struct RaftHandle {
 impl RaftHandle {
     /// Returns whether this node is the only voter, and so a quorum on its own.
     pub fn is_only_voter(&self) -> bool {
-        self.group.voter_ids().eq([self.id])
+        self.group.voter_ids().eq([self.id]) && !self.shared.fence.is_catching_up()
     }
 
     /// Returns the current cluster time.

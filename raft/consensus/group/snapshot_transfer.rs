@@ -3,19 +3,23 @@
 //! The leader exports its rows to a temporary file and sends it in chunks. The member spools the chunks to its own
 //! temporary file, and then replaces its rows. An interrupted transfer resumes at the last offset, as long as both
 //! files still exist.
+//!
+//! The leader keeps the log after the snapshot until the member has caught up. Otherwise a member whose transfer takes longer
+//! than the log lasts would need one snapshot after another.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::{Spool, random_u64, sleep, spawn};
+use engine::io::{Instant, Spool, now, random_u64, sleep, spawn};
 
 use super::message::{SnapshotAck, SnapshotChunk};
 use crate::consensus::applier::{AppliedState, ApplierHandle};
 use crate::consensus::types::{LogId, Vote};
-use crate::limits::SNAPSHOT_CHUNK_BYTES;
+use crate::limits::{SNAPSHOT_CHUNK_BYTES, TRANSFER_STALL_TIMEOUT};
 
 /// The longest snapshot that a member accepts, bytes.
 const LENGTH_MAX: u64 = 1 << 40;
@@ -60,12 +64,47 @@ pub struct Outbox {
     applier: ApplierHandle,
     dir: PathBuf,
     latest: Rc<RefCell<Option<Rc<Outgoing>>>>,
+    /// The members that receive a snapshot, or catch up after one.
+    receivers: Rc<RefCell<BTreeMap<u64, Receiver>>>,
+}
+
+/// A member that needs the entries after `index`.
+struct Receiver {
+    index: u64,
+    /// When it last made progress.
+    advanced: Instant,
+    /// Has a second owner while the transfer runs.
+    transfer: Rc<()>,
 }
 
 impl Outbox {
+    /// Keeps the entries after `last` for a member: until the result is dropped, and then while the member catches up.
+    pub fn keep_log(&self, member: u64, last: Option<LogId>) -> Rc<()> {
+        let (index, transfer) = (last.map_or(0, |last| last.index), Rc::new(()));
+        self.receivers
+            .borrow_mut()
+            .insert(member, Receiver { index, advanced: now(), transfer: transfer.clone() });
+        transfer
+    }
+
+    /// Returns the index after which some member needs the log. `snapshot` is the index of the latest snapshot, and `matched`
+    /// returns the end of a member's log.
+    pub fn needed_after(&self, snapshot: u64, matched: impl Fn(u64) -> Option<LogId>) -> Option<u64> {
+        let mut receivers = self.receivers.borrow_mut();
+        receivers.retain(|member, receiver| {
+            let (matched, is_sending) =
+                (matched(*member).map_or(0, |id| id.index), Rc::strong_count(&receiver.transfer) > 1);
+            if is_sending || matched > receiver.index {
+                (receiver.index, receiver.advanced) = (receiver.index.max(matched), now());
+            }
+            is_sending || receiver.index < snapshot && receiver.advanced.elapsed() < TRANSFER_STALL_TIMEOUT
+        });
+        receivers.values().map(|receiver| receiver.index).min()
+    }
+
     /// Creates an outbox whose temporary files are on the file system of `dir`.
     pub fn new(applier: ApplierHandle, dir: PathBuf) -> Outbox {
-        Outbox { applier, dir, latest: Rc::default() }
+        Outbox { applier, dir, latest: Rc::default(), receivers: Rc::default() }
     }
 
     /// Returns a snapshot that covers at least the entries up to `last`, exporting one if necessary.
@@ -75,7 +114,7 @@ impl Outbox {
             return Ok(latest);
         }
         let rows = Spool::create(&self.dir).await?;
-        let applied = self.applier.export(Box::new(rows.clone())).await?;
+        let applied = self.applier.export(Box::new(rows.clone()), None).await?;
         let length = rows.len().await?;
         let outgoing = Rc::new(Outgoing { applied, number: random_u64(), length, rows });
         *self.latest.borrow_mut() = Some(outgoing.clone());

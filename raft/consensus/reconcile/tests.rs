@@ -100,7 +100,7 @@ fn each_row_is_decided_as_the_table_says() {
             (Ok(start), Ok(wanted)) => assert_eq!(start, wanted, "{row}"),
             (Err(error), Err(words)) => {
                 let line = error.to_string();
-                let complete = words.iter().chain(&["restore"]).all(|word| line.contains(word));
+                let complete = words.iter().chain(&["hamster recover"]).all(|word| line.contains(word));
                 assert!(complete && !line.contains('\n'), "{row}: {line}");
             }
             (other, _) => panic!("{row}: {other:?}"),
@@ -114,7 +114,7 @@ fn a_corrupt_applied_state_is_refused_with_advice() {
     let kv = MemoryKv::new();
     let refusal = || StoreContents::of(&kv.snapshot()).expect_err("refused").to_string();
     put(&kv, APPLIED, b"\x03junk");
-    assert!(refusal().contains("applied state") && refusal().contains("restore"), "{}", refusal());
+    assert!(refusal().contains("applied state") && refusal().contains("hamster recover"), "{}", refusal());
     put(&kv, APPLIED, b"\x01junk");
     assert!(refusal().contains("written by an earlier version"), "{}", refusal());
 }

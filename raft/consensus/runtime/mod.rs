@@ -144,7 +144,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        JoinHandle(io::spawn(future))
+        JoinHandle(io::spawn_urgent(future))
     }
 
     fn sleep(duration: Duration) -> io::Sleep {

@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::io::{ALIGNMENT, DiskSpace, Event, OneshotSender, create_dir_all, oneshot, spawn};
+use engine::io::{ALIGNMENT, DiskSpace, Event, OneshotSender, create_dir_all, oneshot, spawn_urgent};
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
 use record::LogRecord;
@@ -196,7 +196,7 @@ impl Wal {
         let wal = Wal(Rc::new(inner));
         wal.release_purged();
         wal.prepare_next(); // `release_purged` skips this if nothing was ever purged.
-        spawn(wal.clone().flush_loop());
+        spawn_urgent(wal.clone().flush_loop());
         Ok(wal)
     }
 

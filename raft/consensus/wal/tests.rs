@@ -240,7 +240,7 @@ fn a_lost_header_or_segment_is_refused() {
             for _ in 0..2 {
                 let error =
                     open(directory).await.err().unwrap_or_else(|| panic!("{row}: not refused")).to_string();
-                assert!(error.contains(word) && error.contains("restore"), "{row}: {error}");
+                assert!(error.contains(word) && error.contains("hamster recover"), "{row}: {error}");
             }
         });
     }

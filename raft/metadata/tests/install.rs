@@ -110,7 +110,7 @@ fn commands_are_executed_while_a_snapshot_is_written() {
                 let (blocker, blocked) = mpsc::channel();
                 let target = Box::new(BlockedFile(blocked, tempfile::tempfile().expect("a file")));
                 let applier = node.applier().clone();
-                let written = spawn(async move { applier.export(target).await });
+                let written = spawn(async move { applier.export(target, None).await });
                 for number in 10..20 {
                     metadata.commit(put(&key_of(0), number)).await.expect("commits");
                 }

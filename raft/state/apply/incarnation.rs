@@ -50,6 +50,11 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let Ok(node) = u16::try_from(command.node) else { return Ok(Outcome::InvalidRecord) };
+        // The node was rolled back while the last other member was upgraded. It stops at the entry that raised the generation.
+        let generation = crate::state::read::settings(&self.rows)?.raised_generation;
+        if command.member.as_ref().is_some_and(|member| member.generation < generation) {
+            return Ok(Outcome::PreconditionFailed);
+        }
         let record = self.incarnation_mut(node)?;
         let is_known = record.incarnation == 0 || command.known_nonces.contains(&record.nonce);
         if record.nonce != command.nonce && command.check_known && !is_known {

@@ -8,7 +8,7 @@ use crate::Result;
 use crate::state::census::depends_on;
 use crate::state::command::{ChangeMember, Join, JoinRefusal, Outcome};
 use crate::state::kv::Reader;
-use crate::state::record::{DriveRecord, DriveState};
+use crate::state::record::{Bytes16, DriveRecord, DriveState, SettingsRecord};
 use crate::state::record::{Member, MemberRecord, MemberState, Record, TokenRecord};
 use crate::state::{key, read};
 use engine::placement::DriveId;
@@ -18,18 +18,8 @@ use engine::placement::layout::Role;
 impl<R: Reader> Session<'_, R> {
     /// Adds a node. A node that retries with the same id and key, because the reply was lost, gets the same number.
     pub(super) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let Join {
-            token_id,
-            expires_ms,
-            member: Some(mut record),
-            replaces,
-            issuer,
-            unavailable_drives,
-            force,
-        } = command
-        else {
-            return Ok(Outcome::InvalidRecord);
-        };
+        let Some(mut record) = command.member.clone() else { return Ok(Outcome::InvalidRecord) };
+        let Join { token_id, expires_ms, replaces, issuer, unavailable_drives, force, readmit, .. } = command;
         let members = read::members(&self.rows)?;
         let is_present = |member: &&Member| member.record.state() != MemberState::Removed;
         let known = members.iter().find(|member| member.record.node_id == record.node_id);
@@ -38,10 +28,14 @@ impl<R: Reader> Session<'_, R> {
         if used.is_some_and(|token| retrying.is_none_or(|member| token.member != u32::from(member.number))) {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
         }
-        if let Some(known) = known {
-            if !is_present(&known) {
-                return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
-            }
+        let generation = read::settings(&self.rows)?.raised_generation;
+        if record.generation < generation {
+            return Ok(Outcome::JoinRefused(JoinRefusal::TooOld(generation)));
+        }
+        if known.is_some_and(|known| !is_present(&known)) {
+            return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
+        }
+        if let Some(known) = known.filter(|_| !readmit) {
             if retrying.is_none() {
                 return Ok(Outcome::JoinRefused(JoinRefusal::IdTaken));
             }
@@ -56,6 +50,9 @@ impl<R: Reader> Session<'_, R> {
         }
         if expires_ms <= self.now_ms {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenExpired));
+        }
+        if readmit {
+            return self.readmit(known, record, (token_id, expires_ms), changes);
         }
         let is_replaced = |member: &&Member| Some(member.record.node_id) == replaces;
         let replaced = members.iter().filter(is_present).find(is_replaced);
@@ -77,10 +74,6 @@ impl<R: Reader> Session<'_, R> {
         }
         let token = TokenRecord { member: number.into(), expires_ms };
         self.rows.put(key::token(token_id), token.to_row());
-        if let Some(replaced) = replaced {
-            let record = MemberRecord { state: MemberState::Removed.into(), ..replaced.record.clone() };
-            self.put_member(replaced.number, &record, changes)?;
-        }
         record.joined_ms = self.now_ms;
         // A replacement counts for the profile if the member that it replaces did.
         let counted = |old: &MemberRecord| {
@@ -89,8 +82,38 @@ impl<R: Reader> Session<'_, R> {
         (record.is_replacement, record.drives) =
             (replaced.is_some_and(|old| counted(&old.record)), Vec::new());
         record.state = MemberState::Joining.into();
+        // The new member comes first: without it, the removal could raise the generation above its own.
         self.put_member(number, &record, changes)?;
+        if let Some(replaced) = replaced {
+            let record = MemberRecord { state: MemberState::Removed.into(), ..replaced.record.clone() };
+            self.put_member(replaced.number, &record, changes)?;
+        }
         Ok(Outcome::Joined { number })
+    }
+
+    /// Lets a member take part again with the key that it `reported`, and uses up the token with this id and expiry.
+    fn readmit(
+        &mut self,
+        member: Option<&Member>,
+        reported: MemberRecord,
+        (token_id, expires_ms): (Bytes16, u64),
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Some(Member { number, mut record }) = member.cloned() else {
+            return Ok(Outcome::JoinRefused(JoinRefusal::NotAMember));
+        };
+        if std::mem::take(&mut record.is_detached) && record.state() == MemberState::Draining {
+            record.set_state(MemberState::Active);
+        }
+        let MemberRecord { public_key, address, generation, .. } = reported;
+        self.rows.put(key::token(token_id), TokenRecord { member: number.into(), expires_ms }.to_row());
+        // A new key means that the data directory is lost, and the CA's key with it.
+        let has_new_key = public_key != record.public_key;
+        self.put_member(number, &MemberRecord { public_key, address, generation, ..record }, changes)?;
+        if has_new_key {
+            self.expose_ca()?;
+        }
+        self.repeat_ca_phase(number).map(|()| Outcome::Joined { number })
     }
 
     /// Counts the blobs that cannot be rebuilt without the `leaving` drives, from those that are neither out nor `unavailable`.
@@ -121,6 +144,7 @@ impl<R: Reader> Session<'_, R> {
             joined_ms: self.now_ms,
             state: MemberState::Active.into(),
             is_replacement: false,
+            is_detached: false,
             ..reported
         };
         if let Some(known) = &known {
@@ -168,9 +192,26 @@ impl<R: Reader> Session<'_, R> {
         self.rows.put(key::member(number), record.to_row());
         let members = read::members(&self.rows)?;
         self.agree_on_signing(&members);
+        self.raise_generation(&members, changes)?;
+        if record.state() == MemberState::Removed {
+            self.expose_ca()?;
+        }
         self.applier.members = None;
         self.reload_layout()?;
         changes.push(Change::Members(Arc::new(members)));
+        Ok(())
+    }
+
+    /// Raises the cluster's generation to the lowest that a member has reported. A member that is down counts too.
+    fn raise_generation(&mut self, members: &[Member], changes: &mut Vec<Change>) -> Result<()> {
+        let present = members.iter().filter(|member| member.record.state() != MemberState::Removed);
+        let raised_generation = present.map(|member| member.record.generation).min().unwrap_or(0);
+        let settings = read::settings(&self.rows)?;
+        if raised_generation > settings.raised_generation {
+            let settings = SettingsRecord { raised_generation, ..settings };
+            self.rows.put(key::SETTINGS.to_vec(), settings.to_row());
+            changes.push(Change::Settings(settings));
+        }
         Ok(())
     }
 

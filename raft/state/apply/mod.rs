@@ -21,6 +21,7 @@
 
 mod blob;
 mod bucket;
+mod ca;
 mod checksum;
 mod encryption;
 mod incarnation;
@@ -190,6 +191,7 @@ impl<R: Reader> Session<'_, R> {
             Some(CommandKind::ChangeLabels(command)) => self.change_labels(command, changes),
             Some(CommandKind::ChangeSettings(command)) => self.change_settings(command, changes),
             Some(CommandKind::SaveScrub(command)) => Ok(self.save_scrub(&command)),
+            Some(CommandKind::ChangeCa(command)) => self.change_ca(command),
             None => Err(Error::later_version()),
         };
         outcome.map(Some)

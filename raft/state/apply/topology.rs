@@ -25,7 +25,10 @@ impl ChangeTopology {
         let Some(number) = self.drive else {
             let state = match (self.change(), member.state()) {
                 (Drain, MemberState::Active | MemberState::Out) => MemberState::Draining,
-                (Undrain, MemberState::Draining | MemberState::Leaving) => MemberState::Active,
+                (Undrain, MemberState::Leaving) if member.is_detached => MemberState::Draining,
+                (Undrain, MemberState::Draining | MemberState::Leaving) if !member.is_detached => {
+                    MemberState::Active
+                }
                 // It has no vote to give up.
                 (Remove, MemberState::Joining) => MemberState::Removed,
                 (Remove, _) => MemberState::Leaving,
@@ -143,6 +146,8 @@ impl<R: Reader> Session<'_, R> {
             out_delay_ms: command.out_delay_ms.unwrap_or(old.out_delay_ms),
             scrub_interval_ms: command.scrub_interval_ms.unwrap_or(old.scrub_interval_ms),
             scrub_bytes_per_second: command.scrub_rate.unwrap_or(old.scrub_bytes_per_second),
+            backup_interval_ms: command.backup_interval_ms.unwrap_or(old.backup_interval_ms),
+            is_recovering: old.is_recovering && !command.end_recovery,
             ..old
         };
         if let Some(profile) = command.profile {

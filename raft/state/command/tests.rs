@@ -5,7 +5,7 @@ use prost::Message;
 use super::*;
 use crate::consensus::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
 use crate::state::record::tests::{checksum, id};
-use crate::state::record::{BlobRecord, ChecksumType, ProfileRecord, ScrubRecord};
+use crate::state::record::{BlobRecord, ChecksumType, MemberRecord, ProfileRecord, ScrubRecord};
 use crate::{Error, Result};
 
 fn command(kind: CommandKind) -> Command {
@@ -138,6 +138,7 @@ fn topology() -> [CommandKind; 5] {
             optimize: Some(false),
             end_optimize: profile(2, 1),
             scrub: Some(true),
+            ..ChangeSettings::default()
         }),
         CommandKind::SaveScrub(SaveScrub { node: 3, progress: ScrubRecord::default() }),
     ]
@@ -171,6 +172,24 @@ fn the_bytes_of_every_command_are_frozen() {
 }
 
 #[test]
+fn the_bytes_of_the_commands_of_rotation_and_recovery_are_frozen() {
+    let step = |step| CommandKind::ChangeCa(ChangeCa { step: Some(step), round: 2, node: 3 });
+    let settings =
+        ChangeSettings { backup_interval_ms: Some(1), end_recovery: true, ..ChangeSettings::default() };
+    for (kind, golden) in [
+        (step(CaStep::Request(true)), "b20206080120022803"),
+        (step(CaStep::Introduce("c".into())), "b2020712016320022803"),
+        (step(CaStep::Complete(3)), "b20206180320022803"),
+        (CommandKind::ChangeSettings(settings), "a2020448015001"),
+        (CommandKind::Join(Join { readmit: true, ..Join::default() }), "4001"),
+    ] {
+        let bytes = hex::encode(command(kind.clone()).encode_to_vec());
+        assert!(bytes.ends_with(golden), "{bytes}");
+        assert_eq!(kind.generation(), crate::state::generation::FIRST_GENERATION);
+    }
+}
+
+#[test]
 fn an_entry_holds_many_commands() {
     let proposal = Proposal::of(u64::MAX, one_of_each());
     let commands = Proposal::from_bytes(proposal.bytes().to_vec()).take_commands().unwrap();
@@ -189,7 +208,7 @@ fn an_entry_holds_many_commands() {
     assert_eq!(stamped.take_commands().unwrap().stamp, Some(stamp));
     let two = Proposal::of(300, one_of_each()[..2].to_vec());
     assert_eq!(hex::encode(two.bytes()), TWO);
-    let of_generation_1 = TWO.replacen("1004", "1001", 1);
+    let of_generation_1 = TWO.replacen("1005", "1001", 1);
     assert_eq!(decoded(&hex::decode(of_generation_1).unwrap()).unwrap(), one_of_each()[..2]);
 }
 
@@ -211,9 +230,12 @@ fn a_kind_of_a_later_version_decodes_as_none() {
 
 #[test]
 fn entries_that_are_not_commands_are_refused() {
-    // The last one needs the formats of generation 5.
-    for entry in [&b""[..], &[3], &[2, 0xff], &[1, 0xff], &[2, 0x10, 5]] {
-        assert!(matches!(decoded(entry), Err(Error::Corrupt { .. } | Error::Refused(_))), "{entry:?}");
+    // The last one needs the formats of generation 99.
+    for entry in [&b""[..], &[3], &[2, 0xff], &[1, 0xff], &[2, 0x10, 99]] {
+        assert!(
+            matches!(decoded(entry), Err(Error::Corrupt { .. } | Error::Refused(_) | Error::TooOld { .. })),
+            "{entry:?}"
+        );
     }
     assert!(decoded(&vec![1; MAX_ENTRY_BYTES + 1]).is_err());
 }
@@ -243,7 +265,7 @@ proptest! {
     }
 }
 
-const TWO: &str = "0208ac0210041a200a1209070707070707070711070707070707070710ac028201060a016212016f1a1d0a1209\
+const TWO: &str = "0208ac0210051a200a1209070707070707070711070707070707070710ac028201060a016212016f1a1d0a1209\
      070707070707070711070707070707070710ac028a01030a0162";
 
 const GOLDEN: &[&str] = &[

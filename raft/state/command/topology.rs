@@ -110,6 +110,12 @@ pub struct ChangeSettings {
     /// Starts (`true`) or cancels a scrub of all drives at full rate.
     #[prost(bool, optional, tag = "8")]
     pub scrub: Option<bool>,
+    /// The time between two backups, milliseconds.
+    #[prost(uint64, optional, tag = "9")]
+    pub backup_interval_ms: Option<u64>,
+    /// Confirms the last recovery.
+    #[prost(bool, tag = "10")]
+    pub end_recovery: bool,
 }
 
 /// Saves the progress of a node's scrub.

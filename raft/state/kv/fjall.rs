@@ -44,12 +44,16 @@ const TABLE_BYTES: u64 = 16 * MIB;
 /// Rows per batch while all rows are being replaced.
 const REPLACE_ROWS: usize = 1024;
 
+/// Is told of each [`Error::StoreDamaged`] that a read finds, on the reading thread.
+pub type OnDamage = Arc<dyn Fn(&Error) + Send + Sync>;
+
 /// The store on disk.
 pub struct FjallKv {
     database: Database,
     /// The current generation.
     keyspaces: RwLock<Arc<Keyspaces>>,
     poisoned: AtomicBool,
+    on_damage: OnDamage,
 }
 
 struct Keyspaces {
@@ -81,7 +85,13 @@ impl FjallKv {
                 if current.has_applied_state()? { older } else { std::mem::replace(&mut current, older) };
             replaced.delete(&database)?;
         }
-        Ok(Self { database, keyspaces: RwLock::new(Arc::new(current)), poisoned: AtomicBool::new(false) })
+        let (keyspaces, poisoned) = (RwLock::new(Arc::new(current)), AtomicBool::new(false));
+        Ok(Self { database, keyspaces, poisoned, on_damage: Arc::new(|_| ()) })
+    }
+
+    /// Sets the callback for damage that is found from now on.
+    pub fn on_damage(self, on_damage: OnDamage) -> Self {
+        Self { on_damage, ..self }
     }
 
     fn keyspaces(&self) -> Arc<Keyspaces> {
@@ -198,7 +208,18 @@ fn store_error(error: ::fjall::Error) -> Error {
     match error {
         ::fjall::Error::Poisoned => Error::Poisoned,
         ::fjall::Error::Locked => Error::Store("its directory is locked by another process".to_owned()),
+        other if is_damage(&other) => Error::StoreDamaged(other.to_string()),
         other => Error::Store(other.to_string()),
+    }
+}
+
+/// Whether an error is about the contents of the files, and not about a resource or a permission.
+fn is_damage(error: &::fjall::Error) -> bool {
+    use std::io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+    let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+    match causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()) {
+        Some(cause) => matches!(cause.kind(), InvalidData | NotFound | UnexpectedEof),
+        None => !matches!(error, ::fjall::Error::KeyspaceDeleted),
     }
 }
 
@@ -208,7 +229,7 @@ impl Kv for FjallKv {
     fn snapshot(&self) -> FjallSnapshot {
         // Take the keyspaces before the snapshot: if they are replaced in between, their rows no longer change.
         let keyspaces = self.keyspaces();
-        FjallSnapshot { snapshot: self.database.snapshot(), keyspaces }
+        FjallSnapshot { snapshot: self.database.snapshot(), keyspaces, on_damage: self.on_damage.clone() }
     }
 
     fn write(&self, batch: Batch) -> Result<()> {
@@ -240,16 +261,25 @@ impl Kv for FjallKv {
 pub struct FjallSnapshot {
     snapshot: Snapshot,
     keyspaces: Arc<Keyspaces>,
+    on_damage: OnDamage,
 }
 
 impl FjallSnapshot {
+    fn read_error(&self, error: ::fjall::Error) -> Error {
+        let error = store_error(error);
+        if let Error::StoreDamaged(_) = error {
+            (self.on_damage)(&error);
+        }
+        error
+    }
+
     /// Scans one keyspace; returns whether the visitor stopped the scan.
     fn scan_in(&self, keyspace: &Keyspace, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<bool> {
         if start >= end {
             return Ok(false);
         }
         for row in self.snapshot.range(keyspace, start..end) {
-            let (key, value) = row.into_inner().map_err(store_error)?;
+            let (key, value) = row.into_inner().map_err(|error| self.read_error(error))?;
             if visit(&key, &value)?.is_break() {
                 return Ok(true);
             }
@@ -263,7 +293,7 @@ impl Reader for FjallSnapshot {
         Ok(self
             .snapshot
             .get(self.keyspaces.of(key), key)
-            .map_err(store_error)?
+            .map_err(|error| self.read_error(error))?
             .filter(|value| !value.is_empty()))
     }
 

@@ -104,6 +104,9 @@ pub struct MemberRecord {
     /// It has replaced a member, and has not served yet. Apply decides this.
     #[prost(bool, tag = "15")]
     pub is_replacement: bool,
+    /// The cluster was recovered without it. It is draining, and cannot connect until an operator readmits it.
+    #[prost(bool, tag = "16")]
+    pub is_detached: bool,
 }
 
 impl MemberRecord {

@@ -7,9 +7,11 @@
 //!
 //! Row keys are defined in `key`, and commands in `command`.
 
+mod backup;
 mod blob;
 mod bucket;
 mod bytes16;
+mod ca;
 mod checksum;
 mod encryption;
 mod headers;
@@ -26,9 +28,11 @@ mod version;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use backup::BackupRecord;
 pub use blob::BlobRecord;
 pub use bucket::{BucketRecord, Versioning};
 pub use bytes16::Bytes16;
+pub use ca::{CaPhase, CaRecord};
 pub use checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use encryption::{EncryptionRecord, WrappedKey};
 pub use headers::{ObjectHeaders, UserMetadata};

@@ -59,6 +59,21 @@ pub struct SettingsRecord {
     /// Whether that scrub was cancelled.
     #[prost(bool, tag = "8")]
     pub is_scrub_cancelled: bool,
+    /// Read it with [`SettingsRecord::generation`]. Apply decides this.
+    #[prost(uint32, tag = "9")]
+    pub raised_generation: u32,
+    /// Set from a recovery until the operator confirms it. No shard is deleted meanwhile.
+    #[prost(bool, tag = "10")]
+    pub is_recovering: bool,
+    /// Read it with [`SettingsRecord::backup_interval`].
+    #[prost(uint64, tag = "11")]
+    pub backup_interval_ms: u64,
+    /// The term of the last log entry that the last recovery has kept.
+    #[prost(uint64, tag = "12")]
+    pub recovered_term: u64,
+    /// The index of that entry. A former member with a later entry has writes that the cluster has lost.
+    #[prost(uint64, tag = "13")]
+    pub recovered_index: u64,
 }
 
 impl SettingsRecord {
@@ -77,6 +92,11 @@ impl SettingsRecord {
         } else {
             Duration::from_millis(self.scrub_interval_ms)
         }
+    }
+
+    /// The time between two backups of the metadata that each node writes to its drives.
+    pub fn backup_interval(&self) -> Duration {
+        Duration::from_millis(if self.backup_interval_ms == 0 { 3_600_000 } else { self.backup_interval_ms })
     }
 
     /// The most bytes per second that each node's scrub reads.

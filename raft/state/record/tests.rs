@@ -229,8 +229,12 @@ fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
         optimize_to: Some(ProfileRecord { k: 2, m: 1 }),
         scrub_request: 7,
         is_scrub_cancelled: true,
+        ..SettingsRecord::default()
     };
     assert_golden(&settings, GOLDEN_SETTINGS);
+    let later =
+        SettingsRecord { raised_generation: 5, is_recovering: true, backup_interval_ms: 1, ..settings };
+    assert_golden(&later, &format!("{GOLDEN_SETTINGS}480550015801"));
     let scrub = ScrubRecord {
         cursor: vec![1],
         started_ms: 2,
@@ -432,3 +436,16 @@ const GOLDEN_CENSUS: &str = "01080412060801100218031a020506";
 const GOLDEN_MEMBER: &str = "010a005005720d080112022f6418ac02200228017801";
 const GOLDEN_SETTINGS: &str = "0108011002180320042a040808100432040802100138074001";
 const GOLDEN_SCRUB: &str = "010a01011002180320042a08080510061807200832003809";
+
+#[test]
+fn the_bytes_of_the_ca_and_of_a_backup_are_frozen() {
+    let (phase, certificate, done) = (CaPhase::Drop.into(), "c".to_owned(), vec![4]);
+    let ca =
+        CaRecord { round: 1, phase, certificate, creator: 2, done, is_requested: true, is_exposed: true };
+    assert_golden(&ca, "01080110031a016320022a010430013801");
+    assert_golden(
+        &BackupRecord { cluster: vec![1], cluster_name: "c".into(), taken_ms: 2 },
+        "010a01011201631802",
+    );
+    assert!(MemberRecord { is_detached: true, ..MemberRecord::default() }.to_row().ends_with(&[0x80, 1, 1]));
+}

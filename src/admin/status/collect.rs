@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use engine::drives::DriveStatus;
 use engine::ids::NodeId;
-use engine::io::{self, Fallback, spawn, timeout, unix_ms};
+use engine::io::{self, Fallback, spawn_urgent, timeout, unix_ms};
 use engine::placement::DriveId;
 use engine::placement::layout::Role;
 use engine::placement::plan::{Condition, Reason, Topology};
@@ -75,7 +75,7 @@ async fn ask_peers(admin: &Admin) -> Reports {
     let start_call = |record::Member { number, record }| {
         let dialler = peers.dialler();
         let request = wire::encode(GetStatus::KIND, |out| StatusRequest { local_only: true }.encode_raw(out));
-        (number, spawn(async move { dialler.call(&record, &request, GetStatus::KIND + 1).await }))
+        (number, spawn_urgent(async move { dialler.call(&record, &request, GetStatus::KIND + 1).await }))
     };
     let is_called = |member: &record::Member| {
         member.number != peers.number() && peers.cluster.is_reachable(member.number)
@@ -141,6 +141,9 @@ fn build(
         data: Data { is_current, ..data(admin, topology, redundancy, &members) },
         members,
         asked_peers,
+        generation: admin.metadata.generation(),
+        is_recovering: admin.metadata.settings().is_recovering,
+        ca: crate::admin::ca::status(admin),
         raft: Some(Raft {
             state: raft.state.into(),
             term: raft.term,
@@ -207,6 +210,8 @@ fn member(admin: &Admin, record::Member { number, record }: record::Member, driv
         },
         number: number.into(),
         version: record.version,
+        generation: record.generation,
+        detached: record.is_detached,
         reachable,
         last_contact_ms: if reachable { Some(0) } else { silence },
         disk_fault: admin.peers.cluster.disk_fault(number).map(fault_number),
@@ -232,7 +237,8 @@ fn drives(
 ) -> Vec<Drive> {
     let describe = |record: &DriveRecord| {
         let id = DriveId::new(member.number, record.number as u16);
-        let DriveStatus { fault, is_full, .. } = admin.peers.cluster.drive_status(id).unwrap_or_default();
+        let DriveStatus { fault, is_full, is_slow, .. } =
+            admin.peers.cluster.drive_status(id).unwrap_or_default();
         let (stored, report) =
             (redundancy.drives.get(&id).copied().unwrap_or_default(), reported(reports, id));
         let disk = admin.drives.position(id).map(|at| &admin.drives.all()[at].disk);
@@ -252,6 +258,7 @@ fn drives(
             cause: cause.or_else(|| report?.cause.clone()),
             verified: topology.is_verified(id),
             full: is_full || report.is_some_and(|own| own.full),
+            slow: is_slow || report.is_some_and(|own| own.slow),
             capacity_bytes: record.capacity_bytes,
             used_bytes: stored.bytes,
             free_bytes: free.or_else(|| report?.free_bytes),

@@ -227,6 +227,9 @@ pub struct Drive {
     /// The number of shards that records place on it.
     #[prost(uint64, tag = "11")]
     pub shards: u64,
+    /// Whether it takes half a second or more to write one page.
+    #[prost(bool, tag = "12")]
+    pub slow: bool,
 }
 
 /// A background job, summed over the nodes that responded. Counters start at zero with each process.

@@ -92,6 +92,7 @@ pub fn verdict(status: &Status) -> Health {
             health.add(Severity::Warn, "job_failing", message, "see `hamster jobs` and that node's log");
         }
     }
+    maintenance(&mut health, status);
     notes(&mut health, status);
     health.checks.sort_by_key(|check| std::cmp::Reverse(check.status));
     health
@@ -102,7 +103,9 @@ pub fn why_stuck(status: &Status) -> (String, &'static str) {
     let counted = || status.members.iter().filter(|member| member.is_counted());
     let drives = || counted().flat_map(|member| member.drives.iter().map(move |drive| (member, drive)));
     let active = || drives().filter(|(_, drive)| drive.state() == DriveState::Active);
-    if active().any(|(member, drive)| !member.reachable || drive.fault.is_some()) {
+    if counted().any(|member| member.detached) {
+        ("their shards are on nodes that the recovery left out".to_owned(), "readmit or remove those nodes")
+    } else if active().any(|(member, drive)| !member.reachable || drive.fault.is_some()) {
         let delay = duration(Duration::from_millis(status.data.out_delay_ms));
         let why = format!("a node or drive is down, and its shards are rebuilt elsewhere only after {delay}");
         (why, "bring it back, or run `hamster drain` on it to rebuild them now")
@@ -122,7 +125,8 @@ fn service(health: &mut Health, status: &Status) {
     if !status.data.is_current {
         let message =
             "this node is starting or has no quorum, so it serves no requests and its counts may be stale";
-        let next_step = "start the voters that are down, and check the network between the nodes";
+        let next_step = "start the voters that are down, and check the network; if most are lost for good, or another node \
+                         was recovered, see `hamster help recover`";
         health.add(Severity::Error, "no_quorum", message, next_step);
     } else if !status.members.iter().any(|member| status.is_ready(member)) {
         health.add(Severity::Error, "no_node_ready", "no node is ready", "give the nodes what they wait for");
@@ -189,6 +193,12 @@ fn liveness(health: &mut Health, status: &Status, member: &Member) {
                 message,
                 format!("wait, or run `hamster undrain --node {name}`"),
             );
+        }
+        _ if member.detached => {
+            let message = format!("{name} was left out by `hamster recover`, and its shards are not used");
+            let next_step =
+                format!("if it has survived, run `hamster join --readmit` on it; otherwise run {remove}");
+            health.add(Severity::Warn, "node_detached", message, next_step);
         }
         state if !member.reachable => {
             let since =
@@ -296,10 +306,53 @@ fn drive(health: &mut Health, member: &Member, drive: &Drive) {
         }
     } else if drive.state() == DriveState::Out && member.state() != MemberState::Out {
         warn("drive_out", "is marked out", "wait: it works again, and becomes active shortly");
+    } else if drive.slow {
+        let next_step =
+            format!("check dmesg and its load; if it is failing, run `hamster drain {flags}` and replace it");
+        warn("drive_slow", "is slow: reads prefer other drives, and writes wait for it", &next_step);
     } else if drive.full {
         warn("drive_full", "is full", make_room);
     } else if let Some(free) = drive.free_bytes.filter(is_low) {
         warn("drive_almost_full", &format!("is almost full: {} are free", bytes(free)), make_room);
+    }
+}
+
+/// Reports a recovery, an upgrade and a rotation of the CA that are not complete.
+fn maintenance(health: &mut Health, status: &Status) {
+    if status.is_recovering {
+        let repair = if status.members.iter().any(|member| member.detached) { "repair, " } else { "" };
+        let message =
+            format!("the cluster was recovered: {repair}garbage collection and automatic backups are off");
+        let next_step =
+            "readmit the surviving nodes, check `hamster damaged`, then run `hamster recover --confirm`";
+        health.add(Severity::Warn, "recovery_unconfirmed", message, next_step);
+    }
+    let release = |member: &Member| (member.generation, member.version.clone());
+    let started = || status.members.iter().filter(|member| member.is_counted());
+    let latest = status.members.iter().map(|member| member.generation).max().unwrap_or(0);
+    let behind = status.members.iter().filter(|member| member.generation < latest);
+    let behind: Vec<&str> = behind.map(|member| &member.name[..]).collect();
+    if !behind.is_empty() {
+        let message =
+            format!("an upgrade is in progress: generation {latest} waits for {}", behind.join(", "));
+        let next_step = "upgrade them one by one, after `hamster can-stop`; until the last one is, any node can be rolled back";
+        health.add(Severity::Ok, "upgrade", message, next_step);
+    } else if started().map(release).min() != started().map(release).max() {
+        let message = "an upgrade is in progress: the nodes run different versions of the same generation";
+        health.add(Severity::Ok, "upgrade", message, "upgrade them one by one, after `hamster can-stop`");
+    }
+    if let Some(rotation) = &status.ca.rotation {
+        let message = format!("the CA is being replaced: {rotation}");
+        health.add(Severity::Ok, "ca_rotation", message, "wait: every member must be up for it");
+    } else if status.ca.is_exposed {
+        let next_step =
+            "if that machine is not trusted, change any HAMSTER_CLUSTER_SECRET, then run `hamster rotate-ca`";
+        health.add(
+            Severity::Ok,
+            "ca_exposed",
+            "a removed node or a lost data directory has a copy of the CA's key",
+            next_step,
+        );
     }
 }
 

@@ -16,6 +16,7 @@ use raft::Role;
 use raft::state::record::EncryptionRecord;
 use serde::{Serialize, Serializer};
 
+pub use super::ca::CaStatus;
 use crate::config::master_keys::format_fingerprint;
 
 /// A member's role in the Raft group. Numbers are frozen.
@@ -154,6 +155,15 @@ pub struct Status {
     #[prost(bool, tag = "23")]
     #[serde(skip)]
     pub asked_peers: bool,
+    /// The cluster's generation: the version of commands, records and peer messages that all members support.
+    #[prost(uint32, tag = "25")]
+    pub generation: u32,
+    /// The cluster was recovered, and the operator has not confirmed that yet.
+    #[prost(bool, tag = "26")]
+    pub is_recovering: bool,
+    /// The certificate authority.
+    #[prost(message, required, tag = "27")]
+    pub ca: CaStatus,
 }
 
 /// The cluster's encryption settings. Master keys are identified by their fingerprints.
@@ -237,6 +247,12 @@ pub struct Member {
     /// Its drives.
     #[prost(message, repeated, tag = "22")]
     pub drives: Vec<Drive>,
+    /// The latest generation that the version of its last start supports.
+    #[prost(uint32, tag = "23")]
+    pub generation: u32,
+    /// The cluster was recovered without it, and it was not readmitted.
+    #[prost(bool, tag = "24")]
+    pub detached: bool,
 }
 
 impl Member {

@@ -19,8 +19,9 @@ pub fn table(status: &Status) -> String {
     keys(&mut page, status);
     let heads = ["member", "name", "host", "zone", "role", "state", "seen by", "contact", "used", "capacity"];
     page.table(heads, status.members.iter().map(|member| member_row(status, member)));
-    let has_problem =
-        |drive: &Drive| drive.fault.is_some() || drive.full || drive.state() != DriveState::Active;
+    let has_problem = |drive: &Drive| {
+        drive.fault.is_some() || drive.full || drive.slow || drive.state() != DriveState::Active
+    };
     if status.members.iter().any(|member| member.drives.len() > 1 || member.drives.iter().any(has_problem)) {
         let rows =
             status.members.iter().flat_map(|member| member.drives.iter().map(|it| drive_row(member, it)));
@@ -81,7 +82,10 @@ fn data(page: &mut Page, status: &Status) {
 }
 
 fn cluster(page: &mut Page, status: &Status) {
-    page.paragraph("cluster", &format!("{} ({})", status.cluster_name, status.cluster_id));
+    page.paragraph(
+        "cluster",
+        &format!("{} ({}), generation {}", status.cluster_name, status.cluster_id, status.generation),
+    );
     let own = status.members.iter().find(|member| member.number == status.number);
     let (name, io) = (own.map_or("", |member| &member.name), json_name(status.io()));
     let ready = if status.waits_for.is_empty() { "ready" } else { "not ready" };
@@ -129,6 +133,7 @@ fn member_row(status: &Status, member: &Member) -> [String; 10] {
         member.zone.clone(),
         json_name(member.role()),
         match member.disk_fault {
+            _ if member.detached => "detached".to_owned(),
             Some(_) => format!("disk {}", json_name(member.disk_fault())),
             None if member.reachable || member.state() != MemberState::Active => json_name(member.state()),
             None => "down".to_owned(),
@@ -152,6 +157,7 @@ fn drive_row(member: &Member, drive: &Drive) -> [String; 8] {
         _ if !member.reachable => Some("down".to_owned()),
         Some(_) => Some(json_name(drive.fault())),
         None if !drive.verified => Some("unverified".to_owned()),
+        None if drive.slow => Some("slow".to_owned()),
         None => drive.full.then(|| "full".to_owned()),
     };
     [

@@ -1,21 +1,24 @@
 //! The table of verbs, with their help texts.
 
 mod cluster;
+mod data;
 
 use clap::Args;
 
-use super::{Verb, encrypt, flags, help, init, join, quickstart, rotate_key, serve, token, version};
+use super::{
+    Verb, encrypt, flags, help, init, join, manual, quickstart, rotate_ca, rotate_key, serve, token, version,
+};
 
 /// The groups of verbs, in the order that help lists them.
-pub const GROUPS: [&str; 5] = ["run", "observe", "operate", "security", "other"];
+pub const GROUPS: [&str; 6] = ["run", "observe", "operate", "security", "data", "other"];
 
 /// Returns all verbs.
 pub fn all() -> impl Iterator<Item = &'static Verb> {
-    VERBS.iter().chain(&cluster::VERBS)
+    VERBS.iter().chain(&cluster::VERBS).chain(&data::VERBS)
 }
 
 /// The verbs of the groups `run`, `security` and `other`.
-const VERBS: [Verb; 9] = [
+const VERBS: [Verb; 11] = [
     Verb {
         name: "quickstart",
         group: "run",
@@ -60,10 +63,14 @@ running when the new node joins.",
         summary: "Add a new node to an existing cluster",
         description: "\
 Run it on the new node, with a token from `hamster token`. It writes the node's identity to the data
-directory. Then start the node with `hamster serve`. A join that failed can be repeated.",
+directory. Then start the node with `hamster serve`. A join that failed can be repeated.
+
+With --readmit, a stopped member returns with its shards and gets the metadata from the cluster: after
+`hamster recover` on another node, or if its data directory is stale, or lost while its drives are not.",
         examples: &[
             "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file token.txt",
             "hamster join --data-dir /var/lib/hamster --listen 192.0.2.4:7946 --token-file token.txt --replaces node-3",
+            "hamster join --data-dir /var/lib/hamster --token-file token.txt --readmit",
         ],
         flags: join::Flags::augment_args,
         run: |matches, out| join::run(&flags(matches)?, out),
@@ -76,6 +83,10 @@ directory. Then start the node with `hamster serve`. A join that failed can be r
 Serves S3, the cluster port and the admin port from a data directory that `init` or `join` created.
 With a token, it first joins the cluster if the directory holds no node. SIGTERM or Ctrl-C lets
 requests finish and stops the node.
+
+With --peer and HAMSTER_CLUSTER_SECRET (or HAMSTER_CLUSTER_SECRET_FILE), nodes form a cluster without
+`init` and tokens. Give every node the same list: the first founds the cluster once all have answered
+that they are empty. A node that returns with an empty directory replaces the member of its name.
 
 Set the root credential in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in the
 same variables with the suffix _FILE. All nodes need the same credential.",
@@ -110,6 +121,27 @@ needs the old key. Ctrl-C stops only the waiting.",
         run: |matches, out| rotate_key::run(&flags(matches)?, out),
     },
     Verb {
+        name: "rotate-ca",
+        group: "security",
+        summary: "Replace the certificate authority of the cluster port",
+        description: "\
+Run it after removing a machine that is no longer trusted, or if ca.key is lost or leaked. All members
+first trust the new CA too, then get new certificates, and then drop the old CA. No node restarts.
+Each step waits for every member. Ctrl-C stops only the waiting; run it again to go on watching.",
+        examples: &["hamster rotate-ca --data-dir /var/lib/hamster"],
+        flags: rotate_ca::Flags::augment_args,
+        run: |matches, out| rotate_ca::run(&flags(matches)?, out),
+    },
+    Verb {
+        name: "completions",
+        group: "other",
+        summary: "Print a completion script for a shell",
+        description: "Save it where the shell looks for completions. The Debian package installs it.",
+        examples: &["hamster completions bash"],
+        flags: manual::Flags::augment_args,
+        run: |matches, out| manual::completions(&flags(matches)?, out),
+    },
+    Verb {
         name: "version",
         group: "other",
         summary: "Print the version",
@@ -124,7 +156,15 @@ needs the old key. Ctrl-C stops only the waiting.",
         summary: "List the verbs, or explain one",
         description: "A flag can be written with two dashes or with one: --data-dir or -data-dir.",
         examples: &["hamster help serve"],
-        flags: |command| command.arg(clap::Arg::new("verb").help("The verb to explain")),
+        flags: |command| {
+            let man = clap::Arg::new("man")
+                .long("man")
+                .value_name("DIR")
+                .value_parser(clap::value_parser!(std::path::PathBuf));
+            command
+                .arg(clap::Arg::new("verb").help("The verb to explain"))
+                .arg(man.help("Write manual pages to this directory"))
+        },
         run: help,
     },
 ];

@@ -37,6 +37,7 @@ const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A guest that is still unknown this long after this node has caught up is disconnected.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const DUPLICATE: &str = "another process of this node is running";
+const OTHER_KEY: &str = "the certificate's key is not the key that this member joined with";
 const UNKNOWN: &str = "the cluster has no member with this id";
 
 /// The state of the Raft core's handshakes, by member.
@@ -78,6 +79,7 @@ impl PeerPool {
         let reply = match (verdict, hello.purpose) {
             (Verdict::Refused(reason), _) => Err(io::Error::other(reason)),
             (Verdict::Member, PURPOSE_CONTROL) => Ok(Hello::default()),
+            (Verdict::OtherKey, PURPOSE_CONTROL) => Err(io::Error::other(OTHER_KEY)),
             (_, PURPOSE_CONTROL) => return Err(ErrorCode::Denied.with(UNKNOWN)),
             (_, PURPOSE_RAFT) => self.accept_raft(&peer, hello).await,
             _ => return self.await_raft_link(&peer, hello.nonce).await,
@@ -94,16 +96,17 @@ impl PeerPool {
 
     async fn accept_raft(&self, peer: &PeerId, hello: &Hello) -> io::Result<Hello> {
         let raft = self.raft()?;
-        let is_guest = self.verdict(peer) == Verdict::Unknown;
+        let verdict = self.verdict(peer);
+        let is_guest = verdict != Verdict::Member;
         if is_guest {
-            let is_ca_trusted = !self.roster.borrow().has_removed();
+            let is_ca_trusted = verdict == Verdict::Unknown && !self.roster.borrow().has_removed();
             if is_ca_trusted {
                 // A directory copied before the cluster grew forms a quorum alone, and knows none of the members.
                 raft.check_last_seen(&hello.last_seen.unwrap_or_default(), false).await?;
             }
             let is_accepted = is_ca_trusted && !raft.is_current() || self.is_vouched_for(peer).await;
             if !is_accepted {
-                return Err(io::Error::other(UNKNOWN));
+                return Err(io::Error::other(if verdict == Verdict::OtherKey { OTHER_KEY } else { UNKNOWN }));
             }
             if self.handshakes.guests.borrow_mut().insert(peer.number, (peer.clone(), now())).is_some() {
                 self.raft_links.close(peer.number);
@@ -121,7 +124,9 @@ impl PeerPool {
     async fn is_vouched_for(&self, peer: &PeerId) -> bool {
         let members = self.roster.borrow().members().clone().into_iter();
         let connected = members.filter(|(number, record)| {
-            record.state() != MemberState::Removed && self.raft_links.link(*number).is_some()
+            *number != peer.number
+                && record.state() != MemberState::Removed
+                && self.raft_links.link(*number).is_some()
         });
         let list_members = |(_, member): (u16, MemberRecord)| {
             let (dialler, request) = (self.dialler(), encode(RpcKind::ListMembers, &()));
@@ -179,7 +184,7 @@ impl PeerPool {
                 *since = now();
             }
             match self.verdict(peer) {
-                Verdict::Unknown if since.elapsed() < GUEST_TIMEOUT => return true,
+                Verdict::Unknown | Verdict::OtherKey if since.elapsed() < GUEST_TIMEOUT => return true,
                 Verdict::Member => {}
                 _ => self.raft_links.close(*number),
             }

@@ -10,7 +10,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn};
+use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn, spawn_urgent};
 use engine::shard::{ByteStore, ClusterView, serve};
 use engine::transport::link::{Channel, Message};
 use engine::transport::link_pool::{Links, Peer, Serve};
@@ -100,7 +100,7 @@ impl PeerPool {
         let handler_cell = raft_handler.clone();
         let serve_raft = move |member, channel| {
             if let Some(handler) = handler_cell.get() {
-                spawn(handle_raft_request(handler.clone(), member, channel));
+                spawn_urgent(handle_raft_request(handler.clone(), member, channel));
             }
         };
         let store = bytes.clone();
@@ -172,7 +172,7 @@ impl PeerPool {
     }
 
     async fn take_over(self: Rc<Self>, ParkedConnection { hello, connection }: ParkedConnection) {
-        let bound = with_timeout(HANDOVER_TIMEOUT, connection.into_stream(self.keys.server.clone()));
+        let bound = with_timeout(HANDOVER_TIMEOUT, connection.into_stream(self.keys.server()));
         let Ok(stream) = bound.await else { return };
         engine::reach!("link-handed-over");
         self.adopt(hello, stream);
@@ -200,6 +200,8 @@ impl PeerPool {
             {
                 match record.state() {
                     MemberState::Removed => links.forget(*number),
+                    // A call would tell it the lineage.
+                    _ if record.is_detached => {}
                     _ => links.set_address(*number, &record.address),
                 }
             }

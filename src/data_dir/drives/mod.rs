@@ -17,13 +17,16 @@
 //! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it                                            |
 //! | V10 | no usable directory, and no drive on record           | wrong flags                      | refuse                                             |
 //! | V11 | a drive with a higher probe count                     | a restored data directory        | refuse                                             |
+//! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it                                             |
 
+mod adopt;
 mod probe;
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+pub use adopt::owner;
 pub use probe::MARKER_FILE;
 use probe::{Found, Marker, Opened};
 
@@ -54,7 +57,7 @@ struct Known {
     /// Its directory at the last start; empty for the data directory.
     #[prost(string, tag = "2")]
     path: String,
-    /// See [`Marker::nonce`].
+    /// See [`Marker::nonce`]; 0 if this record was rebuilt, and the drive has not been seen since.
     #[prost(fixed64, tag = "3")]
     nonce: u64,
     #[prost(uint32, tag = "4")]
@@ -287,10 +290,9 @@ impl Matcher<'_> {
             (Some(own), Some((count, path))) if count.saturating_sub(own) > 1 => {
                 Err(Error::refused(format!(
                     "{} is an older copy of the data directory that used the drive {path}, and would delete the newer \
-                 objects: start with the current data directory, or give up those objects by deleting the file `{}` on \
-                 every drive",
+                 objects: start with the current data directory, or {}",
                     data_dir.display(),
-                    engine::io::PROBE_FILE
+                    raft::RESTORE_ADVICE
                 )))
             }
             (Some(own), _) => Ok(own),
@@ -301,6 +303,10 @@ impl Matcher<'_> {
 
     /// Uses a drive of this node, or returns why not.
     fn recognise(&mut self, path: &str, marker: &Marker, opened: Opened) -> Option<String> {
+        let is_unseen = |known: &&mut Known| known.number == marker.number && known.nonce == 0;
+        if let Some(known) = self.record.drives.iter_mut().find(is_unseen) {
+            (known.nonce, known.stores) = (marker.nonce, 0);
+        }
         let is_it = |known: &Known| (known.number, known.nonce) == (marker.number, marker.nonce);
         let is_taken = self.record.drives.iter().any(|known| known.number == marker.number);
         match self.record.drives.iter().position(is_it).filter(|at| !self.is_removed(*at)) {

@@ -87,28 +87,35 @@ pub fn for_each<T: Send + 'static>(
 
 /// Examines a directory. It writes only to a drive of this `node`.
 pub fn examine(path: &Path, node: &[u8]) -> Result<Found, String> {
-    let names =
+    let names: Vec<_> =
         match std::fs::read_dir(path).and_then(|names| names.map(|name| Ok(name?.file_name())).collect()) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             names => names.map_err(|error| format!("it cannot be listed: {error}"))?,
         };
-    if !names.iter().any(|name| name == MARKER_FILE) {
+    let Some(marker) = read_marker(path)? else {
         return match names.iter().find(|name| !IGNORED.iter().any(|ignored| name == ignored)) {
             Some(name) => Err(format!(
                 "it holds {name:?}, but no file `{MARKER_FILE}`; empty it to use it as a new drive"
             )),
             None => Ok(Found::Empty),
         };
-    }
-    let file = path.join(MARKER_FILE);
-    let bytes = files::read(&file, Secrecy::Public).map_err(|error| error.to_string())?;
-    let marker: Marker = record::decode(MARKER_RECORD, &bytes, &file).map_err(|_| {
-        format!("its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing")
-    })?;
+    };
     if marker.node != node {
         return Err("it holds a drive of another node".to_owned());
     }
     Ok(Found::Own(marker, open(path)?))
+}
+
+/// Reads a directory's [`MARKER_FILE`]; `None` if it has none.
+pub fn read_marker(path: &Path) -> Result<Option<Marker>, String> {
+    let file = path.join(MARKER_FILE);
+    if !file.try_exists().map_err(|error| format!("it cannot be listed: {error}"))? {
+        return Ok(None);
+    }
+    let bytes = files::read(&file, Secrecy::Public).map_err(|error| error.to_string())?;
+    record::decode(MARKER_RECORD, &bytes, &file).map(Some).map_err(|_| {
+        format!("its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing")
+    })
 }
 
 /// Locks a directory, and checks that it can be written.

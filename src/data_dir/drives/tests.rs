@@ -326,3 +326,22 @@ fn drives_on_one_file_system_are_named() {
     assert!(Machine::new().open("a").unwrap().notes.is_empty());
     assert!(Machine::new().open("a b").unwrap().notes[0].starts_with("the drives 1, 2 share"));
 }
+
+/// V12: the list of drives is rebuilt from the member record, although one drive has moved and one is not mounted yet.
+#[test]
+fn surviving_drives_are_adopted_by_a_new_data_directory() {
+    let machine = Machine::with("a b c");
+    (0..5).for_each(|store| fs::create_dir(machine.path("c").join(format!("core-{store:02}"))).unwrap());
+    let record = |(number, name)| raft::state::record::DriveRecord {
+        number,
+        path: machine.path(name).display().to_string(),
+        ..Default::default()
+    };
+    fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
+    machine.remount("b", "moved");
+    machine.remount("c", "shelf");
+    assert_eq!(owner(&["a", "c"].map(|name| machine.path(name))), Ok(Some(b"node".to_vec())));
+    machine.data.adopt_drives(&[(1, "a"), (2, "b"), (3, "c")].map(record), &[machine.path("moved")]).unwrap();
+    assert_eq!(machine.start(""), "1a 2moved 3c?");
+    assert_eq!((&machine.start("shelf")[..], machine.stores("shelf")[2]), ("1a 2moved 3shelf", 5));
+}

@@ -21,7 +21,7 @@ use engine::placement::group::{BlobCount, Group};
 use engine::placement::home_core;
 use engine::placement::plan::{Step, Topology};
 use raft::state::index::ReferencedBlob;
-use raft::state::record::Bytes16;
+use raft::state::record::{Bytes16, Member};
 
 use super::{Context, Job, JobError, Next, backoff, object_of};
 use crate::limits::{JOB_POLL_INTERVAL, REPAIR_BACKOFF_MAX, REPAIR_CONCURRENCY};
@@ -161,6 +161,11 @@ impl Job for Repair {
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let Context { metadata, cluster, .. } = self.shared.context.clone();
+        // The profile is too small until the surviving members are back, and re-encoding to it would lose redundancy.
+        let is_awaited = |member: &Member| member.record.is_detached && member.record.is_counted();
+        if metadata.settings().is_recovering && metadata.members().iter().any(is_awaited) {
+            return Ok(Next::Idle);
+        }
         let (topology, version) = (cluster.topology(), metadata.census().versions().groups);
         if self.topology.as_ref() != Some(&topology) {
             (self.topology, self.idle_at) = (Some(topology.clone()), None);

@@ -24,6 +24,10 @@ pub struct ClusterStats {
     pub scrub_finished_ms: Option<u64>,
     /// The time that a pass of the continuous scrub should take.
     pub scrub_interval: Duration,
+    /// The cluster's generation.
+    pub generation: u32,
+    /// The number of members, and of those that vote.
+    pub members: (usize, usize),
 }
 
 /// One drive of this node.
@@ -60,6 +64,14 @@ fn health(out: &mut Families, cluster: Option<&ClusterStats>) {
     let help = "The cluster's health as this node sees it: 0 OK, 1 WARN, 2 ERROR";
     let family = out.gauge("hamster_health_status", help, &[]);
     cluster.iter().for_each(|it| family.sample(&[], it.health.into()));
+    let help = "The cluster's generation, which rises when the last member is upgraded";
+    let family = out.gauge("hamster_cluster_generation", help, &[]);
+    cluster.iter().for_each(|it| family.sample(&[], it.generation.into()));
+    let family = out.gauge("hamster_members", "Members of the cluster: voters and learners", &["role"]);
+    for (all, voters) in cluster.iter().map(|it| it.members) {
+        family.sample(&["voter"], voters as f64);
+        family.sample(&["learner"], all.saturating_sub(voters) as f64);
+    }
     let help = "Each health check that has a finding: 0 note, 1 WARN, 2 ERROR";
     let family = out.gauge("hamster_health_check", help, &["check"]);
     for (name, status) in cluster.iter().flat_map(|it| &it.checks) {

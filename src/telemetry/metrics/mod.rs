@@ -50,6 +50,8 @@ pub struct CoreStats {
     pub connections_open: u64,
     /// Connections refused at the connection limit.
     pub connections_refused: u64,
+    /// Requests that were refused because they had queued for too long, by class.
+    pub requests_shed: [u64; 5],
     /// How often requests ran short of memory or disk space.
     pub shortages: Shortages,
     /// Bytes of incomplete request heads and pipelined requests that are charged to the memory budget.

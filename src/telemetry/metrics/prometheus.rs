@@ -89,6 +89,13 @@ fn requests(out: &mut Families, cores: &Cores) {
     let help = "S3 connections refused because the core was at its connection limit";
     let family = out.counter("hamster_connections_refused_total", help, &["core"]);
     each(family, cores, |stats| stats.connections_refused as f64);
+    let help = "Requests refused with SlowDown because they had queued for a second";
+    let family = out.counter("hamster_requests_shed_total", help, &["core", "class"]);
+    for (core, stats) in cores {
+        for (class, count) in s3::service::counters::Class::ALL.iter().zip(stats.requests_shed) {
+            family.sample(&[core, class.name()], count as f64);
+        }
+    }
     let help = "Requests refused for lack of memory, or of disk space to reserve";
     let family = out.counter("hamster_memory_refused_total", help, &["core"]);
     each(family, cores, |stats| stats.shortages.refused as f64);

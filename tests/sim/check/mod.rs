@@ -47,7 +47,10 @@ pub fn each_row(
 }
 
 /// Runs a task in a new process on a stopped machine, then kills the process. `None` if the process died first.
-async fn run_in_process<T: 'static>(machine: &Machine, work: impl Future<Output = T> + 'static) -> Option<T> {
+pub async fn run_in_process<T: 'static>(
+    machine: &Machine,
+    work: impl Future<Output = T> + 'static,
+) -> Option<T> {
     let done: Rc<RefCell<Option<T>>> = Rc::default();
     let result_cell = done.clone();
     control::start(machine.id, || {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use engine::io::sim::control::PartitionKind;
 use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
-use engine::io::{now, sleep, spawn, timeout};
+use engine::io::{JoinHandle, now, sleep, spawn, timeout};
 
 use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, drives, mistakes, verbs};
 use crate::check::availability::{DISK_RECOVERY, RECOVERY};
@@ -52,9 +52,24 @@ pub fn choose(nodes: usize, random: &mut Random) -> Vec<Fault> {
     faults
 }
 
-/// Injects some of these faults, and returns when they have ended.
-pub async fn round(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) -> Result<(), String> {
-    match faults[random.index(faults.len())] {
+/// Injects some of these faults, and returns when they have ended. A step of an `upgrade` overlaps with all but those that
+/// take a node's directory or the membership in hand.
+pub async fn round(
+    cluster: &Rc<Cluster>,
+    faults: &[Fault],
+    random: &mut Random,
+    mut upgrade: Option<JoinHandle<()>>,
+) -> Result<(), String> {
+    let first = faults[random.index(faults.len())];
+    if let Some(step) =
+        upgrade.take_if(|_| matches!(first, Fault::WrongDirectory | Fault::Membership | Fault::BitRot))
+    {
+        step.await;
+    }
+    match first {
+        Fault::WrongDirectory | Fault::BitRot if random.one_in(3) => {
+            mistakes::resync(cluster, random).await?
+        }
         Fault::WrongDirectory => mistakes::wrong_directory(cluster, random).await?,
         Fault::Membership => mistakes::change_members(cluster, faults, random).await?,
         Fault::BitRot if random.one_in(4) => mistakes::corrupt_log(cluster, random).await?,
@@ -68,6 +83,9 @@ pub async fn round(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random)
                 strike.await;
             }
         }
+    }
+    if let Some(step) = upgrade {
+        step.await;
     }
     sleep(up_to(&[10, 1000, 3000, 15_000], random)).await;
     Ok(())

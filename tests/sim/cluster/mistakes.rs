@@ -110,6 +110,53 @@ pub async fn corrupt_log(cluster: &Cluster, random: &mut Random) -> Result<(), S
     replace_or_grow(cluster).await
 }
 
+/// Makes a node give up its log and its store, as after damage to one of them. It keeps its shards, and must serve again.
+///
+/// Often some voters have missed the last writes, and the others are down when the node starts. If it voted, it would form a
+/// quorum that lacks those writes.
+pub async fn resync(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
+    if cluster.lost.get().is_some() || cluster.nodes().len() < 2 {
+        return Ok(());
+    }
+    wait_for_voters(cluster).await?;
+    let (node, voters) =
+        (founder_or_any(cluster, random), voters::sets(&cluster.rows()).pop().unwrap_or_default());
+    let mut behind = cluster.others(&node, random);
+    behind.retain(|other| voters.contains(&other.number.into()));
+    behind.truncate(if random.one_in(2) { behind.len() } else { 0 });
+    let witnesses = behind.split_off(behind.len().min((voters.len() - 1) / 2));
+    behind.iter().for_each(|other| cluster.stop(other, random));
+    sleep(up_to(&[10, 4000], random)).await;
+    cluster.probes.write_some(3).await;
+
+    control::record_fault(Fault::WrongDirectory, &format!("member {} resynchronises", node.number));
+    witnesses.iter().chain([&node]).for_each(|other| cluster.stop(other, random));
+    node.stale.set(true);
+    node.resync(random.one_in(2));
+    node.start();
+    behind.iter().for_each(|other| cluster.release(other));
+    sleep(up_to(&[10, 8000], random)).await;
+    witnesses.iter().for_each(|other| cluster.release(other));
+    for _ in 0..random.index(3) {
+        sleep(up_to(&[300, 3000], random)).await;
+        node.power_off(true, random);
+        node.start();
+    }
+    // With two voters, or a third one down, the cluster waits for this node.
+    let serves = || {
+        cluster.availability.excuse(RECOVERY);
+        node.is_ready().then_some(()).ok_or(format!(
+            "node {} does not resynchronise: {:?}",
+            node.number,
+            control::exit_message(node.id)
+        ))
+    };
+    cluster.eventually(serves).await?;
+    node.stale.set(false);
+    cluster.release(&node);
+    Ok(())
+}
+
 fn founder_or_any(cluster: &Cluster, random: &mut Random) -> Rc<Node> {
     if random.one_in(3) { cluster.nodes()[0].clone() } else { cluster.victim(random) }
 }
@@ -173,6 +220,8 @@ async fn duplicate(cluster: &Cluster, node: &Node) -> Result<(), String> {
     );
     let twin = Machine::new(cluster.setup, node.number);
     twin.install(node.directory().copied());
+    twin.set_identity(node.identity());
+    twin.generation.set(node.generation.get());
     twin.start();
     expect_stale_exit(&twin).await
 }
@@ -254,7 +303,7 @@ async fn restore(cluster: &Cluster, node: &Node, kind: Backup, random: &mut Rand
 }
 
 /// Checks that a stale or removed node does not serve, until it exits or `duration` has passed.
-async fn never_serves(machine: &Machine, duration: Duration) -> Result<(), String> {
+pub(super) async fn never_serves(machine: &Machine, duration: Duration) -> Result<(), String> {
     let end = now() + duration;
     while control::is_running(machine.id) && now() < end {
         if machine.is_ready() {

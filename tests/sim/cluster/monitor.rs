@@ -52,6 +52,10 @@ pub async fn run(cluster: Rc<Cluster>) {
     let mut was_out = BTreeMap::<DriveId, Instant>::new();
     while !cluster.has_failed() {
         sleep(INTERVAL).await;
+        if cluster.is_recovered.get() {
+            return;
+        }
+        cluster.shared.verify(super::rotation::check_trust(&cluster));
         was_out.retain(|_, at| now() - *at < REBUILD_IN_FLIGHT);
         was_out.extend(view.topology.sites.iter().filter(|site| site.is_out).map(|site| (site.id, now())));
         let newest = cluster.rows();
@@ -194,7 +198,10 @@ fn supervise(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), 
     if control::is_running(node.id) || node.held.get() > 0 {
         return check::limits::check_busy(node).and_then(|()| check::corruption::check(node));
     }
-    let is_expected = |why: &String| node.is_leaving.get() && why.contains("was removed from the cluster");
+    let is_expected = |why: &String| {
+        node.is_leaving.get() && why.contains("was removed from the cluster")
+            || super::upgrade::is_too_old(cluster, node, why)
+    };
     let exit = control::exit_message(node.id).filter(|why| !is_expected(why));
     if let Some(why) = exit.filter(|_| now() > node.may_exit_until.get()) {
         return Err(format!("node {} exited without a disk fault: {why}", node.number));

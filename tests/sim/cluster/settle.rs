@@ -10,7 +10,7 @@ use engine::placement::DriveId;
 use hamster::admin::api::{ChangeProfile, JobAction, Optimize, ProfileRequest, ProgressState, Scrub};
 
 use super::faults::SHUTDOWN_TIMEOUT;
-use super::{CONVERGE_TIMEOUT, Cluster, Node, drives, promises, verbs};
+use super::{CONVERGE_TIMEOUT, Cluster, Node, drives, promises, recovery, rotation, upgrade, verbs};
 use crate::check::blobs::StopState;
 use crate::check::limits::NEXT_REPORT;
 use crate::check::placement::Topology;
@@ -38,7 +38,11 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         verbs::remove_lost(cluster, lost, random).await?;
     }
     verbs::tidy_up(cluster, random).await?;
+    upgrade::finish(cluster).await?;
     let (machines, lost) = (cluster.machines(), cluster.lost.get());
+    if lost.is_none() {
+        cluster.eventually(|| rotation::check_finished(cluster)).await?;
+    }
     cluster.eventually(|| voters::check_settled(&cluster.rows(), &machines, lost)).await?;
     if Topology::of(&cluster.rows()).ignores_pin() {
         cluster.demand::<ChangeProfile>(&auto_profile()).await?;
@@ -70,6 +74,14 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
             1 | 2 if machines.len() >= 3 => check_node_loss(cluster, &node, random).await?,
             _ => promises::take_at_its_word(cluster, random).await?,
         }
+    }
+    if lost.is_none() && random.one_in(4) {
+        // A shard that moves in an entry which the survivor lacks would be lost, as it may be in a real recovery.
+        sleep(SETTLE_TIME).await;
+        cluster.eventually(|| check_redundancy(cluster, false)).await?;
+        recovery::run(cluster, random).await?;
+        cluster.eventually(|| voters::check_settled(&cluster.rows(), &machines, None)).await?;
+        check_reads(cluster).await?;
     }
     sleep(SETTLE_TIME).await;
     cluster.eventually(|| check_drives_used(cluster)).await?;

@@ -14,11 +14,11 @@ use crate::consensus::types::{Entry, Membership, Payload, log_id};
 use crate::state::command::{self, Command};
 use crate::state::kv::MemoryKv;
 
-/// Runs `test` on a new node: 1 founds a group and leads it, and 2 waits for a leader.
+/// Runs `test` on a new node: 1 founds a group and leads it, and 2 waits for a leader. Returns the node's fatal errors.
 fn on_node<F: Future<Output = ()> + 'static>(
     id: u64,
     test: impl Fn(RpcHandler) -> F + Clone + Send + 'static,
-) {
+) -> Vec<String> {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
     let fatal = Arc::new(Mutex::new(Vec::new()));
     let reported = fatal.clone();
@@ -37,9 +37,11 @@ fn on_node<F: Future<Output = ()> + 'static>(
         }
     });
     executors.expect("starts").join().expect("no core fails");
-    // A leader that contradicts committed entries rightly stops a follower.
+    // A follower rightly stops if the leader contradicts committed entries, or sends it a later generation as it starts.
+    let is_right = |why: &String| why.contains("diverged") || why.contains("later version");
     let fatal = fatal.lock().expect("lock");
-    assert!(fatal.iter().all(|why| why.contains("diverged")), "{fatal:?}");
+    assert!(fatal.iter().all(is_right), "{fatal:?}");
+    fatal.clone()
 }
 
 /// Opens the node's fence by reporting member 3 as the only voter, with this term and log.
@@ -231,7 +233,7 @@ impl Generator {
 /// Regression: a forwarded command of an unknown kind was committed, and stopped every node at every start.
 #[test]
 fn no_forwarded_command_stops_the_leader() {
-    on_node(1, async |handler| {
+    let fatal = on_node(1, async |handler| {
         handler.0.raft.group.wait(None).current_leader(1, "leads").await.expect("leads");
         let (mut generator, mut committed, mut refused) = (Generator(1), 0, 0);
         for _ in 0..1500 {
@@ -248,6 +250,7 @@ fn no_forwarded_command_stops_the_leader() {
         }
         assert!(committed > 500 && refused > 50, "{committed} committed, {refused} refused");
     });
+    assert!(fatal.is_empty(), "{fatal:?}");
 }
 
 #[test]

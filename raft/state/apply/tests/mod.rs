@@ -6,6 +6,7 @@ mod encryption;
 mod history;
 mod incarnation;
 mod lock;
+mod maintenance;
 mod members;
 mod multipart;
 mod objects;

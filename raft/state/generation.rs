@@ -1,0 +1,64 @@
+//! Generations: the versions of the commands, records and peer messages, which let a cluster be upgraded node by node.
+//!
+//! Each member reports the latest generation that its binary supports. Apply raises the cluster's generation to the lowest of
+//! them, and never lowers it. Until then a newer binary must write and send only what the cluster's generation contains.
+//!
+//! To add a command, a field, a record, a file format or a peer message, or to change what apply does:
+//! 1. Raise [`GENERATION`], unless that was done since the last release.
+//! 2. Return it from [`CommandKind::generation`] for every command that uses the addition. `Metadata` then refuses the command
+//!    until the upgrade is complete.
+//! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
+
+use super::command::CommandKind;
+use super::record::SettingsRecord;
+pub use crate::limits::GENERATION;
+use crate::{Error, Result};
+
+/// The generation of version 0.2, which every later version reads.
+pub const FIRST_GENERATION: u32 = 5;
+
+impl CommandKind {
+    /// The generation that a member must support to execute this command.
+    pub fn generation(&self) -> u32 {
+        match self {
+            Self::CreateBucket(_)
+            | Self::DeleteBucket(_)
+            | Self::PutVersion(_)
+            | Self::DeleteVersion(_)
+            | Self::CreateUpload(_)
+            | Self::PutPart(_)
+            | Self::AbortUpload(_)
+            | Self::CompleteUpload(_)
+            | Self::Reclaimed(_)
+            | Self::StartIncarnation(_)
+            | Self::Join(_)
+            | Self::ChangeBlob(_)
+            | Self::ChangeMember(_)
+            | Self::ChangeBucket(_)
+            | Self::ChangeVersion(_)
+            | Self::Noop(_)
+            | Self::ChangeEncryption(_)
+            | Self::RewrapKeys(_)
+            | Self::ChangeTopology(_)
+            | Self::ChangeLabels(_)
+            | Self::ChangeSettings(_)
+            | Self::SaveScrub(_) => FIRST_GENERATION,
+            Self::ChangeCa(_) => crate::limits::CA_GENERATION,
+        }
+    }
+}
+
+impl SettingsRecord {
+    /// The cluster's generation, which all members support.
+    pub fn generation(&self) -> u32 {
+        self.raised_generation.max(FIRST_GENERATION)
+    }
+}
+
+/// Checks that a binary whose latest generation is `supported` can read data of the generation `needed`.
+///
+/// # Errors
+/// [`Error::TooOld`].
+pub fn require(needed: u32, supported: u32) -> Result<()> {
+    if needed <= supported { Ok(()) } else { Err(Error::TooOld { needed, supported }) }
+}

@@ -1,0 +1,132 @@
+//! Hands out backups of the metadata, and confirms a recovery.
+//!
+//! A backup is exported to a temporary file in the background, and the caller then fetches it in chunks.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::{Instant, Spool, now, random_u64, sleep, spawn};
+use raft::state::command::ChangeSettings;
+use serde::Serialize;
+
+use super::Admin;
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::jobs::backup::describe;
+
+/// The size of a chunk, bytes.
+const CHUNK_BYTES: usize = 1 << 20;
+/// The maximum number of temporary files.
+const EXPORTS_MAX: usize = 4;
+/// A temporary file is deleted when its caller has been silent for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The request of [`super::api::ReadBackup`]. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct BackupRequest {
+    /// The id in the first response; 0 starts a backup.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The number of bytes that the caller has.
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+}
+
+/// The response of [`super::api::ReadBackup`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct BackupChunk {
+    /// Identifies the backup.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The bytes at the offset; empty while the export runs.
+    #[prost(bytes = "vec", tag = "2")]
+    pub bytes: Vec<u8>,
+    /// The backup ends with these bytes, and the node has forgotten it.
+    #[prost(bool, tag = "3")]
+    pub is_last: bool,
+}
+
+/// The response of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct Confirmed {
+    /// Whether a recovery was waiting for the confirmation.
+    #[prost(bool, tag = "1")]
+    pub was_recovering: bool,
+    /// The names of the members that were neither readmitted nor removed.
+    #[prost(string, repeated, tag = "2")]
+    pub detached: Vec<String>,
+}
+
+/// The backups that are being exported or fetched, by id.
+#[derive(Default)]
+pub struct Exports(RefCell<BTreeMap<u64, Rc<Export>>>);
+
+struct Export {
+    /// Set when the export has ended.
+    file: OnceCell<RpcResult<Spool>>,
+    asked: Cell<Instant>,
+}
+
+fn disk_failed(error: std::io::Error) -> RpcError {
+    ErrorCode::Internal
+        .with(format!("cannot export the metadata to a temporary file in the data directory: {error}"))
+}
+
+async fn start(admin: &Admin) -> RpcResult<u64> {
+    admin.wait_for_start().await?;
+    admin.metadata.read_barrier().await?;
+    if admin.backups.0.borrow().len() >= EXPORTS_MAX {
+        return Err(ErrorCode::Unavailable
+            .with(format!("{EXPORTS_MAX} backups are running at this node: try again later")));
+    }
+    let (id, export) =
+        (random_u64().max(1), Rc::new(Export { file: OnceCell::new(), asked: Cell::new(now()) }));
+    admin.backups.0.borrow_mut().insert(id, export.clone());
+    let admin = admin.clone();
+    spawn(async move {
+        let write = async {
+            let file = Spool::create(admin.drives.system.path()).await?;
+            admin.group.export(describe(&admin.record), Box::new(file.clone())).await.map(|_| file)
+        };
+        let file = write.await.map_err(disk_failed);
+        export.file.get_or_init(|| file);
+        while admin.backups.0.borrow().contains_key(&id) && export.asked.get().elapsed() < IDLE_TIMEOUT {
+            sleep(Duration::from_secs(1)).await;
+        }
+        admin.backups.0.borrow_mut().remove(&id);
+    });
+    Ok(id)
+}
+
+pub(super) async fn read(
+    admin: &Admin,
+    BackupRequest { id, offset }: BackupRequest,
+) -> RpcResult<BackupChunk> {
+    if id == 0 {
+        return Ok(BackupChunk { id: start(admin).await?, ..BackupChunk::default() });
+    }
+    let export = admin.backups.0.borrow().get(&id).cloned();
+    let export = export.ok_or_else(|| {
+        ErrorCode::Unavailable.with("the node has restarted or given up this backup: try again")
+    })?;
+    export.asked.set(now());
+    let Some(file) = export.file.get() else { return Ok(BackupChunk { id, ..BackupChunk::default() }) };
+    let bytes = file.clone()?.read_at(offset, CHUNK_BYTES).await.map_err(disk_failed)?;
+    let is_last = bytes.len() < CHUNK_BYTES;
+    if is_last {
+        admin.backups.0.borrow_mut().remove(&id);
+    }
+    Ok(BackupChunk { id, bytes, is_last })
+}
+
+pub(super) async fn confirm_recovery(admin: &Admin, (): ()) -> RpcResult<Confirmed> {
+    admin.wait_for_start().await?;
+    admin.metadata.read_barrier().await?;
+    let was_recovering = admin.metadata.settings().is_recovering;
+    if was_recovering {
+        admin.change_settings(ChangeSettings { end_recovery: true, ..ChangeSettings::default() }).await?;
+    }
+    let detached = admin.peers.members().into_iter().filter(|member| member.record.is_detached);
+    Ok(Confirmed { was_recovering, detached: detached.map(|member| member.record.name).collect() })
+}

@@ -1,0 +1,70 @@
+//! Requests and reports the rotation of the CA, which [`crate::jobs::identity`] carries out on every node.
+
+use raft::state::command::{CaStep, ChangeCa, CommandKind, Outcome};
+use raft::state::record::{CaPhase, CaRecord};
+use serde::Serialize;
+
+use super::api::{JobAction, JobRequest, Progress, ProgressState};
+use super::{Admin, unexpected};
+use crate::cluster::RpcResult;
+use crate::identity::fingerprint;
+use crate::net::tls::certificates;
+
+/// The CA in a status report. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct CaStatus {
+    /// The SHA-256 fingerprints of the CAs that this node trusts. The first has issued its certificate.
+    #[prost(string, repeated, tag = "1")]
+    pub trusted: Vec<String>,
+    /// What the running rotation waits for; absent if none runs.
+    #[prost(string, optional, tag = "2")]
+    pub rotation: Option<String>,
+    /// A node that was removed may hold the CA's key.
+    #[prost(bool, tag = "3")]
+    pub is_exposed: bool,
+}
+
+/// Says whom a rotation waits for.
+fn waits_for(admin: &Admin, ca: &CaRecord) -> String {
+    let members = admin.metadata.members();
+    let name = |member: &raft::state::record::Member| match admin.peers.cluster.is_reachable(member.number) {
+        true => member.record.name.clone(),
+        false => format!("{} (down: start it, or remove it)", member.record.name),
+    };
+    let names = ca.pending(&members).map(name).collect::<Vec<_>>().join(", ");
+    match ca.phase() {
+        CaPhase::Idle => "it waits for the leader to generate a CA".to_owned(),
+        CaPhase::Trust => format!("it waits for {names} to trust the new CA"),
+        CaPhase::Reissue => format!("it waits for {names} to use a new certificate"),
+        CaPhase::Drop => format!("it waits for {names} to drop the old CA"),
+    }
+}
+
+pub(super) fn status(admin: &Admin) -> CaStatus {
+    let (ca, identity) = (admin.ca.borrow(), admin.cluster_keys.identity());
+    let trusted = certificates(identity.ca_certificate.as_bytes()).unwrap_or_default();
+    CaStatus {
+        trusted: trusted.iter().map(|certificate| hex::encode(fingerprint(certificate))).collect(),
+        rotation: ca.is_requested.then(|| waits_for(admin, &ca)),
+        is_exposed: ca.is_exposed,
+    }
+}
+
+pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
+    admin.wait_for_start().await?;
+    admin.metadata.read_barrier().await?;
+    if request.action() == JobAction::Start {
+        let change = ChangeCa { step: Some(CaStep::Request(true)), ..ChangeCa::default() };
+        match admin.metadata.commit(CommandKind::ChangeCa(change)).await? {
+            Outcome::Done => {}
+            other => return Err(unexpected(&other)),
+        }
+    }
+    let ca = admin.metadata.local_ca().await?;
+    let progress = match ca.is_requested {
+        true => Progress { obstacle: waits_for(admin, &ca), ..Progress::default() },
+        false => Progress { state: ProgressState::Done.into(), ..Progress::default() },
+    };
+    admin.ca.replace(ca);
+    Ok(progress)
+}

@@ -1,0 +1,69 @@
+//! `hamster backup`: writes a backup of the metadata to a file.
+
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use super::Out;
+use super::remote::Remote;
+use crate::admin::api::{BackupRequest, ReadBackup};
+use crate::admin::text::{bytes, counted};
+use crate::data_dir::files;
+use crate::error::{Error, Result};
+use crate::node::recovery::read_backup;
+
+/// The interval at which the export is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The flags of `backup`.
+#[derive(clap::Args)]
+pub struct Flags {
+    /// File to write; an earlier backup is replaced only by a complete one
+    file: PathBuf,
+    #[command(flatten)]
+    remote: Remote,
+}
+
+/// Fetches the backup, verifies it, and gives it its name.
+pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
+    // A rename would replace a device or a pipe, such as /dev/stdout.
+    if file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(Error::usage(format!("{} is not a regular file: give the name of one", file.display())));
+    }
+    let mut draft = file.as_os_str().to_owned();
+    draft.push(format!(".{}.partial", std::process::id()));
+    let draft = PathBuf::from(draft);
+    let fetched = fetch(remote, &draft).and_then(|size| Ok((size, read_backup(&draft)?.1)));
+    let (size, summary) = fetched.or_else(|error| files::remove(&draft).and(Err(error)))?;
+    files::rename(&draft, file)?;
+    let (totals, (_, index)) = (summary.totals, summary.end.unwrap_or_default());
+    let report = serde_json::json!({ "bytes": size, "buckets": totals.buckets, "objects": totals.objects, "log_index": index });
+    let (buckets, objects) = (counted(totals.buckets, "bucket"), counted(totals.objects, "object"));
+    let text = format!(
+        "wrote {} ({}): the metadata of {buckets} and {objects}, up to log entry {index}",
+        file.display(),
+        bytes(size)
+    );
+    remote.print(out, &report, &text)
+}
+
+/// Writes a backup to a new file. Returns its size in bytes.
+fn fetch(remote: &Remote, path: &Path) -> Result<u64> {
+    let failed = |error| files::cannot("write", path, &error);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
+    let mut request = BackupRequest::default();
+    loop {
+        let chunk = remote.call::<ReadBackup>(&request)?;
+        file.write_all(&chunk.bytes).map_err(failed)?;
+        request = BackupRequest { id: chunk.id, offset: request.offset + chunk.bytes.len() as u64 };
+        if chunk.is_last {
+            return file.sync_all().map(|()| request.offset).map_err(failed);
+        }
+        if chunk.bytes.is_empty() {
+            park_timeout(POLL_INTERVAL);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! `hamster recover`: founds the cluster anew on a survivor, and confirms such a recovery.
+
+use std::path::PathBuf;
+
+use raft::state::command::CommandKind;
+
+use super::{Out, print_line};
+use crate::admin::api::ConfirmRecovery;
+use crate::admin::client;
+use crate::admin::text::counted;
+use crate::data_dir::DataDir;
+use crate::error::{Error, Result};
+use crate::node::recovery::{Recovery, Request, Source, Summary};
+use crate::{config, identity};
+
+/// The flags of `recover`.
+#[derive(clap::Args)]
+pub struct Flags {
+    /// Data directory of the stopped survivor; with --from it may be empty
+    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
+    data_dir: PathBuf,
+    /// Restore the metadata from this backup, instead of using the node's own
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+    /// A surviving drive of a node whose data directory is lost; repeat it for each drive
+    #[arg(long, value_name = "DIR")]
+    drive: Vec<PathBuf>,
+    /// The member of the backup to become, if neither an identity nor a --drive is left
+    #[arg(long, value_name = "NAME", requires = "from")]
+    node: Option<String>,
+    /// Carry the recovery out; without this it is only explained
+    #[arg(long)]
+    force: bool,
+    /// At a running node: accept the result, and let the cluster delete shards again
+    #[arg(long, conflicts_with_all = ["from", "drive", "force"])]
+    confirm: bool,
+}
+
+/// Explains the recovery, and carries it out with `--force`.
+pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
+    if flags.confirm {
+        return confirm(flags, out);
+    }
+    if flags.from.is_none() && flags.drive.is_empty() {
+        // Taking the lock would create the directory.
+        identity::load(&flags.data_dir)?;
+    }
+    let data = DataDir::lock(&flags.data_dir)?;
+    let request = Request { from: flags.from.as_deref(), drives: &flags.drive, node: flags.node.as_deref() };
+    let recovery = Recovery::plan(&data, &request)?;
+    explain(&recovery).iter().try_for_each(|line| print_line(out, format_args!("{line}")))?;
+    let running = recovery.running();
+    if !running.is_empty() {
+        return Err(Error::refused(format!(
+            "nothing was changed, because other members are running ({}): if they cannot form a quorum with this node, stop them first",
+            running.join(", ")
+        )));
+    }
+    if !flags.force {
+        return Err(Error::usage("nothing was changed: to do this, give --force"));
+    }
+    let result = recovery.run()?;
+    let directory = flags.data_dir.display();
+    print_line(out, format_args!("\nrecovered {}. Next:", contents(&result)))?;
+    print_line(out, format_args!("  1. hamster serve --data-dir {directory}"))?;
+    print_line(
+        out,
+        format_args!("  2. on each other survivor: hamster join --readmit --token TOKEN, then hamster serve"),
+    )?;
+    print_line(out, format_args!("  3. for each lost member: hamster remove --node NAME --force"))?;
+    print_line(out, format_args!("  4. hamster damaged, and then hamster recover --confirm"))
+}
+
+fn contents(summary: &Summary) -> String {
+    format!("{} and {}", counted(summary.totals.buckets, "bucket"), counted(summary.totals.objects, "object"))
+}
+
+fn explain(recovery: &Recovery<'_>) -> Vec<String> {
+    let (node, (term, index)) = (&recovery.node, recovery.summary.end.unwrap_or_default());
+    let mut lines =
+        vec![format!("This makes {} the only voter of the cluster {}.", node.node_name, node.cluster_name)];
+    match &recovery.source {
+        Source::Backup(path, backup) => {
+            let time =
+                jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed()).unwrap_or_default();
+            lines.push(format!("- The metadata returns to {time}, when {} was taken.", path.display()));
+            lines.push(format!(
+                "  It has {}, up to log entry {index} of term {term}.",
+                contents(&recovery.summary)
+            ));
+            lines.push("- Every later write is lost. An object that was deleted or moved since is listed as damaged.".to_owned());
+            if let Some((term, index)) = recovery.own_end.filter(|own| *own > (term, index)) {
+                lines.push(format!(
+                    "- WARNING: this node's own metadata is newer, up to log entry {index} of term {term}."
+                ));
+                lines.push("  To use it, omit --from. Otherwise it moves to replaced/.".to_owned());
+            }
+        }
+        Source::Local { damage, revived } => {
+            lines.push(format!("- The metadata is this node's, up to log entry {index} of term {term}."));
+            lines.push(
+                "  Any later write is lost, so use the survivor with the highest term, and then entry."
+                    .to_owned(),
+            );
+            lines.extend(
+                damage.as_ref().map(|damage| format!("- Only the intact part of it is used: {damage}.")),
+            );
+            let revived: Vec<String> = revived.iter().filter_map(describe).collect();
+            if !revived.is_empty() {
+                lines.push(
+                    "- These requests take effect, although their clients may have received an error:"
+                        .to_owned(),
+                );
+                lines.extend(revived.into_iter().map(|line| format!("    {}", line.escape_debug())));
+            }
+        }
+    }
+    let others: Vec<String> = recovery.others().into_iter().map(|member| member.name).collect();
+    if !others.is_empty() {
+        lines.push(format!("- These members are left out until they are readmitted: {}.", others.join(", ")));
+        lines.push(
+            "  If they form a quorum without this node, there are two clusters. Keep them stopped."
+                .to_owned(),
+        );
+    }
+    lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
+    lines
+}
+
+/// Describes a command of a client or an operator; `None` for the cluster's own housekeeping.
+fn describe(kind: &CommandKind) -> Option<String> {
+    let object = |action: &str, bucket: &str, key: &str| Some(format!("{action} {bucket}/{key}"));
+    match kind {
+        CommandKind::PutVersion(it) => object("put", &it.bucket, &it.key),
+        CommandKind::DeleteVersion(it) => object("delete", &it.bucket, &it.key),
+        CommandKind::ChangeVersion(it) => object("change the lock or tags of", &it.bucket, &it.key),
+        CommandKind::CreateUpload(it) => object("begin an upload of", &it.upload.bucket, &it.upload.key),
+        CommandKind::PutPart(it) => object("put a part of", &it.bucket, &it.key),
+        CommandKind::AbortUpload(it) => object("abort an upload of", &it.bucket, &it.key),
+        CommandKind::CompleteUpload(it) => object("complete an upload of", &it.bucket, &it.key),
+        CommandKind::CreateBucket(it) => Some(format!("create the bucket {}", it.name)),
+        CommandKind::DeleteBucket(it) => Some(format!("delete the bucket {}", it.name)),
+        CommandKind::ChangeBucket(it) => Some(format!("change the bucket {}", it.name)),
+        CommandKind::Join(_) | CommandKind::ChangeTopology(_) | CommandKind::ChangeLabels(_) => {
+            Some("change a member or a drive".to_owned())
+        }
+        CommandKind::ChangeSettings(_) | CommandKind::ChangeEncryption(_) => {
+            Some("change a setting".to_owned())
+        }
+        _ => None,
+    }
+}
+
+fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
+    let confirmed = client::call::<ConfirmRecovery>(&flags.data_dir, &())?;
+    let result = match confirmed.was_recovering {
+        true => "the recovery is confirmed: garbage collection, repair and automatic backups resume",
+        false => "no recovery waits for a confirmation",
+    };
+    print_line(out, format_args!("{result}"))?;
+    if confirmed.detached.is_empty() {
+        return Ok(());
+    }
+    print_line(out, format_args!("still left out: {}; readmit or remove them", confirmed.detached.join(", ")))
+}

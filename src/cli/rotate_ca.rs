@@ -1,0 +1,29 @@
+//! `hamster rotate-ca`: replaces the cluster's certificate authority.
+
+use super::Out;
+use super::remote::Remote;
+use crate::admin::api::{JobAction, JobRequest, RotateCa};
+use crate::error::Result;
+
+/// The flags of `rotate-ca`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Start the rotation, and do not wait for it
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// Starts a rotation unless one runs, and waits for it.
+pub fn run(Flags { remote, no_wait }: &Flags, out: Out<'_>) -> Result<()> {
+    let call = |action: JobAction| remote.call::<RotateCa>(&JobRequest { action: action.into() });
+    let started = call(JobAction::Start)?;
+    if *no_wait {
+        return remote.print(out, &started, "the rotation has begun: `hamster status` shows its progress");
+    }
+    let progress = remote.watch(out, || call(JobAction::Show))?;
+    let done = "the CA was replaced: every member has a new certificate, and earlier join tokens are void.\n\
+                Whoever knows the HAMSTER_CLUSTER_SECRET of a member can still join.";
+    remote.conclude(out, &progress, &progress, "the rotation", done)
+}

@@ -1,0 +1,255 @@
+//! Gives a node without an identity its place in a cluster, from a list of peers and a shared secret, without an operator.
+//!
+//! The node asks all peers ([`super::discovery`]), itself included, until one of these holds:
+//! - A peer is a member. The node joins, and replaces a member of its name and address that is down. If its drives have survived, it is
+//!   readmitted instead.
+//! - The node is the first in the list, and every peer says that it holds no data and expects the same founder. The node founds
+//!   the cluster.
+//!
+//! Silence never counts as an answer, so a first node that returns with an empty disk cannot found a second cluster.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use engine::io::{now, random_u128, spawn_thread};
+use rustls::{ServerConnection, StreamOwned};
+
+use super::client::{Socket, receive};
+use super::discovery::{self, ClusterSecret, EXCHANGE_TIMEOUT, NodeState};
+use super::join_client::{self, Replaces};
+use super::{CALL_BYTES_MAX, ErrorCode, RpcKind, encode, tls};
+use crate::data_dir::{DataDir, drives};
+use crate::error::{Error, Result};
+use crate::identity::{self, Ca, Identity, NodeRecord};
+
+/// The pause between two rounds of questions.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a refused join. Each attempt costs the cluster a log entry.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval at which the listener looks for a connection.
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
+/// The maximum number of questions that are answered at the same time.
+const ANSWERS_MAX: usize = 64;
+
+/// The answer of one peer: whether the peer is this node, and its state; or why it gave none.
+type Answer = std::result::Result<(bool, NodeState), String>;
+
+/// What to do after a round.
+#[derive(Debug, PartialEq, Eq)]
+enum Decision {
+    /// Join with one of these tokens.
+    Join(Vec<String>),
+    Found,
+    /// Wait for this.
+    Wait(String),
+}
+
+fn decide(peers: &[String], answers: &[Answer]) -> Decision {
+    let tokens: Vec<String> =
+        answers.iter().filter_map(|answer| answer.as_ref().ok()?.1.token.clone()).collect();
+    if !tokens.is_empty() {
+        return Decision::Join(tokens);
+    }
+    let obstacle = |(peer, answer): (&String, &Answer)| match answer.as_ref().map(|(_, state)| &state.awaits)
+    {
+        Err(cause) => Some(format!("{peer} ({cause})")),
+        Ok(None) => Some(format!(
+            "{peer} (it is joining, or has the drives of an earlier cluster: see `hamster recover`)"
+        )),
+        Ok(Some(first)) if *first != peers[0] => Some(format!("{peer} (its first --peer is {first})")),
+        Ok(Some(_)) => None,
+    };
+    let obstacles: Vec<String> = peers.iter().zip(answers).filter_map(obstacle).collect();
+    match answers.first() {
+        _ if !obstacles.is_empty() => Decision::Wait(obstacles.join(", ")),
+        Some(Ok((true, _))) => Decision::Found,
+        _ => Decision::Wait(format!("{} to found the cluster", peers[0])),
+    }
+}
+
+/// Answers the questions of the other nodes while this node has no identity.
+struct Responder {
+    secret: ClusterSecret,
+    /// Serves only for the TLS handshake.
+    identity: Identity,
+    first: String,
+    /// Cleared while the node joins, and if it has drives with data.
+    is_empty: AtomicBool,
+    is_stopped: AtomicBool,
+}
+
+impl Responder {
+    fn listen(self: Arc<Self>, listener: &TcpListener) {
+        while !self.is_stopped.load(Ordering::Acquire) {
+            match listener.accept() {
+                Ok((tcp, _)) if Arc::strong_count(&self) < ANSWERS_MAX => {
+                    let responder = self.clone();
+                    let answer = move || {
+                        responder
+                            .answer(tcp)
+                            .unwrap_or_else(|error| tracing::debug!("cannot answer a peer: {error}"))
+                    };
+                    if let Err(error) = spawn_thread("discovery", answer) {
+                        tracing::warn!("cannot start a thread to answer a peer: {error}");
+                    }
+                }
+                _ => park_timeout(ACCEPT_INTERVAL),
+            }
+        }
+    }
+
+    fn answer(&self, tcp: TcpStream) -> io::Result<()> {
+        let session = ServerConnection::new(tls::server(&self.identity).map_err(io::Error::other)?);
+        let mut stream =
+            StreamOwned::new(session.map_err(io::Error::other)?, Socket::new(tcp)?.within(EXCHANGE_TIMEOUT));
+        let (kind, request) = receive(&mut stream, CALL_BYTES_MAX)?;
+        let awaits = self.is_empty.load(Ordering::Acquire).then(|| self.first.clone());
+        let reply = match kind == RpcKind::Discover as u16 {
+            true => discovery::answer(&request, &self.secret, &self.identity, |_| {
+                Ok(NodeState { token: None, awaits })
+            }),
+            false => Err(ErrorCode::Unavailable.with("this node belongs to no cluster yet")),
+        };
+        stream.write_all(&reply.unwrap_or_else(|error| encode(RpcKind::Error, &error)))?;
+        stream.flush()
+    }
+
+    /// Asks all peers at the same time.
+    fn ask(&self, peers: &[String]) -> Result<Vec<Answer>> {
+        let own_key = self.identity.public_key()?;
+        let ask = |peer| discovery::ask(peer, &self.secret);
+        let replies = std::thread::scope(|scope| {
+            let calls: Vec<_> = peers.iter().map(|peer| scope.spawn(move || ask(peer))).collect();
+            let answer = |call: std::thread::ScopedJoinHandle<'_, io::Result<_>>| {
+                call.join().map_err(|_| "the call failed".to_owned())?.map_err(|error| error.to_string())
+            };
+            calls.into_iter().map(answer).collect()
+        });
+        Ok(distinct(replies, &own_key))
+    }
+}
+
+/// Counts each node once. Wildcard DNS or a relay can lead several addresses to one node, which must not speak for the others.
+fn distinct(replies: Vec<std::result::Result<(Vec<u8>, NodeState), String>>, own_key: &[u8]) -> Vec<Answer> {
+    let mut keys = BTreeSet::new();
+    let mut once = |(key, state): (Vec<u8>, NodeState)| match (key == own_key, keys.insert(key)) {
+        (is_own, true) => Ok((is_own, state)),
+        (_, false) => Err("it leads to the same node as an earlier --peer".to_owned()),
+    };
+    replies.into_iter().map(|reply| reply.and_then(&mut once)).collect()
+}
+
+/// Founds or joins the cluster of `peers`, and stores the identity. `record` holds the operator's choices; without an
+/// advertised address, the node takes its own entry in `peers`. Returns false if `is_cancelled` holds first. Blocks.
+///
+/// # Errors
+/// The directory holds data without an identity, or the cluster port cannot be opened. All else is logged and tried again.
+pub fn form(
+    data: &DataDir,
+    mut record: NodeRecord,
+    (peers, secret): (&[String], &ClusterSecret),
+    paths: &[PathBuf],
+    is_cancelled: impl Fn() -> bool,
+) -> Result<bool> {
+    let owner = drives::owner(paths)?;
+    if owner.is_none() {
+        identity::refuse_used(data.path())?;
+    }
+    let anonymous = NodeRecord { node: random_u128().to_le_bytes().to_vec(), ..NodeRecord::default() };
+    let responder = Arc::new(Responder {
+        secret: secret.clone(),
+        identity: Ca::generate(anonymous.cluster_id())?.enrol(anonymous)?,
+        first: peers[0].clone(),
+        is_empty: AtomicBool::new(owner.is_none()),
+        is_stopped: AtomicBool::new(false),
+    });
+    let (listening, mut logged) = (listen(&responder, record.listen_address())?, String::new());
+    let formed = loop {
+        if is_cancelled() {
+            break Ok(false);
+        }
+        let answers = responder.ask(peers)?;
+        let own = answers.iter().position(|answer| matches!(answer, Ok((true, _))));
+        if let Some(own) = own.filter(|_| record.advertise.is_empty()) {
+            record.advertise.clone_from(&peers[own]);
+        }
+        let mut pause = ROUND_INTERVAL;
+        let waits_for = match decide(peers, &answers) {
+            Decision::Found => {
+                tracing::info!("no peer belongs to a cluster: this node founds it");
+                break identity::init(data, &NodeRecord { cluster_name: "hamster".to_owned(), ..record })
+                    .map(|_| true);
+            }
+            Decision::Wait(waits_for) => waits_for,
+            Decision::Join(tokens) => {
+                responder.is_empty.store(false, Ordering::Release);
+                let token = &tokens[random_u128() as usize % tokens.len()];
+                let joined = match owner.clone() {
+                    Some(node) => {
+                        join_client::readmit(data, token, &NodeRecord { node, ..record.clone() }, paths, None)
+                    }
+                    None => join_client::join(data, token, &record, Replaces::Namesake),
+                };
+                let Err(error) = joined else { break Ok(true) };
+                responder.is_empty.store(owner.is_none(), Ordering::Release);
+                pause = REFUSAL_INTERVAL;
+                format!("its admission: {error}")
+            }
+        };
+        if waits_for != logged {
+            tracing::info!("this node belongs to no cluster yet, and waits for {waits_for}");
+            logged = waits_for;
+        }
+        // The threads of a round unpark this one when they end.
+        let began = now();
+        while began.elapsed() < pause && !is_cancelled() {
+            park_timeout(ACCEPT_INTERVAL);
+        }
+    };
+    responder.is_stopped.store(true, Ordering::Release);
+    listening.join().map_err(|_| Error::failed("the thread that answers the peers has failed"))?;
+    formed
+}
+
+fn listen(responder: &Arc<Responder>, address: SocketAddr) -> Result<std::thread::JoinHandle<()>> {
+    let start = || {
+        let (listener, responder) = (TcpListener::bind(address)?, responder.clone());
+        listener.set_nonblocking(true)?;
+        spawn_thread("discovery", move || responder.listen(&listener))
+    };
+    start().map_err(|error| {
+        Error::refused(format!("cannot listen on {address}: {error}; give another --listen"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_peer_founds_and_only_if_all_peers_are_empty() {
+        let peers = ["a", "b", "c"].map(str::to_owned);
+        let state = |token: Option<&str>, awaits: Option<&str>| NodeState {
+            token: token.map(str::to_owned),
+            awaits: awaits.map(str::to_owned),
+        };
+        let empty = |is_own| Ok((is_own, state(None, Some("a"))));
+        let at_first = |last: Answer| decide(&peers, &[empty(true), empty(false), last]);
+        assert_eq!(at_first(empty(false)), Decision::Found);
+        assert_eq!(at_first(Ok((false, state(Some("t"), None)))), Decision::Join(vec!["t".to_owned()]));
+        for last in
+            [Err("down".to_owned()), Ok((false, state(None, None))), Ok((false, state(None, Some("c"))))]
+        {
+            assert!(matches!(at_first(last), Decision::Wait(why) if why.starts_with("c (")));
+        }
+        assert!(matches!(decide(&peers, &[empty(false), empty(true), empty(false)]), Decision::Wait(_)));
+        let aliases = distinct(vec![Ok((vec![1], state(None, Some("a")))); 3], &[1]);
+        assert!(matches!(decide(&peers, &aliases), Decision::Wait(why) if why.contains("the same node")));
+    }
+}

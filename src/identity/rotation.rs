@@ -1,0 +1,44 @@
+//! The change of a node's certificates in each phase of a rotation of the CA. Pure.
+
+use raft::state::record::CaPhase;
+use zeroize::Zeroizing;
+
+use super::certificates::split_pem;
+use super::{Ca, Identity};
+use crate::error::Result;
+
+impl Identity {
+    /// The certificates of the CAs that this node trusts, PEM. The first has issued the node's certificate.
+    pub fn trusted(&self) -> impl Iterator<Item = &str> {
+        split_pem(&self.ca_certificate)
+    }
+
+    /// Returns the CA with this certificate, if this node has its key.
+    pub fn ca_of(&self, certificate: &str) -> Option<Ca> {
+        let current = self.ca.clone().filter(|ca| ca.certificate == certificate);
+        current.or_else(|| Ca::new(certificate, self.next_ca_key.as_ref()?).ok())
+    }
+
+    /// Returns this identity with the key of a CA that is about to be introduced.
+    pub fn with_next(&self, next: &Ca) -> Identity {
+        Identity { next_ca_key: Some(Zeroizing::new(next.key())), ..self.clone() }
+    }
+
+    /// Returns this identity once it has completed a phase of the rotation to `new`. The node's key stays the same.
+    pub fn after(&self, phase: CaPhase, new: &Ca) -> Result<Identity> {
+        let others = self.trusted().filter(|certificate| *certificate != new.certificate);
+        if phase <= CaPhase::Trust {
+            // Only the issuer stays: any further CA is that of a round which was given up.
+            let ca_certificate = others.take(1).chain([&new.certificate[..]]).collect();
+            return Ok(Identity { ca_certificate, ..self.with_next(new) });
+        }
+        let others = others.filter(|_| phase == CaPhase::Reissue);
+        Ok(Identity {
+            ca_certificate: [&new.certificate[..]].into_iter().chain(others).collect(),
+            node_certificate: new.certify(self.record.node_id(), &self.key_pair()?)?,
+            ca: Some(new.clone()),
+            next_ca_key: None,
+            ..self.clone()
+        })
+    }
+}

@@ -1,0 +1,148 @@
+//! Writes a backup of the metadata to one of this node's drives at each backup interval, taking the drives in turn, and keeps
+//! the latest few. With them `hamster recover` can restore a cluster whose data directories are all lost.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::{Instant, now, timeout, unix_ms};
+use engine::limits::RESERVE_BYTES;
+use engine::placement::group::BlobCount;
+use raft::state::record::BackupRecord;
+
+use super::{Context, Job, JobError, Next, blocking};
+use crate::data_dir::files;
+use crate::error::{Error, Result};
+use crate::identity::NodeRecord;
+use crate::telemetry::metrics::JobProgress;
+
+/// The directory of the backups on a drive.
+const BACKUP_DIR: &str = "backups";
+/// The number of backups that a node keeps on all of its drives together.
+const KEPT: usize = 4;
+/// The name of a backup, with the time in UTC.
+const NAME_FORMAT: &str = "metadata-%Y%m%dT%H%M%SZ.backup";
+/// The job first looks at the drives this long after the start, and waits this long after a failure, unless the interval is
+/// shorter.
+const DELAY: Duration = Duration::from_secs(60);
+/// A backup may seem this far ahead of the clock, milliseconds.
+const CLOCK_SKEW_MS: u64 = 600_000;
+/// The time limits of a small file operation, and of writing a whole backup.
+const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(6 * 3600));
+
+/// Describes a backup that this node takes now.
+pub fn describe(node: &NodeRecord) -> BackupRecord {
+    BackupRecord {
+        cluster: node.cluster.clone(),
+        cluster_name: node.cluster_name.clone(),
+        taken_ms: unix_ms(),
+    }
+}
+
+/// Lists the backups on these drives with their times in milliseconds since 1970, oldest first. A time in the future
+/// comes from a wrong clock, and counts as the oldest. Blocks.
+pub fn list(drives: &[PathBuf]) -> Vec<(u64, PathBuf)> {
+    let time = |path: &Path| {
+        let time = jiff::civil::DateTime::strptime(NAME_FORMAT, path.file_name()?.to_str()?).ok()?;
+        u64::try_from(jiff::tz::Offset::UTC.to_timestamp(time).ok()?.as_millisecond()).ok()
+    };
+    let entries = drives
+        .iter()
+        .flat_map(|drive| std::fs::read_dir(drive.join(BACKUP_DIR)).into_iter().flatten().flatten());
+    let mut found: Vec<_> = entries.filter_map(|entry| Some((time(&entry.path())?, entry.path()))).collect();
+    let now_ms = unix_ms();
+    found.sort_by_key(|(time, _)| (*time <= now_ms + CLOCK_SKEW_MS, *time));
+    found
+}
+
+/// The job. It runs on core 0.
+pub struct Backup {
+    context: Context,
+    group: raft::Node,
+    node: NodeRecord,
+    /// When the job last looked at the drives.
+    checked: Instant,
+    /// The time of the latest backup, if it was there then.
+    latest_ms: Option<u64>,
+}
+
+impl Backup {
+    /// Creates the job.
+    pub fn new(context: Context, group: raft::Node, node: NodeRecord) -> Backup {
+        Backup { context, group, node, checked: now(), latest_ms: None }
+    }
+
+    /// Writes a backup, and deletes the oldest ones. Returns its size in bytes.
+    async fn write(&self, drives: Vec<PathBuf>, backup: BackupRecord) -> std::result::Result<u64, JobError> {
+        let name = jiff::Timestamp::from_millisecond(backup.taken_ms.cast_signed())?
+            .strftime(NAME_FORMAT)
+            .to_string();
+        let all = drives.clone();
+        let (draft, file) = blocking(TIMEOUTS.0, move || create_draft(&all)).await?;
+        let exported = timeout(TIMEOUTS.1, self.group.export(backup, Box::new(file.try_clone()?))).await;
+        let exported = exported.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+        let finish = move || {
+            let size = exported.and_then(|_| file.sync_all()).and_then(|()| Ok(file.metadata()?.len()));
+            let size =
+                size.or_else(|error| files::remove(&draft).and(Err(files::cannot("write", &draft, &error))))?;
+            let path = draft.with_file_name(name);
+            files::rename(&draft, &path)?;
+            let mut others =
+                list(&drives).into_iter().rev().filter(|(_, other)| *other != path).skip(KEPT - 1);
+            others.try_for_each(|(_, old)| files::remove(&old)).map(|()| size)
+        };
+        blocking(TIMEOUTS.1, finish).await
+    }
+}
+
+/// Creates the file of a new backup on the drive that has room, and whose latest backup is the oldest.
+fn create_draft(drives: &[PathBuf]) -> Result<(PathBuf, File)> {
+    let backups = list(drives);
+    let size = backups.last().and_then(|(_, path)| path.metadata().ok()).map_or(0, |file| file.len());
+    let has_room =
+        |drive: &&PathBuf| engine::io::free_bytes(drive).is_ok_and(|free| free > RESERVE_BYTES + 2 * size);
+    let latest = |drive: &&PathBuf| backups.iter().rposition(|(_, path)| path.starts_with(drive));
+    let drive = drives.iter().filter(has_room).min_by_key(latest);
+    let drive = drive.ok_or_else(|| {
+        Error::failed("cannot back up the metadata: no working drive has room; free some space")
+    })?;
+    // A drive that was unmounted must not be created again.
+    let directory = drive.join(BACKUP_DIR);
+    drive.metadata().map_err(|error| files::cannot("use", drive, &error))?;
+    files::restrict_dir(&directory)?;
+    let draft = directory.join("draft");
+    File::create(&draft)
+        .map(|file| (draft.clone(), file))
+        .map_err(|error| files::cannot("write", &draft, &error))
+}
+
+impl Job for Backup {
+    const NAME: &'static str = "backup";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> std::result::Result<Next, JobError> {
+        let Context { metadata, bytes, .. } = &self.context;
+        let (settings, interval) = (metadata.settings(), metadata.settings().backup_interval());
+        let is_recent =
+            |ms: Option<u64>| ms.is_some_and(|ms| Duration::from_millis(unix_ms().abs_diff(ms)) < interval);
+        // Until a recovery is confirmed, the operator may still want a backup from before it.
+        if settings.is_recovering || is_recent(self.latest_ms) || self.checked.elapsed() < DELAY.min(interval)
+        {
+            return Ok(Next::Idle);
+        }
+        self.checked = now();
+        let working = bytes.drives().filter(|drive| drive.disk().fault().is_none());
+        let drives: Vec<PathBuf> = working.map(|drive| drive.disk().path().to_owned()).collect();
+        let all = drives.clone();
+        self.latest_ms = blocking(TIMEOUTS.0, move || Ok(list(&all).pop().map(|(time, _)| time))).await?;
+        // Without a quorum this node's rows may be old.
+        if is_recent(self.latest_ms) || metadata.read_barrier().await.is_err() {
+            return Ok(Next::Idle);
+        }
+        let (_busy, backup) = (progress.busy(), describe(&self.node));
+        let taken_ms = backup.taken_ms;
+        progress.add(BlobCount::one(self.write(drives, backup).await?));
+        self.latest_ms = Some(taken_ms);
+        Ok(Next::Idle)
+    }
+}

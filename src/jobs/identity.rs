@@ -1,0 +1,122 @@
+//! Keeps this node's identity files current: takes the node through each phase of a rotation of the CA, and saves the list of
+//! members, with which the node finds and checks its peers if it loses its metadata.
+//!
+//! Each change is durable and in use before the node reports it, and can be repeated after a crash.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::state::command::{CaStep, ChangeCa, CommandKind};
+use raft::state::record::{CaPhase, CaRecord};
+use zeroize::Zeroizing;
+
+use super::{Context, Job, JobError, Next, blocking};
+use crate::cluster::dialler::Dialler;
+use crate::cluster::tls::ClusterKeys;
+use crate::cluster::{RpcKind, encode};
+use crate::identity::{Ca, Identity, NodeRecord};
+use crate::telemetry::metrics::JobProgress;
+
+/// The time limit of writing the files.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The job. It runs on core 0.
+pub struct IdentityUpkeep {
+    /// The core.
+    pub context: Context,
+    /// This node's part of the Raft group.
+    pub group: raft::Node,
+    /// The identity.
+    pub keys: Arc<ClusterKeys>,
+    /// Calls the other members.
+    pub dialler: Rc<Dialler>,
+    /// The state of the rotation at the last step, for `status`.
+    pub seen: Rc<RefCell<CaRecord>>,
+}
+
+impl IdentityUpkeep {
+    async fn update(
+        &self,
+        change: impl FnOnce(&Identity) -> crate::error::Result<Identity> + Send + 'static,
+    ) -> Result<(), JobError> {
+        let keys = self.keys.clone();
+        blocking(SAVE_TIMEOUT, move || keys.update(change)).await
+    }
+
+    /// Commits a step. A refusal means that the rotation has changed meanwhile, which the next step sees.
+    async fn commit(&self, round: u32, step: CaStep) -> Result<Next, JobError> {
+        let change = ChangeCa { step: Some(step), round, node: self.context.cluster.number().into() };
+        self.context.metadata.commit(CommandKind::ChangeCa(change)).await?;
+        Ok(Next::Continue)
+    }
+
+    /// Generates the CA of the next round. Its key is durable before any member hears of it.
+    async fn introduce(&self, state: &CaRecord) -> Result<Next, JobError> {
+        let new = Ca::generate(self.keys.identity().record.cluster_id())?;
+        let certificate = new.certificate.clone();
+        self.update(move |identity| Ok(identity.with_next(&new))).await?;
+        self.commit(state.round + 1, CaStep::Introduce(certificate)).await
+    }
+
+    /// Returns the round's CA: with the key that this node has, or that another member gives it.
+    async fn obtain(&self, state: &CaRecord) -> Option<Ca> {
+        if let Some(ca) = self.keys.identity().ca_of(&state.certificate) {
+            return Some(ca);
+        }
+        let Context { metadata, cluster, .. } = &self.context;
+        let (request, members) = (encode(RpcKind::GetCaKey, &state.certificate), metadata.members());
+        for member in
+            members.iter().filter(|it| it.number != cluster.number() && cluster.is_reachable(it.number))
+        {
+            let key = self.dialler.call(&member.record, &request, RpcKind::CaKey as u16).await;
+            match key.map(|key: String| Ca::new(&state.certificate, &Zeroizing::new(key))) {
+                Ok(Ok(ca)) => return Some(ca),
+                Ok(Err(_)) => tracing::warn!("{} sent a key that is not the new CA's", member.record.name),
+                Err(error) => {
+                    tracing::debug!("cannot get the new CA's key from {}: {error}", member.record.name)
+                }
+            }
+        }
+        None
+    }
+}
+
+impl Job for IdentityUpkeep {
+    const NAME: &'static str = "identity";
+
+    async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let (metadata, own) = (&self.context.metadata, u32::from(self.context.cluster.number()));
+        let members = NodeRecord::roster(metadata.members().iter());
+        if members != self.keys.identity().record.members {
+            let record = |old: &Identity| NodeRecord { members, ..old.record.clone() };
+            self.update(move |old| Ok(Identity { record: record(old), ..old.clone() })).await?;
+        }
+        let mut state = metadata.local_ca().await?;
+        self.seen.replace(state.clone());
+        if !state.is_requested {
+            return Ok(Next::Idle);
+        }
+        // `status` reports a lost quorum, so it is no error of this job.
+        if metadata.read_barrier().await.is_err() {
+            return Ok(Next::Wait);
+        }
+        state = metadata.local_ca().await?;
+        let phase = state.phase();
+        if phase == CaPhase::Idle && state.is_requested && self.group.is_leader() {
+            return self.introduce(&state).await;
+        }
+        if phase == CaPhase::Idle || state.done.contains(&own) {
+            return Ok(Next::Wait);
+        }
+        match self.obtain(&state).await {
+            Some(new) => self.update(move |identity| identity.after(phase, &new)).await?,
+            None if phase == CaPhase::Trust && state.creator == own => return self.introduce(&state).await,
+            None => return Ok(Next::Wait),
+        }
+        engine::reach!("ca-phase-completed");
+        tracing::info!(round = state.round, ?phase, "this node has completed a phase of the CA's rotation");
+        self.commit(state.round, CaStep::Complete(phase.into())).await
+    }
+}

@@ -1,0 +1,288 @@
+//! Founds a cluster anew on one stopped member, after its quorum is lost for good: from that member's own log and store, or
+//! from a backup. [`Recovery::plan`] finds out what that would do, and [`Recovery::run`] does it.
+//!
+//! The recovered cluster keeps its id, on which the master keys depend, and draws a new lineage. The former members do not know
+//! that lineage, so they and the recovered cluster refuse each other.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use engine::ids::NodeId;
+use engine::io::random_u64;
+use raft::AppliedState;
+use raft::offline::{self, Damage, Tail};
+use raft::state::census::Census;
+use raft::state::command::CommandKind;
+use raft::state::kv::{FjallKv, Kv, MemoryKv, Reader};
+use raft::state::record::{BackupRecord, Member, MemberRecord, MemberState, Totals};
+use raft::state::{read, snapshot};
+
+use super::checks;
+use super::store::{log_at, offline_work, open_store};
+use crate::cluster::client::{answers, key_at};
+use crate::config::{IoMode, LISTEN_ADDRESS};
+use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
+use crate::error::{Error, Result};
+use crate::identity::{self, Identity, NodeRecord};
+use crate::jobs::backup;
+
+/// The operator's choices.
+pub struct Request<'a> {
+    /// The backup to restore; `None` for the node's own metadata.
+    pub from: Option<&'a Path>,
+    /// The node's surviving drives, if its data directory is lost.
+    pub drives: &'a [PathBuf],
+    /// The member's name, if neither an identity nor a drive says it.
+    pub node: Option<&'a str>,
+}
+
+/// The origin of the metadata.
+pub enum Source {
+    /// The node's own store and log.
+    Local {
+        /// Why the log, or the store, is not used.
+        damage: Option<Damage>,
+        /// The commands that take effect although the node did not know them to be committed.
+        revived: Vec<CommandKind>,
+    },
+    /// A backup.
+    Backup(PathBuf, BackupRecord),
+}
+
+/// The summary of a copy of the metadata.
+#[derive(Default)]
+pub struct Summary {
+    /// The term and the index of its last log entry; `None` if it is empty.
+    pub end: Option<(u64, u64)>,
+    /// Its buckets and objects.
+    pub totals: Totals,
+    /// Its members that were not removed.
+    pub members: Vec<Member>,
+}
+
+impl Summary {
+    fn of(rows: &impl Reader) -> Result<Summary> {
+        let read = || {
+            let mut members = read::members(rows)?;
+            members.retain(|member| member.record.state() != MemberState::Removed);
+            let end = AppliedState::read(rows)?.last.map(|last| (last.leader_id.term, last.index));
+            Ok(Summary { end, totals: Census::load(rows)?.totals, members })
+        };
+        read().map_err(failed)
+    }
+}
+
+/// A recovery that has changed nothing yet.
+pub struct Recovery<'a> {
+    data: &'a DataDir,
+    drives: &'a [PathBuf],
+    identity: Option<Identity>,
+    tail: Tail,
+    /// The store cannot be opened, and the log has all entries.
+    replaces_store: bool,
+    /// The node's record.
+    pub node: NodeRecord,
+    /// The origin of the metadata.
+    pub source: Source,
+    /// That metadata. The totals lack the entries that the node has yet to apply.
+    pub summary: Summary,
+    /// With a backup: the term and the index at which the node's own metadata ends, if it has any.
+    pub own_end: Option<(u64, u64)>,
+}
+
+fn failed(error: raft::Error) -> Error {
+    Error::refused(error.to_string())
+}
+
+fn open_backup(path: &Path) -> Result<snapshot::Source> {
+    Ok(Box::new(File::open(path).map_err(|error| files::cannot("read", path, &error))?))
+}
+
+/// Verifies a backup, and returns its description and its summary.
+pub fn read_backup(path: &Path) -> Result<(BackupRecord, Summary)> {
+    let unusable = |cause: &dyn std::fmt::Display| {
+        Error::refused(format!("cannot use the backup {}: {cause}", path.display()))
+    };
+    let rows = snapshot::summary(&mut open_backup(path)?).map_err(|error| unusable(&error))?.snapshot();
+    let backup =
+        read::backup(&rows).map_err(failed)?.ok_or_else(|| unusable(&"it does not name its cluster"))?;
+    Ok((backup, Summary::of(&rows)?))
+}
+
+/// Returns the term and the index of the last entry in a stopped node's metadata; `None` if it has none that can be read.
+pub fn local_end(data: &DataDir) -> Option<(u64, u64)> {
+    Recovery::plan(data, &Request { from: None, drives: &[], node: None }).ok()?.summary.end
+}
+
+impl<'a> Recovery<'a> {
+    /// Reads the metadata, and checks that the recovery is possible.
+    pub fn plan(data: &'a DataDir, request: &Request<'a>) -> Result<Recovery<'a>> {
+        checks::choose_io(IoMode::Auto, 1)?;
+        let identity = identity::exists(data.path()).then(|| identity::load(data.path())).transpose()?;
+        let mut recovery = Recovery {
+            data,
+            drives: request.drives,
+            node: identity.as_ref().map(|identity| identity.record.clone()).unwrap_or_default(),
+            identity,
+            tail: Tail::default(),
+            replaces_store: false,
+            source: Source::Local { damage: None, revived: Vec::new() },
+            summary: Summary::default(),
+            own_end: request.from.and_then(|_| local_end(data)),
+        };
+        match request.from {
+            Some(path) => recovery.read_backup(path, request.node)?,
+            None => recovery.read_local()?,
+        }
+        Ok(recovery)
+    }
+
+    fn read_local(&mut self) -> Result<()> {
+        if self.identity.is_none() {
+            return Err(self.needs_backup("it has no identity"));
+        }
+        let (log, id) = (log_at(&self.data.before_resync(LOG_DIR)), self.node.number().into());
+        let store = open_store(&self.data.before_resync(METADATA_DIR))?;
+        let tail = match &store {
+            Ok(kv) => offline_work(offline::read_tail(&log, kv, id))?,
+            Err(_) => offline_work(offline::read_tail(&log, &MemoryKv::new(), id))?,
+        };
+        self.summary =
+            store.as_ref().map_or_else(|_| Ok(Summary::default()), |kv| Summary::of(&kv.snapshot()))?;
+        self.replaces_store = store.is_err();
+        let damage = store.err().or(tail.as_ref().err().cloned());
+        self.tail = tail.unwrap_or_default();
+        self.summary.end = self.tail.end().or(self.summary.end);
+        if self.summary.end.is_none() {
+            return Err(
+                self.needs_backup(damage.as_deref().unwrap_or("its log and its metadata store are empty"))
+            );
+        }
+        self.source = Source::Local { damage, revived: self.tail.uncommitted().map_err(failed)? };
+        Ok(())
+    }
+
+    fn needs_backup(&self, cause: &str) -> Error {
+        let places = [self.drives, &self.data.drive_paths(), &[self.data.path().to_owned()]].concat();
+        let found = match backup::list(&places).pop() {
+            Some((_, latest)) => format!("the latest on this node's drives is {}", latest.display()),
+            None => "look in the directory `backups` of the drives of all nodes".to_owned(),
+        };
+        Error::refused(format!(
+            "cannot recover from {}, because {cause}: if the cluster still has a quorum, run `hamster join --readmit`; otherwise \
+             use another member, or give a backup with --from; {found}",
+            self.data.path().display()
+        ))
+    }
+
+    fn read_backup(&mut self, path: &Path, name: Option<&str>) -> Result<()> {
+        let backup;
+        (backup, self.summary) = read_backup(path)?;
+        if self.identity.is_some() && self.node.cluster != backup.cluster {
+            return Err(Error::refused(format!(
+                "{} is a backup of another cluster than this node's",
+                path.display()
+            )));
+        }
+        let (own, owner) =
+            (self.identity.as_ref().map(|it| it.record.node.clone()), drives::owner(self.drives)?);
+        if own.is_some() && owner.is_some() && own != owner {
+            return Err(Error::usage("--drive names drives of another node than that of --data-dir"));
+        }
+        let (id, members) = (own.or(owner), &self.summary.members);
+        let is_it = |member: &&Member| match (&id, name) {
+            (Some(id), _) => member.record.node_id.to_bytes()[..] == id[..],
+            (None, Some(name)) => member.record.name == name,
+            (None, None) => members.len() == 1,
+        };
+        let member = members.iter().find(is_it).ok_or_else(|| {
+            let names = members.iter().map(|member| &member.record.name[..]).collect::<Vec<_>>().join(", ");
+            Error::refused(format!("this node is none of the backup's members ({names}): give one's --data-dir, --drive or --node"))
+        })?;
+        if name.is_some_and(|name| name != member.record.name) {
+            return Err(Error::usage(format!(
+                "--node differs from the owner of the data, {}",
+                member.record.name
+            )));
+        }
+        if self.identity.is_none() {
+            self.node = record_of(member, &backup);
+        }
+        self.source = Source::Backup(path.to_owned(), backup);
+        Ok(())
+    }
+
+    /// The other members, as the metadata or the identity knows them.
+    pub fn others(&self) -> Vec<MemberRecord> {
+        let mut others: BTreeMap<u32, MemberRecord> = self.node.members.clone();
+        others.extend(NodeRecord::roster(&self.summary.members));
+        others.remove(&self.node.number().into());
+        others.into_values().filter(|member| member.state() != MemberState::Removed).collect()
+    }
+
+    /// The names of the other members that are running, and have the recorded key or a trusted certificate. Blocks.
+    pub fn running(&self) -> Vec<String> {
+        let runs = |member: &MemberRecord| {
+            let is_trusted = |own| answers(own, &member.address, NodeId(member.node_id.to_bytes()));
+            key_at(&member.address)
+                .is_some_and(|key| key == member.public_key || self.identity.as_ref().is_some_and(is_trusted))
+        };
+        self.others().into_iter().filter(runs).map(|member| member.name).collect()
+    }
+
+    /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.
+    pub fn run(self) -> Result<Summary> {
+        let (data, store) = (self.data, self.data.path().join(METADATA_DIR));
+        data.begin_recovery()?;
+        let record = NodeRecord { lineage: random_u64().max(1), members: BTreeMap::new(), ..self.node };
+        match self.identity {
+            Some(identity) => identity::save(data.path(), &Identity { record, ..identity })?,
+            None => drop(identity::create(data, record)?),
+        }
+        if self.replaces_store || matches!(self.source, Source::Backup(..)) {
+            data.set_aside(METADATA_DIR)?;
+        }
+        data.create_private_dirs()?;
+        let kv = Arc::new(FjallKv::open(&store).map_err(failed)?);
+        match &self.source {
+            Source::Backup(path, _) => {
+                drop(snapshot::install(&*kv, open_backup(path)?, |_| Ok(())).map_err(failed)?)
+            }
+            Source::Local { .. } => offline_work(self.tail.apply(&kv))?,
+        }
+        kv.persist().map_err(failed)?;
+        let (identity, members) = (identity::load(data.path())?, Summary::of(&kv.snapshot())?.members);
+        let mut survivor = members.into_iter().find(|member| member.number == identity.record.number()).ok_or_else(|| {
+            Error::refused("this node was removed, or its metadata is older than its join: recover on another member")
+        })?;
+        survivor.record.public_key = identity.public_key()?;
+        data.adopt_drives(&survivor.record.drives, self.drives)?;
+        data.set_aside(LOG_DIR)?;
+        data.create_private_dirs()?;
+        offline_work(offline::refound(&log_at(&data.path().join(LOG_DIR)), &*kv, &survivor))?;
+        data.end_recovery()?;
+        Summary::of(&kv.snapshot())
+    }
+}
+
+/// Rebuilds the node record of a member whose identity is lost.
+fn record_of(Member { number, record }: &Member, backup: &BackupRecord) -> NodeRecord {
+    let address = record.address.parse::<SocketAddr>().ok();
+    NodeRecord {
+        cluster: backup.cluster.clone(),
+        cluster_name: backup.cluster_name.clone(),
+        node: record.node_id.to_bytes().to_vec(),
+        number: (*number).into(),
+        node_name: record.name.clone(),
+        listen: address.unwrap_or(LISTEN_ADDRESS).to_string(),
+        advertise: if address.is_some() { String::new() } else { record.address.clone() },
+        host: record.host.clone(),
+        zone: record.zone.clone(),
+        capacity_bytes: record.capacity_bytes,
+        created_unix_ms: record.joined_ms,
+        ..NodeRecord::default()
+    }
+}

@@ -1,0 +1,85 @@
+//! Opens the metadata store before the cores start. If the store or the Raft log is damaged and other members have a copy,
+//! both are set aside, and the node gets the metadata from the leader again. It keeps its identity and its shards.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use engine::io::{DiskSpace, block_on};
+use raft::consensus::wal::WalConfig;
+use raft::offline::{self, Damage};
+use raft::state::kv::FjallKv;
+use raft::{GenerationGuard, RESTORE_ADVICE};
+
+use crate::cluster::tls::ClusterKeys;
+use crate::data_dir::replaced::{REPLACED_DIR, request_resync};
+use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, record_generation};
+use crate::error::{Error, Result};
+use crate::fatal;
+
+/// Returns the store, and whether the node resynchronises.
+pub fn open(data: &DataDir, keys: &Arc<ClusterKeys>) -> Result<(FjallKv, bool)> {
+    let (mut resyncs, record) = (data.prepare_resync()?, keys.identity().record.clone());
+    let (path, may_resync) = (data.path().join(METADATA_DIR), record.has_peers() && data.has_started());
+    let mut opened = open_store(&path)?;
+    if let Some(kv) = opened.as_ref().ok().filter(|_| may_resync) {
+        let tail = offline_work(offline::read_tail(
+            &log_at(&data.path().join(LOG_DIR)),
+            kv,
+            record.number().into(),
+        ))?;
+        opened = tail.and(opened);
+    }
+    if let Some(damage) = opened.as_ref().err().filter(|_| may_resync) {
+        tracing::error!(
+            "{damage}: this node gets the metadata from the other members again, and keeps its shards; the old files are in \
+             {REPLACED_DIR}/, which can be deleted once the node is ready"
+        );
+        request_resync(data.path(), true)?;
+        resyncs = data.prepare_resync()?;
+        opened = open_store(&path)?;
+    }
+    let kv = opened.map_err(|damage| {
+        Error::refused(format!("cannot open {}: {damage}: {RESTORE_ADVICE}", path.display()))
+    })?;
+    let (data_dir, keys) = (data.path().to_owned(), keys.clone());
+    // A single node goes on, because it can still serve the other rows.
+    let on_damage = move |damage: &raft::Error| {
+        if keys.identity().record.has_peers() {
+            let restart = Error::failed(format!(
+                "{damage}: start this node again, and it gets the metadata from the other members"
+            ));
+            fatal::exit(&request_resync(&data_dir, true).err().unwrap_or(restart));
+        }
+    };
+    Ok((kv.on_damage(Arc::new(on_damage)), resyncs))
+}
+
+/// Opens the store in a directory, unless it is damaged.
+pub(super) fn open_store(path: &Path) -> Result<std::result::Result<FjallKv, Damage>> {
+    match FjallKv::open(path) {
+        Ok(kv) => Ok(Ok(kv)),
+        Err(damage @ raft::Error::StoreDamaged(_)) => Ok(Err(damage.to_string())),
+        Err(error) => Err(Error::refused(format!("cannot open {}: {error}", path.display()))),
+    }
+}
+
+/// The configuration of the log in a directory, for [`offline_work`].
+pub(super) fn log_at(directory: &Path) -> WalConfig {
+    WalConfig::new(directory.to_owned(), DiskSpace::new(directory.parent().unwrap_or(directory)))
+}
+
+/// Runs work on the log and the store, on an executor of its own.
+pub(super) fn offline_work<T>(work: impl Future<Output = raft::Result<T>>) -> Result<T> {
+    let done =
+        block_on(work).map_err(|error| Error::refused(format!("cannot start an executor: {error}")))?;
+    done.map_err(|error| Error::refused(error.to_string()))
+}
+
+/// Returns the guard that records the cluster's generation in the data directory.
+pub fn generation_guard(data: &DataDir) -> GenerationGuard {
+    let data_dir = data.path().to_owned();
+    let record = move |generation| {
+        record_generation(&data_dir, generation).map_err(|error| raft::Error::Refused(error.to_string()))
+    };
+    GenerationGuard { record: Arc::new(record), ..GenerationGuard::default() }
+}

@@ -1,0 +1,92 @@
+//! Recovers a settled cluster on one of its nodes, as after the loss of its quorum, and readmits the others with their shards.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::sim::{Fault, Random, control};
+use engine::io::{sleep, timeout};
+use hamster::admin::api::ConfirmRecovery;
+use raft::offline;
+use raft::state::command::Join;
+use raft::state::kv::Kv;
+use raft::state::record::Member;
+
+use super::faults::up_to;
+use super::{CONVERGE_TIMEOUT, Cluster, Node, mistakes, propose};
+use crate::check::availability::RECOVERY;
+use crate::check::{placement, run_in_process, voters};
+
+/// Leaves a cluster of the same nodes, all of which serve. The monitor has stopped.
+pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
+    let survivor = cluster.victim(random);
+    control::record_fault(
+        Fault::Membership,
+        &format!("the cluster is recovered on member {}", survivor.number),
+    );
+    let (others, had_voters) = (cluster.others(&survivor, random), voters::sets(&cluster.rows())[0].len());
+    cluster.is_recovered.set(true);
+    cluster.availability.set_servers(Vec::new());
+    cluster.nodes().iter().for_each(|node| node.power_off(true, random));
+    let mut identity = survivor.identity();
+    (identity.record.lineage, identity.record.members) = (random.number().max(1), Default::default());
+    survivor.set_identity(identity);
+    if random.one_in(2) {
+        let _interrupted = timeout(up_to(&[1, 20, 200], random), refound(&survivor)).await;
+        survivor.power_off(true, random);
+    }
+    refound(&survivor).await?;
+    cluster.set_nodes(vec![survivor.clone()]);
+    cluster.replicas.take();
+    survivor.start();
+    cluster.wait_until_ready().await?;
+    if let Some(former) = others.first().filter(|_| had_voters > 1) {
+        former.start();
+        mistakes::never_serves(former, RECOVERY).await?;
+        former.kill();
+    }
+    for node in others {
+        readmit(cluster, &survivor, node).await?;
+    }
+    cluster.demand::<ConfirmRecovery>(&()).await?;
+    cluster.availability.set_servers(cluster.nodes().iter().map(|node| node.address()).collect());
+    Ok(())
+}
+
+/// Takes the steps of `hamster recover` on the log and the store.
+async fn refound(node: &Rc<Node>) -> Result<(), String> {
+    let (config, kv, id) = (node.group().wal, node.kv(), node.number.into());
+    let apply = async move {
+        // After an interruption the log may be gone, and the store has all of it.
+        offline::read_tail(&config, &*kv, id).await?.unwrap_or_default().apply(&kv).await?;
+        kv.persist()
+    };
+    let failed = |error: raft::Error| format!("the recovery fails: {error}");
+    run_in_process(node, apply).await.ok_or("the recovery ends its process")?.map_err(failed)?;
+    node.delete_log(false);
+    let (config, kv) = (node.group().wal, node.kv());
+    let own =
+        placement::members(&kv).into_iter().find(|member| member.number == node.number).expect("a member");
+    let write = async move { offline::refound(&config, &*kv, &own).await };
+    run_in_process(node, write).await.ok_or("the recovery ends its process")?.map_err(failed)
+}
+
+async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(), String> {
+    let member = || placement::members(&cluster.rows()).into_iter().find(|it| it.number == node.number);
+    let (token_id, record) =
+        ((1000 + u128::from(node.number)).to_be_bytes().into(), member().map(|it| it.record));
+    let join = Join { token_id, expires_ms: u64::MAX, member: record, readmit: true, ..Join::default() };
+    let admitted = async {
+        while member().is_some_and(|Member { record, .. }| record.is_detached) {
+            let _retried = timeout(Duration::from_secs(5), propose(issuer, join.clone())).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(CONVERGE_TIMEOUT, admitted)
+        .await
+        .map_err(|_| format!("liveness: node {} is not readmitted", node.number))?;
+    node.resync(false);
+    node.enrol(issuer, &placement::members(&cluster.rows()));
+    node.start();
+    cluster.set_nodes([cluster.nodes(), vec![node]].concat());
+    cluster.wait_until_ready().await
+}

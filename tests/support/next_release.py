@@ -1,0 +1,52 @@
+"""Builds a stand-in for the next release: a copy of the sources with the next generation and a new command.
+
+Every node of that build proposes the command once a second, so a gate that fails stops the nodes of this release.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+
+from .server import ROOT, target_dir
+
+SOURCES = ["Cargo.toml", "Cargo.lock", "benches", "engine", "raft", "s3", "src", "tests/sim"]
+EXECUTED = "the command of the next generation was executed"
+# Each edit has a file, a pattern that must match once, and its replacement.
+EDITS = [
+    ("raft/limits.rs", r"(pub const GENERATION: u32 = )", r"\g<1>1 + "),
+    ("raft/state/command.rs", r'(oneof = "CommandKind",\s+tags = ")', r"\g<1>999, "),
+    ("raft/state/command.rs", r"(pub enum CommandKind \{)", r'\1\n/// New.\n#[prost(bool, tag = "999")] Next(bool),'),
+    ("raft/state/generation.rs", r"(match self \{)", r"\1 Self::Next(_) => GENERATION,"),
+    ("raft/metadata/feed.rs", r"(CommandKind::CreateBucket\(command\) => of)", r"CommandKind::Next(_) => None, \1"),
+    ("raft/state/apply/mod.rs", r"(let outcome = match command.kind \{)", r"\1 Some(CommandKind::Next(_)) => Ok(Outcome::Done),"),
+    ("src/jobs/topology.rs", r"(let members = metadata.members\(\);)",
+     rf'if metadata.commit(CommandKind::Next(true)).await.is_ok() {{ tracing::info!("{EXECUTED}"); }} \1'),
+]
+
+
+def edited():
+    """Returns the text of each changed file by its path."""
+    files = {}
+    for path, pattern, replacement in EDITS:
+        files[path], count = re.subn(pattern, replacement, files.get(path) or (ROOT / path).read_text())
+        assert count == 1, f"{pattern} matches {count} places in {path}: adapt it to the changed code"
+    return files
+
+
+def build():
+    """Returns the path of the unoptimised binary. It shares the dependencies that are built already."""
+    copy, changed = target_dir() / "next-release", edited()
+    for source in (path for name in SOURCES for path in [ROOT / name, *(ROOT / name).rglob("*")] if path.is_file()):
+        name = str(source.relative_to(ROOT))
+        content, target = changed[name].encode() if name in changed else source.read_bytes(), copy / name
+        if name == "Cargo.toml":
+            # Its own name keeps it from replacing the binary under test.
+            content = content.replace(b'[[bin]]\nname = "hamster"', b'[[bin]]\nname = "hamster-next"').replace(b"default-run", b"# ")
+        if not target.exists() or target.read_bytes() != content:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.write_bytes(content)
+    # Cargo keeps the artefacts of the workspace's crates apart by the path of this wrapper.
+    env = {**os.environ, "CARGO_TARGET_DIR": str(target_dir()), "RUSTC_WORKSPACE_WRAPPER": shutil.which("env")}
+    subprocess.run(["cargo", "build", "--quiet"], cwd=copy, env=env, check=True)
+    return target_dir() / "debug/hamster-next"
