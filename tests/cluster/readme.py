@@ -24,9 +24,9 @@ from support.server import binary, clean_env, temp_dir  # noqa: E402
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 
 
-def blocks(heading):
-    """Returns the command blocks of a README section."""
-    text = (ROOT / "README.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+def blocks(heading, document="README.md"):
+    """Returns the command blocks of a section."""
+    text = (ROOT / document).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     parts = [[line[4:] for line in part.splitlines()] for part in text.split("\n\n") if part.startswith("    ")]
     return ["\n".join(part) + "\n" for part in parts]
 

@@ -1,0 +1,88 @@
+"""Nodes that form a cluster without an operator, from a list of peers and a shared secret."""
+
+import shutil
+import time
+
+import pytest
+
+from support.lab import BUCKET, start_together, until
+
+SECRET = "0123456789abcdef" * 4
+
+
+def peers(lab, count, **settings):
+    nodes = [lab.node(extra_env={"HAMSTER_CLUSTER_SECRET": SECRET}, **settings) for _ in range(count)]
+    for node in nodes:
+        node.founded = True
+        node.joining = [*node.labels(), *(flag for peer in nodes for flag in ("--peer", f"127.0.0.1:{peer.cluster_port}"))]
+    return nodes
+
+
+def formed(lab, count, **settings):
+    nodes = peers(lab, count, **settings)
+    start_together(nodes[::-1])
+    lab.settle()
+    nodes[1].s3(6).create_bucket(Bucket=BUCKET)
+    return nodes, nodes[1].fill("k", 6, 200_000)
+
+
+def has_identity(node):
+    return (node.data_dir / "identity").exists()
+
+
+@pytest.mark.short
+def test_the_first_node_returns_with_an_empty_disk_and_founds_no_second_cluster(lab):
+    (first, second, third), objects = formed(lab, 3)
+    cluster = second.status()["cluster_id"]
+    for node in lab.nodes:
+        node.kill()
+    shutil.rmtree(first.data_dir)
+    first.spawn()
+    first.wait_logged(f"waits for 127.0.0.1:{second.cluster_port}")
+    time.sleep(2)
+    assert not has_identity(first)
+    start_together([second, third])
+    first.wait_ready()
+    lab.settle()
+    assert (first.status()["cluster_id"], len(first.status()["members"])) == (cluster, 3)
+    lab.healed()
+    with lab.without(second):
+        first.check(objects)
+
+
+def test_nothing_is_founded_until_all_peers_answer_with_the_same_secret(lab):
+    first, second = peers(lab, 2)
+    second.extra_env["HAMSTER_CLUSTER_SECRET"] = SECRET[::-1]
+    first.spawn()
+    second.spawn()
+    first.wait_logged("differ in HAMSTER_CLUSTER_SECRET")
+    assert second.stop() == 0 and not has_identity(first)
+    second.extra_env["HAMSTER_CLUSTER_SECRET"] = SECRET
+    second.start()
+    stranger = lab.node(first=None, extra_env={"HAMSTER_CLUSTER_SECRET": SECRET[::-1]})
+    stranger.joining = ["--peer", f"127.0.0.1:{first.cluster_port}"]
+    stranger.spawn()
+    stranger.wait_logged("differ in HAMSTER_CLUSTER_SECRET")
+    assert len(first.status()["members"]) == 2
+    stranger.kill()
+    stranger.extra_env["HAMSTER_CLUSTER_SECRET"] = "short"
+    stranger.spawn()
+    assert stranger.process.wait(10) == 2
+
+
+def test_surviving_drives_are_readmitted_and_never_taken_for_a_new_cluster(lab):
+    nodes, objects = formed(lab, 3, drives=1)
+    nodes[0].kill()
+    shutil.rmtree(nodes[0].data_dir)
+    nodes[0].start()
+    lab.settle()
+    lab.healed()
+    assert nodes[0].status()["number"] == 1 and nodes[0].job("repair")["done_blobs"] == 0
+    nodes[0].check(objects)
+    for node in nodes:
+        node.kill()
+        shutil.rmtree(node.data_dir)
+    for node in nodes:
+        node.spawn()
+    until(lambda: nodes[0].log_tail(1).count("hamster recover") == 3)
+    assert not any(map(has_identity, nodes))

@@ -1,0 +1,298 @@
+"""Disasters: a lost quorum, lost or damaged metadata, and the procedures of the operator's guide for them."""
+
+import os
+import re
+import shutil
+import subprocess
+import time
+
+import pytest
+from botocore.exceptions import ClientError
+
+from support import disk
+from support.lab import BUCKET, start_together, until
+from support.server import binary, temp_dir
+from support.traffic import DataSet, Load
+
+
+def mixed(node, prefix="k"):
+    return {**node.fill(f"{prefix}-small", 5, 5000), **node.fill(f"{prefix}-large", 5, 300_000)}
+
+
+def recover(node, *flags):
+    """Recovers on a stopped node, and starts it. Returns the explanation."""
+    code, explained = node.verb("recover", *flags)
+    assert code == 2 and "nothing was changed" in explained, explained
+    node.does("recover", "--force", *flags)
+    node.founded, node.joining = True, []
+    node.start()
+    return explained
+
+
+def damaged(node):
+    return {entry["key"]: entry["state"] for entry in node.report("damaged")["objects"]}
+
+
+def orphans_deleted(node):
+    time.sleep(2)
+    return node.metric("hamster_orphans_deleted_total")
+
+
+@pytest.mark.short
+def test_one_of_two_nodes_goes_on_alone_and_the_other_returns_only_when_it_is_readmitted(lab):
+    first, second = lab.cluster(2)
+    objects = mixed(first)
+    second.stop()
+    code, said = second.verb("recover", "--force")
+    assert code == 3 and f"other members are running ({first.name})" in said, said
+    first.kill()
+    assert first.name in recover(second)
+    objects |= mixed(second, "alone")
+    second.check(objects)
+    assert {"recovery_unconfirmed", "node_detached"} <= set(second.checks()) and "detached" in second.screen()
+
+    first.spawn()
+    first.wait_logged("`hamster recover` has separated these two nodes")
+    assert not first.is_ready() and not second.member(first)["reachable"] and second.is_ready()
+    first.kill()
+    first.readmit(second, "--force")
+    lab.settle()
+    lab.healed()
+    assert "confirmed" in first.does("recover", "--confirm")
+    first.shows(lambda status: status["health"]["status"] == "OK")
+    first.check(objects)
+
+
+def test_three_of_five_nodes_are_lost(lab):
+    nodes = lab.cluster(5)
+    objects, (kept, other), lost = nodes[0].fill("k", 40, 3000) | nodes[0].fill("large", 3, 300_000), nodes[1:3], [nodes[0], *nodes[3:]]
+    for node in nodes:
+        node.kill()
+    for node in lost:
+        node.delete()
+    recover(kept)
+    alone = damaged(kept)
+    other.readmit(kept, "--force")
+    lab.settle()
+    other.shows(lambda status: all(drive["verified"] for member in status["members"] if member["reachable"] for drive in member["drives"]))
+    unreadable = damaged(other)
+    assert {"large0", "large1", "large2"} <= set(unreadable) < set(alone)
+    for node in lost:
+        other.does("remove", "--node", node.name, "--force", "--yes")
+    assert damaged(other) == dict.fromkeys(unreadable, "lost")
+    other.does("recover", "--confirm")
+    for key in unreadable:
+        other.s3(6).delete_object(Bucket=BUCKET, Key=key)
+        del objects[key]
+    third = lab.add()
+    lab.settle()
+    lab.healed()
+    with lab.without(kept):
+        third.check(objects)
+
+
+def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(lab):
+    first, second, lost = lab.cluster(3)
+    objects, file = mixed(first), first.data_dir.with_name("backup")
+    first.does("backup", file)
+    objects |= mixed(first, "newer")
+    old_token = first.cli("token", "--data-dir", first.data_dir).split()[-1]
+    lab.healed()
+    lost.kill()
+    lost.delete()
+    code, said = lost.verb("recover", "--from", file, "--node", lost.name, "--force")
+    assert code == 3 and "other members are running" in said, said
+    for node in (first, second):
+        node.kill()
+    assert "own metadata is newer" in recover(first, "--from", file)
+    assert "older than `hamster recover`" in second.refuses("join", "--readmit", "--force", "--token", old_token)
+    token = first.cli("token", "--data-dir", first.data_dir).split()[-1]
+    assert "lacks the writes in between" in second.refuses("join", "--readmit", "--token", token)
+    second.readmit(first, "--force")
+    first.does("remove", "--node", lost.name, "--force", "--yes")
+    # Both repair and the delete release shards.
+    lab.healed()
+    first.s3(6).delete_object(Bucket=BUCKET, Key="k-large0")
+    time.sleep(3)
+
+    for node in (first, second):
+        node.kill()
+    first.does("recover", "--force", "--from", file)
+    for name in ("raft", "meta"):
+        shutil.rmtree(first.data_dir / name)
+        (first.data_dir / "replaced.1" / name).rename(first.data_dir / name)
+    recover(first)
+    second.readmit(first, "--force")
+    lab.settle()
+    second.check(objects)
+
+
+def test_requests_that_the_log_revives_are_listed(lab):
+    lab.cluster(2)[0].fill("k", 1, 1000)
+    leader = lab.leader()
+    lab.follower().kill()
+    with pytest.raises(Exception, match="SlowDown|timeout"):
+        leader.boto3(read_timeout=3, retries={"total_max_attempts": 1}).delete_object(Bucket=BUCKET, Key="k0")
+    leader.kill()
+    assert f"delete {BUCKET}/k0" in recover(leader)
+    with pytest.raises(ClientError, match="NoSuchKey"):
+        leader.s3().get_object(Bucket=BUCKET, Key="k0")
+
+
+def test_an_interrupted_recovery_is_repeated(lab):
+    first, second = lab.cluster(2)
+    objects = mixed(first)
+    first.kill()
+    second.kill()
+    began = time.monotonic()
+    second.does("recover", "--force")
+    took = time.monotonic() - began
+    for step in range(1, 20):
+        process = subprocess.Popen([binary(), "recover", "--force", "--data-dir", second.data_dir], stdout=subprocess.DEVNULL)
+        time.sleep(took * step / 20)
+        process.kill()
+        process.wait()
+        if (second.data_dir / "recovering").exists():
+            assert "interrupted" in second.refusal()
+    recover(second)
+    second.check(objects)
+
+
+@pytest.mark.short
+def test_a_backup_restores_a_node_whose_data_directory_is_lost_and_keeps_newer_shards_until_confirmed(lab):
+    # The key is derived from the passphrase and the cluster's id, which the backup must bring back.
+    (passphrase := temp_dir("keys") / "passphrase").write_text(os.urandom(16).hex())
+    node = lab.add(drives=3, serve_args=["--master-passphrase-file", passphrase])
+    node.does("encrypt")
+    objects, file = mixed(node), node.data_dir.with_name("backup")
+    assert "10 objects" in node.does("backup", file) and file.stat().st_mode & 0o077 == 0
+    node.fill("later", 3, 300_000)
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    drives = [flag for path in node.drives for flag in ("--drive", path)]
+    whole = file.read_bytes()
+    for broken in (whole[:-1], whole[:500] + bytes([whole[500] ^ 1]) + whole[501:]):
+        file.write_bytes(broken)
+        assert "cannot use the backup" in node.verb("recover", "--force", "--from", file, *drives)[1]
+    file.write_bytes(whole)
+    assert "10 objects" in recover(node, "--from", file, *drives)
+    objects |= mixed(node, "new")
+    node.check(objects)
+    node.restart()
+    lab.healed()
+    assert orphans_deleted(node) == 0
+    node.does("recover", "--confirm")
+    node.wait_for_metric("hamster_orphans_deleted_total", 9)
+    node.check(objects)
+
+
+def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
+    nodes = lab.cluster(3, drives=1)
+    kept = DataSet(nodes[1])
+    kept.add(nodes[1], "a")
+    deleted = nodes[0].fill("deleted", 1, 300_000)
+    lab.follower().does("tune", "--backup-interval", "1s")
+    backups = lambda: sorted(nodes[2].drives[0].glob("backups/*.backup"))
+    first = until(backups)[0]
+    until(lambda: not first.exists() and len(backups()) == 4)
+    nodes[0].does("tune", "--backup-interval", "default")
+    time.sleep(2)
+    nodes[0].s3().delete_object(Bucket=BUCKET, Key="deleted0")
+    time.sleep(3)
+    for node in nodes:
+        node.kill()
+        shutil.rmtree(node.data_dir)
+    said = nodes[2].verb("recover", "--drive", nodes[2].drives[0])[1]
+    latest = re.search(r"the latest on this node's drives is (\S+)", said)[1]
+    recover(nodes[2], "--from", latest, "--drive", nodes[2].drives[0])
+    for node in nodes[:2]:
+        node.readmit(nodes[2], "--drive", node.drives[0])
+    lab.settle()
+    until(lambda: damaged(nodes[0]) == dict.fromkeys(deleted, "lost"))
+    nodes[0].s3().delete_object(Bucket=BUCKET, Key="deleted0")
+    nodes[0].does("recover", "--confirm")
+    lab.healed()
+    with lab.without(nodes[2]) as survivor:
+        kept.finish(survivor)
+
+
+def test_a_backup_under_load_at_a_follower_with_a_node_down_is_consistent(lab):
+    lab.cluster(3)
+    kept, file = DataSet(lab.nodes[0]), lab.nodes[0].data_dir.with_name("backup")
+    kept.add(lab.nodes[0], "set")
+    with Load(lab).running(), lab.without(lab.follower()):
+        for _ in range(3):
+            assert lab.follower().report("backup", file)["objects"] >= 10
+    for node in lab.nodes:
+        node.kill()
+    recover(lab.nodes[0], "--from", file)
+    for node in lab.nodes[1:]:
+        node.readmit(lab.nodes[0], "--force")
+    kept.finish(lab.nodes[1])
+
+
+def overwrite_log(node):
+    disk.rot(sorted((node.data_dir / "raft").glob("*.*"))[0], range(4096, 40_000, 4096))
+
+
+DAMAGE = {
+    "log": overwrite_log,
+    "no-log": lambda node: shutil.rmtree(node.data_dir / "raft"),
+    "store": lambda node: disk.overwrite([path for path in (node.data_dir / "meta").rglob("*") if path.is_file() and path.stat().st_size < 1 << 20]),
+}
+
+
+@pytest.mark.parametrize("kind, index", [pytest.param("log", 0, marks=pytest.mark.short), ("no-log", 1), ("store", 0), ("store", 2)])
+def test_a_node_with_damaged_metadata_resynchronises_and_keeps_its_shards(lab, kind, index):
+    nodes = lab.cluster(3)
+    objects, node, other = mixed(nodes[0]), nodes[index], nodes[index - 1]
+    until(lambda: b"node3" in (node.data_dir / "identity/node").read_bytes())
+    node.stop()
+    DAMAGE[kind](node)
+    node.start()
+    assert "gets the metadata from the other members again" in node.log()
+    lab.settle()
+    lab.healed()
+    assert other.job("repair")["done_blobs"] == 0
+    with lab.without(other):
+        node.check(objects | mixed(node, "later"))
+
+
+def test_two_of_three_nodes_with_damaged_metadata_wait_for_a_recovery(lab):
+    nodes = lab.cluster(3)
+    objects = mixed(nodes[0])
+    until(lambda: all(b"node3" in (node.data_dir / "identity/node").read_bytes() for node in nodes))
+    for node in nodes[:2]:
+        node.stop()
+    for node in nodes[:2]:
+        overwrite_log(node)
+        node.spawn()
+    nodes[0].wait_unready("confirm")
+    time.sleep(5)
+    assert not any(node.is_ready() for node in nodes)
+    for node in nodes:
+        node.stop()
+    assert "Only the intact part" in recover(nodes[0])
+    for node in nodes[1:]:
+        node.readmit(nodes[0], "--force")
+    nodes[2].check(objects)
+
+
+def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_another_is_down(lab):
+    nodes = lab.cluster(5, drives=1)
+    objects, lost, away = mixed(nodes[0]), nodes[0], nodes[4]
+    token = lost.cli("token", "--data-dir", nodes[1].data_dir).split()[-1]
+    copy = ["--data-dir", lost.data_dir.with_name("second"), "--drive", lost.drives[0], "--token", token]
+    assert "still up" in subprocess.run([binary(), "join", "--readmit", *copy], capture_output=True, text=True).stderr
+    away.kill()
+    lost.kill()
+    shutil.rmtree(lost.data_dir)
+    nodes[1].wait_down(lost)
+    lab.leader()
+    lost.readmit(nodes[1], "--drive", lost.drives[0])
+    start_together([away])
+    lab.settle()
+    lab.healed()
+    assert lost.job("repair")["done_blobs"] == 0
+    with lab.without(*nodes[1:3]):
+        lost.check(objects)
