@@ -10,6 +10,9 @@ declare -A PACKAGE_OF=(
     [mkfs.ext4]=e2fsprogs [mount]=mount [prlimit]=util-linux [xargs]=findutils
     [unshare]=util-linux [ip]=iproute2 [tc]=iproute2 [faketime]=faketime
     [java]=openjdk-17-jdk-headless [javac]=openjdk-17-jdk-headless [mvn]=maven
+    [dpkg-deb]=dpkg [readelf]=binutils [lintian]=lintian [systemd-nspawn]=systemd-container [adduser]=adduser [curl]=curl
+    [buildah]=buildah [crun]=crun [runc]=runc
+    [aarch64-linux-gnu-gcc]="gcc-aarch64-linux-gnu libc6-dev-arm64-cross" [qemu-aarch64]=qemu-user
 )
 
 # Administrators' tools are outside an ordinary user's PATH on Debian.

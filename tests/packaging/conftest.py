@@ -1,0 +1,33 @@
+"""Fixtures of the tests of packaging/. docs/PACKAGES.md says what they run and what they cannot."""
+
+import pathlib
+import shutil
+import sys
+
+import pytest
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
+
+from containers import Image, Network  # noqa: E402
+from programs import require  # noqa: E402
+from support.server import temp_dir  # noqa: E402
+from support.skips import pytest_sessionfinish  # noqa: E402, F401
+
+
+@pytest.fixture
+def folder():
+    path = temp_dir("packaging")
+    yield path
+    shutil.rmtree(path)
+
+
+@pytest.fixture(scope="session")
+def image():
+    require("buildah", "crun", "ip", "nsenter", "unshare", root=True)
+    return Image(temp_dir("image"))
+
+
+@pytest.fixture
+def network(image, folder):
+    with Network(image, folder) as network:
+        yield network

@@ -1,0 +1,284 @@
+"""Builds the image and runs it with an OCI runtime, without a container engine or a registry. Needs root.
+
+Buildah builds the Containerfile's last stage. The binary under test takes the place of the stage that compiles, and a few
+of this machine's programs take the place of the base image. Each container has its own namespaces, a read-only root, no
+capabilities and a seccomp profile. The containers find each other through DNS, and get a new address at every start.
+"""
+
+import contextlib
+import ctypes
+import itertools
+import json
+import os
+import pathlib
+import re
+import shutil
+import socket
+import subprocess
+import threading
+
+import boto3
+from botocore.config import Config
+
+from programs import PACKAGING, attempt, run
+from support.lab import flaws, until
+from support.server import ACCESS_KEY, REGION, ROOT, SECRET_KEY, binary
+
+SECCOMP = PACKAGING / "container" / "seccomp.json"
+CLUSTER_SECRET = "0123456789abcdef" * 2
+GATEWAY = "10.78.0.254"
+CLONE_NEWNET = 0x40000000
+# Debian's smallest image has all of these. Only the tests use `unshare`.
+BASE_PROGRAMS = ("/bin/sh", "/bin/bash", "/usr/bin/install", "/usr/bin/unshare")
+
+
+class Image:
+    """`root` is the image's file system, and `config` its configuration in Docker's format."""
+
+    def __init__(self, folder):
+        # The namespace discards whatever Buildah leaves mounted.
+        self.buildah = ["unshare", "--mount", "buildah", "--root", folder / "storage", "--runroot", folder / "run",
+                        "--storage-driver", "vfs"]
+        containerfile = PACKAGING / "container" / "Containerfile"
+        self._commit_base(folder / "base", re.findall(r"^FROM (\S+)", containerfile.read_text(), re.M)[-1])
+        (folder / "build").mkdir()
+        run("strip", "-o", folder / "build" / "hamster", binary())
+        run(*self.buildah, "build", "--format", "docker", "--isolation", "chroot", "--pull-never", "--tag", "hamster",
+            "--build-context", f"build={folder / 'build'}", "--file", containerfile, ROOT)
+        self.config = json.loads(run(*self.buildah, "inspect", "--type", "image", "hamster"))["Docker"]["config"]
+        self.root = pathlib.Path(run(*self.buildah, "mount", run(*self.buildah, "from", "--pull-never", "hamster")))
+
+    def _commit_base(self, tree, name):
+        libraries = re.findall(r"(/\S+) \(0x", run("ldd", binary(), *BASE_PROGRAMS))
+        for path in {*BASE_PROGRAMS, *libraries}:
+            (tree / path[1:]).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, tree / path[1:])
+        base = run(*self.buildah, "from", "scratch")
+        run(*self.buildah, "copy", base, tree, "/")
+        run(*self.buildah, "config", "--env", "PATH=/usr/local/bin:/usr/bin:/bin", base)
+        run(*self.buildah, "commit", "--rm", base, name)
+
+
+class Network:
+    """Moves this thread to a new network namespace, with a bridge and a name server for the containers."""
+
+    def __init__(self, image, folder):
+        self.image, self.folder = image, folder
+        self.containers, self.addresses = [], {}
+        self.numbers = itertools.count(1)
+
+    def __enter__(self):
+        self.libc, self.outside = ctypes.CDLL(None), open("/proc/thread-self/ns/net")
+        assert self.libc.unshare(CLONE_NEWNET) == 0
+        for command in ("link set lo up", "link add nodes type bridge", f"address add {GATEWAY}/24 dev nodes"):
+            run("ip", *command.split())
+        # Otherwise the bridge's hardware address changes as containers come and go.
+        run("ip", "link", "set", "nodes", "address", "02:00:00:00:00:01", "up")
+        (self.folder / "resolv.conf").write_text(f"nameserver {GATEWAY}\n")
+        self.dns = socket.socket(type=socket.SOCK_DGRAM)
+        self.dns.bind((GATEWAY, 53))
+        self.name_server = threading.Thread(target=self._serve_names, daemon=True)
+        self.name_server.start()
+        return self
+
+    def __exit__(self, *_):
+        for container in self.containers:
+            container.kill()
+            # pytest shows this if the test has failed.
+            print(f"--- {container.hostname}\n{container.log()[-4000:]}")
+        self.dns.sendto(b"", (GATEWAY, 53))
+        self.name_server.join()
+        self.dns.close()
+        with self.outside:
+            assert self.libc.setns(self.outside.fileno(), CLONE_NEWNET) == 0
+
+    def _serve_names(self):
+        """Answers queries (RFC 1035, section 4.1) from `addresses`, until an empty datagram arrives."""
+        while (received := self.dns.recvfrom(512))[0]:
+            query, client = received
+            labels, at = [], 12
+            while length := query[at]:
+                labels.append(query[at + 1:at + 1 + length].decode())
+                at += 1 + length
+            address = self.addresses.get(".".join(labels))
+            answers = bool(address) and query[at + 1:at + 3] == b"\0\1"
+            head = query[:2] + bytes([0x85, 0x80 if address else 0x83, 0, 1, 0, answers, 0, 0, 0, 0])
+            record = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4" + socket.inet_aton(address) if answers else b""
+            self.dns.sendto(head + query[12:at + 5] + record, client)
+
+    def container(self, hostname, **settings):
+        self.containers.append(Container(self, hostname, **settings))
+        return self.containers[-1]
+
+
+class Container:
+    """`name` is its name in DNS. `volume` is where its volume is mounted. `files` maps mount points to read-only directories.
+    With `fs_group`, the volume is prepared as Kubernetes does it, and otherwise as Docker does."""
+
+    def __init__(self, network, hostname, name=None, args=None, env=(), volume=None, files=(), user=None, fs_group=None,
+                 seccomp=SECCOMP, memlock=8 << 20, runtime="crun", no_new_privileges=True):
+        config = network.image.config
+        self.network, self.hostname, self.name = network, hostname, name or hostname
+        self.folder = network.folder / hostname
+        self.folder.mkdir()
+        self.volume, self.mount_point, self.fs_group = self.folder / "volume", volume or next(iter(config["Volumes"])), fs_group
+        self.runtime = [runtime, "--root", self.folder / "state", *(["--cgroup-manager", "disabled"] * (runtime == "crun"))]
+        self.id, self.process, self.address = f"{network.folder.name}-{hostname}", None, None
+        # Several nodes share this machine, whatever its size.
+        variables = {"HAMSTER_CORES": "1", **dict(entry.split("=", 1) for entry in config["Env"]), **dict(env)}
+        uid, gid = user or map(int, config["User"].split(":"))
+        binds = [(self.mount_point, self.volume, "rw"), ("/etc/resolv.conf", network.folder / "resolv.conf", "ro"),
+                 *((point, source, "ro") for point, source in dict(files).items())]
+        (self.folder / "config.json").write_text(json.dumps({
+            "ociVersion": "1.0.2",
+            "hostname": hostname,
+            "root": {"path": str(network.image.root), "readonly": True},
+            "process": {
+                "args": [*config["Entrypoint"], *(args or config["Cmd"])],
+                "env": [f"{variable}={value}" for variable, value in variables.items()],
+                "cwd": config.get("WorkingDir") or "/",
+                "user": {"uid": uid, "gid": gid, "additionalGids": [fs_group] if fs_group else []},
+                "capabilities": {},
+                "noNewPrivileges": no_new_privileges,
+                "rlimits": [{"type": "RLIMIT_MEMLOCK", "soft": memlock, "hard": memlock}],
+            },
+            "mounts": [
+                {"destination": "/proc", "type": "proc", "source": "proc"},
+                {"destination": "/dev", "type": "tmpfs", "source": "tmpfs", "options": ["mode=755"]},
+                *({"destination": point, "type": "bind", "source": str(source), "options": ["bind", mode]}
+                  for point, source, mode in binds),
+            ],
+            "linux": {
+                "namespaces": [{"type": kind} for kind in ("pid", "network", "ipc", "uts", "mount")],
+                "seccomp": json.loads(seccomp.read_text()),
+            },
+        }))
+
+    def _prepare_volume(self):
+        if self.fs_group is None:
+            if not self.volume.exists():
+                run("cp", "--archive", self.network.image.root / self.mount_point[1:], self.volume)
+            return
+        (self.volume / "lost+found").mkdir(parents=True, exist_ok=True)
+        found = self.volume.stat()
+        # fsGroupChangePolicy: OnRootMismatch
+        if found.st_gid != self.fs_group or found.st_mode & 0o2770 != 0o2770:
+            run("chgrp", "--recursive", self.fs_group, self.volume)
+            run("chmod", "--recursive", "g+rwX", self.volume)
+            run("chmod", "g+s", self.volume)
+
+    def _command(self, *words):
+        # crun refuses a machine that mounts both versions of cgroups, even if it is to use neither.
+        hide = 'umount --quiet /sys/fs/cgroup/unified; exec "$@"'
+        return ["unshare", "--mount", "sh", "-c", hide, "sh", *map(str, [*self.runtime, *words])]
+
+    def start(self):
+        self._prepare_volume()
+        pid_file, number = self.folder / "pid", next(self.network.numbers)
+        pid_file.unlink(missing_ok=True)
+        with open(self.folder / "log", "ab") as log:
+            self.process = subprocess.Popen(self._command("run", "--bundle", self.folder, "--pid-file", pid_file, self.id),
+                                            stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        pid = until(lambda: self.assert_alive() or pid_file.exists() and pid_file.read_text(), what="the container's process")
+        self.pid, self.address = int(pid), f"10.78.0.{number}"
+        run("ip", "link", "add", f"node{number}", "type", "veth", "peer", "name", "eth0", "netns", pid)
+        run("ip", "link", "set", f"node{number}", "master", "nodes", "up")
+        for command in ("link set lo up", f"address add {self.address}/24 dev eth0", "link set eth0 up"):
+            run("nsenter", "--target", pid, "--net", "ip", *command.split())
+        self.network.addresses[self.name] = self.address
+        return self
+
+    def assert_alive(self):
+        assert self.process.poll() is None, f"{self.hostname} exited with {self.process.returncode}:\n{self.log()}"
+
+    def kill(self, signal="KILL"):
+        """Returns the container's exit code."""
+        if self.process and self.process.poll() is None:
+            attempt(*self._command("kill", self.id, signal))
+            self.network.addresses.pop(self.name, None)
+            return self.process.wait(120)
+
+    def log(self):
+        with contextlib.suppress(FileNotFoundError):
+            return (self.folder / "log").read_text()
+        return ""
+
+    def execute(self, *command):
+        self.assert_alive()
+        process = json.loads((self.folder / "config.json").read_text())["process"]
+        (self.folder / "process.json").write_text(json.dumps({**process, "args": command}))
+        return attempt(*self._command("exec", "--process", self.folder / "process.json", self.id))
+
+    def is_healthy(self):
+        kind, *command = self.network.image.config["Healthcheck"]["Test"]
+        assert kind == "CMD"
+        return self.execute(*command).returncode == 0
+
+    def wait_healthy(self):
+        until(self.is_healthy, 120, f"{self.hostname} to be healthy")
+        return self
+
+    def status(self):
+        done = self.execute("hamster", "status", "--json")
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    def s3(self, port=9000):
+        config = Config(retries={"max_attempts": 6, "mode": "standard"}, s3={"addressing_style": "path"}, proxies={})
+        return boto3.client("s3", endpoint_url=f"http://{self.address}:{port}", region_name=REGION, config=config,
+                            aws_access_key_id=ACCESS_KEY, aws_secret_access_key=SECRET_KEY)
+
+
+def fill(s3, bucket):
+    objects = {f"object-{size}": os.urandom(size) for size in (100, 200_000, 3_000_000)}
+    for key, body in objects.items():
+        s3.put_object(Bucket=bucket, Key=key, Body=body)
+    return objects
+
+
+def check(s3, bucket, objects):
+    for key, body in objects.items():
+        assert s3.get_object(Bucket=bucket, Key=key)["Body"].read() == body, key
+
+
+def one_cluster(nodes):
+    """Waits until the nodes are the only members of one cluster without work left, and returns its id."""
+    def is_settled(node):
+        status = node.status()
+        seated = [member["name"] for member in status["members"] if member["reachable"] and member["role"] != "learner"]
+        is_whole = len(status["members"]) == len(nodes) and sorted(seated) == sorted(node.hostname for node in nodes)
+        return is_whole and status["health"]["status"] == "OK" and not flaws(status)
+
+    for node in nodes:
+        node.wait_healthy()
+    until(lambda: all(map(is_settled, nodes)), 180, "the cluster to settle")
+    (cluster,) = {node.status()["cluster_id"] for node in nodes}
+    return cluster
+
+
+def form_and_lose_the_first_disk(nodes):
+    """The three nodes form one cluster. All are killed, and the first returns alone with an empty volume."""
+    first, second, third = nodes
+    for node in nodes:
+        node.start()
+    cluster = one_cluster(nodes)
+    second.s3().create_bucket(Bucket="kept")
+    objects = fill(second.s3(), "kept")
+    one_cluster(nodes)
+
+    for node in nodes:
+        node.kill()
+    shutil.rmtree(first.volume)
+    (first.folder / "log").unlink()
+    first.start()
+    # Only a node that has reached itself, and so knows that it is the first, could found a cluster.
+    until(lambda: f"waits for {second.name}:7946" in first.log(), 60, "the first node to wait for the others")
+    assert not first.is_healthy()
+    second.start()
+    third.start()
+    assert one_cluster(nodes) == cluster
+    assert "founds it" not in first.log()
+
+    until(lambda: second.execute("hamster", "can-stop").returncode == 0, 120, "can-stop")
+    assert second.kill("TERM") == 0
+    check(first.s3(), "kept", objects)

@@ -1,0 +1,39 @@
+"""Finds and runs the programs that the tests of the packages need."""
+
+import os
+import pathlib
+import shutil
+import subprocess
+
+import pytest
+
+from support.server import ROOT, clean_env
+
+PACKAGING = ROOT / "packaging"
+
+
+def require(*tools, root=False):
+    """Skips the test unless the tools are installed."""
+    if root and os.geteuid() != 0:
+        pytest.skip("needs root")
+    for tool in tools:
+        if not shutil.which(tool):
+            pytest.skip(f"no {tool}")
+
+
+def attempt(*command, env=(), **settings):
+    return subprocess.run(list(map(str, command)), env=clean_env(**dict(env)), stdin=subprocess.DEVNULL, capture_output=True,
+                          text=True, timeout=1800, **settings)
+
+
+def run(*command, **settings):
+    """Runs a command that must succeed, and returns its standard output."""
+    done = attempt(*command, **settings)
+    assert done.returncode == 0, f"{command} exited with {done.returncode}:\n{done.stdout[-4000:]}{done.stderr[-4000:]}"
+    return done.stdout.strip()
+
+
+def build_deb(binary, folder, *flags):
+    """Returns the path of a new Debian package, which is compressed for speed."""
+    command = [PACKAGING / "deb" / "build", "--binary", binary, "--out", folder, *flags]
+    return pathlib.Path(run(*command, env={"DPKG_DEB_COMPRESSOR_LEVEL": "1"}))
