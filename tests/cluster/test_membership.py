@@ -45,7 +45,8 @@ def ask_to_join(node, text, node_id, replaces=""):
     key = node.data_dir.with_name("stranger.key")
     request = peer.openssl("req", "-new", "-newkey", "ed25519", "-nodes", "-keyout", key, "-subj", "/CN=x", "-outform", "DER")
     record = {1: bytes(16), 2: uuid.UUID(node_id).bytes, 4: "x", 5: "127.0.0.1:1", 6: "x", 7: "x"}
-    Peer(node).call(peer.JOIN, {1: text, 2: record, 3: request, 5: int(time.time() * 1000), **({7: replaces} if replaces else {})}, peer.JOINED)
+    fields = {1: text, 2: record, 3: request, 5: int(time.time() * 1000), 9: node.member(node)["generation"]}
+    Peer(node).call(peer.JOIN, fields | ({7: replaces} if replaces else {}), peer.JOINED)
 
 
 def test_no_token_gives_a_stranger_the_certificate_of_a_member(lab):
