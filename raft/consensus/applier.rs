@@ -340,6 +340,7 @@ impl<K: Kv> ApplyThread<K> {
         if let Some((totals, changed)) = self.applier.census_changes() {
             self.progress.census.update(totals, changed);
         }
+        self.progress.census.count_moves(self.applier.take_moves());
         preemption_point().await;
         self.record_stats(entries.len(), writing.elapsed().as_micros(), started.elapsed().as_micros());
         // Core 0 comes last: it also waits for the reply to this batch, and so is woken once for both.

@@ -167,6 +167,8 @@ pub struct CensusVersions {
     pub groups: u64,
     /// Increases when any count changes.
     pub counts: u64,
+    /// The number of blobs whose shards were moved, rebuilt or re-encoded since the process started.
+    pub moves: u64,
 }
 
 impl SharedCensus {
@@ -176,8 +178,8 @@ impl SharedCensus {
 
     pub(crate) fn replace(&self, census: Census) {
         let mut published = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let versions =
-            CensusVersions { groups: published.versions.groups + 1, counts: published.versions.counts + 1 };
+        let old = published.versions;
+        let versions = CensusVersions { groups: old.groups + 1, counts: old.counts + 1, ..old };
         *published = Published { groups: census.groups, totals: census.totals, versions };
     }
 
@@ -187,6 +189,12 @@ impl SharedCensus {
         for (group, count) in changed {
             published.versions.groups += u64::from(set(&mut published.groups, group, count));
             published.versions.counts += 1;
+        }
+    }
+
+    pub(crate) fn count_moves(&self, moves: u64) {
+        if moves > 0 {
+            self.0.write().unwrap_or_else(PoisonError::into_inner).versions.moves += moves;
         }
     }
 

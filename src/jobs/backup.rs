@@ -1,5 +1,7 @@
 //! Writes a backup of the metadata to one of this node's drives at each backup interval, taking the drives in turn, and keeps
 //! the latest few. With them `hamster recover` can restore a cluster whose data directories are all lost.
+//!
+//! A backup names the shards where they were. So the job writes another as soon as a repair, a drain or a re-encoding has ended.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -26,6 +28,10 @@ const NAME_FORMAT: &str = "metadata-%Y%m%dT%H%M%SZ.backup";
 /// The job first looks at the drives this long after the start, and waits this long after a failure, unless the interval is
 /// shorter.
 const DELAY: Duration = Duration::from_secs(60);
+/// The minimum time between a backup and one that follows moves of shards.
+const MOVES_DELAY: Duration = Duration::from_secs(10);
+/// A backup is outdated once one object in this many has new shards. Repairs of single shards must not displace older backups.
+const OBJECTS_PER_MOVE: u64 = 100;
 /// A backup may seem this far ahead of the clock, milliseconds.
 const CLOCK_SKEW_MS: u64 = 600_000;
 /// The time limits of a small file operation, and of writing a whole backup.
@@ -65,12 +71,22 @@ pub struct Backup {
     checked: Instant,
     /// The time of the latest backup, if it was there then.
     latest_ms: Option<u64>,
+    /// The census's count of moves before this job's latest backup.
+    moves: u64,
 }
 
 impl Backup {
     /// Creates the job.
     pub fn new(context: Context, group: raft::Node, node: NodeRecord) -> Backup {
-        Backup { context, group, node, checked: now(), latest_ms: None }
+        Backup { context, group, node, checked: now(), latest_ms: None, moves: 0 }
+    }
+
+    /// Whether many shards have moved since the latest backup, and no more are about to.
+    fn is_outdated(&self) -> bool {
+        let census = self.context.metadata.census();
+        let moves = census.versions().moves - self.moves;
+        moves > census.totals().objects / OBJECTS_PER_MOVE
+            && self.context.registry.redundancy().work.iter().all(|work| work.blobs == 0)
     }
 
     /// Writes a backup, and deletes the oldest ones. Returns its size in bytes.
@@ -123,11 +139,13 @@ impl Job for Backup {
     async fn step(&mut self, progress: &Arc<JobProgress>) -> std::result::Result<Next, JobError> {
         let Context { metadata, bytes, .. } = &self.context;
         let (settings, interval) = (metadata.settings(), metadata.settings().backup_interval());
-        let is_recent =
-            |ms: Option<u64>| ms.is_some_and(|ms| Duration::from_millis(unix_ms().abs_diff(ms)) < interval);
+        let is_outdated = self.is_outdated();
+        let is_recent = |ms: Option<u64>| {
+            !is_outdated && ms.is_some_and(|ms| Duration::from_millis(unix_ms().abs_diff(ms)) < interval)
+        };
+        let delay = interval.min(if is_outdated { MOVES_DELAY } else { DELAY });
         // Until a recovery is confirmed, the operator may still want a backup from before it.
-        if settings.is_recovering || is_recent(self.latest_ms) || self.checked.elapsed() < DELAY.min(interval)
-        {
+        if settings.is_recovering || is_recent(self.latest_ms) || self.checked.elapsed() < delay {
             return Ok(Next::Idle);
         }
         self.checked = now();
@@ -140,9 +158,26 @@ impl Job for Backup {
             return Ok(Next::Idle);
         }
         let (_busy, backup) = (progress.busy(), describe(&self.node));
-        let taken_ms = backup.taken_ms;
+        let (taken_ms, moves) = (backup.taken_ms, metadata.census().versions().moves);
         progress.add(BlobCount::one(self.write(drives, backup).await?));
-        self.latest_ms = Some(taken_ms);
+        (self.latest_ms, self.moves) = (Some(taken_ms), moves);
         Ok(Next::Idle)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_that_a_wrong_clock_dated_in_the_future_counts_as_the_oldest() {
+        let drive = tempfile::tempdir().unwrap();
+        std::fs::create_dir(drive.path().join(BACKUP_DIR)).unwrap();
+        let paths = ["2999", "2001", "2002"]
+            .map(|year| drive.path().join(BACKUP_DIR).join(format!("metadata-{year}0101T000000Z.backup")));
+        paths.iter().for_each(|path| std::fs::write(path, b"").unwrap());
+        let listed: Vec<PathBuf> =
+            list(&[drive.path().to_owned()]).into_iter().map(|(_, path)| path).collect();
+        assert_eq!(listed, paths);
     }
 }

@@ -1,8 +1,11 @@
 """Disasters: a lost quorum, lost or damaged metadata, and the procedures of the operator's guide for them."""
 
+import contextlib
 import os
+import pathlib
 import re
 import shutil
+import signal
 import subprocess
 import time
 
@@ -296,3 +299,59 @@ def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_a
     assert lost.job("repair")["done_blobs"] == 0
     with lab.without(*nodes[1:3]):
         lost.check(objects)
+
+
+def test_a_re_encoding_is_followed_by_a_backup_that_names_the_new_shards(lab):
+    first = lab.add(drives=1)
+    objects = mixed(first)
+    backups = lambda: sorted(first.drives[0].glob("backups/*.backup"))
+    first.does("tune", "--backup-interval", "1s")
+    until(backups)
+    first.does("tune", "--backup-interval", "default")
+    second = lab.add(drives=1)
+    lab.settle()
+    lab.healed()
+    # The job waits up to ten seconds.
+    time.sleep(13)
+    for node in (first, second):
+        node.kill()
+        shutil.rmtree(node.data_dir)
+    recover(first, "--from", backups()[-1], "--drive", first.drives[0])
+    first.check(objects)
+
+
+def has_temporary_file(node):
+    """Whether a node has an unnamed file open, as it does while it receives a snapshot."""
+    for descriptor in pathlib.Path(f"/proc/{node.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if re.search(r"/#\d+ \(deleted\)$", os.readlink(descriptor)):
+                return True
+    return False
+
+
+def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snapshots(lab):
+    lab.cluster(3)
+    leader, late = lab.leader(), lab.follower()
+    s3, absent = leader.s3(6), {"Objects": [{"Key": f"{n:01000}"} for n in range(1000)], "Quiet": True}
+
+    def fill_log():
+        """Appends entries of a megabyte until the leader takes a snapshot, after which it purges its log."""
+        before = leader.metric("hamster_raft_snapshot_index")
+        while leader.metric("hamster_raft_snapshot_index") == before:
+            s3.delete_objects(Bucket=BUCKET, Delete=absent)
+        time.sleep(2)
+
+    late.kill()
+    objects = mixed(leader)
+    fill_log()
+    late.spawn()
+    deadline = time.monotonic() + 30
+    while not has_temporary_file(late):
+        assert time.monotonic() < deadline, "no snapshot was sent"
+    late.process.send_signal(signal.SIGSTOP)
+    fill_log()
+    objects |= mixed(leader, "later")
+    late.process.send_signal(signal.SIGCONT)
+    late.wait_ready()
+    late.check(objects)
+    assert late.log().count("installing a metadata snapshot") == 1

@@ -37,6 +37,7 @@ impl<R: Reader> Session<'_, R> {
             self.release_shards(&new, new.shards_not_in(&old), changes);
             return Ok(Outcome::PreconditionFailed);
         };
+        self.applier.derived.moves += u64::from(new.shards_not_in(&old).next().is_some());
         self.unindex_blob(&old);
         self.index_blob(owner, &new);
         match new.shards_not_in(&old).next().filter(|_| !is_reencoded) {

@@ -23,6 +23,8 @@ pub(super) struct Derived {
     changed: Vec<(Group, BlobCount)>,
     /// How many of them are in a `c/` row, and the totals in the last such row.
     written: (usize, Totals),
+    /// The blobs that got new shards since [`Applier::take_moves`].
+    pub(super) moves: u64,
 }
 
 impl Derived {
@@ -33,6 +35,11 @@ impl Derived {
 }
 
 impl Applier {
+    /// Returns the number of blobs that got new shards since the last call.
+    pub(crate) fn take_moves(&mut self) -> u64 {
+        std::mem::take(&mut self.derived.moves)
+    }
+
     /// Returns the totals and the counts that the last batch changed; `None` if no command was executed so far.
     pub(crate) fn census_changes(&mut self) -> Option<(Totals, impl Iterator<Item = (Group, BlobCount)>)> {
         let Derived { is_loaded, census, changed, .. } = &mut self.derived;
