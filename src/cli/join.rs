@@ -53,6 +53,14 @@ pub struct JoinFlags {
 }
 
 impl JoinFlags {
+    /// Refuses a `--force` that would have no effect.
+    pub fn check_force(&self) -> Result<()> {
+        if self.force && self.replaces.is_none() {
+            return Err(Error::usage("--force needs --replaces, or `hamster join --readmit`"));
+        }
+        Ok(())
+    }
+
     /// The member that the new node replaces.
     pub fn replaces(&self) -> Replaces<'_> {
         self.replaces.as_deref().map_or(Replaces::Nobody, |node| Replaces::Member { node, force: self.force })
@@ -92,10 +100,21 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         Error::usage("join needs a token: give --token or --token-file, or set HAMSTER_TOKEN")
     })?;
     Token::parse(&token)?;
+    if !flags.readmit {
+        flags.join.check_force()?;
+    }
     let record = if flags.readmit {
         let record = returning(flags, record)?;
         let data = DataDir::lock(&flags.data_dir)?;
         let log_end = if flags.join.force { None } else { recovery::local_end(&data) };
+        if !flags.join.force && log_end.is_none() {
+            print_line(
+                out,
+                format_args!(
+                    "this node has no readable metadata: it gets the cluster's, and keeps its shards"
+                ),
+            )?;
+        }
         join_client::readmit(&data, &token, &record, &flags.drive, log_end)?
     } else {
         join_client::join(&DataDir::lock(&flags.data_dir)?, &token, &record, flags.join.replaces())?

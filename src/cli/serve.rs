@@ -122,6 +122,7 @@ pub struct Flags {
 /// Runs the node.
 pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let ServeFlags { serve, join: join_flags, peer: peers, labels } = flags;
+    join_flags.check_force()?;
     let secret = credentials::variable_or_file(&environment, "HAMSTER_CLUSTER_SECRET")?;
     let secret = secret.map(|secret| ClusterSecret::new(&secret)).transpose()?;
     if !peers.is_empty() && secret.is_none() {

@@ -86,3 +86,21 @@ def test_surviving_drives_are_readmitted_and_never_taken_for_a_new_cluster(lab):
         node.spawn()
     until(lambda: nodes[0].log_tail(1).count("hamster recover") == 3)
     assert not any(map(has_identity, nodes))
+
+
+def test_a_namesake_at_another_address_evicts_nobody_and_pauses_between_attempts(lab):
+    (first, second, third), objects = formed(lab, 3)
+    third.kill()
+    first.wait_down(third)
+    lab.leader()
+    namesake = lab.node(first=None, name=third.name, extra_env={"HAMSTER_CLUSTER_SECRET": SECRET})
+    namesake.founded, namesake.joining = True, [*namesake.labels(), "--peer", f"127.0.0.1:{first.cluster_port}"]
+    namesake.spawn()
+    namesake.wait_logged(f"another member is called {third.name}")
+    before = first.metric("hamster_raft_committed_index")
+    time.sleep(6)
+    # An attempt takes one entry, and so may the nodes' own work.
+    assert first.metric("hamster_raft_committed_index") - before <= 5
+    namesake.kill()
+    third.start()
+    third.check(objects)

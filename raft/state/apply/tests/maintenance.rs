@@ -132,3 +132,14 @@ fn a_recovery_detaches_the_other_members_and_skips_their_incarnations_until_they
     assert_eq!(world.join_with(1, with_key(8), readmit()), Outcome::JoinRefused(JoinRefusal::TokenUsed));
     assert_eq!(first(&world), (MemberState::Active, false, vec![7]));
 }
+
+#[test]
+fn a_member_that_returns_with_a_new_key_has_lost_its_copy_of_the_ca_key() {
+    let mut world = World::with_members(&[1, 1]);
+    for (token, key, is_exposed) in [(1, vec![], false), (2, vec![7], true)] {
+        let member = MemberRecord { public_key: key, ..new_node(1, 0) };
+        let readmit = Join { readmit: true, ..Join::default() };
+        assert_eq!(world.join_with(token, member, readmit), Outcome::Joined { number: 1 });
+        assert_eq!(world.ca().is_exposed, is_exposed);
+    }
+}
