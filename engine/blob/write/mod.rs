@@ -276,7 +276,7 @@ impl BlobWriter {
         let blocks = match self.size {
             // The blob may turn out small: then it must fit the first buffer.
             None if self.closed_blocks as usize * BLOCK_BYTES == start => SLICE_BLOCKS,
-            _ => piece_blocks(self.bytes.budget().free()).min(self.window),
+            _ => self.next_blocks(),
         };
         // Buffers hold whole stripes.
         let (k, kept) = (usize::from(self.blob.k), start / BLOCK_BYTES);

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use super::{BlobWriter, Filling};
+use super::{BlobWriter, Filling, piece_blocks};
 use crate::buf::Buf;
 use crate::crypto::{Encryptor, Tag};
 use crate::error::{Error, Result};
@@ -14,7 +14,7 @@ use crate::frame::block_len;
 use crate::hash::{Crc32c, Ranges};
 use crate::ids::DataId;
 use crate::io::{ALIGNMENT, align_down};
-use crate::limits::BLOCK_BYTES;
+use crate::limits::{BLOCK_BYTES, PIECE_BLOCKS, SLICE_BLOCKS};
 use crate::shard::ShardWriter;
 
 /// The start of an incomplete block, written to the block's final position on disk.
@@ -50,6 +50,14 @@ impl Spilled {
 }
 
 impl BlobWriter {
+    /// Returns the size of the next buffer in blocks. With much parity, a whole piece could exceed what the budget can ever grant.
+    pub(super) fn next_blocks(&self) -> usize {
+        let free = self.bytes.budget().free();
+        let piece_bytes = PIECE_BLOCKS * BLOCK_BYTES * self.shards.len() / usize::from(self.blob.k);
+        let most = if piece_bytes <= free / 3 * 2 { PIECE_BLOCKS } else { SLICE_BLOCKS };
+        piece_blocks(free).min(self.window).min(most)
+    }
+
     /// Releases the memory that a stalled body does not need. A large one keeps less than a page.
     ///
     /// # Errors
