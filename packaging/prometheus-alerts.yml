@@ -245,6 +245,13 @@ groups:
         annotations:
           summary: "Body buffers are over 90% full on core {{ $labels.core }} of {{ $labels.instance }}"
           runbook_url: docs/MONITORING.md#hamsterbuffersfull
+      - alert: HamsterQuotaAlmostFull
+        expr: max by (bucket) (hamster_bucket_bytes / hamster_bucket_quota_bytes > 0.9 or hamster_bucket_objects / hamster_bucket_quota_objects > 0.9)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The bucket {{ $labels.bucket }} has used {{ $value | humanizePercentage }} of its quota"
+          runbook_url: docs/MONITORING.md#hamsterquotaalmostfull
       - alert: HamsterAccessLogDropped
         expr: increase(hamster_access_log_dropped_total[15m]) > 0
         labels: {severity: warning}

@@ -44,9 +44,11 @@ pub const APPEND_ENTRIES_MAX: usize = if cfg!(sim) { 8 } else { usize::MAX };
 pub const ROWS_PER_TURN: usize = if cfg!(sim) { 11 } else { 4096 };
 /// Whether some committed proposals are sent again, as after a lost response. Only the simulator does so.
 pub const REPEATS_PROPOSALS: bool = cfg!(sim);
-/// The latest [generation](crate::state::generation) that this binary supports. The simulator has one more, to mix two.
-pub const GENERATION: u32 = if cfg!(sim) { 6 } else { 5 };
-/// The generation that has the rotation of the CA. In the simulator it stands for a command that older binaries lack.
-pub const CA_GENERATION: u32 = if cfg!(sim) { 6 } else { 5 };
+/// The latest [generation](crate::state::generation) that this binary supports.
+pub const GENERATION: u32 = 6;
 /// How long a snapshot transfer, or a member that catches up after it, may make no progress before the leader gives it up.
 pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 60 });
+/// Maximum number of access keys and roles. Every core keeps them in memory.
+pub const KEYS_MAX: usize = 10_000;
+/// The length of a day in lifecycle rules, milliseconds. All members must be built with the same value.
+pub const LIFECYCLE_DAY_MS: u64 = if cfg!(any(sim, feature = "short-days")) { 10_000 } else { 86_400_000 };

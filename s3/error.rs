@@ -57,9 +57,12 @@ codes! {
         BadRequest 400 "The request is not well-formed HTTP.",
         EntityTooLarge 400 "Your proposed upload exceeds the maximum allowed object size.",
         EntityTooSmall 400 "Your proposed upload is smaller than the minimum allowed object size.",
+        ExpiredToken 400 "The provided token has expired.",
+        ExpiredTokenException 400 "The web identity token has expired.",
         IllegalLocationConstraintException 400 "The specified location constraint is incompatible with the region of this endpoint.",
         IllegalVersioningConfigurationException 400 "The versioning configuration specified in the request is invalid.",
         IncompleteBody 400 "You did not provide the number of bytes specified by the Content-Length HTTP header.",
+        InvalidAction 400 "The security token service does not have this action.",
         InvalidArgument 400 "Invalid argument.",
         InvalidBucketOwnerAWSAccountID 400 "The value of the expected bucket owner parameter must be an AWS account ID: the twelve digits that ListBuckets shows as the owner's display name.",
         InvalidTag 400 "The tag provided was not a valid tag.",
@@ -67,28 +70,37 @@ codes! {
         InvalidBucketName 400 "The specified bucket is not valid.",
         InvalidDigest 400 "The Content-MD5 or checksum value that you specified is not valid.",
         InvalidEncryptionAlgorithmError 400 "The encryption request you specified is not valid. The valid value is AES256.",
+        InvalidIdentityToken 400 "The web identity token is not valid.",
         InvalidPart 400 "One or more of the specified parts could not be found. The part may not have been uploaded, or the specified entity tag may not match the part's entity tag.",
         InvalidPartNumber 416 "The requested partnumber is not satisfiable.",
         InvalidPartOrder 400 "The list of parts was not in ascending order. The parts list must be specified in order by part number.",
+        InvalidPolicyDocument 400 "The content of the form does not meet the conditions specified in the policy document.",
         InvalidRange 416 "The requested range is not satisfiable.",
         InvalidRequest 400 "Invalid request.",
         InvalidStorageClass 400 "The storage class that you specified is not valid.",
+        InvalidToken 400 "The provided token is malformed or otherwise invalid.",
         InvalidURI 400 "The specified URI couldn't be parsed.",
         KeyTooLongError 400 "Your key is too long.",
+        MalformedPolicy 400 "The policy is not valid.",
+        MalformedPolicyDocument 400 "The session policy is not valid.",
+        MalformedPOSTRequest 400 "The body of your POST request is not well-formed multipart/form-data.",
         MalformedTrailerError 400 "The request contained trailing data that was not well-formed or did not conform to our published schema.",
         MalformedXML 400 "The XML that you provided was not well-formed or did not validate against our published schema.",
         MaxMessageLengthExceeded 400 "Your request was too large.",
+        MaxPostPreDataLengthExceededError 400 "Your POST request fields preceding the upload file were too large.",
         MetadataTooLarge 400 "Your metadata headers exceed the maximum allowed metadata size.",
         MethodNotAllowed 405 "The specified method is not allowed against this resource.",
         MissingContentLength 411 "You must provide the Content-Length HTTP header.",
         RequestHeaderSectionTooLarge 400 "Your request header section exceeds the maximum allowed request header section size.",
         RequestTimeout 400 "Your socket connection to the server was not read from or written to within the timeout period.",
+        ValidationError 400 "A parameter is missing or not valid.",
         XAmzContentSHA256Mismatch 400 "The provided 'x-amz-content-sha256' header does not match what was computed.",
     }
     Identity {
         AccessDenied 403 "Access Denied",
         AccessForbidden 403 "The request is forbidden.",
         InvalidAccessKeyId 403 "The access key ID that you provided does not exist in our records.",
+        MissingAuthenticationToken 403 "The request must be signed.",
         RequestTimeTooSkewed 403 "The difference between the request time and the server's time is too large.",
         SignatureDoesNotMatch 403 "The request signature that we calculated does not match the signature that you provided. Check your secret access key and signing method.",
     }
@@ -102,6 +114,7 @@ codes! {
         NoSuchTagSet 404 "The TagSet does not exist",
         NoSuchWebsiteConfiguration 404 "The specified bucket does not have a website configuration",
         ObjectLockConfigurationNotFoundError 404 "Object Lock configuration does not exist for this bucket",
+        OwnershipControlsNotFoundError 404 "The bucket ownership controls were not found",
         ReplicationConfigurationNotFoundError 404 "The replication configuration was not found",
         ServerSideEncryptionConfigurationNotFoundError 404 "The server side encryption configuration was not found",
         NoSuchBucket 404 "The specified bucket does not exist.",
@@ -117,6 +130,7 @@ codes! {
         InvalidBucketState 409 "The request is not valid for the current state of the bucket.",
         NotModified 304 "Not Modified",
         PreconditionFailed 412 "At least one of the preconditions that you specified did not hold.",
+        QuotaExceeded 403 "The bucket has reached its quota. Delete objects or abort uploads, or ask an operator to raise it.",
     }
     Unsupported {
         HttpVersionNotSupported 505 "The HTTP version that you used is not supported: use HTTP/1.1.",
@@ -255,6 +269,19 @@ impl S3Error {
         xml.text("RequestId", request_id);
         xml.text("HostId", "hamster");
         xml.close("Error");
+    }
+
+    /// Appends the body in the form of the security token service.
+    pub fn to_sts_xml(&self, request_id: &str, out: &mut Vec<u8>) {
+        let mut xml = Xml::document(out);
+        xml.open("ErrorResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\"");
+        xml.open("Error");
+        xml.text("Type", if self.status() < 500 { "Sender" } else { "Receiver" });
+        xml.text("Code", self.code.name());
+        xml.text("Message", self.message());
+        xml.close("Error");
+        xml.text("RequestId", request_id);
+        xml.close("ErrorResponse");
     }
 }
 

@@ -10,6 +10,7 @@
 
 use crate::error::{Code, S3Error};
 use crate::http::head::Method;
+use crate::iam::action::Action;
 
 /// The kind of resource that a request's path names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +30,7 @@ pub enum Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Feature {
+    Acl,
     Append,
     CustomerKey,
     ConditionOnSizeOrTime,
@@ -87,9 +89,9 @@ pub struct Row {
     /// Further conditions on the request, the subresource first: a query parameter (`uploads`), a parameter with a
     /// value (`list-type=2`), or a header (`x-amz-…`). The first row that matches a request wins.
     pub selectors: &'static [&'static str],
-    /// The IAM action that authorises the operation; empty for requests that browsers send unsigned, which need no
-    /// permission.
-    pub action: &'static str,
+    /// The action that authorises the operation. `None` if the handler authenticates and authorises the request itself, because
+    /// its credentials are in its body, or because it needs none.
+    pub action: Option<Action>,
     /// The class under which its latency is counted.
     pub class: Class,
     /// The features that it supports.
@@ -102,23 +104,24 @@ macro_rules! operations {
         $then! {
             ListDirectoryBuckets Service Get ["directory-buckets"] "s3express:ListAllMyDirectoryBuckets" Other [] not_implemented::not_implemented;
             ListBuckets Service Get [] "s3:ListAllMyBuckets" List [] buckets::list;
-            WriteGetObjectResponse Service Post [] "s3-object-lambda:WriteGetObjectResponse" Other [] not_implemented::not_implemented;
+            WriteGetObjectResponse Service Post ["x-amz-request-route"] "s3-object-lambda:WriteGetObjectResponse" Other [] not_implemented::not_implemented;
+            SecurityTokenService Service Post [] "in the handler" Other [] sts::call;
 
-            PreflightRequest Any Options [] "" Other [] browser::preflight;
+            PreflightRequest Any Options [] "in the handler" Other [] cors::preflight;
 
             GetBucketAccelerateConfiguration Bucket Get ["accelerate"] "s3:GetAccelerateConfiguration" Other [] unconfigured::response;
             PutBucketAccelerateConfiguration Bucket Put ["accelerate"] "s3:PutAccelerateConfiguration" Other [] not_implemented::not_implemented;
             GetBucketAcl Bucket Get ["acl"] "s3:GetBucketAcl" Other [] acl::get;
-            PutBucketAcl Bucket Put ["acl"] "s3:PutBucketAcl" Other [] acl::put;
+            PutBucketAcl Bucket Put ["acl"] "s3:PutBucketAcl" Other [Acl] acl::put;
             GetBucketAnalyticsConfiguration Bucket Get ["analytics", "id"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::response;
             ListBucketAnalyticsConfigurations Bucket Get ["analytics"] "s3:GetAnalyticsConfiguration" Other [] unconfigured::response;
             PutBucketAnalyticsConfiguration Bucket Put ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketAnalyticsConfiguration Bucket Delete ["analytics"] "s3:PutAnalyticsConfiguration" Other [] not_implemented::not_implemented;
             GetBucketAbac Bucket Get ["abac"] "s3:GetBucketAbac" Other [] not_implemented::not_implemented;
             PutBucketAbac Bucket Put ["abac"] "s3:PutBucketAbac" Other [] not_implemented::not_implemented;
-            GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] unconfigured::response;
-            PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] not_implemented::not_implemented;
-            DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] not_implemented::not_implemented;
+            GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] cors::get;
+            PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] cors::put;
+            DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] cors::delete;
             GetBucketDefaultStorageClass Bucket Get ["default-storage-class"] "s3:GetBucketDefaultStorageClass" Other [] not_implemented::not_implemented;
             PutBucketDefaultStorageClass Bucket Put ["default-storage-class"] "s3:PutBucketDefaultStorageClass" Other [] not_implemented::not_implemented;
             GetBucketEncryption Bucket Get ["encryption"] "s3:GetEncryptionConfiguration" Other [] encryption::get;
@@ -132,9 +135,9 @@ macro_rules! operations {
             ListBucketInventoryConfigurations Bucket Get ["inventory"] "s3:GetInventoryConfiguration" Other [] unconfigured::response;
             PutBucketInventoryConfiguration Bucket Put ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketInventoryConfiguration Bucket Delete ["inventory"] "s3:PutInventoryConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] unconfigured::response;
-            PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] not_implemented::not_implemented;
-            DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] not_implemented::not_implemented;
+            GetBucketLifecycleConfiguration Bucket Get ["lifecycle"] "s3:GetLifecycleConfiguration" Other [] lifecycle::get;
+            PutBucketLifecycleConfiguration Bucket Put ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] lifecycle::put;
+            DeleteBucketLifecycle Bucket Delete ["lifecycle"] "s3:PutLifecycleConfiguration" Other [] lifecycle::delete;
             GetBucketLogging Bucket Get ["logging"] "s3:GetBucketLogging" Other [] unconfigured::response;
             PutBucketLogging Bucket Put ["logging"] "s3:PutBucketLogging" Other [] not_implemented::not_implemented;
             GetBucketMetadataConfiguration Bucket Get ["metadataConfiguration"] "s3:GetBucketMetadataTableConfiguration" Other [] not_implemented::not_implemented;
@@ -156,14 +159,14 @@ macro_rules! operations {
             PutObjectLockConfiguration Bucket Put ["object-lock"] "s3:PutBucketObjectLockConfiguration" Other [] locking::put_configuration;
             GetBucketOwnershipControls Bucket Get ["ownershipControls"] "s3:GetBucketOwnershipControls" Other [] acl::get_ownership;
             PutBucketOwnershipControls Bucket Put ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] acl::put_ownership;
-            DeleteBucketOwnershipControls Bucket Delete ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] not_implemented::not_implemented;
-            GetBucketPolicy Bucket Get ["policy"] "s3:GetBucketPolicy" Other [] unconfigured::response;
-            PutBucketPolicy Bucket Put ["policy"] "s3:PutBucketPolicy" Other [] not_implemented::not_implemented;
-            DeleteBucketPolicy Bucket Delete ["policy"] "s3:DeleteBucketPolicy" Other [] not_implemented::not_implemented;
-            GetBucketPolicyStatus Bucket Get ["policyStatus"] "s3:GetBucketPolicyStatus" Other [] unconfigured::response;
-            GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] unconfigured::response;
-            PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] not_implemented::not_implemented;
-            DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] not_implemented::not_implemented;
+            DeleteBucketOwnershipControls Bucket Delete ["ownershipControls"] "s3:PutBucketOwnershipControls" Other [] acl::delete_ownership;
+            GetBucketPolicy Bucket Get ["policy"] "s3:GetBucketPolicy" Other [] policy::get;
+            PutBucketPolicy Bucket Put ["policy"] "s3:PutBucketPolicy" Other [] policy::put;
+            DeleteBucketPolicy Bucket Delete ["policy"] "s3:DeleteBucketPolicy" Other [] policy::delete;
+            GetBucketPolicyStatus Bucket Get ["policyStatus"] "s3:GetBucketPolicyStatus" Other [] policy::status;
+            GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] policy::get_block;
+            PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] policy::put_block;
+            DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] policy::delete_block;
             GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] unconfigured::response;
             PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
@@ -184,18 +187,18 @@ macro_rules! operations {
             ListObjectsV2 Bucket Get ["list-type=2"] "s3:ListBucket" List [] list_objects::v2;
             ListObjects Bucket Get [] "s3:ListBucket" List [] list_objects::v1;
             DeleteObjects Bucket Post ["delete"] "s3:DeleteObject" Delete [] delete::many;
-            PostObject Bucket Post [] "" Other [] browser::form;
-            CreateBucket Bucket Put [] "s3:CreateBucket" Other [ObjectLock] buckets::create;
+            PostObject Bucket Post [] "in the handler" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] post_object::post;
+            CreateBucket Bucket Put [] "s3:CreateBucket" Other [Acl, ObjectLock, ObjectOwnership] buckets::create;
             HeadBucket Bucket Head [] "s3:ListBucket" Other [] buckets::head;
             DeleteBucket Bucket Delete [] "s3:DeleteBucket" Delete [] buckets::delete;
 
             GetObjectAcl Object Get ["acl"] "s3:GetObjectAcl" Other [] acl::get;
-            PutObjectAcl Object Put ["acl"] "s3:PutObjectAcl" Other [] acl::put;
+            PutObjectAcl Object Put ["acl"] "s3:PutObjectAcl" Other [Acl] acl::put;
             GetObjectAnnotation Object Get ["annotation", "annotationName"] "s3:GetObjectAnnotation" Other [] not_implemented::not_implemented;
             ListObjectAnnotations Object Get ["annotation"] "s3:ListObjectAnnotations" Other [] not_implemented::not_implemented;
             PutObjectAnnotation Object Put ["annotation"] "s3:PutObjectAnnotation" Other [] not_implemented::not_implemented;
             DeleteObjectAnnotation Object Delete ["annotation"] "s3:DeleteObjectAnnotation" Other [] not_implemented::not_implemented;
-            GetObjectAttributes Object Get ["attributes"] "s3:GetObjectAttributes" Other [CustomerKey] attributes::get;
+            GetObjectAttributes Object Get ["attributes"] "s3:GetObject" Other [CustomerKey] attributes::get;
             UpdateObjectEncryption Object Put ["encryption"] "s3:UpdateObjectEncryption" Other [] not_implemented::not_implemented;
             GetObjectLegalHold Object Get ["legal-hold"] "s3:GetObjectLegalHold" Other [] locking::get_legal_hold;
             PutObjectLegalHold Object Put ["legal-hold"] "s3:PutObjectLegalHold" Other [] locking::put_legal_hold;
@@ -208,7 +211,7 @@ macro_rules! operations {
             PutObjectTagging Object Put ["tagging"] "s3:PutObjectTagging" Other [] tagging::put_of_object;
             DeleteObjectTagging Object Delete ["tagging"] "s3:DeleteObjectTagging" Other [] tagging::delete_of_object;
             GetObjectTorrent Object Get ["torrent"] "s3:GetObjectTorrent" Other [] not_implemented::not_implemented;
-            CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [CustomerKey, Encryption, ObjectLock, Tags] multipart::create;
+            CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [Acl, CustomerKey, Encryption, ObjectLock, Tags] multipart::create;
             GetPart Object Get ["uploadId", "part"] "s3:GetObject" Other [] not_implemented::not_implemented;
             ListParts Object Get ["uploadId"] "s3:ListMultipartUploadParts" List [CustomerKey] list_uploads::parts;
             UploadPartCopy Object Put ["uploadId", "partNumber", "x-amz-copy-source"] "s3:PutObject" Put [CustomerKey] copy::part;
@@ -218,13 +221,18 @@ macro_rules! operations {
             AppendObject Object Put ["append"] "s3:PutObject" Other [] not_implemented::not_implemented;
             GetObject Object Get [] "s3:GetObject" Get [CustomerKey] get_object::get;
             HeadObject Object Head [] "s3:GetObject" Get [CustomerKey] get_object::head;
-            CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [CustomerKey, Encryption, ObjectLock, Tags] copy::object;
-            PutObject Object Put [] "s3:PutObject" Put [CustomerKey, Encryption, ObjectLock, Tags] put_object::put;
+            CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] copy::object;
+            PutObject Object Put [] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] put_object::put;
             DeleteObject Object Delete [] "s3:DeleteObject" Delete [] delete::one;
         }
     };
 }
 pub(crate) use operations;
+
+/// Interprets the action of a row. An unknown or empty name fails the build, so no operation is without a check.
+const fn action(name: &str) -> Option<Action> {
+    if name.eq_ignore_ascii_case("in the handler") { None } else { Some(Action::of(name)) }
+}
 
 macro_rules! rows {
     ($($name:ident $target:ident $method:ident $selectors:tt $action:literal $class:ident [$($feature:ident),*]
@@ -243,7 +251,7 @@ macro_rules! rows {
             target: Target::$target,
             method: Method::$method,
             selectors: &$selectors,
-            action: $action,
+            action: action($action),
             class: Class::$class,
             features: &[$(Feature::$feature),*],
         },)+];
@@ -263,6 +271,12 @@ impl Operation {
     /// AWS's name, also used in metrics and logs.
     pub fn name(self) -> &'static str {
         self.row().name
+    }
+
+    /// Whether its `versionId` parameter selects the version that it acts on.
+    pub fn takes_version(self) -> bool {
+        let Row { target, action, selectors, .. } = self.row();
+        *target == Target::Object && *action != Some(Action::PUT_OBJECT) && !selectors.contains(&"uploadId")
     }
 
     /// The error for an operation that Hamster does not implement.

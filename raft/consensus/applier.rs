@@ -246,7 +246,7 @@ struct ApplyThread<K> {
 impl<K: Kv> ApplyThread<K> {
     async fn run(mut self, mut queue: Receiver<Job>, on_fatal: OnFatal) {
         self.progress.set_applied(self.applied.last.map_or(0, |last| last.index));
-        if let Err(error) = self.publish_cluster_state().await {
+        if let Err(error) = self.publish_keys().await.and(self.publish_cluster_state().await) {
             return on_fatal(&error.to_string());
         }
         while let Some(job) = queue.recv().await {
@@ -265,6 +265,14 @@ impl<K: Kv> ApplyThread<K> {
                 return;
             }
         }
+    }
+
+    async fn publish_keys(&mut self) -> crate::Result<()> {
+        let keys: Arc<[_]> = read::keys(&self.kv.snapshot())?.into_iter().map(Arc::new).collect();
+        for feed in &self.feeds {
+            let _ = feed.send(Feed::Keys(keys.clone())).await;
+        }
+        Ok(())
     }
 
     /// Sends every core the current members and encryption settings. After this, cores receive only changes.
@@ -449,6 +457,8 @@ impl<K: Kv> ApplyThread<K> {
             Ok(())
         })?;
         self.applier.reset();
+        // A read barrier ends when the cores have seen `Installed`, so revocations must reach them first.
+        self.publish_keys().await?;
         for feed in self.feeds.iter().rev() {
             let _ = feed.send(Feed::Installed(index(&self.applied))).await;
         }

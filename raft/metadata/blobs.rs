@@ -92,12 +92,12 @@ impl Metadata {
         outcome
     }
 
-    /// Returns the selected version, with the location of its blob if the blob is stored on the key's home core.
+    /// Returns the selected version, with the location of its blob if the blob is stored on the key's home core. The
+    /// caller must have passed the read barrier.
     ///
     /// # Errors
     /// As for [`Metadata::resolve`].
     pub async fn resolve_located(&self, bucket: &str, key: &str, selector: Selector) -> Result<Resolved> {
-        self.read_barrier().await?;
         let home = self.home_of(bucket, key);
         if home == self.0.core {
             let version = self.resolve_here(bucket, key, &selector).await?;

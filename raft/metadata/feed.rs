@@ -15,7 +15,7 @@ use crate::state::apply::Change;
 use crate::state::census::SharedCensus;
 use crate::state::command::{CommandKind, Outcome};
 use crate::state::record::SettingsRecord;
-use crate::state::record::{Bytes16, EncryptionRecord, Member, ReclaimEntry};
+use crate::state::record::{Bytes16, EncryptionRecord, KeyRecord, Member, ReclaimEntry};
 
 /// The initial and maximum interval for polling the cores' progress. An update takes about 50 µs, but a core that is
 /// still opening its segments may take minutes.
@@ -33,6 +33,8 @@ pub enum Feed {
     Members(Arc<Vec<Member>>),
     /// The cluster's current encryption settings; `None` if encryption is off.
     Encryption(Option<EncryptionRecord>),
+    /// All access keys.
+    Keys(Arc<[Arc<KeyRecord>]>),
     /// The cluster's current settings.
     Settings(SettingsRecord),
     /// These proposals were refused before they entered the log.
@@ -154,6 +156,8 @@ pub fn partition_of(kind: &CommandKind) -> Option<Partition> {
         CommandKind::CompleteUpload(command) => of(&command.bucket, &command.key),
         CommandKind::ChangeBlob(command) => of(&command.bucket, &command.key),
         CommandKind::RewrapKeys(command) => of(&command.bucket, &command.key),
+        CommandKind::Expire(command) => of(&command.bucket, &command.key),
+        CommandKind::ChangeKey(_) | CommandKind::ChangeUsage(_) | CommandKind::SaveLifecycle(_) => None,
         CommandKind::Reclaimed(_) | CommandKind::StartIncarnation(_) | CommandKind::Noop(_) => None,
         CommandKind::Join(_) | CommandKind::ChangeMember(_) | CommandKind::ChangeEncryption(_) => None,
         CommandKind::ChangeTopology(_) | CommandKind::ChangeLabels(_) => None,
@@ -167,9 +171,11 @@ pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change
     let cores = updates.len();
     for change in changes.drain(..) {
         match &change {
-            Change::Bucket { .. } | Change::Members(_) | Change::Settings(_) | Change::Encryption(_) => {
-                updates.iter_mut().for_each(|core| core.changes.push(change.clone()))
-            }
+            Change::Bucket { .. }
+            | Change::AccessKey { .. }
+            | Change::Members(_)
+            | Change::Settings(_)
+            | Change::Encryption(_) => updates.iter_mut().for_each(|core| core.changes.push(change.clone())),
             Change::Key { .. } | Change::Blobs { .. } => updates[home].changes.push(change),
             Change::Reclaim(ReclaimEntry { blob, .. }) => {
                 let partition = u16::try_from(blob.partition).unwrap_or(0) % PARTITIONS;

@@ -76,6 +76,7 @@ impl Metadata {
                 | CommandKind::DeleteBucket(_)
                 | CommandKind::ChangeBucket(_)
                 | CommandKind::ChangeEncryption(_)
+                | CommandKind::ChangeKey(_)
         );
         let _permit = self.0.pending_permits.acquire_within(1, QUEUE_TIMEOUT).await.ok_or(QUEUE_FULL)?;
         let number = self.0.next_command.get();
@@ -97,7 +98,7 @@ impl Metadata {
         }
         let outcome = outcome.await.unwrap_or(Err(Error::OutcomeUnknown))?;
         if affects_all_cores {
-            // Each core serves buckets and encryption settings from its own cache, so wait for all cores. Wait after a
+            // Each core serves buckets, keys and encryption settings from its own cache, so wait for all cores. Wait after a
             // refusal too: a bucket that already exists may have been created a moment ago.
             Box::pin(self.wait_for_cores()).await.map_err(|_| Error::OutcomeUnknown)?;
         }
@@ -179,6 +180,7 @@ impl Metadata {
                 Feed::Applied(applied) => self.on_applied(applied),
                 Feed::Installed(index) => self.on_snapshot_installed(index),
                 Feed::Members(members) => self.set_members(members),
+                Feed::Keys(keys) => self.0.keys.replace(&keys),
                 Feed::Settings(settings) => self.set_settings(settings),
                 Feed::Encryption(encryption) => self.0.encryption.set(encryption),
                 Feed::Refused(ids) => {
@@ -200,7 +202,9 @@ impl Metadata {
             match change {
                 Change::Bucket { name, record } => {
                     self.0.buckets.borrow_mut().update(name.as_bytes(), record, index);
+                    self.0.buckets_version.update(|version| version + 1);
                 }
+                Change::AccessKey { name, record } => self.0.keys.set(&name, record),
                 Change::Key { bucket, key, current } => {
                     with_cache_key(&bucket, &key, |key| self.0.rows.borrow_mut().update(key, current, index));
                 }
@@ -229,6 +233,7 @@ impl Metadata {
     fn on_snapshot_installed(&self, index: u64) {
         self.0.rows.borrow_mut().begin_epoch(index);
         self.0.buckets.borrow_mut().begin_epoch(index);
+        self.0.buckets_version.update(|version| version + 1);
         self.0.reclaim.refill();
         self.0.seen_index.set(index);
         self.0.progress.set_seen(self.0.core, index);

@@ -23,7 +23,7 @@ pub struct ListQuery {
 }
 
 impl ListQuery {
-    fn borrowed(&self) -> Query<'_> {
+    pub(super) fn borrowed(&self) -> Query<'_> {
         let delimiter = self.delimiter.as_deref();
         Query { prefix: &self.prefix, delimiter, marker: &self.marker, max: self.max }
     }

@@ -10,11 +10,13 @@
 //! Pending commands, cached rows and buckets, and the in-memory reclaim queue are all bounded.
 
 mod blobs;
+mod buckets;
 pub mod cache;
 mod delete_bucket;
 pub(crate) mod feed;
 mod home;
 mod index;
+mod keys;
 mod listing;
 mod read_index;
 pub mod reader_pool;
@@ -28,6 +30,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use blobs::Resolved;
+pub use buckets::BucketState;
 use cache::{Cache, CacheStats};
 use engine::FixedState;
 use engine::ids::{DataId, Origin};
@@ -39,6 +42,7 @@ use engine::shard::{ByteStore, Lane, Responder, SmallBlob};
 use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
 pub use index::IndexCursor;
+pub use keys::KeyTable;
 pub use listing::ListQuery;
 use reader_pool::Readers;
 pub use reclaim::Reclaimer;
@@ -61,7 +65,7 @@ const MAX_PENDING: usize = 8192;
 /// How long a read waits for this node and its cores to catch up with the change feed.
 const FEED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Memory for the buckets that each core caches, bytes.
-const BUCKET_CACHE_BYTES: usize = 4 << 20;
+const BUCKET_CACHE_BYTES: usize = 16 << 20;
 
 /// A command sent to the core that runs Raft.
 #[derive(Debug)]
@@ -133,6 +137,8 @@ struct Inner {
     /// Current objects of this core's keys, by bucket NUL key.
     rows: RefCell<Cache<VersionRecord>>,
     buckets: RefCell<Cache<BucketRecord>>,
+    buckets_version: Cell<u64>,
+    keys: KeyTable,
     pending: RefCell<HashMap<Bytes16, PendingCommand, FixedState>>,
     pending_permits: Semaphore,
     seen_index: Cell<u64>,
@@ -189,6 +195,8 @@ impl MetadataInit {
             buckets: RefCell::new(Cache::new(BUCKET_CACHE_BYTES, |bucket| {
                 size_of::<BucketRecord>() + prost::Message::encoded_len(bucket)
             })),
+            buckets_version: Cell::new(0),
+            keys: KeyTable::default(),
             pending: RefCell::default(),
             pending_permits: Semaphore::new(MAX_PENDING),
             seen_index: Cell::new(0),
@@ -400,6 +408,11 @@ impl Metadata {
         Ok(self.read_store(preview).await?.1)
     }
 
+    /// Returns this core's view of the access keys.
+    pub fn keys(&self) -> &KeyTable {
+        &self.0.keys
+    }
+
     /// Returns this core's view of the cluster's settings.
     pub fn settings(&self) -> SettingsRecord {
         self.0.settings.get()
@@ -439,6 +452,19 @@ impl Metadata {
         selector: Selector,
     ) -> Result<Option<Arc<VersionRecord>>> {
         self.read_barrier().await?;
+        self.resolve_local(bucket, key, selector).await
+    }
+
+    /// Like [`Metadata::resolve`], for a caller that has passed the read barrier.
+    ///
+    /// # Errors
+    /// As for [`Metadata::resolve`].
+    pub async fn resolve_local(
+        &self,
+        bucket: &str,
+        key: &str,
+        selector: Selector,
+    ) -> Result<Option<Arc<VersionRecord>>> {
         let home = self.home_of(bucket, key);
         if home == self.0.core {
             return self.resolve_here(bucket, key, &selector).await;
@@ -447,53 +473,6 @@ impl Metadata {
         match self.call(home, request).await {
             Some(Reply::Version(version)) => version,
             _ => Err(Error::Unavailable("the key's core has ended")),
-        }
-    }
-
-    /// Returns a bucket, which each core caches. A cached absence is not trusted and is read from the store again:
-    /// another core may already have seen the bucket's creation and let a client write to it.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
-        self.read_barrier().await?;
-        self.local_bucket(name).await
-    }
-
-    /// Like [`Metadata::bucket`], but skips the read barrier on a cache hit, so it may return a bucket that another
-    /// node has just deleted. This suits writers, because apply then refuses their command.
-    ///
-    /// # Errors
-    /// The store can't be read.
-    pub async fn known_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
-        match self.cached_bucket(name) {
-            None => self.bucket(name).await,
-            known => Ok(known),
-        }
-    }
-
-    fn cached_bucket(&self, name: &str) -> Option<Arc<BucketRecord>> {
-        self.0.buckets.borrow_mut().get(name.as_bytes()).flatten()
-    }
-
-    /// Returns a bucket from this node's applied state, without a read barrier.
-    async fn local_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
-        if let Some(known) = self.cached_bucket(name) {
-            return Ok(Some(known));
-        }
-        if crate::state::key::check_bucket(name).is_err() {
-            return Ok(None);
-        }
-        self.0.buckets.borrow_mut().begin_read(name.as_bytes());
-        let owned = name.to_owned();
-        let found = self.read_local(move |view| read::bucket(view, &owned)).await;
-        let mut buckets = self.0.buckets.borrow_mut();
-        match found {
-            Ok((index, record)) => Ok(buckets.end_read(name.as_bytes(), Some((index, record.map(Arc::new))))),
-            Err(error) => {
-                buckets.end_read(name.as_bytes(), None);
-                Err(error)
-            }
         }
     }
 

@@ -9,18 +9,20 @@
 //! once.
 
 mod member;
+mod tenancy;
 mod topology;
 
 use engine::placement::DriveId;
 
 pub use self::member::{CaStep, ChangeCa, Join, StartIncarnation};
+pub use self::tenancy::{ChangeKey, ChangeUsage, Expire, SaveLifecycle};
 pub use self::topology::{
     ChangeLabels, ChangeSettings, ChangeTopology, SaveScrub, StatedProfile, TopologyChange,
 };
-pub use super::outcome::{JoinRefusal, Outcome, TopologyRefusal};
+pub use super::outcome::{JoinRefusal, KeyRefusal, Outcome, TopologyRefusal};
 use super::record::{
-    BlobRecord, BucketLock, Bytes16, Checksum, EncryptionRecord, MemberState, PartRecord, Retention, Tags,
-    UploadRecord, VersionRecord, Versioning, WrappedKey,
+    BlobRecord, BucketLock, Bytes16, Checksum, Cors, EncryptionRecord, Lifecycle, MemberState, Ownership,
+    PartRecord, PublicAccessBlock, Retention, Tags, UploadRecord, VersionRecord, Versioning, WrappedKey,
 };
 
 /// The maximum length of an encoded command: a Complete of 10,000 parts with SHA-512 checksums takes 890 KiB.
@@ -39,7 +41,7 @@ pub struct Command {
     /// The operation; `None` if the decoder does not know the kind.
     #[prost(
         oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42"
     )]
     pub kind: Option<CommandKind>,
 }
@@ -116,6 +118,18 @@ pub enum CommandKind {
     /// Advances the rotation of the CA: [`Outcome::Done`].
     #[prost(message, tag = "38")]
     ChangeCa(ChangeCa),
+    /// Creates, replaces or deletes an access key: [`Outcome::Done`].
+    #[prost(message, boxed, tag = "39")]
+    ChangeKey(Box<ChangeKey>),
+    /// Changes a bucket's quota, or completes its usage: [`Outcome::Done`].
+    #[prost(message, tag = "40")]
+    ChangeUsage(ChangeUsage),
+    /// Applies a lifecycle rule to a version or an upload: [`Outcome::Done`].
+    #[prost(message, boxed, tag = "41")]
+    Expire(Box<Expire>),
+    /// Saves the state of the lifecycle job: [`Outcome::Done`].
+    #[prost(message, tag = "42")]
+    SaveLifecycle(SaveLifecycle),
 }
 
 /// Creates a bucket.
@@ -133,6 +147,12 @@ pub struct CreateBucket {
     /// Its tags.
     #[prost(message, optional, tag = "4")]
     pub tags: Option<Tags>,
+    /// Its object ownership; `None` for the cluster's default.
+    #[prost(enumeration = "Ownership", optional, tag = "5")]
+    pub ownership: Option<i32>,
+    /// The grants of its ACL.
+    #[prost(uint32, tag = "6")]
+    pub grants: u32,
 }
 
 /// Deletes a bucket.
@@ -157,7 +177,7 @@ pub struct ChangeBucket {
     #[prost(string, tag = "1")]
     pub name: String,
     /// The new value of the setting.
-    #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     pub setting: Option<Setting>,
 }
 
@@ -179,6 +199,27 @@ pub enum Setting {
     /// The delete fence, a unique id. Ignored if the bucket already has a fence.
     #[prost(message, tag = "6")]
     DeleteFence(Bytes16),
+    /// Its policy; empty to delete it.
+    #[prost(string, tag = "7")]
+    Policy(String),
+    /// Its CORS rules; none to delete the configuration.
+    #[prost(message, tag = "8")]
+    Cors(Cors),
+    /// Its lifecycle rules; none to delete the configuration.
+    #[prost(message, tag = "9")]
+    Lifecycle(Lifecycle),
+    /// Its public access block.
+    #[prost(message, tag = "10")]
+    PublicAccessBlock(PublicAccessBlock),
+    /// Deletes its public access block (the value is ignored).
+    #[prost(bool, tag = "11")]
+    NoPublicAccessBlock(bool),
+    /// Its object ownership. ACLs can be disabled only while the bucket's ACL is private.
+    #[prost(enumeration = "Ownership", tag = "12")]
+    Ownership(i32),
+    /// The grants of its ACL.
+    #[prost(uint32, tag = "13")]
+    Grants(u32),
 }
 
 /// The conditions that a version must meet for a command to be executed. ETags have no quotes.
@@ -281,8 +322,11 @@ pub struct ChangeVersion {
     #[prost(oneof = "Selector", tags = "3, 4, 5")]
     pub selector: Option<Selector>,
     /// The change.
-    #[prost(oneof = "VersionChange", tags = "6, 7, 8")]
+    #[prost(oneof = "VersionChange", tags = "6, 7, 8, 9")]
     pub change: Option<VersionChange>,
+    /// The id that the selected version must have, because the permission depended on its state.
+    #[prost(message, optional, tag = "10")]
+    pub expected: Option<Bytes16>,
 }
 
 /// A change of a version.
@@ -297,6 +341,9 @@ pub enum VersionChange {
     /// Its tags.
     #[prost(message, tag = "8")]
     Tags(Tags),
+    /// The grants of its ACL.
+    #[prost(uint32, tag = "9")]
+    Grants(u32),
 }
 
 /// Replaces a version's retention.

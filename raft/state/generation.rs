@@ -9,23 +9,43 @@
 //!    until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
 
-use super::command::CommandKind;
+use super::command::{CommandKind, Setting, VersionChange};
 use super::record::SettingsRecord;
 pub use crate::limits::GENERATION;
 use crate::{Error, Result};
 
 /// The generation of version 0.2, which every later version reads.
 pub const FIRST_GENERATION: u32 = 5;
+/// The generation that added access keys, policies, ACLs, CORS, lifecycle, usage and quotas.
+pub const TENANCY_GENERATION: u32 = 6;
 
 impl CommandKind {
     /// The generation that a member must support to execute this command.
     pub fn generation(&self) -> u32 {
+        let needs_tenancy = |needs: bool| if needs { TENANCY_GENERATION } else { FIRST_GENERATION };
         match self {
-            Self::CreateBucket(_)
-            | Self::DeleteBucket(_)
-            | Self::PutVersion(_)
+            Self::ChangeKey(_) | Self::ChangeUsage(_) | Self::Expire(_) | Self::SaveLifecycle(_) => {
+                TENANCY_GENERATION
+            }
+            Self::CreateBucket(create) => needs_tenancy(create.ownership.is_some() || create.grants != 0),
+            Self::PutVersion(put) => needs_tenancy(put.version.grants != 0),
+            Self::CreateUpload(create) => needs_tenancy(create.upload.grants != 0),
+            Self::ChangeSettings(change) => needs_tenancy(change.acls_by_default.is_some()),
+            Self::ChangeVersion(change) => needs_tenancy(
+                change.expected.is_some() || matches!(change.change, Some(VersionChange::Grants(_))),
+            ),
+            Self::ChangeBucket(change) => needs_tenancy(!matches!(
+                change.setting,
+                Some(
+                    Setting::Versioning(_)
+                        | Setting::ObjectLock(_)
+                        | Setting::Tags(_)
+                        | Setting::EncryptionConfigured(_)
+                        | Setting::DeleteFence(_)
+                )
+            )),
+            Self::DeleteBucket(_)
             | Self::DeleteVersion(_)
-            | Self::CreateUpload(_)
             | Self::PutPart(_)
             | Self::AbortUpload(_)
             | Self::CompleteUpload(_)
@@ -34,16 +54,13 @@ impl CommandKind {
             | Self::Join(_)
             | Self::ChangeBlob(_)
             | Self::ChangeMember(_)
-            | Self::ChangeBucket(_)
-            | Self::ChangeVersion(_)
             | Self::Noop(_)
             | Self::ChangeEncryption(_)
             | Self::RewrapKeys(_)
             | Self::ChangeTopology(_)
             | Self::ChangeLabels(_)
-            | Self::ChangeSettings(_)
-            | Self::SaveScrub(_) => FIRST_GENERATION,
-            Self::ChangeCa(_) => crate::limits::CA_GENERATION,
+            | Self::SaveScrub(_)
+            | Self::ChangeCa(_) => FIRST_GENERATION,
         }
     }
 }

@@ -13,7 +13,7 @@
 //! | part | `u` bucket NUL key NUL upload id (16) number (2, big-endian) |
 //! | placement index | `p` placement group, data id (16) |
 //! | census | `c` number (4, big-endian) |
-//! | credential | `k` access key |
+//! | access key or role | `k` name |
 //! | blobs to reclaim | `g` data id of the first (16) |
 //!
 //! Rows of one kind sort in the order in which S3 lists them: by bucket, then by the key's UTF-8 bytes, then versions
@@ -223,6 +223,21 @@ pub fn scrub(node: u16) -> Vec<u8> {
     [SCRUBS, &node.to_be_bytes()].concat()
 }
 
+/// The prefix of the rows of the buckets' usage.
+pub const USAGES: &[u8] = b"susage";
+/// The row of the clock that the lifecycle job last saw.
+pub const CLOCK: &[u8] = b"sclock";
+
+/// The row of a bucket's usage and quota.
+pub fn usage(bucket: &str) -> Vec<u8> {
+    [USAGES, bucket.as_bytes()].concat()
+}
+
+/// The row of the lifecycle job's progress in a bucket.
+pub fn lifecycle(bucket: &str) -> Vec<u8> {
+    [b"slifecycle", bucket.as_bytes()].concat()
+}
+
 /// The `c/` row with this number.
 pub fn census(number: u32) -> Vec<u8> {
     [&[TAG_CENSUS], &number.to_be_bytes()[..]].concat()
@@ -266,10 +281,10 @@ pub fn decode_index(row: &[u8]) -> Result<(Group, Bytes16)> {
 }
 
 /// The `k/` row.
-pub fn credential(access_key: &str) -> Vec<u8> {
-    let mut row = Vec::with_capacity(1 + access_key.len());
+pub fn credential(name: &str) -> Vec<u8> {
+    let mut row = Vec::with_capacity(1 + name.len());
     row.push(TAG_CREDENTIAL);
-    row.extend_from_slice(access_key.as_bytes());
+    row.extend_from_slice(name.as_bytes());
     row
 }
 

@@ -86,10 +86,29 @@ pub enum Outcome {
     LayoutChanged,
     /// Refused: a change of a node, a drive or the profile.
     TopologyRefused(TopologyRefusal),
+    /// Refused: the bucket would exceed its quota.
+    QuotaExceeded,
+    /// Refused: an ACL would grant access in a bucket whose ACLs are disabled.
+    AclsDisabled,
+    /// Refused: a change of an access key.
+    KeyRefused(KeyRefusal),
     /// Refused: the bucket name or the key can't be part of a row key.
     InvalidKey,
     /// Refused: the record in the command is inconsistent.
     InvalidRecord,
+}
+
+/// Why a change of an access key is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyRefusal {
+    /// The key does not exist.
+    NotFound,
+    /// The key exists, or differs from the expected record.
+    Changed,
+    /// Another key has the access key id.
+    IdTaken,
+    /// The cluster has [`KEYS_MAX`](crate::limits::KEYS_MAX) keys.
+    TooMany,
 }
 
 /// Why a node may not join.

@@ -7,8 +7,9 @@ use super::command::Selector;
 use super::key::{self, Name, RowKey};
 use super::kv::Reader;
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, MemberRecord, NullRecord,
-    ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord, VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member, MemberRecord,
+    NullRecord, ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord,
+    VersionRecord,
 };
 use crate::Result;
 use crate::error::corrupt;
@@ -179,6 +180,16 @@ pub fn members(reader: &impl Reader) -> Result<Vec<Member>> {
     reader.scan(key::MEMBERS, &key::prefix_end(key::MEMBERS), &mut |row, value| {
         let number = node_number(row, key::MEMBERS)?;
         out.push(Member { number, record: MemberRecord::from_row(value)? });
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(out)
+}
+
+/// Reads all access keys and roles, by name.
+pub fn keys(reader: &impl Reader) -> Result<Vec<KeyRecord>> {
+    let mut out = Vec::new();
+    reader.scan(&[key::TAG_CREDENTIAL], &[key::TAG_CREDENTIAL + 1], &mut |_, value| {
+        out.push(KeyRecord::from_row(value)?);
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(out)

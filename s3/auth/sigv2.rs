@@ -6,17 +6,17 @@
 //! The signature covers the method, the path, `x-amz-*` headers and a fixed list of parameters. An unlisted parameter
 //! that would select another operation is rejected, so that the holder of a URL cannot add it.
 
-use std::sync::Arc;
-
 use hmac::{Hmac, KeyInit, Mac};
 use sha1::Sha1;
 use smallvec::SmallVec;
 use subtle::ConstantTimeEq;
 
-use super::sigv4::keys::CredentialTable;
+use super::identities::Identities;
+use super::sigv4::keys::Secret;
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::uri;
+use crate::iam::principal::Principal;
 use crate::route;
 
 /// The parameters that the signature covers, sorted.
@@ -56,14 +56,14 @@ const SIGNED_PARAMETERS: [&str; 33] = [
     "website",
 ];
 
-/// Verifies a presigned URL and returns its access key. `host_bucket` is the bucket of a virtual-hosted request:
+/// Verifies a presigned URL and returns its signer. `host_bucket` is the bucket of a virtual-hosted request:
 /// version 2 signs the path as if it began with the bucket.
 pub fn verify(
     head: &RequestHead,
     host_bucket: Option<&str>,
-    credentials: &CredentialTable,
+    identities: &mut Identities,
     now_s: u64,
-) -> Result<Arc<str>, S3Error> {
+) -> Result<Principal, S3Error> {
     let query = head.query();
     let missing = || {
         Code::AccessDenied
@@ -89,19 +89,22 @@ pub fn verify(
         return Err(Code::AccessDenied
             .with(format!("Version 2 does not sign the parameter {name}: use a version 4 URL.")));
     }
-    let (access_key, secret) =
-        credentials.get(&id).ok_or_else(|| Code::InvalidAccessKeyId.field("AWSAccessKeyId", id.as_ref()))?;
-    let signed = crate::request::checksum::base64_decode(signature.as_bytes()).unwrap_or_default();
-    let text = string_to_sign(head, host_bucket, expires_text.as_bytes())?;
-    let mut mac = Hmac::<Sha1>::new_from_slice(secret.expose())
-        .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"));
-    mac.update(&text);
-    let ours: [u8; 20] = mac.finalize().into_bytes().into();
-    if bool::from(ours.as_slice().ct_eq(&signed)) {
-        Ok(access_key)
+    let signer = identities.find(&id, head.header("x-amz-security-token"), now_s)?;
+    if matches(&signer.secret, &string_to_sign(head, host_bucket, expires_text.as_bytes())?, &signature) {
+        Ok(signer.principal)
     } else {
         Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", id.as_ref()))
     }
+}
+
+/// Compares a signature in base64 with that of `text`, in constant time.
+pub(super) fn matches(secret: &Secret, text: &[u8], signature: &str) -> bool {
+    let signed = crate::request::checksum::base64_decode(signature.as_bytes()).unwrap_or_default();
+    let mut mac = Hmac::<Sha1>::new_from_slice(secret.expose())
+        .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"));
+    mac.update(text);
+    let ours: [u8; 20] = mac.finalize().into_bytes().into();
+    ours.as_slice().ct_eq(&signed).into()
 }
 
 /// Builds the string to sign: method, Content-MD5, Content-Type, Expires, `x-amz-*` headers, resource.
@@ -187,13 +190,14 @@ mod tests {
 
     #[test]
     fn a_url_without_one_of_its_three_parameters_is_refused() {
-        use crate::auth::sigv4::keys::{Credentials, Secret};
-        let known = Credentials::single("AKEY", Secret::new("secret")).snapshot().table;
+        use crate::auth::sigv4::keys::Credentials;
+        let mut known =
+            Identities::new(Credentials::single("AKEY", Secret::new("secret")), Default::default());
         for query in
             ["AWSAccessKeyId=AKEY&Expires=9", "AWSAccessKeyId=AKEY&Signature=x", "Expires=9&Signature=x"]
         {
             let request = head(&format!("GET /bucket/key?{query} HTTP/1.1\r\nHost: s3"));
-            let refused = verify(&request, None, &known, 7).unwrap_err();
+            let refused = verify(&request, None, &mut known, 7).unwrap_err();
             assert_eq!(refused.code(), Code::AccessDenied, "{query}");
         }
     }

@@ -41,6 +41,8 @@ pub(crate) struct EarlyReply {
     state: State,
     /// The header lines of the operation, for a reply that begins early.
     headers: Vec<u8>,
+    /// The CORS header lines, for any reply to the request.
+    pub(crate) cors: Vec<u8>,
     /// HTTP/1.0 has no chunks: the end of the connection ends the document.
     chunked: bool,
     close: bool,
@@ -54,6 +56,7 @@ impl EarlyReply {
             since: io::now(),
             state: State::Never,
             headers: Vec::new(),
+            cors: Vec::new(),
             chunked: !head.is_http_1_0(),
             close: head.is_http_1_0() || !head.keep_alive(),
         }
@@ -115,7 +118,7 @@ impl EarlyReply {
 
     fn write_head(&self, date: &[u8; 29], out: &mut Vec<u8>) {
         let mut head = ResponseHead::start(out, 200, date, self.request_id.as_str());
-        head.header("Content-Type", "application/xml").raw(&self.headers);
+        head.header("Content-Type", "application/xml").raw(&self.headers).raw(&self.cors);
         if self.chunked {
             head.header("Transfer-Encoding", "chunked");
         }
@@ -137,7 +140,7 @@ impl EarlyReply {
 
     /// Completes a reply that began early, or returns `result` unsent if the reply has not begun.
     pub(crate) async fn finish(
-        self,
+        &self,
         result: S3Result<Reply>,
         resource: &[u8],
         wire: &mut Wire,

@@ -2,6 +2,7 @@
 //! URIs, dates, encoded header values and the PROXY protocol.
 
 pub mod chunked;
+pub mod form;
 pub mod head;
 pub mod proxies;
 pub mod proxy_header;

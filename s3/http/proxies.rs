@@ -26,6 +26,20 @@ impl Cidr {
     pub fn contains(&self, address: IpAddr) -> bool {
         masked(address.to_canonical(), self.prefix) == Some(self.network)
     }
+
+    /// Parses a network of a policy, which may have host bits or the prefix length 0.
+    pub(crate) fn parse_any(text: &str) -> Option<Cidr> {
+        let (address, bits) =
+            text.split_once('/').map_or((text, None), |(address, bits)| (address, Some(bits)));
+        let address = address.parse::<IpAddr>().ok().filter(|address| *address == address.to_canonical())?;
+        let prefix = bits.map_or(Some(if address.is_ipv4() { 32 } else { 128 }), |bits| bits.parse().ok())?;
+        Some(Cidr { network: masked(address, prefix)?, prefix })
+    }
+
+    /// Whether AWS would regard a policy for this network as not public.
+    pub(crate) fn is_narrow(&self) -> bool {
+        self.prefix >= if self.network.is_ipv4() { 8 } else { 32 }
+    }
 }
 
 /// Clears all but the first `prefix` bits of an address; `None` if `prefix` is longer than the address.

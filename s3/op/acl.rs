@@ -1,54 +1,69 @@
-//! The ACL and object ownership operations. They behave as AWS does for buckets with ACLs disabled (AWS, "Controlling
-//! ownership of objects and disabling ACLs for your bucket").
+//! The ACL and object ownership operations (AWS, "Controlling ownership of objects and disabling ACLs for your bucket").
 
+use raft::state::command::{Setting, VersionChange};
+use raft::state::record::Ownership;
+
+use super::context::Details;
 use super::get_object::existing_object;
 use super::{Exchange, OWNER, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
+use crate::iam::acl::Acl;
 use crate::xml::acl as xml;
 
-/// Checks that the request's bucket or object exists.
-async fn check_exists(ex: &Exchange<'_, '_>) -> S3Result<()> {
-    if ex.route.key.is_some() {
-        return existing_object(ex).await.map(drop);
-    }
-    ex.existing_bucket().await.map(drop)
-}
-
-/// Handles GetBucketAcl and GetObjectAcl.
+/// Handles GetBucketAcl and GetObjectAcl. It shows the grants that are in effect.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    check_exists(ex).await?;
-    Ok(Reply::xml(|out| xml::owner_has_full_control(OWNER, out)))
+    let bucket = ex.bucket_record().await?;
+    let grants =
+        if ex.route.key.is_some() { existing_object(ex).await?.version.grants } else { bucket.grants };
+    let is_ignored = !bucket.has_acls() || bucket.public_access_block.is_some_and(|block| block.ignore_acls);
+    Ok(Reply::xml(|out| xml::write(OWNER, if is_ignored { 0 } else { grants }, out)))
 }
 
-/// Handles PutBucketAcl and PutObjectAcl. Accepts only full control for the owner, which changes nothing. `dispatch`
-/// has already rejected headers that grant more.
+/// Handles PutBucketAcl and PutObjectAcl.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
-    check_exists(ex).await?;
-    let has_canned_acl = ex.head.header("x-amz-acl").is_some();
-    if has_canned_acl || xml::is_full_control_of(OWNER, &document).await? {
+    let bucket = ex.bucket_record().await?;
+    let acl = match Acl::from_head(ex.head)? {
+        Some(acl) => acl,
+        None => xml::parse(&document).await?,
+    };
+    let grants = ex.accepted_grants(acl).await?;
+    if ex.route.key.is_none() {
+        return if grants == bucket.grants {
+            Ok(Reply::empty(200))
+        } else {
+            ex.change_bucket(Setting::Grants(grants), 200).await
+        };
+    }
+    // A cluster that is being upgraded accepts a private ACL too, although it cannot store ACLs yet.
+    if !bucket.has_acls() && existing_object(ex).await?.version.grants == 0 {
         return Ok(Reply::empty(200));
     }
-    Err(Code::AccessControlListNotSupported.into())
+    ex.change_version(VersionChange::Grants(grants), Details::default(), 200).await
 }
 
 /// Handles GetBucketOwnershipControls.
 pub(super) async fn get_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    check_exists(ex).await?;
-    Ok(Reply::xml(xml::bucket_owner_enforced))
+    match ex.bucket_record().await?.ownership() {
+        Ownership::Deleted => Err(Code::OwnershipControlsNotFoundError.field("BucketName", ex.bucket()?)),
+        ownership => Ok(Reply::xml(|out| xml::write_ownership(ownership, out))),
+    }
 }
 
-/// Handles PutBucketOwnershipControls: objects belong to the bucket's owner, and this can't be changed.
+/// Handles PutBucketOwnershipControls.
 pub(super) async fn put_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let document = xml_body::read(ex).await?;
-    check_exists(ex).await?;
-    match xml::parse_ownership(&document).await?.as_str() {
-        "BucketOwnerEnforced" => Ok(Reply::empty(200)),
-        "BucketOwnerPreferred" | "ObjectWriter" => {
-            Err(Code::NotImplemented
-                .with("Object ownership other than BucketOwnerEnforced is not implemented."))
-        }
-        _ => Err(Code::MalformedXML.into()),
+    let ownership = xml::parse_ownership(&xml_body::read(ex).await?).await?;
+    if ownership == ex.bucket_record().await?.ownership() {
+        return Ok(Reply::empty(200));
     }
+    ex.change_bucket(Setting::Ownership(ownership.into()), 200).await.map_err(|error| match error.code() {
+        Code::AccessControlListNotSupported => Code::InvalidBucketAclWithObjectOwnership.into(),
+        _ => error,
+    })
+}
+
+/// Handles DeleteBucketOwnershipControls, which enables ACLs.
+pub(super) async fn delete_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    ex.change_bucket(Setting::Ownership(Ownership::Deleted.into()), 204).await
 }

@@ -1,11 +1,15 @@
 //! ListBuckets, CreateBucket, HeadBucket, DeleteBucket and GetBucketLocation.
 
 use raft::state::command::{CommandKind, CreateBucket};
+use raft::state::generation::TENANCY_GENERATION;
+use raft::state::record::Ownership;
 
 use super::list_params::{limit, read_token, write_token};
 use super::{Exchange, OWNER, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
+use crate::iam::acl::Acl;
+use crate::iam::action::Action;
 use crate::xml;
 
 /// The maximum number of buckets per page (AWS, "ListBuckets").
@@ -56,9 +60,41 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let location = format!("/{name}");
     let locks = ex.head.header("x-amz-bucket-object-lock-enabled");
     let object_lock = locks.is_some_and(|value| value.eq_ignore_ascii_case(b"true"));
-    let has_settings = object_lock || tags.is_some();
-    let owner = OWNER.id.to_owned();
-    match ex.commit(CommandKind::CreateBucket(CreateBucket { name, owner, object_lock, tags })).await {
+    let unknown = || Code::InvalidArgument.field("ArgumentName", "x-amz-object-ownership");
+    let ownership = ex
+        .head
+        .header_str("x-amz-object-ownership")
+        .map(|name| xml::acl::ownership_named(name).ok_or_else(unknown));
+    let (ownership, Acl { grants, .. }) =
+        (ownership.transpose()?, Acl::from_head(ex.head)?.unwrap_or_default());
+    let mut has_settings = false;
+    for (action, is_needed) in [
+        (Action::PUT_BUCKET_OBJECT_LOCK_CONFIGURATION, object_lock),
+        (Action::PUT_BUCKET_VERSIONING, object_lock),
+        (Action::TAG_RESOURCE, tags.is_some()),
+        (
+            Action::PUT_BUCKET_OWNERSHIP_CONTROLS,
+            ownership.is_some_and(|it| it != Ownership::BucketOwnerEnforced),
+        ),
+        (Action::PUT_BUCKET_ACL, grants != 0),
+    ] {
+        if is_needed {
+            ex.require(&ex.check(action))?;
+            has_settings = true;
+        }
+    }
+    // A cluster that is being upgraded has no other ownership, and cannot store the choice.
+    let is_implied = |it: &Ownership| {
+        *it == Ownership::BucketOwnerEnforced && ex.service.metadata.generation() < TENANCY_GENERATION
+    };
+    let (owner, ownership) = (OWNER.id.to_owned(), ownership.filter(|it| !is_implied(it)).map(Into::into));
+    match ex
+        .commit(CommandKind::CreateBucket(CreateBucket { name, owner, object_lock, tags, ownership, grants }))
+        .await
+    {
+        Err(error) if error.code() == Code::AccessControlListNotSupported => {
+            return Err(Code::InvalidBucketAclWithObjectOwnership.into());
+        }
         // In us-east-1, creating a bucket that the caller already owns succeeds (AWS, "CreateBucket"), unless the
         // request has settings, which would not be applied.
         Err(error)

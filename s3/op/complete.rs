@@ -10,7 +10,7 @@ use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
 
 use super::multipart::{commit, missing_upload, upload_id};
 use super::xml_body::Document;
-use super::{Exchange, headers, xml_body};
+use super::{Exchange, headers, lifecycle, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::uri;
@@ -23,6 +23,9 @@ use crate::xml::request::{self, CompletePart};
 pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let upload_id = upload_id(ex).await?;
     let mut precondition = headers::parse_precondition(ex);
+    if let Some(precondition) = &precondition {
+        headers::authorise_precondition(ex, precondition, ex.current_object().await?.as_deref())?;
+    }
     let kind = checksum::checksum_type_from_head(ex.head)?;
     let value = object_checksum(ex)?;
     let expected_size = object_size(ex)?;
@@ -81,6 +84,7 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     });
     let mut lines = reply.lines();
     headers::write_version_id(&mut lines, &version);
+    lifecycle::write_expiration(ex, &version, &mut lines);
     encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
     Ok(reply)
 }
@@ -131,8 +135,8 @@ fn invalid_part(part: &CompletePart) -> S3Error {
 }
 
 /// Returns the object's URL in the request's addressing style (path or virtual host).
-fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String {
-    let scheme = if ex.service.tls().is_some() { "https" } else { "http" };
+pub(super) fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String {
+    let scheme = if ex.service.is_secure(ex.access.peer, ex.head) { "https" } else { "http" };
     let mut url = format!("{scheme}://{}/", String::from_utf8_lossy(ex.head.host())).into_bytes();
     if !ex.route.virtual_host {
         url.extend_from_slice(bucket.as_bytes());

@@ -12,13 +12,18 @@ use engine::placement::Partition;
 use raft::state::command::Selector;
 use raft::state::record::{Bytes16, VersionRecord, Versioning};
 
+use super::authorise::Check;
+use super::context::Details;
 use super::get_object::parse_version_id;
 use super::multipart::{part_number, part_partition, upload, upload_id};
 use super::receive::{NewObject, Received};
-use super::{Exchange, Reclaimed, headers, no_such_bucket, receive};
+use super::{Exchange, Reclaimed, headers, lifecycle, no_such_bucket, receive};
 use crate::conn::{ObjectStream, Reply};
 use crate::error::{Code, S3Result};
 use crate::http::response::ResponseHead;
+use crate::iam::access::Object;
+use crate::iam::action::Action;
+use crate::operation::Operation;
 use crate::request::condition::Conditions;
 use crate::request::copy_source::CopySource;
 use crate::request::encryption::{self, CustomerKey, KeyResolver};
@@ -73,6 +78,7 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         MetadataDirective::Replace => Some(object_headers::stored_headers(ex.head)?),
     };
     let tags = new_tags.unwrap_or_else(|| source.version.tags.clone());
+    let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
     // A copy keeps the algorithm of its source. The value is computed again, since a composite one does not apply to a
     // single blob.
     let stored = source.version.checksum.as_ref();
@@ -89,13 +95,14 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => {}
     }
     let version = copied
-        .put_version(ex, NewObject { version_id, headers, storage_class, lock, tags, precondition })
+        .put_version(ex, NewObject { version_id, headers, storage_class, lock, tags, grants, precondition })
         .await?;
     let checksum = headers::checksum_of(&version);
     let mut reply =
         Reply::xml(|out| xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out));
     let mut lines = reply.lines();
     headers::write_version_id(&mut lines, &version);
+    lifecycle::write_expiration(ex, &version, &mut lines);
     encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
     write_source_id(&mut lines, source_id.as_deref());
     Ok(reply)
@@ -168,7 +175,7 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
-/// Resolves the source version, and checks its SSE-C key and the `x-amz-copy-source-if-*` conditions.
+/// Resolves and authorises the source version, and checks its SSE-C key and the `x-amz-copy-source-if-*` conditions.
 async fn find_source(
     ex: &Exchange<'_, '_>,
     name: &CopySource,
@@ -176,18 +183,44 @@ async fn find_source(
 ) -> S3Result<Arc<VersionRecord>> {
     let (bucket, key) = (name.bucket.as_str(), name.key.as_str());
     let (action, selector) = match &name.version_id {
-        None => ("s3:GetObject", Selector::Current(true)),
-        Some(text) => ("s3:GetObjectVersion", parse_version_id(text)?),
+        None => (Action::GET_OBJECT, Selector::Current(true)),
+        Some(text) => (Action::GET_OBJECT_VERSION, parse_version_id(text)?),
     };
-    ex.authorise(action, &name.bucket, &name.key)?;
-    let version = match ex.service.metadata.resolve(bucket, key, selector).await? {
+    let found = ex.service.metadata.resolve(bucket, key, selector).await?;
+    let loaded = ex.service.load_bucket(bucket).await?.ok_or_else(|| no_such_bucket(bucket))?;
+    let details = Details { version_id: name.version_id.as_deref(), ..Details::default() };
+    let check = Check {
+        action,
+        bucket_name: bucket,
+        bucket: Some(&loaded),
+        key: Some(key),
+        object: Object::Missing,
+        details,
+    };
+    match found.as_deref().filter(|version| !version.is_delete_marker()) {
+        Some(version) => {
+            let check = Check { object: Object::Found(version), ..check };
+            ex.require(&check)?;
+            if version.tags.is_some()
+                && ex.route.operation == Operation::CopyObject
+                && tags::for_copy(ex.head)?.is_none()
+            {
+                let tagging = Action::GET_OBJECT_TAGGING;
+                ex.require(&Check {
+                    action: if name.version_id.is_some() { tagging.of_version() } else { tagging },
+                    ..check
+                })?;
+            }
+        }
+        None => ex.require_listing(&check)?,
+    }
+    let version = match found {
         Some(version) if !version.is_delete_marker() => version,
         Some(_) if name.version_id.is_some() => {
             return Err(Code::InvalidRequest.with(
                 "The source of a copy request may not specifically refer to a delete marker by version id.",
             ));
         }
-        _ if ex.service.metadata.bucket(bucket).await?.is_none() => return Err(no_such_bucket(bucket)),
         _ if name.version_id.is_some() => return Err(Code::NoSuchVersion.field("Key", key)),
         _ => return Err(Code::NoSuchKey.field("Key", key)),
     };

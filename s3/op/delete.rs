@@ -6,12 +6,15 @@ use engine::io::{self, Semaphore};
 use raft::state::command::{CommandKind, DeleteVersion, Outcome, Precondition, Selector};
 use raft::state::record::public_id;
 
+use super::authorise::Check;
+use super::context::Details;
 use super::get_object::{parse_version_id, version_selector};
 use super::locking::{self, BYPASS};
 use super::{Exchange, headers, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
-use crate::iam::access::{self, Principal, Resource};
+use crate::iam::access::Object;
+use crate::iam::action::Action;
 use crate::limits::DELETE_CONCURRENCY;
 use crate::request::checksum::DeclaredDigests;
 use crate::request::name::BucketName;
@@ -22,6 +25,11 @@ use crate::xml::request::{self, DeleteObject};
 /// Handles DeleteObject.
 pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bypasses_governance = bypasses_governance(ex).await?;
+    if bypasses_governance {
+        ex.with_own_check(Object::Missing, |own| {
+            ex.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..own })
+        })?;
+    }
     let selector = version_selector(ex.head.query())?;
     let names_version = selector.is_some();
     if names_version && headers::parse_precondition(ex).is_some() {
@@ -57,9 +65,9 @@ fn conditional_delete_of_version() -> S3Error {
     Code::NotImplemented.with("Conditional deletes of a version by its id are not implemented.")
 }
 
-/// Whether the request bypasses retentions in governance mode. Only buckets with Object Lock have them.
+/// Whether the request asks to bypass retentions in governance mode. Only buckets with Object Lock have them.
 async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
-    let bypasses = locking::bypasses_governance(ex)?;
+    let bypasses = locking::asks_to_bypass(ex);
     if !bypasses || ex.bucket_record().await?.object_lock.is_some() {
         return Ok(bypasses);
     }
@@ -90,12 +98,16 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut tasks = Vec::with_capacity(request.objects.len());
     for object in request.objects {
         let permit = permits.acquire(1).await;
-        let (service, principal) = (Rc::clone(ex.service), ex.principal.clone());
+        let (service, allowed) = (Rc::clone(ex.service), authorise_listed(ex, &object, bypasses_governance));
+        io::yield_if_needed().await;
         let bucket = bucket.clone();
         let marker_version_id = service.new_id(ex.now_ms).into();
         tasks.push(io::spawn(async move {
             let delete = DeleteVersion { marker_version_id, bypasses_governance, ..DeleteVersion::default() };
-            let result = delete_listed(&service, &principal, bucket, &object, delete).await;
+            let result = match allowed {
+                Ok(()) => delete_listed(&service, bucket, &object, delete).await,
+                Err(denied) => Err(denied),
+            };
             if let Err(error) = &result
                 && error.code() == Code::InternalError
             {
@@ -120,18 +132,26 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(Reply::xml(|out| deleted(request.quiet, entries, out)))
 }
 
+/// Authorises the delete of one object of a DeleteObjects request.
+fn authorise_listed(ex: &Exchange<'_, '_>, object: &DeleteObject, bypasses_governance: bool) -> S3Result<()> {
+    let details = Details { version_id: object.version_id.as_deref(), ..Details::default() };
+    let require = |action| ex.require(&Check { key: Some(&object.key), details, ..ex.check(action) });
+    require(if object.version_id.is_some() { Action::DELETE_OBJECT_VERSION } else { Action::DELETE_OBJECT })?;
+    if object.etag.is_some() {
+        require(Action::GET_OBJECT)?;
+    }
+    if bypasses_governance { require(Action::BYPASS_GOVERNANCE_RETENTION) } else { Ok(()) }
+}
+
 /// Deletes one object of a DeleteObjects request. `delete` is a template without bucket, key, selector or precondition.
 /// Returns the id of the delete marker, if any.
 async fn delete_listed(
     service: &Service,
-    principal: &Principal,
     bucket: BucketName,
     object: &DeleteObject,
     delete: DeleteVersion,
 ) -> S3Result<Option<String>> {
     let key = object.checked_key()?;
-    let action = if object.version_id.is_some() { "s3:DeleteObjectVersion" } else { "s3:DeleteObject" };
-    access::authorise(principal, action, Resource { bucket: Some(&bucket), key: Some(&key) })?;
     if object.size.is_some() || object.modified_s.is_some() {
         return Err(Code::NotImplemented.with("Deletes conditional on size or time are not implemented."));
     }

@@ -8,15 +8,16 @@ use engine::limits::HOT_BLOB_BYTES;
 use engine::shard::{ByteStore, LocatedShard};
 use raft::metadata::Resolved;
 use raft::state::command::Selector;
-use raft::state::record::{Bytes16, ObjectHeaders, VersionRecord};
+use raft::state::record::{Bytes16, ObjectHeaders, ObjectLock, VersionRecord};
 
-use super::{Exchange, Reclaimed, headers, no_such_bucket};
+use super::{Exchange, Reclaimed, headers, lifecycle, no_such_bucket};
 use crate::conn::{ObjectStream, Reply, ReplyBody};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
 use crate::http::time::http_date_string;
 use crate::http::uri::Query;
+use crate::iam::action::Action;
 use crate::request::condition::{Conditions, if_range_holds};
 use crate::request::encryption::{self, CustomerKey, KeyResolver};
 use crate::request::object_headers::{self, Overrides};
@@ -31,7 +32,7 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     loop {
         let found = find(ex, &read.version, true).await?;
         let selection = read.select(&found)?;
-        let mut reply = read.reply_head(&found, &selection);
+        let mut reply = read.reply_head(ex, &found, &selection);
         if selection.length == 0 {
             return Ok(reply);
         }
@@ -72,7 +73,7 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let read = ReadRequest::parse(ex)?;
     let found = find(ex, &read.version, false).await?;
     let selection = read.select(&found)?;
-    let mut reply = read.reply_head(&found, &selection);
+    let mut reply = read.reply_head(ex, &found, &selection);
     reply.lines().number("Content-Length", selection.length);
     Ok(reply)
 }
@@ -99,11 +100,16 @@ async fn find(
     let (bucket, key) = (ex.bucket()?, ex.key()?);
     let selector = version.clone().unwrap_or(Selector::Current(true));
     let metadata = &ex.service.metadata;
+    ex.read_barrier().await?;
     let Resolved { version: found, located } = if with_location {
         metadata.resolve_located(bucket, key, selector).await?
     } else {
-        Resolved { version: metadata.resolve(bucket, key, selector).await?, located: None }
+        Resolved { version: metadata.resolve_local(bucket, key, selector).await?, located: None }
     };
+    if found.is_none() && metadata.local_bucket(bucket).await?.is_none() {
+        return Err(no_such_bucket(bucket));
+    }
+    ex.authorise_found(found.as_deref())?;
     match found {
         Some(marker) if marker.is_delete_marker() => {
             use crate::operation::Operation::{DeleteObjectTagging, GetObjectTagging, PutObjectTagging};
@@ -115,7 +121,6 @@ async fn find(
             let version_id = headers::reported_version_id(ex, bucket, &version).await?;
             Ok(FoundObject { version, version_id, located })
         }
-        None if metadata.bucket(bucket).await?.is_none() => Err(no_such_bucket(bucket)),
         None if version.is_some() => Err(Code::NoSuchVersion.field("Key", key)),
         None => Err(Code::NoSuchKey.field("Key", key)),
     }
@@ -183,6 +188,12 @@ impl<'h> ReadRequest<'h> {
                 Code::InvalidRequest.with("Cannot specify both Range header and partNumber query parameter")
             );
         }
+        let overrides = Overrides::from_query(query)?;
+        // Otherwise a link could make a browser run any public object as a page.
+        if ex.access.principal.name().is_none() && !overrides.is_empty() {
+            return Err(Code::InvalidRequest
+                .with("Request specific response headers cannot be used for anonymous GET requests."));
+        }
         Ok(ReadRequest {
             head,
             version: version_selector(query)?,
@@ -190,7 +201,7 @@ impl<'h> ReadRequest<'h> {
             // Several ranges are ignored even if they are on separate lines.
             range: range.filter(|_| ranges.next().is_none()).and_then(ByteRange::parse),
             conditions: Conditions::from_head(head),
-            overrides: Overrides::from_query(query)?,
+            overrides,
             customer_key: ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?,
         })
     }
@@ -241,7 +252,7 @@ impl<'h> ReadRequest<'h> {
     }
 
     /// Builds the reply's status and headers, without a body.
-    fn reply_head(&self, found: &FoundObject, selection: &Selection) -> Reply {
+    fn reply_head(&self, ex: &Exchange<'_, '_>, found: &FoundObject, selection: &Selection) -> Reply {
         let version = &*found.version;
         // A 206 must state its range, and an empty range cannot be expressed.
         let partial = selection.partial && selection.length > 0;
@@ -264,10 +275,16 @@ impl<'h> ReadRequest<'h> {
         if let Some(class) = &version.storage_class {
             lines.header("x-amz-storage-class", class);
         }
-        if let Some(lock) = &version.lock {
-            object_lock::write_headers(lock, &mut lines);
+        if self.version.is_none() {
+            lifecycle::write_expiration(ex, version, &mut lines);
         }
-        if let Some(tags) = &version.tags {
+        if let Some(lock) = &version.lock {
+            let retention = lock.retention.filter(|_| ex.may_also(Action::GET_OBJECT_RETENTION, version));
+            let legal_hold = lock.legal_hold.filter(|_| ex.may_also(Action::GET_OBJECT_LEGAL_HOLD, version));
+            object_lock::write_headers(&ObjectLock { retention, legal_hold }, &mut lines);
+        }
+        if let Some(tags) = version.tags.as_ref().filter(|_| ex.may_also(Action::GET_OBJECT_TAGGING, version))
+        {
             lines.number("x-amz-tagging-count", tags.all.len() as u64);
         }
         encryption::write_version_headers(version, self.customer_key.as_ref(), &mut lines);

@@ -5,8 +5,11 @@ use raft::state::command::Precondition;
 use raft::state::record::{VersionRecord, Versioning};
 
 use super::Exchange;
+use super::authorise::Check;
 use crate::error::S3Result;
 use crate::http::response::ResponseHead;
+use crate::iam::access::Object;
+use crate::iam::action::Action;
 use crate::request::checksum;
 use crate::request::condition::Conditions;
 use crate::xml;
@@ -40,9 +43,25 @@ pub(super) fn write_version_id(lines: &mut ResponseHead<'_>, version: &VersionRe
 pub(super) async fn write_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option<Precondition>> {
     let Some(precondition) = parse_precondition(ex) else { return Ok(None) };
     let current = ex.current_object().await?;
+    authorise_precondition(ex, &precondition, current.as_deref())?;
     Conditions::from_head(ex.head).check_write(current.as_deref().map(VersionRecord::etag).as_deref())?;
     let base_version = Some(Precondition::base_version_of(current.as_deref()));
     Ok(Some(Precondition { base_version, ..precondition }))
+}
+
+/// A condition on the ETag reveals the ETag, so it needs the permission to read the object (AWS, "Conditional writes").
+pub(super) fn authorise_precondition(
+    ex: &Exchange<'_, '_>,
+    precondition: &Precondition,
+    current: Option<&VersionRecord>,
+) -> S3Result<()> {
+    if precondition.if_match.is_empty() && precondition.if_none_match.is_empty() {
+        return Ok(());
+    }
+    ex.require(&Check {
+        object: current.map_or(Object::Missing, Object::Found),
+        ..ex.check(Action::GET_OBJECT)
+    })
 }
 
 /// Parses the precondition of a write without checking it; the state machine checks it.

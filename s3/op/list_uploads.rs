@@ -4,7 +4,7 @@ use raft::state::record::Bytes16;
 
 use super::list_params::{ListRequest, limit, url_encoding};
 use super::multipart::{missing_upload, upload_id};
-use super::{Exchange, OWNER};
+use super::{Exchange, OWNER, lifecycle};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::limits::LIST_KEYS_MAX;
@@ -50,5 +50,7 @@ pub(super) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let Some(page) = found else { return Err(missing_upload(ex).await) };
     encryption::check_upload_key_if_needed(&page.upload, customer_key.as_ref())?;
     let echo = multipart::PartsEcho { bucket, key, marker, max, url };
-    Ok(Reply::xml(|out| multipart::parts(echo, &page, OWNER, out)))
+    let mut reply = Reply::xml(|out| multipart::parts(echo, &page, OWNER, out));
+    lifecycle::write_abortion(ex, page.upload.created_ms, &mut reply.lines());
+    Ok(reply)
 }

@@ -4,11 +4,11 @@
 use raft::state::command::{ChangeRetention, Setting, VersionChange};
 use raft::state::record::ObjectLock;
 
+use super::context::Details;
 use super::get_object::existing_object;
 use super::{Exchange, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
-use crate::iam::access::{self, Resource};
 use crate::request::object_lock::{check_until, not_enabled};
 use crate::xml::object_lock as xml;
 
@@ -49,9 +49,9 @@ pub(super) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     if let Some(retention) = &retention {
         check_until(retention.until_ms, ex.now_ms)?;
     }
-    let bypasses_governance = bypasses_governance(ex)?;
-    let change = ChangeRetention { retention, bypasses_governance };
-    ex.change_version(VersionChange::Retention(change), 200).await
+    let change = ChangeRetention { retention, bypasses_governance: asks_to_bypass(ex) };
+    let details = Details { lock: Some(ObjectLock { retention, legal_hold: None }), ..Details::default() };
+    ex.change_version(VersionChange::Retention(change), details, 200).await
 }
 
 /// Handles GetObjectLegalHold.
@@ -64,18 +64,15 @@ pub(super) async fn get_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply>
 pub(super) async fn put_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let on = xml::parse_legal_hold(&document).await?;
-    ex.change_version(VersionChange::LegalHold(on), 200).await
+    let details =
+        Details { lock: Some(ObjectLock { retention: None, legal_hold: Some(on) }), ..Details::default() };
+    ex.change_version(VersionChange::LegalHold(on), details, 200).await
 }
 
 /// The header by which a sender bypasses retentions in governance mode.
 pub(super) const BYPASS: &str = "x-amz-bypass-governance-retention";
 
 /// Whether the sender wants to bypass retentions in governance mode, which needs a permission of its own.
-pub(super) fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
-    if ex.head.header(BYPASS).is_none_or(|value| !value.eq_ignore_ascii_case(b"true")) {
-        return Ok(false);
-    }
-    let resource = Resource { bucket: ex.route.bucket.as_ref(), key: ex.route.key.as_ref() };
-    access::authorise(&ex.principal, "s3:BypassGovernanceRetention", resource)?;
-    Ok(true)
+pub(super) fn asks_to_bypass(ex: &Exchange<'_, '_>) -> bool {
+    ex.head.header(BYPASS).is_some_and(|value| value.eq_ignore_ascii_case(b"true"))
 }

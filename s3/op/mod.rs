@@ -1,18 +1,21 @@
 //! The handlers of the S3 operations, one file per group. Each handler parses, validates, executes and builds a reply.
 //!
-//! A handler is given an [`Exchange`]: a request whose signature has been verified and whose bucket and key are
+//! A handler is given an [`Exchange`]: a request that is authenticated and authorised, and whose bucket and key are
 //! well-formed. [`crate::server`] sends the reply that it returns.
 
 mod acl;
 mod attributes;
-mod browser;
+mod authorise;
 mod buckets;
 mod complete;
+mod context;
 mod copy;
+pub(crate) mod cors;
 mod delete;
 mod encryption;
 mod get_object;
 mod headers;
+mod lifecycle;
 mod list_objects;
 mod list_params;
 mod list_uploads;
@@ -21,8 +24,11 @@ mod locking;
 mod multipart;
 mod not_implemented;
 mod outcome;
+mod policy;
+mod post_object;
 mod put_object;
 mod receive;
+mod sts;
 mod tagging;
 mod unconfigured;
 mod versioning;
@@ -38,19 +44,22 @@ use engine::budget::BudgetHolder;
 use engine::io;
 use engine::placement::{self, Partition};
 use raft::state::command::{
-    ChangeBucket, ChangeVersion, CommandKind, Outcome, Selector, Setting, VersionChange,
+    ChangeBucket, ChangeRetention, ChangeVersion, CommandKind, Outcome, Selector, Setting, VersionChange,
 };
 use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
 
+pub(crate) use self::authorise::Access;
+use self::authorise::Check;
+use self::context::Details;
 use crate::auth::sigv4::PayloadMode;
 use crate::conn::object_stream::Reclaimed;
 use crate::conn::{Body, EarlyReply, Reply};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
-use crate::iam::access::{self, Principal, Resource};
+use crate::iam::access::Object;
+use crate::iam::action::Action;
 use crate::operation::{Operation, operations};
 use crate::request::encryption::{CustomerKey, KeyHeaders};
-use crate::request::name::{BucketName, ObjectKey};
 use crate::request::{encryption as sse, object_headers, object_lock};
 use crate::route::Route;
 use crate::service::Service;
@@ -60,7 +69,7 @@ use crate::xml::Owner;
 pub(crate) struct Exchange<'r, 'w> {
     pub(crate) service: &'r Rc<Service>,
     pub(crate) head: &'r RequestHead,
-    pub(crate) principal: Principal,
+    pub(crate) access: &'r mut Access,
     pub(crate) route: Route,
     pub(crate) now_ms: u64,
     pub(crate) payload: PayloadMode,
@@ -79,10 +88,9 @@ impl Exchange<'_, '_> {
         self.route.key.as_ref().map(|key| key.as_str()).ok_or_else(|| Code::InvalidURI.into())
     }
 
-    /// Checks that the sender may access an object other than the one in the request path.
-    fn authorise(&self, action: &str, bucket: &BucketName, key: &ObjectKey) -> S3Result<()> {
-        let resource = Resource { bucket: Some(bucket), key: Some(key) };
-        access::authorise(&self.principal, action, resource)
+    /// Passes the read barrier, unless the request's authentication has just done so.
+    async fn read_barrier(&self) -> S3Result<()> {
+        if self.access.is_fresh.take() { Ok(()) } else { Ok(self.service.metadata.read_barrier().await?) }
     }
 
     /// Returns the name of the request's bucket; fails if the bucket does not exist.
@@ -94,7 +102,8 @@ impl Exchange<'_, '_> {
     /// Returns the record of the request's bucket; fails if the bucket does not exist.
     async fn bucket_record(&self) -> S3Result<Arc<BucketRecord>> {
         let name = self.bucket()?;
-        self.service.metadata.bucket(name).await?.ok_or_else(|| no_such_bucket(name))
+        self.read_barrier().await?;
+        self.service.metadata.local_bucket(name).await?.ok_or_else(|| no_such_bucket(name))
     }
 
     /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command: the command fails if
@@ -147,13 +156,27 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Changes the version that the request names, and replies with `status`.
-    async fn change_version(&self, change: VersionChange, status: u16) -> S3Result<Reply> {
+    /// Changes the version that the request names, and replies with `status`. `details` describes the change to policies.
+    async fn change_version(
+        &self,
+        change: VersionChange,
+        details: Details<'_>,
+        status: u16,
+    ) -> S3Result<Reply> {
         // This lookup gives a more specific not-found error than the state machine does.
-        get_object::existing_object(self).await?;
+        let found = get_object::existing_object(self).await?.version;
+        let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
+            let check = Check { details: Details { version_id: own.details.version_id, ..details }, ..own };
+            self.require(&check)?;
+            if matches!(change, VersionChange::Retention(ChangeRetention { bypasses_governance: true, .. })) {
+                self.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..check })?;
+            }
+            Ok::<_, S3Error>(self.decide(&check).depends_on_object)
+        })?;
+        let expected = depends_on_object.then_some(found.version_id);
         let selector = get_object::version_selector(self.head.query())?.unwrap_or(Selector::Current(true));
         let (bucket, key) = (self.bucket()?.to_owned(), self.key()?.to_owned());
-        let change = ChangeVersion { bucket, key, selector: Some(selector), change: Some(change) };
+        let change = ChangeVersion { bucket, key, selector: Some(selector), change: Some(change), expected };
         // Another version may have become current by the time of the commit.
         let Outcome::Written { version } = self.commit(CommandKind::ChangeVersion(change)).await? else {
             return Err(Code::InternalError.into());
@@ -239,15 +262,7 @@ operations!(dispatch);
 
 /// Rejects headers of unsupported features, then runs the request's handler.
 pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let operation = ex.route.operation;
-    object_headers::refuse_unsupported(ex.head, operation.row().features, OWNER).map_err(
-        |error| match error.code() {
-            Code::AccessControlListNotSupported if operation == Operation::CreateBucket => {
-                Code::InvalidBucketAclWithObjectOwnership.into()
-            }
-            _ => error,
-        },
-    )?;
+    object_headers::refuse_unsupported(ex.head, ex.route.operation.row().features, OWNER)?;
     handle(ex).await
 }
 

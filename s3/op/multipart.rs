@@ -7,7 +7,7 @@ use engine::placement::{self, Partition};
 use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Outcome, Precondition};
 use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
 
-use super::{Exchange, headers, receive};
+use super::{Exchange, headers, lifecycle, receive};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::request::encryption::{self, CustomerKey};
@@ -24,6 +24,7 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let customer_key = ex.customer_key_for_write()?;
     let current = ex.current_object().await?;
     let lock = ex.new_object_lock().await?;
+    let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
     let upload_id = Bytes16::from(ex.service.new_id(ex.now_ms));
     let upload = UploadRecord {
@@ -36,12 +37,14 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         storage_class,
         lock,
         tags,
+        grants,
         customer_key: customer_key.as_ref().map(CustomerKey::fingerprint),
         base_version: Some(Precondition::base_version_of(current.as_deref())),
     };
     ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))).await?;
     let mut reply = Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));
     let mut lines = reply.lines();
+    lifecycle::write_abortion(ex, ex.now_ms, &mut lines);
     let encrypts = ex.service.master_key().is_some();
     encryption::write_upload_headers(encrypts, customer_key.as_ref(), &mut lines);
     if let Some((algorithm, kind)) = requested.and_then(ChecksumSpec::known) {

@@ -43,11 +43,14 @@ pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::SizeMismatch => {
             Code::InvalidRequest.with("x-amz-mp-object-size is not the sum of the parts' sizes.")
         }
+        Outcome::QuotaExceeded => Code::QuotaExceeded.into(),
+        Outcome::AclsDisabled => Code::AccessControlListNotSupported.into(),
         Outcome::InvalidKey => Code::InvalidURI.into(),
         // No S3 request produces these outcomes.
         Outcome::InvalidRecord
         | Outcome::Joined { .. }
         | Outcome::JoinRefused(_)
+        | Outcome::KeyRefused(_)
         | Outcome::TopologyRefused(_) => Code::InternalError.into(),
     };
     Err(refusal)
@@ -63,6 +66,7 @@ impl From<raft::Error> for S3Error {
             raft::Error::OutcomeUnknown | raft::Error::OutcomeLost => {
                 Code::ServiceUnavailable.with("The outcome of the write is unknown. Try again.")
             }
+            raft::Error::UpgradeIncomplete(_) => Code::ServiceUnavailable.with(error.to_string()),
             other => Code::InternalError.with(other.to_string()),
         }
     }

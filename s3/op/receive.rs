@@ -39,6 +39,8 @@ pub(super) struct NewObject {
     pub(super) storage_class: Option<String>,
     pub(super) lock: Option<ObjectLock>,
     pub(super) tags: Option<Tags>,
+    /// The grants of its ACL.
+    pub(super) grants: u32,
     pub(super) precondition: Option<Precondition>,
 }
 
@@ -73,13 +75,7 @@ pub(super) async fn receive(
     if let Some(second) = second {
         received.blob.checksum = second.finish().as_bytes().to_vec();
     }
-    if let Err(error) = verify_body(ex, &declared, &received.digests) {
-        if let Finished::Stored(durable) = received.finished {
-            durable.discard().await;
-        }
-        return Err(error);
-    }
-    Ok(received)
+    received.verify(ex, &declared).await
 }
 
 /// Creates a writer for a new blob. Also returns the wrapped data key if the blob is encrypted, by SSE-C or by cluster
@@ -159,6 +155,7 @@ pub(super) fn verify_body(
         ex.body.verify_chunk(chunk)?;
     }
     ex.body.verify_end()?;
+    ex.refuse_revoked()?;
     if let PayloadMode::Signed(expected) = &ex.payload
         && digests.sha256.as_ref() != Some(expected)
     {
@@ -212,6 +209,21 @@ impl Received {
         Ok(Received { blob, digests, finished })
     }
 
+    /// Verifies the request's body, which this blob holds, and discards the blob if that fails.
+    pub(super) async fn verify(
+        self,
+        ex: &mut Exchange<'_, '_>,
+        declared: &DeclaredDigests,
+    ) -> S3Result<Received> {
+        if let Err(error) = verify_body(ex, declared, &self.digests) {
+            if let Finished::Stored(durable) = self.finished {
+                durable.discard().await;
+            }
+            return Err(error);
+        }
+        Ok(self)
+    }
+
     /// With SSE-C, replaces the MD5 that is stored and shown as the ETag by a keyed hash.
     pub(super) fn hide_md5(
         &mut self,
@@ -247,7 +259,7 @@ impl Received {
         ex: &mut Exchange<'_, '_>,
         new: NewObject,
     ) -> S3Result<Arc<VersionRecord>> {
-        let NewObject { version_id, headers, storage_class, lock, tags, precondition } = new;
+        let NewObject { version_id, headers, storage_class, lock, tags, grants, precondition } = new;
         self.rewrap_key(ex);
         // An empty object needs a blob for its key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();
@@ -260,6 +272,7 @@ impl Received {
             storage_class,
             lock,
             tags,
+            grants,
             checksum: self.digests.checksum.map(|value| Checksum::new(&value, ChecksumType::FullObject)),
             blobs: if has_blob { vec![self.blob] } else { Vec::new() },
             ..VersionRecord::default()

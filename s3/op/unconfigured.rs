@@ -34,12 +34,8 @@ pub(super) async fn response(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Operation::ListBucketMetricsConfigurations => {
             return Ok(no_configurations("ListMetricsConfigurationsResult"));
         }
-        Operation::GetBucketCors => Code::NoSuchCORSConfiguration,
-        Operation::GetBucketLifecycleConfiguration => Code::NoSuchLifecycleConfiguration,
-        Operation::GetBucketPolicy | Operation::GetBucketPolicyStatus => Code::NoSuchBucketPolicy,
         Operation::GetBucketReplication => Code::ReplicationConfigurationNotFoundError,
         Operation::GetBucketWebsite => Code::NoSuchWebsiteConfiguration,
-        Operation::GetPublicAccessBlock => Code::NoSuchPublicAccessBlockConfiguration,
         _ => Code::NoSuchConfiguration,
     };
     Err(missing.field("BucketName", ex.bucket()?))

@@ -44,6 +44,11 @@ impl CopySource {
         }
         Ok(CopySource { bucket: BucketName::parse(bucket)?, key: ObjectKey::parse(key)?, version_id })
     }
+
+    /// Returns the one spelling that policies see: decoded, and without a leading slash or a version id.
+    pub fn canonical(&self) -> String {
+        format!("{}/{}", self.bucket.as_str(), self.key.as_str())
+    }
 }
 
 #[cfg(test)]

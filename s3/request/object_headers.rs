@@ -89,6 +89,11 @@ pub struct Overrides<'a> {
 }
 
 impl<'a> Overrides<'a> {
+    /// Whether the request overrides no header.
+    pub fn is_empty(&self) -> bool {
+        self.values.iter().all(Option::is_none)
+    }
+
     /// Parses the overrides from the query.
     pub fn from_query(query: Query<'a>) -> Result<Overrides<'a>, S3Error> {
         if query.raw().is_empty() {
@@ -226,6 +231,7 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         Err(Code::NotImplemented.with(format!("{what} not implemented ({header}).")).field("Header", header))
     };
     match name {
+        _ if features.contains(&Feature::Acl) && (name == b"acl" || name.starts_with(b"grant-")) => Ok(()),
         b"acl" => match value {
             b"private" | b"bucket-owner-full-control" => Ok(()),
             b"public-read"
@@ -240,9 +246,7 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         b"tagging-directive" if value == b"COPY" => Ok(()),
         b"tagging" | b"tagging-directive" => require(Feature::Tags, "Tags are"),
         b"object-ownership" if value == b"BucketOwnerEnforced" => Ok(()),
-        b"object-ownership" => {
-            require(Feature::ObjectOwnership, "Object ownership other than BucketOwnerEnforced is")
-        }
+        b"object-ownership" => require(Feature::ObjectOwnership, "Object ownership in this operation is"),
         b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"false") => Ok(()),
         b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"true") => {
             require(Feature::ObjectLock, "Object lock is")

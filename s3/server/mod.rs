@@ -13,7 +13,6 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 pub use accept::serve;
@@ -21,18 +20,18 @@ use engine::FixedState;
 use engine::budget::Account;
 use engine::io::{self, Stream};
 
+use crate::auth::sigv4::PayloadMode;
 use crate::conn::body::{Body, UnreadBody, abort_code};
 use crate::conn::early_reply::{Completion, EarlyReply};
 use crate::conn::reply::{Reply, ReplyBody, Sent};
 use crate::conn::wire::Wire;
-use crate::error::{Code, S3Error, S3Result};
+use crate::error::{Code, Fault, S3Error, S3Result};
 use crate::http::head::{Method, RequestHead};
-use crate::iam::access::{self, Principal, Resource};
+use crate::iam::principal::Principal;
 use crate::limits;
-use crate::op::{self, Exchange};
+use crate::op::{self, Access, Exchange};
 use crate::operation::Operation;
 use crate::request::name::{BucketName, ObjectKey};
-use crate::route::Route;
 use crate::service::deadline::Deadline;
 use crate::service::{RequestId, RequestRecord, Service};
 
@@ -205,15 +204,19 @@ async fn serve_request(
     if let Some(probe) = service.probe(head) {
         return probe::respond(service, wire, head, probe, out).await;
     }
-    let peer = peer.map(|peer| service.client(peer, head));
+    let client = peer.map(|peer| service.client(peer, head));
+    let mut access = Access::new(peer, client);
     let started = io::now();
     let _request = io::begin_request();
     let request_id = service.next_request_id();
     let (bytes_in, bytes_out) = (wire.bytes_in, wire.bytes_out);
-    let mut record = RequestRecord::begin(head, peer, &request_id);
+    let mut record = RequestRecord::begin(head, client, &request_id);
     let mut rest = UnreadBody::from_head(head);
     let mut early_reply = EarlyReply::new(service, head, &request_id);
-    let result = handle(service, wire, head, &mut record, &mut rest, &mut early_reply).await;
+    let result = handle(service, wire, head, &mut access, &mut record, &mut rest, &mut early_reply).await;
+    let denied = result.as_ref().err().filter(|error| error.code().fault() == Fault::Identity);
+    record.denial = access.denial.take().or_else(|| denied.map(|error| error.message().to_owned()));
+    record.principal = access.principal;
     // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is done, so its reply
     // must be sent.
     wire.holder().reset_stall();
@@ -224,7 +227,8 @@ async fn serve_request(
         }
         Completion::NotBegun(result) => {
             let close = !head.keep_alive() || !rest.can_discard() || service.draining();
-            let sender = ReplySender { service, head, request_id: &request_id, close };
+            let sender =
+                ReplySender { service, head, request_id: &request_id, close, cors: &early_reply.cors };
             (sender.send(result, wire, out, &mut record).await, close)
         }
     };
@@ -256,24 +260,12 @@ fn with_region(error: S3Error, head: &RequestHead, service: &Service) -> S3Error
     if wrong_region || refused_head { error.header("x-amz-bucket-region", service.region()) } else { error }
 }
 
-/// Returns the route if the principal is authorised for it. Routing errors are hidden from unauthorised clients.
-fn authorised(principal: &Principal, route: S3Result<Route>) -> S3Result<Route> {
-    let (action, resource) = match &route {
-        Ok(route) => {
-            let resource = Resource { bucket: route.bucket.as_ref(), key: route.key.as_ref() };
-            (route.operation.row().action, resource)
-        }
-        Err(_) => ("s3:*", Resource::default()),
-    };
-    access::authorise(principal, action, resource)?;
-    route
-}
-
 /// Authenticates and authorises a request and dispatches it. `rest` is set to what remains of the body.
 async fn handle(
     service: &Rc<Service>,
     wire: &mut Wire,
     head: &RequestHead,
+    access: &mut Access,
     record: &mut RequestRecord<'_>,
     rest: &mut UnreadBody,
     early_reply: &mut EarlyReply,
@@ -283,22 +275,43 @@ async fn handle(
     if let Some(reason) = service.refusal() {
         return Err(Code::ServiceUnavailable.with(reason));
     }
-    let now_ms = io::unix_ms();
-    let verified = service.verify(head, now_ms / 1000)?;
-    let principal = verified.principal;
-    record.access_key = principal.access_key().cloned();
-    let route = authorised(&principal, route)?;
-    let mut admitted = service.admission.admit(route.operation.row().class).await?;
-    if matches!(route.operation, Operation::CopyObject | Operation::UploadPartCopy) {
-        admitted.release();
+    if head.header("origin").is_some()
+        && head.method() != Method::Options
+        && let Some(name) = route.as_ref().ok().and_then(|route| route.bucket.as_ref())
+    {
+        let bucket = Box::pin(service.metadata.bucket(name.as_str())).await?;
+        early_reply.cors =
+            bucket.and_then(|bucket| op::cors::headers(bucket.cors.as_ref()?, head)).unwrap_or_default();
     }
+    let (now_ms, is_checked_here) =
+        (io::unix_ms(), record.operation.is_none_or(|it| it.row().action.is_some()));
+    let mut payload = PayloadMode::Unsigned;
+    if is_checked_here {
+        let verified = service.verify(head, now_ms / 1000).await?;
+        access.adopt(&verified);
+        payload = verified.payload;
+    }
+    // Routing errors are hidden from strangers.
+    let route = route.map_err(|error| {
+        if access.principal == Principal::Anonymous { Code::AccessDenied.into() } else { error }
+    })?;
     let holder = wire.holder().clone();
-    holder.set_account(account(principal.access_key(), record.peer));
-    let (mut body, payload) = Body::new(wire, head, verified.payload)?;
+    holder.set_account(account(&access.principal, record.peer));
+    let (mut body, payload) = Body::new(wire, head, payload)?;
     let (holder, body) = (&holder, &mut body);
-    let mut exchange =
-        Exchange { service, head, principal, route, now_ms, payload, holder, early_reply, body };
-    let mut result = admitted.run(holder, pin!(op::dispatch(&mut exchange))).await;
+    let mut exchange = Exchange { service, head, access, route, now_ms, payload, holder, early_reply, body };
+    let run = async {
+        if is_checked_here {
+            exchange.authorise().await?;
+        }
+        let operation = exchange.route.operation;
+        let mut admitted = service.admission.admit(operation.row().class).await?;
+        if matches!(operation, Operation::CopyObject | Operation::UploadPartCopy) {
+            admitted.release();
+        }
+        admitted.run(holder, pin!(op::dispatch(&mut exchange))).await
+    };
+    let mut result = run.await;
     record.bucket = exchange.route.bucket.map(BucketName::into_string);
     record.key = exchange.route.key.map(ObjectKey::into_string);
     if result.is_ok()
@@ -312,13 +325,13 @@ async fn handle(
 }
 
 /// Returns the account to which a request's memory is charged. IPv6 addresses are grouped by their /64 prefix.
-fn account(access_key: Option<&Arc<str>>, peer: Option<SocketAddr>) -> Account {
+fn account(principal: &Principal, peer: Option<SocketAddr>) -> Account {
     let address = match peer.map(|peer| peer.ip().to_canonical()) {
         None => 0,
         Some(IpAddr::V4(address)) => u64::from(address.to_bits()),
         Some(IpAddr::V6(address)) => (address.to_bits() >> 64) as u64,
     };
-    Account { credential: FixedState.hash_one(access_key), address }
+    Account { credential: FixedState.hash_one(principal.name()), address }
 }
 
 /// Sends the reply to one request.
@@ -327,6 +340,7 @@ struct ReplySender<'a> {
     head: &'a RequestHead,
     request_id: &'a RequestId,
     close: bool,
+    cors: &'a [u8],
 }
 
 impl ReplySender<'_> {
@@ -345,8 +359,15 @@ impl ReplySender<'_> {
                 error.log_if_internal(self.request_id.as_str());
                 let error = with_region(error, self.head, self.service);
                 record.error = Some(error.code());
+                if record.operation == Some(Operation::SecurityTokenService) {
+                    return Reply {
+                        status: error.status(),
+                        ..Reply::xml(|out| error.to_sts_xml(self.request_id.as_str(), out))
+                    };
+                }
                 Reply::error(&error, &String::from_utf8_lossy(self.head.path()), self.request_id)
             });
+            reply.lines().raw(self.cors);
             let without_body = self.head.method() == Method::Head;
             out.clear();
             reply.write_head(out, self.service, self.request_id, without_body, self.close);

@@ -10,6 +10,7 @@ use futures_lite::future;
 use raft::state::command::Selector;
 
 use super::*;
+use crate::iam::principal::Identity;
 use crate::service::balancer::Destination;
 use crate::service::health::Probe;
 use crate::test_support::{Client, on_a_node};
@@ -152,8 +153,10 @@ fn a_connection_is_reusable_after_a_pause() {
 
 #[test]
 fn memory_is_charged_to_the_credential_and_the_address_that_a_trusted_proxy_states() {
-    let of =
-        |key: &str, peer: &str| account(Some(&key.into()), Some(SocketAddr::new(peer.parse().unwrap(), 1)));
+    let of = |name: &str, peer: &str| {
+        let identity = Identity { name: name.into(), ..Identity::of_root("id".into()) };
+        account(&Principal::Key(identity.into()), Some(SocketAddr::new(peer.parse().unwrap(), 1)))
+    };
     assert_eq!(of("a", "10.0.0.1"), of("a", "::ffff:10.0.0.1"));
     assert_ne!(of("a", "10.0.0.1"), of("a", "10.0.0.2"));
     assert_ne!(of("a", "10.0.0.1"), of("b", "10.0.0.1"));

@@ -1,6 +1,7 @@
 //! The state that the connections of one core share: the stores, the verifier, the counters, and whether the core is
 //! draining.
 
+pub(crate) mod access;
 pub mod admission;
 pub(crate) mod balancer;
 pub mod counters;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use access::{LoadedBucket, POLICY_CACHE_BYTES};
 use admission::Admission;
 pub use balancer::{Balancer, Inbox};
 use counters::Counters;
@@ -21,6 +23,7 @@ use deadline::Deadlines;
 use engine::crypto::KeyRing;
 use engine::ids::IdGenerator;
 use engine::io::{self, Event};
+use engine::lru::LruCache;
 use engine::shard::{ByteStore, ClusterView};
 use health::{HealthPath, Probe};
 use raft::Metadata;
@@ -31,6 +34,7 @@ use crate::error::{Code, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::proxies::TrustedProxies;
 use crate::http::response::DateCache;
+use crate::iam::principal::Principal;
 use crate::operation::Operation;
 use crate::route::{Route, bucket_of_host};
 
@@ -96,7 +100,8 @@ pub struct Service {
     /// This core's queues of requests.
     pub admission: Admission,
     ids: RefCell<IdGenerator>,
-    verifier: RefCell<Verifier>,
+    pub(crate) verifier: RefCell<Verifier>,
+    policies: RefCell<LruCache<LoadedBucket>>,
     settings: Arc<Settings>,
     pub(crate) balancer: Balancer,
     dates: RefCell<DateCache>,
@@ -121,6 +126,8 @@ impl Service {
     ) -> Rc<Service> {
         let mut ids = IdGenerator::new();
         ids.next(config.started_ms, 0);
+        let verifier =
+            Verifier::with_keys(&config.settings.region, config.credentials, metadata.keys().clone());
         Rc::new(Service {
             metadata,
             bytes,
@@ -130,7 +137,8 @@ impl Service {
             counters: Counters::default(),
             admission: Admission::default(),
             ids: RefCell::new(ids),
-            verifier: RefCell::new(Verifier::new(&config.settings.region, config.credentials)),
+            verifier: RefCell::new(verifier),
+            policies: RefCell::new(LruCache::new(POLICY_CACHE_BYTES)),
             settings: config.settings,
             balancer: config.balancer,
             dates: RefCell::default(),
@@ -220,13 +228,25 @@ impl Service {
         self.settings.proxies.client(peer, head.header_all("x-forwarded-for"))
     }
 
+    /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says so.
+    pub(crate) fn is_secure(&self, peer: Option<SocketAddr>, head: &RequestHead) -> bool {
+        let stated = head
+            .header_all("x-forwarded-proto")
+            .last()
+            .filter(|_| peer.is_some_and(|peer| self.trusts(peer)));
+        match stated.and_then(|protocols| protocols.rsplit(|byte| *byte == b',').next()) {
+            Some(protocol) => protocol.trim_ascii().eq_ignore_ascii_case(b"https"),
+            None => self.tls().is_some(),
+        }
+    }
+
     pub(crate) fn route(&self, head: &RequestHead) -> S3Result<Route> {
         Route::of(head, &self.settings.domains)
     }
 
-    pub(crate) fn verify(&self, head: &RequestHead, now_s: u64) -> S3Result<Verified> {
+    pub(crate) async fn verify(&self, head: &RequestHead, now_s: u64) -> S3Result<Verified> {
         let host_bucket = bucket_of_host(head.host(), &self.settings.domains);
-        self.verifier.borrow_mut().verify(head, host_bucket, now_s)
+        self.authenticate(|verifier| verifier.verify(head, host_bucket, now_s)).await
     }
 
     pub(crate) fn region(&self) -> String {
@@ -282,8 +302,10 @@ pub struct RequestRecord<'a> {
     pub head: Option<&'a RequestHead>,
     /// The client's address.
     pub peer: Option<SocketAddr>,
-    /// The access key whose signature was valid.
-    pub access_key: Option<Arc<str>>,
+    /// The caller, once its signature was valid.
+    pub principal: Principal,
+    /// Why the request, or an object that it lists, was denied.
+    pub denial: Option<String>,
     /// The operation; `None` if the request maps to none.
     pub operation: Option<Operation>,
     /// The bucket, if the request names one.
@@ -316,7 +338,8 @@ impl<'a> RequestRecord<'a> {
             request_id: *request_id,
             head: None,
             peer: None,
-            access_key: None,
+            principal: Principal::Anonymous,
+            denial: None,
             operation: None,
             bucket: None,
             key: None,

@@ -1,105 +1,136 @@
-//! The XML documents for access control lists (ACLs) and object ownership. ACLs are disabled (`BucketOwnerEnforced`):
-//! the only ACL that clients can read or set gives the owner full control.
+//! The XML documents for access control lists (ACLs), object ownership and the public access block.
+
+use raft::state::record::{Ownership, PublicAccessBlock};
 
 use super::Owner;
-use super::parse::{Elements, malformed};
-use super::request::{bounded_parser, set_once};
+use super::parse::malformed;
+use super::tree::Element;
 use super::write::Xml;
-use crate::error::S3Error;
+use crate::error::S3Result;
+use crate::iam::acl::{Acl, FULL_CONTROL, GROUPS, PERMISSIONS};
 use crate::limits::SETTING_XML_BYTES_MAX;
 
-/// Appends the `OwnershipControls` of a bucket without access control lists.
-pub fn bucket_owner_enforced(out: &mut Vec<u8>) {
+const OWNERSHIPS: [(&str, Ownership); 3] = [
+    ("BucketOwnerEnforced", Ownership::BucketOwnerEnforced),
+    ("BucketOwnerPreferred", Ownership::BucketOwnerPreferred),
+    ("ObjectWriter", Ownership::ObjectWriter),
+];
+const BLOCKS: [&str; 4] =
+    ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"];
+
+/// Returns the object ownership with this name.
+pub fn ownership_named(name: &str) -> Option<Ownership> {
+    OWNERSHIPS.into_iter().find(|(known, _)| *known == name).map(|(_, ownership)| ownership)
+}
+
+/// Appends `OwnershipControls`.
+pub fn write_ownership(ownership: Ownership, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("OwnershipControls");
     xml.open("Rule");
-    xml.text("ObjectOwnership", "BucketOwnerEnforced");
+    xml.optional(
+        "ObjectOwnership",
+        OWNERSHIPS.into_iter().find(|(_, it)| *it == ownership).map(|(name, _)| name),
+    );
     xml.close("Rule");
     xml.close("OwnershipControls");
 }
 
-/// Parses `OwnershipControls` and returns its `ObjectOwnership` value.
-pub async fn parse_ownership(document: &[u8]) -> Result<String, S3Error> {
-    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
-    elements.root("OwnershipControls").await?;
-    let mut ownership = None;
-    while let Some(name) = elements.child().await? {
-        if name != "Rule" {
-            return Err(malformed());
-        }
-        while let Some(name) = elements.child().await? {
-            match name.as_str() {
-                "ObjectOwnership" => set_once(&mut ownership, elements.text().await?.trim().to_owned())?,
-                _ => return Err(malformed()),
-            }
-        }
-    }
-    elements.end().await?;
-    ownership.ok_or_else(malformed)
+/// Parses `OwnershipControls`.
+pub async fn parse_ownership(document: &[u8]) -> S3Result<Ownership> {
+    let root = Element::parse(document, "OwnershipControls", SETTING_XML_BYTES_MAX).await?;
+    let rule = root.only(&["Rule"])?.child("Rule")?.ok_or_else(malformed)?;
+    let name = rule.only(&["ObjectOwnership"])?.value_of::<String>("ObjectOwnership")?;
+    name.and_then(|name| ownership_named(&name)).ok_or_else(malformed)
 }
 
-/// Appends the `AccessControlPolicy` of a bucket or object that only `owner` may access.
-pub fn owner_has_full_control(owner: Owner<'_>, out: &mut Vec<u8>) {
+/// Appends an `AccessControlPolicy` with these grants to groups, and full control for `owner`.
+pub fn write(owner: Owner<'_>, grants: u32, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("AccessControlPolicy");
     owner.write("Owner", &mut xml);
     xml.open("AccessControlList");
-    xml.open("Grant");
-    xml.open("Grantee xmlns:xsi=\"http://www.w3.org/2001/XMLSchema-instance\" xsi:type=\"CanonicalUser\"");
-    xml.text("ID", owner.id);
-    xml.text("DisplayName", owner.account_id);
-    xml.close("Grantee");
-    xml.text("Permission", "FULL_CONTROL");
-    xml.close("Grant");
+    let mut grant = |kind: &str, grantee: &[(&str, &str)], permission: &str| {
+        xml.open("Grant");
+        xml.open(&format!(
+            "Grantee xmlns:xsi=\"http://www.w3.org/2001/XMLSchema-instance\" xsi:type=\"{kind}\""
+        ));
+        grantee.iter().for_each(|(name, text)| xml.text(name, text));
+        xml.close("Grantee");
+        xml.text("Permission", permission);
+        xml.close("Grant");
+    };
+    grant("CanonicalUser", &[("ID", owner.id), ("DisplayName", owner.account_id)], "FULL_CONTROL");
+    for (uri, shift) in GROUPS {
+        let mut left = grants >> shift & FULL_CONTROL;
+        for (permission, _, bits) in PERMISSIONS {
+            if left & bits == bits {
+                left &= !bits;
+                grant("Group", &[("URI", uri)], permission);
+            }
+        }
+    }
     xml.close("AccessControlList");
     xml.close("AccessControlPolicy");
 }
 
-/// Parses `AccessControlPolicy` and returns whether its only grant gives `owner` full control.
-pub async fn is_full_control_of(owner: Owner<'_>, document: &[u8]) -> Result<bool, S3Error> {
-    let mut elements = bounded_parser(document, SETTING_XML_BYTES_MAX)?;
-    elements.root("AccessControlPolicy").await?;
-    let mut grants = Vec::new();
-    while let Some(name) = elements.child().await? {
-        match name.as_str() {
-            "Owner" => {
-                while elements.child().await?.is_some() {
-                    elements.text().await?;
-                }
-            }
-            "AccessControlList" => {
-                while let Some(name) = elements.child().await? {
-                    if name != "Grant" {
-                        return Err(malformed());
-                    }
-                    grants.push(grant(&mut elements).await?);
-                }
-            }
-            _ => return Err(malformed()),
-        }
+/// Parses `AccessControlPolicy`.
+pub async fn parse(document: &[u8]) -> S3Result<Acl> {
+    let root = Element::parse(document, "AccessControlPolicy", SETTING_XML_BYTES_MAX).await?;
+    let list = root.only(&["Owner", "AccessControlList"])?.child("AccessControlList")?;
+    let mut acl = Acl { grants: 0, needs_acls: list.is_none_or(|list| list.len() != 1) };
+    for grant in
+        list.map(|list| list.only(&["Grant"])).transpose()?.into_iter().flat_map(|list| list.all("Grant"))
+    {
+        let grantee = grant.only(&["Grantee", "Permission"])?.child("Grantee")?.ok_or_else(malformed)?;
+        let name = grant.value_of::<String>("Permission")?.ok_or_else(malformed)?;
+        let (.., permission) =
+            PERMISSIONS.into_iter().find(|(known, ..)| *known == name).ok_or_else(malformed)?;
+        acl.grant(
+            &grantee.value_of::<String>("ID")?.or(grantee.value_of("URI")?).unwrap_or_default(),
+            permission,
+        )?;
     }
-    elements.end().await?;
-    Ok(matches!(&grants[..], [(grantee, permission)] if grantee == owner.id && permission == "FULL_CONTROL"))
+    Ok(acl)
 }
 
-/// Parses a `Grant` into the grantee's id (empty if the grantee is identified another way) and the permission.
-async fn grant(elements: &mut Elements<'_>) -> Result<(String, String), S3Error> {
-    let (mut id, mut permission) = (String::new(), None);
-    while let Some(name) = elements.child().await? {
-        match name.as_str() {
-            "Grantee" => {
-                while let Some(name) = elements.child().await? {
-                    let text = elements.text().await?;
-                    if name == "ID" {
-                        id = text.trim().to_owned();
-                    }
-                }
-            }
-            "Permission" => set_once(&mut permission, elements.text().await?.trim().to_owned())?,
-            _ => return Err(malformed()),
-        }
+/// Parses `PublicAccessBlockConfiguration`.
+pub async fn parse_block(document: &[u8]) -> S3Result<PublicAccessBlock> {
+    let root = Element::parse(document, "PublicAccessBlockConfiguration", SETTING_XML_BYTES_MAX).await?;
+    root.only(&BLOCKS)?;
+    let flag = |at: usize| match root.value_of::<String>(BLOCKS[at])? {
+        Some(text) => text.to_ascii_lowercase().parse().map_err(|_| malformed()),
+        None => Ok(false),
+    };
+    Ok(PublicAccessBlock {
+        block_acls: flag(0)?,
+        ignore_acls: flag(1)?,
+        block_policy: flag(2)?,
+        restrict_policy: flag(3)?,
+    })
+}
+
+/// Appends `PublicAccessBlockConfiguration`.
+pub fn write_block(block: PublicAccessBlock, out: &mut Vec<u8>) {
+    let mut xml = Xml::document(out);
+    xml.root("PublicAccessBlockConfiguration");
+    for (name, on) in BLOCKS.into_iter().zip([
+        block.block_acls,
+        block.ignore_acls,
+        block.block_policy,
+        block.restrict_policy,
+    ]) {
+        xml.boolean(name, on);
     }
-    Ok((id, permission.ok_or_else(malformed)?))
+    xml.close("PublicAccessBlockConfiguration");
+}
+
+/// Appends `PolicyStatus`.
+pub fn write_policy_status(is_public: bool, out: &mut Vec<u8>) {
+    let mut xml = Xml::document(out);
+    xml.root("PolicyStatus");
+    xml.boolean("IsPublic", is_public);
+    xml.close("PolicyStatus");
 }
 
 #[cfg(test)]
@@ -107,35 +138,33 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
-
-    const ME: Owner<'static> = Owner { id: "me", account_id: "1" };
+    use crate::error::Code;
+    use crate::op::OWNER_ID;
 
     #[test]
-    fn only_the_owners_full_control_acl_is_accepted() {
-        let mut list = Vec::new();
-        owner_has_full_control(ME, &mut list);
-        assert_eq!(block_on(is_full_control_of(ME, &list)), Ok(true));
-        let text = String::from_utf8(list).unwrap();
-        let grant = &text[text.find("<Grant>").unwrap()..text.find("</AccessControlList>").unwrap()];
-        for other in [
-            text.replace("FULL_CONTROL", "READ"),
-            text.replace("<Grantee ", "<Grantee a='' ")
-                .replace("<ID>me</ID><DisplayName>1</DisplayName></Grantee>", "<URI>all</URI></Grantee>"),
-            text.replace(grant, &grant.repeat(2)),
-            text.replace(grant, ""),
-        ] {
-            assert_eq!(block_on(is_full_control_of(ME, other.as_bytes())), Ok(false), "{other}");
+    fn every_acl_is_read_back_and_a_grant_to_another_account_is_refused() {
+        let text = |id, grants| {
+            let mut list = Vec::new();
+            write(Owner { id, account_id: "1" }, grants, &mut list);
+            list
+        };
+        for grants in 0..=255 {
+            assert_eq!(block_on(parse(&text(OWNER_ID, grants))), Ok(Acl { grants, needs_acls: grants != 0 }));
         }
-        assert!(
-            block_on(is_full_control_of(ME, b"<AccessControlPolicy><Grant/></AccessControlPolicy>")).is_err()
+        assert_eq!(
+            block_on(parse(&text("other", 0))).unwrap_err().code(),
+            Code::AccessControlListNotSupported
         );
+        assert!(block_on(parse(b"<AccessControlPolicy><Grant/></AccessControlPolicy>")).is_err());
     }
 
     #[test]
     fn ownership_is_read_back() {
-        let mut controls = Vec::new();
-        bucket_owner_enforced(&mut controls);
-        assert_eq!(block_on(parse_ownership(&controls)), Ok("BucketOwnerEnforced".to_owned()));
+        for (_, ownership) in OWNERSHIPS {
+            let mut controls = Vec::new();
+            write_ownership(ownership, &mut controls);
+            assert_eq!(block_on(parse_ownership(&controls)), Ok(ownership));
+        }
         assert!(block_on(parse_ownership(b"<OwnershipControls/>")).is_err());
     }
 }

@@ -1,8 +1,8 @@
 //! The XML documents of S3 requests and responses.
 //!
 //! [`mod@write`] is the writer; [`bucket`], [`list`], [`multipart`], [`object`] and [`unconfigured`] write responses.
-//! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`encryption`], [`object_lock`] and [`tags`] do
-//! both.
+//! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`encryption`], [`lifecycle`],
+//! [`object_lock`] and [`tags`] do both.
 
 use engine::hash::ChecksumAlgorithm;
 use raft::state::record::{ChecksumSpec, ChecksumType};
@@ -11,7 +11,9 @@ use crate::request::checksum;
 
 pub mod acl;
 pub mod bucket;
+pub mod cors;
 pub mod encryption;
+pub mod lifecycle;
 pub mod list;
 pub mod multipart;
 pub mod object;
@@ -19,6 +21,7 @@ pub mod object_lock;
 pub mod parse;
 pub mod request;
 pub mod tags;
+mod tree;
 pub mod unconfigured;
 pub mod write;
 

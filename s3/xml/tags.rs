@@ -49,12 +49,14 @@ pub fn write(tags: &[Tag], out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("Tagging");
     xml.open("TagSet");
-    for tag in tags {
-        xml.open("Tag");
-        xml.text("Key", &tag.key);
-        xml.text("Value", &tag.value);
-        xml.close("Tag");
-    }
+    tags.iter().for_each(|tag| write_tag(tag, &mut xml));
     xml.close("TagSet");
     xml.close("Tagging");
+}
+
+pub(super) fn write_tag(tag: &Tag, xml: &mut Xml<'_>) {
+    xml.open("Tag");
+    xml.text("Key", &tag.key);
+    xml.text("Value", &tag.value);
+    xml.close("Tag");
 }

@@ -1,5 +1,7 @@
 //! The table of admin operations. Each row gives an operation's number on the wire, its request and response types, its
 //! time limit and its handler. The server's dispatch and the CLI's typed calls are both generated from it.
+//!
+//! Each call is logged with its caller, its request and its result.
 
 use std::time::Duration;
 
@@ -10,12 +12,19 @@ use prost::Message;
 pub use super::backup::{BackupChunk, BackupRequest, Confirmed};
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
+pub use super::keys::{
+    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, RotateRequest,
+};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
+pub use super::quota::{QuotaRequest, UsagePage, UsageReport};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 use super::status::{Encryption, Status};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
-use super::{Admin, backup, ca, can_stop, damaged, encryption, progress, settings, status, topology};
+use super::{
+    Admin, backup, ca, can_stop, damaged, encryption, keys, progress, quota, settings, status, topology,
+};
 use crate::cluster::{ErrorCode, RpcResult};
+use crate::telemetry::event_log::AUDIT;
 use crate::telemetry::metrics::render;
 
 /// The time limit of an operation. None scans the metadata.
@@ -30,8 +39,8 @@ pub trait Operation {
     const KIND: u16;
     /// The time after which the node gives up with [`ErrorCode::Unavailable`].
     const TIMEOUT: Duration;
-    /// The request.
-    type Request: Message + Default;
+    /// The request. Its `Debug` is logged, and must omit secrets.
+    type Request: Message + Default + std::fmt::Debug;
     /// The response.
     type Response: Message + Default;
 }
@@ -55,9 +64,9 @@ macro_rules! operations {
         const KINDS: &[u16] = &[$($kind),*];
 
         /// Runs the operation with this message kind, and returns the encoded response.
-        pub(super) async fn dispatch(admin: &Admin, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+        pub(super) async fn dispatch(admin: &Admin, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
             match kind {
-                $($kind => run::<$name>(body, async |request| $handler(admin, request).await).await,)*
+                $($kind => run::<$name>(caller, body, async |request| $handler(admin, request).await).await,)*
                 _ => Err(ErrorCode::InvalidRequest
                     .with(format!("this node has no operation {kind}: use the same version of hamster as the node"))),
             }
@@ -100,13 +109,44 @@ operations! {
     ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read;
     /// Confirms the last recovery, which resumes orphan collection.
     ConfirmRecovery = 41: () => Confirmed, TIMEOUT, backup::confirm_recovery;
+    /// Creates an access key or a role, or imports a pair.
+    CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create;
+    /// Changes a key's permissions, expiry or trust.
+    UpdateKey = 45: KeyRequest => KeyReport, TIMEOUT, keys::update;
+    /// Gives a key a new pair.
+    RotateAccessKey = 47: RotateRequest => KeyReport, TIMEOUT, keys::rotate;
+    /// Deletes a key.
+    RevokeKey = 49: KeyName => KeyName, TIMEOUT, keys::revoke;
+    /// Reports one key.
+    ShowKey = 51: KeyName => KeyReport, TIMEOUT, keys::show;
+    /// Lists one page of the keys after a name.
+    ListKeys = 53: KeyName => KeyPage, TIMEOUT, keys::list;
+    /// Decides a described S3 request.
+    CheckKey = 55: CheckRequest => CheckReport, TIMEOUT, keys::check::check;
+    /// Changes the given limits of a bucket, and reports its usage.
+    ChangeQuota = 57: QuotaRequest => UsageReport, TIMEOUT, quota::change;
+    /// Lists the usage of one page of the buckets after a name.
+    ListUsage = 59: String => UsagePage, TIMEOUT, quota::list;
 }
 
 async fn metrics(admin: &Admin, (): ()) -> RpcResult<Metrics> {
     Ok(Metrics { text: render(&admin.stats) })
 }
 
+/// Whether a request only asks for a state, as programs do every second. It is logged only at the level `debug`.
+fn is_poll(kind: u16, body: &[u8]) -> bool {
+    match kind {
+        GetStatus::KIND | GetMetrics::KIND | GetDrainProgress::KIND | GetRemovalProgress::KIND => true,
+        Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
+            JobRequest::decode(body).is_ok_and(|it| it.action() == JobAction::Show)
+        }
+        ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|it| it.id != 0),
+        _ => false,
+    }
+}
+
 async fn run<O: Operation>(
+    caller: &str,
     body: &[u8],
     handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
 ) -> RpcResult<Vec<u8>> {
@@ -117,7 +157,16 @@ async fn run<O: Operation>(
             O::TIMEOUT
         ))
     };
-    let response = timeout(O::TIMEOUT, handler(O::Request::decode(body)?)).await.map_err(timed_out)??;
+    let request = O::Request::decode(body)?;
+    let (operation, arguments) = (O::NAME, format!("{request:?}"));
+    let response = timeout(O::TIMEOUT, handler(request)).await.map_err(timed_out).flatten();
+    let result = response.as_ref().map_or_else(|error| error.message.as_str(), |_| "ok");
+    if is_poll(O::KIND, body) {
+        tracing::debug!(target: AUDIT, operation, caller, result, "admin operation");
+    } else {
+        tracing::info!(target: AUDIT, operation, caller, %arguments, result, "admin operation");
+    }
+    let response = response?;
     Ok(wire::encode(O::KIND + 1, |out| response.encode_raw(out)))
 }
 

@@ -13,8 +13,10 @@ mod dependents;
 mod encryption;
 pub(crate) mod http;
 mod join;
+mod keys;
 pub(crate) mod monitor;
 mod progress;
+mod quota;
 mod settings;
 pub mod status;
 pub(crate) mod text;
@@ -64,6 +66,8 @@ pub struct Admin {
     pub peers: Rc<PeerPool>,
     /// This node's master keys.
     pub keys: Arc<KeyRing>,
+    /// This node's root credentials.
+    pub(crate) roots: crate::jobs::access_keys::Roots,
     /// This node's certificates.
     pub cluster_keys: Arc<ClusterKeys>,
     /// The state of the CA's rotation, about a second old.
@@ -146,8 +150,8 @@ impl Handler for Admin {
         join::admit(self, candidate).await
     }
 
-    async fn call(&self, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
-        api::dispatch(self, kind, body).await
+    async fn call(&self, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+        api::dispatch(self, caller, kind, body).await
     }
 }
 

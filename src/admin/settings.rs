@@ -6,8 +6,10 @@ use std::time::Duration;
 use engine::placement::Profile;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::plan::{Reason, reencode_reason};
-use raft::state::command::{ChangeLabels, ChangeSettings, CommandKind, Outcome, TopologyRefusal};
-use raft::state::record::{Member, ProfileRecord, SettingsRecord};
+use raft::state::command::{
+    ChangeLabels, ChangeSettings, CommandKind, Outcome, SaveLifecycle, TopologyRefusal,
+};
+use raft::state::record::{ClockRecord, Member, ProfileRecord, SettingsRecord};
 use raft::state::topology::layout;
 use serde::Serialize;
 
@@ -50,6 +52,12 @@ pub struct TuneRequest {
     /// The time between two backups that each node writes to its drives, milliseconds.
     #[prost(uint64, optional, tag = "9")]
     pub backup_interval_ms: Option<u64>,
+    /// Whether new buckets have ACLs enabled.
+    #[prost(bool, optional, tag = "10")]
+    pub default_acls: Option<bool>,
+    /// Ends a pause of lifecycle after a jump of the clock.
+    #[prost(bool, tag = "11")]
+    pub trust_clock: bool,
 }
 
 /// The settings in effect. Field numbers are frozen.
@@ -76,6 +84,9 @@ pub struct Settings {
     /// The time between two backups, milliseconds.
     #[prost(uint64, tag = "7")]
     pub backup_interval_ms: u64,
+    /// Whether new buckets have ACLs enabled.
+    #[prost(bool, tag = "8")]
+    pub default_acls: bool,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -154,7 +165,13 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         host,
         capacity_bytes,
         backup_interval_ms,
+        default_acls,
+        trust_clock,
     } = request;
+    if trust_clock {
+        let save = SaveLifecycle { clock: Some(ClockRecord::default()), ..SaveLifecycle::default() };
+        admin.metadata.commit(CommandKind::SaveLifecycle(save)).await?;
+    }
     if let Some(member) = node.as_ref().map(|text| admin.member(text)).transpose()?
         && (zone.is_some() || host.is_some() || capacity_bytes.is_some())
     {
@@ -171,6 +188,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         scrub_interval_ms,
         out_delay_ms,
         backup_interval_ms,
+        acls_by_default: default_acls,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -190,6 +208,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         scrub_interval_ms: settings.scrub_interval().as_millis() as u64,
         out_delay_ms: settings.out_delay().as_millis() as u64,
         backup_interval_ms: settings.backup_interval().as_millis() as u64,
+        default_acls: settings.acls_by_default,
         node: node.map(|text| admin.member(&text).map(labels)).transpose()?,
     })
 }

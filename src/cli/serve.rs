@@ -11,7 +11,7 @@ use s3::service::Settings;
 use super::environment::environment;
 use super::init::Labels;
 use super::join::JoinFlags;
-use super::keys::KeyFlags;
+use super::master_keys::KeyFlags;
 use super::{Out, print_line};
 use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::forming;

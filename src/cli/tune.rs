@@ -29,6 +29,12 @@ pub struct Flags {
     /// Time between two backups of the metadata that each node writes to its drives [default: 1h]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     backup_interval: Option<u64>,
+    /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]
+    #[arg(long, value_name = "on|off", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    default_acls: Option<bool>,
+    /// Resume lifecycle on a single node whose clock has jumped, and is right now
+    #[arg(long)]
+    trust_clock: bool,
     /// Name, number or id of the node whose labels to show or change
     #[arg(long, value_name = "NODE", help_heading = "Labels")]
     node: Option<String>,
@@ -51,6 +57,8 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         scrub_interval_ms: flags.scrub_interval,
         out_delay_ms: flags.out_delay,
         backup_interval_ms: flags.backup_interval,
+        default_acls: flags.default_acls,
+        trust_clock: flags.trust_clock,
         node: flags.node,
         zone: flags.zone,
         host: flags.host,
@@ -62,6 +70,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         format!("scrub-interval {}", duration(Duration::from_millis(settings.scrub_interval_ms))),
         format!("out-delay {}", duration(Duration::from_millis(settings.out_delay_ms))),
         format!("backup-interval {}", duration(Duration::from_millis(settings.backup_interval_ms))),
+        format!("default-acls {}", if settings.default_acls { "on" } else { "off" }),
     ];
     if let Some(Labels { name, zone, host, capacity_bytes }) = &settings.node {
         let capacity = capacity_bytes.map_or("default".to_owned(), bytes);
@@ -81,7 +90,7 @@ fn parse_size(text: &str) -> std::result::Result<u64, String> {
 }
 
 /// Parses a duration into milliseconds, or `default` as 0.
-fn parse_time_ms(text: &str) -> std::result::Result<u64, String> {
+pub(super) fn parse_time_ms(text: &str) -> std::result::Result<u64, String> {
     let span = text.parse::<jiff::Span>().ok();
     let time = span.and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok());
     match time.and_then(|time| u64::try_from(time.as_millis()).ok()) {

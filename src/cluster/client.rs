@@ -56,6 +56,7 @@ pub fn call_at<M: Message + Default>(
         node: identity.record.node.clone(),
         purpose: PURPOSE_CONTROL,
         lineage: identity.record.lineage,
+        user: user(),
         ..Hello::default()
     };
     let socket = dial(address).map_err(unreachable)?;
@@ -64,6 +65,17 @@ pub fn call_at<M: Message + Default>(
     connection.call::<Hello>(&encode(RpcKind::Hello, &hello), RpcKind::Hello as u16).map_err(broken)?;
     connection.extend_deadline(limit);
     connection.call(request, expected).map_err(broken)
+}
+
+/// Describes the user of this process.
+fn user() -> String {
+    let name = ["SUDO_USER", "USER"].into_iter().find_map(|variable| std::env::var(variable).ok());
+    format!(
+        "{} (uid {}, pid {})",
+        name.as_deref().unwrap_or("a user"),
+        rustix::process::getuid().as_raw(),
+        std::process::id()
+    )
 }
 
 /// A socket with an overall deadline, which a slow sender cannot extend.

@@ -95,6 +95,9 @@ pub struct Hello {
     /// See [`NodeRecord::lineage`].
     #[prost(fixed64, tag = "10")]
     pub lineage: u64,
+    /// From a CLI command: its user and its process, for the log. The receiver cannot verify it.
+    #[prost(string, tag = "11")]
+    pub user: String,
 }
 
 /// The purpose of connections that carry status and metrics calls.

@@ -39,8 +39,8 @@ pub(crate) trait Handler: 'static {
     /// Commits a new member. A candidate that retries with the same id and key gets the same number.
     async fn admit(&self, candidate: Candidate) -> RpcResult<Admission>;
 
-    /// Runs an admin operation for an authorised peer, and returns the encoded response.
-    async fn call(&self, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>>;
+    /// Runs an admin operation for an authorised peer, and returns the encoded response. `caller` describes it for the log.
+    async fn call(&self, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>>;
 }
 
 /// The cluster port of a node.
@@ -121,6 +121,7 @@ impl<H: Handler> Server<H> {
             self.handler.adopt(hello, stream);
             return Ok(());
         }
+        let caller = describe(&hello, &stream, &self.handler.members());
         loop {
             let (kind, body) = with_timeout(IDLE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
             // The caller may have been removed since its last call.
@@ -129,7 +130,7 @@ impl<H: Handler> Server<H> {
                     Ok(encode(RpcKind::MemberList, &self.handler.members()))
                 }
                 Ok(_) if kind == RpcKind::GetCaKey as u16 => self.ca_key(&body),
-                Ok(_) => self.handler.call(kind, &body).await,
+                Ok(_) => self.handler.call(&caller, kind, &body).await,
                 Err(error) => Err(error),
             };
             match reply {
@@ -173,6 +174,19 @@ impl<H: Handler> Server<H> {
         let verdict = timeout(EXCHANGE_TIMEOUT, self.handler.authorize(hello, key)).await;
         verdict.unwrap_or_else(|_| Err(ErrorCode::Unavailable.with("the handshake timed out")))
     }
+}
+
+/// Describes a caller: the user that it claims to be, the member whose certificate it has, and its address.
+fn describe(hello: &Hello, stream: &Stream, members: &MemberList) -> String {
+    let member = members.members.values().find(|member| member.node_id.to_bytes()[..] == hello.node[..]);
+    let node = member.map_or_else(|| hex::encode(&hello.node), |member| member.name.clone());
+    let user: String =
+        hello.user.chars().filter(|it| it.is_ascii_graphic() || *it == ' ').take(100).collect();
+    let address = stream.peer_addr().map_or("an unknown address".to_owned(), |address| address.to_string());
+    format!(
+        "{} with the certificate of {node} from {address}",
+        if user.is_empty() { "a program" } else { &user }
+    )
 }
 
 /// Sends the last response of a connection, and closes it.

@@ -117,7 +117,7 @@ impl Handler for FakeNode {
         Ok(Admission { number: at as u16 + 2, members: members.collect(), loss: None })
     }
 
-    async fn call(&self, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+    async fn call(&self, _: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
         match kind {
             ECHO => Ok(wire::encode(ECHO + 1, |out| out.extend(body))),
             _ => Err(ErrorCode::InvalidRequest.with("no such operation")),

@@ -58,12 +58,15 @@ impl Credentials {
     /// Returns the fingerprint by which members compare their credentials: the first 8 bytes of a SHA-256, salted with
     /// the cluster's id.
     pub fn fingerprint(&self, cluster: &[u8]) -> u64 {
-        let text = Zeroizing::new(
-            [cluster, self.access_key_id.as_bytes(), b":", self.secret_access_key.as_bytes()].concat(),
-        );
-        let hash = Checksum::of(ChecksumAlgorithm::Sha256, &text);
-        hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
+        fingerprint(cluster, &self.access_key_id, self.secret_access_key.as_bytes())
     }
+}
+
+/// See [`Credentials::fingerprint`].
+pub(crate) fn fingerprint(cluster: &[u8], access_key_id: &str, secret: &[u8]) -> u64 {
+    let text = Zeroizing::new([cluster, access_key_id.as_bytes(), b":", secret].concat());
+    let hash = Checksum::of(ChecksumAlgorithm::Sha256, &text);
+    hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// Reads the root credential from the environment, if it is set. `variable` looks up a name.
@@ -142,7 +145,7 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
 
 /// Generates a credential in AWS's format (20 capitals and digits; 40 letters and digits), so that it passes
 /// client-side validation.
-fn random() -> Credentials {
+pub(crate) fn random() -> Credentials {
     const CAPITALS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789xy";
     let mut bytes = Zeroizing::new([0u8; 56]);

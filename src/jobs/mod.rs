@@ -12,18 +12,24 @@
 //! | [`key_rotation`] | the leader | rewraps data keys |
 //! | [`identity`] | core 0 of every node | takes this node through a rotation of the CA; saves the list of members |
 //! | [`backup`] | core 0 of every node | writes backups of the metadata to the drives |
+//! | [`lifecycle`] | the leader | expires versions and aborts uploads |
+//! | [`usage`] | core 0 of every node | publishes the usage of buckets; the leader counts those of version 0.2 |
+//! | [`access_keys`] | core 0 of every node | encrypts secrets for a new root credential; the leader fetches the keys of issuers |
 //!
 //! A job works in bounded steps. The runner repeats them, backs off after errors, and logs and counts each error.
 
+pub(crate) mod access_keys;
 pub(crate) mod backup;
 pub(crate) mod identity;
 pub(crate) mod inventory;
 pub(crate) mod key_rotation;
+pub(crate) mod lifecycle;
 pub(crate) mod orphan_gc;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 pub(crate) mod survey;
 pub(crate) mod topology;
+pub(crate) mod usage;
 pub(crate) mod verify;
 
 use std::sync::Arc;
@@ -106,14 +112,14 @@ pub fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
 }
 
 /// Runs a call that may block on a thread of its own. After `limit` it fails, and the thread goes on alone.
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     limit: Duration,
     call: impl FnOnce() -> crate::error::Result<T> + Send + 'static,
 ) -> Result<T, JobError> {
     let (sender, result) = flume::bounded(1);
     spawn_worker("job", async move || drop(sender.send(call())))?;
     let result = timeout(limit, result.recv_async()).await;
-    Ok(result.map_err(|_| format!("the disk did not respond within {limit:?}"))???)
+    Ok(result.map_err(|_| format!("there was no response within {limit:?}"))???)
 }
 
 /// Builds the command that replaces the record of the blob that `row` references, if it is still `old`.

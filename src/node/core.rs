@@ -31,20 +31,23 @@ use crate::data_dir::replaced::RESYNC_MARK;
 use crate::data_dir::{FOUNDING_MARK, LOG_DIR, METADATA_DIR};
 use crate::error::Error;
 use crate::fatal;
+use crate::jobs::access_keys::{IssuerKeys, KeySecrets, Roots};
 use crate::jobs::backup::Backup;
 use crate::jobs::identity::IdentityUpkeep;
 use crate::jobs::inventory::Inventory;
 use crate::jobs::key_rotation::KeyRotation;
+use crate::jobs::lifecycle::Lifecycle;
 use crate::jobs::orphan_gc::OrphanGc;
 use crate::jobs::repair::Repair;
 use crate::jobs::scrub::Scrub;
 use crate::jobs::survey::{Assessor, Survey};
 use crate::jobs::topology::Upkeep;
+use crate::jobs::usage::BucketUsage;
 use crate::jobs::verify::Verify;
 use crate::jobs::{self, Context};
 use crate::latch::Latch;
 use crate::limits::REPORT_INTERVAL;
-use crate::node::NodeContext;
+use crate::node::{NodeContext, Plan};
 
 /// How long in-flight requests may take to finish once shutdown has begun.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -193,7 +196,13 @@ async fn start_raft(
     let starting = init.open(check_no_blobs(shared), peer_pool.peers()).await?;
     peer_pool.set_raft_handler(starting.rpc_handler());
     let (plan, ca) = (&shared.plan, Rc::<RefCell<_>>::default());
+    let roots = Roots {
+        credentials: plan.credentials.clone(),
+        cluster: plan.identity.record.cluster.clone(),
+        group: starting.node(),
+    };
     let admin = Admin {
+        roots: roots.clone(),
         cluster_keys: plan.identity.cluster_tls.clone(),
         ca: ca.clone(),
         backups: Rc::default(),
@@ -242,14 +251,24 @@ async fn start_raft(
     health.check().await;
     spawn(async move { health.run::<()>().await });
     jobs::start(&plan.registry, Survey::new(context.clone(), assessor));
-    jobs::start(&plan.registry, Upkeep::new(context.clone(), node.clone()));
-    jobs::start(&plan.registry, KeyRotation::new(context.clone(), node.clone(), plan.keys.clone()));
+    start_group_jobs(plan, context, roots);
     let (group, dialler) = (node.clone(), peer_pool.dialler());
     jobs::start(&plan.registry, IdentityUpkeep { context: context.clone(), group, keys, dialler, seen: ca });
-    if plan.keeps_backups {
-        jobs::start(&plan.registry, Backup::new(context.clone(), node.clone(), plan.identity.record.clone()));
-    }
     Ok(node)
+}
+
+/// Starts the jobs of core 0 that need only the Raft node.
+fn start_group_jobs(plan: &Plan, context: &Context, roots: Roots) {
+    let (Context { metadata, registry, .. }, node) = (context, roots.group.clone());
+    jobs::start(registry, Upkeep::new(context.clone(), node.clone()));
+    jobs::start(registry, KeyRotation::new(context.clone(), node.clone(), plan.keys.clone()));
+    jobs::start(registry, Lifecycle::new(metadata.clone(), node.clone()));
+    jobs::start(registry, BucketUsage::new(context.clone(), node.clone()));
+    jobs::start(registry, KeySecrets::new(metadata.clone(), roots));
+    jobs::start(registry, IssuerKeys::new(metadata.clone(), node.clone()));
+    if plan.keeps_backups {
+        jobs::start(registry, Backup::new(context.clone(), node, plan.identity.record.clone()));
+    }
 }
 
 async fn remove_mark(data_dir: &Path, name: &str) -> std::io::Result<()> {

@@ -143,7 +143,9 @@ pub fn log_damage(store: &Store) {
 /// Writes the access log line for a finished request.
 pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let Some(logger) = logger else { return };
-    let head = request.head;
+    let (head, name) = (request.head, request.principal.name());
+    let session =
+        name.zip(request.principal.session()).map(|(name, it)| format!("{name}/{}/{}", it.name, it.caller));
     logger.log(&Entry {
         unix_ms: io::unix_ms(),
         request_id: request.request_id.as_str(),
@@ -160,6 +162,8 @@ pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
         bytes_out: request.bytes_out,
         duration: request.duration,
         user_agent: head.and_then(|head| head.header_str("user-agent")),
-        access_key_id: request.access_key.as_deref(),
+        access_key_id: request.principal.access_key().map(|id| &**id),
+        key_name: session.as_deref().or(name),
+        denial: request.denial.as_deref(),
     });
 }

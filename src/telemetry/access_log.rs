@@ -83,6 +83,10 @@ pub struct Entry<'a> {
     pub user_agent: Option<&'a str>,
     /// The access key id that signed, once it is verified.
     pub access_key_id: Option<&'a str>,
+    /// The name of that key; for a session `NAME/SESSION/CALLER`.
+    pub key_name: Option<&'a str>,
+    /// Why the request, or an object that it lists, was denied.
+    pub denial: Option<&'a str>,
 }
 
 /// A core's handle to the log; cheap to clone.
@@ -157,7 +161,7 @@ impl Writer {
 }
 
 /// Formats a text line, with `-` for missing values:
-/// `time request-id remote method operation bucket "key" status error in out µs access-key "user agent" "target"`.
+/// `time request-id remote method operation bucket "key" status error in out µs access-key "user agent" "target" key-name "denial"`.
 fn text(entry: &Entry<'_>) -> String {
     let mut line = String::with_capacity(320);
     // Writing to a String can't fail.
@@ -174,10 +178,15 @@ fn text(entry: &Entry<'_>) -> String {
     let micros = entry.duration.as_micros();
     let _ = write!(line, " {} {} ", entry.status, entry.error.unwrap_or("-"));
     let _ = write!(line, "{} {} {micros} ", entry.bytes_in, entry.bytes_out);
-    let _ = write!(line, "{} ", entry.access_key_id.unwrap_or("-"));
+    push_word(&mut line, entry.access_key_id.map(|id| truncate(id, USER_AGENT_BYTES_MAX)));
+    line.push(' ');
     push_quoted(&mut line, entry.user_agent.map(|agent| truncate(agent, USER_AGENT_BYTES_MAX)));
     line.push(' ');
     push_quoted(&mut line, target(entry).as_deref());
+    line.push(' ');
+    push_word(&mut line, entry.key_name.map(|name| truncate(name, TARGET_BYTES_MAX)));
+    line.push(' ');
+    push_quoted(&mut line, entry.denial.map(|denial| truncate(denial, TARGET_BYTES_MAX)));
     line.push('\n');
     line
 }
@@ -200,6 +209,8 @@ fn json(entry: &Entry<'_>) -> String {
         access_key_id: Option<&'a str>,
         user_agent: Option<&'a str>,
         target: Option<String>,
+        key_name: Option<&'a str>,
+        denial: Option<&'a str>,
     }
     let line = Line {
         time: time(entry.unix_ms),
@@ -217,6 +228,8 @@ fn json(entry: &Entry<'_>) -> String {
         access_key_id: entry.access_key_id,
         user_agent: entry.user_agent.map(|agent| truncate(agent, USER_AGENT_BYTES_MAX)),
         target: target(entry),
+        key_name: entry.key_name.map(|name| truncate(name, TARGET_BYTES_MAX)),
+        denial: entry.denial.map(|denial| truncate(denial, TARGET_BYTES_MAX)),
     };
     let json = serde_json::to_string(&line).unwrap_or_default();
     let mut text = String::with_capacity(json.len() + 1);
@@ -326,6 +339,7 @@ fn is_secret(name: &str) -> bool {
         b"x-amz-signature"
             | b"x-amz-security-token"
             | b"signature"
+            | b"webidentitytoken"
             | b"x-amz-server-side-encryption-customer-key"
             | b"x-amz-copy-source-server-side-encryption-customer-key"
     )
@@ -415,6 +429,8 @@ mod tests {
             duration: Duration::from_micros(120),
             user_agent: Some("curl"),
             access_key_id: None,
+            key_name: None,
+            denial: None,
         }
     }
 
@@ -423,7 +439,7 @@ mod tests {
         assert_eq!(
             text(&entry("/b/k")),
             "2023-11-14T22:13:20.123Z RID 127.0.0.1:5 GET GetObject b \"a \\\"key\\\"\\u{a}\\u{202e}é\" 200 - 0 5 120 - \
-             \"curl\" \"/b/k\"\n"
+             \"curl\" \"/b/k\" - -\n"
         );
     }
 
@@ -447,7 +463,10 @@ mod tests {
             user_agent: None,
             ..entry("")
         };
-        assert_eq!(text(&unread), "2023-11-14T22:13:20.123Z RID - - - - - 400 BadRequest 0 5 120 - - -\n");
+        assert_eq!(
+            text(&unread),
+            "2023-11-14T22:13:20.123Z RID - - - - - 400 BadRequest 0 5 120 - - - - -\n"
+        );
     }
 
     #[test]
@@ -470,6 +489,7 @@ mod tests {
             key: Some(bad),
             user_agent: Some(bad),
             method: Some(bad),
+            denial: Some(bad),
             operation: None,
             ..entry(&target)
         };
@@ -485,7 +505,7 @@ mod tests {
             quoted ^= character == '"' && !escaped;
             escaped = character == '\\' && !escaped;
         }
-        assert_eq!((words, quoted), (15, false), "{line}");
+        assert_eq!((words, quoted), (17, false), "{line}");
         let value: serde_json::Value = serde_json::from_str(&json(&entry)).unwrap();
         assert_eq!((&value["key"], &value["user_agent"]), (&bad.into(), &bad.into()));
     }

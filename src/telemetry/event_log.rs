@@ -34,6 +34,8 @@ const LIMIT: (u32, Duration) = (20, Duration::from_secs(60));
 const LIBRARY_LIMIT: (u32, Duration) = (1, Duration::from_secs(600));
 /// The rate limit of levels below `info`.
 const DEBUG_LIMIT: (u32, Duration) = (100, Duration::from_secs(1));
+/// The target of the lines that record admin operations. At the level `info` they have no rate limit.
+pub const AUDIT: &str = "hamster::audit";
 
 static LOG: OnceLock<EventLog> = OnceLock::new();
 
@@ -69,7 +71,10 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, String> {
     let given = given.ok_or("a filter is a level and MODULE=LEVEL pairs, such as warn,raft=debug")?;
     let level = given.default_level().unwrap_or(LevelFilter::INFO);
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN));
-    Ok(filter.with_targets(OWN_CRATES.map(|name| (name, level))).with_targets(given))
+    Ok(filter
+        .with_targets(OWN_CRATES.map(|name| (name, level)))
+        .with_target(AUDIT, level.max(LevelFilter::INFO))
+        .with_targets(given))
 }
 
 /// Starts the log of this process, unless it is already running.
@@ -202,6 +207,7 @@ impl<S: Subscriber> Layer<S> for &'static EventLog {
         let limit = match level {
             Level::DEBUG | Level::TRACE => DEBUG_LIMIT,
             Level::WARN if !OWN_CRATES.iter().any(|name| target.starts_with(name)) => LIBRARY_LIMIT,
+            _ if target == AUDIT => (u32::MAX, LIMIT.1),
             _ => LIMIT,
         };
         let admitted = {

@@ -2,13 +2,10 @@
 
 import pytest
 
-RULES = {"Rules": [{"ID": "r", "Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 1}}]}
 SELECT = {"Expression": "select * from s3object", "ExpressionType": "SQL", "InputSerialization": {"CSV": {}}, "OutputSerialization": {"CSV": {}}}
 
 BUCKET_CALLS = {
-    "PutBucketPolicy": {"Policy": "{}"}, "DeleteBucketPolicy": {}, "DeleteBucketCors": {},
-    "PutBucketLifecycleConfiguration": {"LifecycleConfiguration": RULES},
-    "DeleteBucketWebsite": {}, "DeleteBucketReplication": {}, "DeleteBucketOwnershipControls": {}, "DeletePublicAccessBlock": {},
+    "DeleteBucketWebsite": {}, "DeleteBucketReplication": {}, "PutBucketLogging": {"BucketLoggingStatus": {}},
 }
 OBJECT_CALLS = {
     "RestoreObject": {"RestoreRequest": {"Days": 1}}, "SelectObjectContent": SELECT, "GetObjectTorrent": {},

@@ -5,7 +5,7 @@ use s3::auth::sigv4::keys::{Credentials, Secret};
 use s3::auth::sigv4::{Verified, Verifier};
 use s3::http::head::RequestHead;
 use s3::http::time::{amz_date, parse_amz_date, parse_http_date};
-use s3::iam::access::Principal;
+use s3::iam::principal::Principal;
 
 use crate::percent_decode;
 use crate::signing::{ACCESS_KEY, NOW_S, REGION, Request, SECRET, scope, sign};

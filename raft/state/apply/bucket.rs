@@ -8,7 +8,8 @@ use super::{Change, Session};
 use crate::state::command::{ChangeBucket, CreateBucket, DeleteBucket, Outcome, Setting};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
-use crate::state::record::{BucketLock, BucketRecord, PartRecord, Record, Versioning};
+use crate::state::read;
+use crate::state::record::{BucketLock, BucketRecord, Ownership, PartRecord, Record, Versioning};
 use crate::{Error, Result};
 
 /// Maximum number of upload rows deleted together with a bucket. This bounds the work of one command. A bucket with
@@ -24,14 +25,31 @@ impl<R: Reader> Session<'_, R> {
         if let Some(existing) = self.bucket(&command.name)? {
             return Ok(Outcome::BucketAlreadyExists { same_owner: existing.owner == command.owner });
         }
-        let CreateBucket { name, owner, object_lock, tags } = command;
+        let CreateBucket { name, owner, object_lock, tags, ownership, grants } = command;
+        let default = match read::settings(&self.rows)?.acls_by_default {
+            true => Ownership::BucketOwnerPreferred,
+            false => Ownership::BucketOwnerEnforced,
+        };
+        let ownership = ownership.unwrap_or(default.into());
         let versioning = if object_lock { Versioning::Enabled } else { Versioning::Unversioned }.into();
         let object_lock = object_lock.then(BucketLock::default);
         let created_ms = self.now_ms;
-        let record =
-            BucketRecord { name, created_ms, owner, versioning, object_lock, tags, ..Default::default() };
+        let record = BucketRecord {
+            name: name.clone(),
+            created_ms,
+            owner,
+            versioning,
+            object_lock,
+            tags,
+            ownership,
+            grants,
+            ..Default::default()
+        };
         let outcome = self.put_bucket(record, changes)?;
-        self.totals().buckets += u64::from(outcome == Outcome::Done);
+        if outcome == Outcome::Done {
+            self.totals().buckets += 1;
+            self.start_usage(&name)?;
+        }
         Ok(outcome)
     }
 
@@ -59,6 +77,13 @@ impl<R: Reader> Session<'_, R> {
             Setting::Tags(tags) => bucket.tags = Some(tags).filter(|tags| !tags.all.is_empty()),
             Setting::EncryptionConfigured(on) => bucket.encryption_configured = on,
             Setting::DeleteFence(fence) => bucket.delete_fence = bucket.delete_fence.or(Some(fence)),
+            Setting::Policy(policy) => bucket.policy = Some(policy).filter(|policy| !policy.is_empty()),
+            Setting::Cors(cors) => bucket.cors = Some(cors).filter(|cors| !cors.rules.is_empty()),
+            Setting::Lifecycle(rules) => bucket.lifecycle = Some(rules).filter(|it| !it.rules.is_empty()),
+            Setting::PublicAccessBlock(block) => bucket.public_access_block = Some(block),
+            Setting::NoPublicAccessBlock(_) => bucket.public_access_block = None,
+            Setting::Ownership(ownership) => bucket.ownership = ownership,
+            Setting::Grants(grants) => bucket.grants = grants,
         }
         self.put_bucket(bucket, changes)
     }
@@ -87,6 +112,9 @@ impl<R: Reader> Session<'_, R> {
 
     fn put_bucket(&mut self, record: BucketRecord, changes: &mut Vec<Change>) -> Result<Outcome> {
         let Ok(row) = key::bucket(&record.name) else { return Ok(Outcome::InvalidKey) };
+        if record.grants != 0 && !record.has_acls() {
+            return Ok(Outcome::AclsDisabled);
+        }
         self.rows.put(row, record.to_row());
         let record = Arc::new(record);
         self.cache_bucket(&record.name, Some(record.clone()));
@@ -144,6 +172,7 @@ impl<R: Reader> Session<'_, R> {
         self.rows.delete(row);
         self.totals().buckets = self.totals().buckets.saturating_sub(1);
         self.cache_bucket(name, None);
+        self.end_usage(name);
         changes.push(Change::Bucket { name: name.to_owned(), record: None });
         Ok(Outcome::Done)
     }

@@ -19,6 +19,8 @@ pub(super) struct Derived {
     is_loaded: bool,
     pub(super) census: Census,
     pub(super) layout: Layout,
+    /// The cluster's generation.
+    pub(super) generation: u32,
     /// The counts that the current batch has changed, in order.
     changed: Vec<(Group, BlobCount)>,
     /// How many of them are in a `c/` row, and the totals in the last such row.
@@ -60,7 +62,9 @@ impl<R: Reader> Session<'_, R> {
 
     /// Call it after a member record or the settings have changed.
     pub(super) fn reload_layout(&mut self) -> Result<()> {
-        self.applier.derived.layout = layout(&read::members(&self.rows)?, &read::settings(&self.rows)?);
+        let settings = read::settings(&self.rows)?;
+        self.applier.derived.layout = layout(&read::members(&self.rows)?, &settings);
+        self.applier.derived.generation = settings.generation();
         Ok(())
     }
 

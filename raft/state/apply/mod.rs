@@ -19,6 +19,7 @@
 //!
 //! This module only builds a batch. The state machine adds the applied state to the batch and writes it.
 
+mod access_key;
 mod blob;
 mod bucket;
 mod ca;
@@ -26,6 +27,7 @@ mod checksum;
 mod encryption;
 mod incarnation;
 mod index;
+mod lifecycle;
 mod lock;
 mod member;
 mod multipart;
@@ -34,6 +36,7 @@ mod overlay;
 mod precondition;
 mod reclaim;
 mod topology;
+mod usage;
 mod versions;
 
 #[cfg(test)]
@@ -50,8 +53,8 @@ use super::command::{Command, CommandKind, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, Member, ReclaimEntry, Record,
-    ReleasedBlob, VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member, ReclaimEntry,
+    Record, ReleasedBlob, VersionRecord,
 };
 use crate::{Error, Result};
 
@@ -85,6 +88,13 @@ pub enum Change {
         /// The key.
         key: String,
     },
+    /// An access key was created, changed, or (`None`) revoked.
+    AccessKey {
+        /// Its name.
+        name: String,
+        /// Its new state.
+        record: Option<Arc<KeyRecord>>,
+    },
     /// The cluster's new settings.
     Settings(SettingsRecord),
     /// These shards are no longer referenced.
@@ -112,6 +122,9 @@ pub struct Applier {
     members: Option<Vec<u32>>,
     /// The cluster's encryption settings; `None` until loaded.
     encryption: Option<Option<EncryptionRecord>>,
+    /// `None` until loaded.
+    keys: Option<access_key::KeyIndex>,
+    usages: usage::Usages,
     derived: index::Derived,
 }
 
@@ -192,6 +205,10 @@ impl<R: Reader> Session<'_, R> {
             Some(CommandKind::ChangeSettings(command)) => self.change_settings(command, changes),
             Some(CommandKind::SaveScrub(command)) => Ok(self.save_scrub(&command)),
             Some(CommandKind::ChangeCa(command)) => self.change_ca(command),
+            Some(CommandKind::ChangeKey(command)) => self.change_key(*command, changes),
+            Some(CommandKind::ChangeUsage(command)) => self.change_usage(&command),
+            Some(CommandKind::Expire(command)) => self.expire(*command, changes),
+            Some(CommandKind::SaveLifecycle(command)) => self.save_lifecycle(&command),
             None => Err(Error::later_version()),
         };
         outcome.map(Some)
@@ -207,10 +224,20 @@ impl<R: Reader> Session<'_, R> {
         self.write_released();
         self.write_census();
         self.write_incarnations();
+        self.write_usages();
         self.rows.into_batch()
     }
 
+    /// Returns a bucket's record, and loads its usage.
     fn bucket(&mut self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
+        let record = self.bucket_record(name)?;
+        if record.is_some() {
+            self.load_usage(name)?;
+        }
+        Ok(record)
+    }
+
+    fn bucket_record(&mut self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
         if let Some(record) = self.applier.buckets.get(name) {
             return Ok(Some(record.clone()));
         }

@@ -39,6 +39,9 @@ impl<R: Reader> Session<'_, R> {
         if upload.lock.is_some() && bucket.object_lock.is_none() {
             return Ok(Outcome::NoObjectLock);
         }
+        if upload.grants != 0 && !bucket.has_acls() {
+            return Ok(Outcome::AclsDisabled);
+        }
         self.clear_delete_fence(&bucket, changes)?;
         self.rows.put(name.upload(upload.upload_id), upload.to_row());
         changes.push(Change::Upload { upload_id: upload.upload_id, open: true });
@@ -74,7 +77,13 @@ impl<R: Reader> Session<'_, R> {
             return Ok(self.refuse(Outcome::LayoutChanged, new_blobs, changes));
         }
         let row = name.part(command.upload_id, number);
-        if let Some(replaced) = self.record::<PartRecord>(&row)? {
+        let replaced = self.record::<PartRecord>(&row)?;
+        let replaced_bytes = replaced.as_ref().map_or(0, |replaced| replaced.size);
+        if !self.fits_quota(&command.bucket, 0, part.size.saturating_sub(replaced_bytes)) {
+            return Ok(self.refuse(Outcome::QuotaExceeded, new_blobs, changes));
+        }
+        self.count_part(&command.bucket, part.size.wrapping_sub(replaced_bytes), u64::wrapping_add);
+        if let Some(replaced) = replaced {
             engine::reach!("part-replaced");
             self.release(&replaced.blob, changes);
         }
@@ -124,6 +133,10 @@ impl<R: Reader> Session<'_, R> {
             Ok(version) => version,
             Err(refused) => return Ok(refused),
         };
+        // The parts are counted already.
+        if !self.object_fits_quota(&command.bucket, 0, state.replaced(bucket.versioning())) {
+            return Ok(Outcome::QuotaExceeded);
+        }
         // Both lists ascend by number.
         let mut kept = chosen.iter().map(|part| part.number).peekable();
         let unused = |part: &PartRecord| kept.next_if_eq(&part.number).is_none();
@@ -170,6 +183,7 @@ impl<R: Reader> Session<'_, R> {
         for part in parts {
             let number = u16::try_from(part.number).expect("apply stores part numbers up to 10,000 only");
             self.rows.delete(name.part(upload_id, number));
+            self.count_part(name.bucket(), part.size, u64::wrapping_sub);
             if unused(part) {
                 self.release(&part.blob, changes);
             } else {
@@ -256,6 +270,7 @@ fn assemble(
         storage_class: upload.storage_class,
         lock: upload.lock,
         tags: upload.tags,
+        grants: upload.grants,
         ..VersionRecord::default()
     })
 }

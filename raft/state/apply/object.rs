@@ -41,6 +41,12 @@ impl<R: Reader> Session<'_, R> {
         if version.lock.is_some() && record.object_lock.is_none() {
             return Ok(self.refuse(Outcome::NoObjectLock, &version.blobs, changes));
         }
+        if version.grants != 0 && !record.has_acls() {
+            return Ok(self.refuse(Outcome::AclsDisabled, &version.blobs, changes));
+        }
+        if !self.object_fits_quota(&bucket, version.size, state.replaced(record.versioning())) {
+            return Ok(self.refuse(Outcome::QuotaExceeded, &version.blobs, changes));
+        }
         if !self.are_encrypted(&version.blobs)? {
             return Ok(self.refuse(Outcome::NotEncrypted, &version.blobs, changes));
         }
@@ -114,13 +120,14 @@ impl<R: Reader> Session<'_, R> {
         Ok(deleted(&marker, existed))
     }
 
-    /// Changes the lock or the tags of a version.
+    /// Changes the lock, the ACL or the tags of a version.
     pub(super) fn change_version(
         &mut self,
         command: ChangeVersion,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let ChangeVersion { bucket, key, selector: Some(selector), change: Some(change) } = command else {
+        let ChangeVersion { bucket, key, selector: Some(selector), change: Some(change), expected } = command
+        else {
             return Err(Error::later_version());
         };
         let Ok(name) = Name::new(&bucket, &key) else { return Ok(Outcome::InvalidKey) };
@@ -129,7 +136,12 @@ impl<R: Reader> Session<'_, R> {
         let Some(mut version) = version.filter(|version| !version.is_delete_marker()) else {
             return Ok(Outcome::NoSuchKey);
         };
+        if expected.is_some_and(|id| id != version.version_id) {
+            return Ok(Outcome::Superseded);
+        }
         match change {
+            VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
+            VersionChange::Grants(grants) => version.grants = grants,
             VersionChange::Tags(tags) => version.tags = Some(tags).filter(|tags| !tags.all.is_empty()),
             _ if bucket.object_lock.is_none() => return Ok(Outcome::NoObjectLock),
             VersionChange::Retention(ChangeRetention { retention, bypasses_governance }) => {
@@ -147,7 +159,7 @@ impl<R: Reader> Session<'_, R> {
     }
 }
 
-fn delete_marker(version_id: Bytes16) -> VersionRecord {
+pub(super) fn delete_marker(version_id: Bytes16) -> VersionRecord {
     VersionRecord { version_id, kind: VersionKind::DeleteMarker.into(), ..VersionRecord::default() }
 }
 

@@ -9,7 +9,7 @@ use crate::state::command::Outcome;
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{BucketRecord, Bytes16, NullRecord, Record, VersionRecord, Versioning};
+use crate::state::record::{BucketRecord, Bytes16, NullRecord, Record, Usage, VersionRecord, Versioning};
 
 /// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded.
 pub(super) struct KeyState {
@@ -22,6 +22,13 @@ impl KeyState {
     /// Whether all versions of the key have lower ids.
     pub(super) fn precedes(&self, id: Bytes16) -> bool {
         self.newest.as_ref().is_none_or(|newest| newest.version_id < id)
+    }
+
+    /// The version that a write would replace.
+    pub(super) fn replaced(&self, versioning: Versioning) -> Option<&VersionRecord> {
+        let newest =
+            self.newest.as_ref().filter(|newest| newest.null_version && versioning != Versioning::Enabled);
+        newest.or(self.older_null.as_ref())
     }
 
     /// The current object.
@@ -113,7 +120,7 @@ impl<R: Reader> Session<'_, R> {
 
     /// Writes and indexes the rows of a new newest version: its own, and one per blob if it has several.
     fn put_newest(&mut self, name: Name<'_>, mut version: VersionRecord) -> VersionRecord {
-        self.count_object(&version, u64::wrapping_add);
+        self.count_object(name, &version, u64::wrapping_add);
         version.has_blob_list = version.blobs.len() > 1;
         if !version.has_blob_list {
             self.rows.put(name.newest(), version.to_row());
@@ -130,10 +137,12 @@ impl<R: Reader> Session<'_, R> {
         VersionRecord { blobs, has_blob_list: false, ..version }
     }
 
-    /// Adds a version to the totals, or subtracts it.
-    fn count_object(&mut self, version: &VersionRecord, change: fn(u64, u64) -> u64) {
+    /// Adds a version to the totals and to its bucket's usage, or subtracts it.
+    fn count_object(&mut self, name: Name<'_>, version: &VersionRecord, change: fn(u64, u64) -> u64) {
+        let objects = u64::from(!version.is_delete_marker());
+        self.count_usage(name.bucket(), Usage { objects, object_bytes: version.size, part_bytes: 0 }, change);
         let totals = self.totals();
-        totals.objects = change(totals.objects, u64::from(!version.is_delete_marker()));
+        totals.objects = change(totals.objects, objects);
         totals.object_bytes = change(totals.object_bytes, version.size);
     }
 
@@ -234,7 +243,7 @@ impl<R: Reader> Session<'_, R> {
         version: &VersionRecord,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
-        self.count_object(version, u64::wrapping_sub);
+        self.count_object(name, version, u64::wrapping_sub);
         let listed;
         let blobs = if version.has_blob_list {
             listed = read::with_blobs(&self.rows, name, version.clone())?.blobs;

@@ -77,6 +77,7 @@ pub(crate) fn one_of_each() -> Vec<Command> {
             setting: Some(Setting::Versioning(Versioning::Enabled.into())),
         }),
         CommandKind::ChangeVersion(ChangeVersion {
+            expected: None,
             bucket: "b".into(),
             key: "k".into(),
             selector: Some(Selector::Current(true)),
@@ -85,10 +86,9 @@ pub(crate) fn one_of_each() -> Vec<Command> {
                 bypasses_governance: true,
             })),
         }),
-        CommandKind::Noop(Noop {}),
     ]
     .into_iter()
-    .chain(encryption().into_iter().chain(topology()))
+    .chain([CommandKind::Noop(Noop {})].into_iter().chain(encryption()).chain(topology()))
     .map(command)
     .collect()
 }
@@ -186,6 +186,35 @@ fn the_bytes_of_the_commands_of_rotation_and_recovery_are_frozen() {
         let bytes = hex::encode(command(kind.clone()).encode_to_vec());
         assert!(bytes.ends_with(golden), "{bytes}");
         assert_eq!(kind.generation(), crate::state::generation::FIRST_GENERATION);
+    }
+}
+
+#[test]
+fn the_bytes_of_the_commands_of_generation_6_are_frozen() {
+    let bucket =
+        |setting| CommandKind::ChangeBucket(ChangeBucket { name: "b".into(), setting: Some(setting) });
+    let expire = Expire { is_upload: true, was_current: true, seen_ms: 3, ..Expire::default() };
+    let usage = ChangeUsage { quota_bytes: Some(1), quota_objects: Some(2), ..ChangeUsage::default() };
+    for (kind, golden) in [
+        (
+            CommandKind::ChangeKey(Box::new(ChangeKey { name: "n".into(), old: None, new: None })),
+            "ba02030a016e",
+        ),
+        (CommandKind::ChangeUsage(usage), "c2020410011802"),
+        (CommandKind::Expire(Box::new(expire)), "ca020a1a00200128013a004003"),
+        (
+            CommandKind::SaveLifecycle(SaveLifecycle { bucket: "b".into(), progress: None, clock: None }),
+            "d202030a0162",
+        ),
+        (bucket(Setting::Policy("p".into())), "0a01623a0170"),
+        (bucket(Setting::Cors(Default::default())), "0a01624200"),
+        (bucket(Setting::Lifecycle(Default::default())), "0a01624a00"),
+        (bucket(Setting::PublicAccessBlock(Default::default())), "0a01625200"),
+        (bucket(Setting::Grants(1)), "0a01626801"),
+    ] {
+        let bytes = hex::encode(command(kind.clone()).encode_to_vec());
+        assert!(bytes.ends_with(golden), "{bytes}");
+        assert_eq!(kind.generation(), 6);
     }
 }
 

@@ -116,6 +116,9 @@ pub struct ChangeSettings {
     /// Confirms the last recovery.
     #[prost(bool, tag = "10")]
     pub end_recovery: bool,
+    /// Whether new buckets have ACLs enabled.
+    #[prost(bool, optional, tag = "11")]
+    pub acls_by_default: Option<bool>,
 }
 
 /// Saves the progress of a node's scrub.

@@ -1,6 +1,6 @@
 //! The bucket record (`b/` row) and its versioning state.
 
-use super::{BucketLock, Bytes16, Record, Tags};
+use super::{BucketLock, Bytes16, Cors, Lifecycle, Ownership, PublicAccessBlock, Record, Tags};
 
 /// Whether a bucket keeps replaced versions. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
@@ -41,6 +41,31 @@ pub struct BucketRecord {
     /// Set before the emptiness check of a DeleteBucket. Any new version or upload clears it.
     #[prost(message, optional, tag = "8")]
     pub delete_fence: Option<Bytes16>,
+    /// Its policy in AWS's JSON.
+    #[prost(string, optional, tag = "9")]
+    pub policy: Option<String>,
+    /// Its CORS rules.
+    #[prost(message, optional, tag = "10")]
+    pub cors: Option<Cors>,
+    /// Its lifecycle rules.
+    #[prost(message, optional, tag = "11")]
+    pub lifecycle: Option<Lifecycle>,
+    /// Its public access block.
+    #[prost(message, optional, tag = "12")]
+    pub public_access_block: Option<PublicAccessBlock>,
+    /// Read it with `ownership()`.
+    #[prost(enumeration = "Ownership", tag = "13")]
+    pub ownership: i32,
+    /// The grants of its ACL to groups, as a bit set that the S3 front end defines; 0 if it is private.
+    #[prost(uint32, tag = "14")]
+    pub grants: u32,
+}
+
+impl BucketRecord {
+    /// Whether ACLs apply to the bucket and its objects.
+    pub fn has_acls(&self) -> bool {
+        self.ownership() != Ownership::BucketOwnerEnforced
+    }
 }
 
 impl Record for BucketRecord {

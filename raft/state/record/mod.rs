@@ -7,6 +7,7 @@
 //!
 //! Row keys are defined in `key`, and commands in `command`.
 
+mod access_key;
 mod backup;
 mod blob;
 mod bucket;
@@ -16,18 +17,22 @@ mod checksum;
 mod encryption;
 mod headers;
 mod incarnation;
+mod lifecycle;
 mod lock;
 mod member;
 mod placement;
 mod reclaim;
 mod settings;
+mod sharing;
 mod tag;
 mod upload;
+mod usage;
 mod version;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use access_key::{KeyPair, KeyRecord, WebIdentity};
 pub use backup::BackupRecord;
 pub use blob::BlobRecord;
 pub use bucket::{BucketRecord, Versioning};
@@ -37,13 +42,16 @@ pub use checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use encryption::{EncryptionRecord, WrappedKey};
 pub use headers::{ObjectHeaders, UserMetadata};
 pub use incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
+pub use lifecycle::{ClockRecord, Lifecycle, LifecycleProgress, LifecycleRule, Position};
 pub use lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
 pub use member::{DriveRecord, DriveState, Member, MemberRecord, MemberState, SigningRecord, TokenRecord};
 pub use placement::{CensusRecord, IndexRecord, Totals};
 pub use reclaim::{ReclaimEntry, ReclaimRecord, ReleasedBlob};
 pub use settings::{ProfileRecord, ScrubFindings, ScrubRecord, SettingsRecord};
+pub use sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
 pub use tag::{Tag, Tags};
 pub use upload::{PartRecord, UploadRecord};
+pub use usage::{Quota, Usage, UsageRecord};
 pub use version::{NullRecord, VersionKind, VersionRecord, public_id};
 
 use crate::error::corrupt;

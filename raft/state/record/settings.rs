@@ -74,6 +74,9 @@ pub struct SettingsRecord {
     /// The index of that entry. A former member with a later entry has writes that the cluster has lost.
     #[prost(uint64, tag = "13")]
     pub recovered_index: u64,
+    /// A new bucket has ACLs enabled unless its request says otherwise.
+    #[prost(bool, tag = "14")]
+    pub acls_by_default: bool,
 }
 
 impl SettingsRecord {

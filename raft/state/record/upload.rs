@@ -40,6 +40,9 @@ pub struct UploadRecord {
     /// The [base version](crate::state::command::Precondition::base_version) of a conditional Complete.
     #[prost(message, optional, tag = "12")]
     pub base_version: Option<Bytes16>,
+    /// The grants of the ACL that the object will have.
+    #[prost(uint32, tag = "13")]
+    pub grants: u32,
 }
 
 impl Record for UploadRecord {

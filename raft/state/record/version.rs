@@ -72,6 +72,9 @@ pub struct VersionRecord {
     /// The id of the next newer version. `None` for the newest, and in rows written before this field existed.
     #[prost(message, optional, tag = "19")]
     pub newer: Option<Bytes16>,
+    /// The grants of its ACL; see [`super::BucketRecord::grants`].
+    #[prost(uint32, tag = "20")]
+    pub grants: u32,
 }
 
 impl VersionRecord {

@@ -4,37 +4,47 @@ use super::{ALGORITHM, Claim, ContentSha256, SKEW_SECONDS_MAX, Verified, Verifie
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::time;
-use crate::iam::access::Principal;
 
 impl Verifier {
+    /// `sts_hash` is the hash of the body of a request to the security token service, in hexadecimal.
     pub(super) fn verify_header(
         &mut self,
         head: &RequestHead,
         authorization: &[u8],
+        sts_hash: Option<&[u8]>,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
         let (credential, signed_headers, signature) = parse_authorization(authorization)?;
-        if head.header("x-amz-security-token").is_some() {
-            return Err(Code::NotImplemented.with("Temporary credentials are not implemented."));
-        }
         let scope = scope(credential, Code::AuthorizationHeaderMalformed)?;
         let mut date = [0u8; 16];
-        let timestamp = timestamp(head, &mut date, now_s)?;
-        let payload_text = head.header("x-amz-content-sha256").ok_or_else(|| {
+        let (timestamp, signed_s) = timestamp(head, &mut date, now_s)?;
+        let payload_text = sts_hash.or_else(|| head.header("x-amz-content-sha256")).ok_or_else(|| {
             Code::InvalidRequest.with("Missing required header for this request: x-amz-content-sha256")
         })?;
         let content = ContentSha256::parse(payload_text)?;
-        let claim = Claim { scope, timestamp, signed_headers, signature, payload_text, presigned: false };
-        let (access_key, key) = self.check(head, &claim)?;
-        Ok(Verified {
-            principal: Principal::Root(access_key),
-            payload: self.payload_mode(content, key, &claim),
-        })
+        let (token, service) =
+            (head.header("x-amz-security-token"), if sts_hash.is_some() { "sts" } else { "s3" });
+        let claim = Claim {
+            scope,
+            timestamp,
+            signed_s,
+            signed_headers,
+            signature,
+            payload_text,
+            presigned: false,
+            token,
+            service,
+        };
+        self.check(head, &claim, content, now_s)
     }
 }
 
-/// Returns the request time in `x-amz-date` format, after checking it against the allowed clock skew.
-fn timestamp<'a>(head: &'a RequestHead, buffer: &'a mut [u8; 16], now_s: u64) -> Result<&'a [u8], S3Error> {
+/// Returns the request time in `x-amz-date` format and in seconds, after checking it against the allowed clock skew.
+fn timestamp<'a>(
+    head: &'a RequestHead,
+    buffer: &'a mut [u8; 16],
+    now_s: u64,
+) -> Result<(&'a [u8], u64), S3Error> {
     let refuse = || Code::AccessDenied.with("AWS authentication requires a valid Date or x-amz-date header");
     let (text, unix_s) = match head.header("x-amz-date") {
         Some(text) => (text, time::parse_amz_date(text).ok_or_else(refuse)?),
@@ -52,7 +62,7 @@ fn timestamp<'a>(head: &'a RequestHead, buffer: &'a mut [u8; 16], now_s: u64) ->
             .field("ServerTime", time::iso8601_string(now_s * 1000))
             .field("MaxAllowedSkewMilliseconds", (SKEW_SECONDS_MAX * 1000).to_string()));
     }
-    Ok(text)
+    Ok((text, unix_s))
 }
 
 /// Parses Credential, SignedHeaders and Signature of an Authorization header. It works on bytes, since searching a

@@ -1,4 +1,4 @@
-//! Holds the access keys and their secrets, and caches the SigV4 signing keys derived from them.
+//! Holds the root credentials, and caches the SigV4 signing keys derived from any secret.
 //!
 //! Secrets and keys are zeroised on drop and never printed. A signature computed here leaves this module only as the
 //! result of `matches`, so every comparison is constant-time.
@@ -52,6 +52,11 @@ impl CredentialTable {
     /// Looks up an access key; returns a shared copy of the key, and its secret.
     pub fn get(&self, access_key: &str) -> Option<(Arc<str>, &Secret)> {
         self.0.get_key_value(access_key).map(|(key, secret)| (key.clone(), secret))
+    }
+
+    /// Returns all access keys with their secrets.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Secret)> {
+        self.0.iter().map(|(key, secret)| (&**key, secret))
     }
 }
 
@@ -119,11 +124,16 @@ pub struct SigningKey(HmacSha256);
 impl SigningKey {
     /// Derives the key for a day, a region and the service s3.
     pub fn derive(secret: &Secret, day: &str, region: &str) -> SigningKey {
+        SigningKey::derive_for(secret, day, region, "s3")
+    }
+
+    /// Derives the key for a day, a region and a service.
+    pub fn derive_for(secret: &Secret, day: &str, region: &str, service: &str) -> SigningKey {
         let mut seed = Zeroizing::new(Vec::with_capacity(4 + secret.expose().len()));
         seed.extend_from_slice(b"AWS4");
         seed.extend_from_slice(secret.expose());
         let mut key = sign(&seed, day.as_bytes());
-        for part in [region.as_bytes(), b"s3", b"aws4_request"] {
+        for part in [region.as_bytes(), service.as_bytes(), b"aws4_request"] {
             key = sign(&key[..], part);
         }
         SigningKey(new_mac(&key[..]))
@@ -146,7 +156,8 @@ fn new_mac(key: &[u8]) -> HmacSha256 {
     HmacSha256::new_from_slice(key).unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"))
 }
 
-fn sign(key: &[u8], text: &[u8]) -> Zeroizing<[u8; 32]> {
+/// Computes HMAC-SHA256.
+pub(crate) fn sign(key: &[u8], text: &[u8]) -> Zeroizing<[u8; 32]> {
     let mut mac = new_mac(key);
     mac.update(text);
     Zeroizing::new(mac.finalize().into_bytes().into())

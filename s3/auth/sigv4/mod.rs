@@ -11,18 +11,19 @@
 
 pub mod canonical;
 pub mod chunks;
+mod form;
 mod header;
 pub mod keys;
 mod query;
 
-use std::sync::Arc;
-
-use keys::{Credentials, SigningKey, SigningKeyCache, Snapshot};
+use keys::{Credentials, SigningKey, SigningKeyCache};
+use raft::metadata::KeyTable;
 use sha2::{Digest, Sha256};
 
+use super::identities::{Identities, Signer};
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
-use crate::iam::access::Principal;
+use crate::iam::principal::Principal;
 
 /// The maximum clock skew between a request's timestamp and this node's clock.
 pub const SKEW_SECONDS_MAX: u64 = 15 * 60;
@@ -38,6 +39,24 @@ pub struct Verified {
     pub principal: Principal,
     /// How the body must be checked.
     pub payload: PayloadMode,
+    /// The kind of its signature; `None` if it has none.
+    pub signature: Option<Signature>,
+}
+
+impl Verified {
+    /// The result for a request without a signature.
+    pub fn anonymous(payload: PayloadMode) -> Verified {
+        Verified { principal: Principal::Anonymous, payload, signature: None }
+    }
+}
+
+/// The properties of a signature that policies can test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Signature {
+    /// The value of `s3:authType`.
+    pub place: &'static str,
+    /// When it was made, seconds since 1970; `None` for version 2.
+    pub signed_s: Option<u64>,
 }
 
 /// How the body of a request is framed and verified.
@@ -95,11 +114,17 @@ struct Claim<'a> {
     scope: Scope<'a>,
     /// `YYYYMMDDTHHMMSSZ`.
     timestamp: &'a [u8],
+    /// The same time, seconds since 1970.
+    signed_s: u64,
     signed_headers: &'a [u8],
     signature: [u8; 32],
     /// The payload hash as it appears in the canonical request.
     payload_text: &'a [u8],
     presigned: bool,
+    /// The session token.
+    token: Option<&'a [u8]>,
+    /// The service that the request is for: `s3` or `sts`.
+    service: &'static str,
 }
 
 /// A credential scope.
@@ -111,26 +136,24 @@ struct Scope<'a> {
 }
 
 /// Verifies requests against credentials. There is one per core.
-#[derive(Debug)]
 pub struct Verifier {
     region: String,
-    credentials: Credentials,
-    snapshot: Snapshot,
+    /// The credentials that may sign.
+    pub identities: Identities,
     keys: SigningKeyCache,
     scratch: Vec<u8>,
 }
 
 impl Verifier {
-    /// Creates a verifier for the region of this endpoint.
+    /// Creates a verifier for the region of this endpoint, which knows only the root credentials.
     pub fn new(region: impl Into<String>, credentials: Credentials) -> Verifier {
-        let known = credentials.snapshot();
-        Verifier {
-            region: region.into(),
-            credentials,
-            snapshot: known,
-            keys: SigningKeyCache::default(),
-            scratch: Vec::new(),
-        }
+        Verifier::with_keys(region, credentials, KeyTable::default())
+    }
+
+    /// Creates a verifier that also knows the access keys.
+    pub fn with_keys(region: impl Into<String>, credentials: Credentials, keys: KeyTable) -> Verifier {
+        let identities = Identities::new(credentials, keys);
+        Verifier { region: region.into(), identities, keys: SigningKeyCache::default(), scratch: Vec::new() }
     }
 
     /// The region of this endpoint.
@@ -145,8 +168,8 @@ impl Verifier {
         host_bucket: Option<&str>,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        if self.credentials.refresh(&mut self.snapshot) {
-            self.keys.retain_current(&self.snapshot.table);
+        if let Some(roots) = self.identities.refresh() {
+            self.keys.retain_current(roots);
         }
         let by_query = head.query().has("X-Amz-Algorithm") || head.query().has("X-Amz-Signature");
         let by_v2_query = !by_query && head.query().has("AWSAccessKeyId") && head.query().has("Signature");
@@ -159,47 +182,80 @@ impl Verifier {
             (Some(_), false) if authorizations.next().is_some() => {
                 Err(Code::AuthorizationHeaderMalformed.with("There is more than one Authorization header."))
             }
-            (Some(authorization), false) => self.verify_header(head, authorization, now_s),
+            (Some(authorization), false) => self.verify_header(head, authorization, None, now_s),
             (None, _) if by_query => self.verify_query(head, now_s),
             (None, true) => {
-                let access_key = super::sigv2::verify(head, host_bucket, &self.snapshot.table, now_s)?;
-                Ok(Verified { principal: Principal::Root(access_key), payload: PayloadMode::Unsigned })
+                let principal = super::sigv2::verify(head, host_bucket, &mut self.identities, now_s)?;
+                let signature = Some(Signature { place: "REST-QUERY-STRING", signed_s: None });
+                Ok(Verified { principal, payload: PayloadMode::Unsigned, signature })
             }
-            (None, false) => {
-                Ok(Verified { principal: Principal::Anonymous, payload: PayloadMode::Unsigned })
-            }
+            (None, false) => Ok(Verified::anonymous(
+                match head.header("x-amz-content-sha256").map(ContentSha256::parse).transpose()? {
+                    None | Some(ContentSha256::Unsigned) => PayloadMode::Unsigned,
+                    Some(ContentSha256::Hash(hash)) => PayloadMode::Signed(hash),
+                    Some(ContentSha256::UnsignedTrailer) => PayloadMode::UnsignedTrailer,
+                    Some(ContentSha256::Chunks { .. }) => {
+                        return Err(Code::AccessDenied.with("Signed chunks need a signed request."));
+                    }
+                },
+            )),
         }
     }
 
-    /// Checks the scope and signature of a claim whose time has been checked.
-    fn check(&mut self, head: &RequestHead, claim: &Claim<'_>) -> Result<(Arc<str>, SigningKey), S3Error> {
-        let malformed = if claim.presigned {
-            Code::AuthorizationQueryParametersError
-        } else {
-            Code::AuthorizationHeaderMalformed
-        };
-        let scope = &claim.scope;
-        if scope.day.as_bytes() != &claim.timestamp[..8] {
+    /// Verifies a request to the security token service, whose signature covers the SHA-256 of its body.
+    pub fn verify_sts(&mut self, head: &RequestHead, body: &[u8], now_s: u64) -> Result<Verified, S3Error> {
+        let authorization = head.header("authorization").ok_or(Code::MissingAuthenticationToken)?;
+        self.verify_header(head, authorization, Some(&hex64(&Sha256::digest(body).into())), now_s)
+    }
+
+    /// Checks that a scope is for the day of a valid `timestamp`, this region and this service.
+    fn check_scope(
+        &self,
+        scope: &Scope<'_>,
+        timestamp: &[u8],
+        service: &str,
+        malformed: Code,
+    ) -> Result<(), S3Error> {
+        if scope.day.as_bytes() != &timestamp[..8] {
             return Err(malformed.with(format!(
                 "Invalid credential date \"{}\". This date is not the same as X-Amz-Date.",
                 scope.day
             )));
         }
-        if scope.region != self.region {
+        // Clients sign for the security token service with their default region, or with none.
+        if scope.region != self.region && service == "s3" {
             let text = format!("The region '{}' is wrong; expecting '{}'", scope.region, self.region);
             return Err(malformed.with(text).field("Region", self.region.clone()));
         }
-        if scope.service != "s3" {
-            return Err(malformed
-                .with(format!("Incorrect service \"{}\". This endpoint belongs to \"s3\".", scope.service)));
+        if scope.service != service {
+            return Err(malformed.with(format!(
+                "Incorrect service \"{}\". This endpoint belongs to \"{service}\".",
+                scope.service
+            )));
         }
+        Ok(())
+    }
+
+    /// Checks the scope and signature of a claim whose time has been checked.
+    fn check(
+        &mut self,
+        head: &RequestHead,
+        claim: &Claim<'_>,
+        content: ContentSha256,
+        now_s: u64,
+    ) -> Result<Verified, S3Error> {
+        let (malformed, place) = match claim.presigned {
+            true => (Code::AuthorizationQueryParametersError, "REST-QUERY-STRING"),
+            false => (Code::AuthorizationHeaderMalformed, "REST-HEADER"),
+        };
+        let scope = &claim.scope;
+        self.check_scope(scope, claim.timestamp, claim.service, malformed)?;
         canonical::check_signed_headers(head, claim.signed_headers, claim.presigned)?;
-        let (access_key, secret) = self
-            .snapshot
-            .table
-            .get(scope.access_key)
-            .ok_or_else(|| Code::InvalidAccessKeyId.field("AWSAccessKeyId", scope.access_key))?;
-        let key = self.keys.get(&access_key, secret, scope.day, &self.region);
+        let Signer { secret, principal } = self.identities.find(scope.access_key, claim.token, now_s)?;
+        let key = match principal.access_key().filter(|_| claim.service == "s3") {
+            Some(access_key) => self.keys.get(access_key, &secret, scope.day, &self.region),
+            None => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
+        };
 
         self.scratch.clear();
         canonical::request(
@@ -212,9 +268,13 @@ impl Verifier {
         let hash: [u8; 32] = Sha256::digest(&self.scratch).into();
         let mut mac = key.mac();
         keys::update(&mut mac, &[b"AWS4-HMAC-SHA256\n", claim.timestamp, b"\n", scope.day.as_bytes(), b"/"]);
-        keys::update(&mut mac, &[self.region.as_bytes(), b"/s3/aws4_request\n", &hex64(&hash)]);
+        keys::update(
+            &mut mac,
+            &[scope.region.as_bytes(), b"/", claim.service.as_bytes(), b"/aws4_request\n", &hex64(&hash)],
+        );
         if keys::matches(mac, &claim.signature) {
-            Ok((access_key, key))
+            let signature = Some(Signature { place, signed_s: Some(claim.signed_s) });
+            Ok(Verified { principal, payload: self.payload_mode(content, key, claim), signature })
         } else {
             Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", scope.access_key))
         }

@@ -6,7 +6,6 @@ use super::{
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::time;
-use crate::iam::access::Principal;
 
 fn malformed(what: &str) -> S3Error {
     Code::AuthorizationQueryParametersError.with(what)
@@ -24,10 +23,7 @@ impl Verifier {
         let (credential, date) = (get("X-Amz-Credential")?, get("X-Amz-Date")?);
         let (expires, signed_headers) = (get("X-Amz-Expires")?, get("X-Amz-SignedHeaders")?);
         let signature = get("X-Amz-Signature")?;
-        // Temporary credentials are not supported. Reject the token rather than appear to have checked it.
-        if query.has("X-Amz-Security-Token") {
-            return Err(Code::NotImplemented.with("Temporary credentials are not implemented."));
-        }
+        let token = query.get("X-Amz-Security-Token")?;
         let scope = scope(&credential, Code::AuthorizationQueryParametersError)?;
         let signed_s = time::parse_amz_date(date.as_bytes()).ok_or_else(|| {
             malformed("X-Amz-Date must be in the ISO8601 Long Format \"yyyyMMdd'T'HHmmss'Z'\"")
@@ -47,12 +43,11 @@ impl Verifier {
             signature: hex32(signature.as_bytes()).ok_or(Code::SignatureDoesNotMatch)?,
             payload_text,
             presigned: true,
+            signed_s,
+            token: token.as_deref().map(str::as_bytes),
+            service: "s3",
         };
-        let (access_key, key) = self.check(head, &claim)?;
-        Ok(Verified {
-            principal: Principal::Root(access_key),
-            payload: self.payload_mode(content, key, &claim),
-        })
+        self.check(head, &claim, content, now_s)
     }
 }
 

@@ -124,7 +124,7 @@ fn a_presigned_url_with_wrong_parameters_is_refused() {
     assert_eq!(with("AKIAIOSFODNN7", "AKIAIOSFODNN8"), Code::InvalidAccessKeyId);
     assert_eq!(with("\r\nHost", "\r\nx-amz-acl: private\r\nHost"), Code::AccessDenied);
     assert_eq!(with("\r\nHost", "\r\nAuthorization: AWS4-HMAC-SHA256 x\r\nHost"), Code::InvalidArgument);
-    assert_eq!(with("&X-Amz-Date", "&X-Amz-Security-Token=x&X-Amz-Date"), Code::NotImplemented);
+    assert_eq!(with("&X-Amz-Date", "&X-Amz-Security-Token=x&X-Amz-Date"), Code::InvalidToken);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_header_with_a_wrong_claim_is_refused() {
     assert_eq!(with("x-amz-content-sha256:", "x-other:"), Code::InvalidRequest);
     assert_eq!(with(EMPTY, "abc"), Code::InvalidArgument);
     assert_eq!(with(EMPTY, "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD"), Code::NotImplemented);
-    assert_eq!(with("Range:", "x-amz-security-token: b\r\nRange:"), Code::NotImplemented);
+    assert_eq!(with("Range:", "x-amz-security-token: b\r\nRange:"), Code::AccessDenied);
 }
 
 #[test]
@@ -209,13 +209,13 @@ fn header_values_are_trimmed_joined_and_collapsed() {
 #[test]
 fn signing_keys_are_cached_and_limited_in_number() {
     let mut keys = SigningKeyCache::default();
-    let (key, secret): (Arc<str>, _) = (Arc::from(KEY), Secret::new(SECRET));
+    let (key, secret): (std::sync::Arc<str>, _) = (KEY.into(), Secret::new(SECRET));
     for day in 0..SigningKeyCache::MAX * 2 {
         keys.get(&key, &secret, &day.to_string(), "r");
     }
     let text = |key: SigningKey| hmac::Mac::finalize(key.mac()).into_bytes();
     assert_eq!(text(keys.get(&key, &secret, "100", "r")), text(SigningKey::derive(&secret, "100", "r")));
-    assert!(!format!("{:?}", verifier()).contains("bPxRfi"));
+    assert!(!format!("{secret:?}").contains("bPxRfi"));
 }
 
 #[test]
@@ -236,12 +236,11 @@ fn a_verifier_uses_the_current_credentials() {
 #[test]
 fn presigned_urls_of_version_2_verify_and_expire() {
     // AWS's example of query string authentication, with a resource in the bucket that its host names.
-    let known = Credentials::single(KEY, Secret::new(SECRET)).snapshot().table;
     let url = "GET /photos/puppy.jpg?AWSAccessKeyId=AKIAIOSFODNN7EXAMPLE&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D\
         &Expires=1175139620 HTTP/1.1\r\nHost: johnsmith.s3.amazonaws.com";
     let at = |url: &str, bucket, now| {
-        crate::auth::sigv2::verify(&head(url), bucket, &known, now)
-            .map(|k| k.to_string())
+        crate::auth::sigv2::verify(&head(url), bucket, &mut verifier().identities, now)
+            .map(|principal| principal.access_key().unwrap().to_string())
             .map_err(|e| e.code())
     };
     assert_eq!(at(url, Some("johnsmith"), 1_175_139_620), Ok(KEY.into()));

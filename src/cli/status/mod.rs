@@ -1,6 +1,6 @@
 //! `hamster status`: prints the cluster's status, fetched from a running node over the cluster port.
 
-mod page;
+pub mod page;
 pub mod table;
 
 use super::Out;

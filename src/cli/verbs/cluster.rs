@@ -3,10 +3,10 @@
 use clap::Args;
 
 use crate::cli::remote::Remote;
-use crate::cli::{Verb, can_stop, damaged, flags, jobs, metrics, profile, status, topology, tune};
+use crate::cli::{Verb, can_stop, damaged, flags, jobs, metrics, profile, quota, status, topology, tune};
 
 /// The verbs of the groups `observe` and `operate`.
-pub const VERBS: [Verb; 12] = [
+pub const VERBS: [Verb; 13] = [
     Verb {
         name: "status",
         group: "observe",
@@ -162,5 +162,19 @@ After a change of labels, shards move to restore their spread over zones and hos
         ],
         flags: tune::Flags::augment_args,
         run: |matches, out| tune::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "quota",
+        group: "operate",
+        summary: "Show the usage of buckets, or limit it",
+        description: "\
+Usage is exact. It counts all versions and the parts of open uploads, in bytes as clients sent them.
+A write that would exceed a quota gets 403 QuotaExceeded. Reads and deletes always work.",
+        examples: &[
+            "hamster quota --data-dir /var/lib/hamster",
+            "hamster quota photos --bytes 500GiB --objects none",
+        ],
+        flags: quota::Flags::augment_args,
+        run: |matches, out| quota::run(flags(matches)?, out),
     },
 ];

@@ -6,7 +6,8 @@ mod data;
 use clap::Args;
 
 use super::{
-    Verb, encrypt, flags, help, init, join, manual, quickstart, rotate_ca, rotate_key, serve, token, version,
+    Verb, encrypt, flags, help, init, join, key, manual, quickstart, rotate_ca, rotate_key, serve, token,
+    version,
 };
 
 /// The groups of verbs, in the order that help lists them.
@@ -18,7 +19,7 @@ pub fn all() -> impl Iterator<Item = &'static Verb> {
 }
 
 /// The verbs of the groups `run`, `security` and `other`.
-const VERBS: [Verb; 11] = [
+const VERBS: [Verb; 12] = [
     Verb {
         name: "quickstart",
         group: "run",
@@ -96,6 +97,25 @@ same variables with the suffix _FILE. All nodes need the same credential.",
         ],
         flags: serve::ServeFlags::augment_args,
         run: |matches, out| serve::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "key",
+        group: "security",
+        summary: "Manage the access keys of applications and people",
+        description: "\
+A key can do only what its permissions or a bucket's policy allow. Its secret is shown once. A change
+holds on all nodes when the command returns. `hamster key ACTION --help` shows the flags of an action.",
+        examples: &[
+            "hamster key create gallery --read photos --write photos --data-dir /var/lib/hamster",
+            "hamster key create backup --policy append-only.json --expires 365d --json",
+            "hamster key check gallery s3:GetObject photos/cat.jpg",
+            "hamster key rotate gallery --grace 24h",
+            "hamster key revoke gallery",
+        ],
+        flags: |command| {
+            key::Flags::augment_args(command).mut_args(|flag| flag.global(true)).arg_required_else_help(false)
+        },
+        run: |matches, out| key::run(flags(matches)?, out),
     },
     Verb {
         name: "encrypt",

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use engine::placement::plan::Reason;
 use engine::placement::redundancy::State;
+use raft::state::record::UsageRecord;
 
 use super::families::Families;
 use super::{JobStats, StatsRegistry};
@@ -51,6 +52,7 @@ pub(super) fn gather(out: &mut Families, registry: &StatsRegistry) {
     let cluster = registry.cluster();
     health(out, cluster.as_ref());
     blobs(out, registry);
+    buckets(out, &super::lock(&registry.buckets).clone());
     drives(out, cluster.as_ref().map_or(&[], |cluster| &cluster.drives));
     jobs(out, &registry.jobs());
     let help = "When this node last completed a scrub pass, in seconds since 1970";
@@ -97,6 +99,27 @@ fn blobs(out: &mut Families, registry: &StatsRegistry) {
     work().for_each(|(reason, count)| family.sample(&[reason], count.blobs as f64));
     let family = out.gauge("hamster_pending_bytes", "Size of the pending blobs", &["reason"]);
     work().for_each(|(reason, count)| family.sample(&[reason], count.bytes as f64));
+}
+
+fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
+    let mut gauge = |name, help, value: fn(&UsageRecord) -> Option<u64>| {
+        let family = out.gauge(name, help, &["bucket"]);
+        for (bucket, record) in buckets {
+            value(record).into_iter().for_each(|value| family.sample(&[bucket], value as f64));
+        }
+    };
+    gauge("hamster_bucket_objects", "Object versions in each of the 100 fullest buckets", |it| {
+        Some(it.usage.objects)
+    });
+    gauge("hamster_bucket_bytes", "Size of those versions, and of the parts of open uploads", |it| {
+        Some(it.usage.bytes())
+    });
+    gauge("hamster_bucket_quota_objects", "The bucket's limit in object versions", |it| {
+        Some(it.quota.objects).filter(|limit| *limit > 0)
+    });
+    gauge("hamster_bucket_quota_bytes", "The bucket's limit in bytes", |it| {
+        Some(it.quota.bytes).filter(|limit| *limit > 0)
+    });
 }
 
 fn drives(out: &mut Families, drives: &[DriveStats]) {

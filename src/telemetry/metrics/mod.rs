@@ -27,6 +27,7 @@ use hdrhistogram::Histogram;
 pub use jobs::{JobProgress, JobStats};
 pub use prometheus::render;
 use raft::state::record::EncryptionRecord;
+use raft::state::record::UsageRecord;
 
 /// How often a snapshot is retained, to become the start of a window.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -185,6 +186,7 @@ pub struct StatsRegistry {
     jobs: Mutex<BTreeMap<&'static str, Arc<JobProgress>>>,
     redundancy: Mutex<Arc<Redundancy>>,
     cluster: Mutex<Option<ClusterStats>>,
+    buckets: Mutex<Vec<(String, UsageRecord)>>,
     waits_for: Mutex<Vec<String>>,
     health: Mutex<Health>,
     started: Instant,
@@ -217,6 +219,7 @@ impl StatsRegistry {
             jobs: Mutex::default(),
             redundancy: Mutex::default(),
             cluster: Mutex::default(),
+            buckets: Mutex::default(),
             waits_for: Mutex::new(vec!["start".to_owned()]),
             health: Mutex::default(),
             started: engine::io::now(),
@@ -260,6 +263,11 @@ impl StatsRegistry {
     /// The redundancy of the stored blobs, about a second ago.
     pub fn redundancy(&self) -> Arc<Redundancy> {
         lock(&self.redundancy).clone()
+    }
+
+    /// Publishes the usage of the buckets that have metrics.
+    pub fn publish_buckets(&self, buckets: Vec<(String, UsageRecord)>) {
+        *lock(&self.buckets) = buckets;
     }
 
     /// Publishes the cluster's health.

@@ -99,7 +99,19 @@ fn squeeze(command: &mut Command) {
             c.new.data_id = data_id(c.new.data_id.to_bytes()[7].into());
         }
         Some(CommandKind::ChangeEncryption(c)) => c.to.master %= 4,
-        Some(CommandKind::Noop(_) | CommandKind::ChangeSettings(_) | CommandKind::SaveScrub(_)) | None => {}
+        Some(CommandKind::ChangeUsage(c)) => name(&mut c.bucket),
+        Some(CommandKind::SaveLifecycle(c)) => name(&mut c.bucket),
+        Some(CommandKind::Expire(c)) => {
+            (name(&mut c.bucket), name(&mut c.key), id(&mut c.id), id(&mut c.marker_version_id));
+        }
+        Some(CommandKind::ChangeCa(c)) => c.node %= 4,
+        Some(
+            CommandKind::Noop(_)
+            | CommandKind::ChangeSettings(_)
+            | CommandKind::SaveScrub(_)
+            | CommandKind::ChangeKey(_),
+        )
+        | None => {}
     }
 }
 
@@ -271,7 +283,7 @@ fn check(rows: &Rows) {
                     "{id:?}"
                 );
             }
-            RowKey::Cluster(_) | RowKey::Index | RowKey::Census(_) => {}
+            RowKey::Cluster(_) | RowKey::Credential(_) | RowKey::Index | RowKey::Census(_) => {}
             other => panic!("apply wrote {other:?}"),
         }
     }

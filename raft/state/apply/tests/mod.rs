@@ -12,6 +12,7 @@ mod multipart;
 mod objects;
 mod random;
 mod scan;
+mod tenancy;
 mod topology;
 
 use std::ops::ControlFlow;

@@ -1,0 +1,202 @@
+//! Reads of buckets and of their usage, and the scans of the jobs that work bucket by bucket. The scans run on the thread of the
+//! background jobs and pass no read barrier.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::reader_pool::View;
+use super::{ListQuery, Metadata};
+use crate::Result;
+use crate::limits::JOB_BATCH;
+use crate::state::key::{self, RowKey};
+use crate::state::kv::ScanBudget;
+use crate::state::list::{self, Cursor, UploadsPage, VersionMarker, VersionsPage};
+use crate::state::read;
+use crate::state::record::{
+    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Record, Usage, UsageRecord,
+    VersionRecord,
+};
+
+/// A bucket with the rows that jobs keep for it.
+#[derive(Clone, Debug)]
+pub struct BucketState {
+    /// The bucket.
+    pub record: BucketRecord,
+    /// Its usage and quota.
+    pub usage: UsageRecord,
+    /// The lifecycle job's progress in it.
+    pub progress: Option<LifecycleProgress>,
+}
+
+impl Metadata {
+    /// Returns a bucket, which each core caches. A cached absence is not trusted and is read from the store again:
+    /// another core may already have seen the bucket's creation and let a client write to it.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
+        self.read_barrier().await?;
+        self.local_bucket(name).await
+    }
+
+    /// Like [`Metadata::bucket`], but skips the read barrier on a cache hit, so it may return a bucket that another
+    /// node has just deleted. This suits writers, because apply then refuses their command.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn known_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
+        match self.cached_bucket(name) {
+            None => self.bucket(name).await,
+            known => Ok(known),
+        }
+    }
+
+    fn cached_bucket(&self, name: &str) -> Option<Arc<BucketRecord>> {
+        self.0.buckets.borrow_mut().get(name.as_bytes()).flatten()
+    }
+
+    /// Returns a bucket from this node's applied state, without a read barrier.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn local_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
+        if let Some(known) = self.cached_bucket(name) {
+            return Ok(Some(known));
+        }
+        if crate::state::key::check_bucket(name).is_err() {
+            return Ok(None);
+        }
+        self.0.buckets.borrow_mut().begin_read(name.as_bytes());
+        let owned = name.to_owned();
+        let found = self.read_local(move |view| read::bucket(view, &owned)).await;
+        let mut buckets = self.0.buckets.borrow_mut();
+        match found {
+            Ok((index, record)) => Ok(buckets.end_read(name.as_bytes(), Some((index, record.map(Arc::new))))),
+            Err(error) => {
+                buckets.end_read(name.as_bytes(), None);
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns a bucket's usage and quota, after a read barrier. A bucket that does not exist is not counted.
+    ///
+    /// # Errors
+    /// No leader responds, or the store can't be read.
+    pub async fn usage(&self, bucket: &str) -> Result<UsageRecord> {
+        let row = key::usage(bucket);
+        Ok(self.read_store(move |view| read::record(view, &row)).await?.1.unwrap_or_default())
+    }
+
+    /// Returns the clock that the lifecycle job last saved.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn saved_clock(&self) -> Result<ClockRecord> {
+        Ok(self.0.readers.background(|view| read::record(view, key::CLOCK)).await?.unwrap_or_default())
+    }
+
+    /// A number that increases whenever a bucket is created, changed or deleted.
+    pub fn buckets_version(&self) -> u64 {
+        self.0.buckets_version.get()
+    }
+
+    /// Calls `chunk` with the same view until it returns a value.
+    async fn scan_for_job<T: Send + 'static>(
+        &self,
+        mut chunk: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
+    ) -> Result<T> {
+        let mut held = None;
+        loop {
+            let next = move |view: &View<'_>| Ok((chunk(view)?, chunk));
+            let (view, (found, paused)) = self.0.readers.background_in(held, next).await?;
+            match found {
+                Some(found) => return Ok(found),
+                None => (chunk, held) = (paused, Some(view)),
+            }
+        }
+    }
+
+    /// Returns the next buckets after the name `after`; none after the last.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn bucket_states(&self, after: &str) -> Result<Vec<BucketState>> {
+        let (after, mut cursor) = (after.to_owned(), Cursor::default());
+        self.scan_for_job(move |view| {
+            let state = |record: BucketRecord| {
+                let usage = read::record(view, &key::usage(&record.name))?.unwrap_or_default();
+                Ok(BucketState {
+                    usage,
+                    progress: read::record(view, &key::lifecycle(&record.name))?,
+                    record,
+                })
+            };
+            let page = list::buckets(view, "", &after, JOB_BATCH, &mut cursor)?;
+            page.map(|(buckets, _)| buckets.into_iter().map(state).collect()).transpose()
+        })
+        .await
+    }
+
+    /// Like [`Metadata::list_versions`], for a job.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn scan_versions(
+        &self,
+        query: ListQuery,
+        after: Option<VersionMarker>,
+    ) -> Result<VersionsPage> {
+        let mut cursor = Cursor::default();
+        self.scan_for_job(move |view| {
+            list::versions(view, &query.bucket, query.borrowed(), after, &mut cursor)
+        })
+        .await
+    }
+
+    /// Like [`Metadata::list_uploads`], for a job.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn scan_uploads(&self, query: ListQuery, after: Option<Bytes16>) -> Result<UploadsPage> {
+        let mut cursor = Cursor::default();
+        self.scan_for_job(move |view| {
+            list::uploads(view, &query.bucket, query.borrowed(), after, &mut cursor)
+        })
+        .await
+    }
+
+    /// Returns the usage that a bucket had when the cluster began to track usage: its contents in one view, less the changes
+    /// that were tracked up to that view.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn initial_usage(&self, bucket: &str) -> Result<Usage> {
+        let (row, mut sum) = (key::usage(bucket), Usage::default());
+        let mut ranges = [key::TAG_VERSION, key::TAG_UPLOAD]
+            .map(|tag| key::in_bucket(tag, bucket))
+            .map(|start| (key::prefix_end(&start), start))
+            .to_vec();
+        self.scan_for_job(move |view| {
+            let Some((end, start)) = ranges.pop() else {
+                let tracked: UsageRecord = read::record(view, &row)?.unwrap_or_default();
+                return Ok(Some(sum.combine(tracked.usage, u64::wrapping_sub)));
+            };
+            let resume = ScanBudget::default().scan(view, &start, &end, &mut |row, value| {
+                match key::decode(row)? {
+                    RowKey::Part(..) => sum.part_bytes += PartRecord::from_row(value)?.size,
+                    RowKey::Newest(_) | RowKey::Version(..) => {
+                        let version = VersionRecord::from_row(value)?;
+                        sum.objects += u64::from(!version.is_delete_marker());
+                        sum.object_bytes += version.size;
+                    }
+                    _ => {}
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+            ranges.extend(resume.map(|start| (end, start)));
+            Ok(None)
+        })
+        .await
+    }
+}

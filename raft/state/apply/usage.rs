@@ -1,0 +1,119 @@
+//! Tracks each bucket's usage in the same batch as its rows, and enforces its quota.
+
+use std::collections::BTreeMap;
+
+use super::{CACHED_BUCKETS, Session};
+use crate::Result;
+use crate::state::command::{ChangeUsage, Outcome};
+use crate::state::generation::TENANCY_GENERATION;
+use crate::state::key;
+use crate::state::kv::Reader;
+use crate::state::record::{Record, Usage, UsageRecord, VersionRecord};
+
+/// The usage records of the buckets that commands have named. It is empty until the cluster tracks usage.
+#[derive(Default)]
+pub(super) struct Usages {
+    /// Each record, and whether it differs from its row.
+    known: BTreeMap<String, (UsageRecord, bool)>,
+    changed: Vec<String>,
+}
+
+impl Usages {
+    fn change(&mut self, bucket: &str, change: impl FnOnce(&mut UsageRecord)) {
+        if let Some((record, is_changed)) = self.known.get_mut(bucket) {
+            change(record);
+            if !std::mem::replace(is_changed, true) {
+                self.changed.push(bucket.to_owned());
+            }
+        }
+    }
+}
+
+impl<R: Reader> Session<'_, R> {
+    /// Loads the record of a bucket that exists. The other methods need it.
+    pub(super) fn load_usage(&mut self, bucket: &str) -> Result<()> {
+        if self.applier.derived.generation >= TENANCY_GENERATION
+            && !self.applier.usages.known.contains_key(bucket)
+        {
+            let record = self.record(&key::usage(bucket))?.unwrap_or_default();
+            self.applier.usages.known.insert(bucket.to_owned(), (record, false));
+        }
+        Ok(())
+    }
+
+    /// Starts the record of a new bucket.
+    pub(super) fn start_usage(&mut self, bucket: &str) -> Result<()> {
+        self.load_usage(bucket)?;
+        self.applier.usages.change(bucket, |record| record.is_counted = true);
+        Ok(())
+    }
+
+    /// Deletes the record of a deleted bucket, and its lifecycle progress.
+    pub(super) fn end_usage(&mut self, bucket: &str) {
+        if self.applier.usages.known.remove(bucket).is_some() {
+            self.rows.delete(key::usage(bucket));
+            self.rows.delete(key::lifecycle(bucket));
+        }
+    }
+
+    /// Adds to a bucket's usage, or subtracts from it.
+    pub(super) fn count_usage(&mut self, bucket: &str, usage: Usage, change: fn(u64, u64) -> u64) {
+        self.applier.usages.change(bucket, |record| record.usage = record.usage.combine(usage, change));
+    }
+
+    /// Adds a part's size to a bucket's usage, or subtracts it.
+    pub(super) fn count_part(&mut self, bucket: &str, part_bytes: u64, change: fn(u64, u64) -> u64) {
+        self.count_usage(bucket, Usage { part_bytes, ..Usage::default() }, change);
+    }
+
+    /// Whether a bucket's quota allows this growth.
+    pub(super) fn fits_quota(&self, bucket: &str, objects: u64, bytes: u64) -> bool {
+        let fits =
+            self.applier.usages.known.get(bucket).is_none_or(|(record, _)| record.allows(objects, bytes));
+        engine::reach!("quota-exceeded", !fits);
+        fits
+    }
+
+    /// Whether a bucket's quota allows a new object that adds `bytes`, in place of the version `replaced`.
+    pub(super) fn object_fits_quota(
+        &self,
+        bucket: &str,
+        bytes: u64,
+        replaced: Option<&VersionRecord>,
+    ) -> bool {
+        let replaced = replaced.filter(|version| !version.is_delete_marker());
+        self.fits_quota(
+            bucket,
+            replaced.is_none().into(),
+            bytes.saturating_sub(replaced.map_or(0, |it| it.size)),
+        )
+    }
+
+    pub(super) fn change_usage(&mut self, command: &ChangeUsage) -> Result<Outcome> {
+        if self.bucket(&command.bucket)?.is_none() {
+            return Ok(Outcome::NoSuchBucket);
+        }
+        self.applier.usages.change(&command.bucket, |record| {
+            record.quota.bytes = command.quota_bytes.unwrap_or(record.quota.bytes);
+            record.quota.objects = command.quota_objects.unwrap_or(record.quota.objects);
+            if let Some(initial) = command.initial.filter(|_| !record.is_counted) {
+                (record.usage, record.is_counted) = (record.usage.combine(initial, u64::wrapping_add), true);
+            }
+        });
+        Ok(Outcome::Done)
+    }
+
+    /// Writes the records that this session changed.
+    pub(super) fn write_usages(&mut self) {
+        let Usages { known, changed } = &mut self.applier.usages;
+        for bucket in changed.drain(..) {
+            if let Some((record, is_changed)) = known.get_mut(&bucket) {
+                self.rows.put(key::usage(&bucket), record.to_row());
+                *is_changed = false;
+            }
+        }
+        if known.len() > CACHED_BUCKETS {
+            known.clear();
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Finds the secret and the identity of an access key id: a root credential, an access key, or a session.
+//!
+//! Sessions are not stored. The session token describes the session, and the session's secret is an HMAC of the token under
+//! the secret of its key. So a changed token has another secret, and a session ends with its key.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use engine::lru::LruCache;
+use prost::Message;
+use raft::metadata::KeyTable;
+use zeroize::Zeroizing;
+
+use super::secrets;
+use super::sigv4::keys::{CredentialTable, Credentials, Secret, Snapshot, sign};
+use crate::error::{Code, S3Error, S3Result};
+use crate::iam::policy::{Holder, Policy};
+use crate::iam::principal::{Identity, Principal, Session};
+
+/// The memory for the identities that a core has parsed, bytes.
+const CACHE_BYTES: usize = 8 << 20;
+/// The maximum length of a session token, bytes.
+const TOKEN_BYTES_MAX: usize = 8 << 10;
+/// The first byte of a decoded session token.
+const TOKEN_VERSION: u8 = 1;
+
+/// The contents of a session token. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct SessionToken {
+    /// The session's own access key id.
+    #[prost(string, tag = "1")]
+    pub access_key_id: String,
+    /// The access key id of the key whose permissions it has.
+    #[prost(string, tag = "2")]
+    pub key_id: String,
+    /// The access key id of the key that asked for it, if that is another one.
+    #[prost(string, optional, tag = "3")]
+    pub caller_id: Option<String>,
+    /// The name that the client chose.
+    #[prost(string, tag = "4")]
+    pub name: String,
+    /// When it began, milliseconds since 1970.
+    #[prost(uint64, tag = "5")]
+    pub issued_ms: u64,
+    /// When it ends, milliseconds since 1970.
+    #[prost(uint64, tag = "6")]
+    pub expires_ms: u64,
+    /// Its policy.
+    #[prost(string, optional, tag = "7")]
+    pub policy: Option<String>,
+    /// The subject of the web identity token.
+    #[prost(string, optional, tag = "8")]
+    pub subject: Option<String>,
+}
+
+impl SessionToken {
+    /// Returns the text that the client sends.
+    pub fn text(&self) -> String {
+        URL_SAFE_NO_PAD.encode([&[TOKEN_VERSION][..], &self.encode_to_vec()].concat())
+    }
+
+    fn parse(text: &[u8]) -> Option<SessionToken> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        SessionToken::decode(bytes.strip_prefix(&[TOKEN_VERSION])?).ok()
+    }
+}
+
+/// The holder of an access key id.
+#[derive(Clone, Debug)]
+pub struct Signer {
+    /// Its secret.
+    pub secret: Secret,
+    /// Its identity, once a signature has proved it.
+    pub principal: Principal,
+}
+
+/// One core's view of all credentials.
+pub struct Identities {
+    roots: Credentials,
+    snapshot: Snapshot,
+    keys: KeyTable,
+    /// By access key id or session token, as of the version `cached_at` of `keys`.
+    cache: LruCache<(Secret, Rc<Identity>)>,
+    cached_at: u64,
+}
+
+fn unknown(access_key: &str) -> S3Error {
+    Code::InvalidAccessKeyId.field("AWSAccessKeyId", access_key)
+}
+
+impl Identities {
+    /// Creates a view of the root credentials and the access keys.
+    pub fn new(roots: Credentials, keys: KeyTable) -> Identities {
+        Identities {
+            snapshot: roots.snapshot(),
+            roots,
+            keys,
+            cache: LruCache::new(CACHE_BYTES),
+            cached_at: 0,
+        }
+    }
+
+    /// Forgets the identities that may have changed. Returns the root credentials if they have.
+    pub(super) fn refresh(&mut self) -> Option<&CredentialTable> {
+        let has_new_roots = self.roots.refresh(&mut self.snapshot);
+        if std::mem::replace(&mut self.cached_at, self.keys.version()) != self.cached_at || has_new_roots {
+            self.cache.clear();
+        }
+        has_new_roots.then_some(&self.snapshot.table)
+    }
+
+    /// Finds the signer of a request with this access key id and session token.
+    ///
+    /// # Errors
+    /// The id is unknown, revoked or expired, or the token does not belong to it.
+    pub fn find(&mut self, access_key: &str, token: Option<&[u8]>, now_s: u64) -> S3Result<Signer> {
+        self.refresh();
+        let token = token.filter(|token| !token.is_empty());
+        if let Some((access_key, secret)) = self.snapshot.table.get(access_key).filter(|_| token.is_none()) {
+            return Ok(Signer { secret: secret.clone(), principal: Principal::Root(access_key) });
+        }
+        let name = token.unwrap_or(access_key.as_bytes());
+        let (secret, identity) = match self.cache.get(name) {
+            Some(known) => known,
+            None => {
+                let (secret, identity, bytes) =
+                    token.map_or_else(|| self.key(access_key), |token| self.session(token))?;
+                let found = (secret, Rc::new(identity));
+                self.cache.insert(name, found.clone(), 1024 + 8 * bytes, |_| true);
+                found
+            }
+        };
+        let is_expired = identity.expires_ms.is_some_and(|ms| ms <= now_s * 1000);
+        match token {
+            Some(_) if identity.session.is_none() || *identity.access_key != *access_key => {
+                Err(Code::InvalidToken.into())
+            }
+            Some(_) if is_expired => Err(Code::ExpiredToken.into()),
+            None if identity.session.is_some() || identity.is_role => Err(unknown(access_key)),
+            None if is_expired => Err(Code::InvalidAccessKeyId
+                .with("The access key has expired.")
+                .field("AWSAccessKeyId", access_key)),
+            _ => Ok(Signer { secret, principal: Principal::Key(identity) }),
+        }
+    }
+
+    /// Whether a key on which the principal depends has been revoked or rotated.
+    pub fn is_revoked(&self, principal: &Principal) -> bool {
+        let exists = |id: &Arc<str>| self.keys.with_id(id).is_some() || self.snapshot.table.get(id).is_some();
+        principal.identity().is_some_and(|identity| !identity.depends_on.iter().all(exists))
+    }
+
+    /// Loads a root credential or a key. Also returns the length of its policies' text.
+    fn key(&self, access_key: &str) -> S3Result<(Secret, Identity, usize)> {
+        if let Some((access_key, secret)) = self.snapshot.table.get(access_key) {
+            return Ok((secret.clone(), Identity::of_root(access_key), 0));
+        }
+        let key = self.keys.with_id(access_key).ok_or_else(|| unknown(access_key))?;
+        let pair = key
+            .pairs
+            .iter()
+            .find(|pair| pair.access_key_id == access_key)
+            .ok_or_else(|| unknown(access_key))?;
+        let secret =
+            self.snapshot.table.iter().find_map(|(_, root)| secrets::decrypt(root, pair)).ok_or_else(
+                || {
+                    Code::InvalidAccessKeyId.with(
+                    "The server cannot decrypt this key's secret. An operator should run `hamster status`.",
+                )
+                },
+            )?;
+        let bytes = key.policy.len() + 64 * (key.read.len() + key.write.len());
+        Ok((secret, Identity::of_key(&key, access_key.into()), bytes))
+    }
+
+    fn session(&self, text: &[u8]) -> S3Result<(Secret, Identity, usize)> {
+        let token =
+            SessionToken::parse(text).filter(|_| text.len() <= TOKEN_BYTES_MAX).ok_or(Code::InvalidToken)?;
+        let load = |id: &str| self.key(id).map_err(|_| unknown(&token.access_key_id));
+        let (key_secret, mut identity, bytes) = load(&token.key_id)?;
+        let mut secret = sign(&sign(key_secret.expose(), b"hamster session")[..], text);
+        let (mut caller, mut ends) =
+            (identity.name.to_string(), vec![identity.expires_ms, Some(token.expires_ms)]);
+        if let Some(id) = &token.caller_id {
+            let (caller_secret, other, _) = load(id)?;
+            secret = sign(&secret[..], caller_secret.expose());
+            caller = other.name.to_string();
+            ends.push(other.expires_ms);
+            identity.depends_on.push(other.access_key);
+        }
+        // The holder of any other key's secret could make up a subject.
+        let trust = self.keys.with_id(&token.key_id).and_then(|key| key.web_identity.clone());
+        let (trust, subject) = trust.zip(token.subject).unzip();
+        identity.session = Some(Session {
+            name: token.name,
+            caller: subject.unwrap_or(caller),
+            issued_ms: token.issued_ms,
+            policy: token
+                .policy
+                .map(|text| Policy::parse(&text, Holder::Key))
+                .transpose()
+                .map_err(|_| Code::InvalidToken)?,
+            web_identity: trust.map(|trust| (trust.issuer, trust.audience)),
+        });
+        (identity.access_key, identity.expires_ms) =
+            (token.access_key_id.into(), ends.into_iter().flatten().min());
+        let secret = Zeroizing::new(hex::encode(&secret[..20]));
+        Ok((Secret::new(secret.as_str()), identity, bytes + text.len()))
+    }
+}

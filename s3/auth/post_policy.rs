@@ -1,0 +1,168 @@
+//! The policy of an upload form, which limits what its holder may upload (AWS, "POST Policy").
+
+use std::ops::RangeInclusive;
+
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::form::Fields;
+use crate::http::time::parse_iso8601_ms;
+use crate::iam::json::Json;
+use crate::request::checksum::base64_decode;
+
+/// The fields that need no condition.
+const EXEMPT: [&str; 5] = ["awsaccesskeyid", "file", "policy", "signature", "x-amz-signature"];
+
+/// A parsed policy.
+#[derive(Debug, PartialEq, Eq)]
+pub struct PostPolicy {
+    expires_ms: u64,
+    conditions: Vec<Condition>,
+    /// The allowed sizes of the file, bytes.
+    pub sizes: RangeInclusive<u64>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Condition {
+    /// In lower case.
+    field: String,
+    value: String,
+    is_prefix: bool,
+}
+
+fn denied(why: String) -> S3Error {
+    Code::AccessDenied.with(format!("Invalid according to Policy: {why}"))
+}
+
+impl PostPolicy {
+    /// Parses the `policy` field, which is base64.
+    pub fn parse(field: &str) -> S3Result<PostPolicy> {
+        let parse = || {
+            let encoded: Vec<u8> = field.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
+            let text = base64_decode(&encoded)
+                .and_then(|bytes| String::from_utf8(bytes).ok())
+                .ok_or("it is not base64")?;
+            // AWS adds the escape `\$` to JSON.
+            let text =
+                text.split("\\\\").map(|piece| piece.replace("\\$", "$")).collect::<Vec<_>>().join("\\\\");
+            let mut members = Json::parse(text.as_bytes())?.object("the policy")?;
+            let expiration =
+                members.remove("expiration").ok_or("it has no expiration")?.text("expiration")?;
+            let expires_ms =
+                parse_iso8601_ms(expiration.as_bytes()).ok_or("its expiration is not ISO 8601")?;
+            let Some(Json::List(conditions)) = members.remove("conditions") else {
+                return Err("it has no list of conditions".to_owned());
+            };
+            let mut policy = PostPolicy { expires_ms, conditions: Vec::new(), sizes: 0..=u64::MAX };
+            conditions.into_iter().try_for_each(|condition| policy.add(condition))?;
+            members.keys().next().map_or(Ok(policy), |name| Err(format!("the element {name:?} is unknown")))
+        };
+        parse().map_err(|why| Code::InvalidPolicyDocument.with(format!("Invalid Policy: {why}")))
+    }
+
+    fn add(&mut self, condition: Json) -> Result<(), String> {
+        let (field, value, is_prefix) = match condition {
+            Json::Object(mut members) => {
+                let only = members.pop_first().filter(|_| members.is_empty());
+                let (field, value) = only.ok_or("a condition must have exactly one property")?;
+                (field, value.text("a condition's value")?, false)
+            }
+            list => {
+                let parts = <[String; 3]>::try_from(list.texts("a condition")?);
+                let [operator, first, second] = parts.map_err(|_| "a condition must have three parts")?;
+                match (&operator.to_ascii_lowercase()[..], first.strip_prefix('$')) {
+                    ("eq", Some(field)) => (field.to_owned(), second, false),
+                    ("starts-with", Some(field)) => (field.to_owned(), second, true),
+                    ("content-length-range", _) => {
+                        let size =
+                            |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a size"));
+                        self.sizes =
+                            size(&first)?.max(*self.sizes.start())..=size(&second)?.min(*self.sizes.end());
+                        return Ok(());
+                    }
+                    _ => return Err(format!("the condition [{operator:?}, {first:?}] is not supported")),
+                }
+            }
+        };
+        self.conditions.push(Condition { field: field.to_ascii_lowercase(), value, is_prefix });
+        Ok(())
+    }
+
+    /// Checks that the policy has not expired, that the fields meet all conditions, and that each field has a condition. `fields`
+    /// includes `bucket`.
+    pub fn check(&self, fields: &Fields, now_ms: u64) -> S3Result<()> {
+        if now_ms > self.expires_ms {
+            return Err(denied("Policy expired.".to_owned()));
+        }
+        for Condition { field, value, is_prefix } in &self.conditions {
+            let sent = fields.get(field).map_or("", String::as_str);
+            let holds = match (is_prefix, &field[..]) {
+                (false, _) => sent == value,
+                // A browser uses the last type of a list.
+                (true, "content-type") => sent.split(',').all(|kind| kind.trim_start().starts_with(value)),
+                (true, _) => sent.starts_with(value),
+            };
+            if !holds {
+                let operator = if *is_prefix { "starts-with" } else { "eq" };
+                return Err(denied(format!(
+                    "Policy Condition failed: [{operator:?}, \"${field}\", {value:?}]"
+                )));
+            }
+        }
+        let is_covered = |name: &&String| {
+            EXEMPT.contains(&name.as_str())
+                || name.starts_with("x-ignore-")
+                || self.conditions.iter().any(|it| it.field == **name)
+        };
+        fields
+            .keys()
+            .find(|name| !is_covered(name))
+            .map_or(Ok(()), |name| Err(denied(format!("Extra input fields: {name}"))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::checksum::base64_encode;
+
+    fn policy(conditions: &str) -> S3Result<PostPolicy> {
+        let text = format!(r#"{{"expiration": "1970-01-01T00:00:10Z", "conditions": [{conditions}]}}"#);
+        PostPolicy::parse(&base64_encode(text.as_bytes()))
+    }
+
+    #[test]
+    fn every_condition_must_hold_and_every_field_needs_one() {
+        let policy = policy(
+            r#"{"Bucket": "b"}, ["starts-with", "$key", "\$a/"], ["Starts-With", "$Content-Type", "image/"]"#,
+        )
+        .unwrap();
+        let allows = |name: &str, value: &str, now_ms| {
+            let fields = [("bucket", "b"), ("key", "$a/1"), ("content-type", "image/png"), (name, value)];
+            policy
+                .check(&fields.map(|(name, value)| (name.to_owned(), value.to_owned())).into(), now_ms)
+                .is_ok()
+        };
+        assert!(allows("x-ignore-me", "", 10_000) && !allows("x-ignore-me", "", 10_001));
+        for (name, value) in
+            [("bucket", "b2"), ("key", "$a"), ("content-type", "image/png, text/html"), ("acl", "private")]
+        {
+            assert!(!allows(name, value, 0), "{name}");
+        }
+    }
+
+    #[test]
+    fn size_ranges_intersect_and_unknown_conditions_are_refused() {
+        assert_eq!(
+            policy(r#"["content-length-range", 1, 9], ["content-length-range", "0", 5]"#).unwrap().sizes,
+            1..=5
+        );
+        for condition in [
+            "{}",
+            r#"["content-length-range", -1, 0]"#,
+            r#"["eq", "key", "a"]"#,
+            r#"["in", "$key", "a"]"#,
+            "[]",
+        ] {
+            assert_eq!(policy(condition).unwrap_err().code(), Code::InvalidPolicyDocument, "{condition}");
+        }
+    }
+}

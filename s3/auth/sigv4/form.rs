@@ -1,0 +1,49 @@
+//! Verifies the signature of an upload form, which covers its policy (AWS, "Authenticating Requests: Browser-Based Uploads Using
+//! POST"). Versions 4 and 2 are accepted.
+
+use super::{ALGORITHM, PayloadMode, Signature, Verified, Verifier, hex32, keys, scope};
+use crate::auth::sigv2;
+use crate::error::{Code, S3Result};
+use crate::http::form::{Fields, required};
+use crate::http::time::parse_amz_date;
+
+impl Verifier {
+    /// Verifies a form. One without credentials is anonymous.
+    pub fn verify_form(&mut self, fields: &Fields, now_s: u64) -> S3Result<Verified> {
+        let has = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
+        let token = fields.get("x-amz-security-token").map(String::as_bytes);
+        let is_v4 = has(&["x-amz-algorithm", "x-amz-credential", "x-amz-signature"]);
+        let (signer, access_key, is_valid, signed_s) = if is_v4 {
+            if required(fields, "x-amz-algorithm")? != ALGORITHM {
+                return Err(
+                    Code::InvalidArgument.with(format!("X-Amz-Algorithm only supports \"{ALGORITHM}\""))
+                );
+            }
+            let (policy, signature) = (required(fields, "policy")?, required(fields, "x-amz-signature")?);
+            let scope = scope(required(fields, "x-amz-credential")?, Code::InvalidArgument)?;
+            let date = required(fields, "x-amz-date")?.as_bytes();
+            let signed_s =
+                parse_amz_date(date).ok_or_else(|| Code::InvalidArgument.with("X-Amz-Date is not valid."))?;
+            self.check_scope(&scope, date, "s3", Code::InvalidArgument)?;
+            let signer = self.identities.find(scope.access_key, token, now_s)?;
+            let mut mac = keys::SigningKey::derive(&signer.secret, scope.day, &self.region).mac();
+            keys::update(&mut mac, &[policy.as_bytes()]);
+            let is_valid =
+                hex32(signature.as_bytes()).is_some_and(|signature| keys::matches(mac, &signature));
+            (signer, scope.access_key, is_valid, Some(signed_s))
+        } else if has(&["awsaccesskeyid", "signature"]) {
+            let (policy, signature) = (required(fields, "policy")?, required(fields, "signature")?);
+            let access_key = required(fields, "awsaccesskeyid")?;
+            let signer = self.identities.find(access_key, token, now_s)?;
+            let is_valid = sigv2::matches(&signer.secret, policy.as_bytes(), signature);
+            (signer, access_key, is_valid, None)
+        } else {
+            return Ok(Verified::anonymous(PayloadMode::Unsigned));
+        };
+        if !is_valid {
+            return Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", access_key));
+        }
+        let signature = Some(Signature { place: "POST", signed_s });
+        Ok(Verified { principal: signer.principal, payload: PayloadMode::Unsigned, signature })
+    }
+}

@@ -1,0 +1,143 @@
+//! Verifies OpenID Connect ID tokens (OpenID Connect Core 1.0, 3.1.3.7) with `jsonwebtoken`, on the signature algorithms of `ring`.
+//!
+//! Only public-key algorithms are accepted, so a token cannot turn the issuer's public key into an HMAC secret.
+
+use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation, signature};
+use raft::state::record::WebIdentity;
+use ring::signature::{self as algorithms, RsaPublicKeyComponents, UnparsedPublicKey};
+use serde::Deserialize;
+
+use crate::error::{Code, S3Result};
+use crate::iam::pattern::matches_wildcard;
+
+/// The maximum number of keys in a key set.
+const KEYS_MAX: usize = 32;
+/// The maximum length of a subject, bytes (OpenID Connect Core 1.0, 2).
+const SUBJECT_BYTES_MAX: usize = 255;
+/// The tolerated skew between the clocks of the issuer and of this node, seconds.
+const LEEWAY_S: f64 = 60.0;
+
+static PROVIDER: CryptoProvider = CryptoProvider {
+    signer_factory: |_, _| Err(ErrorKind::InvalidAlgorithm.into()),
+    verifier_factory: |algorithm, key| Ok(Box::new(Verifier(*algorithm, key.clone()))),
+    key_utils: KeyUtils::new_unimplemented(),
+};
+
+struct Verifier(Algorithm, DecodingKey);
+
+impl JwtVerifier for Verifier {
+    fn algorithm(&self) -> Algorithm {
+        self.0
+    }
+}
+
+impl signature::Verifier<Vec<u8>> for Verifier {
+    fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
+        let rsa = |parameters| match self.1.kind() {
+            DecodingKeyKind::RsaModulusExponent { n, e } => {
+                // Some issuers write a leading zero, which ring refuses.
+                let n = n.strip_prefix(&[0]).unwrap_or(n);
+                RsaPublicKeyComponents { n, e: &e[..] }.verify(parameters, message, signature).is_ok()
+            }
+            DecodingKeyKind::SecretOrDer(_) => false,
+        };
+        let curve = |algorithm| {
+            self.1
+                .try_get_as_bytes()
+                .is_ok_and(|key| UnparsedPublicKey::new(algorithm, key).verify(message, signature).is_ok())
+        };
+        let is_valid = match self.0 {
+            Algorithm::RS256 => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA256),
+            Algorithm::RS384 => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA384),
+            Algorithm::RS512 => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA512),
+            Algorithm::PS256 => rsa(&algorithms::RSA_PSS_2048_8192_SHA256),
+            Algorithm::ES256 => curve(&algorithms::ECDSA_P256_SHA256_FIXED),
+            Algorithm::ES384 => curve(&algorithms::ECDSA_P384_SHA384_FIXED),
+            Algorithm::EdDSA => curve(&algorithms::ED25519),
+            _ => false,
+        };
+        if is_valid { Ok(()) } else { Err(signature::Error::new()) }
+    }
+}
+
+#[derive(Deserialize)]
+struct Claims {
+    /// The library would also accept a list.
+    #[allow(dead_code)]
+    iss: String,
+    sub: String,
+    exp: f64,
+    nbf: Option<f64>,
+}
+
+/// Returns the public signature keys of a JSON Web Key Set. Others are left out.
+fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, String> {
+    #[derive(Deserialize)]
+    struct Set {
+        keys: Vec<serde_json::Value>,
+    }
+    let set: Set =
+        serde_json::from_str(jwks).map_err(|error| format!("it is not a JSON Web Key Set: {error}"))?;
+    let usable = |json| {
+        let jwk: Jwk = serde_json::from_value(json).ok()?;
+        let key = DecodingKey::from_jwk(&jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
+        matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature)).then_some((jwk, key))
+    };
+    Ok(set.keys.into_iter().filter_map(usable).collect())
+}
+
+/// Returns a key set with only the public signature keys of `jwks`, in a stable order and without their certificates.
+///
+/// # Errors
+/// It is not a key set, or has no such key, or too many.
+pub fn normalise_keys(jwks: &str) -> Result<String, String> {
+    let mut keys: Vec<Jwk> = public_keys(jwks)?.into_iter().map(|(jwk, _)| jwk).collect();
+    if !(1..=KEYS_MAX).contains(&keys.len()) {
+        return Err(format!("it has {} public signature keys, and must have 1 to {KEYS_MAX}", keys.len()));
+    }
+    keys.iter_mut().for_each(|key| key.common.x509_chain = None);
+    keys.sort_by(|a, b| a.common.key_id.cmp(&b.common.key_id));
+    Ok(serde_json::json!({ "keys": keys }).to_string())
+}
+
+/// Verifies a token against a role's trust, and returns its subject.
+///
+/// # Errors
+/// The token is invalid, expired or for another issuer or audience, or the role does not accept its subject.
+pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String> {
+    // It fails only if the provider is installed already.
+    let _ = PROVIDER.install_default();
+    let invalid = |why: &dyn std::fmt::Display| {
+        Code::InvalidIdentityToken.with(format!("The web identity token is not valid: {why}."))
+    };
+    let header = jsonwebtoken::decode_header(token).map_err(|error| invalid(&error))?;
+    let mut validation = Validation::new(header.alg);
+    // The library would read the system's clock.
+    (validation.validate_exp, validation.validate_nbf) = (false, false);
+    validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+    validation.set_issuer(&[&trust.issuer]);
+    validation.set_audience(&[&trust.audience]);
+    let mut claims = Err(invalid(&"the issuer has published no key with its id"));
+    for (jwk, key) in public_keys(&trust.jwks).map_err(|why| invalid(&why))? {
+        if claims.is_err() && (header.kid.is_none() || header.kid == jwk.common.key_id) {
+            claims =
+                jsonwebtoken::decode::<Claims>(token, &key, &validation).map_err(|error| invalid(&error));
+        }
+    }
+    let (Claims { sub, exp, nbf, .. }, now_s) = (claims?.claims, now_ms as f64 / 1000.0);
+    if exp + LEEWAY_S < now_s {
+        return Err(Code::ExpiredTokenException.into());
+    }
+    if nbf.is_some_and(|nbf| nbf > now_s + LEEWAY_S) {
+        return Err(invalid(&"its nbf is in the future"));
+    }
+    if !(1..=SUBJECT_BYTES_MAX).contains(&sub.len())
+        || !trust.subjects.iter().any(|pattern| matches_wildcard(pattern, &sub))
+    {
+        return Err(Code::AccessDenied.with(format!("The role does not accept the subject {sub:?}.")));
+    }
+    Ok(sub)
+}

@@ -1,0 +1,185 @@
+//! Parses the `multipart/form-data` body of an upload form (RFC 7578; AWS, "POST Object"): fields, and then one file.
+//!
+//! The caller owns the buffer. The fields must fit into it, and the file is streamed through it.
+
+use std::collections::BTreeMap;
+
+use memchr::memmem::{self, Finder};
+
+use crate::error::{Code, S3Error, S3Result};
+
+/// The maximum size of the part of a form before its file, and of the part after it, bytes.
+pub const FIELDS_BYTES_MAX: usize = 32 << 10;
+/// The maximum number of fields.
+const FIELDS_MAX: usize = 80;
+/// The maximum length of a boundary (RFC 2046, 5.1.1).
+const BOUNDARY_BYTES_MAX: usize = 70;
+
+/// The fields of a form, by their names in lower case.
+pub type Fields = BTreeMap<String, String>;
+
+/// Returns a field that the form must have.
+pub fn required<'a>(fields: &'a Fields, name: &'static str) -> S3Result<&'a str> {
+    fields.get(name).map(String::as_str).ok_or_else(|| {
+        Code::InvalidArgument
+            .with(format!("Bucket POST must contain a field named '{name}'. If it is specified, please check the order of the fields."))
+            .field("ArgumentName", name)
+    })
+}
+
+/// The error for a body that is not a form.
+pub fn malformed() -> S3Error {
+    Code::MalformedPOSTRequest.into()
+}
+
+/// Returns a parameter of a header value such as `form-data; name="key"`.
+fn parameter<'a>(header: &'a str, wanted: &str) -> Option<&'a str> {
+    let mut rest = header.split_once(';')?.1;
+    loop {
+        let (name, value) = rest.split_once('=')?;
+        let (value, after) = match value.strip_prefix('"') {
+            Some(quoted) => quoted.split_once('"')?,
+            None => value.split_once(';').unwrap_or((value, "")),
+        };
+        if name.trim_matches([' ', '\t', ';']).eq_ignore_ascii_case(wanted) {
+            return Some(value);
+        }
+        rest = after;
+    }
+}
+
+/// An incremental parser of one form.
+pub struct Form {
+    /// CR LF, two dashes and the boundary.
+    delimiter: Finder<'static>,
+    /// The offset just after the last delimiter that was parsed.
+    parsed: Option<usize>,
+    /// The fields so far.
+    pub fields: Fields,
+    /// The name of the file without its directory, once the file has begun.
+    pub filename: String,
+}
+
+impl Form {
+    /// Starts a form with the boundary of this Content-Type.
+    pub fn new(content_type: &str) -> S3Result<Form> {
+        if !content_type
+            .split(';')
+            .next()
+            .is_some_and(|kind| kind.trim().eq_ignore_ascii_case("multipart/form-data"))
+        {
+            return Err(Code::PreconditionFailed
+                .field("Condition", "Bucket POST must be of the enclosure-type multipart/form-data"));
+        }
+        let boundary =
+            parameter(content_type, "boundary").filter(|it| (1..=BOUNDARY_BYTES_MAX).contains(&it.len()));
+        let delimiter = Finder::new(&format!("\r\n--{}", boundary.ok_or_else(malformed)?)).into_owned();
+        Ok(Form { delimiter, parsed: None, fields: Fields::new(), filename: String::new() })
+    }
+
+    /// Parses the fields in `body`, which is all that has arrived. Returns the offset of the file's content, or `None` if more
+    /// bytes are needed.
+    pub fn parse_fields(&mut self, body: &[u8]) -> S3Result<Option<usize>> {
+        let needle = self.delimiter.needle();
+        // The first delimiter needs no line break before it.
+        let first = || match body.starts_with(&needle[2..]) {
+            true => Some(needle.len() - 2),
+            false => self.delimiter.find(body).map(|at| at + needle.len()),
+        };
+        self.parsed = self.parsed.or_else(first);
+        while let Some(start) = self.parsed {
+            let part = &body[start..];
+            if part.starts_with(b"--") {
+                return Err(Code::InvalidArgument
+                    .with("POST requires exactly one file upload per request.")
+                    .field("ArgumentName", "file"));
+            }
+            let Some(head_bytes) = memmem::find(part, b"\r\n\r\n") else { break };
+            let head = std::str::from_utf8(&part[..head_bytes]).map_err(|_| malformed())?;
+            let mut lines = head
+                .strip_prefix("\r\n")
+                .ok_or_else(malformed)?
+                .lines()
+                .filter_map(|line| line.split_once(':'));
+            let (_, disposition) = lines
+                .find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))
+                .ok_or_else(malformed)?;
+            let (name, content) = (
+                parameter(disposition, "name").ok_or_else(malformed)?.to_ascii_lowercase(),
+                start + head_bytes + 4,
+            );
+            if name == "file" {
+                let path = parameter(disposition, "filename").unwrap_or_default();
+                self.filename = path.rsplit(['/', '\\']).next().unwrap_or_default().to_owned();
+                return Ok(Some(content));
+            }
+            let Some(length) = self.delimiter.find(&body[content..]) else { break };
+            let value = std::str::from_utf8(&body[content..content + length]).map_err(|_| malformed())?;
+            if self.fields.len() == FIELDS_MAX {
+                return Err(Code::MaxPostPreDataLengthExceededError.into());
+            }
+            if self.fields.insert(name.clone(), value.to_owned()).is_some() {
+                return Err(Code::InvalidArgument.with(format!("The form has the field {name:?} twice.")));
+            }
+            self.parsed = Some(content + length + needle.len());
+        }
+        Ok(None)
+    }
+
+    /// Returns how many bytes at the start of `rest` are certainly content of the file, and whether the file ends there.
+    pub fn file_content(&self, rest: &[u8]) -> (usize, bool) {
+        match self.delimiter.find(rest) {
+            Some(length) => (length, true),
+            None => (rest.len().saturating_sub(self.delimiter.needle().len() - 1), false),
+        }
+    }
+
+    /// Checks the end of the body, from the delimiter after the file on. Fields after the file are ignored, as at AWS.
+    pub fn check_end(&self, rest: &[u8]) -> S3Result<()> {
+        let after = |at: usize| &rest[at + self.delimiter.needle().len()..];
+        let mut ends = self
+            .delimiter
+            .find_iter(rest)
+            .map(after)
+            .take_while(|it| it.starts_with(b"--") || it.starts_with(b"\r\n"));
+        if ends.any(|after| after.starts_with(b"--")) { Ok(()) } else { Err(malformed()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BODY: &[u8] = b"--B\r\nContent-Disposition: form-data; name=\"Key\"\r\n\r\na\r\n-b\r\n\
+        --B\r\ncontent-disposition: form-data; filename=\"c:\\x; name=y\"; name=file\r\nContent-Type: a/b\r\n\r\n\
+        one\r\n--C\r\n--B\r\nContent-Disposition: form-data; name=\"submit\"\r\n\r\n\r\n--B--\r\n";
+
+    fn form() -> Form {
+        Form::new("Multipart/Form-Data; charset=utf-8; boundary=\"B\"").unwrap()
+    }
+
+    #[test]
+    fn a_form_is_parsed_however_its_bytes_arrive() {
+        let mut form = form();
+        let start = (0..BODY.len()).find_map(|end| form.parse_fields(&BODY[..end]).unwrap()).unwrap();
+        assert_eq!(
+            (&form.fields["key"][..], form.fields.len(), &form.filename[..]),
+            ("a\r\n-b", 1, "x; name=y")
+        );
+        assert!((start..BODY.len()).all(|end| form.file_content(&BODY[start..end]).0 <= 8));
+        assert_eq!(form.file_content(&BODY[start..]), (8, true));
+        assert_eq!(form.check_end(&BODY[start + 8..]), Ok(()));
+        assert!(
+            form.check_end(&BODY[start + 8..BODY.len() - 3]).is_err()
+                && form.check_end(b"\r\n--Bx\r\n--B--").is_err()
+        );
+    }
+
+    #[test]
+    fn a_repeated_field_and_a_form_without_a_file_are_refused() {
+        let field = "--B\r\nContent-Disposition: form-data; name=key\r\n\r\na\r\n";
+        for body in [field.repeat(3), format!("{field}--B--")] {
+            assert_eq!(form().parse_fields(body.as_bytes()).unwrap_err().code(), Code::InvalidArgument);
+        }
+    }
+}

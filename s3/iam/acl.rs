@@ -1,0 +1,117 @@
+//! Access control lists (AWS, "Access control list (ACL) overview").
+//!
+//! One account owns everything and always has full control, so an ACL is only its grants to the two public groups. They are stored
+//! as a bit set whose layout is frozen: four permissions for all users, then the same four for authenticated users.
+
+use super::action::Action;
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::head::RequestHead;
+use crate::op::OWNER_ID;
+
+const READ: u32 = 1;
+const WRITE: u32 = 2;
+const READ_ACP: u32 = 4;
+const WRITE_ACP: u32 = 8;
+/// All permissions of one group.
+pub const FULL_CONTROL: u32 = 15;
+
+/// The permissions: their names in documents, their headers, and their bits.
+pub const PERMISSIONS: [(&str, &str, u32); 5] = [
+    ("FULL_CONTROL", "x-amz-grant-full-control", FULL_CONTROL),
+    ("READ", "x-amz-grant-read", READ),
+    ("WRITE", "x-amz-grant-write", WRITE),
+    ("READ_ACP", "x-amz-grant-read-acp", READ_ACP),
+    ("WRITE_ACP", "x-amz-grant-write-acp", WRITE_ACP),
+];
+
+/// The groups: their URIs, and the positions of their bits.
+pub const GROUPS: [(&str, u32); 2] = [
+    ("http://acs.amazonaws.com/groups/global/AllUsers", 0),
+    ("http://acs.amazonaws.com/groups/global/AuthenticatedUsers", 4),
+];
+
+/// The ACL that a request asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Acl {
+    /// Its grants to the groups.
+    pub grants: u32,
+    /// It says more than that the owner has full control, so a bucket whose ACLs are disabled refuses it.
+    pub needs_acls: bool,
+}
+
+fn other_account() -> S3Error {
+    Code::AccessControlListNotSupported
+        .with("An ACL can grant only to the owner, AllUsers and AuthenticatedUsers. Use a bucket policy for an access key.")
+}
+
+impl Acl {
+    /// Adds a grant to a canonical user id or to a group's URI.
+    pub fn grant(&mut self, grantee: &str, permission: u32) -> S3Result<()> {
+        if grantee != OWNER_ID {
+            let (_, shift) = GROUPS.into_iter().find(|(uri, _)| *uri == grantee).ok_or_else(other_account)?;
+            self.grants |= permission << shift;
+        }
+        self.needs_acls |= grantee != OWNER_ID || permission != FULL_CONTROL;
+        Ok(())
+    }
+
+    /// Parses `x-amz-acl` or the `x-amz-grant-*` headers; `None` if the request has neither.
+    pub fn from_head(head: &RequestHead) -> S3Result<Option<Acl>> {
+        let mut granted = None;
+        for (_, header, permission) in PERMISSIONS {
+            for grantee in head.header_all(header).flat_map(|line| line.split(|byte| *byte == b',')) {
+                let grantee = std::str::from_utf8(grantee).unwrap_or_default().trim();
+                let grantee =
+                    grantee.strip_prefix("id=").or(grantee.strip_prefix("uri=")).ok_or_else(other_account)?;
+                granted
+                    .get_or_insert(Acl { grants: 0, needs_acls: true })
+                    .grant(grantee.trim_matches('"'), permission)?;
+            }
+        }
+        let grants = match head.header("x-amz-acl") {
+            None => return Ok(granted),
+            Some(_) if granted.is_some() => {
+                return Err(
+                    Code::InvalidRequest.with("Specifying both Canned ACLs and Header Grants is not allowed")
+                );
+            }
+            Some(b"private" | b"bucket-owner-full-control") => return Ok(Some(Acl::default())),
+            Some(b"bucket-owner-read") => 0,
+            Some(b"public-read") => READ,
+            Some(b"public-read-write") => READ | WRITE,
+            Some(b"authenticated-read") => READ << GROUPS[1].1,
+            Some(b"aws-exec-read" | b"log-delivery-write") => return Err(other_account()),
+            Some(_) => return Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
+        };
+        Ok(Some(Acl { grants, needs_acls: true }))
+    }
+}
+
+/// Whether the grants give a caller one of these permissions.
+pub(super) fn has(grants: u32, is_signed: bool, permission: u32) -> bool {
+    (grants | if is_signed { grants >> GROUPS[1].1 } else { 0 }) & permission != 0
+}
+
+/// The permission of a bucket's ACL that allows an action; 0 if there is none.
+pub(super) fn on_bucket(action: Action) -> u32 {
+    match action {
+        Action::LIST_BUCKET | Action::LIST_BUCKET_VERSIONS | Action::LIST_BUCKET_MULTIPART_UPLOADS => READ,
+        Action::PUT_OBJECT
+        | Action::DELETE_OBJECT
+        | Action::ABORT_MULTIPART_UPLOAD
+        | Action::LIST_MULTIPART_UPLOAD_PARTS => WRITE,
+        Action::GET_BUCKET_ACL => READ_ACP,
+        Action::PUT_BUCKET_ACL => WRITE_ACP,
+        _ => 0,
+    }
+}
+
+/// The permission of an object's ACL that allows an action; 0 if there is none.
+pub(super) fn on_object(action: Action) -> u32 {
+    match action {
+        Action::GET_OBJECT | Action::GET_OBJECT_VERSION => READ,
+        Action::GET_OBJECT_ACL | Action::GET_OBJECT_VERSION_ACL => READ_ACP,
+        Action::PUT_OBJECT_ACL | Action::PUT_OBJECT_VERSION_ACL => WRITE_ACP,
+        _ => 0,
+    }
+}

@@ -1,0 +1,231 @@
+//! The actions that policies can name (AWS, "Actions, resources, and condition keys for Amazon S3").
+
+use std::fmt;
+
+use super::pattern::matches_wildcard;
+
+/// All actions. Some belong to features that Hamster lacks, so that policies written for AWS are accepted.
+const NAMES: &[&str] = &[
+    "s3-object-lambda:WriteGetObjectResponse",
+    "s3:AbortMultipartUpload",
+    "s3:BypassGovernanceRetention",
+    "s3:CreateBucket",
+    "s3:CreateBucketMetadataTableConfiguration",
+    "s3:DeleteBucket",
+    "s3:DeleteBucketMetadataTableConfiguration",
+    "s3:DeleteBucketPolicy",
+    "s3:DeleteBucketWebsite",
+    "s3:DeleteObject",
+    "s3:DeleteObjectAnnotation",
+    "s3:DeleteObjectTagging",
+    "s3:DeleteObjectVersion",
+    "s3:DeleteObjectVersionTagging",
+    "s3:GetAccelerateConfiguration",
+    "s3:GetAnalyticsConfiguration",
+    "s3:GetBucketAbac",
+    "s3:GetBucketAcl",
+    "s3:GetBucketCORS",
+    "s3:GetBucketDefaultStorageClass",
+    "s3:GetBucketLocation",
+    "s3:GetBucketLogging",
+    "s3:GetBucketMetadataTableConfiguration",
+    "s3:GetBucketNotification",
+    "s3:GetBucketObjectLockConfiguration",
+    "s3:GetBucketOwnershipControls",
+    "s3:GetBucketPolicy",
+    "s3:GetBucketPolicyStatus",
+    "s3:GetBucketPublicAccessBlock",
+    "s3:GetBucketRequestPayment",
+    "s3:GetBucketTagging",
+    "s3:GetBucketVersioning",
+    "s3:GetBucketWebsite",
+    "s3:GetEncryptionConfiguration",
+    "s3:GetIntelligentTieringConfiguration",
+    "s3:GetInventoryConfiguration",
+    "s3:GetLifecycleConfiguration",
+    "s3:GetMetricsConfiguration",
+    "s3:GetObject",
+    "s3:GetObjectAcl",
+    "s3:GetObjectAnnotation",
+    "s3:GetObjectAttributes",
+    "s3:GetObjectLegalHold",
+    "s3:GetObjectRetention",
+    "s3:GetObjectTagging",
+    "s3:GetObjectTorrent",
+    "s3:GetObjectVersion",
+    "s3:GetObjectVersionAcl",
+    "s3:GetObjectVersionAttributes",
+    "s3:GetObjectVersionForReplication",
+    "s3:GetObjectVersionTagging",
+    "s3:GetObjectVersionTorrent",
+    "s3:GetReplicationConfiguration",
+    "s3:ListAllMyBuckets",
+    "s3:ListBucket",
+    "s3:ListBucketMultipartUploads",
+    "s3:ListBucketVersions",
+    "s3:ListMultipartUploadParts",
+    "s3:ListObjectAnnotations",
+    "s3:ListTagsForResource",
+    "s3:ObjectOwnerOverrideToBucketOwner",
+    "s3:PutAccelerateConfiguration",
+    "s3:PutAnalyticsConfiguration",
+    "s3:PutBucketAbac",
+    "s3:PutBucketAcl",
+    "s3:PutBucketCORS",
+    "s3:PutBucketDefaultStorageClass",
+    "s3:PutBucketLogging",
+    "s3:PutBucketNotification",
+    "s3:PutBucketObjectLockConfiguration",
+    "s3:PutBucketOwnershipControls",
+    "s3:PutBucketPolicy",
+    "s3:PutBucketPublicAccessBlock",
+    "s3:PutBucketRequestPayment",
+    "s3:PutBucketTagging",
+    "s3:PutBucketVersioning",
+    "s3:PutBucketWebsite",
+    "s3:PutEncryptionConfiguration",
+    "s3:PutIntelligentTieringConfiguration",
+    "s3:PutInventoryConfiguration",
+    "s3:PutLifecycleConfiguration",
+    "s3:PutMetricsConfiguration",
+    "s3:PutObject",
+    "s3:PutObjectAcl",
+    "s3:PutObjectAnnotation",
+    "s3:PutObjectLegalHold",
+    "s3:PutObjectRetention",
+    "s3:PutObjectTagging",
+    "s3:PutObjectVersionAcl",
+    "s3:PutObjectVersionTagging",
+    "s3:PutReplicationConfiguration",
+    "s3:ReplicateDelete",
+    "s3:ReplicateObject",
+    "s3:ReplicateTags",
+    "s3:RestoreObject",
+    "s3:TagResource",
+    "s3:UntagResource",
+    "s3:UpdateBucketMetadataAnnotationTableConfiguration",
+    "s3:UpdateBucketMetadataInventoryTableConfiguration",
+    "s3:UpdateBucketMetadataJournalTableConfiguration",
+    "s3:UpdateObjectEncryption",
+    "s3express:CreateSession",
+    "s3express:ListAllMyDirectoryBuckets",
+    "sts:AssumeRole",
+];
+
+/// An action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Action(u8);
+
+#[allow(missing_docs)]
+impl Action {
+    pub const ASSUME_ROLE: Action = Action::of("sts:AssumeRole");
+    pub const ABORT_MULTIPART_UPLOAD: Action = Action::of("s3:AbortMultipartUpload");
+    pub const BYPASS_GOVERNANCE_RETENTION: Action = Action::of("s3:BypassGovernanceRetention");
+    pub const CREATE_BUCKET: Action = Action::of("s3:CreateBucket");
+    pub const DELETE_BUCKET_POLICY: Action = Action::of("s3:DeleteBucketPolicy");
+    pub const DELETE_OBJECT: Action = Action::of("s3:DeleteObject");
+    pub const DELETE_OBJECT_VERSION: Action = Action::of("s3:DeleteObjectVersion");
+    pub const GET_BUCKET_ACL: Action = Action::of("s3:GetBucketAcl");
+    pub const GET_BUCKET_POLICY: Action = Action::of("s3:GetBucketPolicy");
+    pub const GET_OBJECT: Action = Action::of("s3:GetObject");
+    pub const GET_OBJECT_ACL: Action = Action::of("s3:GetObjectAcl");
+    pub const GET_OBJECT_LEGAL_HOLD: Action = Action::of("s3:GetObjectLegalHold");
+    pub const GET_OBJECT_RETENTION: Action = Action::of("s3:GetObjectRetention");
+    pub const GET_OBJECT_TAGGING: Action = Action::of("s3:GetObjectTagging");
+    pub const GET_OBJECT_VERSION: Action = Action::of("s3:GetObjectVersion");
+    pub const GET_OBJECT_VERSION_ACL: Action = Action::of("s3:GetObjectVersionAcl");
+    pub const LIST_BUCKET: Action = Action::of("s3:ListBucket");
+    pub const LIST_BUCKET_MULTIPART_UPLOADS: Action = Action::of("s3:ListBucketMultipartUploads");
+    pub const LIST_BUCKET_VERSIONS: Action = Action::of("s3:ListBucketVersions");
+    pub const LIST_MULTIPART_UPLOAD_PARTS: Action = Action::of("s3:ListMultipartUploadParts");
+    pub const PUT_BUCKET_ACL: Action = Action::of("s3:PutBucketAcl");
+    pub const PUT_BUCKET_OBJECT_LOCK_CONFIGURATION: Action =
+        Action::of("s3:PutBucketObjectLockConfiguration");
+    pub const PUT_BUCKET_OWNERSHIP_CONTROLS: Action = Action::of("s3:PutBucketOwnershipControls");
+    pub const PUT_BUCKET_POLICY: Action = Action::of("s3:PutBucketPolicy");
+    pub const PUT_BUCKET_VERSIONING: Action = Action::of("s3:PutBucketVersioning");
+    pub const PUT_OBJECT: Action = Action::of("s3:PutObject");
+    pub const PUT_OBJECT_ACL: Action = Action::of("s3:PutObjectAcl");
+    pub const PUT_OBJECT_LEGAL_HOLD: Action = Action::of("s3:PutObjectLegalHold");
+    pub const PUT_OBJECT_RETENTION: Action = Action::of("s3:PutObjectRetention");
+    pub const PUT_OBJECT_TAGGING: Action = Action::of("s3:PutObjectTagging");
+    pub const PUT_OBJECT_VERSION_ACL: Action = Action::of("s3:PutObjectVersionAcl");
+    pub const TAG_RESOURCE: Action = Action::of("s3:TagResource");
+}
+
+impl Action {
+    /// Returns the action with this name, whatever its case.
+    pub const fn named(name: &str) -> Option<Action> {
+        let mut at = 0;
+        while at < NAMES.len() {
+            if NAMES[at].eq_ignore_ascii_case(name) {
+                return Some(Action(at as u8));
+            }
+            at += 1;
+        }
+        None
+    }
+
+    /// Like [`Action::named`], for constants: an unknown name fails the build.
+    pub(crate) const fn of(name: &str) -> Action {
+        Action::named(name).expect("every operation needs an action from the list in iam/action.rs")
+    }
+
+    /// Its name, such as `s3:GetObject`.
+    pub fn name(self) -> &'static str {
+        NAMES[usize::from(self.0)]
+    }
+
+    /// The action that takes its place in a request with a version id.
+    pub fn of_version(self) -> Action {
+        const PAIRS: [(Action, Action); 7] = [
+            (Action::GET_OBJECT, Action::GET_OBJECT_VERSION),
+            (Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION),
+            (Action::GET_OBJECT_ACL, Action::GET_OBJECT_VERSION_ACL),
+            (Action::PUT_OBJECT_ACL, Action::PUT_OBJECT_VERSION_ACL),
+            (Action::GET_OBJECT_TAGGING, Action::of("s3:GetObjectVersionTagging")),
+            (Action::PUT_OBJECT_TAGGING, Action::of("s3:PutObjectVersionTagging")),
+            (Action::of("s3:DeleteObjectTagging"), Action::of("s3:DeleteObjectVersionTagging")),
+        ];
+        PAIRS.iter().find(|(plain, _)| *plain == self).map_or(self, |(_, of_version)| *of_version)
+    }
+
+    /// Whether conditions on the tags of the existing object apply to it. As at AWS, writes and deletes have none.
+    pub fn sees_object_tags(self) -> bool {
+        let name = self.name();
+        name.starts_with("s3:GetObject")
+            || name.starts_with("s3:PutObject") && self != Action::PUT_OBJECT
+            || name.starts_with("s3:DeleteObject") && name.ends_with("Tagging")
+    }
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// A set of actions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ActionSet(pub(super) u128);
+
+const _: () = assert!(NAMES.len() <= u128::BITS as usize);
+
+impl ActionSet {
+    /// The actions that match a pattern with wildcards, whatever its case.
+    pub(super) fn matching(pattern: &str) -> ActionSet {
+        let pattern = pattern.to_ascii_lowercase();
+        let bit = |(at, name): (usize, &&str)| {
+            u128::from(matches_wildcard(&pattern, &name.to_ascii_lowercase())) << at
+        };
+        ActionSet(NAMES.iter().enumerate().map(bit).sum())
+    }
+
+    pub(super) fn contains(self, action: Action) -> bool {
+        self.0 >> action.0 & 1 == 1
+    }
+
+    pub(super) fn iter(self) -> impl Iterator<Item = Action> {
+        (0..NAMES.len() as u8).map(Action).filter(move |action| self.contains(*action))
+    }
+}

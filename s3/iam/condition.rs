@@ -1,0 +1,193 @@
+//! The conditions of a policy statement (AWS, "IAM JSON policy elements: Condition operators").
+
+use std::cmp::Ordering;
+use std::net::IpAddr;
+
+use super::context::{CallerKey, Context, Key, Value};
+use super::json::Json;
+use super::pattern::Pattern;
+use crate::http::proxies::Cidr;
+use crate::http::time::parse_iso8601_ms;
+
+/// A longer value is not compared, because the time of a match grows with it. The condition then decides against the caller.
+const VALUE_BYTES_MAX: usize = 2048;
+
+/// One operator on one key.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Condition {
+    pub(super) key: Key,
+    test: Test,
+    is_negated: bool,
+    if_exists: bool,
+    quantifier: Option<Quantifier>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Quantifier {
+    All,
+    Any,
+}
+
+/// A request's value passes if it matches any of the policy's values.
+#[derive(Clone, Debug, PartialEq)]
+enum Test {
+    Like(Vec<Pattern>),
+    EqualsIgnoringCase(Vec<Pattern>),
+    /// The accepted orders of the request's value to the policy's.
+    Number(&'static [Ordering], Vec<f64>),
+    Date(&'static [Ordering], Vec<f64>),
+    Address(Vec<Cidr>),
+    /// Whether the key must be absent.
+    Null(Vec<bool>),
+}
+
+/// Parses the `Condition` of a statement.
+pub(super) fn parse(block: Json, has_variables: bool) -> Result<Vec<Condition>, String> {
+    let mut conditions = Vec::new();
+    for (operator, keys) in block.object("Condition")? {
+        let keys = keys.object(&operator)?;
+        if keys.is_empty() {
+            return Err(format!("the operator {operator:?} has no key"));
+        }
+        for (key, values) in keys {
+            conditions.push(Condition::parse(
+                &operator,
+                Key::parse(&key)?,
+                &values.texts(&key)?,
+                has_variables,
+            )?);
+        }
+    }
+    Ok(conditions)
+}
+
+fn number(text: &str) -> Option<f64> {
+    text.parse().ok().filter(|number: &f64| number.is_finite())
+}
+
+/// Parses ISO 8601, with or without a time of day, or seconds since 1970, into milliseconds.
+fn date(text: &str) -> Option<f64> {
+    let ms = parse_iso8601_ms(text.as_bytes())
+        .or_else(|| parse_iso8601_ms(format!("{text}T00:00:00Z").as_bytes()));
+    ms.map(|ms| ms as f64).or_else(|| Some(number(text)? * 1000.0))
+}
+
+fn orders(comparison: &str) -> Option<&'static [Ordering]> {
+    Some(match comparison {
+        "Equals" => &[Ordering::Equal],
+        "LessThan" => &[Ordering::Less],
+        "LessThanEquals" => &[Ordering::Less, Ordering::Equal],
+        "GreaterThan" => &[Ordering::Greater],
+        "GreaterThanEquals" => &[Ordering::Greater, Ordering::Equal],
+        _ => return None,
+    })
+}
+
+fn parse_all<T>(values: &[String], kind: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, String> {
+    values.iter().map(|value| parse(value).ok_or_else(|| format!("{value:?} is not {kind}"))).collect()
+}
+
+impl Condition {
+    fn parse(operator: &str, key: Key, values: &[String], has_variables: bool) -> Result<Condition, String> {
+        let unknown = || format!("the condition operator {operator:?} is not supported");
+        let (quantifier, name) = match operator.split_once(':') {
+            None => (None, operator),
+            Some(("ForAllValues", name)) => (Some(Quantifier::All), name),
+            Some(("ForAnyValue", name)) => (Some(Quantifier::Any), name),
+            Some(_) => return Err(unknown()),
+        };
+        let (name, if_exists) = name.strip_suffix("IfExists").map_or((name, false), |name| (name, true));
+        let (name, is_negated) = match name.split_once("Not") {
+            Some((
+                kind @ ("String" | "Arn" | "Numeric" | "Date"),
+                test @ ("Equals" | "EqualsIgnoreCase" | "Like"),
+            ))
+            | Some((kind @ "", test @ "IpAddress")) => (format!("{kind}{test}"), true),
+            _ => (name.to_owned(), false),
+        };
+        let patterns = |has_wildcards| {
+            values
+                .iter()
+                .map(|value| Pattern::parse(value, has_wildcards, has_variables))
+                .collect::<Result<_, _>>()
+        };
+        let booleans =
+            || parse_all(values, "true or false", |value| value.to_ascii_lowercase().parse::<bool>().ok());
+        let compared = |kind: &str| name.strip_prefix(kind).and_then(orders);
+        let test = match (&name[..], compared("Numeric"), compared("Date")) {
+            ("StringEquals", ..) => Test::Like(patterns(false)?),
+            ("StringLike" | "ArnEquals" | "ArnLike", ..) => Test::Like(patterns(true)?),
+            ("StringEqualsIgnoreCase", ..) => Test::EqualsIgnoringCase(patterns(false)?),
+            ("Bool", ..) => {
+                let literal = |value: bool| Pattern::parse(&value.to_string(), false, false);
+                Test::Like(booleans()?.into_iter().map(literal).collect::<Result<_, _>>()?)
+            }
+            ("Null", ..) if !if_exists && quantifier.is_none() => Test::Null(booleans()?),
+            ("IpAddress", ..) => {
+                Test::Address(parse_all(values, "an IP address or network", Cidr::parse_any)?)
+            }
+            (_, Some(orders), _) => Test::Number(orders, parse_all(values, "a number", number)?),
+            (_, _, Some(orders)) => Test::Date(orders, parse_all(values, "a date", date)?),
+            _ => return Err(unknown()),
+        };
+        Ok(Condition { key, test, is_negated, if_exists, quantifier })
+    }
+
+    /// Whether the condition holds in a statement that allows, or that denies.
+    pub(super) fn holds(&self, context: &dyn Context, allows: bool) -> bool {
+        let value = context.get(&self.key);
+        let values = match &value {
+            Value::Deferred => return allows,
+            Value::Absent => &[],
+            Value::One(value) => std::slice::from_ref(value),
+            Value::Many(values) => values.as_slice(),
+        };
+        if let Test::Null(wanted) = &self.test {
+            return wanted.contains(&values.is_empty());
+        }
+        if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
+            return !allows;
+        }
+        let mut results = values.iter().map(|value| self.test.passes(value, context) != self.is_negated);
+        match (self.quantifier, self.is_negated) {
+            _ if values.is_empty() && self.if_exists => true,
+            (Some(Quantifier::All), _) | (None, true) => results.all(|passes| passes),
+            (Some(Quantifier::Any), _) | (None, false) => results.any(|passes| passes),
+        }
+    }
+
+    /// Whether it limits a statement to fixed callers or networks, so that it is not public (AWS, "The meaning of public").
+    pub(super) fn limits_callers(&self) -> bool {
+        use CallerKey::{Account, Arn, Id, Name};
+        let is_required = !self.is_negated && !self.if_exists && self.quantifier != Some(Quantifier::All);
+        let anonymous = |pattern: &Pattern| pattern.matches("anonymous", &Vec::new());
+        is_required
+            && match (&self.key, &self.test) {
+                (Key::SourceIp, Test::Address(networks)) => networks.iter().all(Cidr::is_narrow),
+                (Key::Caller(Account | Arn | Id | Name), Test::Like(patterns)) => {
+                    patterns.iter().all(|pattern| pattern.is_fixed() && !anonymous(pattern))
+                }
+                _ => false,
+            }
+    }
+}
+
+impl Test {
+    fn passes(&self, value: &str, context: &dyn Context) -> bool {
+        let compare = |value: Option<f64>, orders: &[Ordering], bounds: &[f64]| {
+            bounds.iter().filter_map(|bound| value?.partial_cmp(bound)).any(|order| orders.contains(&order))
+        };
+        match self {
+            Test::Like(patterns) => patterns.iter().any(|pattern| pattern.matches(value, context)),
+            Test::EqualsIgnoringCase(patterns) => {
+                patterns.iter().any(|pattern| pattern.equals_ignoring_case(value, context))
+            }
+            Test::Number(orders, bounds) => compare(number(value), orders, bounds),
+            Test::Date(orders, bounds) => compare(date(value), orders, bounds),
+            Test::Address(networks) => value
+                .parse::<IpAddr>()
+                .is_ok_and(|address| networks.iter().any(|network| network.contains(address))),
+            Test::Null(_) => false,
+        }
+    }
+}

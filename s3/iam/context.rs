@@ -1,0 +1,165 @@
+//! The condition keys, and the interface through which a policy reads their values for a request.
+
+use std::borrow::Cow;
+
+/// A condition key (AWS, "AWS global condition context keys"; "Condition keys for Amazon S3").
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Key {
+    CurrentTime,
+    EpochTime,
+    SecureTransport,
+    SourceIp,
+    Region,
+    /// The account of the resource.
+    Account,
+    /// A property of the caller.
+    Caller(CallerKey),
+    AuthType,
+    SignatureVersion,
+    SignatureAge,
+    /// A header of any request.
+    Header(&'static str),
+    /// A header that describes a new object. A multipart upload has it only in its first request.
+    ObjectHeader(&'static str),
+    /// A parameter of a listing.
+    ListParameter(&'static str),
+    CopySource,
+    MetadataDirective,
+    VersionId,
+    IfMatch,
+    IfNoneMatch,
+    ObjectCreationOperation,
+    ExistingTag(String),
+    RequestTag(String),
+    RequestTagKeys,
+    LockMode,
+    LockUntil,
+    LockDays,
+    LegalHold,
+}
+
+/// A condition key that describes the caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum CallerKey {
+    Name,
+    Id,
+    Arn,
+    Kind,
+    Account,
+    TokenIssueTime,
+    Issuer,
+    Audience,
+    Subject,
+}
+
+const KEYS: &[(&str, Key)] = &[
+    ("aws:CurrentTime", Key::CurrentTime),
+    ("aws:EpochTime", Key::EpochTime),
+    ("aws:PrincipalAccount", Key::Caller(CallerKey::Account)),
+    ("aws:PrincipalArn", Key::Caller(CallerKey::Arn)),
+    ("aws:PrincipalType", Key::Caller(CallerKey::Kind)),
+    ("aws:Referer", Key::Header("referer")),
+    ("aws:RequestedRegion", Key::Region),
+    ("aws:ResourceAccount", Key::Account),
+    ("aws:SecureTransport", Key::SecureTransport),
+    ("aws:SourceIp", Key::SourceIp),
+    ("aws:TokenIssueTime", Key::Caller(CallerKey::TokenIssueTime)),
+    ("aws:UserAgent", Key::Header("user-agent")),
+    ("aws:userid", Key::Caller(CallerKey::Id)),
+    ("aws:username", Key::Caller(CallerKey::Name)),
+    ("jwt:aud", Key::Caller(CallerKey::Audience)),
+    ("jwt:iss", Key::Caller(CallerKey::Issuer)),
+    ("jwt:sub", Key::Caller(CallerKey::Subject)),
+    ("s3:authType", Key::AuthType),
+    ("s3:delimiter", Key::ListParameter("delimiter")),
+    ("s3:if-match", Key::IfMatch),
+    ("s3:if-none-match", Key::IfNoneMatch),
+    ("s3:max-keys", Key::ListParameter("max-keys")),
+    ("s3:object-lock-legal-hold", Key::LegalHold),
+    ("s3:object-lock-mode", Key::LockMode),
+    ("s3:object-lock-remaining-retention-days", Key::LockDays),
+    ("s3:object-lock-retain-until-date", Key::LockUntil),
+    ("s3:ObjectCreationOperation", Key::ObjectCreationOperation),
+    ("s3:prefix", Key::ListParameter("prefix")),
+    ("s3:RequestObjectTagKeys", Key::RequestTagKeys),
+    ("s3:ResourceAccount", Key::Account),
+    ("s3:signatureAge", Key::SignatureAge),
+    ("s3:signatureversion", Key::SignatureVersion),
+    ("s3:VersionId", Key::VersionId),
+    ("s3:x-amz-content-sha256", Key::Header("x-amz-content-sha256")),
+    ("s3:x-amz-copy-source", Key::CopySource),
+    ("s3:x-amz-metadata-directive", Key::MetadataDirective),
+    ("s3:x-amz-object-ownership", Key::Header("x-amz-object-ownership")),
+];
+
+/// The headers that are condition keys with the prefix `s3:`.
+const OBJECT_HEADERS: [&str; 10] = [
+    "x-amz-acl",
+    "x-amz-grant-full-control",
+    "x-amz-grant-read",
+    "x-amz-grant-read-acp",
+    "x-amz-grant-write",
+    "x-amz-grant-write-acp",
+    "x-amz-server-side-encryption",
+    "x-amz-server-side-encryption-aws-kms-key-id",
+    "x-amz-server-side-encryption-customer-algorithm",
+    "x-amz-storage-class",
+];
+
+impl Key {
+    /// Parses a key. Only the name of a tag is case-sensitive.
+    pub fn parse(name: &str) -> Result<Key, String> {
+        let after = |prefix: &str| {
+            let (start, rest) = name.split_at_checked(prefix.len())?;
+            (start.eq_ignore_ascii_case(prefix) && !rest.is_empty()).then_some(rest)
+        };
+        let header = || {
+            OBJECT_HEADERS
+                .into_iter()
+                .find(|header| after("s3:").is_some_and(|rest| rest.eq_ignore_ascii_case(header)))
+        };
+        let listed = KEYS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
+        listed
+            .map(|(_, key)| key.clone())
+            .or_else(|| header().map(Key::ObjectHeader))
+            .or_else(|| after("s3:ExistingObjectTag/").map(|tag| Key::ExistingTag(tag.to_owned())))
+            .or_else(|| after("s3:RequestObjectTag/").map(|tag| Key::RequestTag(tag.to_owned())))
+            .ok_or_else(|| format!("the condition key {name:?} is not supported"))
+    }
+}
+
+/// The value of a condition key in a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Value<'a> {
+    /// The request does not have the key.
+    Absent,
+    /// Another check of the same request or upload has the value. Here a condition on it decides in the caller's favour.
+    Deferred,
+    /// One value.
+    One(Cow<'a, str>),
+    /// Several values.
+    Many(Vec<Cow<'a, str>>),
+}
+
+impl<'a, T: Into<Cow<'a, str>>> From<Option<T>> for Value<'a> {
+    fn from(value: Option<T>) -> Value<'a> {
+        value.map_or(Value::Absent, |value| Value::One(value.into()))
+    }
+}
+
+/// Supplies the values of a request's condition keys on demand.
+pub trait Context {
+    /// Returns the value of a key.
+    fn get(&self, key: &Key) -> Value<'_>;
+}
+
+/// A context of listed values. A key that is listed several times has several values.
+impl Context for Vec<(Key, String)> {
+    fn get(&self, key: &Key) -> Value<'_> {
+        let mut values: Vec<_> =
+            self.iter().filter(|(listed, _)| listed == key).map(|(_, value)| value.into()).collect();
+        if values.len() > 1 { Value::Many(values) } else { values.pop().into() }
+    }
+}

@@ -1,0 +1,294 @@
+//! Parses and evaluates policies in AWS's JSON (AWS, "IAM JSON policy reference").
+//!
+//! The parser refuses every element, action, operator and key that evaluation does not understand, so no part of a stored policy
+//! is ignored. Evaluation allocates only where a condition asks for a value that must be formatted.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::action::{Action, ActionSet};
+use super::condition::{self, Condition};
+use super::context::{Context, Key};
+use super::json::Json;
+use super::pattern::{Pattern, matches_wildcard};
+use super::principal::{Principal, ROOT_NAME};
+use crate::op::{ACCOUNT_ID, OWNER_ID};
+
+/// The maximum size of a policy, bytes.
+pub const POLICY_BYTES_MAX: usize = 20 << 10;
+/// The start of the ARN of every bucket and object.
+pub const S3_ARN: &str = "arn:aws:s3:::";
+
+/// The holder of a policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Holder<'a> {
+    /// An access key or a session. Its statements name no principal.
+    Key,
+    /// The bucket with this name. Its statements name principals, and resources in the bucket.
+    Bucket(&'a str),
+}
+
+/// A parsed policy.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Policy(Vec<Statement>);
+
+/// A statement of a policy.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Statement {
+    /// Names it in explanations: its number from 1, and its `Sid`.
+    pub label: Rc<str>,
+    /// Its effect is Allow.
+    pub allows: bool,
+    /// `None` in the policy of a key.
+    principals: Option<Listed<Grantee>>,
+    actions: ActionSet,
+    resources: Listed<Pattern>,
+    conditions: Vec<Condition>,
+}
+
+/// The values of an element, or of its `Not` form.
+#[derive(Clone, Debug, PartialEq)]
+struct Listed<T> {
+    items: Vec<T>,
+    is_negated: bool,
+}
+
+impl<T> Listed<T> {
+    fn matches(&self, matches: impl Fn(&T) -> bool) -> bool {
+        self.items.iter().any(matches) != self.is_negated
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+enum Grantee {
+    Everyone,
+    Account,
+    Key(String),
+}
+
+impl Policy {
+    /// Parses a policy.
+    ///
+    /// # Errors
+    /// A sentence that names the statement and the element that is not understood.
+    pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, String> {
+        if text.len() > POLICY_BYTES_MAX {
+            return Err(format!("the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}", text.len()));
+        }
+        let mut members = Json::parse(text.as_bytes())?.object("the policy")?;
+        let has_variables =
+            match members.remove("Version").map(|it| it.text("Version")).transpose()?.as_deref() {
+                Some("2012-10-17") => true,
+                None | Some("2008-10-17") if !text.contains("${") => false,
+                None | Some("2008-10-17") => {
+                    return Err("variables need \"Version\": \"2012-10-17\"".to_owned());
+                }
+                Some(other) => return Err(format!("the Version {other:?} is unknown: use 2012-10-17")),
+            };
+        members.remove("Id").map(|id| id.text("Id")).transpose()?;
+        let statements =
+            members.remove("Statement").ok_or("the policy has no Statement")?.items("Statement")?;
+        refuse_rest(&members)?;
+        let parse = |(number, json)| {
+            Statement::parse(number, json, holder, has_variables)
+                .map_err(|why| format!("statement {number}: {why}"))
+        };
+        (1..).zip(statements).map(parse).collect::<Result<_, _>>().map(Policy)
+    }
+
+    /// Parses a stored policy. One that this version does not understand denies everything.
+    pub fn stored(text: &str, holder: Holder<'_>) -> Policy {
+        Policy::parse(text, holder).unwrap_or_else(|why| {
+            tracing::error!(
+                ?holder,
+                "cannot parse a stored policy, which therefore denies everything: {why}; replace it"
+            );
+            Policy(vec![Statement {
+                label: "1 (the policy cannot be parsed)".into(),
+                allows: false,
+                principals: None,
+                actions: ActionSet(u128::MAX),
+                resources: Listed { items: Vec::new(), is_negated: true },
+                conditions: Vec::new(),
+            }])
+        })
+    }
+
+    /// Returns the statement that decides a request on the ARN `resource`: the first that denies it, or else the first that allows it.
+    pub fn evaluate(
+        &self,
+        principal: &Principal,
+        action: Action,
+        resource: &str,
+        context: &dyn Context,
+    ) -> Option<&Statement> {
+        let mut allowing = None;
+        for statement in &self.0 {
+            if (allowing.is_none() || !statement.allows)
+                && statement.concerns(principal, action)
+                && statement.resources.matches(|pattern| pattern.matches(resource, context))
+                && statement.conditions.iter().all(|condition| condition.holds(context, statement.allows))
+            {
+                if !statement.allows {
+                    return Some(statement);
+                }
+                allowing = Some(statement);
+            }
+        }
+        allowing
+    }
+
+    /// Whether a statement allows the action on some resource, under some condition.
+    pub fn may_allow(&self, principal: &Principal, action: Action) -> bool {
+        self.0.iter().any(|statement| statement.allows && statement.concerns(principal, action))
+    }
+
+    /// Whether it grants anything to everyone, as AWS's public access block defines that.
+    pub fn is_public(&self) -> bool {
+        self.0.iter().any(|statement| {
+            statement.allows
+                && statement.principals.as_ref().is_some_and(|it| it.items.contains(&Grantee::Everyone))
+                && !statement.conditions.iter().any(Condition::limits_callers)
+        })
+    }
+
+    /// The names of the keys that its statements have as principals.
+    pub fn key_names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().flat_map(|statement| &statement.principals).flat_map(|it| &it.items).filter_map(
+            |grantee| match grantee {
+                Grantee::Key(name) => Some(name.as_str()),
+                Grantee::Everyone | Grantee::Account => None,
+            },
+        )
+    }
+}
+
+fn refuse_rest(members: &BTreeMap<String, Json>) -> Result<(), String> {
+    members.keys().next().map_or(Ok(()), |name| Err(format!("the element {name:?} is not allowed here")))
+}
+
+/// Removes the element `name` or its `Not` form. Returns its value, and whether it is negated.
+fn take(members: &mut BTreeMap<String, Json>, name: &str) -> Result<(Json, bool), String> {
+    match (members.remove(name), members.remove(&format!("Not{name}"))) {
+        (Some(value), None) => Ok((value, false)),
+        (None, Some(value)) => Ok((value, true)),
+        _ => Err(format!("it needs either {name} or Not{name}")),
+    }
+}
+
+impl Statement {
+    fn parse(number: u32, json: Json, holder: Holder<'_>, has_variables: bool) -> Result<Statement, String> {
+        let mut members = json.object("a statement")?;
+        let label = match members.remove("Sid").map(|sid| sid.text("Sid")).transpose()? {
+            Some(sid) if !sid.is_empty() => format!("{number} ({sid})"),
+            _ => number.to_string(),
+        };
+        let allows = match &members.remove("Effect").ok_or("it has no Effect")?.text("Effect")?[..] {
+            "Allow" => true,
+            "Deny" => false,
+            other => return Err(format!("the Effect {other:?} is neither Allow nor Deny")),
+        };
+        let principals = (holder != Holder::Key)
+            .then(|| parse_principals(take(&mut members, "Principal")?))
+            .transpose()?;
+        if allows && principals.as_ref().is_some_and(|it| it.is_negated) {
+            return Err("NotPrincipal needs the Effect Deny".to_owned());
+        }
+        let actions = parse_actions(take(&mut members, "Action")?)?;
+        let (resources, is_negated) = take(&mut members, "Resource")?;
+        let resource = |text: &String| {
+            check_resource(text, holder).and_then(|()| Pattern::parse(text, true, has_variables))
+        };
+        let items = resources.texts("Resource")?.iter().map(resource).collect::<Result<_, _>>()?;
+        let conditions =
+            members.remove("Condition").map_or(Ok(Vec::new()), |it| condition::parse(it, has_variables))?;
+        if conditions.iter().any(|it| matches!(it.key, Key::ExistingTag(_)))
+            && !actions.iter().any(Action::sees_object_tags)
+        {
+            return Err(
+                "s3:ExistingObjectTag applies to none of its actions: writes and deletes do not have it"
+                    .to_owned(),
+            );
+        }
+        refuse_rest(&members)?;
+        Ok(Statement {
+            label: label.into(),
+            allows,
+            principals,
+            actions,
+            resources: Listed { items, is_negated },
+            conditions,
+        })
+    }
+
+    fn concerns(&self, principal: &Principal, action: Action) -> bool {
+        let is_caller = |listed: &Listed<Grantee>| {
+            listed.matches(|grantee| match (grantee, principal.name()) {
+                (Grantee::Everyone, _) => true,
+                (_, None) => false,
+                // As at AWS, an Allow for the account leaves the decision to each key's own policy.
+                (Grantee::Account, Some(name)) => name == ROOT_NAME || !self.allows && !listed.is_negated,
+                (Grantee::Key(key), Some(name)) => key == name,
+            })
+        };
+        self.actions.contains(action) && self.principals.as_ref().is_none_or(is_caller)
+    }
+}
+
+fn parse_actions((json, is_negated): (Json, bool)) -> Result<ActionSet, String> {
+    let mut all = 0;
+    for pattern in json.texts("Action")? {
+        all |= match (pattern.len() <= 64).then(|| ActionSet::matching(&pattern)) {
+            Some(ActionSet(some @ 1..)) => some,
+            _ => return Err(format!("the action {pattern:?} is not supported")),
+        };
+    }
+    Ok(ActionSet(if is_negated { !all } else { all }))
+}
+
+fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), String> {
+    let bucket = text.strip_prefix(S3_ARN).and_then(|path| path.split('/').next());
+    match (holder, bucket) {
+        _ if text == "*" => Ok(()),
+        (Holder::Bucket(own), Some(bucket)) if bucket.contains("${") || matches_wildcard(bucket, own) => {
+            Ok(())
+        }
+        (Holder::Bucket(own), _) => {
+            Err(format!("the resource {text:?} is not in this bucket, {S3_ARN}{own}"))
+        }
+        (Holder::Key, Some(bucket)) if !bucket.is_empty() => Ok(()),
+        (Holder::Key, _) if text.starts_with(&format!("arn:aws:iam::{ACCOUNT_ID}:role/")) => Ok(()),
+        (Holder::Key, _) => Err(format!(
+            "the resource {text:?} is none of *, {S3_ARN}BUCKET[/KEY] and arn:aws:iam::{ACCOUNT_ID}:role/NAME"
+        )),
+    }
+}
+
+/// Returns the name in the ARN of a key of this account, or [`ROOT_NAME`]. The account may be omitted.
+pub fn key_of_arn(arn: &str) -> Option<&str> {
+    let rest = arn.strip_prefix("arn:aws:iam::")?;
+    let rest = rest.strip_prefix(ACCOUNT_ID).unwrap_or(rest).strip_prefix(':')?;
+    rest.strip_prefix("user/").or(rest.strip_prefix("role/")).or((rest == ROOT_NAME).then_some(rest))
+}
+
+fn parse_principals((json, is_negated): (Json, bool)) -> Result<Listed<Grantee>, String> {
+    if matches!(&json, Json::Text(text) if text == "*") {
+        return Ok(Listed { items: vec![Grantee::Everyone], is_negated });
+    }
+    let mut items = Vec::new();
+    for (kind, values) in json.object("a Principal other than \"*\"")? {
+        for value in values.texts("Principal")? {
+            items.push(match (&kind[..], &value[..], key_of_arn(&value)) {
+                ("AWS", "*", _) => Grantee::Everyone,
+                ("AWS", ACCOUNT_ID, _) | ("AWS", _, Some(ROOT_NAME)) | ("CanonicalUser", OWNER_ID, _) => Grantee::Account,
+                ("AWS", _, Some(name)) => Grantee::Key(name.to_owned()),
+                _ => {
+                    return Err(format!(
+                        "the principal {value:?} is not in this account: name a key as arn:aws:iam::{ACCOUNT_ID}:user/NAME"
+                    ));
+                }
+            });
+        }
+    }
+    if items.is_empty() { Err("its Principal is empty".to_owned()) } else { Ok(Listed { items, is_negated }) }
+}

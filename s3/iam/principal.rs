@@ -1,0 +1,216 @@
+//! The sender of a request, and the permissions that it brings.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use raft::state::record::KeyRecord;
+use serde_json::json;
+
+use super::context::{CallerKey, Value};
+use super::policy::{Holder, Policy, S3_ARN};
+use crate::http::time::iso8601_string;
+use crate::op::ACCOUNT_ID;
+
+/// The name of the root credential, which no access key may have.
+pub const ROOT_NAME: &str = "root";
+
+/// The actions of `--read`.
+const READ_ACTIONS: [&str; 9] = [
+    "s3:GetBucketLocation",
+    "s3:GetBucketObjectLockConfiguration",
+    "s3:GetBucketVersioning",
+    "s3:GetObject",
+    "s3:GetObjectTagging",
+    "s3:GetObjectVersion",
+    "s3:GetObjectVersionTagging",
+    "s3:ListBucket",
+    "s3:ListBucketVersions",
+];
+
+/// The actions of `--write`. It cannot delete a version, so versioning protects against its holder.
+const WRITE_ACTIONS: [&str; 9] = [
+    "s3:AbortMultipartUpload",
+    "s3:CreateBucket",
+    "s3:DeleteObject",
+    "s3:DeleteObjectTagging",
+    "s3:GetBucketLocation",
+    "s3:ListBucketMultipartUploads",
+    "s3:ListMultipartUploadParts",
+    "s3:PutObject",
+    "s3:PutObjectTagging",
+];
+
+/// The actions that need both flags. With `--write` alone, a key could publish an object in order to read it.
+const ACL_ACTIONS: [&str; 2] = ["s3:GetObjectAcl", "s3:PutObjectAcl"];
+
+/// The sender of a request.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Principal {
+    /// The request carries no signature.
+    Anonymous,
+    /// The request is signed by the root credential with this access key id.
+    Root(Arc<str>),
+    /// The request is signed by an access key or by temporary credentials.
+    Key(Rc<Identity>),
+}
+
+/// An access key or a session, ready for evaluation.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Identity {
+    /// The name of the key, or [`ROOT_NAME`].
+    pub name: Arc<str>,
+    /// The access key id that signs.
+    pub access_key: Arc<str>,
+    /// Whether the key is a role.
+    pub is_role: bool,
+    /// It may do everything that no policy denies.
+    pub is_admin: bool,
+    /// The key's policies, each with its name in explanations.
+    pub policies: Vec<(&'static str, Policy)>,
+    /// When it stops working, milliseconds since 1970.
+    pub expires_ms: Option<u64>,
+    /// The access key ids whose revocation ends it.
+    pub depends_on: Vec<Arc<str>>,
+    /// Set for temporary credentials.
+    pub session: Option<Session>,
+}
+
+/// The properties of temporary credentials.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Session {
+    /// The name that the client chose.
+    pub name: String,
+    /// The name of the key that assumed the role, or the subject of the web identity token.
+    pub caller: String,
+    /// When it began, milliseconds since 1970.
+    pub issued_ms: u64,
+    /// Limits the key's permissions.
+    pub policy: Option<Policy>,
+    /// The issuer and the audience of the web identity token.
+    pub web_identity: Option<(String, String)>,
+}
+
+/// Returns the policy that a key's `--read` and `--write` stand for; `None` if it has neither.
+pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
+    let covers =
+        |list: &[String], bucket: &String| list.iter().any(|listed| listed == bucket || listed == "*");
+    let mut both: Vec<String> = key.read.iter().chain(&key.write).cloned().collect();
+    both.retain(|bucket| covers(&key.read, bucket) && covers(&key.write, bucket));
+    both.sort();
+    both.dedup();
+    let statement = |(sid, actions, buckets): (&str, &[&str], &[String])| {
+        let arns =
+            buckets.iter().flat_map(|bucket| [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")]);
+        let arns: Vec<String> = arns.collect();
+        (!arns.is_empty())
+            .then(|| json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}))
+    };
+    let parts = [
+        ("Read", &READ_ACTIONS[..], &key.read[..]),
+        ("Write", &WRITE_ACTIONS, &key.write),
+        ("Acl", &ACL_ACTIONS, &both),
+    ];
+    let statements: Vec<_> = parts.into_iter().filter_map(statement).collect();
+    (!statements.is_empty()).then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+}
+
+impl Identity {
+    /// Returns the identity of a key's pair with this access key id.
+    pub fn of_key(key: &KeyRecord, access_key: Arc<str>) -> Identity {
+        let own = Some(key.policy.clone()).filter(|policy| !policy.is_empty());
+        let policies = [("the key's policy", own), ("the key's --read and --write", shorthand_policy(key))];
+        let parse = |(name, text): (_, Option<String>)| Some((name, Policy::stored(&text?, Holder::Key)));
+        let grace_ms =
+            key.pairs.iter().find(|pair| *pair.access_key_id == *access_key).and_then(|pair| pair.until_ms);
+        Identity {
+            name: key.name.as_str().into(),
+            is_role: key.web_identity.is_some(),
+            is_admin: key.is_admin,
+            policies: policies.into_iter().filter_map(parse).collect(),
+            expires_ms: key.expires_ms.into_iter().chain(grace_ms).min(),
+            depends_on: vec![access_key.clone()],
+            session: None,
+            access_key,
+        }
+    }
+
+    /// Returns the identity of a root credential, as the base of a session.
+    pub fn of_root(access_key: Arc<str>) -> Identity {
+        Identity::of_key(
+            &KeyRecord { name: ROOT_NAME.to_owned(), is_admin: true, ..KeyRecord::default() },
+            access_key,
+        )
+    }
+}
+
+impl Principal {
+    /// The access key id of a signed request.
+    pub fn access_key(&self) -> Option<&Arc<str>> {
+        match self {
+            Principal::Anonymous => None,
+            Principal::Root(access_key) => Some(access_key),
+            Principal::Key(identity) => Some(&identity.access_key),
+        }
+    }
+
+    /// The name of the key that signed, or whose session did.
+    pub fn name(&self) -> Option<&str> {
+        match self {
+            Principal::Anonymous => None,
+            Principal::Root(_) => Some(ROOT_NAME),
+            Principal::Key(identity) => Some(&identity.name),
+        }
+    }
+
+    /// The identity, unless the caller is anonymous or the root credential itself.
+    pub fn identity(&self) -> Option<&Identity> {
+        match self {
+            Principal::Key(identity) => Some(identity),
+            Principal::Anonymous | Principal::Root(_) => None,
+        }
+    }
+
+    /// The session, if the caller has temporary credentials.
+    pub fn session(&self) -> Option<&Session> {
+        self.identity()?.session.as_ref()
+    }
+
+    /// The ARN of the key.
+    pub fn arn(&self) -> Option<String> {
+        let kind = match self.name()? {
+            ROOT_NAME => "",
+            _ if self.identity()?.is_role => "role/",
+            _ => "user/",
+        };
+        Some(format!("arn:aws:iam::{ACCOUNT_ID}:{kind}{}", self.name()?))
+    }
+
+    /// Returns the value of a condition key that describes the caller.
+    pub fn get(&self, key: CallerKey) -> Value<'_> {
+        let (name, session) = (self.name(), self.session());
+        let web = session.and_then(|session| session.web_identity.as_ref());
+        match key {
+            CallerKey::Name => name.into(),
+            CallerKey::Id => Some(match session {
+                Some(session) => format!("{}:{}", name.unwrap_or_default(), session.name),
+                None => name
+                    .map_or("anonymous", |name| if name == ROOT_NAME { ACCOUNT_ID } else { name })
+                    .to_owned(),
+            })
+            .into(),
+            CallerKey::Arn => self.arn().into(),
+            CallerKey::Kind => Some(match (name, session) {
+                (None, _) => "Anonymous",
+                (_, Some(_)) => "AssumedRole",
+                (Some(ROOT_NAME), None) => "Account",
+                (Some(_), None) => "User",
+            })
+            .into(),
+            CallerKey::Account => Some(name.map_or("anonymous", |_| ACCOUNT_ID)).into(),
+            CallerKey::TokenIssueTime => session.map(|session| iso8601_string(session.issued_ms)).into(),
+            CallerKey::Issuer => web.map(|(issuer, _)| issuer).into(),
+            CallerKey::Audience => web.map(|(_, audience)| audience).into(),
+            CallerKey::Subject => session.filter(|_| web.is_some()).map(|session| &session.caller).into(),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The operations on a bucket's lifecycle rules, and the headers that announce an expiry (AWS, "PutBucketLifecycleConfiguration";
+//! "Expiring objects").
+
+use engine::io::random_u64;
+use raft::state::command::Setting;
+use raft::state::record::{Lifecycle, Position, VersionRecord};
+
+use super::{Exchange, xml_body};
+use crate::conn::Reply;
+use crate::error::{Code, S3Result};
+use crate::http::response::ResponseHead;
+use crate::http::time::{LAST_SECOND, http_date};
+use crate::http::uri::{self, EncodeSet};
+use crate::xml::lifecycle as xml;
+
+/// Handles GetBucketLifecycleConfiguration.
+pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let Some(lifecycle) = &ex.bucket_record().await?.lifecycle else {
+        return Err(Code::NoSuchLifecycleConfiguration.field("BucketName", ex.bucket()?));
+    };
+    let mut reply = Reply::xml(|out| xml::write(&lifecycle.rules, out));
+    // Terraform waits until it reads back this header.
+    reply.lines().header("x-amz-transition-default-minimum-object-size", "all_storage_classes_128K");
+    Ok(reply)
+}
+
+/// Handles PutBucketLifecycleConfiguration.
+pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let mut rules = xml::parse(&xml_body::read(ex).await?).await?;
+    for rule in rules.iter_mut().filter(|rule| rule.id.is_empty()) {
+        rule.id = format!("{:016x}", random_u64());
+    }
+    ex.change_bucket(Setting::Lifecycle(Lifecycle { rules, revision: random_u64() }), 200).await
+}
+
+/// Handles DeleteBucketLifecycle.
+pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    ex.change_bucket(Setting::Lifecycle(Lifecycle::default()), 204).await
+}
+
+fn rules<'a>(ex: &'a Exchange<'_, '_>) -> Option<(&'a Lifecycle, &'a str)> {
+    Some((ex.access.bucket.as_ref()?.record.lifecycle.as_ref()?, ex.route.key.as_ref()?.as_str()))
+}
+
+fn date(ms: u64) -> [u8; 29] {
+    http_date((ms / 1000).min(LAST_SECOND))
+}
+
+/// Writes `x-amz-expiration` if a rule expires the current version of the request's key.
+pub(super) fn write_expiration(ex: &Exchange<'_, '_>, version: &VersionRecord, lines: &mut ResponseHead<'_>) {
+    let position = Position::Current { is_only: false };
+    if let Some((due_ms, rule)) = rules(ex).and_then(|(rules, key)| rules.expiry(key, version, position)) {
+        let mut id = Vec::new();
+        uri::encode_into(rule.id.as_bytes(), EncodeSet::Unreserved, &mut id);
+        lines.pieces("x-amz-expiration", &[b"expiry-date=\"", &date(due_ms), b"\", rule-id=\"", &id, b"\""]);
+    }
+}
+
+/// Writes the headers that say when a rule aborts an upload of the request's key.
+pub(super) fn write_abortion(ex: &Exchange<'_, '_>, created_ms: u64, lines: &mut ResponseHead<'_>) {
+    if let Some((due_ms, rule)) = rules(ex).and_then(|(rules, key)| rules.abortion(key, created_ms)) {
+        lines.header("x-amz-abort-date", date(due_ms)).header("x-amz-abort-rule-id", &rule.id);
+    }
+}

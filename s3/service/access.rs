@@ -1,0 +1,70 @@
+//! Authenticates requests against current keys, and caches the parsed policies of buckets.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use raft::state::record::BucketRecord;
+
+use super::Service;
+use crate::auth::sigv4::{Verified, Verifier};
+use crate::error::{Code, S3Result};
+use crate::iam::access::Bucket;
+use crate::iam::policy::{Holder, Policy};
+use crate::iam::principal::Principal;
+
+/// The memory for the bucket policies that a core has parsed, bytes.
+pub(super) const POLICY_CACHE_BYTES: usize = 16 << 20;
+
+/// A bucket with its parsed policy.
+#[derive(Clone)]
+pub(crate) struct LoadedBucket {
+    pub(crate) record: Arc<BucketRecord>,
+    policy: Option<Rc<Policy>>,
+}
+
+impl LoadedBucket {
+    pub(crate) fn borrowed(&self) -> Bucket<'_> {
+        Bucket { record: &self.record, policy: self.policy.as_deref() }
+    }
+}
+
+impl Service {
+    /// Verifies a request. Unless the root credential has signed it, this passes the read barrier first, so that keys and policies
+    /// include every change that was acknowledged before: a node that cannot know of a revocation accepts no key.
+    pub(crate) async fn authenticate(
+        &self,
+        verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
+    ) -> S3Result<Verified> {
+        let (version, verified) = (self.metadata.keys().version(), verify(&mut self.verifier.borrow_mut()));
+        let depends_on_keys = match &verified {
+            Ok(verified) => !matches!(verified.principal, Principal::Root(_)),
+            Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),
+        };
+        if depends_on_keys {
+            self.metadata.read_barrier().await?;
+        }
+        if self.metadata.keys().version() == version {
+            verified
+        } else {
+            verify(&mut self.verifier.borrow_mut())
+        }
+    }
+
+    /// Returns a bucket from this node's applied state.
+    pub(crate) async fn load_bucket(&self, name: &str) -> S3Result<Option<LoadedBucket>> {
+        let Some(record) = self.metadata.local_bucket(name).await? else { return Ok(None) };
+        let Some(text) = &record.policy else { return Ok(Some(LoadedBucket { record, policy: None })) };
+        let mut policies = self.policies.borrow_mut();
+        let known = match policies.get(name.as_bytes()) {
+            Some(known) if Arc::ptr_eq(&known.record, &record) => return Ok(Some(known)),
+            known => known.filter(|known| known.record.policy == record.policy),
+        };
+        let policy = known
+            .and_then(|known| known.policy)
+            .unwrap_or_else(|| Rc::new(Policy::stored(text, Holder::Bucket(name))));
+        let bytes = 8 * text.len() + prost::Message::encoded_len(&*record);
+        let loaded = LoadedBucket { record, policy: Some(policy) };
+        policies.insert(name.as_bytes(), loaded.clone(), bytes, |_| true);
+        Ok(Some(loaded))
+    }
+}

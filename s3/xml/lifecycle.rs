@@ -1,0 +1,207 @@
+//! Parses and writes `LifecycleConfiguration` (AWS, "PutBucketLifecycleConfiguration").
+
+use std::collections::BTreeSet;
+
+use raft::state::record::{LifecycleRule, Tag, Tags};
+
+use super::parse::malformed;
+use super::tree::Element;
+use super::write::Xml;
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::time::parse_iso8601_ms;
+use crate::request::name::KEY_BYTES_MAX;
+use crate::request::tags::{self, OBJECT_TAGS_MAX};
+
+const DOCUMENT_BYTES_MAX: usize = 256 << 10;
+/// AWS's limits.
+const RULES_MAX: usize = 1000;
+const ID_CHARS_MAX: usize = 255;
+const NONCURRENT_KEPT_MAX: u32 = 100;
+/// Later expiry dates could not be written as HTTP dates.
+const DAYS_MAX: u32 = 1_000_000;
+const DAY_MS: u64 = 86_400_000;
+const PREDICATES: [&str; 4] = ["Prefix", "Tag", "ObjectSizeGreaterThan", "ObjectSizeLessThan"];
+
+fn invalid(why: impl Into<String>) -> S3Error {
+    Code::InvalidArgument.with(why)
+}
+
+/// Parses and validates `LifecycleConfiguration`. A rule without an id gets an empty one.
+pub async fn parse(document: &[u8]) -> S3Result<Vec<LifecycleRule>> {
+    let root = Element::parse(document, "LifecycleConfiguration", DOCUMENT_BYTES_MAX).await?;
+    if !(1..=RULES_MAX).contains(&root.only(&["Rule"])?.len()) {
+        return Err(
+            Code::MalformedXML.with(format!("A lifecycle configuration must have 1 to {RULES_MAX} rules."))
+        );
+    }
+    let rules = root.all("Rule").map(parse_rule).collect::<S3Result<Vec<_>>>()?;
+    let mut ids = BTreeSet::new();
+    match rules.iter().find(|rule| !rule.id.is_empty() && !ids.insert(&rule.id)) {
+        Some(rule) => Err(invalid("Rule ID must be unique. Found same ID for more than one rule")
+            .field("ArgumentValue", &rule.id)),
+        None => Ok(rules),
+    }
+}
+
+/// Parses a child that counts days or versions.
+fn positive(element: &Element, name: &str, max: u32) -> S3Result<Option<u32>> {
+    let in_range = |number: i64| u32::try_from(number).ok().filter(|number| (1..=max).contains(number));
+    let checked = |number| {
+        in_range(number).ok_or_else(|| invalid(format!("'{name}' must be an integer from 1 to {max}")))
+    };
+    element.value_of(name)?.map(checked).transpose()
+}
+
+fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
+    if element.all("Transition").chain(element.all("NoncurrentVersionTransition")).next().is_some() {
+        return Err(Code::NotImplemented.with(
+            "Hamster stores all classes alike and does not implement transitions: remove them from the rule.",
+        ));
+    }
+    element.only(&[
+        "ID",
+        "Status",
+        "Prefix",
+        "Filter",
+        "Expiration",
+        "NoncurrentVersionExpiration",
+        "AbortIncompleteMultipartUpload",
+    ])?;
+    let mut rule =
+        LifecycleRule { id: element.text_of("ID")?.unwrap_or_default(), ..LifecycleRule::default() };
+    rule.is_enabled = match element.value_of::<String>("Status")?.as_deref() {
+        Some("Enabled") => true,
+        Some("Disabled") => false,
+        _ => return Err(malformed()),
+    };
+    match (element.text_of("Prefix")?, element.child("Filter")?) {
+        (Some(_), Some(_)) => return Err(malformed()),
+        (None, Some(filter)) => parse_filter(filter, &mut rule)?,
+        (prefix, None) => (rule.is_legacy, rule.prefix) = (prefix.is_some(), prefix),
+    }
+    if let Some(expiration) = element.child("Expiration")? {
+        if expiration.only(&["Days", "Date", "ExpiredObjectDeleteMarker"])?.len() != 1 {
+            return Err(Code::MalformedXML
+                .with("Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker."));
+        }
+        let midnight = |text: String| {
+            let ms = parse_iso8601_ms(text.trim().as_bytes()).filter(|ms| ms % DAY_MS == 0);
+            ms.ok_or_else(|| invalid("'Date' must be at midnight GMT, in ISO 8601"))
+        };
+        rule.days = positive(expiration, "Days", DAYS_MAX)?;
+        rule.date_ms = expiration.text_of("Date")?.map(midnight).transpose()?;
+        rule.removes_markers = expiration.value_of("ExpiredObjectDeleteMarker")?;
+    }
+    if let Some(noncurrent) = element.child("NoncurrentVersionExpiration")? {
+        noncurrent.only(&["NoncurrentDays", "NewerNoncurrentVersions"])?;
+        rule.noncurrent_days = positive(noncurrent, "NoncurrentDays", DAYS_MAX)?;
+        rule.noncurrent_kept = positive(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
+        rule.noncurrent_days.or(rule.noncurrent_kept).ok_or_else(malformed)?;
+    }
+    if let Some(abort) = element.child("AbortIncompleteMultipartUpload")? {
+        let days = positive(abort.only(&["DaysAfterInitiation"])?, "DaysAfterInitiation", DAYS_MAX)?;
+        rule.abort_days = Some(days.ok_or_else(malformed)?);
+    }
+    check(&rule).map(|()| rule)
+}
+
+fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
+    // Some clients write an empty Prefix beside the predicate.
+    let has_empty_prefix = filter.text_of("Prefix")?.is_some_and(|prefix| prefix.is_empty());
+    if filter.len() > 1 + usize::from(has_empty_prefix) {
+        return Err(Code::MalformedXML.with("A Filter with several predicates must put them into And."));
+    }
+    let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
+    let tag = |tag: &Element| {
+        let (key, value) = (tag.only(&["Key", "Value"])?.text_of("Key")?, tag.text_of("Value")?);
+        Ok(Tag { key: key.ok_or_else(malformed)?, value: value.unwrap_or_default() })
+    };
+    let all = predicates.all("Tag").map(tag).collect::<S3Result<_>>()?;
+    rule.tags = tags::check(Tags { all }, OBJECT_TAGS_MAX)?.all;
+    rule.prefix = predicates.text_of("Prefix")?;
+    rule.larger_than = predicates.value_of("ObjectSizeGreaterThan")?;
+    rule.smaller_than = predicates.value_of("ObjectSizeLessThan")?;
+    Ok(())
+}
+
+fn has_expiration(rule: &LifecycleRule) -> bool {
+    rule.days.is_some() || rule.date_ms.is_some() || rule.removes_markers.is_some()
+}
+
+fn check(rule: &LifecycleRule) -> S3Result<()> {
+    if rule.id.chars().count() > ID_CHARS_MAX || rule.key_prefix().len() > KEY_BYTES_MAX {
+        return Err(invalid(format!(
+            "A rule's ID has at most {ID_CHARS_MAX} characters, and its prefix at most {KEY_BYTES_MAX} bytes."
+        )));
+    }
+    if rule.larger_than.zip(rule.smaller_than).is_some_and(|(larger, smaller)| larger >= smaller) {
+        return Err(invalid("ObjectSizeGreaterThan must be less than ObjectSizeLessThan."));
+    }
+    if !has_expiration(rule) && rule.noncurrent_days.or(rule.noncurrent_kept).or(rule.abort_days).is_none() {
+        return Err(Code::InvalidRequest.with("At least one action needs to be specified in a rule"));
+    }
+    let filters_objects = !rule.tags.is_empty() || rule.larger_than.or(rule.smaller_than).is_some();
+    if filters_objects && (rule.abort_days.is_some() || rule.removes_markers == Some(true)) {
+        return Err(Code::InvalidRequest
+            .with("AbortIncompleteMultipartUpload and ExpiredObjectDeleteMarker cannot be specified with tags or sizes."));
+    }
+    Ok(())
+}
+
+/// Appends `LifecycleConfiguration`.
+pub fn write(rules: &[LifecycleRule], out: &mut Vec<u8>) {
+    let mut xml = Xml::document(out);
+    xml.root("LifecycleConfiguration");
+    for rule in rules {
+        xml.open("Rule");
+        xml.text("ID", &rule.id);
+        if rule.is_legacy {
+            xml.text("Prefix", rule.key_prefix());
+        } else {
+            write_filter(rule, &mut xml);
+        }
+        xml.text("Status", if rule.is_enabled { "Enabled" } else { "Disabled" });
+        if has_expiration(rule) {
+            xml.open("Expiration");
+            rule.days.into_iter().for_each(|days| xml.number("Days", days.into()));
+            rule.date_ms.into_iter().for_each(|ms| xml.time("Date", ms));
+            rule.removes_markers.into_iter().for_each(|on| xml.boolean("ExpiredObjectDeleteMarker", on));
+            xml.close("Expiration");
+        }
+        if rule.noncurrent_days.or(rule.noncurrent_kept).is_some() {
+            xml.open("NoncurrentVersionExpiration");
+            rule.noncurrent_days.into_iter().for_each(|days| xml.number("NoncurrentDays", days.into()));
+            rule.noncurrent_kept
+                .into_iter()
+                .for_each(|count| xml.number("NewerNoncurrentVersions", count.into()));
+            xml.close("NoncurrentVersionExpiration");
+        }
+        if let Some(days) = rule.abort_days {
+            xml.open("AbortIncompleteMultipartUpload");
+            xml.number("DaysAfterInitiation", days.into());
+            xml.close("AbortIncompleteMultipartUpload");
+        }
+        xml.close("Rule");
+    }
+    xml.close("LifecycleConfiguration");
+}
+
+fn write_filter(rule: &LifecycleRule, xml: &mut Xml<'_>) {
+    let sizes = [("ObjectSizeGreaterThan", rule.larger_than), ("ObjectSizeLessThan", rule.smaller_than)];
+    let predicates = rule.prefix.iter().count()
+        + rule.tags.len()
+        + sizes.iter().filter(|(_, size)| size.is_some()).count();
+    xml.open("Filter");
+    if predicates > 1 {
+        xml.open("And");
+    }
+    xml.optional("Prefix", rule.prefix.as_deref());
+    rule.tags.iter().for_each(|tag| super::tags::write_tag(tag, xml));
+    for (name, size) in sizes {
+        size.into_iter().for_each(|size| xml.number(name, size));
+    }
+    if predicates > 1 {
+        xml.close("And");
+    }
+    xml.close("Filter");
+}

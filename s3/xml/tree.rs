@@ -1,0 +1,72 @@
+//! A small XML document as a tree, for configurations with many optional elements.
+
+use std::str::FromStr;
+
+use super::parse::{Node, malformed};
+use super::request::bounded_parser;
+use crate::error::S3Result;
+
+/// An element with its text or its children.
+#[derive(Debug, Default)]
+pub(super) struct Element {
+    name: String,
+    text: String,
+    children: Vec<Element>,
+}
+
+impl Element {
+    /// Parses a document of at most `max` bytes with this root.
+    pub(super) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
+        let (mut elements, mut open) = (bounded_parser(document, max)?, vec![Element::default()]);
+        loop {
+            match elements.node().await? {
+                Node::Open(name) => open.push(Element { name, ..Element::default() }),
+                Node::Close(text) => {
+                    let closed = Element { text, ..open.pop().ok_or_else(malformed)? };
+                    open.last_mut().ok_or_else(malformed)?.children.push(closed);
+                }
+                Node::End => {
+                    let found = open.pop().and_then(|mut document| document.children.pop());
+                    return found.filter(|found| found.name == root).ok_or_else(malformed);
+                }
+            }
+        }
+    }
+
+    /// Checks that it has no text, and only children with these names.
+    pub(super) fn only(&self, names: &[&str]) -> S3Result<&Element> {
+        let is_valid = self.text.trim().is_empty()
+            && self.children.iter().all(|child| names.contains(&child.name.as_str()));
+        is_valid.then_some(self).ok_or_else(malformed)
+    }
+
+    /// The number of its children.
+    pub(super) fn len(&self) -> usize {
+        self.children.len()
+    }
+
+    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Element> {
+        self.children.iter().filter(move |child| child.name == name)
+    }
+
+    /// Returns the child with this name, which must not be repeated.
+    pub(super) fn child<'a>(&'a self, name: &'a str) -> S3Result<Option<&'a Element>> {
+        let mut all = self.all(name);
+        let first = all.next();
+        all.next().map_or(Ok(first), |_| Err(malformed()))
+    }
+
+    /// Returns its text. It must have no children.
+    pub(super) fn text(&self) -> S3Result<String> {
+        self.children.is_empty().then(|| self.text.clone()).ok_or_else(malformed)
+    }
+
+    pub(super) fn text_of(&self, name: &str) -> S3Result<Option<String>> {
+        self.child(name)?.map(Element::text).transpose()
+    }
+
+    /// Parses the trimmed text of a child.
+    pub(super) fn value_of<T: FromStr>(&self, name: &str) -> S3Result<Option<T>> {
+        self.text_of(name)?.map(|text| text.trim().parse().map_err(|_| malformed())).transpose()
+    }
+}

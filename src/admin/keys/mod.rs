@@ -1,0 +1,252 @@
+//! The handlers of `hamster key`.
+
+pub(super) mod check;
+mod types;
+
+use std::sync::Arc;
+
+use engine::io::unix_ms;
+use raft::limits::KEYS_MAX;
+use raft::state::command::{ChangeKey, CommandKind, KeyRefusal, Outcome};
+use raft::state::record::{KeyPair, KeyRecord, WebIdentity};
+use s3::auth::sigv4::keys::Secret;
+use s3::auth::{secrets, web_identity};
+use s3::http::time::{LAST_SECOND, iso8601_string};
+use s3::iam::policy::{Holder, Policy};
+use s3::iam::principal::{ROOT_NAME, shorthand_policy};
+use s3::request::name::BucketName;
+pub use types::{
+    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, RotateRequest,
+};
+
+use super::{Admin, unexpected};
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::config::credentials::{self, Credentials};
+use crate::jobs::blocking;
+use crate::net::oidc;
+
+/// The name by which `key check` means a caller without a key.
+const ANONYMOUS: &str = "anonymous";
+/// The number of keys on a page.
+const PAGE_KEYS: usize = 200;
+
+fn invalid(why: impl Into<String>) -> RpcError {
+    ErrorCode::InvalidRequest.with(why)
+}
+
+fn not_found(name: &str) -> RpcError {
+    ErrorCode::NotFound.with(format!("no key has the name {name:?}: `hamster key list` shows the keys"))
+}
+
+fn find(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
+    admin.metadata.keys().named(name).ok_or_else(|| not_found(name))
+}
+
+async fn begin(admin: &Admin) -> RpcResult<()> {
+    admin.wait_for_start().await?;
+    Ok(admin.metadata.read_barrier().await?)
+}
+
+fn state(admin: &Admin, key: &KeyRecord) -> &'static str {
+    let roots = admin.roots.table();
+    if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
+        "expired"
+    } else if admin.roots.credentials.is_some()
+        && roots.iter().all(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_none())
+    {
+        "unusable"
+    } else {
+        "active"
+    }
+}
+
+fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
+    let trust = key.web_identity.as_ref();
+    let previous = key.pairs.get(1).filter(|pair| pair.until_ms.is_some_and(|ms| ms > unix_ms()));
+    KeyReport {
+        name: key.name.clone(),
+        arn: format!(
+            "arn:aws:iam::{}:{}/{}",
+            s3::ACCOUNT_ID,
+            if trust.is_some() { "role" } else { "user" },
+            key.name
+        ),
+        access_key_id: trust.is_none().then(|| key.pairs[0].access_key_id.clone()),
+        secret_access_key: secret.filter(|_| trust.is_none()),
+        state: state(admin, key).to_owned(),
+        created: iso8601_string(key.created_ms),
+        expires: key.expires_ms.map(iso8601_string),
+        admin: key.is_admin,
+        read: key.read.clone(),
+        write: key.write.clone(),
+        policy: Some(key.policy.clone()).filter(|policy| !policy.is_empty()),
+        shorthand_policy: shorthand_policy(key),
+        previous_access_key_id: previous.map(|pair| pair.access_key_id.clone()),
+        previous_expires: previous.and_then(|pair| pair.until_ms).map(iso8601_string),
+        oidc_issuer: trust.map(|trust| trust.issuer.clone()),
+        oidc_audience: trust.map(|trust| trust.audience.clone()),
+        oidc_subjects: trust.map(|trust| trust.subjects.clone()).unwrap_or_default(),
+    }
+}
+
+async fn commit(
+    admin: &Admin,
+    name: &str,
+    old: Option<&KeyRecord>,
+    new: Option<&KeyRecord>,
+) -> RpcResult<()> {
+    let change = ChangeKey { name: name.to_owned(), old: old.cloned(), new: new.cloned() };
+    let why = match admin.metadata.commit(CommandKind::ChangeKey(Box::new(change))).await? {
+        Outcome::Done => return Ok(()),
+        Outcome::KeyRefused(KeyRefusal::NotFound) => return Err(not_found(name)),
+        Outcome::KeyRefused(KeyRefusal::Changed) if old.is_none() => {
+            format!(
+                "the key {name} exists: choose another name, or get a new secret with `hamster key rotate`"
+            )
+        }
+        Outcome::KeyRefused(KeyRefusal::Changed) => {
+            format!("the key {name} was changed meanwhile: try again")
+        }
+        Outcome::KeyRefused(KeyRefusal::IdTaken) => {
+            "another key has this access key id: see `hamster key list`".to_owned()
+        }
+        Outcome::KeyRefused(KeyRefusal::TooMany) => {
+            format!("the cluster has {KEYS_MAX} keys: revoke some, or use temporary credentials")
+        }
+        other => return Err(unexpected(&other)),
+    };
+    Err(ErrorCode::FailedPrecondition.with(why))
+}
+
+async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
+    let root = admin.roots.agreed().await?.ok_or_else(|| {
+        ErrorCode::FailedPrecondition
+            .with("this node lacks the cluster's root credential, which encrypts the secret: run the command at a node that serves S3")
+    })?;
+    if admin.roots.table().get(&pair.access_key_id).is_some() {
+        return Err(invalid("this is the access key id of the root credential: change that first"));
+    }
+    let encrypted_secret =
+        secrets::encrypt(&root, &pair.access_key_id, &Secret::new(pair.secret_access_key.as_str()));
+    Ok(KeyPair { access_key_id: pair.access_key_id.clone(), encrypted_secret, until_ms: None })
+}
+
+/// Validates the given parts of a request, and puts them into a key.
+async fn apply(request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
+    if let Some(Permissions { read, write, policy, is_admin }) = request.permissions {
+        if let Some(bucket) =
+            read.iter().chain(&write).find(|name| *name != "*" && BucketName::parse(name).is_err())
+        {
+            return Err(invalid(format!(
+                "{bucket:?} is not a bucket name: give one name, or '*'; for prefixes use --policy"
+            )));
+        }
+        (key.read, key.write, key.is_admin) = (read, write, is_admin);
+        for text in policy.iter().chain(&shorthand_policy(key)) {
+            Policy::parse(text, Holder::Key)
+                .map_err(|why| invalid(format!("the policy is not valid: {why}")))?;
+        }
+        key.policy = policy.unwrap_or_default();
+    }
+    if let Some(ms) = request.expires_ms {
+        if ms != 0 && !(unix_ms()..LAST_SECOND * 1000).contains(&ms) {
+            return Err(invalid("--expires must be in the future, and before the year 10000"));
+        }
+        key.expires_ms = Some(ms).filter(|ms| *ms != 0);
+    }
+    if let Some(trust) = request.web_identity {
+        key.web_identity = Some(complete(trust).await?);
+    }
+    Ok(())
+}
+
+/// Validates a role's trust, and adds its issuer's keys.
+async fn complete(trust: WebIdentity) -> RpcResult<WebIdentity> {
+    if trust.issuer.is_empty() || trust.audience.is_empty() || trust.subjects.is_empty() {
+        return Err(invalid("a role needs --oidc-issuer, --oidc-audience and --oidc-subject"));
+    }
+    let (is_static, issuer, ca) = (!trust.jwks.is_empty(), trust.issuer.clone(), trust.ca.clone());
+    let jwks = if is_static {
+        web_identity::normalise_keys(&trust.jwks)
+            .map_err(|why| invalid(format!("cannot use --oidc-keys: {why}")))?
+    } else {
+        let fetched = blocking(oidc::FETCH_TIMEOUT, move || Ok(oidc::fetch_keys(&issuer, &ca))).await;
+        fetched.and_then(|keys| Ok(keys?)).map_err(|why| {
+            ErrorCode::FailedPrecondition.with(format!("cannot fetch the issuer's keys ({why}): check --oidc-issuer and --oidc-ca, or give --oidc-keys"))
+        })?
+    };
+    Ok(WebIdentity { jwks, is_static, ..trust })
+}
+
+pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<KeyReport> {
+    let name = request.name.clone();
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
+    if !(1..=64).contains(&name.len())
+        || !name.bytes().all(is_allowed)
+        || [ROOT_NAME, ANONYMOUS].iter().any(|it| it.eq_ignore_ascii_case(&name))
+    {
+        return Err(invalid(format!(
+            "{name:?} cannot name a key: use 1 to 64 letters, digits and _+=,.@-, but not root or anonymous"
+        )));
+    }
+    let import = |pair: Pair| {
+        Credentials::new(&pair.access_key_id, pair.secret_access_key.into())
+            .map_err(|_| invalid("an access key id has 3 to 128 letters, digits and _-. and a secret has 8 to 128 visible ASCII characters"))
+    };
+    let imported = request.pair.take().map(import).transpose()?;
+    if imported.is_some() && request.web_identity.is_some() {
+        return Err(invalid("a role has no pair to import"));
+    }
+    let mut key = KeyRecord { name, created_ms: unix_ms(), ..KeyRecord::default() };
+    apply(request, &mut key).await?;
+    begin(admin).await?;
+    let pair = imported.clone().unwrap_or_else(credentials::random);
+    key.pairs.push(encrypt(admin, &pair).await?);
+    commit(admin, &key.name, None, Some(&key)).await?;
+    Ok(report(admin, &key, imported.is_none().then(|| pair.secret_access_key.to_string())))
+}
+
+pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyReport> {
+    begin(admin).await?;
+    let old = find(admin, &request.name)?;
+    if request.pair.is_some() || request.web_identity.is_some() && old.web_identity.is_none() {
+        return Err(invalid(
+            "an update cannot change a pair or turn a key into a role: use `hamster key rotate` or `create`",
+        ));
+    }
+    let mut key = KeyRecord::clone(&old);
+    apply(request, &mut key).await?;
+    commit(admin, &key.name, Some(&old), Some(&key)).await?;
+    Ok(report(admin, &key, None))
+}
+
+pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
+    begin(admin).await?;
+    let (old, pair) = (find(admin, &request.name)?, credentials::random());
+    let until_ms = Some(unix_ms().saturating_add(request.grace_ms).min(LAST_SECOND * 1000));
+    let previous = (request.grace_ms > 0).then(|| KeyPair { until_ms, ..old.pairs[0].clone() });
+    let key = KeyRecord {
+        pairs: [encrypt(admin, &pair).await?].into_iter().chain(previous).collect(),
+        ..KeyRecord::clone(&old)
+    };
+    commit(admin, &key.name, Some(&old), Some(&key)).await?;
+    Ok(report(admin, &key, Some(pair.secret_access_key.to_string())))
+}
+
+/// Deletes a key. Every node passes a read barrier before it accepts a key, so the commit is all that is needed.
+pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
+    begin(admin).await?;
+    find(admin, &name)?;
+    commit(admin, &name, None, None).await.map(|()| KeyName { name })
+}
+
+pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {
+    begin(admin).await?;
+    Ok(report(admin, &*find(admin, &name)?, None))
+}
+
+pub(super) async fn list(admin: &Admin, after: KeyName) -> RpcResult<KeyPage> {
+    begin(admin).await?;
+    let keys = admin.metadata.keys().all().into_iter().filter(|key| key.name > after.name);
+    Ok(KeyPage { keys: keys.take(PAGE_KEYS).map(|key| report(admin, &key, None)).collect() })
+}

@@ -1,0 +1,300 @@
+//! `hamster key`: manages access keys and roles.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use engine::io::unix_ms;
+use raft::state::record::WebIdentity;
+
+use super::Out;
+use super::remote::Remote;
+use super::status::page::Page;
+use super::tune::parse_time_ms;
+use crate::admin::api::{
+    CheckKey, CheckRequest, CreateKey, KeyName, KeyPage, KeyReport, KeyRequest, ListKeys, Pair, Permissions,
+    RevokeKey, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
+};
+use crate::cluster::CALL_BYTES_MAX;
+use crate::data_dir::files;
+use crate::error::{Error, Result};
+
+/// The flags of `key`.
+#[derive(clap::Args)]
+#[command(disable_help_subcommand = true)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Create a key and print its secret, or with --oidc-issuer create a role
+    Create(Settings),
+    /// Create a key from an existing pair
+    Import {
+        #[command(flatten)]
+        settings: Settings,
+        /// Access key id of the pair
+        #[arg(long, value_name = "ID")]
+        access_key_id: String,
+        /// File with the secret of the pair; - for standard input
+        #[arg(long, value_name = "FILE", default_value = "-")]
+        secret_file: PathBuf,
+    },
+    /// List the keys
+    List,
+    /// Show a key and its policies
+    Show {
+        /// Name of the key
+        name: String,
+    },
+    /// Change a key; any of --read, --write, --policy and --admin replaces all of its permissions
+    Update {
+        #[command(flatten)]
+        settings: Settings,
+        /// Take all permissions from the key
+        #[arg(long, conflicts_with_all = ["read", "write", "policy", "admin"], help_heading = "Permissions")]
+        no_permissions: bool,
+    },
+    /// Give a key a new pair; the old pair, its presigned URLs and its sessions stop working
+    Rotate {
+        /// Name of the key
+        name: String,
+        /// Let the old pair work for this long, such as 24h
+        #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
+        grace: Option<u64>,
+    },
+    /// Delete a key; no node accepts it, its presigned URLs or its sessions afterwards
+    Revoke {
+        /// Name of the key
+        name: String,
+    },
+    /// Say which statement decides a request; exits with 1 if it is denied
+    Check {
+        /// Name of the key, or root, or anonymous
+        name: String,
+        /// Action, such as s3:GetObject
+        action: String,
+        /// BUCKET or BUCKET/KEY
+        #[arg(default_value = "", hide_default_value = true)]
+        resource: String,
+        /// Value of a condition key, such as aws:SourceIp=192.0.2.1; repeat it for each
+        #[arg(long, value_name = "KEY=VALUE")]
+        context: Vec<String>,
+    },
+}
+
+#[derive(clap::Args)]
+struct Settings {
+    /// Name of the key
+    name: String,
+    /// Let it get and list the objects of this bucket, or of all with '*'; repeat it for each
+    #[arg(long, value_name = "BUCKET", help_heading = "Permissions")]
+    read: Vec<String>,
+    /// Let it create this bucket, and put and delete its objects; this does not include --read
+    #[arg(long, value_name = "BUCKET", help_heading = "Permissions")]
+    write: Vec<String>,
+    /// File with a policy in AWS's JSON; - for standard input
+    #[arg(long, value_name = "FILE", help_heading = "Permissions")]
+    policy: Option<PathBuf>,
+    /// Let it do everything in S3 that no policy denies
+    #[arg(long, help_heading = "Permissions")]
+    admin: bool,
+    /// When it stops working: after a time such as 90d, on a date such as 2030-01-31 (UTC), or never
+    #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
+    expires: Option<u64>,
+    /// URL of the OpenID Connect issuer whose tokens may assume this role
+    #[arg(long, value_name = "URL", requires_all = ["oidc_audience", "oidc_subject"], help_heading = "Web identity")]
+    oidc_issuer: Option<String>,
+    /// Audience that a token must have
+    #[arg(long, value_name = "AUDIENCE", requires = "oidc_issuer", help_heading = "Web identity")]
+    oidc_audience: Option<String>,
+    /// Subject that a token may have, with * and ? as wildcards; repeat it for each
+    #[arg(long, value_name = "PATTERN", requires = "oidc_issuer", help_heading = "Web identity")]
+    oidc_subject: Vec<String>,
+    /// CA certificates (PEM) for the issuer's HTTPS [default: those of the system]
+    #[arg(long, value_name = "FILE", requires = "oidc_issuer", help_heading = "Web identity")]
+    oidc_ca: Option<PathBuf>,
+    /// The issuer's public keys (JWKS), if the cluster cannot fetch them
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "oidc_issuer",
+        conflicts_with = "oidc_ca",
+        help_heading = "Web identity"
+    )]
+    oidc_keys: Option<PathBuf>,
+}
+
+/// Parses a duration from now, a date or a timestamp into milliseconds since 1970, or `never` as 0.
+fn parse_expiry(text: &str) -> std::result::Result<u64, String> {
+    let parse = |text: &str| s3::http::time::parse_iso8601_ms(text.as_bytes());
+    let after = parse_time_ms(text).ok().filter(|ms| *ms > 0).map(|ms| unix_ms().saturating_add(ms));
+    let at =
+        after.or_else(|| parse(text)).or_else(|| parse(&format!("{text}T00:00:00Z"))).map(|ms| ms.max(1));
+    at.or((text == "never").then_some(0))
+        .ok_or_else(|| "expected a time such as 90d, a date such as 2030-01-31, or never".to_owned())
+}
+
+/// Reads a file that goes into a request; `-` is standard input.
+fn read(path: &Path) -> Result<String> {
+    let (limit, mut text) = (CALL_BYTES_MAX as u64 / 2, String::new());
+    let source: Box<dyn Read> = match path.to_str() {
+        Some("-") => Box::new(std::io::stdin()),
+        _ => Box::new(std::fs::File::open(path).map_err(|error| files::cannot("read", path, &error))?),
+    };
+    source.take(limit + 1).read_to_string(&mut text).map_err(|error| files::cannot("read", path, &error))?;
+    if text.trim().is_empty() || text.len() as u64 > limit {
+        return Err(Error::usage(format!("{} is empty, or longer than {limit} bytes", path.display())));
+    }
+    Ok(text)
+}
+
+impl Settings {
+    fn request(self) -> Result<KeyRequest> {
+        let file = |path: Option<PathBuf>| path.map(|path| read(&path)).transpose();
+        let permissions = Permissions {
+            read: self.read,
+            write: self.write,
+            policy: file(self.policy)?,
+            is_admin: self.admin,
+        };
+        let (ca, jwks) = (file(self.oidc_ca)?.unwrap_or_default(), file(self.oidc_keys)?.unwrap_or_default());
+        let trust = |(issuer, audience)| WebIdentity {
+            issuer,
+            audience,
+            subjects: self.oidc_subject,
+            jwks,
+            is_static: false,
+            ca,
+        };
+        Ok(KeyRequest {
+            name: self.name,
+            permissions: Some(permissions).filter(|given| *given != Permissions::default()),
+            expires_ms: self.expires,
+            web_identity: self.oidc_issuer.zip(self.oidc_audience).map(trust),
+            pair: None,
+        })
+    }
+}
+
+/// Runs the action and prints its result.
+pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
+    let shows_policies = matches!(action, Action::Show { .. });
+    let key = match action {
+        Action::Create(settings) => remote.call::<CreateKey>(&settings.request()?)?,
+        Action::Import { settings, access_key_id, secret_file } => {
+            let request = settings.request()?;
+            let pair = Some(Pair { access_key_id, secret_access_key: read(&secret_file)?.trim().to_owned() });
+            remote.call::<CreateKey>(&KeyRequest { pair, ..request })?
+        }
+        Action::Update { settings, no_permissions } => {
+            let mut request = settings.request()?;
+            request.permissions = request.permissions.or(no_permissions.then(Permissions::default));
+            if request.permissions.is_none() && request.expires_ms.is_none() && request.web_identity.is_none()
+            {
+                return Err(Error::usage(
+                    "`key update` needs a change: `hamster key update --help` shows the flags",
+                ));
+            }
+            remote.call::<UpdateKey>(&request)?
+        }
+        Action::Show { name } => remote.call::<ShowKey>(&KeyName { name })?,
+        Action::Rotate { name, grace } => {
+            remote.call::<RotateAccessKey>(&RotateRequest { name, grace_ms: grace.unwrap_or(0) })?
+        }
+        Action::Revoke { name } => {
+            let KeyName { name } = remote.call::<RevokeKey>(&KeyName { name })?;
+            let text = format!("revoked {name}: no node accepts the key, its presigned URLs or its sessions");
+            return remote.print(out, &serde_json::json!({ "revoked": name }), &text);
+        }
+        Action::List => return list(&remote, out),
+        Action::Check { name, action, resource, context } => {
+            let report = remote.call::<CheckKey>(&CheckRequest { name, action, resource, context })?;
+            let mut text =
+                format!("{}: {}", if report.allowed { "allowed" } else { "denied" }, report.reason);
+            if report.lacks_context {
+                text.push_str(
+                    "\nA condition tests a key that counts as absent here: give it with --context.",
+                );
+            }
+            remote.print(out, &report, &text)?;
+            return if report.allowed { Ok(()) } else { Err(Error::failed("the request would be denied")) };
+        }
+    };
+    remote.print(out, &key, &describe(&key, shows_policies))
+}
+
+fn permissions(key: &KeyReport) -> String {
+    let buckets = |verb, list: &[String]| (!list.is_empty()).then(|| format!("{verb} {}", list.join(", ")));
+    let parts = [
+        key.admin.then(|| "admin".to_owned()),
+        buckets("read", &key.read),
+        buckets("write", &key.write),
+        key.policy.as_ref().map(|_| "policy".to_owned()),
+    ];
+    Some(parts.into_iter().flatten().collect::<Vec<_>>().join("; "))
+        .filter(|all| !all.is_empty())
+        .unwrap_or("none of its own".to_owned())
+}
+
+fn describe(key: &KeyReport, with_policies: bool) -> String {
+    let previous = key.previous_access_key_id.as_ref().zip(key.previous_expires.as_ref());
+    let lines = [
+        ("name", Some(key.name.clone())),
+        ("arn", Some(key.arn.clone())),
+        ("access key id", key.access_key_id.clone()),
+        ("secret access key", key.secret_access_key.clone()),
+        ("previous pair", previous.map(|(id, until)| format!("{id}, until {until}"))),
+        ("issuer", key.oidc_issuer.clone()),
+        ("audience", key.oidc_audience.clone()),
+        ("subjects", key.oidc_issuer.as_ref().map(|_| key.oidc_subjects.join(", "))),
+        ("permissions", Some(permissions(key))),
+        ("state", Some(key.state.clone())),
+        ("created", Some(key.created.clone())),
+        ("expires", Some(key.expires.clone().unwrap_or("never".to_owned()))),
+    ];
+    let mut text: String =
+        lines.into_iter().filter_map(|(name, value)| Some(format!("{name:<19}{}\n", value?))).collect();
+    let pretty = |text: &String| {
+        serde_json::from_str::<serde_json::Value>(text).map_or(text.clone(), |json| format!("{json:#}"))
+    };
+    for (title, policy) in [
+        ("Its policy", key.policy.clone()),
+        ("--read and --write stand for", key.shorthand_policy.as_ref().map(pretty)),
+    ] {
+        text.extend(
+            policy.filter(|_| with_policies).map(|policy| format!("\n{title}:\n{}\n", policy.trim_end())),
+        );
+    }
+    text.extend(key.secret_access_key.as_ref().map(|_| "\nSave the secret now: it is not shown again."));
+    text
+}
+
+fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
+    let mut all = KeyPage::default();
+    loop {
+        let page = remote.call::<ListKeys>(&KeyName {
+            name: all.keys.last().map(|last| last.name.clone()).unwrap_or_default(),
+        })?;
+        if page.keys.is_empty() {
+            break;
+        }
+        all.keys.extend(page.keys);
+    }
+    let row = |key: &KeyReport| {
+        let expires = key.expires.as_ref().and_then(|time| time.get(..10)).unwrap_or("never");
+        [
+            key.name.clone(),
+            key.access_key_id.clone().unwrap_or("(role)".to_owned()),
+            key.state.clone(),
+            expires.to_owned(),
+            permissions(key),
+        ]
+    };
+    let mut page = Page::default();
+    page.table(["name", "access key id", "state", "expires", "permissions"], all.keys.iter().map(row));
+    remote.print(out, &all, page.0.trim_start())
+}

@@ -1,0 +1,77 @@
+//! `hamster quota`: shows the usage of buckets, or limits it.
+
+use super::Out;
+use super::remote::Remote;
+use super::status::page::Page;
+use crate::admin::api::{ChangeQuota, ListUsage, QuotaRequest, UsagePage, UsageReport};
+use crate::admin::text::bytes;
+use crate::config;
+use crate::error::Result;
+
+/// The flags of `quota`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Bucket to show or to limit [default: show all]
+    bucket: Option<String>,
+    /// Limit the size of its versions and of the parts of its uploads, such as 500GiB, or none
+    #[arg(long, value_name = "SIZE", requires = "bucket", value_parser = parse_size)]
+    bytes: Option<u64>,
+    /// Limit the number of its object versions, or none
+    #[arg(long, value_name = "COUNT", requires = "bucket", value_parser = parse_count)]
+    objects: Option<u64>,
+}
+
+fn parse_size(text: &str) -> std::result::Result<u64, String> {
+    if text == "none" { Ok(0) } else { config::parse_bytes(text) }
+}
+
+fn parse_count(text: &str) -> std::result::Result<u64, String> {
+    let count = text.parse().ok().filter(|count| *count > 0);
+    count.or((text == "none").then_some(0)).ok_or_else(|| "expected a positive number, or none".to_owned())
+}
+
+/// Applies the given limits, and prints the usage.
+pub fn run(Flags { remote, bucket, bytes, objects }: Flags, out: Out<'_>) -> Result<()> {
+    if let Some(bucket) = bucket {
+        let report = remote.call::<ChangeQuota>(&QuotaRequest { bucket, bytes, objects })?;
+        return remote.print(out, &report, &table(std::slice::from_ref(&report)));
+    }
+    let mut all = UsagePage::default();
+    loop {
+        let page = remote
+            .call::<ListUsage>(&all.buckets.last().map(|last| last.bucket.clone()).unwrap_or_default())?;
+        if page.buckets.is_empty() {
+            return remote.print(out, &all, &table(&all.buckets));
+        }
+        all.buckets.extend(page.buckets);
+    }
+}
+
+fn table(reports: &[UsageReport]) -> String {
+    let row = |report: &UsageReport| {
+        let (number, unknown, none) =
+            (|count: u64| count.to_string(), || "?".to_owned(), || "none".to_owned());
+        [
+            report.bucket.clone(),
+            report.objects.map_or_else(unknown, number),
+            report.bytes.map_or_else(unknown, bytes),
+            report.upload_bytes.map_or_else(unknown, bytes),
+            report.quota_objects.map_or_else(none, number),
+            report.quota_bytes.map_or_else(none, bytes),
+        ]
+    };
+    let mut page = Page::default();
+    page.table(
+        ["bucket", "objects", "size", "uploads", "object quota", "size quota"],
+        reports.iter().map(row),
+    );
+    let mut text = page.0.trim_start().to_owned();
+    if reports.iter().any(|report| report.objects.is_none()) {
+        text.push_str(
+            "? marks a bucket that is counted once the upgrade is complete. Its quota applies from then on.",
+        );
+    }
+    text
+}

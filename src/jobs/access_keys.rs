@@ -1,0 +1,165 @@
+//! The upkeep of access keys: encrypts their secrets for a new root credential, and refreshes the keys of OpenID Connect issuers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::{Instant, now, yield_if_needed};
+use raft::Metadata;
+use raft::state::command::{ChangeKey, CommandKind};
+use raft::state::record::{KeyRecord, Member};
+use s3::auth::secrets;
+use s3::auth::sigv4::keys::{CredentialTable, Credentials, Secret};
+
+use super::{Job, JobError, Next, blocking};
+use crate::config::credentials::fingerprint;
+use crate::net::oidc;
+use crate::telemetry::metrics::JobProgress;
+
+/// The interval at which the leader fetches the issuers' keys.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// This node's root credentials: the current one, and during a change the previous one.
+#[derive(Clone)]
+pub struct Roots {
+    /// `None` if the node does not serve S3.
+    pub credentials: Option<Credentials>,
+    /// The cluster's id.
+    pub cluster: Vec<u8>,
+    /// This node's part of the Raft group.
+    pub group: raft::Node,
+}
+
+impl Roots {
+    /// Returns the credentials.
+    pub fn table(&self) -> Arc<CredentialTable> {
+        self.credentials.as_ref().map(|credentials| credentials.snapshot().table).unwrap_or_default()
+    }
+
+    /// Returns the secret of the root credential that all members have; `None` if this node lacks it.
+    pub async fn agreed(&self) -> raft::Result<Option<Secret>> {
+        let (signing, table) = (self.group.signing().await?, self.table());
+        let is_agreed = |(id, secret): &(&str, &Secret)| {
+            signing
+                .as_ref()
+                .is_none_or(|signing| signing.credential == fingerprint(&self.cluster, id, secret.expose()))
+        };
+        Ok(table.iter().find(is_agreed).map(|(_, secret)| secret.clone()))
+    }
+}
+
+/// Replaces a key unless it has changed meanwhile. A job finds that case again at its next step.
+async fn replace(metadata: &Metadata, old: &KeyRecord, new: KeyRecord) -> raft::Result<()> {
+    if new != *old {
+        let change = ChangeKey { name: old.name.clone(), old: Some(old.clone()), new: Some(new) };
+        metadata.commit(CommandKind::ChangeKey(Box::new(change))).await?;
+    }
+    Ok(())
+}
+
+/// Keeps every secret encrypted for the agreed root credential. It runs on core 0.
+pub struct KeySecrets {
+    metadata: Metadata,
+    roots: Roots,
+    /// The version of the keys and the members at which no work was left. The agreed credential changes only with the members.
+    idle_at: Option<(u64, Arc<Vec<Member>>)>,
+}
+
+impl KeySecrets {
+    /// Creates the job.
+    pub fn new(metadata: Metadata, roots: Roots) -> KeySecrets {
+        KeySecrets { metadata, roots, idle_at: None }
+    }
+}
+
+impl Job for KeySecrets {
+    const NAME: &'static str = "key-secrets";
+
+    async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let (version, members) = (self.metadata.keys().version(), self.metadata.members());
+        if self.idle_at.as_ref().is_some_and(|idle| idle.0 == version && Arc::ptr_eq(&idle.1, &members)) {
+            return Ok(Next::Idle);
+        }
+        let (keys, table, mut unusable) = (self.metadata.keys().all(), self.roots.table(), Vec::new());
+        let agreed = if keys.is_empty() { None } else { self.roots.agreed().await? };
+        for (root, old) in agreed.iter().flat_map(|root| keys.iter().map(move |key| (root, key))) {
+            let mut new = None;
+            for (at, pair) in
+                old.pairs.iter().enumerate().filter(|(_, pair)| secrets::decrypt(root, pair).is_none())
+            {
+                match table.iter().find_map(|(_, other)| secrets::decrypt(other, pair)) {
+                    Some(secret) => {
+                        let encrypted = secrets::encrypt(root, &pair.access_key_id, &secret);
+                        new.get_or_insert_with(|| KeyRecord::clone(old)).pairs[at].encrypted_secret =
+                            encrypted;
+                    }
+                    None if at == 0 => unusable.push(&old.name),
+                    None => {}
+                }
+            }
+            match new {
+                Some(new) => replace(&self.metadata, old, new).await?,
+                None => yield_if_needed().await,
+            }
+        }
+        if let Some(name) = unusable.first() {
+            return Err(format!(
+                "cannot decrypt the secret of the access key {name} ({} in all), because the root credential has changed: restart a node with the \
+                 previous one in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key rotate`",
+                unusable.len()
+            )
+            .into());
+        }
+        self.idle_at = Some((version, members));
+        Ok(Next::Idle)
+    }
+}
+
+/// Refreshes the issuers' keys in the records of roles. It works only while this node is the leader.
+pub struct IssuerKeys {
+    metadata: Metadata,
+    group: raft::Node,
+    refreshed: Instant,
+}
+
+impl IssuerKeys {
+    /// Creates the job.
+    pub fn new(metadata: Metadata, group: raft::Node) -> IssuerKeys {
+        IssuerKeys { metadata, group, refreshed: now() }
+    }
+}
+
+impl Job for IssuerKeys {
+    const NAME: &'static str = "oidc-keys";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        if self.refreshed.elapsed() < REFRESH_INTERVAL || !self.group.is_leader() {
+            return Ok(Next::Idle);
+        }
+        self.refreshed = now();
+        let keys = self.metadata.keys().all();
+        let source = |key: &KeyRecord| {
+            key.web_identity.as_ref().filter(|it| !it.is_static).map(|it| (it.issuer.clone(), it.ca.clone()))
+        };
+        let mut fetched = BTreeMap::new();
+        for (issuer, ca) in keys.iter().filter_map(|key| source(key)).collect::<BTreeSet<_>>() {
+            let source = (issuer.clone(), ca.clone());
+            match blocking(oidc::FETCH_TIMEOUT, move || Ok(oidc::fetch_keys(&issuer, &ca)))
+                .await
+                .and_then(|keys| Ok(keys?))
+            {
+                Ok(jwks) => drop(fetched.insert(source, jwks)),
+                Err(why) => progress
+                    .fail(&format_args!("the last keys of the issuer {} stay in use: {why}", source.0)),
+            }
+        }
+        for old in &keys {
+            if let Some(jwks) = source(old).and_then(|source| fetched.get(&source)) {
+                let mut new = KeyRecord::clone(old);
+                new.web_identity.iter_mut().for_each(|trust| trust.jwks.clone_from(jwks));
+                replace(&self.metadata, old, new).await?;
+            }
+        }
+        Ok(Next::Idle)
+    }
+}

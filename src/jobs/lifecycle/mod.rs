@@ -1,0 +1,190 @@
+//! The lifecycle job: scans each bucket that has rules once a day, from midnight UTC on, and again when its rules change.
+//!
+//! The job only proposes candidates, and apply decides on each. The leader runs it, takes the buckets in turn a page at a time, and
+//! saves its position in each, so that another leader continues there.
+
+mod clock;
+mod pass;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::ids::IdGenerator;
+use engine::io::{Instant, now, random_u128, sleep, spawn, unix_ms};
+use engine::placement::group::BlobCount;
+use pass::{Candidate, Pass};
+use raft::Metadata;
+use raft::limits::LIFECYCLE_DAY_MS;
+use raft::state::command::{CommandKind, Outcome, SaveLifecycle};
+use raft::state::generation::TENANCY_GENERATION;
+use raft::state::record::{ClockRecord, LifecycleProgress};
+
+use super::{Job, JobError, Next};
+use crate::limits::JOB_POLL_INTERVAL;
+use crate::telemetry::metrics::JobProgress;
+
+/// The interval at which the position of a pass is saved.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause between two scans of the buckets is at least this multiple of a scan's duration.
+const PAUSE_FACTOR: u32 = 20;
+
+/// The job. It runs on core 0, and works only while this node is the leader.
+pub struct Lifecycle {
+    metadata: Metadata,
+    group: raft::Node,
+    ids: IdGenerator,
+    /// The unfinished passes, with their buckets and the time of their last save.
+    passes: VecDeque<(String, Pass, Instant)>,
+    /// The version of the buckets and the day for which `passes` is complete.
+    planned: Option<(u64, u64)>,
+    plan_after: Instant,
+    has_rules: bool,
+    /// The last reading of the clock, and when it was taken.
+    last_reading: Option<(u64, Instant)>,
+}
+
+impl Lifecycle {
+    /// Creates the job.
+    pub fn new(metadata: Metadata, group: raft::Node) -> Lifecycle {
+        let (passes, planned, last_reading) = Default::default();
+        Lifecycle {
+            metadata,
+            group,
+            ids: IdGenerator::new(),
+            passes,
+            planned,
+            plan_after: now(),
+            has_rules: false,
+            last_reading,
+        }
+    }
+
+    /// Finds the buckets whose pass of this day has not ended.
+    async fn plan(&mut self, day: u64) -> raft::Result<()> {
+        let mut running: BTreeMap<_, _> =
+            self.passes.iter().map(|entry| (entry.0.clone(), entry.clone())).collect();
+        let (mut passes, mut after, mut has_rules) = (VecDeque::new(), String::new(), false);
+        loop {
+            let page = self.metadata.bucket_states(&after).await?;
+            let Some(last) = page.last() else { break };
+            after.clone_from(&last.record.name);
+            for bucket in page {
+                let (name, saved) = (bucket.record.name, bucket.progress);
+                let Some(rules) = bucket.record.lifecycle.filter(|rules| rules.enabled().next().is_some())
+                else {
+                    continue;
+                };
+                let (revision, after_key) = (rules.revision, Some(String::new()));
+                has_rules = true;
+                if let Some(entry) =
+                    running.remove(&name).filter(|(_, pass, _)| pass.progress.revision == revision)
+                {
+                    passes.push_back(entry);
+                    continue;
+                }
+                let saved = saved.filter(|saved| {
+                    saved.revision == revision && (saved.day == day || saved.after_key.is_some())
+                });
+                let progress = saved.unwrap_or(LifecycleProgress { revision, day, after_key });
+                if progress.after_key.is_some() {
+                    passes.push_back((name.clone(), Pass::new(name, rules, progress), now()));
+                }
+            }
+        }
+        (self.passes, self.has_rules) = (passes, has_rules);
+        Ok(())
+    }
+
+    async fn save(&self, save: SaveLifecycle) -> raft::Result<()> {
+        self.metadata.commit(CommandKind::SaveLifecycle(save)).await.map(drop)
+    }
+
+    /// Fails while the only voter's clock is in doubt.
+    async fn check_clock(&mut self, now_ms: u64, at: Instant) -> Result<(), JobError> {
+        let saved = self.metadata.saved_clock().await?;
+        let is_watched = self.has_rules && self.group.stats().voters.len() == 1;
+        let last = self.last_reading.filter(|_| saved.seen_ms != 0);
+        let clock = if is_watched { clock::observe(saved, last, now_ms) } else { ClockRecord::default() };
+        if clock != saved {
+            self.save(SaveLifecycle { clock: Some(clock), ..SaveLifecycle::default() }).await?;
+        }
+        self.last_reading = Some((now_ms, at));
+        if now_ms >= clock.paused_until_ms {
+            return Ok(());
+        }
+        engine::reach!("lifecycle-paused");
+        Err(format!(
+            "nothing expires until {}, because this node's clock has jumped or the node was off for hours: if the clock is right, \
+             run `hamster tune --trust-clock`",
+            s3::http::time::iso8601_string(clock.paused_until_ms)
+        )
+        .into())
+    }
+
+    /// Proposes candidates concurrently. Returns false if a quorum of clocks has yet to reach their expiry.
+    async fn expire(&mut self, candidates: Vec<Candidate>, progress: &JobProgress) -> raft::Result<bool> {
+        let start = |(mut expire, size): Candidate| {
+            expire.marker_version_id = self.ids.next(expire.seen_ms, random_u128()).into();
+            let metadata = self.metadata.clone();
+            spawn(async move { (metadata.commit(CommandKind::Expire(Box::new(expire))).await, size) })
+        };
+        let mut is_complete = true;
+        for task in candidates.into_iter().map(start).collect::<Vec<_>>() {
+            let (outcome, size) = task.await.ok_or(raft::Error::OutcomeUnknown)?;
+            match outcome? {
+                Outcome::Done => progress.add(BlobCount::one(size)),
+                outcome => is_complete &= outcome != Outcome::Superseded,
+            }
+        }
+        Ok(is_complete)
+    }
+}
+
+impl Job for Lifecycle {
+    const NAME: &'static str = "lifecycle";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        if !self.group.is_leader() || self.metadata.generation() < TENANCY_GENERATION {
+            (self.passes, self.planned) = Default::default();
+            return Ok(Next::Idle);
+        }
+        let (now_ms, began) = (unix_ms(), now());
+        let inputs = (self.metadata.buckets_version(), now_ms / LIFECYCLE_DAY_MS);
+        let plans = self.planned != Some(inputs) && began >= self.plan_after;
+        if plans {
+            self.plan(inputs.1).await?;
+            (self.planned, self.plan_after) =
+                (Some(inputs), now() + JOB_POLL_INTERVAL.max(began.elapsed() * PAUSE_FACTOR));
+        }
+        if self.has_rules || plans {
+            self.check_clock(now_ms, began).await?;
+        }
+        // After a failure, this page is scanned again when the other buckets have had their turn.
+        self.passes.rotate_left(self.passes.len().min(1));
+        let Some((bucket, mut pass, mut saved)) = self.passes.back().cloned() else { return Ok(Next::Idle) };
+        for candidates in pass.scan(&self.metadata, now_ms).await? {
+            if !self.expire(candidates, progress).await? {
+                return Ok(Next::Wait);
+            }
+        }
+        if pass.progress.after_key.is_none() || saved.elapsed() >= SAVE_INTERVAL {
+            self.save(SaveLifecycle {
+                bucket: bucket.clone(),
+                progress: Some(pass.progress.clone()),
+                clock: None,
+            })
+            .await?;
+            saved = now();
+        }
+        self.passes.pop_back();
+        if pass.progress.after_key.is_some() {
+            self.passes.push_back((bucket, pass, saved));
+        } else if pass.progress.day != inputs.1 {
+            self.planned = None;
+        }
+        // Clients keep at least half of the time.
+        sleep(began.elapsed().min(JOB_POLL_INTERVAL)).await;
+        Ok(Next::Continue)
+    }
+}

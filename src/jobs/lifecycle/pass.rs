@@ -1,0 +1,168 @@
+//! One pass of the lifecycle job over one bucket: finds the candidates in each page of its versions and uploads.
+
+use std::rc::Rc;
+
+use raft::Metadata;
+use raft::limits::JOB_BATCH;
+use raft::metadata::ListQuery;
+use raft::state::command::Expire;
+use raft::state::list::{Listed, ListedVersion, VersionMarker};
+use raft::state::record::{Bytes16, Lifecycle, LifecycleProgress, Position, VersionRecord};
+
+/// A command without its marker's id, and the bytes that it frees.
+pub(super) type Candidate = (Expire, u64);
+
+/// The position of a pass.
+#[derive(Clone)]
+pub(super) struct Pass {
+    bucket: String,
+    rules: Rc<Lifecycle>,
+    /// The progress to save.
+    pub(super) progress: LifecycleProgress,
+    stage: Stage,
+    chain: Option<Chain>,
+}
+
+#[derive(Clone)]
+enum Stage {
+    Versions(String, Option<VersionMarker>),
+    Uploads(String, Option<Bytes16>),
+}
+
+/// The versions of one key so far, newest first.
+#[derive(Clone)]
+struct Chain {
+    key: String,
+    /// The newest version, if it is a delete marker and all older ones so far are candidates.
+    marker: Option<VersionRecord>,
+    /// The position of the next version.
+    since_ms: u64,
+    newer: u32,
+}
+
+impl Pass {
+    /// Starts a pass after `progress.after_key`.
+    pub(super) fn new(bucket: String, rules: Lifecycle, progress: LifecycleProgress) -> Pass {
+        let stage = Stage::Versions(progress.after_key.clone().unwrap_or_default(), None);
+        Pass { bucket, rules: Rc::new(rules), progress, stage, chain: None }
+    }
+
+    /// Scans the next page. Returns the candidates in two rounds: a delete marker can go only after the versions behind it.
+    pub(super) async fn scan(
+        &mut self,
+        metadata: &Metadata,
+        now_ms: u64,
+    ) -> raft::Result<[Vec<Candidate>; 2]> {
+        let mut rounds = [Vec::new(), Vec::new()];
+        let (bucket, prefix) = (self.bucket.clone(), self.common_prefix());
+        let query = |marker| ListQuery { bucket, prefix, delimiter: None, marker, max: JOB_BATCH };
+        match self.stage.clone() {
+            Stage::Versions(marker, after) => {
+                let page = metadata.scan_versions(query(marker), after).await?;
+                for entry in page.entries {
+                    if let Listed::Row(row) = entry {
+                        self.visit(row, now_ms, &mut rounds);
+                    }
+                }
+                match page.next {
+                    Some((key, after)) => self.stage = Stage::Versions(key, after),
+                    None => {
+                        rounds[1].extend(self.end_chain(now_ms));
+                        self.stage = Stage::Uploads(String::new(), None);
+                    }
+                }
+            }
+            Stage::Uploads(marker, after) => {
+                let page = metadata.scan_uploads(query(marker), after).await?;
+                for entry in page.entries {
+                    if let Listed::Row(upload) = entry
+                        && self
+                            .rules
+                            .abortion(&upload.key, upload.created_ms)
+                            .is_some_and(|(due_ms, _)| due_ms <= now_ms)
+                    {
+                        let (bucket, key, id) = (upload.bucket, upload.key, upload.upload_id);
+                        rounds[0].push((
+                            Expire { bucket, key, id, is_upload: true, seen_ms: now_ms, ..Expire::default() },
+                            0,
+                        ));
+                    }
+                }
+                match page.next {
+                    Some((key, after)) => self.stage = Stage::Uploads(key, after),
+                    None => self.progress.after_key = None,
+                }
+            }
+        }
+        Ok(rounds)
+    }
+
+    /// The longest prefix of all enabled rules.
+    fn common_prefix(&self) -> String {
+        let shared = |a: &'_ str, b: &'_ str| {
+            a.chars().zip(b.chars()).take_while(|(a, b)| a == b).map(|(a, _)| a).collect()
+        };
+        self.rules
+            .enabled()
+            .map(|rule| rule.key_prefix().to_owned())
+            .reduce(|a, b| shared(&a, &b))
+            .unwrap_or_default()
+    }
+
+    fn visit(
+        &mut self,
+        ListedVersion { key, version, is_latest }: ListedVersion,
+        now_ms: u64,
+        rounds: &mut [Vec<Candidate>; 2],
+    ) {
+        if is_latest || self.chain.as_ref().is_some_and(|chain| chain.key != key) {
+            rounds[1].extend(self.end_chain(now_ms));
+        }
+        let mut chain = self.chain.take().unwrap_or(Chain { key, marker: None, since_ms: 0, newer: 0 });
+        let position = match is_latest {
+            true => Position::Current { is_only: false },
+            false => Position::Noncurrent { since_ms: chain.since_ms, newer: chain.newer },
+        };
+        let lock = version.lock.unwrap_or_default();
+        let is_locked = !is_latest
+            && (lock.legal_hold == Some(true) || lock.retention.is_some_and(|it| it.until_ms > now_ms));
+        let candidate = self.candidate(&chain.key, &version, position, now_ms).filter(|_| !is_locked);
+        chain.since_ms = version.modified_ms;
+        chain.newer = chain.newer.saturating_add(u32::from(!is_latest && !version.is_delete_marker()));
+        chain.marker = if is_latest {
+            Some(version).filter(VersionRecord::is_delete_marker)
+        } else {
+            chain.marker.filter(|_| candidate.is_some())
+        };
+        rounds[0].extend(candidate);
+        self.chain = Some(chain);
+    }
+
+    fn end_chain(&mut self, now_ms: u64) -> Option<Candidate> {
+        let Chain { key, marker, .. } = self.chain.take()?;
+        let candidate = marker
+            .and_then(|marker| self.candidate(&key, &marker, Position::Current { is_only: true }, now_ms));
+        self.progress.after_key = Some(key);
+        candidate
+    }
+
+    fn candidate(
+        &self,
+        key: &str,
+        version: &VersionRecord,
+        position: Position,
+        now_ms: u64,
+    ) -> Option<Candidate> {
+        self.rules.expiry(key, version, position).filter(|(due_ms, _)| *due_ms <= now_ms)?;
+        let expire = Expire {
+            bucket: self.bucket.clone(),
+            key: key.to_owned(),
+            id: version.version_id,
+            was_current: matches!(position, Position::Current { .. }),
+            tags: version.tags.clone(),
+            seen_ms: now_ms,
+            ..Expire::default()
+        };
+        Some((expire, version.size))
+    }
+}

@@ -1,0 +1,80 @@
+//! Publishes the usage of the fullest buckets for the metrics, and counts the contents of the buckets that version 0.2 has created.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::{Instant, now};
+use raft::state::command::{ChangeUsage, CommandKind};
+use raft::state::generation::TENANCY_GENERATION;
+use raft::state::record::UsageRecord;
+
+use super::{Context, Job, JobError, Next};
+use crate::telemetry::metrics::JobProgress;
+
+/// The number of buckets that have metrics.
+const SHOWN_BUCKETS: usize = 100;
+/// The least time between two scans of the buckets.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The pause is at least this multiple of a scan's duration.
+const PAUSE_FACTOR: u32 = 20;
+
+/// The job. It runs on core 0.
+pub struct BucketUsage {
+    context: Context,
+    group: raft::Node,
+    due: Instant,
+}
+
+impl BucketUsage {
+    /// Creates the job.
+    pub fn new(context: Context, group: raft::Node) -> BucketUsage {
+        BucketUsage { context, group, due: now() }
+    }
+}
+
+/// Orders buckets: those above half of a quota first, the fullest before the others, and then the largest.
+fn rank(record: &UsageRecord) -> Reverse<(u128, u64)> {
+    let percent = |used: u64, limit: u64| {
+        (u128::from(used) * 100).checked_div(limit.into()).filter(|percent| *percent >= 50)
+    };
+    let fullest = percent(record.usage.bytes(), record.quota.bytes)
+        .max(percent(record.usage.objects, record.quota.objects));
+    Reverse((fullest.unwrap_or(0), record.usage.bytes()))
+}
+
+impl Job for BucketUsage {
+    const NAME: &'static str = "usage";
+
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let (Context { metadata, registry, .. }, began) = (&self.context, now());
+        if began < self.due || metadata.generation() < TENANCY_GENERATION {
+            return Ok(Next::Idle);
+        }
+        let (mut shown, mut uncounted, mut after) = (Vec::new(), Vec::new(), String::new());
+        loop {
+            let page = metadata.bucket_states(&after).await?;
+            let Some(last) = page.last() else { break };
+            after.clone_from(&last.record.name);
+            for bucket in page {
+                if bucket.usage.is_counted {
+                    shown.push((bucket.record.name, bucket.usage))
+                } else {
+                    uncounted.push(bucket.record.name)
+                }
+            }
+            shown.sort_by_key(|(_, record)| rank(record));
+            shown.truncate(SHOWN_BUCKETS);
+        }
+        registry.publish_buckets(shown);
+        self.due = now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
+        for bucket in uncounted.into_iter().filter(|_| self.group.is_leader()) {
+            engine::reach!("bucket-counted");
+            let (_busy, initial) = (progress.busy(), Some(metadata.initial_usage(&bucket).await?));
+            metadata
+                .commit(CommandKind::ChangeUsage(ChangeUsage { bucket, initial, ..ChangeUsage::default() }))
+                .await?;
+        }
+        Ok(Next::Idle)
+    }
+}
