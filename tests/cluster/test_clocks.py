@@ -7,6 +7,7 @@ import time
 import pytest
 from botocore.exceptions import ClientError
 
+from support.access import outcome
 from support.lab import BUCKET, start_together, until
 
 LIBRARY = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
@@ -89,3 +90,52 @@ def test_a_clock_that_was_ahead_leaves_no_trace(lab, tmp_path):
         assert abs(modified.timestamp() - time.time()) < 600
     assert "clock jumped" in leader.log()
     lab.add()
+
+
+def expiring(s3):
+    """Gives the bucket `locked` rules of one day, an upload, and three versions of which the oldest has a legal hold."""
+    s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+    held = s3.put_object(Bucket="locked", Key="k", ObjectLockLegalHoldStatus="ON")["VersionId"]
+    current = [s3.put_object(Bucket="locked", Key="k")["VersionId"] for _ in range(2)][-1]
+    s3.create_multipart_upload(Bucket="locked", Key="k")
+    rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}, "NoncurrentVersionExpiration": {"NoncurrentDays": 1},
+            "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1}}
+    s3.put_bucket_lifecycle_configuration(Bucket="locked", LifecycleConfiguration={"Rules": [rule]})
+    return [current, held]
+
+
+def counts(node):
+    return node.report("quota", "locked")["objects"]
+
+
+def test_lifecycle_needs_a_quorum_of_clocks_and_spares_locked_versions(lab, tmp_path, monkeypatch):
+    for _ in range(3):
+        add(lab, tmp_path)
+    lab.settle()
+    leader, follower = lab.leader(), lab.follower()
+    remaining = expiring(follower.s3(6))
+    lab.follower(follower).kill()
+    set_clock(leader, "+3d")
+    time.sleep(5)
+    assert counts(follower) == 3
+    set_clock(follower, "+3d")
+    until(lambda: counts(follower) == 2, 60)
+    later = datetime.datetime.now(datetime.timezone.utc).replace(tzinfo=None) + datetime.timedelta(days=3)
+    monkeypatch.setattr("botocore.auth.get_current_datetime", lambda: later)
+    s3 = follower.s3(6)
+    until(lambda: "Uploads" not in s3.list_multipart_uploads(Bucket="locked"))
+    assert [version["VersionId"] for version in s3.list_object_versions(Bucket="locked")["Versions"]] == remaining
+    assert outcome(s3.head_object, Bucket="locked", Key="k") == "404"
+
+
+def test_a_single_node_pauses_lifecycle_when_its_clock_jumps(lab, tmp_path):
+    node = add(lab, tmp_path)
+    expiring(node.s3())
+    time.sleep(3)
+    set_clock(node, "+3650d")
+    until(lambda: "--trust-clock" in str(node.checks()), 60)
+    node.restart()
+    until(lambda: "--trust-clock" in str(node.checks()), 60)
+    assert counts(node) == 3
+    node.does("tune", "--trust-clock")
+    until(lambda: counts(node) == 2, 60)

@@ -79,3 +79,8 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
     node.does("scrub")
     assert not lab.healed()["lost"]["blobs"] and not node.job("repair")["done_blobs"]
     assert node.report("tune")["out_delay_ms"] == expected["out_delay_ms"]
+    for bucket in (entry["Name"] for entry in s3.list_buckets()["Buckets"]):
+        sizes = [version["Size"] for version in s3.list_object_versions(Bucket=bucket).get("Versions", [])]
+        parts = [part["Size"] for at, _ in expected["uploads"] if at["Bucket"] == bucket for part in s3.list_parts(**at)["Parts"]]
+        usage = until(lambda: (report := node.report("quota", bucket))["objects"] is not None and report)
+        assert (usage["objects"], usage["bytes"], usage["upload_bytes"]) == (len(sizes), sum(sizes), sum(parts))

@@ -98,6 +98,7 @@ class Server:
         self.joining = []
         self.binary = binary()
         self.access_key, self.secret_key = credentials
+        self.session_token = None
         self.s3_port, self.cluster_port, self.admin_port = free_port(), free_port(), free_port()
         self.log_path = self.data_dir.parent / (self.data_dir.name + ".log")
         self.process = None
@@ -245,7 +246,7 @@ class Server:
     def threads(self):
         return len(os.listdir(f"/proc/{self.pid}/task"))
 
-    def boto3(self, **config):
+    def boto3(self, service="s3", **config):
         """A boto3 client with defaults for tests: path style, no retries that hide a failure."""
         import boto3
         from botocore.config import Config
@@ -253,9 +254,9 @@ class Server:
         settings = dict(retries={"max_attempts": 1, "mode": "standard"}, s3={"addressing_style": "path"},
                         connect_timeout=10, read_timeout=120, max_pool_connections=32)
         settings.update(config)
-        return boto3.client("s3", endpoint_url=self.endpoint, region_name=self.region,
+        return boto3.client(service, endpoint_url=self.endpoint, region_name=self.region,
                             aws_access_key_id=self.access_key, aws_secret_access_key=self.secret_key,
-                            config=Config(**settings))
+                            aws_session_token=self.session_token, config=Config(**settings))
 
     def client_env(self, **extra):
         """Returns an environment with only the variables that a user of the aws CLI would export."""

@@ -1,0 +1,96 @@
+"""`hamster key`: revocation with nodes that are cut off, rotation, import, a change of the root credential, and the audit log."""
+
+import json
+import signal
+import time
+
+import pytest
+
+from support.access import at, caller, fetch, key_verb, new_key, outcome, statement
+from support.lab import BUCKET, until
+from support.wire import RawClient
+
+UNKNOWN = "InvalidAccessKeyId"
+
+
+def lists(user):
+    return outcome(user.boto3().list_objects_v2, Bucket=BUCKET)
+
+
+@pytest.mark.short
+def test_a_node_that_missed_a_revocation_does_not_accept_the_key(lab):
+    lab.cluster(3)
+    leader, late = lab.leader(), lab.follower()
+    other = lab.follower(late)
+    user = at(late, new_key(other, "--read", BUCKET, "--write", BUCKET))
+    url = user.boto3(signature_version="s3v4").generate_presigned_url("list_objects_v2", {"Bucket": BUCKET})
+    client = RawClient(user)
+    assert fetch(url) == 200
+    with client.connect() as waiting, client.connect() as uploading:
+        put = client.prepare("PUT", f"/{BUCKET}/k", body=b"12")
+        uploading.send(put[:-1])
+        late.process.send_signal(signal.SIGSTOP)
+        other.does("key", "revoke", key_verb(other, "list")["keys"][0]["name"])
+        waiting.send(client.prepare("GET", f"/{BUCKET}"))
+        for node in (leader, other):
+            node.process.send_signal(signal.SIGSTOP)
+        late.process.send_signal(signal.SIGCONT)
+        assert waiting.final().status in (403, 503)
+        for node in (leader, other):
+            node.process.send_signal(signal.SIGCONT)
+        until(lambda: fetch(url) == 403)
+        assert client.exchange(put[-1:], wire=uploading).code == UNKNOWN
+    assert {lists(at(node, user)) for node in lab.nodes} == {UNKNOWN}
+
+
+@pytest.mark.short
+def test_keys_are_imported_rotated_and_expire_with_a_node_down(lab, tmp_path):
+    lab.cluster(3)
+    down = lab.leader()
+    with lab.without(down) as node:
+        (tmp_path / "secret").write_text("an-old-secret\n")
+        pair = ["--access-key-id", "OLDKEY", "--secret-file", tmp_path / "secret"]
+        assert "an-old-secret" not in node.does("key", "import", "app", "--read", BUCKET, *pair)
+        assert "access key id" in node.refuses("key", "import", "twin", *pair) and "exists" in node.refuses("key", "create", "app")
+        old, rotated = caller(down, "OLDKEY", "an-old-secret"), key_verb(node, "rotate", "app", "--grace", "1h")
+        new = caller(down, rotated["access_key_id"], rotated["secret_access_key"])
+    assert lists(old) == lists(new) == "ok"
+    assert new.secret_key not in node.does("key", "show", "app") + node.does("key", "list", "--json")
+    for path in (path for member in lab.nodes for path in [member.log_path, *member.data_dir.rglob("*")]):
+        if path.is_file() and not path.match("*.seg"):
+            content = path.read_bytes()
+            assert new.secret_key.encode() not in content and b"an-old-secret" not in content, path
+    rotated = key_verb(node, "rotate", "app")
+    newest = caller(down, rotated["access_key_id"], rotated["secret_access_key"])
+    assert [lists(user) for user in (old, new, newest)] == [UNKNOWN, UNKNOWN, "ok"]
+    node.does("key", "update", "app", "--expires", "2s")
+    time.sleep(3)
+    assert lists(newest) == UNKNOWN and key_verb(node, "show", "app")["state"] == "expired"
+
+
+def test_keys_survive_a_change_of_the_root_credential(lab):
+    nodes = lab.cluster(3)
+    user = new_key(nodes[0], "--read", BUCKET)
+    old = {"HAMSTER_OLD_ACCESS_KEY_ID": nodes[0].access_key, "HAMSTER_OLD_SECRET_ACCESS_KEY": nodes[0].secret_key}
+    for extra_env in (old, {}):
+        for node in nodes:
+            node.access_key, node.secret_key, node.extra_env = "NEWROOT", "the-new-root-secret", extra_env
+            node.restart()
+            lab.settle()
+            assert {lists(at(member, user)) for member in nodes} == {"ok"}
+
+
+@pytest.mark.short
+def test_check_and_the_logs_name_the_statement_and_the_caller(lab, tmp_path):
+    node = lab.add(serve_args=["--access-log", "json", "--access-log-file", tmp_path / "access"])
+    user = new_key(node, "--read", BUCKET, statement("*", f"{BUCKET}/secret/*", effect="Deny", Sid="NoSecrets"))
+    assert "allowed: statement 1 (Read)" in node.does("key", "check", user.key_name, "s3:GetObject", f"{BUCKET}/k")
+    assert "denied: statement 1 (NoSecrets)" in node.refuses("key", "check", user.key_name, "s3:GetObject", f"{BUCKET}/secret/k")
+    assert outcome(user.boto3().get_object, Bucket=BUCKET, Key="secret/k") == "AccessDenied"
+    until(lambda: "NoSecrets" in (tmp_path / "access").read_text())
+    entry = json.loads((tmp_path / "access").read_text().splitlines()[-1])
+    assert (entry["key_name"], entry["access_key_id"]) == (user.key_name, user.access_key) and "s3:GetObject" in entry["denial"]
+    node.refuses("key", "revoke", "nobody")
+    node.wait_logged("RevokeKey")
+    created, revoked = (next(line for line in node.log().splitlines() if name in line) for name in ("CreateKey", "RevokeKey"))
+    assert user.key_name in created and node.name in created and "no key has the name" in revoked

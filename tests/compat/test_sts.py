@@ -1,0 +1,112 @@
+"""Temporary credentials, from a key and from an OpenID Connect token."""
+
+import base64
+import hashlib
+import hmac
+import http.server
+import json
+import threading
+import time
+
+import pytest
+
+from support.access import ACCOUNT, at, caller, fetch, key_verb, new_key, outcome, policy, session, statement
+
+DENIED = "AccessDenied"
+# An RSA key of two Mersenne primes, which needs no library.
+P, Q, E = 2**1279 - 1, 2**2281 - 1, 65537
+SIZE = ((P * Q).bit_length() + 7) // 8
+SHA256_INFO = bytes.fromhex("3031300d060960864801650304020105000420")
+
+
+def assume(user, name=None, **arguments):
+    role = f"{ACCOUNT}:role/{name or user.key_name}"
+    return session(user, user.boto3("sts").assume_role(RoleArn=role, RoleSessionName="test", **arguments))
+
+
+def test_a_session_has_what_its_key_and_its_policy_allow_and_ends_with_the_key(servers, server, s3, bucket):
+    user = new_key(server, "--read", bucket)
+    for key in ("a", "b"):
+        s3.put_object(Bucket=bucket, Key=key)
+    limited = assume(user, Policy=policy(statement("*", f"{bucket}/a")))
+    client = at(servers[0], limited).boto3()
+    assert [outcome(client.get_object, Bucket=bucket, Key=key) for key in ("a", "b")] == ["ok", DENIED]
+    assert outcome(client.put_object, Bucket=bucket, Key="a") == DENIED
+    assert outcome(assume, user=limited, name=user.key_name) == outcome(limited.boto3("sts").get_session_token) == DENIED
+    url = limited.boto3(signature_version="s3v4").generate_presigned_url("get_object", {"Bucket": bucket, "Key": "a"})
+    assert fetch(url) == 200
+    for token in (None, assume(user).session_token, limited.session_token[:-4] + "AAAA"):
+        assert outcome(caller(server, limited.access_key, limited.secret_key, token).boto3().get_object, Bucket=bucket, Key="b") != "ok"
+    key_verb(server, "revoke", user.key_name)
+    assert outcome(client.get_object, Bucket=bucket, Key="a") == "InvalidAccessKeyId" and fetch(url) == 403
+
+
+def test_another_key_is_assumed_only_with_the_permission(server, bucket):
+    role = new_key(server, "--read", bucket)
+    user = new_key(server, {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": f"{ACCOUNT}:role/{role.key_name}"})
+    assert outcome(assume, user=role, name=user.key_name) == outcome(assume, user=user, name="root") == DENIED
+    assert outcome(assume, user=user, Policy='{"Statement": []}') == "MalformedPolicyDocument"
+    assert outcome(assume, user=user, DurationSeconds=43201) == "ValidationError"
+    client = assume(user, role.key_name).boto3()
+    client.list_objects_v2(Bucket=bucket)
+    key_verb(server, "revoke", user.key_name)
+    assert outcome(client.list_objects_v2, Bucket=bucket) == "InvalidAccessKeyId"
+
+
+def encode(data):
+    return base64.urlsafe_b64encode(data if isinstance(data, bytes) else json.dumps(data).encode()).rstrip(b"=").decode()
+
+
+def token(claims, algorithm="RS256"):
+    signed = f"{encode({'alg': algorithm, 'kid': 'one'})}.{encode(claims)}"
+    digest = SHA256_INFO + hashlib.sha256(signed.encode()).digest()
+    padded = int.from_bytes(b"\1" + b"\xff" * (SIZE - 3 - len(digest)) + b"\0" + digest, "big")
+    signatures = {"RS256": pow(padded, pow(E, -1, (P - 1) * (Q - 1)), P * Q).to_bytes(SIZE, "big"), "none": b"",
+                  "HS256": hmac.digest((P * Q).to_bytes(SIZE, "big"), signed.encode(), "sha256")}
+    return f"{signed}.{encode(signatures[algorithm])}"
+
+
+@pytest.fixture
+def issuer():
+    """The URL of an issuer that publishes the RSA key."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            key = {"kty": "RSA", "kid": "one", "n": encode((P * Q).to_bytes(SIZE, "big")), "e": "AQAB"}
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(json.dumps({"keys": [key]} if self.path == "/keys" else {"issuer": url, "jwks_uri": url + "/keys"}).encode())
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as listener:
+        url = f"http://127.0.0.1:{listener.server_port}"
+        threading.Thread(target=listener.serve_forever).start()
+        yield url
+        listener.shutdown()
+
+
+def test_a_web_identity_assumes_a_role_only_with_a_valid_token(servers, server, bucket, issuer):
+    trust = ["--oidc-issuer", issuer, "--oidc-audience", "hamster", "--oidc-subject", "team-*"]
+    role = new_key(server, *trust, statement("PutObject", f"{bucket}/${{jwt:sub}}/*")).key_name
+    claims = {"iss": issuer, "aud": "hamster", "sub": "team-a", "exp": int(time.time()) + 600}
+
+    def assume_with(text, name=role):
+        sts = servers[0].boto3("sts")
+        return sts.assume_role_with_web_identity(RoleArn=f"{ACCOUNT}:role/{name}", RoleSessionName="test", WebIdentityToken=text)
+
+    client = session(server, assume_with(token(claims))).boto3()
+    assert [outcome(client.put_object, Bucket=bucket, Key=key) for key in ("team-a/k", "team-b/k")] == ["ok", DENIED]
+    head, _, signature = token(claims).split(".")
+    for text, code in [
+        (f"{head}.{encode({**claims, 'sub': 'team-b'})}.{signature}", "InvalidIdentityToken"),
+        (token(claims, "none"), "InvalidIdentityToken"),
+        (token(claims, "HS256"), "InvalidIdentityToken"),
+        (token({**claims, "aud": "other"}), "InvalidIdentityToken"),
+        (token({**claims, "iss": issuer + "/other"}), "InvalidIdentityToken"),
+        (token({**claims, "nbf": claims["exp"]}), "InvalidIdentityToken"),
+        (token({**claims, "exp": 1}), "ExpiredTokenException"),
+        (token({**claims, "sub": "stranger"}), DENIED),
+    ]:
+        assert outcome(assume_with, text=text) == code
+    assert outcome(assume_with, text=token(claims), name=new_key(server, "--admin").key_name) == DENIED
+    key_verb(server, "revoke", role)
+    assert outcome(client.put_object, Bucket=bucket, Key="team-a/k") == "InvalidAccessKeyId"
