@@ -43,6 +43,10 @@ const OF_CLUSTERS: &[&str] = &[
     "new-command-before-the-upgrade",
     "ca-phase-ends-early",
     "resynchronising-node-votes",
+    "key-accepted-without-a-barrier",
+    "expiry-by-one-clock",
+    "quota-ignores-bytes",
+    "counted-changes-counted-again",
 ];
 
 /// Whether only seeds with several nodes can find a planted bug.

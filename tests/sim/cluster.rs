@@ -433,6 +433,9 @@ async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) ->
     if faults.contains(&Fault::Clock) || random.one_in(4) {
         tasks.push(spawn(workload::test_retention(shared.clone(), cluster.availability.clone())));
     }
+    if faults.contains(&Fault::Clock) || random.one_in(3) {
+        tasks.push(spawn(upgrade::then_serve_tenants(cluster.clone())));
+    }
     if faults.contains(&Fault::Garbage) {
         tasks.push(spawn(workload::abuse(shared.clone(), control::random())));
     }

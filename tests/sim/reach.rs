@@ -10,6 +10,9 @@ pub const SEEDS_MIN: u64 = 2000;
 
 /// The states that a run of [`SEEDS_MIN`] seeds must reach.
 pub const REACHED: &[&str] = &[
+    "quota-exceeded",
+    "version-expired",
+    "bucket-counted",
     "unfilled-segment-removed",
     "extent-file-not-grown-yet",
     "free-segment-found-at-open",
@@ -207,6 +210,10 @@ pub const RARE: &[&str] = &[
     "first-bucket-tried-again",
     // A member has to propose while it is so far behind that it receives a snapshot.
     "outcome-lost",
+    // A write has to fall between a scan of the lifecycle job and its command.
+    "changed-before-its-expiry",
+    // The clock of a single node does not jump while it has lifecycle rules.
+    "lifecycle-paused",
     // No disk is emptied.
     "data-directory-has-forgotten",
     // The only member of a group always leads it.

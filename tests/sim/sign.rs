@@ -10,6 +10,20 @@ pub const REGION: &str = "us-east-1";
 const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const PATH: &AsciiSet = &UNRESERVED.remove(b'/');
 
+/// An access key id and its secret.
+#[derive(Clone)]
+pub struct Credential {
+    pub id: String,
+    pub secret: String,
+}
+
+impl Credential {
+    /// The root credential.
+    pub fn root() -> Credential {
+        Credential { id: ACCESS_KEY.to_owned(), secret: SECRET_KEY.to_owned() }
+    }
+}
+
 fn encode(text: &str) -> String {
     utf8_percent_encode(text, UNRESERVED).to_string()
 }
@@ -51,10 +65,15 @@ fn scope(time: &str) -> String {
 }
 
 /// Returns the query parameters of a presigned URL (AWS, "Authenticating Requests: Using Query Parameters").
-pub fn parameters(headers: &[(String, String)], time: &str, valid_s: i64) -> [(String, String); 5] {
+pub fn parameters(
+    credential: &Credential,
+    headers: &[(String, String)],
+    time: &str,
+    valid_s: i64,
+) -> [(String, String); 5] {
     [
         ("X-Amz-Algorithm", "AWS4-HMAC-SHA256".to_owned()),
-        ("X-Amz-Credential", format!("{ACCESS_KEY}/{}", scope(time))),
+        ("X-Amz-Credential", format!("{}/{}", credential.id, scope(time))),
         ("X-Amz-Date", time.to_owned()),
         ("X-Amz-Expires", valid_s.to_string()),
         ("X-Amz-SignedHeaders", names(headers)),
@@ -81,6 +100,7 @@ pub struct Signed {
 
 /// Signs a request. `headers` are lower case and sorted; `time` is in the basic format.
 pub fn sign(
+    Credential { id, secret }: &Credential,
     method: &str,
     path: &str,
     query: &str,
@@ -93,14 +113,13 @@ pub fn sign(
     let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{payload}");
     let scope = scope(time);
     let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256(&canonical));
-    let mut key = hmac(format!("AWS4{SECRET_KEY}").as_bytes(), &time[..8]);
+    let mut key = hmac(format!("AWS4{secret}").as_bytes(), &time[..8]);
     for part in [REGION, "s3", "aws4_request"] {
         key = hmac(&key, part);
     }
     let signature = hex::encode(hmac(&key, &text));
-    let authorization = format!(
-        "AWS4-HMAC-SHA256 Credential={ACCESS_KEY}/{scope}, SignedHeaders={names}, Signature={signature}"
-    );
+    let authorization =
+        format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
     Signed { authorization, signature, key, scope, time: time.to_owned() }
 }
 

@@ -14,6 +14,7 @@ mod pipeline;
 mod probes;
 mod race;
 mod retention;
+mod tenants;
 mod uploads;
 mod versions;
 
@@ -31,6 +32,7 @@ pub use mix::Op;
 pub use probes::Probes;
 pub use race::race;
 pub use retention::test_retention;
+pub use tenants::Tenants;
 
 use crate::check::availability::Availability;
 use crate::check::durability;

@@ -20,6 +20,7 @@ pub mod replicas;
 pub mod responses;
 pub mod tolerance;
 pub mod uploads;
+pub mod usage;
 pub mod versions;
 pub mod voters;
 
@@ -84,6 +85,7 @@ pub async fn stopped_node(
     parts::check(&kv)?;
     encryption::check(&kv)?;
     census::check(&kv)?;
+    usage::check(&kv)?;
     let (drives, mut stored) = (machine.drives(), index::Stored::default());
     for drive in &drives {
         let Some(recovered) = index::recover(machine, drive.id, drive.stores).await else { return Ok(()) };

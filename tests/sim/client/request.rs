@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::message::{Code, Message};
-use crate::sign::{self, Signed};
+use crate::sign::{self, Credential, Signed};
 use crate::value::md5_of_body;
 
 /// How a body is signed and framed.
@@ -44,6 +44,7 @@ pub struct Request {
     pub expect: bool,
     /// If set, the body uses chunked transfer encoding with this chunk size, instead of a Content-Length.
     pub chunk_bytes: Option<usize>,
+    pub credential: Credential,
 }
 
 impl Request {
@@ -58,6 +59,7 @@ impl Request {
             payload: Payload::Unsigned,
             expect: false,
             chunk_bytes: None,
+            credential: Credential::root(),
         }
     }
 
@@ -103,11 +105,11 @@ impl Request {
             }
             Auth::Url { valid_s, .. } => {
                 headers.sort();
-                query.extend(sign::parameters(&headers, &time, valid_s));
+                query.extend(sign::parameters(&self.credential, &headers, &time, valid_s));
             }
         }
         let (path, query) = (sign::encode_path(&self.path), sign::encode_query(&query));
-        let signed = sign::sign(self.method, &path, &query, &headers, &payload, &time);
+        let signed = sign::sign(&self.credential, self.method, &path, &query, &headers, &payload, &time);
         let request = if query.is_empty() { "" } else { "?" };
         let mut message = Message::default();
         message.add(format!("{} {path}{request}{query}", self.method));

@@ -65,6 +65,7 @@ pub async fn run(cluster: Rc<Cluster>) {
             cluster.shared.verify(voters::check_change(&before.rows, &view.rows));
             // All replicas have the same rows at the same index.
             cluster.shared.verify(check::census::check(&view.rows));
+            cluster.shared.verify(check::usage::check(&view.rows));
             for blob in view.blobs.values() {
                 cluster.shared.verify(check_placed(blob, &before, &view, &was_out, several_for > 10));
             }

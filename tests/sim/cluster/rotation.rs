@@ -22,7 +22,7 @@ pub fn members(cluster: &Cluster) -> Vec<Rc<Node>> {
     nodes
 }
 
-/// Requests rotations at random times until the clients stop. The cluster refuses them until it is upgraded.
+/// Requests rotations at random times until the clients stop.
 pub async fn rotate(cluster: Rc<Cluster>) {
     let random = &mut control::random();
     while !cluster.shared.stop.get() {

@@ -1,0 +1,52 @@
+//! Checks that each bucket's usage equals a scan of its rows, and is within its quota. Clients set a quota only on an empty bucket.
+
+use std::collections::BTreeMap;
+
+use raft::state::key::{self, RowKey, decode};
+use raft::state::kv::MemoryKv;
+use raft::state::record::{PartRecord, Record, Usage, UsageRecord, VersionRecord};
+
+use super::each_row;
+
+/// Checks the rows of one replica. Returns the number of buckets that are not counted yet.
+///
+/// # Errors
+/// A usage is wrong or above its quota, or has no bucket.
+pub fn check(kv: &MemoryKv) -> Result<usize, String> {
+    let (mut scanned, mut stored) = (BTreeMap::<String, Usage>::new(), Vec::new());
+    each_row(kv, |row, value| {
+        if let Some(bucket) = row.strip_prefix(key::USAGES) {
+            stored.push((String::from_utf8_lossy(bucket).into_owned(), UsageRecord::from_row(value)?));
+        }
+        match decode(row)? {
+            RowKey::Bucket(name) => drop(scanned.entry(name.to_owned()).or_default()),
+            RowKey::Newest(name) | RowKey::Version(name, _) => {
+                let version = VersionRecord::from_row(value)?;
+                let usage = scanned.entry(name.bucket().to_owned()).or_default();
+                usage.objects += u64::from(!version.is_delete_marker());
+                usage.object_bytes += version.size;
+            }
+            RowKey::Part(name, ..) => {
+                scanned.entry(name.bucket().to_owned()).or_default().part_bytes +=
+                    PartRecord::from_row(value)?.size;
+            }
+            _ => {}
+        }
+        Ok(())
+    })?;
+    let mut uncounted = scanned.len();
+    for (bucket, UsageRecord { usage, is_counted, quota }) in stored {
+        let found = scanned.get(&bucket).ok_or(format!("the deleted bucket {bucket} has a usage"))?;
+        let exceeds = |used, limit| limit > 0 && used > limit;
+        if is_counted && usage != *found {
+            return Err(format!("the bucket {bucket} has {usage:?}, but a scan finds {found:?}"));
+        }
+        if exceeds(found.objects, quota.objects)
+            || exceeds(found.object_bytes + found.part_bytes, quota.bytes)
+        {
+            return Err(format!("the bucket {bucket} has {found:?}, which exceeds its {quota:?}"));
+        }
+        uncounted -= usize::from(is_counted);
+    }
+    Ok(uncounted)
+}

@@ -1,0 +1,178 @@
+//! Tests access keys, lifecycle rules and quotas during a multi-node run, each in a bucket of its own.
+//!
+//! - Between the returns of `key create` and `key revoke` every node accepts a key, and afterwards none does.
+//! - By the true time, no object expires early, and in a cluster without faults none stays long.
+//! - Clients at several nodes race for the rest of a quota. `check/usage.rs` compares the usage with the rows and with the quota.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::sim::{Random, control};
+use engine::io::{Instant, now, sleep, spawn};
+use hamster::admin::api::{
+    ChangeQuota, CreateKey, KeyName, KeyRequest, Operation, Pair, Permissions, QuotaRequest, RevokeKey,
+};
+use hamster::cluster::{ErrorCode, RpcResult};
+use raft::limits::LIFECYCLE_DAY_MS;
+
+use super::{Expected, NO_CONTENT, OK, Outcome, Shared, Worker};
+use crate::check::availability::Availability;
+use crate::client::Request;
+use crate::machine::Machine;
+use crate::operator;
+use crate::sign::Credential;
+
+const OWNED: Expected = (409, "BucketAlreadyOwnedByYou");
+const UNKNOWN_KEY: Expected = (403, "InvalidAccessKeyId");
+const OVER_QUOTA: Expected = (403, "QuotaExceeded");
+const MISSING: Expected = (404, "NoSuchKey");
+const DAY: Duration = Duration::from_millis(LIFECYCLE_DAY_MS);
+/// Two clocks without a fault differ by up to this much.
+const SKEW: Duration = Duration::from_secs(2);
+/// The age by which a cluster without faults has expired an object: its day, the wait for midnight, and a pause of the job.
+const AGE_MAX: Duration = Duration::from_millis(5 * LIFECYCLE_DAY_MS);
+const RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
+    <Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>";
+
+/// The clients. The cluster must have the generation of these features.
+pub struct Tenants {
+    pub shared: Rc<Shared>,
+    pub availability: Rc<Availability>,
+    pub machines: Box<dyn Fn() -> Vec<Rc<Machine>>>,
+}
+
+impl Tenants {
+    /// Runs until the clients stop.
+    pub async fn run(self) {
+        let tenants = Rc::new(self);
+        let tasks = [spawn(tenants.clone().revoke_keys()), spawn(tenants.clone().watch_expiry())];
+        tenants.fill_quota().await;
+        for task in tasks {
+            task.await;
+        }
+    }
+
+    fn worker(&self) -> Worker {
+        Worker::plain(&self.shared, self.shared.any_address(&mut control::random()))
+    }
+
+    async fn admin<O: Operation>(&self, request: &O::Request) -> RpcResult<O::Response> {
+        let machines = (self.machines)();
+        operator::call::<O>(&machines[control::random().index(machines.len())], request).await
+    }
+
+    /// Sleeps for up to `most_ms`. Returns false if the clients have stopped.
+    async fn pause(&self, most_ms: u64) -> bool {
+        sleep(Duration::from_millis(control::random().below(most_ms))).await;
+        !self.shared.stop.get()
+    }
+
+    /// Repeats a request until it succeeds or the clients stop.
+    async fn insist(&self, request: Request) {
+        while self.pause(500).await && self.worker().call(&request, &[OK, OWNED]).await.0 != Outcome::Done {}
+    }
+
+    async fn revoke_keys(self: Rc<Self>) {
+        self.insist(Request::new("PUT", "/shared".to_owned())).await;
+        let mut number = 0;
+        while self.pause(3000).await {
+            number += 1;
+            let key = Credential { id: format!("key{number}"), secret: format!("secret-{number}") };
+            let create = KeyRequest {
+                name: key.id.clone(),
+                permissions: Some(Permissions { read: vec!["shared".to_owned()], ..Permissions::default() }),
+                pair: Some(Pair { access_key_id: key.id.clone(), secret_access_key: key.secret.clone() }),
+                ..KeyRequest::default()
+            };
+            if self.admin::<CreateKey>(&create).await.is_err() {
+                continue;
+            }
+            self.try_key(&key, true).await;
+            while self.pause(1000).await {
+                let revoked = self.admin::<RevokeKey>(&KeyName { name: key.id.clone() }).await;
+                if revoked.err().is_none_or(|error| error.code() == ErrorCode::NotFound) {
+                    self.try_key(&key, false).await;
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Uses a key at all nodes at once.
+    async fn try_key(&self, key: &Credential, is_valid: bool) {
+        let start = |address| {
+            let mut worker = Worker::plain(&self.shared, address);
+            let request = Request { credential: key.clone(), ..Request::new("GET", "/shared".to_owned()) };
+            spawn(async move {
+                (address, worker.call(&request.query("versioning", ""), &[OK, UNKNOWN_KEY]).await)
+            })
+        };
+        let tasks: Vec<_> = self.shared.addresses.borrow().iter().copied().map(start).collect();
+        for task in tasks {
+            if let Some((address, (Outcome::Done, Some(response)))) = task.await
+                && (response.status == 200) != is_valid
+            {
+                let state = if is_valid { "created" } else { "revoked" };
+                self.shared
+                    .violation(format!("keys: the {state} {} got {} at {address}", key.id, response.status));
+            }
+        }
+    }
+
+    async fn watch_expiry(self: Rc<Self>) {
+        self.insist(Request::new("PUT", "/expiring".to_owned())).await;
+        let rules = Request { body: RULES.as_bytes().into(), ..Request::new("PUT", "/expiring".to_owned()) };
+        self.insist(rules.query("lifecycle", "").with_md5()).await;
+        // Each path has the start of its last acknowledged write, and whether a later one may be in flight.
+        let mut objects = ["old/1", "old/2", "kept"].map(|key| (format!("/expiring/{key}"), None, false));
+        let mut random = control::random();
+        while self.pause(1200).await {
+            let (path, written, is_uncertain): &mut (_, Option<Instant>, _) = &mut objects[random.index(3)];
+            let began = now();
+            let Some(since) = written.filter(|_| !random.one_in(12)) else {
+                let is_done = self.worker().call(&put(path, &mut random), &[OK]).await.0 == Outcome::Done;
+                (*written, *is_uncertain) =
+                    (is_done.then_some(began).or(*written), *is_uncertain || !is_done);
+                continue;
+            };
+            let head = Request::new("HEAD", path.clone());
+            let (Outcome::Done, Some(response)) = self.worker().call(&head, &[OK, MISSING]).await else {
+                continue;
+            };
+            let (age, expires) = (now() - since, path.contains("old/"));
+            let is_calm =
+                self.availability.is_steady_since(since) && since > self.availability.wrong_clock_until.get();
+            let is_wrong = match response.status {
+                200 => expires && is_calm && !*is_uncertain && began - since > AGE_MAX,
+                _ => !expires || age + SKEW < DAY,
+            };
+            if is_wrong {
+                self.shared
+                    .violation(format!("lifecycle: {path} got {} at the age of {age:?}", response.status));
+            }
+            *written = written.filter(|_| response.status == 200);
+        }
+    }
+
+    async fn fill_quota(&self) {
+        self.insist(Request::new("PUT", "/limited".to_owned())).await;
+        let quota = QuotaRequest { bucket: "limited".to_owned(), bytes: Some(5000), objects: Some(3) };
+        while self.pause(500).await && self.admin::<ChangeQuota>(&quota).await.is_err() {}
+        let mut random = control::random();
+        while self.pause(3000).await {
+            let start = |_| {
+                let (path, mut worker) = (format!("/limited/{}", random.below(6)), self.worker());
+                let request =
+                    if random.one_in(3) { Request::new("DELETE", path) } else { put(&path, &mut random) };
+                spawn(async move { worker.call(&request, &[OK, NO_CONTENT, OVER_QUOTA]).await })
+            };
+            for task in (0..3).map(start).collect::<Vec<_>>() {
+                task.await;
+            }
+        }
+    }
+}
+
+fn put(path: &str, random: &mut Random) -> Request {
+    Request { body: vec![7; random.index(3000)].into(), ..Request::new("PUT", path.to_owned()) }
+}
