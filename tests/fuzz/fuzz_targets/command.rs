@@ -284,7 +284,6 @@ fn check(rows: &Rows) {
                 );
             }
             RowKey::Cluster(_) | RowKey::Credential(_) | RowKey::Index | RowKey::Census(_) => {}
-            other => panic!("apply wrote {other:?}"),
         }
     }
     apart.sort();

@@ -7,8 +7,8 @@ use libfuzzer_sys::fuzz_target;
 use raft::fuzz::AppliedState;
 use raft::state::key::{self, RowKey};
 use raft::state::record::{
-    BlobRecord, BucketRecord, CensusRecord, IndexRecord, MemberRecord, PartRecord, ReclaimRecord, Record,
-    ScrubRecord, SettingsRecord, UploadRecord, VersionKind, VersionRecord,
+    BlobRecord, BucketRecord, CensusRecord, IndexRecord, KeyRecord, MemberRecord, PartRecord, ReclaimRecord,
+    Record, ScrubRecord, SettingsRecord, UploadRecord, UsageRecord, VersionKind, VersionRecord,
 };
 
 fn record<T: Record + PartialEq>(row: &[u8]) -> Option<T> {
@@ -63,7 +63,7 @@ fn mark(row: &[u8]) {
 
 fuzz_target!(|data: &[u8]| {
     let Some((choice, row)) = data.split_first() else { return };
-    match choice % 13 {
+    match choice % 15 {
         0 => version(row),
         1 => drop(record::<BlobRecord>(row).map(|blob| (blob.group(), blob.shards().count()))),
         2 => drop(record::<BucketRecord>(row)),
@@ -76,6 +76,8 @@ fuzz_target!(|data: &[u8]| {
         9 => drop(record::<CensusRecord>(row)),
         10 => drop(record::<MemberRecord>(row)),
         11 => drop(record::<SettingsRecord>(row)),
-        _ => drop(record::<ScrubRecord>(row)),
+        12 => drop(record::<ScrubRecord>(row)),
+        13 => drop(record::<KeyRecord>(row)),
+        _ => drop(record::<UsageRecord>(row)),
     }
 });
