@@ -50,5 +50,7 @@ pub const GENERATION: u32 = 6;
 pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 60 });
 /// Maximum number of access keys and roles. Every core keeps them in memory.
 pub const KEYS_MAX: usize = 10_000;
+/// Maximum number of a key's pairs: its current one, and those in their grace periods.
+pub const KEY_PAIRS_MAX: usize = 4;
 /// The length of a day in lifecycle rules, milliseconds. All members must be built with the same value.
 pub const LIFECYCLE_DAY_MS: u64 = if cfg!(any(sim, feature = "short-days")) { 10_000 } else { 86_400_000 };

@@ -1,16 +1,17 @@
 //! Finds the secret and the identity of an access key id: a root credential, an access key, or a session.
 //!
-//! Sessions are not stored. The session token describes the session, and the session's secret is an HMAC of the token under
-//! the secret of its key. So a changed token has another secret, and a session ends with its key.
+//! Sessions are not stored. The session token describes the session, and ends with a MAC. The MAC and the session's secret derive
+//! from the secret of its key and from a salt that only the cluster knows. So only the cluster makes tokens, and a session ends with
+//! its key.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use engine::lru::LruCache;
 use prost::Message;
 use raft::metadata::KeyTable;
+use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use super::secrets;
@@ -23,6 +24,8 @@ use crate::iam::principal::{Identity, Principal, Session};
 const CACHE_BYTES: usize = 8 << 20;
 /// The maximum length of a session token, bytes.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
+/// The length of the MAC at the end of a decoded session token, bytes.
+const MAC_BYTES: usize = 16;
 /// The first byte of a decoded session token.
 const TOKEN_VERSION: u8 = 1;
 
@@ -53,18 +56,6 @@ pub struct SessionToken {
     /// The subject of the web identity token.
     #[prost(string, optional, tag = "8")]
     pub subject: Option<String>,
-}
-
-impl SessionToken {
-    /// Returns the text that the client sends.
-    pub fn text(&self) -> String {
-        URL_SAFE_NO_PAD.encode([&[TOKEN_VERSION][..], &self.encode_to_vec()].concat())
-    }
-
-    fn parse(text: &[u8]) -> Option<SessionToken> {
-        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-        SessionToken::decode(bytes.strip_prefix(&[TOKEN_VERSION])?).ok()
-    }
 }
 
 /// The holder of an access key id.
@@ -128,7 +119,7 @@ impl Identities {
                 let (secret, identity, bytes) =
                     token.map_or_else(|| self.key(access_key), |token| self.session(token))?;
                 let found = (secret, Rc::new(identity));
-                self.cache.insert(name, found.clone(), 1024 + 8 * bytes, |_| true);
+                self.cache.insert(name, found.clone(), 1024 + 16 * bytes, |_| true);
                 found
             }
         };
@@ -146,16 +137,20 @@ impl Identities {
         }
     }
 
-    /// Whether a key on which the principal depends has been revoked or rotated.
-    pub fn is_revoked(&self, principal: &Principal) -> bool {
-        let exists = |id: &Arc<str>| self.keys.with_id(id).is_some() || self.snapshot.table.get(id).is_some();
-        principal.identity().is_some_and(|identity| !identity.depends_on.iter().all(exists))
+    /// Returns the text of a session's token.
+    ///
+    /// # Errors
+    /// A key of the session is unknown.
+    pub fn issue(&self, token: &SessionToken) -> S3Result<String> {
+        let bytes = [&[TOKEN_VERSION][..], &token.encode_to_vec()].concat();
+        let mac = sign(&self.session_key(token, &bytes)?[..], b"token");
+        Ok(URL_SAFE_NO_PAD.encode([&bytes[..], &mac[..MAC_BYTES]].concat()))
     }
 
-    /// Loads a root credential or a key. Also returns the length of its policies' text.
-    fn key(&self, access_key: &str) -> S3Result<(Secret, Identity, usize)> {
-        if let Some((access_key, secret)) = self.snapshot.table.get(access_key) {
-            return Ok((secret.clone(), Identity::of_root(access_key), 0));
+    /// Returns the secret of a root credential or a key, and the salt of its sessions.
+    fn secret(&self, access_key: &str) -> S3Result<(Secret, Vec<u8>)> {
+        if let Some((_, secret)) = self.snapshot.table.get(access_key) {
+            return Ok((secret.clone(), Vec::new()));
         }
         let key = self.keys.with_id(access_key).ok_or_else(|| unknown(access_key))?;
         let pair = key
@@ -171,42 +166,66 @@ impl Identities {
                 )
                 },
             )?;
-        let bytes = key.policy.len() + 64 * (key.read.len() + key.write.len());
-        Ok((secret, Identity::of_key(&key, access_key.into()), bytes))
+        Ok((secret, pair.session_salt.clone()))
+    }
+
+    /// Parses the policies of a root credential or a key. Also returns the length of their text.
+    fn identity(&self, access_key: &str) -> S3Result<(Identity, usize)> {
+        if let Some((access_key, _)) = self.snapshot.table.get(access_key) {
+            return Ok((Identity::of_root(access_key), 0));
+        }
+        let key = self.keys.with_id(access_key).ok_or_else(|| unknown(access_key))?;
+        Ok((
+            Identity::of_key(&key, access_key.into()),
+            key.policy.len() + 64 * (key.read.len() + key.write.len()),
+        ))
+    }
+
+    fn key(&self, access_key: &str) -> S3Result<(Secret, Identity, usize)> {
+        let ((secret, _), (identity, bytes)) = (self.secret(access_key)?, self.identity(access_key)?);
+        Ok((secret, identity, bytes))
+    }
+
+    /// Derives the key of one session from the encoded token, and from the keys on which it depends.
+    fn session_key(&self, token: &SessionToken, encoded: &[u8]) -> S3Result<Zeroizing<[u8; 32]>> {
+        let mut key = sign(b"hamster session", encoded);
+        for id in [&token.key_id].into_iter().chain(&token.caller_id) {
+            let (secret, salt) = self.secret(id).map_err(|_| unknown(&token.access_key_id))?;
+            key = sign(&sign(secret.expose(), &key[..])[..], &salt);
+        }
+        Ok(key)
     }
 
     fn session(&self, text: &[u8]) -> S3Result<(Secret, Identity, usize)> {
-        let token =
-            SessionToken::parse(text).filter(|_| text.len() <= TOKEN_BYTES_MAX).ok_or(Code::InvalidToken)?;
-        let load = |id: &str| self.key(id).map_err(|_| unknown(&token.access_key_id));
-        let (key_secret, mut identity, bytes) = load(&token.key_id)?;
-        let mut secret = sign(&sign(key_secret.expose(), b"hamster session")[..], text);
-        let (mut caller, mut ends) =
-            (identity.name.to_string(), vec![identity.expires_ms, Some(token.expires_ms)]);
-        if let Some(id) = &token.caller_id {
-            let (caller_secret, other, _) = load(id)?;
-            secret = sign(&secret[..], caller_secret.expose());
-            caller = other.name.to_string();
-            ends.push(other.expires_ms);
-            identity.depends_on.push(other.access_key);
+        let decoded = (text.len() <= TOKEN_BYTES_MAX)
+            .then(|| URL_SAFE_NO_PAD.decode(text).ok())
+            .flatten()
+            .unwrap_or_default();
+        let (encoded, mac) = decoded.split_last_chunk::<MAC_BYTES>().ok_or(Code::InvalidToken)?;
+        let token = encoded.strip_prefix(&[TOKEN_VERSION]).and_then(|bytes| SessionToken::decode(bytes).ok());
+        let token = token.ok_or(Code::InvalidToken)?;
+        // A stranger's token must not make the server parse policies.
+        let key = self.session_key(&token, encoded)?;
+        if !bool::from(sign(&key[..], b"token")[..MAC_BYTES].ct_eq(mac)) {
+            return Err(Code::InvalidToken.into());
         }
-        // The holder of any other key's secret could make up a subject.
+        let (mut identity, bytes) = self.identity(&token.key_id)?;
+        let other = token.caller_id.map(|id| self.identity(&id)).transpose()?.map(|(other, _)| other);
+        let caller = other.as_ref().unwrap_or(&identity);
+        let expires_ms =
+            [identity.expires_ms, caller.expires_ms, Some(token.expires_ms)].into_iter().flatten().min();
         let trust = self.keys.with_id(&token.key_id).and_then(|key| key.web_identity.clone());
         let (trust, subject) = trust.zip(token.subject).unzip();
         identity.session = Some(Session {
             name: token.name,
-            caller: subject.unwrap_or(caller),
+            token: text.to_vec(),
+            caller: subject.unwrap_or_else(|| caller.name.to_string()),
             issued_ms: token.issued_ms,
-            policy: token
-                .policy
-                .map(|text| Policy::parse(&text, Holder::Key))
-                .transpose()
-                .map_err(|_| Code::InvalidToken)?,
+            policy: token.policy.map(|text| Policy::stored(&text, Holder::Key)),
             web_identity: trust.map(|trust| (trust.issuer, trust.audience)),
         });
-        (identity.access_key, identity.expires_ms) =
-            (token.access_key_id.into(), ends.into_iter().flatten().min());
-        let secret = Zeroizing::new(hex::encode(&secret[..20]));
+        (identity.access_key, identity.expires_ms) = (token.access_key_id.into(), expires_ms);
+        let secret = Zeroizing::new(hex::encode(&sign(&key[..], b"secret")[..20]));
         Ok((Secret::new(secret.as_str()), identity, bytes + text.len()))
     }
 }

@@ -50,7 +50,7 @@ mod tests {
         let pair = KeyPair {
             access_key_id: "ID".into(),
             encrypted_secret: encrypt(&root, "ID", &secret),
-            until_ms: None,
+            ..KeyPair::default()
         };
         assert!(memchr::memmem::find(&pair.encrypted_secret, b"secret").is_none());
         assert_eq!(decrypt(&root, &pair).unwrap().expose(), secret.expose());

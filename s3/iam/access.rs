@@ -85,7 +85,7 @@ pub enum Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Reason::Admin => f.write_str("the key is an admin key"),
+            Reason::Admin => f.write_str("the caller is root or an admin key"),
             Reason::Statement(label, policy) => write!(f, "statement {label} of {policy}"),
             Reason::Acl(of) => write!(f, "the ACL of the {of}"),
             Reason::NoAllow => f.write_str("no statement allows it"),
@@ -210,7 +210,8 @@ impl Request<'_> {
 
     fn is_admin(&self) -> bool {
         matches!(self.principal, Principal::Root(_))
-            || self.principal.identity().is_some_and(|it| it.is_admin)
+            // Another key may lack the denies of an admin key.
+            || self.action != Action::ASSUME_ROLE && self.principal.identity().is_some_and(|it| it.is_admin)
     }
 
     /// Whether the action could be allowed on some object of the bucket. False is certain, and true is not.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::pattern::matches_wildcard;
+use super::pattern::Pattern;
 
 /// All actions. Some belong to features that Hamster lacks, so that policies written for AWS are accepted.
 const NAMES: &[&str] = &[
@@ -214,11 +214,18 @@ const _: () = assert!(NAMES.len() <= u128::BITS as usize);
 impl ActionSet {
     /// The actions that match a pattern with wildcards, whatever its case.
     pub(super) fn matching(pattern: &str) -> ActionSet {
-        let pattern = pattern.to_ascii_lowercase();
+        if let Some(action) = Action::named(pattern) {
+            return ActionSet(1 << action.0);
+        }
+        let pattern = Pattern::parse(&pattern.to_ascii_lowercase(), true, false).unwrap_or_default();
         let bit = |(at, name): (usize, &&str)| {
-            u128::from(matches_wildcard(&pattern, &name.to_ascii_lowercase())) << at
+            u128::from(pattern.matches(&name.to_ascii_lowercase(), &Vec::new())) << at
         };
         ActionSet(NAMES.iter().enumerate().map(bit).sum())
+    }
+
+    pub(super) fn without(self, action: Action) -> ActionSet {
+        ActionSet(self.0 & !(1 << action.0))
     }
 
     pub(super) fn contains(self, action: Action) -> bool {

@@ -156,6 +156,11 @@ impl Condition {
         }
     }
 
+    /// See [`Pattern::cost`].
+    pub(super) fn cost(&self) -> usize {
+        if let Test::Like(patterns) = &self.test { patterns.iter().map(Pattern::cost).sum() } else { 0 }
+    }
+
     /// Whether it limits a statement to fixed callers or networks, so that it is not public (AWS, "The meaning of public").
     pub(super) fn limits_callers(&self) -> bool {
         use CallerKey::{Account, Arn, Id, Name};

@@ -60,6 +60,13 @@ impl Pattern {
         self.0.iter().all(|token| matches!(token, Token::Text(_)))
     }
 
+    /// The number of steps that a match can take for each character of the text, beyond a single comparison.
+    pub(super) fn cost(&self) -> usize {
+        let first_wildcard = self.0.iter().position(|token| matches!(token, Token::Any | Token::One));
+        let weight = |token: &Token| if matches!(token, Token::Variable(..)) { 8 } else { 1 };
+        first_wildcard.map_or(0, |at| self.0[at + 1..].iter().map(weight).sum())
+    }
+
     /// Whether it matches all of `text`. A variable without a value matches nothing.
     pub(super) fn matches(&self, text: &str, context: &dyn Context) -> bool {
         // Only the last `*` is ever extended, so the time is at most the product of both lengths.

@@ -16,6 +16,8 @@ use crate::op::{ACCOUNT_ID, OWNER_ID};
 
 /// The maximum size of a policy, bytes.
 pub const POLICY_BYTES_MAX: usize = 20 << 10;
+/// The maximum [`Pattern::cost`] of a policy. It keeps one evaluation below a few milliseconds.
+const COST_MAX: usize = 256;
 /// The start of the ARN of every bucket and object.
 pub const S3_ARN: &str = "arn:aws:s3:::";
 
@@ -93,7 +95,17 @@ impl Policy {
             Statement::parse(number, json, holder, has_variables)
                 .map_err(|why| format!("statement {number}: {why}"))
         };
-        (1..).zip(statements).map(parse).collect::<Result<_, _>>().map(Policy)
+        let statements: Vec<_> = (1..).zip(statements).map(parse).collect::<Result<_, _>>()?;
+        let cost = |statement: &Statement| {
+            let resources = statement.resources.items.iter().map(Pattern::cost);
+            resources.chain(statement.conditions.iter().map(Condition::cost)).sum::<usize>()
+        };
+        if statements.iter().map(cost).sum::<usize>() > COST_MAX {
+            return Err(format!(
+                "its patterns have over {COST_MAX} parts after a wildcard: use prefixes, which end with *"
+            ));
+        }
+        Ok(Policy(statements))
     }
 
     /// Parses a stored policy. One that this version does not understand denies everything.
@@ -194,7 +206,7 @@ impl Statement {
         if allows && principals.as_ref().is_some_and(|it| it.is_negated) {
             return Err("NotPrincipal needs the Effect Deny".to_owned());
         }
-        let actions = parse_actions(take(&mut members, "Action")?)?;
+        let actions = parse_actions(take(&mut members, "Action")?, allows)?;
         let (resources, is_negated) = take(&mut members, "Resource")?;
         let resource = |text: &String| {
             check_resource(text, holder).and_then(|()| Pattern::parse(text, true, has_variables))
@@ -235,15 +247,18 @@ impl Statement {
     }
 }
 
-fn parse_actions((json, is_negated): (Json, bool)) -> Result<ActionSet, String> {
-    let mut all = 0;
+/// Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
+fn parse_actions((json, is_negated): (Json, bool), allows: bool) -> Result<ActionSet, String> {
+    let (mut all, mut names_sts) = (0, false);
     for pattern in json.texts("Action")? {
         all |= match (pattern.len() <= 64).then(|| ActionSet::matching(&pattern)) {
             Some(ActionSet(some @ 1..)) => some,
             _ => return Err(format!("the action {pattern:?} is not supported")),
         };
+        names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
     }
-    Ok(ActionSet(if is_negated { !all } else { all }))
+    let actions = ActionSet(if is_negated { !all } else { all });
+    Ok(if allows && !names_sts { actions.without(Action::ASSUME_ROLE) } else { actions })
 }
 
 fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), String> {

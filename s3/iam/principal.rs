@@ -69,8 +69,6 @@ pub struct Identity {
     pub policies: Vec<(&'static str, Policy)>,
     /// When it stops working, milliseconds since 1970.
     pub expires_ms: Option<u64>,
-    /// The access key ids whose revocation ends it.
-    pub depends_on: Vec<Arc<str>>,
     /// Set for temporary credentials.
     pub session: Option<Session>,
 }
@@ -80,6 +78,8 @@ pub struct Identity {
 pub struct Session {
     /// The name that the client chose.
     pub name: String,
+    /// The token, as the client sends it.
+    pub token: Vec<u8>,
     /// The name of the key that assumed the role, or the subject of the web identity token.
     pub caller: String,
     /// When it began, milliseconds since 1970.
@@ -128,7 +128,6 @@ impl Identity {
             is_admin: key.is_admin,
             policies: policies.into_iter().filter_map(parse).collect(),
             expires_ms: key.expires_ms.into_iter().chain(grace_ms).min(),
-            depends_on: vec![access_key.clone()],
             session: None,
             access_key,
         }
@@ -191,19 +190,17 @@ impl Principal {
         let web = session.and_then(|session| session.web_identity.as_ref());
         match key {
             CallerKey::Name => name.into(),
-            CallerKey::Id => Some(match session {
-                Some(session) => format!("{}:{}", name.unwrap_or_default(), session.name),
-                None => name
-                    .map_or("anonymous", |name| if name == ROOT_NAME { ACCOUNT_ID } else { name })
-                    .to_owned(),
-            })
-            .into(),
+            // A session must not escape a Deny that names its key.
+            CallerKey::Id => {
+                Some(name.map_or("anonymous", |name| if name == ROOT_NAME { ACCOUNT_ID } else { name }))
+                    .into()
+            }
             CallerKey::Arn => self.arn().into(),
             CallerKey::Kind => Some(match (name, session) {
                 (None, _) => "Anonymous",
-                (_, Some(_)) => "AssumedRole",
-                (Some(ROOT_NAME), None) => "Account",
-                (Some(_), None) => "User",
+                (Some(name), Some(session)) if session.caller != name || web.is_some() => "AssumedRole",
+                (Some(ROOT_NAME), _) => "Account",
+                (Some(_), _) => "User",
             })
             .into(),
             CallerKey::Account => Some(name.map_or("anonymous", |_| ACCOUNT_ID)).into(),

@@ -91,7 +91,8 @@ fn an_element_that_is_not_understood_is_refused() {
     }
     let twice = r#"{"Statement": {"Effect": "Deny", "Effect": "Allow", "Action": "s3:*", "Resource": "*"}}"#;
     let long = document(&statement(json!({"Sid": "s".repeat(POLICY_BYTES_MAX)})));
-    for text in [twice, &long, &"[".repeat(10_000), "", "{}"] {
+    let slow = document(&statement(json!({"Resource": format!("{S3_ARN}*{}", "?".repeat(300))})));
+    for text in [twice, &long, &slow, &"[".repeat(10_000), "", "{}"] {
         assert!(Policy::parse(text, Holder::Key).is_err());
     }
 }
@@ -170,8 +171,14 @@ fn a_bucket_policy_decides_together_with_the_policies_of_the_caller() {
 #[test]
 fn a_session_has_what_both_its_key_and_its_policy_allow() {
     let policy = Policy::parse(&document(&statement(json!({"Action": "s3:GetObject"}))), Holder::Key).ok();
-    let session =
-        Some(Session { name: "s".into(), caller: "ann".into(), issued_ms: 0, policy, web_identity: None });
+    let session = Some(Session {
+        name: "s".into(),
+        token: Vec::new(),
+        caller: "ann".into(),
+        issued_ms: 0,
+        policy,
+        web_identity: None,
+    });
     let own = identity("ann", Some(statement(json!({"Resource": "arn:aws:s3:::b/*"}))));
     for (base, reads_all) in [(own, false), (Identity::of_root("id".into()), true)] {
         let caller = Principal::Key(Identity { session: session.clone(), ..base }.into());

@@ -5,7 +5,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
+use std::time::Duration;
 
+use engine::io::{self, Instant};
 use raft::state::command::Selector;
 use raft::state::record::{ObjectLock, Tags, VersionRecord};
 
@@ -21,6 +23,9 @@ use crate::iam::principal::Principal;
 use crate::operation::Operation;
 use crate::service::access::LoadedBucket;
 
+/// A write that has taken longer is authorised again. That costs a read barrier, which quick writes are spared.
+const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
+
 /// The caller of a request, and the state of its authorisation.
 pub(crate) struct Access {
     pub(crate) principal: Principal,
@@ -34,6 +39,7 @@ pub(crate) struct Access {
     pub(super) is_fresh: Cell<bool>,
     /// The permission for the operation depends on the object's tags or ACL.
     pub(super) depends_on_object: bool,
+    authorised_at: Option<Instant>,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
 }
@@ -50,6 +56,7 @@ impl Access {
             bucket,
             is_fresh,
             depends_on_object: false,
+            authorised_at: None,
             denial,
         }
     }
@@ -100,7 +107,7 @@ impl Exchange<'_, '_> {
     fn with_request<T>(&self, check: &Check<'_>, resource: &str, then: impl FnOnce(&Request<'_>) -> T) -> T {
         let (Check { action, object, details, .. }, principal) = (*check, &self.access.principal);
         let (bucket, context) =
-            (check.bucket.map(LoadedBucket::borrowed), &RequestContext { ex: self, details });
+            (check.bucket.map(LoadedBucket::borrowed), &RequestContext { ex: self, action, details });
         then(&Request { principal, action, resource, bucket, object, context })
     }
 
@@ -175,6 +182,7 @@ impl Exchange<'_, '_> {
 
     /// Authorises the request's operation. The root credential has passed no read barrier, so it is denied only after one.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
+        self.access.authorised_at = Some(io::now());
         loop {
             if let Some(name) = &self.route.bucket {
                 self.access.bucket = self.service.load_bucket(name.as_str()).await?;
@@ -299,11 +307,28 @@ impl Exchange<'_, '_> {
         Ok(grants)
     }
 
-    /// Fails if the caller's key was revoked while the request's body arrived.
-    pub(super) fn refuse_revoked(&self) -> S3Result<()> {
-        match self.service.verifier.borrow().identities.is_revoked(&self.access.principal) {
-            true => Err(Code::InvalidAccessKeyId.with("The access key was revoked during the request.")),
-            false => Ok(()),
+    /// Authorises a slow request again before it takes effect, so that a client cannot keep its rights by withholding its body.
+    pub(super) async fn reauthorise(&mut self) -> S3Result<()> {
+        let is_stale = self.access.authorised_at.is_some_and(|at| at.elapsed() > AUTHORISATION_TTL);
+        if is_stale && !matches!(self.access.principal, Principal::Root(_)) {
+            Box::pin(self.authorise_afresh()).await?;
         }
+        Ok(())
+    }
+
+    async fn authorise_afresh(&mut self) -> S3Result<()> {
+        self.service.metadata.read_barrier().await?;
+        self.access.is_fresh.set(true);
+        if let Some(identity) = self.access.principal.identity() {
+            let token = identity.session.as_ref().map(|session| &session.token[..]);
+            // As at AWS, a key or a session may expire during a request.
+            let signer = self.service.verifier.borrow_mut().identities.find(
+                &identity.access_key,
+                token,
+                self.now_ms / 1000,
+            )?;
+            self.access.principal = signer.principal;
+        }
+        self.authorise().await
     }
 }

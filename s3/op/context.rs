@@ -9,8 +9,9 @@ use raft::state::record::{ObjectLock, Tags};
 
 use super::Exchange;
 use crate::http::time::iso8601_string;
+use crate::iam::action::Action;
 use crate::iam::context::{Context, Key, Value};
-use crate::operation::{Class, Operation};
+use crate::operation::{Class, Feature, Operation};
 use crate::request::condition::Conditions;
 use crate::request::copy_source::CopySource;
 use crate::request::{object_lock, tags};
@@ -22,6 +23,8 @@ const DAY_MS: u64 = 86_400_000;
 pub(super) struct Details<'a> {
     /// The version that the action addresses.
     pub(super) version_id: Option<&'a str>,
+    /// The ETag that an entry of DeleteObjects requires.
+    pub(super) etag: Option<&'a str>,
     /// The tags that it sets.
     pub(super) tags: Option<&'a Tags>,
     /// The retention or legal hold that it sets.
@@ -32,6 +35,7 @@ pub(super) struct Details<'a> {
 
 pub(super) struct RequestContext<'a, 'r, 'w> {
     pub(super) ex: &'a Exchange<'r, 'w>,
+    pub(super) action: Action,
     pub(super) details: Details<'a>,
 }
 
@@ -45,6 +49,9 @@ impl Context for RequestContext<'_, '_, '_> {
         let header = |name| head.header(name).map(String::from_utf8_lossy);
         let continues_upload = matches!(operation, UploadPart | UploadPartCopy | CompleteMultipartUpload);
         let is_copy = matches!(operation, CopyObject | UploadPartCopy);
+        let takes_conditions =
+            matches!(operation, CopyObject | CompleteMultipartUpload | Operation::PutObject)
+                || *key == Key::IfMatch && operation == Operation::DeleteObject;
         match key {
             Key::CurrentTime => Some(iso8601_string(*now_ms)).into(),
             Key::EpochTime => Some((now_ms / 1000).to_string()).into(),
@@ -71,6 +78,8 @@ impl Context for RequestContext<'_, '_, '_> {
                 header("x-amz-metadata-directive").filter(|_| operation == CopyObject).into()
             }
             Key::VersionId => self.details.version_id.map(str::to_ascii_lowercase).into(),
+            Key::IfMatch if operation == Operation::DeleteObjects => self.details.etag.into(),
+            Key::IfMatch | Key::IfNoneMatch if !takes_conditions => Value::Absent,
             Key::IfMatch => {
                 header("if-match").filter(|_| Conditions::from_head(head).required_tags().is_some()).into()
             }
@@ -85,9 +94,13 @@ impl Context for RequestContext<'_, '_, '_> {
                     .into()
             }
             Key::Account | Key::Caller(_) | Key::ExistingTag(_) => Value::Absent,
-            // CreateMultipartUpload was checked with the remaining keys.
+            // The remaining keys describe the target of a write, and not the source of a copy.
+            _ if self.action.name().starts_with("s3:Get") || self.action == Action::LIST_BUCKET => {
+                Value::Absent
+            }
+            // CreateMultipartUpload was checked with them.
             _ if continues_upload => Value::Deferred,
-            Key::ObjectHeader(name) => header(name).into(),
+            Key::ObjectHeader(name) => self.object_header(name),
             Key::RequestTag(_) | Key::RequestTagKeys => self.tag(key),
             Key::LockMode | Key::LockUntil | Key::LockDays | Key::LegalHold => self.lock(key),
         }
@@ -95,12 +108,29 @@ impl Context for RequestContext<'_, '_, '_> {
 }
 
 impl RequestContext<'_, '_, '_> {
+    fn supports(&self, feature: Feature) -> bool {
+        self.ex.route.operation.row().features.contains(&feature)
+    }
+
+    fn object_header(&self, name: &str) -> Value<'_> {
+        let is_grant = name.starts_with("x-amz-grant-");
+        // Exactly the operations that create an object take tags in a header.
+        if !self.supports(if is_grant || name == "x-amz-acl" { Feature::Acl } else { Feature::Tags }) {
+            return Value::Absent;
+        }
+        // Every line of a grant takes effect, but only the first line of another header.
+        let lines = self.ex.head.header_all(name).take(if is_grant { usize::MAX } else { 1 });
+        lines.map(String::from_utf8_lossy).reduce(|all, line| format!("{all},{line}").into()).into()
+    }
+
     fn tag(&self, key: &Key) -> Value<'_> {
         let tags = match (self.details.tags, self.ex.route.operation) {
             (Some(tags), _) => Some(tags.clone()),
             // The handler checks again, with the tags of the body or of the source.
             (None, Operation::PutObjectTagging | Operation::CopyObject) => return Value::Deferred,
-            (None, _) => tags::from_head(self.ex.head).ok().flatten(),
+            (None, _) => {
+                tags::from_head(self.ex.head).ok().flatten().filter(|_| self.supports(Feature::Tags))
+            }
         };
         let mut tags = tags.unwrap_or_default().all.into_iter();
         match key {
@@ -115,6 +145,7 @@ impl RequestContext<'_, '_, '_> {
             (Some(lock), _) => lock,
             // The handler checks again, with the body.
             (None, Operation::PutObjectRetention | Operation::PutObjectLegalHold) => return Value::Deferred,
+            (None, _) if !self.supports(Feature::Tags) => ObjectLock::default(),
             (None, _) => object_lock::from_head(self.ex.head, now_ms).ok().flatten().unwrap_or_default(),
         };
         match key {

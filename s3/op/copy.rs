@@ -319,6 +319,6 @@ impl Source {
         };
         let mut copied = ex.with_keepalive(pin!(copy)).await?;
         copied.hide_md5(ex, customer_key)?;
-        Ok(copied)
+        copied.keep_if(ex.reauthorise().await).await
     }
 }

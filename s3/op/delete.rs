@@ -134,7 +134,13 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Authorises the delete of one object of a DeleteObjects request.
 fn authorise_listed(ex: &Exchange<'_, '_>, object: &DeleteObject, bypasses_governance: bool) -> S3Result<()> {
-    let details = Details { version_id: object.version_id.as_deref(), ..Details::default() };
+    // The time of an evaluation grows with the length of the key.
+    object.checked_key()?;
+    let details = Details {
+        version_id: object.version_id.as_deref(),
+        etag: object.etag.as_deref(),
+        ..Details::default()
+    };
     let require = |action| ex.require(&Check { key: Some(&object.key), details, ..ex.check(action) });
     require(if object.version_id.is_some() { Action::DELETE_OBJECT_VERSION } else { Action::DELETE_OBJECT })?;
     if object.etag.is_some() {

@@ -155,7 +155,6 @@ pub(super) fn verify_body(
         ex.body.verify_chunk(chunk)?;
     }
     ex.body.verify_end()?;
-    ex.refuse_revoked()?;
     if let PayloadMode::Signed(expected) = &ex.payload
         && digests.sha256.as_ref() != Some(expected)
     {
@@ -215,7 +214,13 @@ impl Received {
         ex: &mut Exchange<'_, '_>,
         declared: &DeclaredDigests,
     ) -> S3Result<Received> {
-        if let Err(error) = verify_body(ex, declared, &self.digests) {
+        let verified = verify_body(ex, declared, &self.digests).and(ex.reauthorise().await);
+        self.keep_if(verified).await
+    }
+
+    /// Discards the blob if `check` has failed.
+    pub(super) async fn keep_if(self, check: S3Result<()>) -> S3Result<Received> {
+        if let Err(error) = check {
             if let Finished::Stored(durable) = self.finished {
                 durable.discard().await;
             }

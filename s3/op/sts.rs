@@ -163,13 +163,13 @@ async fn with_web_identity(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Re
 }
 
 fn issue(ex: &mut Exchange<'_, '_>, action: &str, token: &SessionToken) -> S3Result<Reply> {
-    let text = token.text();
-    let signer = ex.service.verifier.borrow_mut().identities.find(
-        &token.access_key_id,
-        Some(text.as_bytes()),
-        ex.now_ms / 1000,
-    );
-    let signer = signer.map_err(|_| {
+    let signed = {
+        let identities = &mut ex.service.verifier.borrow_mut().identities;
+        identities.issue(token).and_then(|text| {
+            Ok((identities.find(&token.access_key_id, Some(text.as_bytes()), ex.now_ms / 1000)?, text))
+        })
+    };
+    let (signer, text) = signed.map_err(|_| {
         Code::AccessDenied.with("The role has expired, or the server cannot decrypt its secret.")
     })?;
     // The access log then shows who obtained the new access key id.

@@ -13,7 +13,8 @@ pub use super::backup::{BackupChunk, BackupRequest, Confirmed};
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
 pub use super::keys::{
-    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, RotateRequest,
+    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, PreviousPair,
+    RotateRequest,
 };
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport};
@@ -150,9 +151,10 @@ async fn run<O: Operation>(
     body: &[u8],
     handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
 ) -> RpcResult<Vec<u8>> {
+    let shows = if O::NAME.ends_with("Key") { "key list" } else { "status" };
     let timed_out = |_| {
         ErrorCode::Unavailable.with(format!(
-            "{} timed out after {:?}, and may still take effect; check `hamster status` and try again",
+            "{} timed out after {:?}, and may still take effect; check `hamster {shows}` and try again",
             O::NAME,
             O::TIMEOUT
         ))

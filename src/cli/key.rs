@@ -241,13 +241,13 @@ fn permissions(key: &KeyReport) -> String {
 }
 
 fn describe(key: &KeyReport, with_policies: bool) -> String {
-    let previous = key.previous_access_key_id.as_ref().zip(key.previous_expires.as_ref());
+    let previous = key.previous.iter().map(|pair| format!("{}, until {}", pair.access_key_id, pair.expires));
     let lines = [
         ("name", Some(key.name.clone())),
         ("arn", Some(key.arn.clone())),
         ("access key id", key.access_key_id.clone()),
         ("secret access key", key.secret_access_key.clone()),
-        ("previous pair", previous.map(|(id, until)| format!("{id}, until {until}"))),
+        ("previous pairs", previous.reduce(|all, next| format!("{all}; {next}"))),
         ("issuer", key.oidc_issuer.clone()),
         ("audience", key.oidc_audience.clone()),
         ("subjects", key.oidc_issuer.as_ref().map(|_| key.oidc_subjects.join(", "))),

@@ -29,6 +29,7 @@ def test_a_node_that_missed_a_revocation_does_not_accept_the_key(lab):
     with client.connect() as waiting, client.connect() as uploading:
         put = client.prepare("PUT", f"/{BUCKET}/k", body=b"12")
         uploading.send(put[:-1])
+        time.sleep(2)
         late.process.send_signal(signal.SIGSTOP)
         other.does("key", "revoke", key_verb(other, "list")["keys"][0]["name"])
         waiting.send(client.prepare("GET", f"/{BUCKET}"))
@@ -52,6 +53,9 @@ def test_keys_are_imported_rotated_and_expire_with_a_node_down(lab, tmp_path):
         pair = ["--access-key-id", "OLDKEY", "--secret-file", tmp_path / "secret"]
         assert "an-old-secret" not in node.does("key", "import", "app", "--read", BUCKET, *pair)
         assert "access key id" in node.refuses("key", "import", "twin", *pair) and "exists" in node.refuses("key", "create", "app")
+        assert "app" in node.refuses("key", "revoke", "OLDKEY")
+        # The reply to this rotation is lost.
+        key_verb(node, "rotate", "app", "--grace", "1h")
         old, rotated = caller(down, "OLDKEY", "an-old-secret"), key_verb(node, "rotate", "app", "--grace", "1h")
         new = caller(down, rotated["access_key_id"], rotated["secret_access_key"])
     assert lists(old) == lists(new) == "ok"

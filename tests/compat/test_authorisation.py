@@ -4,6 +4,7 @@ import base64
 import datetime
 import hashlib
 import re
+import time
 
 import pytest
 
@@ -153,3 +154,50 @@ def test_a_deny_binds_the_root_credential_but_cannot_lock_it_out(s3, bucket, ref
     assert s3.get_bucket_policy(Bucket=bucket)["Policy"] == text
     s3.delete_bucket_policy(Bucket=bucket)
     s3.put_object(Bucket=bucket, Key="k")
+
+
+def test_a_header_without_effect_meets_no_condition(server, s3, bucket):
+    name = {"Bucket": bucket, "Key": "k"}
+    etag = s3.put_object(**name, Body=b"1")["ETag"]
+    user = new_key(server, statement("*", f"{bucket}/*", Condition={"StringEquals": {"s3:x-amz-storage-class": "STANDARD"}}))
+    header = {"x-amz-storage-class": "STANDARD"}
+    assert [RawClient(user).request(method, f"/{bucket}/k", headers=header).status for method in ("GET", "DELETE")] == [403, 403]
+    upload = user.boto3().create_multipart_upload(**name, StorageClass="STANDARD")["UploadId"]
+    assert outcome(user.boto3().upload_part, **name, UploadId=upload, PartNumber=1) == "ok"
+    assert outcome(user.boto3().upload_part_copy, **name, UploadId=upload, PartNumber=1, CopySource=name) == DENIED
+
+    blind = statement("DeleteObject", f"{bucket}/*", effect="Deny", Condition={"Null": {"s3:if-match": "true"}})
+    user = new_key(server, "--read", bucket, "--write", bucket, blind)
+    method, path, query, headers, body = request_of(("DeleteObjects", "Bucket", "Post", '"delete"', ""), bucket)
+    assert RawClient(user).request(method, path, query, {**headers, "if-match": '"other"'}, body).code == DENIED
+    assert "Deleted" in user.boto3().delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "k", "ETag": etag}]})
+
+
+def test_a_condition_sees_every_line_of_a_grant(server, s3, raw, bucket):
+    s3.put_bucket_ownership_controls(Bucket=bucket, OwnershipControls={"Rules": [{"ObjectOwnership": "ObjectWriter"}]})
+    public = {"StringLike": {"s3:x-amz-grant-read": "*AllUsers*"}}
+    anyone = statement("PutObject PutObjectAcl", f"{bucket}/*", Principal="*")
+    s3.put_bucket_policy(Bucket=bucket, Policy=policy(anyone, {**anyone, "Effect": "Deny", "Condition": public}))
+    group = "uri=http://acs.amazonaws.com/groups/global/"
+    lines = {"x-amz-grant-read": group + "AuthenticatedUsers"}
+    assert raw.plain("PUT", f"/{bucket}/k", lines).status == 200
+    assert raw.plain("PUT", f"/{bucket}/k", {**lines, "X-Amz-Grant-Read": group + "AllUsers"}).status == 403
+
+
+def test_a_withheld_body_keeps_no_permission(server, s3, bucket):
+    user = new_key(server, "--admin")
+    client, public = RawClient(user), policy(statement("*", f"{bucket}/*", Principal="*")).encode()
+    requests = [client.prepare("PUT", f"/{bucket}/k", body=b"12"), client.prepare("PUT", f"/{bucket}", [("policy", "")], body=public)]
+    with client.connect() as first, client.connect() as second:
+        for wire, request in zip((first, second), requests):
+            wire.send(request[:-1])
+        time.sleep(2)
+        key_verb(server, "update", user.key_name, "--read", bucket)
+        assert [client.exchange(request[-1:], wire=wire).code for wire, request in zip((first, second), requests)] == [DENIED] * 2
+    assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
+
+
+def test_no_policy_is_evaluated_on_a_key_that_is_too_long(server, bucket):
+    user = new_key(server, statement("DeleteObject", f"{bucket}/*b")).boto3()
+    errors = user.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a" * 100_000}]})["Errors"]
+    assert [error["Code"] for error in errors] == ["KeyTooLongError"]

@@ -88,14 +88,14 @@ def test_a_preflight_is_refused_as_without_cors(raw, bucket):
 FORM = b'--b\r\ncontent-disposition: form-data; name="key"\r\n\r\nk\r\n--b\r\ncontent-disposition: form-data; name="file"\r\n\r\nx\r\n--b--\r\n'
 
 
-def test_a_form_is_refused_by_its_name_whoever_sends_it(s3, raw, bucket):
+def test_a_form_without_credentials_in_its_fields_is_anonymous(s3, raw, bucket):
     kind = {"content-type": "multipart/form-data; boundary=b"}
     for reply in (raw.plain("POST", f"/{bucket}", kind, FORM), raw.request("POST", f"/{bucket}", (), kind, FORM)):
-        assert (reply.status, reply.code) == (501, "NotImplemented") and "PostObject" in reply.message
+        assert (reply.status, reply.code) == (403, "AccessDenied")
     with raw.connect() as wire:
         for _ in range(2):
             wire.send(b"POST /%s HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=b\r\ncontent-length: %d\r\n\r\n%s" % (bucket.encode(), len(FORM), FORM))
-            assert wire.final().status == 501, "the connection goes on"
+            assert wire.final().status == 403, "the connection goes on"
     reply = raw.plain("POST", f"/{bucket}", {}, b"x")
     assert (reply.status, reply.code) == (412, "PreconditionFailed")
     assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0

@@ -53,6 +53,26 @@ def test_another_key_is_assumed_only_with_the_permission(server, bucket):
     assert outcome(client.list_objects_v2, Bucket=bucket) == "InvalidAccessKeyId"
 
 
+@pytest.mark.parametrize("grant", [
+    "--admin", {"Effect": "Allow", "Action": "*", "Resource": "*"}, {"Effect": "Allow", "NotAction": "s3:Delete*", "Resource": "*"},
+], ids=["admin", "wildcard", "negation"])
+def test_only_a_statement_that_names_sts_lets_a_key_assume_another(server, grant):
+    assert outcome(assume, user=new_key(server, grant), name=new_key(server, "--admin").key_name) == DENIED
+
+
+def test_a_session_escapes_no_deny_of_its_key_and_its_token_cannot_be_changed(server, s3, bucket):
+    user = new_key(server, "--read", bucket)
+    temporary = session(server, user.boto3("sts").get_session_token())
+    assert outcome(temporary.boto3().list_objects_v2, Bucket=bucket) == "ok"
+    changed = encode(base64.urlsafe_b64decode(temporary.session_token + "==").replace(b"session", b"Session"))
+    forged = caller(server, temporary.access_key, temporary.secret_key, changed)
+    assert outcome(forged.boto3().list_objects_v2, Bucket=bucket) == "InvalidToken"
+    for condition in ({"aws:userid": user.key_name}, {"aws:PrincipalType": "User"}):
+        deny = statement("ListBucket", bucket, effect="Deny", Principal="*", Condition={"StringEquals": condition})
+        s3.put_bucket_policy(Bucket=bucket, Policy=policy(deny))
+        assert outcome(temporary.boto3().list_objects_v2, Bucket=bucket) == DENIED
+
+
 def encode(data):
     return base64.urlsafe_b64encode(data if isinstance(data, bytes) else json.dumps(data).encode()).rstrip(b"=").decode()
 

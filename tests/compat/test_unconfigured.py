@@ -67,15 +67,6 @@ def test_only_the_list_that_is_there_can_be_set(s3, bucket, refused):
             put(**named, ACL="public-read")
 
 
-def test_objects_belong_to_the_owner_of_their_bucket(s3, bucket, refused):
-    def put(ownership):
-        s3.put_bucket_ownership_controls(Bucket=bucket, OwnershipControls={"Rules": [{"ObjectOwnership": ownership}]})
-
-    put("BucketOwnerEnforced")
-    with refused(501, "NotImplemented"):
-        put("ObjectWriter")
-
-
 def test_an_object_has_no_tags_and_no_lock(s3, bucket, refused):
     s3.put_object(Bucket=bucket, Key="k", Body=b"x")
     assert call(s3, "GetObjectTagging", Bucket=bucket, Key="k") == {"TagSet": []}

@@ -26,7 +26,7 @@ pub struct KeyRecord {
     /// The buckets that it may write.
     #[prost(string, repeated, tag = "7")]
     pub write: Vec<String>,
-    /// Its current pair, and after a rotation with a grace period the previous one.
+    /// Its current pair, and then the earlier ones that have a grace period.
     #[prost(message, repeated, tag = "8")]
     pub pairs: Vec<KeyPair>,
     /// Set for a role: its secret is never shown, and only derives the secrets of sessions.
@@ -46,6 +46,9 @@ pub struct KeyPair {
     /// The end of its grace period, milliseconds since 1970.
     #[prost(uint64, optional, tag = "3")]
     pub until_ms: Option<u64>,
+    /// Random bytes that the key's holder never sees, and so cannot make session tokens.
+    #[prost(bytes = "vec", tag = "4")]
+    pub session_salt: Vec<u8>,
 }
 
 /// The OpenID Connect tokens whose holders may assume a role.
@@ -78,8 +81,8 @@ impl Record for KeyRecord {
         if !(1..=128).contains(&self.name.len()) {
             return Err("the name is empty or too long");
         }
-        if !(1..=2).contains(&self.pairs.len()) {
-            return Err("it must have one or two pairs");
+        if !(1..=crate::limits::KEY_PAIRS_MAX).contains(&self.pairs.len()) {
+            return Err("it has no pair, or too many");
         }
         Ok(())
     }

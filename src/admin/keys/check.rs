@@ -6,10 +6,10 @@ use std::rc::Rc;
 use engine::io::unix_ms;
 use raft::state::command::Selector;
 use s3::http::time::iso8601_string;
-use s3::iam::access::{self, Bucket, Object, Request};
+use s3::iam::access::{self, Bucket, Object, Reason, Request};
 use s3::iam::action::Action;
 use s3::iam::context::{Context, Key, Value};
-use s3::iam::policy::{Holder, Policy, S3_ARN};
+use s3::iam::policy::{Holder, Policy, S3_ARN, key_of_arn};
 use s3::iam::principal::{Identity, Principal, ROOT_NAME};
 
 use super::{ANONYMOUS, CheckReport, CheckRequest, find, invalid, state};
@@ -93,9 +93,12 @@ pub(in crate::admin) async fn check(admin: &Admin, request: CheckRequest) -> Rpc
     let decision =
         Request { principal: &principal, action, resource: &resource, bucket, object, context: &context }
             .decide();
+    let is_itself = action == Action::ASSUME_ROLE
+        && decision.reason == Reason::NoAllow
+        && key_of_arn(&resource).is_some_and(|name| Some(name) == principal.name());
     Ok(CheckReport {
-        allowed: decision.is_allowed,
-        reason: decision.reason.to_string(),
+        allowed: decision.is_allowed || is_itself,
+        reason: if is_itself { "a key may assume itself".to_owned() } else { decision.reason.to_string() },
         lacks_context: context.1.get(),
     })
 }

@@ -6,7 +6,7 @@ mod types;
 use std::sync::Arc;
 
 use engine::io::unix_ms;
-use raft::limits::KEYS_MAX;
+use raft::limits::{KEY_PAIRS_MAX, KEYS_MAX};
 use raft::state::command::{ChangeKey, CommandKind, KeyRefusal, Outcome};
 use raft::state::record::{KeyPair, KeyRecord, WebIdentity};
 use s3::auth::sigv4::keys::Secret;
@@ -16,7 +16,8 @@ use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::{ROOT_NAME, shorthand_policy};
 use s3::request::name::BucketName;
 pub use types::{
-    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, RotateRequest,
+    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, PreviousPair,
+    RotateRequest,
 };
 
 use super::{Admin, unexpected};
@@ -27,6 +28,8 @@ use crate::net::oidc;
 
 /// The name by which `key check` means a caller without a key.
 const ANONYMOUS: &str = "anonymous";
+/// The largest error of its clock at which a node sets deadlines, milliseconds.
+const SKEW_MAX_MS: u64 = 60_000;
 /// The number of keys on a page.
 const PAGE_KEYS: usize = 200;
 
@@ -39,7 +42,22 @@ fn not_found(name: &str) -> RpcError {
 }
 
 fn find(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
-    admin.metadata.keys().named(name).ok_or_else(|| not_found(name))
+    let keys = admin.metadata.keys();
+    keys.named(name).ok_or_else(|| match keys.with_id(name) {
+        Some(key) => invalid(format!("{name} is an access key id: give the name of its key, {}", key.name)),
+        None => not_found(name),
+    })
+}
+
+/// Returns the time for a deadline, in milliseconds since 1970, unless this node's clock is wrong.
+fn trusted_time(admin: &Admin) -> RpcResult<u64> {
+    match admin.roots.group.stats().clock_skew_ms.unsigned_abs() {
+        ..=SKEW_MAX_MS => Ok(unix_ms()),
+        ms => Err(ErrorCode::FailedPrecondition.with(format!(
+            "this node's clock is {} s off the cluster's: correct it, or run the command at another node",
+            ms / 1000
+        ))),
+    }
 }
 
 async fn begin(admin: &Admin) -> RpcResult<()> {
@@ -62,7 +80,10 @@ fn state(admin: &Admin, key: &KeyRecord) -> &'static str {
 
 fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
     let trust = key.web_identity.as_ref();
-    let previous = key.pairs.get(1).filter(|pair| pair.until_ms.is_some_and(|ms| ms > unix_ms()));
+    let previous = |pair: &KeyPair| {
+        let expires = iso8601_string(pair.until_ms.filter(|ms| *ms > unix_ms())?);
+        Some(PreviousPair { access_key_id: pair.access_key_id.clone(), expires })
+    };
     KeyReport {
         name: key.name.clone(),
         arn: format!(
@@ -81,8 +102,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         write: key.write.clone(),
         policy: Some(key.policy.clone()).filter(|policy| !policy.is_empty()),
         shorthand_policy: shorthand_policy(key),
-        previous_access_key_id: previous.map(|pair| pair.access_key_id.clone()),
-        previous_expires: previous.and_then(|pair| pair.until_ms).map(iso8601_string),
+        previous: key.pairs.iter().filter_map(previous).collect(),
         oidc_issuer: trust.map(|trust| trust.issuer.clone()),
         oidc_audience: trust.map(|trust| trust.audience.clone()),
         oidc_subjects: trust.map(|trust| trust.subjects.clone()).unwrap_or_default(),
@@ -128,11 +148,12 @@ async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
     }
     let encrypted_secret =
         secrets::encrypt(&root, &pair.access_key_id, &Secret::new(pair.secret_access_key.as_str()));
-    Ok(KeyPair { access_key_id: pair.access_key_id.clone(), encrypted_secret, until_ms: None })
+    let session_salt = credentials::random().secret_access_key.as_bytes().to_vec();
+    Ok(KeyPair { access_key_id: pair.access_key_id.clone(), encrypted_secret, until_ms: None, session_salt })
 }
 
 /// Validates the given parts of a request, and puts them into a key.
-async fn apply(request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
+async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
     if let Some(Permissions { read, write, policy, is_admin }) = request.permissions {
         if let Some(bucket) =
             read.iter().chain(&write).find(|name| *name != "*" && BucketName::parse(name).is_err())
@@ -149,7 +170,7 @@ async fn apply(request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
         key.policy = policy.unwrap_or_default();
     }
     if let Some(ms) = request.expires_ms {
-        if ms != 0 && !(unix_ms()..LAST_SECOND * 1000).contains(&ms) {
+        if ms != 0 && !(trusted_time(admin)?..LAST_SECOND * 1000).contains(&ms) {
             return Err(invalid("--expires must be in the future, and before the year 10000"));
         }
         key.expires_ms = Some(ms).filter(|ms| *ms != 0);
@@ -198,7 +219,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
         return Err(invalid("a role has no pair to import"));
     }
     let mut key = KeyRecord { name, created_ms: unix_ms(), ..KeyRecord::default() };
-    apply(request, &mut key).await?;
+    apply(admin, request, &mut key).await?;
     begin(admin).await?;
     let pair = imported.clone().unwrap_or_else(credentials::random);
     key.pairs.push(encrypt(admin, &pair).await?);
@@ -215,7 +236,7 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
         ));
     }
     let mut key = KeyRecord::clone(&old);
-    apply(request, &mut key).await?;
+    apply(admin, request, &mut key).await?;
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
     Ok(report(admin, &key, None))
 }
@@ -223,12 +244,28 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
 pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
     begin(admin).await?;
     let (old, pair) = (find(admin, &request.name)?, credentials::random());
-    let until_ms = Some(unix_ms().saturating_add(request.grace_ms).min(LAST_SECOND * 1000));
-    let previous = (request.grace_ms > 0).then(|| KeyPair { until_ms, ..old.pairs[0].clone() });
-    let key = KeyRecord {
-        pairs: [encrypt(admin, &pair).await?].into_iter().chain(previous).collect(),
-        ..KeyRecord::clone(&old)
-    };
+    if state(admin, &old) == "expired" {
+        return Err(invalid(format!(
+            "the key {} has expired: extend it with `hamster key update --expires` first",
+            old.name
+        )));
+    }
+    let mut key = KeyRecord { pairs: vec![encrypt(admin, &pair).await?], ..KeyRecord::clone(&old) };
+    if request.grace_ms > 0 {
+        // Earlier pairs keep their grace too, so that a rotation whose reply was lost can be repeated.
+        let now_ms = trusted_time(admin)?;
+        let end_ms = now_ms.saturating_add(request.grace_ms).min(LAST_SECOND * 1000);
+        let limit = |pair: &KeyPair| KeyPair {
+            until_ms: Some(pair.until_ms.unwrap_or(end_ms).min(end_ms)),
+            ..pair.clone()
+        };
+        key.pairs.extend(old.pairs.iter().map(limit).filter(|pair| pair.until_ms > Some(now_ms)));
+    }
+    if key.pairs.len() > KEY_PAIRS_MAX {
+        return Err(invalid(format!(
+            "the key has {KEY_PAIRS_MAX} working pairs: wait for the end of a grace, or omit --grace"
+        )));
+    }
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
     Ok(report(admin, &key, Some(pair.secret_access_key.to_string())))
 }

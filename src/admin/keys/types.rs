@@ -120,12 +120,9 @@ pub struct KeyReport {
     /// The policy that `read` and `write` stand for.
     #[prost(string, optional, tag = "12")]
     pub shorthand_policy: Option<String>,
-    /// The access key id from before the last rotation, while it works.
-    #[prost(string, optional, tag = "13")]
-    pub previous_access_key_id: Option<String>,
-    /// When that id stops working.
-    #[prost(string, optional, tag = "14")]
-    pub previous_expires: Option<String>,
+    /// Its earlier pairs that still work, newest first.
+    #[prost(message, repeated, tag = "13")]
+    pub previous: Vec<PreviousPair>,
     /// The issuer of a role.
     #[prost(string, optional, tag = "15")]
     pub oidc_issuer: Option<String>,
@@ -135,6 +132,17 @@ pub struct KeyReport {
     /// The subjects of a role.
     #[prost(string, repeated, tag = "17")]
     pub oidc_subjects: Vec<String>,
+}
+
+/// A pair in its grace period.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+pub struct PreviousPair {
+    /// Its access key id.
+    #[prost(string, tag = "1")]
+    pub access_key_id: String,
+    /// When it stops working, ISO 8601.
+    #[prost(string, tag = "2")]
+    pub expires: String,
 }
 
 impl fmt::Debug for KeyReport {
