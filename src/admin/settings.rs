@@ -18,6 +18,7 @@ use super::topology::{profile_change, refused};
 use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::identity::check_label;
+use crate::jobs::lifecycle::clock;
 
 /// The shortest out delay and scrub interval.
 const SHORTEST_TIME: Duration = Duration::from_secs(1);
@@ -169,7 +170,10 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         trust_clock,
     } = request;
     if trust_clock {
-        let save = SaveLifecycle { clock: Some(ClockRecord::default()), ..SaveLifecycle::default() };
+        let (saved, now_ms) = (admin.metadata.saved_clock().await?, engine::io::unix_ms());
+        let clock =
+            ClockRecord { seen_ms: now_ms, paused_until_ms: 0, ..clock::observe(saved, None, now_ms) };
+        let save = SaveLifecycle { clock: Some(clock), ..SaveLifecycle::default() };
         admin.metadata.commit(CommandKind::SaveLifecycle(save)).await?;
     }
     if let Some(member) = node.as_ref().map(|text| admin.member(text)).transpose()?

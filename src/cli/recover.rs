@@ -123,6 +123,8 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                 .to_owned(),
         );
     }
+    lines.push("- Keys, policies and lifecycle rules return to that state too: repeat every later revocation and change.".to_owned());
+    lines.push("- The node needs the root credential of that time.".to_owned());
     lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
     lines
 }

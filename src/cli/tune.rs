@@ -7,7 +7,7 @@ use super::remote::Remote;
 use crate::admin::api::{Labels, Tune, TuneRequest};
 use crate::admin::text::{bytes, duration};
 use crate::config;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// The flags of `tune`.
 #[derive(clap::Args)]
@@ -30,7 +30,7 @@ pub struct Flags {
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     backup_interval: Option<u64>,
     /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]
-    #[arg(long, value_name = "on|off", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     default_acls: Option<bool>,
     /// Resume lifecycle on a single node whose clock has jumped, and is right now
     #[arg(long)]
@@ -64,6 +64,11 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         host: flags.host,
         capacity_bytes: flags.capacity,
     })?;
+    if flags.default_acls.is_some_and(|wanted| wanted != settings.default_acls) {
+        return Err(Error::failed(
+            "the node has not changed --default-acls, because it runs an older version: finish the upgrade",
+        ));
+    }
     let mut lines = vec![
         format!("repair-rate {}/s", bytes(settings.repair_rate)),
         format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
@@ -76,12 +81,24 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         let capacity = capacity_bytes.map_or("default".to_owned(), bytes);
         lines.push(format!("node {name}: zone {zone}, host {host}, capacity {capacity}"));
     }
+    if flags.trust_clock {
+        lines.push(
+            "The clock is trusted: lifecycle resumes, and its warning ends, within a minute.".to_owned(),
+        );
+    }
     if !settings.is_repair_rate_set {
         lines.push(
             "The cluster sets no repair rate: each node has its own, and this node's is shown.".to_owned(),
         );
     }
     flags.remote.print(out, &settings, &lines.join("\n"))
+}
+
+fn parse_switch(text: &str) -> std::result::Result<bool, String> {
+    ["on", "off", "default"]
+        .contains(&text)
+        .then_some(text == "on")
+        .ok_or_else(|| "expected on or off".to_owned())
 }
 
 /// Parses a number of bytes, or `default` as 0.

@@ -110,8 +110,8 @@ impl HealthCheck {
         }
         if self.has_wrong_credential() {
             needs.push(
-                "the cluster's root credential (restart this node with the pair that all members last shared, as its root \
-                 credential or in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY)"
+                "the cluster's root credential (restart this node with the pair that all members last shared, or after a recovery \
+                 that of the recovered metadata, as its root credential or in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY)"
                     .to_owned(),
             );
         }

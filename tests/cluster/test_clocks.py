@@ -139,3 +139,39 @@ def test_a_single_node_pauses_lifecycle_when_its_clock_jumps(lab, tmp_path):
     assert counts(node) == 3
     node.does("tune", "--trust-clock")
     until(lambda: counts(node) == 2, 60)
+
+
+def test_a_single_node_watches_its_clock_before_it_has_rules_and_after_it_was_trusted(lab, tmp_path, monkeypatch):
+    def restart_at(offset):
+        node.stop()
+        set_clock(node, offset)
+        node.start()
+        time.sleep(2)
+
+    def sign_at(days):
+        time_there = datetime.datetime.now(datetime.timezone.utc).replace(tzinfo=None) + datetime.timedelta(days=days)
+        monkeypatch.setattr("botocore.auth.get_current_datetime", lambda: time_there)
+
+    def expire_after(days):
+        rules = [{"Status": "Enabled", "Filter": {}, "Expiration": {"Days": days}}]
+        node.s3().put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration={"Rules": rules})
+        time.sleep(3)
+
+    node = add(lab, tmp_path)
+    node.fill("right", 1, 1)
+    time.sleep(2)
+    restart_at("-30d")
+    sign_at(-30)
+    node.fill("behind", 1, 1)
+    restart_at("+0")
+    monkeypatch.undo()
+    node.does("tune", "--trust-clock")
+    expire_after(7)
+    assert node.report("quota", BUCKET)["objects"] == 2
+    node.s3().delete_bucket_lifecycle(Bucket=BUCKET)
+    node.does("tune", "--trust-clock")
+    restart_at("+20d")
+    sign_at(20)
+    expire_after(8)
+    until(lambda: "--trust-clock" in str(node.checks()), 60)
+    assert node.report("quota", BUCKET)["objects"] == 2

@@ -160,12 +160,44 @@ impl Record for LifecycleProgress {
 /// The clock as the lifecycle job last saw it (`s/clock` row). A single node notices from it that its clock has jumped.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ClockRecord {
-    /// The time, milliseconds since 1970; 0 while no bucket has lifecycle rules.
+    /// The time, milliseconds since 1970; 0 while the cluster has several voters.
     #[prost(uint64, tag = "1")]
     pub seen_ms: u64,
     /// Nothing expires before this time.
     #[prost(uint64, tag = "2")]
     pub paused_until_ms: u64,
+    /// The last backward jump, until the clock is back at the time that it left.
+    #[prost(message, optional, tag = "3")]
+    pub behind: Option<ClockSpan>,
+    /// The times that the clock showed between a backward jump and the jump that corrected it.
+    #[prost(message, optional, tag = "4")]
+    pub too_early: Option<ClockSpan>,
+    /// When that correction was made.
+    #[prost(uint64, tag = "5")]
+    pub corrected_ms: u64,
+}
+
+/// A span of a clock's readings, in milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ClockSpan {
+    /// The earliest.
+    #[prost(uint64, tag = "1")]
+    pub from_ms: u64,
+    /// The latest.
+    #[prost(uint64, tag = "2")]
+    pub to_ms: u64,
+}
+
+impl ClockRecord {
+    /// Returns the latest time at which something with this timestamp may really have been written.
+    pub fn latest_ms(&self, timestamp_ms: u64) -> u64 {
+        match self.too_early {
+            Some(span) if (span.from_ms..=span.to_ms).contains(&timestamp_ms) => {
+                self.corrected_ms.max(timestamp_ms)
+            }
+            _ => timestamp_ms,
+        }
+    }
 }
 
 impl Record for ClockRecord {

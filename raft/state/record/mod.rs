@@ -42,7 +42,7 @@ pub use checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use encryption::{EncryptionRecord, WrappedKey};
 pub use headers::{ObjectHeaders, UserMetadata};
 pub use incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
-pub use lifecycle::{ClockRecord, Lifecycle, LifecycleProgress, LifecycleRule, Position};
+pub use lifecycle::{ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position};
 pub use lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
 pub use member::{DriveRecord, DriveState, Member, MemberRecord, MemberState, SigningRecord, TokenRecord};
 pub use placement::{CensusRecord, IndexRecord, Totals};

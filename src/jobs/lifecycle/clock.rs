@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use engine::io::Instant;
 use raft::limits::LIFECYCLE_DAY_MS;
-use raft::state::record::ClockRecord;
+use raft::state::record::{ClockRecord, ClockSpan};
 
 /// A difference between the clock and the elapsed time that counts as a jump, milliseconds.
 const JUMP_MS: u64 = if LIFECYCLE_DAY_MS < 86_400_000 { 2000 } else { 600_000 };
@@ -14,18 +14,33 @@ const SAVE_MS: u64 = 3_600_000;
 const GAP_MS: u64 = 6 * SAVE_MS;
 
 /// Returns the record to save for the time `now_ms`. `last` is the previous reading of this process, and when it was taken.
-pub(super) fn observe(saved: ClockRecord, last: Option<(u64, Instant)>, now_ms: u64) -> ClockRecord {
-    let elapsed_ms = |at: Instant| Duration::as_millis(&at.elapsed()) as u64;
-    let has_jumped = last.is_some_and(|(ms, at)| now_ms.abs_diff(ms + elapsed_ms(at)) > JUMP_MS)
+pub fn observe(saved: ClockRecord, last: Option<(u64, Instant)>, now_ms: u64) -> ClockRecord {
+    let expected_ms = last.map(|(ms, at)| ms + Duration::as_millis(&at.elapsed()) as u64);
+    let has_jumped = expected_ms.is_some_and(|ms| now_ms.abs_diff(ms) > JUMP_MS)
         || saved.seen_ms != 0
             && !(saved.seen_ms.saturating_sub(JUMP_MS)..saved.seen_ms + GAP_MS).contains(&now_ms);
-    if has_jumped {
-        ClockRecord { seen_ms: now_ms, paused_until_ms: now_ms + LIFECYCLE_DAY_MS }
-    } else if now_ms > saved.seen_ms + SAVE_MS {
-        ClockRecord { seen_ms: now_ms, ..saved }
-    } else {
-        saved
+    let mut clock =
+        ClockRecord { seen_ms: now_ms, behind: saved.behind.filter(|span| now_ms < span.to_ms), ..saved };
+    if !has_jumped {
+        return if now_ms > saved.seen_ms + SAVE_MS { clock } else { saved };
     }
+    let left_ms = expected_ms.unwrap_or(saved.seen_ms);
+    let cover = |old: Option<ClockSpan>, new: ClockSpan| {
+        Some(old.map_or(new, |old| ClockSpan {
+            from_ms: old.from_ms.min(new.from_ms),
+            to_ms: old.to_ms.max(new.to_ms),
+        }))
+    };
+    if now_ms < left_ms {
+        clock.behind =
+            cover(saved.behind, ClockSpan { from_ms: now_ms.saturating_sub(JUMP_MS), to_ms: left_ms });
+        clock.corrected_ms = saved.corrected_ms.min(now_ms);
+    } else if let Some(span) = saved.behind.filter(|span| now_ms >= span.to_ms) {
+        // Objects from this span would otherwise look older than they are.
+        clock.too_early = cover(saved.too_early, ClockSpan { to_ms: left_ms + 2 * SAVE_MS, ..span });
+        clock.corrected_ms = now_ms;
+    }
+    ClockRecord { paused_until_ms: now_ms + LIFECYCLE_DAY_MS, ..clock }
 }
 
 #[cfg(test)]
@@ -35,7 +50,7 @@ mod tests {
     #[test]
     fn a_jump_in_either_direction_and_a_gap_across_a_restart_pause_for_a_day() {
         const NOON: u64 = 1_800_000_000_000;
-        let saved = ClockRecord { seen_ms: NOON, paused_until_ms: 0 };
+        let saved = ClockRecord { seen_ms: NOON, ..ClockRecord::default() };
         let pauses = |last, now_ms| observe(saved, last, now_ms).paused_until_ms == now_ms + LIFECYCLE_DAY_MS;
         let running = Some((NOON, engine::io::now()));
         assert!(
@@ -46,5 +61,18 @@ mod tests {
         );
         assert_eq!(observe(saved, None, NOON + 1), saved);
         assert_eq!(observe(ClockRecord::default(), None, NOON), saved);
+    }
+
+    #[test]
+    fn only_the_timestamps_of_a_clock_that_was_behind_count_from_its_correction() {
+        const NOON: u64 = 1_800_000_000_000;
+        const MONTH: u64 = 30 * 86_400_000;
+        let after = |readings: &[u64]| {
+            readings.iter().fold(ClockRecord::default(), |saved, ms| observe(saved, None, *ms))
+        };
+        let corrected = after(&[NOON, NOON - MONTH, NOON + 5]);
+        assert_eq!(corrected.latest_ms(NOON - MONTH + 1000), NOON + 5);
+        assert!([NOON - 2 * MONTH, NOON - MONTH / 2].into_iter().all(|ms| corrected.latest_ms(ms) == ms));
+        assert_eq!(after(&[NOON, NOON + 9 * MONTH, NOON, NOON + MONTH]).latest_ms(NOON + 1), NOON + 1);
     }
 }

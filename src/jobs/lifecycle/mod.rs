@@ -3,7 +3,7 @@
 //! The job only proposes candidates, and apply decides on each. The leader runs it, takes the buckets in turn a page at a time, and
 //! saves its position in each, so that another leader continues there.
 
-mod clock;
+pub mod clock;
 mod pass;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -100,18 +100,18 @@ impl Lifecycle {
         self.metadata.commit(CommandKind::SaveLifecycle(save)).await.map(drop)
     }
 
-    /// Fails while the only voter's clock is in doubt.
-    async fn check_clock(&mut self, now_ms: u64, at: Instant) -> Result<(), JobError> {
+    /// Returns the clock's record. Fails while the only voter's clock is in doubt, if that matters to any rule.
+    async fn check_clock(&mut self, now_ms: u64, at: Instant) -> Result<ClockRecord, JobError> {
         let saved = self.metadata.saved_clock().await?;
-        let is_watched = self.has_rules && self.group.stats().voters.len() == 1;
+        let is_watched = self.group.stats().voters.len() == 1;
         let last = self.last_reading.filter(|_| saved.seen_ms != 0);
         let clock = if is_watched { clock::observe(saved, last, now_ms) } else { ClockRecord::default() };
         if clock != saved {
             self.save(SaveLifecycle { clock: Some(clock), ..SaveLifecycle::default() }).await?;
         }
         self.last_reading = Some((now_ms, at));
-        if now_ms >= clock.paused_until_ms {
-            return Ok(());
+        if now_ms >= clock.paused_until_ms || !self.has_rules {
+            return Ok(clock);
         }
         engine::reach!("lifecycle-paused");
         Err(format!(
@@ -123,19 +123,33 @@ impl Lifecycle {
     }
 
     /// Proposes candidates concurrently. Returns false if a quorum of clocks has yet to reach their expiry.
-    async fn expire(&mut self, candidates: Vec<Candidate>, progress: &JobProgress) -> raft::Result<bool> {
+    async fn expire(
+        &mut self,
+        bucket: &str,
+        candidates: Vec<Candidate>,
+        progress: &JobProgress,
+    ) -> raft::Result<bool> {
         let start = |(mut expire, size): Candidate| {
             expire.marker_version_id = self.ids.next(expire.seen_ms, random_u128()).into();
             let metadata = self.metadata.clone();
             spawn(async move { (metadata.commit(CommandKind::Expire(Box::new(expire))).await, size) })
         };
-        let mut is_complete = true;
+        let (mut is_complete, mut expired) = (true, BlobCount::default());
         for task in candidates.into_iter().map(start).collect::<Vec<_>>() {
             let (outcome, size) = task.await.ok_or(raft::Error::OutcomeUnknown)?;
             match outcome? {
-                Outcome::Done => progress.add(BlobCount::one(size)),
+                Outcome::Done => expired += BlobCount::one(size),
                 outcome => is_complete &= outcome != Outcome::Superseded,
             }
+        }
+        if expired.blobs > 0 {
+            progress.add(expired);
+            tracing::info!(
+                bucket,
+                count = expired.blobs,
+                bytes = expired.bytes,
+                "lifecycle rules expired versions or uploads"
+            );
         }
         Ok(is_complete)
     }
@@ -151,20 +165,17 @@ impl Job for Lifecycle {
         }
         let (now_ms, began) = (unix_ms(), now());
         let inputs = (self.metadata.buckets_version(), now_ms / LIFECYCLE_DAY_MS);
-        let plans = self.planned != Some(inputs) && began >= self.plan_after;
-        if plans {
+        if self.planned != Some(inputs) && began >= self.plan_after {
             self.plan(inputs.1).await?;
             (self.planned, self.plan_after) =
                 (Some(inputs), now() + JOB_POLL_INTERVAL.max(began.elapsed() * PAUSE_FACTOR));
         }
-        if self.has_rules || plans {
-            self.check_clock(now_ms, began).await?;
-        }
+        let clock = self.check_clock(now_ms, began).await?;
         // After a failure, this page is scanned again when the other buckets have had their turn.
         self.passes.rotate_left(self.passes.len().min(1));
         let Some((bucket, mut pass, mut saved)) = self.passes.back().cloned() else { return Ok(Next::Idle) };
-        for candidates in pass.scan(&self.metadata, now_ms).await? {
-            if !self.expire(candidates, progress).await? {
+        for candidates in pass.scan(&self.metadata, now_ms, clock).await? {
+            if !self.expire(&bucket, candidates, progress).await? {
                 return Ok(Next::Wait);
             }
         }

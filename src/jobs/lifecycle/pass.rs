@@ -7,7 +7,7 @@ use raft::limits::JOB_BATCH;
 use raft::metadata::ListQuery;
 use raft::state::command::Expire;
 use raft::state::list::{Listed, ListedVersion, VersionMarker};
-use raft::state::record::{Bytes16, Lifecycle, LifecycleProgress, Position, VersionRecord};
+use raft::state::record::{Bytes16, ClockRecord, Lifecycle, LifecycleProgress, Position, VersionRecord};
 
 /// A command without its marker's id, and the bytes that it frees.
 pub(super) type Candidate = (Expire, u64);
@@ -52,6 +52,7 @@ impl Pass {
         &mut self,
         metadata: &Metadata,
         now_ms: u64,
+        clock: ClockRecord,
     ) -> raft::Result<[Vec<Candidate>; 2]> {
         let mut rounds = [Vec::new(), Vec::new()];
         let (bucket, prefix) = (self.bucket.clone(), self.common_prefix());
@@ -60,7 +61,8 @@ impl Pass {
             Stage::Versions(marker, after) => {
                 let page = metadata.scan_versions(query(marker), after).await?;
                 for entry in page.entries {
-                    if let Listed::Row(row) = entry {
+                    if let Listed::Row(mut row) = entry {
+                        row.version.modified_ms = clock.latest_ms(row.version.modified_ms);
                         self.visit(row, now_ms, &mut rounds);
                     }
                 }
@@ -78,7 +80,7 @@ impl Pass {
                     if let Listed::Row(upload) = entry
                         && self
                             .rules
-                            .abortion(&upload.key, upload.created_ms)
+                            .abortion(&upload.key, clock.latest_ms(upload.created_ms))
                             .is_some_and(|(due_ms, _)| due_ms <= now_ms)
                     {
                         let (bucket, key, id) = (upload.bucket, upload.key, upload.upload_id);
