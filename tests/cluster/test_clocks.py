@@ -104,6 +104,12 @@ def expiring(s3):
     return [current, held]
 
 
+def sign_at(monkeypatch, days):
+    """Moves the clock by which boto3 signs."""
+    there = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=days)
+    monkeypatch.setattr("botocore.crt.auth.get_current_datetime", lambda **_: there)
+
+
 def counts(node):
     return node.report("quota", "locked")["objects"]
 
@@ -120,8 +126,7 @@ def test_lifecycle_needs_a_quorum_of_clocks_and_spares_locked_versions(lab, tmp_
     assert counts(follower) == 3
     set_clock(follower, "+3d")
     until(lambda: counts(follower) == 2, 60)
-    later = datetime.datetime.now(datetime.timezone.utc).replace(tzinfo=None) + datetime.timedelta(days=3)
-    monkeypatch.setattr("botocore.auth.get_current_datetime", lambda: later)
+    sign_at(monkeypatch, 3)
     s3 = follower.s3(6)
     until(lambda: "Uploads" not in s3.list_multipart_uploads(Bucket="locked"))
     assert [version["VersionId"] for version in s3.list_object_versions(Bucket="locked")["Versions"]] == remaining
@@ -148,10 +153,6 @@ def test_a_single_node_watches_its_clock_before_it_has_rules_and_after_it_was_tr
         node.start()
         time.sleep(2)
 
-    def sign_at(days):
-        time_there = datetime.datetime.now(datetime.timezone.utc).replace(tzinfo=None) + datetime.timedelta(days=days)
-        monkeypatch.setattr("botocore.auth.get_current_datetime", lambda: time_there)
-
     def expire_after(days):
         rules = [{"Status": "Enabled", "Filter": {}, "Expiration": {"Days": days}}]
         node.s3().put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration={"Rules": rules})
@@ -161,7 +162,7 @@ def test_a_single_node_watches_its_clock_before_it_has_rules_and_after_it_was_tr
     node.fill("right", 1, 1)
     time.sleep(2)
     restart_at("-30d")
-    sign_at(-30)
+    sign_at(monkeypatch, -30)
     node.fill("behind", 1, 1)
     restart_at("+0")
     monkeypatch.undo()
@@ -171,7 +172,7 @@ def test_a_single_node_watches_its_clock_before_it_has_rules_and_after_it_was_tr
     node.s3().delete_bucket_lifecycle(Bucket=BUCKET)
     node.does("tune", "--trust-clock")
     restart_at("+20d")
-    sign_at(20)
+    sign_at(monkeypatch, 20)
     expire_after(8)
     until(lambda: "--trust-clock" in str(node.checks()), 60)
     assert node.report("quota", BUCKET)["objects"] == 2

@@ -1,6 +1,5 @@
 """Real clients with restricted keys, at a follower of three nodes of which one is down."""
 
-import datetime
 import http.server
 import json
 import os
@@ -40,8 +39,8 @@ def node():
     lab.close()
 
 
-def run(user, *command, ok=True, **env):
-    done = subprocess.run(list(map(str, command)), env={**user.client_env(), **env}, capture_output=True, text=True, timeout=300)
+def run(user, *command, ok=True, stdin="", **env):
+    done = subprocess.run(list(map(str, command)), env={**user.client_env(), **env}, input=stdin, capture_output=True, text=True, timeout=300)
     assert ok is None or (done.returncode == 0) == ok, f"{command}: {done.stdout}{done.stderr}"
     return done.stdout
 
@@ -85,8 +84,8 @@ def test_the_aws_cli_assumes_a_role_from_its_profile(node, tmp_path):
 
 @pytest.mark.skipif("MinIO" not in subprocess.getoutput("mc --version"), reason="no mc")
 def test_mc_publishes_a_prefix_and_manages_lifecycle_rules(node, tmp_path):
-    def mc(*words):
-        return run(user, "mc", "--config-dir", tmp_path, *words)
+    def mc(*words, stdin=""):
+        return run(user, "mc", "--config-dir", tmp_path, *words, stdin=stdin)
 
     user, s3, url = new_key(node, "--admin"), node.s3(), f"{node.endpoint}/site"
     mc("alias", "set", "h", node.endpoint, user.access_key, user.secret_key)
@@ -102,10 +101,11 @@ def test_mc_publishes_a_prefix_and_manages_lifecycle_rules(node, tmp_path):
     mc("ilm", "rule", "add", "--expire-delete-marker", "h/site")
     assert len(json.loads(mc("ilm", "rule", "export", "h/site"))["Rules"]) == 3 and "open/" in mc("ilm", "rule", "ls", "h/site")
     assert "Expiration" in mc("stat", "h/site/open/k")
-    mc("ilm", "rule", "add", "--prefix", "old/", "--expiry-date", datetime.date(2020, 1, 1), "h/site")
+    past = {"ID": "past", "Status": "Enabled", "Filter": {"Prefix": "old/"}, "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
+    mc("ilm", "rule", "import", "h/site", stdin=json.dumps({"Rules": [past]}))
     until(lambda: outcome(s3.head_object, Bucket="site", Key="old/k") == "404")
     mc("ilm", "rule", "rm", "--all", "--force", "h/site")
-    assert "Expiration" not in s3.head_object(Bucket="site", Key="open/k")
+    assert outcome(s3.get_bucket_lifecycle_configuration, Bucket="site") == "NoSuchLifecycleConfiguration"
 
 
 @needs("chromium")
