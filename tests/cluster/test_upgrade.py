@@ -7,7 +7,8 @@ import subprocess
 import pytest
 
 from support import next_release
-from support.lab import until
+from support.access import caller
+from support.lab import BUCKET, until
 from support.server import ROOT, binary
 from support.traffic import DataSet, Load
 
@@ -84,3 +85,8 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
         parts = [part["Size"] for at, _ in expected["uploads"] if at["Bucket"] == bucket for part in s3.list_parts(**at)["Parts"]]
         usage = until(lambda: (report := node.report("quota", bucket))["objects"] is not None and report)
         assert (usage["objects"], usage["bytes"], usage["upload_bytes"]) == (len(sizes), sum(sizes), sum(parts))
+    for pair in expected.get("keys", []):
+        assert caller(node, *pair).boto3().list_objects_v2(Bucket=BUCKET)["Contents"]
+    for call, reply in expected.get("settings", {}).items():
+        assert {**getattr(s3, call)(Bucket=BUCKET), "ResponseMetadata": None} == reply
+    assert node.report("quota", BUCKET)["quota_objects"] == expected.get("quota_objects")
