@@ -1,0 +1,121 @@
+//! One HTTP/1.1 connection, which sends a request and then discards the body of its response.
+
+use std::io::{Error, ErrorKind, Result};
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use engine::io::Stream;
+use httparse::Status;
+
+use crate::sign::{Body, CHUNK_BYTES, Signer, Signing};
+
+/// The most bytes that one system call sends or receives.
+const BUFFER_BYTES: usize = 4 * CHUNK_BYTES;
+
+/// The summary of a response.
+pub struct Response {
+    pub status: u16,
+    pub body_bytes: u64,
+    /// The server closes the connection after it.
+    pub closes: bool,
+}
+
+/// A connection.
+pub struct Client {
+    stream: Stream,
+    out: Vec<u8>,
+    input: Vec<u8>,
+    /// The part of `input` that is received and not yet used.
+    unused: Range<usize>,
+}
+
+fn malformed(why: impl ToString) -> Error {
+    Error::new(ErrorKind::InvalidData, why.to_string())
+}
+
+impl Client {
+    pub async fn connect(address: SocketAddr) -> Result<Client> {
+        Ok(Client {
+            stream: Stream::connect(address).await?,
+            out: Vec::new(),
+            input: vec![0; BUFFER_BYTES],
+            unused: 0..0,
+        })
+    }
+
+    /// Sends a request whose head `signer` has just made.
+    pub async fn send(&mut self, head: &str, signer: &mut Signer, body: &Body) -> Result<()> {
+        self.out.clear();
+        self.out.extend_from_slice(head.as_bytes());
+        for chunk in body.chunks() {
+            if self.out.len() >= BUFFER_BYTES {
+                self.stream.write_all(&self.out).await?;
+                self.out.clear();
+            }
+            let line = (body.signing == Signing::Chunks).then(|| signer.chunk_line(body, chunk.len()));
+            let (before, after) =
+                line.as_ref().map_or((&b""[..], &b""[..]), |line| (line.as_bytes(), b"\r\n"));
+            [before, chunk, after].into_iter().for_each(|bytes| self.out.extend_from_slice(bytes));
+        }
+        self.stream.write_all(&self.out).await
+    }
+
+    async fn fill(&mut self) -> Result<()> {
+        self.input.copy_within(self.unused.clone(), 0);
+        let kept = self.unused.len();
+        match self.stream.read(&mut self.input[kept..]).await? {
+            0 => return Err(ErrorKind::UnexpectedEof.into()),
+            count => self.unused = 0..kept + count,
+        }
+        Ok(())
+    }
+
+    /// Receives until `parse` has a value, and consumes the bytes that it has used.
+    async fn parse<T>(&mut self, parse: impl Fn(&[u8]) -> Result<Status<(usize, T)>>) -> Result<T> {
+        loop {
+            if let Status::Complete((used, value)) = parse(&self.input[self.unused.clone()])? {
+                self.unused.start += used;
+                return Ok(value);
+            }
+            self.fill().await?;
+        }
+    }
+
+    async fn skip(&mut self, mut bytes: u64) -> Result<()> {
+        while bytes > self.unused.len() as u64 {
+            bytes -= std::mem::take(&mut self.unused).len() as u64;
+            self.fill().await?;
+        }
+        self.unused.start += bytes as usize;
+        Ok(())
+    }
+
+    /// Receives a whole response.
+    pub async fn receive(&mut self) -> Result<Response> {
+        let (mut response, is_chunked) = self.parse(parse_head).await?;
+        self.skip(response.body_bytes).await?;
+        let mut has_more = is_chunked;
+        while has_more {
+            let size = self.parse(|bytes| httparse::parse_chunk_size(bytes).map_err(malformed)).await?;
+            self.skip(size.saturating_add(2)).await?;
+            (response.body_bytes, has_more) = (response.body_bytes + size, size > 0);
+        }
+        Ok(response)
+    }
+}
+
+/// Parses the head of a response, and says whether its body is chunked.
+fn parse_head(bytes: &[u8]) -> Result<Status<(usize, (Response, bool))>> {
+    let mut headers = [httparse::EMPTY_HEADER; 64];
+    let mut head = httparse::Response::new(&mut headers);
+    let Status::Complete(used) = head.parse(bytes).map_err(malformed)? else { return Ok(Status::Partial) };
+    let header =
+        |name: &str| head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name)).map(|it| it.value);
+    let length = header("content-length").map(|text| String::from_utf8_lossy(text).parse()).transpose();
+    let response = Response {
+        status: head.code.unwrap_or_default(),
+        body_bytes: length.map_err(malformed)?.unwrap_or(0),
+        closes: header("connection").is_some_and(|value| value.eq_ignore_ascii_case(b"close")),
+    };
+    Ok(Status::Complete((used, (response, header("transfer-encoding").is_some()))))
+}
