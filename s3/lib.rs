@@ -18,6 +18,6 @@ pub mod service;
 mod test_support;
 pub mod xml;
 
-pub use op::{ACCOUNT_ID, OWNER_ID};
+pub use iam::{ACCOUNT_ID, OWNER_ID};
 pub use server::serve;
 pub use service::{Balancer, Inbox};

@@ -9,12 +9,12 @@ use std::rc::Rc;
 
 use raft::state::record::{BucketRecord, VersionRecord};
 
+use super::ACCOUNT_ID;
 use super::acl;
 use super::action::Action;
 use super::context::{Context, Key, Value};
 use super::policy::{Policy, S3_ARN};
 use super::principal::Principal;
-use crate::op::ACCOUNT_ID;
 
 /// A bucket with its parsed policy.
 #[derive(Clone, Copy)]

@@ -3,10 +3,10 @@
 //! One account owns everything and always has full control, so an ACL is only its grants to the two public groups. They are stored
 //! as a bit set whose layout is frozen: four permissions for all users, then the same four for authenticated users.
 
+use super::OWNER_ID;
 use super::action::Action;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
-use crate::op::OWNER_ID;
 
 const READ: u32 = 1;
 const WRITE: u32 = 2;

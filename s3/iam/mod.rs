@@ -12,3 +12,9 @@ pub mod principal;
 
 #[cfg(test)]
 mod tests;
+
+/// The canonical user id of the one account that owns everything.
+pub const OWNER_ID: &str = "75aa57f09aa0c8caeab4f8c24e99d10f8e7faeebf76c078efc7c6caea54ba06a";
+
+/// The id of that account, twelve digits.
+pub const ACCOUNT_ID: &str = "426783700000";

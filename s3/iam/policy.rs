@@ -12,7 +12,7 @@ use super::context::{Context, Key};
 use super::json::Json;
 use super::pattern::{Pattern, matches_wildcard};
 use super::principal::{Principal, ROOT_NAME};
-use crate::op::{ACCOUNT_ID, OWNER_ID};
+use super::{ACCOUNT_ID, OWNER_ID};
 
 /// The maximum size of a policy, bytes.
 pub const POLICY_BYTES_MAX: usize = 20 << 10;

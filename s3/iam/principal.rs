@@ -6,10 +6,10 @@ use std::sync::Arc;
 use raft::state::record::KeyRecord;
 use serde_json::json;
 
+use super::ACCOUNT_ID;
 use super::context::{CallerKey, Value};
 use super::policy::{Holder, Policy, S3_ARN};
 use crate::http::time::iso8601_string;
-use crate::op::ACCOUNT_ID;
 
 /// The name of the root credential, which no access key may have.
 pub const ROOT_NAME: &str = "root";

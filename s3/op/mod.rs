@@ -58,6 +58,7 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::iam::access::Object;
 use crate::iam::action::Action;
+use crate::iam::{ACCOUNT_ID, OWNER_ID};
 use crate::operation::{Operation, operations};
 use crate::request::encryption::{CustomerKey, KeyHeaders};
 use crate::request::{encryption as sse, object_headers, object_lock};
@@ -232,12 +233,6 @@ async fn poll_alongside<T>(
     .await;
     done
 }
-
-/// The canonical user id of the one account that owns everything.
-pub const OWNER_ID: &str = "75aa57f09aa0c8caeab4f8c24e99d10f8e7faeebf76c078efc7c6caea54ba06a";
-
-/// The id of that account, twelve digits.
-pub const ACCOUNT_ID: &str = "426783700000";
 
 /// The one account that owns everything: every credential acts for it.
 const OWNER: Owner<'static> = Owner { id: OWNER_ID, account_id: ACCOUNT_ID };

@@ -139,7 +139,7 @@ mod tests {
 
     use super::*;
     use crate::error::Code;
-    use crate::op::OWNER_ID;
+    use crate::iam::OWNER_ID;
 
     #[test]
     fn every_acl_is_read_back_and_a_grant_to_another_account_is_refused() {
