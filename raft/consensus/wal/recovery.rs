@@ -76,6 +76,9 @@ pub async fn recover(directory: &Path, segment_bytes: u64, cache_bytes: usize) -
         sequence: 1,
         blanks: Vec::new(),
     };
+    // A killed process may have renamed a segment without a sync. If a power loss undid that after the file was zeroed below, the
+    // old name would return with damaged contents.
+    sync_dir(directory).await?;
     let mut bytes = Vec::new();
     let mut end_of_last = None;
     for path in read_dir(directory)? {
@@ -237,5 +240,5 @@ async fn finish(
         segment::zero(&blank.file, 0, segment_bytes.min(HEADER_PAGE + MAX_BATCH_BYTES)).await?;
         blank.file.sync_data().await?;
     }
-    sync_dir(directory).await
+    Ok(())
 }

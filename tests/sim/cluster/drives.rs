@@ -212,6 +212,10 @@ async fn lose_open_files(cluster: &Cluster, node: &Node, duration: Duration, ran
     let drive = node.any_drive(random);
     node.note_loss(&drive, Loss::Silent);
     remove_segments(&drive, random);
+    if drive.is_system() && !node.is_ready() {
+        // A start fails if a file of the data directory vanishes between its listing and its opening.
+        node.may_exit_until.set(node.may_exit_until.get().max(now() + DISK_RECOVERY));
+    }
     cluster.losing.update(|count| count + 1);
     cluster.intermittent(duration, DISK_RECOVERY).await;
     cluster.while_stopped(node, random, |_| ());
