@@ -93,7 +93,7 @@ impl Metadata {
     /// # Errors
     /// The store can't be read.
     pub async fn saved_clock(&self) -> Result<ClockRecord> {
-        Ok(self.0.readers.background(|view| read::record(view, key::CLOCK)).await?.unwrap_or_default())
+        Ok(self.read_local(|view| read::record(view, key::CLOCK)).await?.1.unwrap_or_default())
     }
 
     /// A number that increases whenever a bucket is created, changed or deleted.
@@ -122,20 +122,30 @@ impl Metadata {
     /// # Errors
     /// The store can't be read.
     pub async fn bucket_states(&self, after: &str) -> Result<Vec<BucketState>> {
-        let (after, mut cursor) = (after.to_owned(), Cursor::default());
-        self.scan_for_job(move |view| {
-            let state = |record: BucketRecord| {
-                let usage = read::record(view, &key::usage(&record.name))?.unwrap_or_default();
-                Ok(BucketState {
-                    usage,
-                    progress: read::record(view, &key::lifecycle(&record.name))?,
-                    record,
-                })
+        let mut paused = (after.to_owned(), Cursor::default());
+        // Jobs poll this, and must not wait behind the scans of other jobs. A chunk costs as much as one of ListBuckets.
+        loop {
+            let chunk = move |view: &View<'_>| {
+                let state = |record: BucketRecord| {
+                    let usage = read::record(view, &key::usage(&record.name))?.unwrap_or_default();
+                    Ok(BucketState {
+                        usage,
+                        progress: read::record(view, &key::lifecycle(&record.name))?,
+                        record,
+                    })
+                };
+                let page = list::buckets(view, "", &paused.0, JOB_BATCH, &mut paused.1)?;
+                Ok((
+                    page.map(|(buckets, _)| buckets.into_iter().map(state).collect::<Result<_>>())
+                        .transpose()?,
+                    paused,
+                ))
             };
-            let page = list::buckets(view, "", &after, JOB_BATCH, &mut cursor)?;
-            page.map(|(buckets, _)| buckets.into_iter().map(state).collect()).transpose()
-        })
-        .await
+            match self.read_local(chunk).await?.1 {
+                (Some(page), _) => return Ok(page),
+                (None, rest) => paused = rest,
+            }
+        }
     }
 
     /// Like [`Metadata::list_versions`], for a job.

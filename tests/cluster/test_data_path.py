@@ -151,6 +151,8 @@ def make_leader(lab, node):
         with paused(leader):
             time.sleep(3)
         lab.settle()
+    # New voters are shown as soon as a change of the membership begins. Until it ends, the founder is needed for a quorum.
+    time.sleep(2)
 
 
 def put_statuses(node):
