@@ -156,7 +156,7 @@ pub fn request(key: &str) -> Result<Vec<u8>> {
     Ok(params.serialize_request(&key).map_err(|error| certificate_error(&error))?.der().to_vec())
 }
 
-/// Returns the public key in a [`request`]; `None` if the request's signature is invalid or the key is not Ed25519.
+/// Returns the public key in a certificate signing request; `None` if the request's signature is invalid or the key is not Ed25519.
 pub fn requested_key(request: &[u8]) -> Option<PublicKey> {
     let key = CertificateSigningRequestParams::from_der(&request.into()).ok()?.public_key;
     (*key.algorithm() == PKCS_ED25519).then_some(key)
