@@ -270,6 +270,7 @@ impl<K: Kv> ApplyThread<K> {
     async fn publish_keys(&mut self) -> crate::Result<()> {
         let keys: Arc<[_]> = read::keys(&self.kv.snapshot())?.into_iter().map(Arc::new).collect();
         for feed in &self.feeds {
+            // A send fails only if the core has ended, and then it serves no request.
             let _ = feed.send(Feed::Keys(keys.clone())).await;
         }
         Ok(())

@@ -209,7 +209,7 @@ impl Request<'_> {
     }
 
     fn is_admin(&self) -> bool {
-        matches!(self.principal, Principal::Root(_))
+        self.principal.is_root()
             // Another key may lack the denies of an admin key.
             || self.action != Action::ASSUME_ROLE && self.principal.identity().is_some_and(|it| it.is_admin)
     }

@@ -114,6 +114,16 @@ pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
     (!statements.is_empty()).then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
 }
 
+/// Returns the ARN of a key as a user or as a role, or of the root credential.
+pub fn key_arn(name: &str, is_role: bool) -> String {
+    let kind = match (name, is_role) {
+        (_, true) => "role/",
+        (ROOT_NAME, false) => "",
+        (_, false) => "user/",
+    };
+    format!("arn:aws:iam::{ACCOUNT_ID}:{kind}{name}")
+}
+
 impl Identity {
     /// Returns the identity of a key's pair with this access key id.
     pub fn of_key(key: &KeyRecord, access_key: Arc<str>) -> Identity {
@@ -143,6 +153,11 @@ impl Identity {
 }
 
 impl Principal {
+    /// Whether the root credential itself has signed, and not a session of it.
+    pub fn is_root(&self) -> bool {
+        matches!(self, Principal::Root(_))
+    }
+
     /// The access key id of a signed request.
     pub fn access_key(&self) -> Option<&Arc<str>> {
         match self {
@@ -176,12 +191,7 @@ impl Principal {
 
     /// The ARN of the key.
     pub fn arn(&self) -> Option<String> {
-        let kind = match self.name()? {
-            ROOT_NAME => "",
-            _ if self.identity()?.is_role => "role/",
-            _ => "user/",
-        };
-        Some(format!("arn:aws:iam::{ACCOUNT_ID}:{kind}{}", self.name()?))
+        Some(key_arn(self.name()?, self.identity().is_some_and(|identity| identity.is_role)))
     }
 
     /// Returns the value of a condition key that describes the caller.

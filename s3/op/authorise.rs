@@ -64,7 +64,7 @@ impl Access {
     /// Takes the caller from a result of [`Service::authenticate`](crate::service::Service::authenticate).
     pub(crate) fn adopt(&mut self, verified: &Verified) {
         (self.principal, self.signature) = (verified.principal.clone(), verified.signature);
-        self.is_fresh.set(!matches!(self.principal, Principal::Root(_)));
+        self.is_fresh.set(!self.principal.is_root());
     }
 }
 
@@ -112,9 +112,7 @@ impl Exchange<'_, '_> {
     }
 
     pub(super) fn decide(&self, check: &Check<'_>) -> Decision {
-        if matches!(self.access.principal, Principal::Root(_))
-            && check.bucket.is_none_or(|it| it.record.policy.is_none())
-        {
+        if self.access.principal.is_root() && check.bucket.is_none_or(|it| it.record.policy.is_none()) {
             return Decision { is_allowed: true, reason: Reason::Admin, depends_on_object: false };
         }
         self.decide_on(check, &access::arn(check.bucket_name, check.key))
@@ -310,7 +308,7 @@ impl Exchange<'_, '_> {
     /// Authorises a slow request again before it takes effect, so that a client cannot keep its rights by withholding its body.
     pub(super) async fn reauthorise(&mut self) -> S3Result<()> {
         let is_stale = self.access.authorised_at.is_some_and(|at| at.elapsed() > AUTHORISATION_TTL);
-        if is_stale && !matches!(self.access.principal, Principal::Root(_)) {
+        if is_stale && !self.access.principal.is_root() {
             Box::pin(self.authorise_afresh()).await?;
         }
         Ok(())

@@ -15,6 +15,7 @@ use crate::iam::access::Reason;
 use crate::iam::action::Action;
 use crate::iam::context::{CallerKey, Value};
 use crate::iam::policy::{Holder, Policy, key_of_arn};
+use crate::iam::principal::key_arn;
 use crate::xml::write::Xml;
 
 /// The maximum size of a request's body, bytes.
@@ -131,10 +132,7 @@ async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Resul
         return Err(Code::AccessDenied.with("Temporary credentials cannot obtain further ones."));
     };
     let role = role_name(parameters)?.filter(|name| Some(name.as_str()) != principal.name());
-    let arn = format!(
-        "arn:aws:iam::{ACCOUNT_ID}:role/{}",
-        role.as_deref().or(principal.name()).unwrap_or_default()
-    );
+    let arn = key_arn(role.as_deref().or(principal.name()).unwrap_or_default(), true);
     let decision = ex.decide_on(&ex.check(Action::ASSUME_ROLE), &arn);
     if !decision.is_allowed && (role.is_some() || decision.reason != Reason::NoAllow) {
         return Err(ex.deny(Action::ASSUME_ROLE, &arn, &decision.reason));

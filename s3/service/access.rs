@@ -10,7 +10,6 @@ use crate::auth::sigv4::{Verified, Verifier};
 use crate::error::{Code, S3Result};
 use crate::iam::access::Bucket;
 use crate::iam::policy::{Holder, Policy};
-use crate::iam::principal::Principal;
 
 /// The memory for the bucket policies that a core has parsed, bytes.
 pub(super) const POLICY_CACHE_BYTES: usize = 16 << 20;
@@ -37,7 +36,7 @@ impl Service {
     ) -> S3Result<Verified> {
         let (version, verified) = (self.metadata.keys().version(), verify(&mut self.verifier.borrow_mut()));
         let depends_on_keys = match &verified {
-            Ok(verified) => !matches!(verified.principal, Principal::Root(_)),
+            Ok(verified) => !verified.principal.is_root(),
             Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),
         };
         if depends_on_keys {

@@ -13,7 +13,7 @@ use s3::auth::sigv4::keys::Secret;
 use s3::auth::{secrets, web_identity};
 use s3::http::time::{LAST_SECOND, iso8601_string};
 use s3::iam::policy::{Holder, Policy};
-use s3::iam::principal::{ROOT_NAME, shorthand_policy};
+use s3::iam::principal::{ROOT_NAME, key_arn, shorthand_policy};
 use s3::request::name::BucketName;
 pub use types::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, PreviousPair,
@@ -86,12 +86,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
     };
     KeyReport {
         name: key.name.clone(),
-        arn: format!(
-            "arn:aws:iam::{}:{}/{}",
-            s3::ACCOUNT_ID,
-            if trust.is_some() { "role" } else { "user" },
-            key.name
-        ),
+        arn: key_arn(&key.name, trust.is_some()),
         access_key_id: trust.is_none().then(|| key.pairs[0].access_key_id.clone()),
         secret_access_key: secret.filter(|_| trust.is_none()),
         state: state(admin, key).to_owned(),
