@@ -303,11 +303,12 @@ fn allowed_cpus() -> Vec<String> {
 fn threads(node: &Node) -> Vec<(String, String)> {
     let tasks = std::fs::read_dir(format!("/proc/{}/task", node.child.id())).unwrap();
     let thread = |task: std::io::Result<std::fs::DirEntry>| {
-        let status = std::fs::read_to_string(task.unwrap().path().join("status")).unwrap();
+        // The thread may have ended since the listing.
+        let status = std::fs::read_to_string(task.unwrap().path().join("status")).ok()?;
         let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim().to_owned();
-        (field("Name:"), field("Cpus_allowed_list:"))
+        Some((field("Name:"), field("Cpus_allowed_list:")))
     };
-    tasks.map(thread).collect()
+    tasks.filter_map(thread).collect()
 }
 
 #[test]
@@ -346,6 +347,8 @@ fn each_core_is_pinned_to_one_of_the_cpus() {
     let mut cores = threads(&node);
     cores.retain(|(name, _)| name.starts_with("core-"));
     cores.sort();
+    // A thread that a core has just started has the core's name and CPU until it first runs.
+    cores.dedup();
     assert_eq!(cores.into_iter().map(|(_, cpus)| cpus).collect::<Vec<_>>(), cpus);
     assert_eq!(node.terminate(), Some(0));
 }

@@ -137,19 +137,22 @@ mod tests {
     use super::*;
     use crate::io::run_executors;
 
-    /// Regression: the first call started the threads from a pinned core, so the calls of all cores ran on one CPU.
+    /// Regression: threads that a pinned core started, such as the pool at its first call, competed for that core's CPU.
     #[test]
-    fn blocking_calls_run_on_all_cpus() {
+    fn blocking_calls_and_new_threads_run_on_all_cpus() {
         let (sender, cpus) = std::sync::mpsc::channel();
         let cores = run_executors(1, move |_| {
             let sender = sender.clone();
             async move {
                 let allowed = blocking(|| Ok(sched_getaffinity(None)?.count())).await;
                 sender.send(allowed.expect("called")).expect("waited for");
+                let report =
+                    move || sender.send(sched_getaffinity(None).expect("known").count()).expect("waited for");
+                crate::io::spawn_thread("helper", report).expect("started");
             }
         });
         cores.expect("started").join().expect("ended");
-        assert_eq!(cpus.recv().expect("sent"), sched_getaffinity(None).expect("known").count());
+        assert_eq!(cpus.iter().collect::<Vec<_>>(), [sched_getaffinity(None).expect("known").count(); 2]);
     }
 
     /// Otherwise the calls to one hung drive would block those to all other drives.

@@ -38,12 +38,23 @@ pub fn fill_random(bytes: &mut [u8]) {
     rand::Rng::fill_bytes(&mut rand::rng(), bytes);
 }
 
-/// Starts a plain OS thread, for a library that blocks.
+/// Starts a plain OS thread, for a library that blocks. It may use all CPUs of the process, even if a pinned core starts it.
 pub fn spawn_thread(
     name: &str,
     body: impl FnOnce() + Send + 'static,
 ) -> io::Result<std::thread::JoinHandle<()>> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(body)
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        if let Err(error) = unpin() {
+            tracing::debug!(%error, "cannot set the CPU affinity of a thread");
+        }
+        body();
+    })
+}
+
+/// Gives this thread the CPU affinity of the main thread, which is never pinned.
+fn unpin() -> io::Result<()> {
+    use rustix::thread::{sched_getaffinity, sched_setaffinity};
+    Ok(sched_setaffinity(None, &sched_getaffinity(Some(rustix::process::getpid()))?)?)
 }
 
 /// Starts a plain OS thread that runs one future to completion. Wakers of that future may be called from any core.
