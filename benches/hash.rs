@@ -1,7 +1,7 @@
-//! Benchmarks body hashing: MD5 over 1 to 32 streams, SHA-256 over 1 to 16 streams, CRC-64/NVME.
+//! Benchmarks body hashing: MD5 over 1 to 32 streams, SHA-256 over 1 to 16 streams, both stitched, CRC-64/NVME.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use engine::hash::{ChecksumAlgorithm, ChecksumState, Md5, Sha256, update_many};
+use engine::hash::{ChecksumAlgorithm, ChecksumState, Md5, Sha256, update_many, update_stitched};
 
 /// The payload size of a block, the unit in which a connection submits data for hashing.
 const PIECE_BYTES: usize = 65_504;
@@ -40,6 +40,22 @@ fn sha256_streams(c: &mut Criterion) {
     group.finish();
 }
 
+fn stitched(c: &mut Criterion) {
+    let mut group = c.benchmark_group("md5 and sha256, stitched");
+    let piece = vec![7; PIECE_BYTES];
+    let [(mut md5, mut sha256), (mut other_md5, mut other_sha256)] =
+        [(); 2].map(|()| (Md5::new(), Sha256::new()));
+    group.throughput(Throughput::Bytes(PIECE_BYTES as u64));
+    group.bench_function("1", |b| b.iter(|| update_stitched([(&mut md5, &mut sha256, &piece)])));
+    group.throughput(Throughput::Bytes(2 * PIECE_BYTES as u64));
+    group.bench_function("2", |b| {
+        b.iter(|| {
+            update_stitched([(&mut md5, &mut sha256, &piece), (&mut other_md5, &mut other_sha256, &piece)])
+        });
+    });
+    group.finish();
+}
+
 fn checksums(c: &mut Criterion) {
     let mut group = c.benchmark_group("checksum");
     let piece = vec![7; PIECE_BYTES];
@@ -53,5 +69,5 @@ fn checksums(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, md5, sha256_streams, checksums);
+criterion_group!(benches, md5, sha256_streams, stitched, checksums);
 criterion_main!(benches);

@@ -112,23 +112,47 @@ macro_rules! four_steps {
 }
 
 macro_rules! round {
-    ($op:ident, $n:expr, $mul:literal, $plus:literal, $shifts:tt, $w:ident, $s:tt) => {
+    ($op:ident, $n:expr, $mul:literal, $plus:literal, $shifts:tt, $w:ident, $s:tt, $other:ident) => {
         four_steps!($op, $n, $mul, $plus, $shifts, $w, $s);
+        $other.four_rounds($n);
         four_steps!($op, $n + 4, $mul, $plus, $shifts, $w, $s);
+        $other.four_rounds($n + 4);
         four_steps!($op, $n + 8, $mul, $plus, $shifts, $w, $s);
+        $other.four_rounds($n + 8);
         four_steps!($op, $n + 12, $mul, $plus, $shifts, $w, $s);
+        $other.four_rounds($n + 12);
     };
 }
+
+/// Another function of 64 rounds per block, whose instructions are interleaved with MD5's (function stitching). It uses the
+/// execution units that MD5's chain of dependent steps leaves idle.
+///
+/// # Safety
+/// For all methods: the CPU has the instructions of the implementation.
+pub(super) trait Stitched {
+    /// Begins the block with this index.
+    #[inline(always)]
+    unsafe fn begin_block(&mut self, _: usize) {}
+    /// Runs four rounds, from the one with this index on.
+    #[inline(always)]
+    unsafe fn four_rounds(&mut self, _: usize) {}
+    /// Adds the block to the state.
+    #[inline(always)]
+    unsafe fn end_block(&mut self) {}
+}
+
+impl Stitched for () {}
 
 /// Adds `blocks` blocks of each of `L::WIDTH * I` inputs to their states.
 ///
 /// # Safety
-/// The CPU has the instructions of `L`.
+/// The CPU has the instructions of `L` and of `other`.
 #[inline(always)]
-unsafe fn compress<L: Lanes, const I: usize>(
+pub(super) unsafe fn compress<L: Lanes, const I: usize>(
     states: &mut [[u32; 4]],
     inputs: &[&[[u8; BLOCK]]],
     blocks: usize,
+    other: &mut impl Stitched,
 ) {
     // SAFETY: the caller has the instructions; every index is checked.
     unsafe {
@@ -146,10 +170,12 @@ unsafe fn compress<L: Lanes, const I: usize>(
                 w[i] = L::message(&inputs[i * L::WIDTH..(i + 1) * L::WIDTH], at);
             }
             let before = [a, b, c, d];
-            round!(f, 0, 1, 0, (7 12 17 22), w, (a b c d));
-            round!(g, 16, 5, 1, (5 9 14 20), w, (a b c d));
-            round!(h, 32, 3, 5, (4 11 16 23), w, (a b c d));
-            round!(i, 48, 7, 0, (6 10 15 21), w, (a b c d));
+            other.begin_block(at);
+            round!(f, 0, 1, 0, (7 12 17 22), w, (a b c d), other);
+            round!(g, 16, 5, 1, (5 9 14 20), w, (a b c d), other);
+            round!(h, 32, 3, 5, (4 11 16 23), w, (a b c d), other);
+            round!(i, 48, 7, 0, (6 10 15 21), w, (a b c d), other);
+            other.end_block();
             for i in 0..I {
                 a[i] = a[i].add(before[0][i]);
                 b[i] = b[i].add(before[1][i]);
@@ -165,21 +191,21 @@ unsafe fn compress<L: Lanes, const I: usize>(
 
 fn scalar<const I: usize>(states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]], blocks: usize) {
     // SAFETY: scalar code needs no special instructions.
-    unsafe { compress::<u32, I>(states, inputs, blocks) }
+    unsafe { compress::<u32, I>(states, inputs, blocks, &mut ()) }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2")]
 unsafe fn avx2<const I: usize>(states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]], blocks: usize) {
     // SAFETY: AVX2 is enabled for this function.
-    unsafe { compress::<Avx2, I>(states, inputs, blocks) }
+    unsafe { compress::<Avx2, I>(states, inputs, blocks, &mut ()) }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f")]
 unsafe fn avx512<const I: usize>(states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]], blocks: usize) {
     // SAFETY: AVX-512F is enabled for this function.
-    unsafe { compress::<Avx512, I>(states, inputs, blocks) }
+    unsafe { compress::<Avx512, I>(states, inputs, blocks, &mut ()) }
 }
 
 thread_local! {

@@ -14,6 +14,9 @@ mod lanes;
 mod md5;
 mod service;
 mod sha256;
+#[cfg(target_arch = "x86_64")]
+mod sha_ni;
+mod stitch;
 mod stream;
 
 use crc_fast::CrcAlgorithm;
@@ -22,6 +25,7 @@ pub use md5::Md5;
 pub use service::{BodyHash, FlushHandle, HashService, Ranges};
 use sha1::Digest as _;
 pub use sha256::Sha256;
+pub use stitch::update_each as update_stitched;
 pub use stream::update_many;
 use xxhash_rust::xxh3::Xxh3Default;
 use xxhash_rust::xxh64::Xxh64;

@@ -20,7 +20,7 @@ use std::time::Duration;
 use smallvec::{SmallVec, smallvec};
 
 use super::stream::{HashFunction, MAX_STREAMS, Stream};
-use super::{ChecksumAlgorithm, ChecksumState, Digests, Md5, Plan, Sha256, update_many};
+use super::{ChecksumAlgorithm, ChecksumState, Digests, Md5, Plan, Sha256, stitch, update_many};
 use crate::buf::Buf;
 use crate::io;
 
@@ -253,6 +253,9 @@ impl<'a, F: HashFunction> Streams<'a, F> {
 /// Adds the next range of each lane's job to its digests. Returns whether there are more.
 fn advance(lanes: &[SharedLane]) -> bool {
     let mut held: SmallVec<[_; MAX_STREAMS]> = lanes.iter().map(|lane| lane.borrow_mut()).collect();
+    if add_stitched(&mut held) {
+        return false;
+    }
     add_chunks(&mut held);
     let (mut md5s, mut sha256s) = (Streams::default(), Streams::default());
     let mut more = false;
@@ -273,6 +276,42 @@ fn advance(lanes: &[SharedLane]) -> bool {
     md5s.advance();
     sha256s.advance();
     more
+}
+
+/// Completes all jobs in one pass, if there are only a few and each needs MD5 and one SHA-256. Returns false otherwise.
+fn add_stitched(lanes: &mut [RefMut<'_, Lane>]) -> bool {
+    let fits = |lane: &RefMut<'_, Lane>| {
+        let is_new = |job: &Job| job.hashed == 0 && job.chunked == lane.chunks.is_none();
+        lane.md5.is_some()
+            && lane.sha256.is_some() != lane.chunks.is_some()
+            && lane.job.as_ref().is_some_and(is_new)
+    };
+    if lanes.len() > stitch::BODIES_MAX || !stitch::is_available() || !lanes.iter().all(fits) {
+        return false;
+    }
+    let mut bodies: SmallVec<[_; stitch::BODIES_MAX]> = SmallVec::new();
+    for lane in lanes.iter_mut() {
+        let Lane { md5: Some(md5), sha256, chunks, job: Some(job), .. } = &mut **lane else { continue };
+        (job.hashed, job.chunked) = (job.ranges.len(), true);
+        let parts = job.ranges.iter().map(|range| &job.buf[range.clone()]);
+        bodies.push(match chunks {
+            Some(chunks) => {
+                let split = chunks.split(parts).into_iter().enumerate().rev();
+                let pieces = split
+                    .flat_map(|(index, pieces)| pieces.into_iter().rev().map(move |piece| (index, piece)));
+                stitch::Body { md5, pieces: pieces.collect(), sha256s: &mut chunks.open }
+            }
+            None => stitch::Body {
+                md5,
+                sha256s: sha256.as_mut_slice(),
+                pieces: parts.rev().map(|part| (0, part)).collect(),
+            },
+        });
+    }
+    stitch::update(&mut bodies);
+    drop(bodies);
+    lanes.iter_mut().filter_map(|lane| lane.chunks.as_mut()).for_each(Chunks::close);
+    true
 }
 
 /// Hashes the signed chunks of up to [`CHUNKED_JOBS_MAX`] whole jobs. Each chunk is an independent stream.

@@ -61,10 +61,9 @@ impl HashFunction for Function {
             for (states, inputs) in states.chunks_mut(2).zip(inputs.chunks(2)) {
                 // SAFETY: the CPU has the instructions.
                 unsafe {
-                    match (states, inputs) {
-                        ([one, two], [first, second]) => ni::compress([one, two], [first, second]),
-                        ([one], [first]) => ni::compress([one], [first]),
-                        _ => unreachable!("one input per state"),
+                    match (states.first_chunk_mut(), inputs) {
+                        (Some(both), [first, second]) => super::sha_ni::compress(both, [first, second]),
+                        _ => super::sha_ni::compress(std::array::from_mut(&mut states[0]), [inputs[0]]),
                     }
                 }
             }
@@ -96,7 +95,7 @@ const MIN_BLOCKS: usize = 4;
 
 /// FIPS 180-4, section 4.2.2.
 #[rustfmt::skip]
-const K: [u32; 64] = [
+pub(super) const K: [u32; 64] = [
     0x428a_2f98, 0x7137_4491, 0xb5c0_fbcf, 0xe9b5_dba5, 0x3956_c25b, 0x59f1_11f1, 0x923f_82a4, 0xab1c_5ed5,
     0xd807_aa98, 0x1283_5b01, 0x2431_85be, 0x550c_7dc3, 0x72be_5d74, 0x80de_b1fe, 0x9bdc_06a7, 0xc19b_f174,
     0xe49b_69c1, 0xefbe_4786, 0x0fc1_9dc6, 0x240c_a1cc, 0x2de9_2c6f, 0x4a74_84aa, 0x5cb0_a9dc, 0x76f9_88da,
@@ -230,99 +229,4 @@ unsafe fn avx2(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
 unsafe fn avx512(states: &mut [[u32; 8]], inputs: &[&Blocks]) {
     // SAFETY: AVX-512F is enabled for this function.
     unsafe { hash_in_parallel::<Avx512>(states, inputs) }
-}
-
-#[cfg(target_arch = "x86_64")]
-mod ni {
-    use std::arch::x86_64::*;
-
-    use super::{BLOCK, K};
-
-    /// Adds the blocks of `I` inputs of equal length to their states.
-    ///
-    /// # Safety
-    /// The CPU has SHA-NI, SSSE3 and SSE4.1.
-    #[target_feature(enable = "sha,sse2,ssse3,sse4.1")]
-    pub(super) unsafe fn compress<const I: usize>(states: [&mut [u32; 8]; I], inputs: [&[[u8; BLOCK]]; I]) {
-        let blocks = inputs[0].len();
-        assert!(inputs.iter().all(|input| input.len() == blocks), "inputs of one length");
-        let big_endian = _mm_set_epi64x(0x0c0d_0e0f_0809_0a0b, 0x0405_0607_0001_0203);
-        let mut abef = [_mm_setzero_si128(); I];
-        let mut cdgh = abef;
-        for i in 0..I {
-            let [a, b, c, d, e, f, g, h] = states[i].map(u32::cast_signed);
-            abef[i] = _mm_set_epi32(a, b, e, f);
-            cdgh[i] = _mm_set_epi32(c, d, g, h);
-        }
-        for at in 0..blocks {
-            let before = (abef, cdgh);
-            let block = inputs.map(|input| &input[at]);
-            let mut w = [[_mm_setzero_si128(); I]; 4];
-            for i in 0..I {
-                for (n, bytes) in block[i].as_chunks::<16>().0.iter().enumerate() {
-                    // SAFETY: `bytes` are 16 readable bytes; the load needs no alignment.
-                    w[n][i] = _mm_shuffle_epi8(unsafe { _mm_loadu_si128(bytes.as_ptr().cast()) }, big_endian);
-                }
-            }
-            for n in 0..16 {
-                // SAFETY: four constants from 4n on, n < 16; the load needs no alignment.
-                let k = unsafe { _mm_loadu_si128(K.as_ptr().add(4 * n).cast()) };
-                let [w0, w1, w2, w3] = w;
-                for i in 0..I {
-                    let sum = _mm_add_epi32(w0[i], k);
-                    cdgh[i] = _mm_sha256rnds2_epu32(cdgh[i], abef[i], sum);
-                    abef[i] = _mm_sha256rnds2_epu32(abef[i], cdgh[i], _mm_shuffle_epi32::<0x0e>(sum));
-                }
-                let mut next = w0;
-                for i in 0..I {
-                    let sum =
-                        _mm_add_epi32(_mm_sha256msg1_epu32(w0[i], w1[i]), _mm_alignr_epi8::<4>(w3[i], w2[i]));
-                    next[i] = _mm_sha256msg2_epu32(sum, w3[i]);
-                }
-                w = [w1, w2, w3, next];
-            }
-            for i in 0..I {
-                abef[i] = _mm_add_epi32(abef[i], before.0[i]);
-                cdgh[i] = _mm_add_epi32(cdgh[i], before.1[i]);
-            }
-        }
-        for i in 0..I {
-            let mut words = [[0u32; 4]; 2];
-            // SAFETY: each target has 16 writable bytes; the stores need no alignment.
-            unsafe {
-                _mm_storeu_si128(words[0].as_mut_ptr().cast(), abef[i]);
-                _mm_storeu_si128(words[1].as_mut_ptr().cast(), cdgh[i]);
-            }
-            let [[f, e, b, a], [h, g, d, c]] = words;
-            *states[i] = [a, b, c, d, e, f, g, h];
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::hash::update_many;
-
-    #[test]
-    fn the_digests_of_fips_180_are_right() {
-        let million = "a".repeat(1_000_000);
-        for (text, digest) in [
-            ("", "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"),
-            ("abc", "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"),
-            (
-                "abcdbcdecdefdefgefghfghighijhijkijkljklmklmnlmnomnopnopq",
-                "248d6a61d20638b8e5c026930c3e6039a33ce45964ff2167f6ecedd419db06c1",
-            ),
-            (&million, "cdc76e5c9914fb9281a1c7e284d73e67f1809a48a497200e046d39ccc7112cd0"),
-        ] {
-            let mut pair = [Sha256::new(), Sha256::new()];
-            let [one, two] = &mut pair;
-            update_many(&mut [one, two], &[text.as_bytes(); 2]);
-            for sha256 in pair {
-                let hex: String = sha256.finish().iter().map(|byte| format!("{byte:02x}")).collect();
-                assert_eq!(hex, digest);
-            }
-        }
-    }
 }

@@ -31,7 +31,7 @@ pub trait HashFunction {
 /// The incremental hash state of one stream.
 #[derive(Clone, Debug)]
 pub struct Stream<F: HashFunction> {
-    state: F::State,
+    pub(super) state: F::State,
     blocks: BlockBuffer,
 }
 
@@ -62,7 +62,7 @@ impl<F: HashFunction> Stream<F> {
 
     /// Completes and hashes the buffered partial block, and buffers the tail of `bytes`. Returns the whole blocks in
     /// between, which the caller must hash.
-    fn begin<'a>(&mut self, cpu: Cpu, bytes: &'a [u8]) -> &'a [[u8; BLOCK]] {
+    pub(super) fn begin<'a>(&mut self, cpu: Cpu, bytes: &'a [u8]) -> &'a [[u8; BLOCK]] {
         let (completed, blocks) = self.blocks.add(bytes);
         if let Some(block) = completed {
             self.advance(cpu, &[block]);
@@ -70,7 +70,7 @@ impl<F: HashFunction> Stream<F> {
         blocks
     }
 
-    fn advance(&mut self, cpu: Cpu, blocks: &[[u8; BLOCK]]) {
+    pub(super) fn advance(&mut self, cpu: Cpu, blocks: &[[u8; BLOCK]]) {
         F::advance(cpu, std::slice::from_mut(&mut self.state), &[blocks]);
     }
 }
