@@ -4,6 +4,8 @@
 //! Erasure Codes" (Lin, Chung, Han, 2014) over GF(2^16). Its encoder is cached, since creating it costs more than using
 //! it.
 //!
+//! With one parity shard, the code's parity is the XOR of the data, which is computed directly: the library would copy it twice.
+//!
 //! Its decoder is designed for thousands of shards, and is several times slower per stripe than necessary for a few. A
 //! lost shard is a linear combination of k others, with factors that depend only on which shards are known. So the
 //! decoder runs once to find the factors, which are cached.
@@ -60,6 +62,21 @@ pub fn encode(profile: Profile, data: &[&[u8]], parity: &mut [&mut [u8]]) -> Res
     if data.iter().any(|data| data.len() > length) || parity.iter().any(|parity| parity.len() != length) {
         return Err(Error::Invalid("the block lengths of the stripe do not match"));
     }
+    if let ([parity], [first, others @ ..]) = (&mut *parity, data) {
+        parity[..first.len()].copy_from_slice(first);
+        parity[first.len()..].fill(0);
+        others.iter().for_each(|data| xor(parity, data));
+        return Ok(());
+    }
+    encode_with_library(data, parity, length)
+}
+
+/// `out += bytes`, with `bytes` zero-padded.
+fn xor(out: &mut [u8], bytes: &[u8]) {
+    out.iter_mut().zip(bytes).for_each(|(out, byte)| *out ^= byte);
+}
+
+fn encode_with_library(data: &[&[u8]], parity: &mut [&mut [u8]], length: usize) -> Result<()> {
     let (k, m) = (data.len(), parity.len());
     ENCODER.with_borrow_mut(|kept| {
         let encoder = match kept {
@@ -110,6 +127,9 @@ pub fn rebuild(profile: Profile, known: &[(u8, &[u8])], wanted: u8, out: &mut [u
 
 /// `out += bytes * factor`, with `bytes` zero-padded.
 fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
+    if log == 0 {
+        return xor(out, bytes);
+    }
     let mut product = [[0; CHUNK]; CHUNKS];
     for (out, bytes) in out.chunks_mut(CHUNK * CHUNKS).zip(bytes.chunks(CHUNK * CHUNKS)) {
         let (end, half) = (out.len() / CHUNK * CHUNK, out.len() % CHUNK / 2);
@@ -124,7 +144,7 @@ fn add_product(out: &mut [u8], bytes: &[u8], log: GfElement) {
         if half > 0 {
             flat.copy_within(end + CHUNK / 2..end + CHUNK / 2 + half, end + half);
         }
-        out.iter_mut().zip(&*flat).for_each(|(out, product)| *out ^= product);
+        xor(out, flat);
     }
 }
 
@@ -224,6 +244,15 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
+        /// Stored blobs depend on it.
+        #[test]
+        fn a_single_parity_shard_equals_the_librarys(data in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..=200), 1..33)) {
+            let data: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
+            let mut expected = vec![0; 200];
+            encode_with_library(&data, &mut [&mut expected], 200).expect("codes");
+            prop_assert_eq!(parity(Profile { k: data.len() as u8, m: 1 }, &data, 200), [expected]);
+        }
+
         /// Covers each profile with parity and every set of m lost shards.
         #[test]
         fn any_k_shards_restore_every_other(nodes in 3usize..7, length in 1usize..700, short in 0usize..700, seed: u64) {
