@@ -9,6 +9,9 @@
 //! before any of it has sent a request, the short pauses of a busy client do not count, and a pool of idle connections
 //! does not hide which core is working. Consecutive requests touch no shared memory.
 //!
+//! Core 0 also runs Raft, whose work grows with the requests of all cores. With four cores it gets half as many connections as each
+//! other core, and from eight cores on a quarter.
+//!
 //! Choosing a core and counting the connection there is one step under a lock: cores that accept at the same time would
 //! otherwise all pick the same one.
 
@@ -19,6 +22,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use engine::io::{Accepted, Receiver, Sender, mailboxes};
 
 use crate::limits::HANDED_CONNECTIONS;
+
+/// The most that a connection counts on core 0, against 1 on the other cores.
+const RAFT_CORE_WEIGHT: usize = 4;
 
 /// The load of a core. It is on a cache line of its own, since each core writes its own often.
 #[derive(Default)]
@@ -55,7 +61,12 @@ impl Loads {
 /// active and of all connections of each core.
 fn choose(loads: &[(usize, usize)], own: usize, connections_max: usize) -> Option<usize> {
     let with_room = (0..loads.len()).filter(|core| loads[*core].1 < connections_max);
-    with_room.min_by_key(|core| (loads[*core], *core != own))
+    let weighted = |core: usize| {
+        let (weight, (active, all)) =
+            (if core == 0 { (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT) } else { 1 }, loads[core]);
+        ((active + 1) * weight, all)
+    };
+    with_room.min_by_key(|core| (weighted(*core), *core != own))
 }
 
 /// Counts one connection towards its core's load until it is dropped.
@@ -166,6 +177,18 @@ mod tests {
     }
 
     #[test]
+    fn core_0_gets_fewer_connections_on_a_large_machine() {
+        for (cores, on_core_0) in [(2, 12), (4, 6), (16, 3)] {
+            let mut loads = vec![(0, 0); cores];
+            for _ in 0..12 * (cores - 1) + on_core_0 {
+                let core = choose(&loads, 0, 1000).unwrap();
+                loads[core] = (loads[core].0 + 1, loads[core].1 + 1);
+            }
+            assert_eq!((loads[0].0, loads[cores - 1].0), (on_core_0, 12));
+        }
+    }
+
+    #[test]
     fn the_core_with_the_fewest_active_connections_gets_the_next_one() {
         assert_eq!(choose(&[(3, 3), (2, 900), (4, 4)], 0, 1000), Some(1));
         assert_eq!(
@@ -186,7 +209,7 @@ mod tests {
     fn a_burst_on_one_listener_is_spread_evenly_before_any_of_it_has_sent_a_byte() {
         let loads = loads(4, 1000);
         let permits: Vec<_> = (0..42).map(|_| loads.acquire(|now| choose(now, 1, 1000)).unwrap()).collect();
-        assert_eq!(connections(&loads), [11, 11, 10, 10]);
+        assert_eq!(connections(&loads), [6, 12, 12, 12]);
         drop(permits);
         assert_eq!(connections(&loads), [0; 4]);
     }
@@ -196,12 +219,12 @@ mod tests {
         let loads = loads(4, 1000);
         let accept = |own: usize| {
             let loads = loads.clone();
-            move || (0..100).map(|_| loads.acquire(|now| choose(now, own, 1000)).unwrap()).collect::<Vec<_>>()
+            move || (0..105).map(|_| loads.acquire(|now| choose(now, own, 1000)).unwrap()).collect::<Vec<_>>()
         };
         std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4).map(|own| scope.spawn(accept(own))).collect();
             let permits: Vec<_> = threads.into_iter().map(|thread| thread.join().unwrap()).collect();
-            assert_eq!(connections(&loads), [100; 4]);
+            assert_eq!(connections(&loads), [60, 120, 120, 120]);
             drop(permits);
         });
     }
@@ -222,8 +245,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_choice_has_room_and_no_core_with_room_has_less_load(
-            loads in prop::collection::vec((0_usize..5, 0_usize..8), 1..9),
+        fn among_equal_cores_the_choice_has_room_and_no_core_with_room_has_less_load(
+            loads in prop::collection::vec((0_usize..5, 0_usize..8), 1..4),
             own in 0_usize..9,
             max in 1_usize..9,
         ) {
