@@ -1,5 +1,7 @@
 //! All size, count and time limits of the storage engine, with the relations between them checked at compile time.
 //!
+//! The memory sizes of a core are maxima, which [`crate::budget::CoreMemory`] scales down to the memory of the node.
+//!
 //! A simulated node has smaller segments and less memory, so that even a short run fills, seals, compacts and reuses many
 //! segments, and has requests wait for memory.
 
@@ -68,6 +70,8 @@ pub const LOCATED_PARTS: usize = if cfg!(sim) { 3 } else { 1024 };
 pub const HOT_BLOBS_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 32 << 20 };
 /// Largest payload in that cache, bytes.
 pub const HOT_BLOB_BYTES: usize = 32 << 10;
+/// Free buffers that one core keeps for reuse, bytes.
+pub const BUFFER_POOL_BYTES: usize = 64 << 20;
 /// Approximate limit on the reads, and on the writes, that all other cores together have open at one core.
 pub const PEER_OPERATIONS: usize = 2048;
 /// Lower and upper bound of the limit on the reads, and on the writes, that one core has open at another.
@@ -89,9 +93,17 @@ pub const LINK_STREAMS: usize = if cfg!(sim) { 32 } else { 16_384 };
 pub const LINK_BODY_BYTES: usize = 64 << 10;
 /// Longest run of blocks in a message over a link, bytes. The longest entry of the Raft log fits, too.
 pub const LINK_BULK_BYTES: usize = 16 * BLOCK_BYTES + 2 * LINK_BODY_BYTES;
-/// Flow-control window of a channel (sent but not yet consumed), bytes: two of the longest messages.
+/// Flow-control window of a channel (sent but not yet consumed) on a link without delay, bytes: two of the longest messages.
 pub const LINK_WINDOW_BYTES: usize =
     (LINK_BULK_BYTES + LINK_BODY_BYTES + 4096) * if cfg!(sim) { 1 } else { 2 };
+/// The largest window of a channel, bytes. A sender adds the link's bandwidth-delay product to [`LINK_WINDOW_BYTES`], up to this.
+pub const LINK_WINDOW_MAX_BYTES: usize = if cfg!(sim) { LINK_WINDOW_BYTES } else { 12 << 20 };
+/// The bandwidth for which windows and read-ahead are sized, bytes per second: 10 Gbit/s. Unit tests must not depend on timing.
+pub const LINK_BYTES_PER_SECOND: u64 = if cfg!(test) { 0 } else { 1_250_000_000 };
+/// Most bytes that one read requests ahead because of the bandwidth-delay product.
+pub const READ_AHEAD_BYTES: usize = 16 << 20;
+/// Maximum number of blocks that a read verifies at a time, and that one write sends to the client.
+pub const SEND_BLOCKS: usize = 8;
 /// The part of the window that each call owns, bytes: enough for a small blob. The rest comes from [`LINK_POOL_BYTES`].
 pub const LINK_SHARE_BYTES: usize = 160 << 10;
 /// The part of the window that each stream owns, bytes: enough for messages without blocks.

@@ -14,7 +14,7 @@ pub mod state;
 #[cfg(sim)]
 pub use consensus::applier::replay;
 pub use consensus::applier::{AppliedState, GenerationGuard, OnFatal};
-pub use consensus::group::{LastSeen, Peers, RpcHandler, Unavailable};
+pub use consensus::group::{LastSeen, Peers, PendingResponse, RpcHandler, Unavailable};
 pub use consensus::node::{GroupConfig, Node, NodeInit, assemble};
 pub use consensus::offline;
 pub use consensus::role::Role;

@@ -40,6 +40,12 @@ pub const MIN_PART_BYTES: u64 = if cfg!(sim) { 64 << 10 } else { 5 * 1024 * 1024
 pub const STEPS_BEFORE_SEEK: usize = if cfg!(sim) { 2 } else { 16 };
 /// Maximum number of entries in one append message. Simulated entries are too small to reach its limit in bytes.
 pub const APPEND_ENTRIES_MAX: usize = if cfg!(sim) { 8 } else { usize::MAX };
+/// Maximum number of unanswered append requests to one member.
+pub const APPENDS_IN_FLIGHT: usize = if cfg!(sim) { 3 } else { 16 };
+/// One further append request may be in flight for each such part of the round-trip time.
+pub const ROUND_TRIP_PER_APPEND: Duration = Duration::from_micros(if cfg!(sim) { 100 } else { 500 });
+/// Maximum number of unanswered chunks of a snapshot.
+pub const SNAPSHOT_CHUNKS_IN_FLIGHT: usize = if cfg!(sim) { 3 } else { 8 };
 /// Rows that one turn of a scan may read: enough for a page of 1,000 keys with a few versions each.
 pub const ROWS_PER_TURN: usize = if cfg!(sim) { 11 } else { 4096 };
 /// Whether some committed proposals are sent again, as after a lost response. Only the simulator does so.

@@ -211,10 +211,28 @@ impl Links {
     /// the response came, or there is none.
     pub async fn call(&self, node: u16, request: Message) -> io::Result<Message> {
         let link = self.link(node).ok_or(io::ErrorKind::NotConnected)?;
-        link.call(request).await.map_err(|end| match end {
-            End::Busy => io::Error::new(io::ErrorKind::NotConnected, end),
-            _ => io::Error::new(io::ErrorKind::ConnectionAborted, end),
-        })
+        link.call(request).await.map_err(call_error)
+    }
+
+    /// Like [`Links::call`], but returns a future for the response once no later request can overtake this one.
+    ///
+    /// # Errors
+    /// As [`Links::call`].
+    pub async fn send(
+        &self,
+        node: u16,
+        request: Message,
+    ) -> io::Result<impl Future<Output = io::Result<Message>> + use<>> {
+        let link = self.link(node).ok_or(io::ErrorKind::NotConnected)?;
+        let mut channel = link.send(request).await.map_err(call_error)?;
+        Ok(async move { channel.receive().await.map_err(call_error) })
+    }
+}
+
+fn call_error(end: End) -> io::Error {
+    match end {
+        End::Busy => io::Error::new(io::ErrorKind::NotConnected, end),
+        _ => io::Error::new(io::ErrorKind::ConnectionAborted, end),
     }
 }
 

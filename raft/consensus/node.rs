@@ -150,7 +150,7 @@ pub fn assemble<K: Kv>(config: GroupConfig, kv: Arc<K>) -> Result<(NodeInit, Vec
         config.generation.clone(),
         on_fatal,
     )?;
-    let readers = reader_pool::start(kv)?;
+    let readers = reader_pool::start(kv, config.cores)?;
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers
@@ -365,6 +365,14 @@ async fn exit_on_raft_failure(raft: RaftHandle, on_fatal: OnFatal) {
 pub(crate) struct NoPeers;
 
 impl Peers for NoPeers {
+    fn send(&self, _: u64, _: Message) -> BoxedLocal<std::io::Result<crate::PendingResponse>> {
+        Box::pin(async { Err(std::io::ErrorKind::NotConnected.into()) })
+    }
+
+    fn round_trip(&self, _: u64) -> Duration {
+        Duration::ZERO
+    }
+
     fn call(&self, _: u64, _: Message) -> BoxedLocal<std::io::Result<Message>> {
         Box::pin(async { Err(std::io::ErrorKind::NotConnected.into()) })
     }

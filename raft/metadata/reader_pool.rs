@@ -43,14 +43,14 @@ pub struct Readers {
     background: Pool,
 }
 
-/// Starts the threads over a store.
+/// Starts the threads over a store. Their number grows with the `cores` that they serve.
 ///
 /// # Errors
 /// No thread can be started.
-pub fn start<K: Kv>(kv: Arc<K>) -> Result<Readers> {
+pub fn start<K: Kv>(kv: Arc<K>, cores: usize) -> Result<Readers> {
     Ok(Readers {
-        point: Pool::start(&kv, "read", 2)?,
-        scans: Pool::start(&kv, "scan", 2)?,
+        point: Pool::start(&kv, "read", cores.clamp(2, 64))?,
+        scans: Pool::start(&kv, "scan", (cores / 2).clamp(2, 16))?,
         background: Pool::start(&kv, "job-scan", 1)?,
     })
 }
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn a_point_read_does_not_wait_for_scans_and_a_scan_keeps_its_view() {
         let kv = Arc::new(MemoryKv::new());
-        let readers = start(kv.clone()).unwrap();
+        let readers = start(kv.clone(), 1).unwrap();
         let test = async {
             let ((began, running), (release, blocked)) = (flume::unbounded(), flume::unbounded::<()>());
             let scans = [(); 2].map(|()| {

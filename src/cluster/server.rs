@@ -74,7 +74,8 @@ impl<H: Handler> Server<H> {
     }
 
     async fn connection(&self, stream: Stream, slot: HandshakeSlot) -> io::Result<()> {
-        let mut stream = with_timeout(EXCHANGE_TIMEOUT, stream.accept_tls(self.keys.server())).await?;
+        let mut stream =
+            with_timeout(EXCHANGE_TIMEOUT, stream.accept_cluster_tls(self.keys.server())).await?;
         let has_certificate = tls::has_certificate(&stream);
         if !has_certificate && !tls::is_applicant(&stream) {
             return Ok(());

@@ -32,7 +32,7 @@ fn new_node(name: &str) -> NodeRecord {
     }
 }
 
-fn init_cluster(name: &str) -> (tempfile::TempDir, Identity) {
+pub(super) fn init_cluster(name: &str) -> (tempfile::TempDir, Identity) {
     let dir = tempfile::tempdir().unwrap();
     let record = NodeRecord { cluster_name: name.into(), ..new_node("n") };
     identity::init(&DataDir::lock(dir.path()).unwrap(), &record).unwrap();
@@ -330,16 +330,16 @@ fn a_parked_connection_resumes_without_losing_bytes() {
             stream.read(&mut response).await.unwrap();
             response
         });
-        let mut far = listener.accept().await.unwrap().accept_tls(keys.server()).await.unwrap();
+        let mut far = listener.accept().await.unwrap().accept_cluster_tls(keys.server()).await.unwrap();
         // More has arrived than is read here.
         let mut filled = far.read(&mut received[..10]).await.unwrap();
-        let mut far: Stream = far.park().unwrap().into_stream(keys.server()).await.unwrap();
+        let mut far: Stream = far.park().unwrap().into_stream();
         while filled < received.len() {
             filled += far.read(&mut received[filled..]).await.unwrap();
         }
         assert!(received == expected);
         // Nothing is left to read now.
-        let mut far: Stream = far.park().unwrap().into_stream(keys.server()).await.unwrap();
+        let mut far: Stream = far.park().unwrap().into_stream();
         far.write_all(b"ok").await.unwrap();
         assert_eq!(near.await, Some(*b"ok"));
     })
@@ -371,7 +371,7 @@ fn a_truncated_tls_record_is_an_error_not_a_clean_close() {
             socket.write_all(&records).unwrap();
         })
         .unwrap();
-        let mut far = listener.accept().await.unwrap().accept_tls(keys.server()).await.unwrap();
+        let mut far = listener.accept().await.unwrap().accept_cluster_tls(keys.server()).await.unwrap();
         near.join().unwrap();
         let (mut received, mut buffer) = (0, vec![0; 100_000]);
         while received < 40_000 {

@@ -104,6 +104,8 @@ pub(super) fn server(identity: &Identity) -> Result<Arc<ServerConfig>> {
         .map_err(|error| invalid_file("node.pem", &error))?;
     config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     config.time_provider = Arc::new(FixedTime);
+    config.enable_secret_extraction = true;
+    config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
 
@@ -114,12 +116,13 @@ pub fn client(identity: &Identity) -> Result<Arc<ClientConfig>> {
     // The client's order decides. Prefer AES-128: AES-256 is slower, and each byte of a large object passes through TLS
     // several times.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-    let config = ClientConfig::builder_with_details(Arc::new(provider), Arc::new(FixedTime))
+    let mut config = ClientConfig::builder_with_details(Arc::new(provider), Arc::new(FixedTime))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| invalid_file("node.pem", &error))?
         .with_root_certificates(roots(identity)?)
         .with_client_auth_cert(chain, key)
         .map_err(|error| invalid_file("node.pem", &error))?;
+    config.enable_secret_extraction = true;
     Ok(Arc::new(config))
 }
 
@@ -143,6 +146,7 @@ fn applicant_client(pins: Option<(Vec<u8>, Vec<u8>)>) -> io::Result<Arc<ClientCo
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
+    config.enable_secret_extraction = true;
     config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     Ok(Arc::new(config))
 }
@@ -261,3 +265,6 @@ impl ServerCertVerifier for PinnedVerifier {
         self.provider.signature_verification_algorithms.supported_schemes()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -148,6 +148,8 @@ pub const REACHED: &[&str] = &[
     "reclaimed-for-a-removed-node",
     "repaired-in-vain",
     "row-restored",
+    "appends-pipelined",
+    "snapshot-chunks-pipelined",
     "scrub-finished",
     "shard-left-out",
     "shard-rebuilt",

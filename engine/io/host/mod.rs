@@ -2,7 +2,7 @@
 //!
 //! - [`cores`]: one thread per core; [`watchdog`]: aborts the process when a core is stuck.
 //! - [`blocking`](mod@blocking): thread pools; [`directory`]: directory operations; [`spool`]: temporary files.
-//! - [`stream`]: a connection over a backend's socket; [`resolver`]: DNS lookups.
+//! - [`stream`]: a connection over a backend's socket; [`tls`]: TLS between nodes; [`resolver`]: DNS lookups.
 //! - [`load`]: counts requests in flight; [`os`]: time, randomness and threads.
 
 #![allow(clippy::disallowed_methods)]
@@ -15,6 +15,7 @@ mod os;
 mod resolver;
 mod spool;
 pub mod stream;
+mod tls;
 pub mod watchdog;
 
 pub use blocking::*;

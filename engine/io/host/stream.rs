@@ -1,8 +1,10 @@
 //! A TCP stream with optional TLS, generic over the backend's socket type.
+//!
+//! The S3 port serves any client, also with TLS 1.2, through rustls's record layer. The cluster port uses [`super::tls`].
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -11,10 +13,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_lite::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use futures_rustls::{TlsAcceptor, TlsConnector, TlsStream};
-use rustls::ServerConnection;
+use futures_rustls::TlsAcceptor;
+use futures_rustls::server::TlsStream;
 use rustls::pki_types::{CertificateDer, ServerName};
 
+use super::tls::{Session, handshake};
 use crate::io::ALIGNMENT;
 
 /// A connected socket of an executor.
@@ -131,29 +134,23 @@ impl<S: Socket> AsyncWrite for Buffered<S> {
     }
 }
 
-/// A TLS connection that is detached from its core, so that it can move to another core. Dropping it closes it.
+/// A connection of the cluster port that is detached from its core, so that it can move to another core. Dropping it closes it.
 pub struct Parked {
     fd: OwnedFd,
-    session: Box<ServerConnection>,
-    /// Bytes that were read ahead.
-    unread: Box<[u8]>,
+    session: Box<Session>,
 }
 
 impl Parked {
-    /// Binds the connection to this core. `config` must be the configuration used for the handshake.
-    pub async fn into_stream<S: Socket>(self, config: Arc<rustls::ServerConfig>) -> io::Result<Stream<S>> {
-        let Parked { fd, session, unread } = self;
-        let buffered =
-            Buffered { socket: S::unpark(fd), unread: 0..unread.len(), buffer: unread, reads_ahead: true };
-        // Replace the new session with the established session, so that no second handshake takes place.
-        let tls = TlsAcceptor::from(config).accept_with(buffered, |fresh| *fresh = *session).await?;
-        Ok(Stream::encrypted(tls.into()))
+    /// Binds the connection to this core.
+    pub fn into_stream<S: Socket>(self) -> Stream<S> {
+        Stream::new(Transport::Cluster(S::unpark(self.fd), self.session))
     }
 }
 
 enum Transport<S> {
     Plain(Buffered<S>),
     Tls(Box<TlsStream<Buffered<S>>>),
+    Cluster(S, Box<Session>),
 }
 
 /// A TCP connection, with or without TLS.
@@ -167,85 +164,88 @@ impl<S: Socket> Stream<S> {
     /// Creates an unencrypted stream.
     pub(in crate::io) fn plain(socket: S) -> Stream<S> {
         let buffered = Buffered { socket, buffer: Box::default(), unread: 0..0, reads_ahead: false };
-        Stream { inner: Transport::Plain(buffered), late_error: None }
+        Stream::new(Transport::Plain(buffered))
     }
 
-    fn encrypted(tls: TlsStream<Buffered<S>>) -> Stream<S> {
-        Stream { inner: Transport::Tls(Box::new(tls)), late_error: None }
+    fn new(inner: Transport<S>) -> Stream<S> {
+        Stream { inner, late_error: None }
     }
 
-    /// Performs the server side of a TLS handshake on a new connection.
+    /// Performs the server side of a TLS handshake on a new connection of the S3 port.
     pub async fn accept_tls(self, config: Arc<rustls::ServerConfig>) -> io::Result<Stream<S>> {
-        let tls = TlsAcceptor::from(config).accept(self.into_socket_for_tls()?).await?;
-        Ok(Stream::encrypted(tls.into()))
+        let buffered = Buffered { reads_ahead: true, ..self.into_plain()? };
+        Ok(Stream::new(Transport::Tls(Box::new(TlsAcceptor::from(config).accept(buffered).await?))))
     }
 
-    /// Performs the client side of a TLS handshake on a new connection, with the server of this name.
+    /// Performs the server side of a TLS 1.3 handshake on a new connection of the cluster port. `config` must enable secret
+    /// extraction.
+    pub async fn accept_cluster_tls(self, config: Arc<rustls::ServerConfig>) -> io::Result<Stream<S>> {
+        let mut socket = self.into_plain()?.socket;
+        let session = Box::pin(handshake::accept(&mut socket, config)).await?;
+        Ok(Stream::new(Transport::Cluster(socket, Box::new(session))))
+    }
+
+    /// Performs the client side of that handshake, with the server of this name.
     pub async fn connect_tls(
         self,
         config: Arc<rustls::ClientConfig>,
         name: ServerName<'static>,
     ) -> io::Result<Stream<S>> {
-        let tls = TlsConnector::from(config).connect(name, self.into_socket_for_tls()?).await?;
-        Ok(Stream::encrypted(tls.into()))
+        let mut socket = self.into_plain()?.socket;
+        let session = Box::pin(handshake::connect(&mut socket, config, name)).await?;
+        Ok(Stream::new(Transport::Cluster(socket, Box::new(session))))
     }
 
-    fn into_socket_for_tls(self) -> io::Result<Buffered<S>> {
+    fn into_plain(self) -> io::Result<Buffered<S>> {
         match self.inner {
-            Transport::Plain(buffered) => Ok(Buffered { reads_ahead: true, ..buffered }),
-            Transport::Tls(_) => Err(io::Error::new(io::ErrorKind::InvalidInput, "already encrypted")),
+            Transport::Plain(buffered) => Ok(buffered),
+            _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "already encrypted")),
         }
     }
 
-    /// Detaches the server side of a TLS connection from this core, so that another core can take it over.
+    /// Detaches a connection of the cluster port from this core, so that another core can take it over.
     ///
     /// # Errors
-    /// The stream is not a TLS server stream, it has failed, or no descriptors are left. The connection is then closed.
+    /// The stream is of another kind, or no descriptors are left. The connection is then closed.
     pub fn park(self) -> io::Result<Parked> {
-        if let Some(error) = self.late_error {
-            return Err(error);
-        }
-        let Transport::Tls(stream) = self.inner else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let TlsStream::Server(stream) = *stream else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let (Buffered { socket, buffer, unread, .. }, session) = stream.into_inner();
-        Ok(Parked { fd: socket.park()?, session: Box::new(session), unread: buffer[unread].into() })
+        let Transport::Cluster(socket, session) = self.inner else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        Ok(Parked { fd: socket.park()?, session })
     }
 
-    /// Returns the certificate with which the peer authenticated.
+    /// Returns the certificate with which a peer of the cluster port authenticated.
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
-        match &self.inner {
-            Transport::Plain(_) => None,
-            Transport::Tls(stream) => stream.get_ref().1.peer_certificates()?.first(),
-        }
+        let Transport::Cluster(_, session) = &self.inner else { return None };
+        session.peer_certificate.as_ref()
     }
 
-    /// Returns the protocol negotiated in the TLS handshake (ALPN).
+    /// Returns the protocol negotiated in the TLS handshake (ALPN) of the cluster port.
     pub fn protocol(&self) -> Option<&[u8]> {
-        match &self.inner {
-            Transport::Plain(_) => None,
-            Transport::Tls(stream) => stream.get_ref().1.alpn_protocol(),
-        }
+        let Transport::Cluster(_, session) = &self.inner else { return None };
+        session.protocol.as_deref()
     }
 
     /// Whether the connection is encrypted.
     pub fn is_encrypted(&self) -> bool {
-        matches!(self.inner, Transport::Tls(_))
+        !matches!(self.inner, Transport::Plain(_))
     }
 
     /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        self.buffered().socket.peer_addr()
+        self.socket().peer_addr()
     }
 
-    fn buffered(&self) -> &Buffered<S> {
+    fn socket(&self) -> &S {
         match &self.inner {
-            Transport::Plain(plain) => plain,
-            Transport::Tls(stream) => stream.get_ref().0,
+            Transport::Plain(plain) => &plain.socket,
+            Transport::Tls(stream) => &stream.get_ref().0.socket,
+            Transport::Cluster(socket, _) => socket,
         }
     }
 
     /// Puts back bytes that were read from a connection without TLS. The next reads return them first, and so do those
-    /// of a TLS handshake.
+    /// of [`Stream::accept_tls`].
     ///
     /// # Panics
     /// If the connection is encrypted.
@@ -255,25 +255,26 @@ impl<S: Socket> Stream<S> {
                 plain.buffer = [bytes, &plain.buffer[plain.unread.clone()]].concat().into();
                 plain.unread = 0..plain.buffer.len();
             }
-            Transport::Tls(_) => panic!("cannot unread bytes of a TLS stream"),
+            _ => panic!("cannot unread bytes of a TLS stream"),
         }
     }
 
     /// Polls whether there may be something to read, so that the caller can delay allocating a buffer. Only a hint.
     pub fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if let Transport::Tls(stream) = &self.inner
-            && (self.late_error.is_some() || !stream.get_ref().1.wants_read())
-        {
-            // An error, or bytes that are decrypted, but not yet read.
-            return Poll::Ready(());
-        }
-        let buffered = self.buffered();
-        if buffered.unread.is_empty() { buffered.socket.poll_readable(cx) } else { Poll::Ready(()) }
+        let has_input = match &self.inner {
+            Transport::Plain(plain) => !plain.unread.is_empty(),
+            Transport::Tls(stream) => {
+                let (buffered, session) = stream.get_ref();
+                self.late_error.is_some() || !session.wants_read() || !buffered.unread.is_empty()
+            }
+            Transport::Cluster(_, session) => session.has_input(),
+        };
+        if has_input { Poll::Ready(()) } else { self.socket().poll_readable(cx) }
     }
 
     /// Polls whether a write may succeed without blocking. Only a hint.
     pub fn poll_writable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.buffered().socket.poll_writable(cx)
+        self.socket().poll_writable(cx)
     }
 
     /// Reads the available bytes, at most `buf.len()`; 0 at the end of the stream.
@@ -289,6 +290,21 @@ impl<S: Socket> Stream<S> {
                 Some(error) => Poll::Ready(Err(error)),
                 None => poll_records(stream, &mut self.late_error, cx, buf),
             },
+            Transport::Cluster(socket, session) => session.poll_read(socket, cx, buf),
+        }
+    }
+
+    /// Reads into `buf`, and into `overflow` if `buf` is filled and more bytes are at hand. Returns their total.
+    pub fn poll_read_vectored(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+        overflow: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.inner {
+            Transport::Plain(plain) if plain.unread.is_empty() => Pin::new(&mut plain.socket)
+                .poll_read_vectored(cx, &mut [IoSliceMut::new(buf), IoSliceMut::new(overflow)]),
+            _ => self.poll_read(cx, buf),
         }
     }
 
@@ -297,6 +313,19 @@ impl<S: Socket> Stream<S> {
         match &mut self.inner {
             Transport::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
             Transport::Tls(stream) => Pin::new(stream).poll_write(cx, first_part(bytes)),
+            Transport::Cluster(socket, session) => session.poll_write(socket, cx, bytes),
+        }
+    }
+
+    /// Writes some bytes of consecutive slices, none of which is empty; returns how many.
+    pub fn poll_write_vectored(
+        &mut self,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match (&mut self.inner, slices) {
+            (Transport::Plain(socket), [_, _, ..]) => Pin::new(socket).poll_write_vectored(cx, slices),
+            _ => self.poll_write(cx, slices.first().map_or(&[], |first| first)),
         }
     }
 
@@ -305,6 +334,7 @@ impl<S: Socket> Stream<S> {
         match &mut self.inner {
             Transport::Plain(_) => Poll::Ready(Ok(())),
             Transport::Tls(stream) => Pin::new(stream).poll_flush(cx),
+            Transport::Cluster(socket, session) => session.poll_flush(socket, cx),
         }
     }
 
@@ -324,6 +354,7 @@ impl<S: Socket> Stream<S> {
         match &mut self.inner {
             Transport::Plain(socket) => socket.close().await,
             Transport::Tls(stream) => stream.close().await,
+            Transport::Cluster(socket, session) => poll_fn(|cx| session.poll_close(socket, cx)).await,
         }
     }
 }

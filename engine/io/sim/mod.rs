@@ -15,6 +15,7 @@ mod file;
 mod net;
 mod random;
 mod spool;
+mod stream;
 mod world;
 
 pub use clock::{Sleep, busy_share, fill_random, is_planted, now, sleep, unix_ms};

@@ -418,8 +418,8 @@ pub struct Parked(Stream);
 
 impl Parked {
     /// Binds the connection to this core.
-    pub async fn into_stream(self, _config: Arc<rustls::ServerConfig>) -> io::Result<Stream> {
-        Ok(self.0)
+    pub fn into_stream(self) -> Stream {
+        self.0
     }
 }
 

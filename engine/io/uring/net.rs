@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::pin::Pin;
@@ -17,8 +17,9 @@ use futures_lite::{AsyncRead, AsyncWrite};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{
-    AddressFamily, RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, SocketFlags, SocketType, accept_with,
-    bind, connect, getpeername, getsockname, listen, recv, send, sendmsg, shutdown, socket_with, sockopt,
+    AddressFamily, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, SocketFlags,
+    SocketType, accept_with, bind, connect, getpeername, getsockname, listen, recv, recvmsg, send, sendmsg,
+    shutdown, socket_with, sockopt,
 };
 
 use super::executor;
@@ -96,9 +97,14 @@ impl Socket {
         }
     }
 
-    fn poll_recv(&self, cx: &Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
-        let room = buf.len();
-        let polled = self.poll_in(cx, |fd| recv(fd, &mut *buf, RecvFlags::DONTWAIT).map(|(count, _)| count));
+    /// Runs `attempt` to receive at most `room` bytes.
+    fn poll_recv(
+        &self,
+        cx: &Context<'_>,
+        room: usize,
+        attempt: impl FnMut(&OwnedFd) -> rustix::io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        let polled = self.poll_in(cx, attempt);
         if let Poll::Ready(Ok(count)) = polled
             && count < room
         {
@@ -191,7 +197,18 @@ impl Drop for Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
-        self.poll_recv(cx, buf)
+        self.poll_recv(cx, buf.len(), |fd| recv(fd, &mut *buf, RecvFlags::DONTWAIT).map(|(count, _)| count))
+    }
+
+    fn poll_read_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_recv(cx, bufs.iter().map(|buf| buf.len()).sum(), |fd| {
+            recvmsg(fd, bufs, &mut RecvAncillaryBuffer::default(), RecvFlags::DONTWAIT)
+                .map(|message| message.bytes)
+        })
     }
 }
 

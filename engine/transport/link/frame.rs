@@ -1,5 +1,6 @@
-//! The wire format of a link (a multiplexed connection between two nodes): a greeting, which is a [message](wire)
-//! without a body, followed by frames.
+//! The wire format of a link (a multiplexed connection between two nodes): a greeting, which is a [message](wire),
+//! followed by frames. The greeting's body begins with the largest window of a channel that its sender accepts (4 bytes). Earlier
+//! versions send no body, and accept [`LINK_WINDOW_BYTES`].
 //!
 //! | offset | bytes | field                                                                  |
 //! |--------|-------|------------------------------------------------------------------------|
@@ -20,12 +21,12 @@
 use std::{fmt, io};
 
 use crate::hash::Crc32c;
-use crate::limits::LINK_BODY_BYTES;
+use crate::limits::{LINK_BODY_BYTES, LINK_WINDOW_BYTES, LINK_WINDOW_MAX_BYTES};
 use crate::transport::wire;
 
 /// Length of a frame header, in bytes.
 pub const HEAD_BYTES: usize = 28;
-/// The kind of the greeting. A later version may add a body, which this one skips.
+/// The kind of the greeting. A later version may add to its body, and this one skips the rest.
 const GREETING: u16 = 64;
 const GREETING_BYTES_MAX: usize = 1024;
 
@@ -112,14 +113,14 @@ impl From<Fault> for io::Error {
 
 /// Returns the greeting, which each end sends first.
 pub fn greeting() -> Vec<u8> {
-    wire::encode(GREETING, |_| ())
+    wire::encode(GREETING, |body| body.extend((LINK_WINDOW_MAX_BYTES as u32).to_le_bytes()))
 }
 
-/// Returns the length of the greeting at the start of `bytes`; `None` while it is incomplete.
+/// Returns the length of the greeting at the start of `bytes`, and the largest window that it allows; `None` while it is incomplete.
 ///
 /// # Errors
 /// The other end speaks another protocol or version.
-pub fn greeting_length(bytes: &[u8]) -> Result<Option<usize>, wire::Fault> {
+pub fn decode_greeting(bytes: &[u8]) -> Result<Option<(usize, usize)>, wire::Fault> {
     let Some(head) = bytes.first_chunk() else { return Ok(None) };
     let head = wire::Head::decode(*head, GREETING_BYTES_MAX)?;
     if head.kind != GREETING {
@@ -127,7 +128,8 @@ pub fn greeting_length(bytes: &[u8]) -> Result<Option<usize>, wire::Fault> {
     }
     let Some(body) = bytes[wire::HEAD_BYTES..].get(..head.length) else { return Ok(None) };
     head.check(body)?;
-    Ok(Some(wire::HEAD_BYTES + body.len()))
+    let window = body.first_chunk().map_or(0, |window| u32::from_le_bytes(*window) as usize);
+    Ok(Some((wire::HEAD_BYTES + body.len(), window.clamp(LINK_WINDOW_BYTES, LINK_WINDOW_MAX_BYTES))))
 }
 
 fn checksum(head: &[u8], body: &[u8]) -> [u8; 4] {
@@ -213,14 +215,18 @@ mod tests {
     }
 
     #[test]
-    fn a_greeting_of_a_later_version_may_have_a_body() {
+    fn a_greeting_of_another_version_may_have_a_longer_or_no_body() {
         let mut bytes = wire::encode(GREETING, |body| body.extend_from_slice(b"news"));
         let length = bytes.len();
-        assert_eq!(greeting_length(&bytes[..length - 1]), Ok(None));
+        assert_eq!(decode_greeting(&bytes[..length - 1]), Ok(None));
         bytes.push(1);
-        assert_eq!(greeting_length(&bytes), Ok(Some(length)));
-        assert_eq!(greeting_length(&wire::encode(32, |_| ())), Err(wire::Fault::Kind(32)));
-        assert_eq!(greeting_length(b"GET / HTTP/1.1\r\n"), Err(wire::Fault::Magic));
+        assert_eq!(decode_greeting(&bytes), Ok(Some((length, LINK_WINDOW_MAX_BYTES))));
+        assert_eq!(
+            decode_greeting(&wire::encode(GREETING, |_| ())),
+            Ok(Some((wire::HEAD_BYTES, LINK_WINDOW_BYTES)))
+        );
+        assert_eq!(decode_greeting(&wire::encode(32, |_| ())), Err(wire::Fault::Kind(32)));
+        assert_eq!(decode_greeting(b"GET / HTTP/1.1\r\n"), Err(wire::Fault::Magic));
     }
 
     fn heads() -> impl Strategy<Value = Head> {

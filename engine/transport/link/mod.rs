@@ -36,7 +36,9 @@ use task::Task;
 use crate::buf::Buf;
 use crate::drives::{DriveStatus, NodeDrives};
 use crate::io::{DiskFault, Event, Permit, Semaphore, Stream, spawn_urgent};
-use crate::limits::{LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_CALLS, LINK_STREAMS, QUEUE_TIMEOUT};
+use crate::limits::{
+    LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_BYTES_PER_SECOND, LINK_CALLS, LINK_STREAMS, QUEUE_TIMEOUT,
+};
 
 /// A message of a channel.
 #[derive(Debug)]
@@ -97,7 +99,9 @@ struct Shared {
     /// Calls and streams that this end may still open.
     calls: Semaphore,
     streams: Semaphore,
+    /// The last and the shortest time that a ping took.
     round_trip: Cell<Option<Duration>>,
+    min_round_trip: Cell<Duration>,
     /// The drives whose status this end reports in its pongs.
     drives: OnceCell<Arc<NodeDrives>>,
     /// The status of the other end's drives in its last pong; `None` before the first.
@@ -107,6 +111,18 @@ struct Shared {
     traffic: Cell<Traffic>,
     reason: OnceCell<Rc<io::Error>>,
     broke: Event,
+}
+
+impl Shared {
+    fn record_round_trip(&self, took: Duration) {
+        if self.round_trip.replace(Some(took)).is_none() || took < self.min_round_trip.get() {
+            self.min_round_trip.set(took);
+        }
+    }
+
+    fn bandwidth_delay(&self) -> usize {
+        (self.min_round_trip.get().as_secs_f64() * LINK_BYTES_PER_SECOND as f64) as usize
+    }
 }
 
 /// One end of a connection between two nodes. The connection is closed when all clones and channels are dropped.
@@ -122,6 +138,7 @@ impl Link {
             calls: Semaphore::new(LINK_CALLS),
             streams: Semaphore::new(LINK_STREAMS),
             round_trip: Cell::new(None),
+            min_round_trip: Cell::default(),
             drives: OnceCell::new(),
             peer_fault: Cell::default(),
             peer_drives: RefCell::default(),
@@ -151,8 +168,24 @@ impl Link {
     /// # Errors
     /// [`End::Dropped`] if there is no reply, [`End::Busy`] after [`QUEUE_TIMEOUT`] without a slot, [`End::Broken`].
     pub async fn call(&self, request: Message) -> Result<Message, End> {
+        self.begin_call(request).await?.receive().await
+    }
+
+    /// Like [`Link::call`], but returns the channel on which the reply arrives. No later message overtakes the request, so
+    /// requests that are sent one after the other arrive in that order.
+    ///
+    /// # Errors
+    /// As [`Link::call`].
+    pub async fn send(&self, request: Message) -> Result<Channel, End> {
+        let channel = self.begin_call(request).await?;
+        // If the channel has ended, receiving reports it.
+        channel.wait_for_window(0).await.ok();
+        Ok(channel)
+    }
+
+    async fn begin_call(&self, request: Message) -> Result<Channel, End> {
         let slot = self.0.calls.acquire_within(1, QUEUE_TIMEOUT).await.ok_or(End::Busy)?;
-        self.begin(slot, request, true).await?.receive().await
+        self.begin(slot, request, true).await
     }
 
     async fn begin(&self, slot: Permit, first: Message, last: bool) -> Result<Channel, End> {
@@ -168,6 +201,16 @@ impl Link {
     /// How long the last answered ping took.
     pub fn round_trip(&self) -> Option<Duration> {
         self.0.round_trip.get()
+    }
+
+    /// The shortest time that a ping took, which excludes queueing; zero before the first.
+    pub fn min_round_trip(&self) -> Duration {
+        self.0.min_round_trip.get()
+    }
+
+    /// The bytes that must be in flight to use [`LINK_BYTES_PER_SECOND`]: the bandwidth-delay product.
+    pub fn bandwidth_delay(&self) -> usize {
+        self.0.bandwidth_delay()
     }
 
     /// Reports the status of these drives to the other end from now on.

@@ -17,13 +17,11 @@ use crate::buf::Buf;
 use crate::io::{ALIGNMENT, Permit, Semaphore};
 use crate::limits::{
     LINK_BULK_BYTES, LINK_CALLS, LINK_FRAME_BYTES, LINK_POOL_BYTES, LINK_QUEUE_BYTES, LINK_SHARE_BYTES,
-    LINK_STREAM_SHARE_BYTES, LINK_STREAMS, LINK_WINDOW_BYTES,
+    LINK_STREAM_SHARE_BYTES, LINK_STREAMS, LINK_WINDOW_BYTES, LINK_WINDOW_MAX_BYTES,
 };
 
 /// Messages up to this size are copied into one queue and written together, which is cheaper than a write for each.
 const SMALL_BYTES: usize = 16 << 10;
-/// Bytes of a long message that are copied after its header, so that the header is not sent as a packet of its own.
-const LEAD_BYTES: usize = 4096;
 /// Memory that an empty message takes, rounded up.
 const MESSAGE_BYTES: usize = 128;
 
@@ -71,7 +69,7 @@ impl Outgoing {
             part,
         };
         frame::encode(&head, if start == 0 { body } else { &[] }, out);
-        let copied = start + if part <= SMALL_BYTES { part } else { LEAD_BYTES };
+        let copied = start + if part <= SMALL_BYTES { part } else { 0 };
         out.extend_from_slice(&bulk[start..copied]);
         copied..self.sent
     }
@@ -165,21 +163,24 @@ impl Entry {
 }
 
 /// The shared window of one direction: the bytes that all channels have in flight beyond their reserved shares.
-#[derive(Default)]
-struct Pool(usize);
+struct Pool {
+    used: usize,
+    /// The window of each channel.
+    window: usize,
+}
 
 impl Pool {
     /// Whether a channel with `bytes` in flight may add `more`.
     fn has_room(&self, channel: u64, bytes: usize, more: usize) -> bool {
         let pooled = |bytes: usize| bytes.saturating_sub(share(channel));
         let extra = pooled(bytes + more) - pooled(bytes);
-        bytes + more <= LINK_WINDOW_BYTES && (extra == 0 || self.0 + extra <= LINK_POOL_BYTES)
+        (more == 0 || bytes + more <= self.window) && (extra == 0 || self.used + extra <= LINK_POOL_BYTES)
     }
 
     /// Updates a channel's bytes in flight, and the pool with them.
     fn change(&mut self, channel: u64, bytes: &mut usize, change: impl FnOnce(usize) -> usize) {
         let to = change(*bytes);
-        self.0 = self.0 + to.saturating_sub(share(channel)) - bytes.saturating_sub(share(channel));
+        self.used = self.used + to.saturating_sub(share(channel)) - bytes.saturating_sub(share(channel));
         *bytes = to;
     }
 }
@@ -227,8 +228,8 @@ impl Table {
             opened: 1,
             calls: Semaphore::new(LINK_CALLS),
             streams: Semaphore::new(LINK_STREAMS),
-            outgoing: Pool::default(),
-            incoming: Pool::default(),
+            outgoing: Pool { used: 0, window: LINK_WINDOW_BYTES },
+            incoming: Pool { used: 0, window: LINK_WINDOW_MAX_BYTES },
             blocked: BTreeSet::new(),
             queue: Vec::new(),
             long_messages: VecDeque::new(),
@@ -238,6 +239,13 @@ impl Table {
 
     fn entry(&mut self, channel: u64) -> &mut Entry {
         entry_of(&mut self.entries, channel)
+    }
+
+    /// Sizes the window for sending by the bandwidth-delay product, up to the peer's limit `most`; both are bytes.
+    pub fn set_window(&mut self, bandwidth_delay: usize, most: usize) {
+        self.outgoing.window =
+            LINK_WINDOW_BYTES.saturating_add(bandwidth_delay).min(most).max(LINK_WINDOW_BYTES);
+        self.wake_blocked();
     }
 
     /// Opens a channel and returns its id.

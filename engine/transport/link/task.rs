@@ -26,7 +26,8 @@ pub struct Task<S> {
     /// The read buffer. The range `read` is received but not yet parsed.
     input: Box<[u8]>,
     read: Range<usize>,
-    greeted: bool,
+    /// The largest window that the peer accepts; `None` before its greeting.
+    window_max: Option<usize>,
     /// The frame whose part of the bulk is being read, and how much of that is missing.
     frame: Option<(Head, usize)>,
     /// Whether more of a long message probably comes next.
@@ -53,7 +54,7 @@ impl<S: Fn(Channel)> Task<S> {
             serve,
             input: vec![0; HEAD_BYTES + LINK_BODY_BYTES + READ_BYTES].into(),
             read: 0..0,
-            greeted: false,
+            window_max: None,
             frame: None,
             expects_more: false,
             output: frame::greeting(),
@@ -152,10 +153,10 @@ impl<S: Fn(Channel)> Task<S> {
                     (self.serve)(Channel { link: Link(self.link.clone()), id: head.channel });
                 }
                 self.frame = None;
-            } else if !self.greeted {
-                let Some(length) = frame::greeting_length(bytes)? else { return Ok(()) };
+            } else if self.window_max.is_none() {
+                let Some((length, window)) = frame::decode_greeting(bytes)? else { return Ok(()) };
                 self.read.start += length;
-                self.greeted = true;
+                self.window_max = Some(window);
             } else {
                 let Some((mut head, body)) = frame::decode(bytes)? else { return Ok(()) };
                 // The lowest bit means "opened by this end", so it flips between sender and receiver.
@@ -172,7 +173,9 @@ impl<S: Fn(Channel)> Task<S> {
                         body.clone_into(self.link.peer_drives.borrow_mut().get_or_insert_default());
                         self.link.peer_fault.set(DiskFault::decode(head.bulk as u8));
                         if let Some((at, _)) = self.pinged.take() {
-                            self.link.round_trip.set(Some(at.elapsed()));
+                            self.link.record_round_trip(at.elapsed());
+                            table
+                                .set_window(self.link.bandwidth_delay(), self.window_max.unwrap_or_default());
                         }
                     }
                     _ => {

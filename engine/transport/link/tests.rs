@@ -482,11 +482,63 @@ fn small_messages_go_first_and_long_ones_round_robin() {
     for round in 0..5 {
         let small = send(&mut table, 0);
         let (turn, rest) = table.next(&mut out).expect("a long one");
-        assert!(rest.len() < LINK_FRAME_BYTES && rest.end == turn.sent, "round {round}");
+        assert!(rest.len() == LINK_FRAME_BYTES && rest.end == turn.sent, "round {round}");
         assert_eq!(frame::decode(&out).expect("a frame").expect("whole").0.channel, small);
         order.push(turn.channel);
         table.frame_sent(turn);
     }
     assert_eq!(order, [long[0], long[1], long[0], long[1], long[0]]);
     assert!(table.next(&mut out).is_none() && out.is_empty());
+}
+
+#[test]
+fn requests_that_are_sent_in_turn_arrive_in_that_order() {
+    run(async {
+        let ((here, there), arrived) = (connection().await, Rc::new(RefCell::new(Vec::new())));
+        let noted = arrived.clone();
+        let note = move |mut channel: Channel| {
+            let noted = noted.clone();
+            spawn(async move {
+                let request = channel.receive().await.expect("a request");
+                noted.borrow_mut().push(request.bulk.len());
+                channel.finish(message(ECHO, 0)).await
+            });
+        };
+        let (here, _there) = (start(here).0, Link::start(there, note));
+        let (lengths, mut channels) =
+            ([LINK_BULK_BYTES, 1, 3 * LINK_FRAME_BYTES, LINK_FRAME_BYTES, 0], Vec::new());
+        for length in lengths {
+            channels.push(here.send(message(ECHO, length)).await.expect("sent"));
+        }
+        for mut channel in channels {
+            channel.receive().await.expect("a reply");
+        }
+        assert_eq!(*arrived.borrow(), lengths);
+    });
+}
+
+#[test]
+fn the_window_grows_with_the_delay_but_not_beyond_the_peers_limit() {
+    let most = crate::limits::LINK_WINDOW_MAX_BYTES;
+    for (bandwidth_delay, limit, messages) in
+        [(0, most, 2), (6_250_000, most, 7), (1 << 40, most, 10), (1 << 40, LINK_WINDOW_BYTES, 2)]
+    {
+        let (mut table, cx) = (Table::new(), std::task::Context::from_waker(std::task::Waker::noop()));
+        table.set_window(bandwidth_delay, limit);
+        let (channel, mut sent) = (table.open(Semaphore::new(1).try_acquire(1).expect("a slot"), true), 0);
+        while table.poll_room(channel, table::cost(8, LINK_BULK_BYTES), &cx).is_ready() {
+            table.send(Outgoing {
+                channel,
+                message: message(COUNT, LINK_BULK_BYTES),
+                opens: sent == 0,
+                last: false,
+                sent: 0,
+            });
+            while let Some((outgoing, _)) = table.next(&mut Vec::new()) {
+                table.frame_sent(outgoing);
+            }
+            sent += 1;
+        }
+        assert_eq!(sent, messages, "{bandwidth_delay} of {limit}");
+    }
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::io::{Instant, now, spawn_worker, timeout};
+use engine::io::{Instant, Semaphore, now, spawn_worker, timeout};
 use engine::transport::link::Message;
 use engine::transport::wire::{self, Fault};
 use openraft::async_runtime::WatchReceiver;
@@ -53,6 +53,8 @@ struct Inner {
     /// The directory in which an incoming snapshot is spooled.
     dir: PathBuf,
     incoming: RefCell<Option<Incoming>>,
+    /// Held while a chunk is spooled, so that pipelined chunks are written in the order of their arrival.
+    spooling: Semaphore,
 }
 
 impl RpcHandler {
@@ -67,6 +69,7 @@ impl RpcHandler {
             claims: Cell::default(),
             dir,
             incoming: RefCell::default(),
+            spooling: Semaphore::new(1),
         }))
     }
 
@@ -260,6 +263,7 @@ impl RpcHandler {
         let vote = Vote::from(chunk.vote);
         validate::sender(from, true, &vote, None)?;
         self.check_leader(&vote, []).await?;
+        let turn = self.0.spooling.acquire(1).await;
         let known = self.0.incoming.take().filter(|incoming| incoming.matches(&chunk));
         let mut incoming = match known {
             Some(incoming) => incoming,
@@ -270,6 +274,7 @@ impl RpcHandler {
             *self.0.incoming.borrow_mut() = Some(incoming);
             return Ok(ack);
         };
+        drop(turn);
         validate::sender(from, true, &vote, state.last)?;
         validate::membership(state.membership.membership())?;
         validate::require(

@@ -295,6 +295,9 @@ pub struct SnapshotAck {
     /// The member's vote, once it has installed the snapshot or rejected the leader.
     #[prost(message, optional, tag = "2")]
     pub vote: Option<VoteMessage>,
+    /// How many chunks the leader may send without waiting. Earlier versions accept one, and send 0.
+    #[prost(uint32, tag = "3")]
+    pub window: u32,
 }
 
 /// The result of proposing an entry. Numbers are frozen.

@@ -4,6 +4,7 @@
 //! The implementation of [`Peers`] connects to the members and authenticates them.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::rc::Rc;
@@ -12,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::buf::Buf;
-use engine::io::{now, sleep, timeout, unix_ms};
-use engine::limits::LINK_BULK_BYTES;
+use engine::io::{Instant, now, sleep, timeout, unix_ms};
 use engine::transport::link::Message;
 use engine::transport::wire::Fault;
 use futures_lite::StreamExt;
 use futures_lite::future::{self, BoxedLocal};
 use openraft::async_runtime::WatchReceiver;
+use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{ClientWriteError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::linearizable_read::LinearizerOption;
@@ -31,25 +32,22 @@ use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
 use super::clock::{Clocks, ClusterTime};
 use super::message::{
-    Append, AppendReply, ProposalResult, ProposeReply, ReadIndex, RequestVote, RpcKind, SnapshotAck,
-    TransferLeader, VoteReply,
+    ProposalResult, ProposeReply, ReadIndex, RequestVote, RpcKind, SnapshotAck, TransferLeader, VoteReply,
 };
-use super::snapshot_transfer::Outbox;
+use super::pipeline::{AppendResult, last_of, pipeline, send_append, split_append};
+use super::snapshot_transfer::{Outbox, Outgoing};
 use super::{Fence, validate};
 use crate::consensus::node::Group;
 use crate::consensus::proposal::{Proposal, Stamp};
 use crate::consensus::state_machine::SnapshotData;
 use crate::consensus::types::{TypeConfig, Vote};
-use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
-use crate::limits::TRANSFER_STALL_TIMEOUT;
+use crate::limits::{SNAPSHOT_CHUNKS_IN_FLIGHT, TRANSFER_STALL_TIMEOUT};
 use crate::metadata::feed::Progress;
 use crate::{Error, Result};
 
-// Entries that do not fit one message follow in the next.
-const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
 /// The leader lease. A leader that a quorum answered this recently is still the leader: the others wait twice as long
 /// before they start an election, and clock rates differ by less than that.
-const READ_LEASE: Duration = Duration::from_millis(500);
+pub(super) const READ_LEASE: Duration = Duration::from_millis(500);
 /// The timeout of a request to a member. The member may have to sync its log first.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of a snapshot chunk. The response to the last chunk is sent only after the snapshot is installed.
@@ -61,6 +59,9 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between attempts to reach the leader.
 pub(crate) const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
+/// The response to a request that has been sent.
+pub type PendingResponse = BoxedLocal<io::Result<Message>>;
+
 /// The transport to the other members.
 pub trait Peers {
     /// Sends a request to a member and returns the response.
@@ -69,6 +70,15 @@ pub trait Peers {
     /// [`io::ErrorKind::NotConnected`] if nothing was sent. Any other error: the connection broke before the response
     /// arrived.
     fn call(&self, member: u64, request: Message) -> BoxedLocal<io::Result<Message>>;
+
+    /// Like [`Peers::call`], but completes as soon as no later request can overtake this one.
+    ///
+    /// # Errors
+    /// As [`Peers::call`].
+    fn send(&self, member: u64, request: Message) -> BoxedLocal<io::Result<PendingResponse>>;
+
+    /// Returns the round-trip time to a member without queueing; zero if it is unknown.
+    fn round_trip(&self, member: u64) -> Duration;
 
     /// Returns the other members that are currently connected.
     fn connected(&self) -> Vec<u64>;
@@ -113,6 +123,25 @@ pub(super) async fn call<A: prost::Message + Default>(
     let response =
         timeout(limit, peers.call(member, request)).await.map_err(|_| io::ErrorKind::TimedOut)??;
     decode_response(&response, expected)
+}
+
+/// Like [`call`], but returns the future of the response as soon as the next request may be sent. `limit` covers both waits.
+pub(super) async fn send<A: prost::Message + Default + 'static>(
+    peers: &dyn Peers,
+    member: u64,
+    request: Message,
+    expected: RpcKind,
+    limit: Duration,
+) -> io::Result<BoxedLocal<io::Result<A>>> {
+    let deadline = now() + limit;
+    let response =
+        timeout(limit, peers.send(member, request)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    Ok(Box::pin(async move {
+        decode_response(
+            &timeout(deadline - now(), response).await.map_err(|_| io::ErrorKind::TimedOut)??,
+            expected,
+        )
+    }))
 }
 
 fn decode_response<A: prost::Message + Default>(response: &Message, expected: RpcKind) -> io::Result<A> {
@@ -195,33 +224,62 @@ impl PeerClient {
         if snapshot.last().is_some_and(|last| last.leader_id > vote.leader_id) {
             return Err(io::Error::other("cannot send a snapshot that contains entries of a later leader"));
         }
-        let (mut offset, mut advanced) = (None, now());
+        let mut advanced = now();
         loop {
-            let (chunk, bytes) = snapshot.chunk(vote, offset).await?;
-            let chunk = message(RpcKind::Snapshot, &chunk, &bytes);
-            let ack =
-                call(&*self.shared.peers, self.number, chunk, RpcKind::SnapshotAck, SNAPSHOT_TIMEOUT).await;
-            let ack: SnapshotAck = match ack {
-                Ok(ack) => ack,
+            match self.send_chunks(vote, &snapshot, &mut advanced).await {
+                Ok(vote) => return validate::term(&vote).map(|()| vote),
                 // openraft would try again with a later snapshot, and so from the beginning.
                 Err(_) if advanced.elapsed() < TRANSFER_STALL_TIMEOUT => {
                     engine::reach!("snapshot-transfer-resumed");
-                    offset = None;
                     sleep(LEADER_CHECK_INTERVAL).await;
-                    continue;
                 }
                 Err(error) => return Err(error),
-            };
-            advanced = if offset.is_some() { now() } else { advanced };
-            if let Some(vote) = ack.vote.map(Vote::from) {
-                return validate::term(&vote).map(|()| vote);
             }
-            offset = Some(ack.bytes.min(snapshot.length()));
+        }
+    }
+
+    /// Asks for the member's offset and sends the chunks from there on, as many at a time as the member accepts. Sets `advanced`
+    /// whenever a chunk is acknowledged.
+    async fn send_chunks(&self, vote: Vote, snapshot: &Outgoing, advanced: &mut Instant) -> io::Result<Vote> {
+        let send_chunk = async |offset| {
+            let (chunk, bytes) = snapshot.chunk(vote, offset).await?;
+            let chunk = message(RpcKind::Snapshot, &chunk, &bytes);
+            let ack = send::<SnapshotAck>(
+                &*self.shared.peers,
+                self.number,
+                chunk,
+                RpcKind::SnapshotAck,
+                SNAPSHOT_TIMEOUT,
+            );
+            Ok::<_, io::Error>((bytes.len() as u64, ack.await?))
+        };
+        let mut ack = send_chunk(None).await?.1.await?;
+        let (mut next, mut in_flight) = (ack.bytes.min(snapshot.length()), VecDeque::new());
+        loop {
+            if let Some(vote) = ack.vote {
+                return Ok(vote.into());
+            }
+            while in_flight.len() < (ack.window as usize).clamp(1, SNAPSHOT_CHUNKS_IN_FLIGHT)
+                && next < snapshot.length()
+            {
+                let (length, response) = send_chunk(Some(next)).await?;
+                next += length;
+                in_flight.push_back((next, response));
+                engine::reach!("snapshot-chunks-pipelined", in_flight.len() > 1);
+            }
+            let (end, response) = in_flight
+                .pop_front()
+                .ok_or_else(|| io::Error::other("the member did not install the snapshot"))?;
+            ack = response.await?;
+            if ack.bytes != end && ack.vote.is_none() {
+                return Err(io::Error::other("the member expects another chunk of the snapshot"));
+            }
+            *advanced = now();
         }
     }
 }
 
-fn unreachable(error: &io::Error) -> RPCError<TypeConfig> {
+pub(super) fn unreachable(error: &io::Error) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
@@ -233,25 +291,24 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         mut request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut bytes = 0;
-        let fits = |entry: &&crate::consensus::types::Entry| {
-            bytes += entry_bytes(entry);
-            bytes <= LINK_BULK_BYTES
-        };
-        let fitting = request.entries.iter().take(crate::limits::APPEND_ENTRIES_MAX).take_while(fits).count();
-        let is_whole = fitting == request.entries.len();
-        request.entries.truncate(fitting);
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let (append, entries) = Append::encode(&request);
-        let reply: AppendReply =
-            self.call(message(RpcKind::Append, &append, &entries), RpcKind::AppendReply).await?;
-        let response = AppendEntriesResponse::try_from(reply).map_err(|fault| unreachable(&fault.into()))?;
-        validate::append_reply(&request, &response).map_err(|error| unreachable(&error))?;
-        self.shared.record_clock(self.number, reply.unix_ms);
-        Ok(match response {
+        let (is_whole, last) = (split_append(&mut request).is_none(), last_of(&request));
+        let response = async { send_append(self.shared.clone(), self.number, request).await?.await };
+        Ok(match response.await.map_err(|error| unreachable(&error))? {
             AppendEntriesResponse::Success if !is_whole => AppendEntriesResponse::PartialSuccess(last),
             response => response,
         })
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
+    where
+        S: futures_lite::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let results: BoxStream<'s, _> = Box::pin(pipeline(self.shared.clone(), self.number, input));
+        Box::pin(async { Ok(results) })
     }
 
     async fn vote(

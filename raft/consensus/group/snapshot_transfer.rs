@@ -1,6 +1,6 @@
 //! Snapshot transfer to a member that needs entries which the leader has already purged.
 //!
-//! The leader exports its rows to a temporary file and sends it in chunks. The member spools the chunks to its own
+//! The leader exports its rows to a temporary file and sends it in chunks, several at a time. The member spools the chunks to its own
 //! temporary file, and then replaces its rows. An interrupted transfer resumes at the last offset, as long as both
 //! files still exist.
 //!
@@ -19,7 +19,7 @@ use engine::io::{Instant, Spool, now, random_u64, sleep, spawn};
 use super::message::{SnapshotAck, SnapshotChunk};
 use crate::consensus::applier::{AppliedState, ApplierHandle};
 use crate::consensus::types::{LogId, Vote};
-use crate::limits::{SNAPSHOT_CHUNK_BYTES, TRANSFER_STALL_TIMEOUT};
+use crate::limits::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_CHUNKS_IN_FLIGHT, TRANSFER_STALL_TIMEOUT};
 
 /// The longest snapshot that a member accepts, bytes.
 const LENGTH_MAX: u64 = 1 << 40;
@@ -172,7 +172,7 @@ impl Incoming {
             self.rows.write_at(self.received, bytes.to_vec()).await?;
             self.received += len;
         }
-        Ok(SnapshotAck { bytes: self.received, vote: None })
+        Ok(SnapshotAck { bytes: self.received, vote: None, window: SNAPSHOT_CHUNKS_IN_FLIGHT as u32 })
     }
 
     /// Returns the applied state and the rows, once all chunks have arrived.

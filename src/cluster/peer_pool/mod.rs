@@ -23,15 +23,11 @@ use raft::{Peers, RpcHandler};
 
 use super::dialler::Dialler;
 use super::roster::{REMOVED, Roster, Verdict};
-use super::server::with_timeout;
-use super::tls::{self, ClusterKeys};
+use super::tls;
 use super::{Hello, LocalNode, MemberList, PURPOSE_DATA, PURPOSE_RAFT};
 use crate::error::Error;
 use crate::fatal;
 use crate::telemetry::metrics::PeerStats;
-
-/// The time limit for a core to take over a connection that another core has accepted.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of connections queued for one core.
 const HANDOVER_QUEUE_MAX: usize = 64;
@@ -64,7 +60,6 @@ pub struct PeerPool {
     number: u16,
     core: usize,
     inboxes: Arc<[Sender<ParkedConnection>]>,
-    keys: Arc<ClusterKeys>,
     /// The nonce of this process.
     nonce: u64,
     roster: RefCell<Roster>,
@@ -84,8 +79,8 @@ impl PeerPool {
     /// Starts the links of a core with this byte store.
     pub fn start(local: &LocalNode, handover: Handover, bytes: &ByteStore, nonce: u64) -> Rc<PeerPool> {
         let Handover { core, inboxes, inbox } = handover;
-        let keys = local.cluster_tls.clone();
-        let dialler = Rc::new(Dialler::new(keys.clone(), &local.record, core, inboxes.len(), nonce));
+        let dialler =
+            Rc::new(Dialler::new(local.cluster_tls.clone(), &local.record, core, inboxes.len(), nonce));
         let links = |this: &Weak<PeerPool>, purpose, serve: Serve| {
             let this = this.clone();
             let dial = move |number, address: String| -> BoxedLocal<io::Result<Stream>> {
@@ -112,7 +107,6 @@ impl PeerPool {
                 number,
                 core,
                 inboxes,
-                keys,
                 nonce,
                 roster: RefCell::new(initial_roster(local)),
                 handshakes: Handshakes::default(),
@@ -166,16 +160,10 @@ impl PeerPool {
 
     /// Takes over the connections that other cores hand to this core.
     async fn receive(self: Rc<Self>, mut inbox: Receiver<ParkedConnection>) {
-        while let Some(parked) = inbox.recv().await {
-            spawn(self.clone().take_over(parked));
+        while let Some(ParkedConnection { hello, connection }) = inbox.recv().await {
+            engine::reach!("link-handed-over");
+            self.adopt(hello, connection.into_stream());
         }
-    }
-
-    async fn take_over(self: Rc<Self>, ParkedConnection { hello, connection }: ParkedConnection) {
-        let bound = with_timeout(HANDOVER_TIMEOUT, connection.into_stream(self.keys.server()));
-        let Ok(stream) = bound.await else { return };
-        engine::reach!("link-handed-over");
-        self.adopt(hello, stream);
     }
 
     /// Applies a new member list to the roster, the links and the placement layout. Exits if this node was removed.
@@ -276,6 +264,19 @@ impl Peers for RaftLinks {
             let number = u16::try_from(member).map_err(|_| io::ErrorKind::NotConnected)?;
             links.call(number, request).await
         })
+    }
+
+    fn send(&self, member: u64, request: Message) -> BoxedLocal<io::Result<raft::PendingResponse>> {
+        let links = self.links.clone();
+        Box::pin(async move {
+            let number = u16::try_from(member).map_err(|_| io::ErrorKind::NotConnected)?;
+            Ok(Box::pin(links.send(number, request).await?) as raft::PendingResponse)
+        })
+    }
+
+    fn round_trip(&self, member: u64) -> Duration {
+        let link = u16::try_from(member).ok().and_then(|number| self.links.link(number));
+        link.map_or(Duration::ZERO, |link| link.min_round_trip())
     }
 
     fn connected(&self) -> Vec<u64> {

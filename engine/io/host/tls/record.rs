@@ -1,0 +1,120 @@
+//! Protection of TLS 1.3 records in one direction (RFC 8446, sections 5.2 to 5.4). No I/O.
+//!
+//! ```text
+//! 23 | 3 | 3 | length u16, big-endian | encrypted: content, content type, zeros | tag 16 B
+//! ```
+
+use std::io;
+
+use ring::aead::{
+    AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey,
+};
+use rustls::ConnectionTrafficSecrets as Secrets;
+
+use crate::buf::Buf;
+
+/// Length of a record's header, bytes.
+pub const HEADER_BYTES: usize = 5;
+/// Longest content of a record, bytes.
+pub const PLAINTEXT_BYTES: usize = 1 << 14;
+/// Bytes that a sent record adds to its content: header, content type and tag.
+pub const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
+/// Longest record after its header, bytes.
+const CIPHERTEXT_BYTES: usize = PLAINTEXT_BYTES + 256;
+const TAG_BYTES: usize = 16;
+
+/// The content type of alerts.
+pub const ALERT: u8 = 21;
+/// The content type of handshake messages.
+pub const HANDSHAKE: u8 = 22;
+/// The content type of data, and the outer type of every encrypted record.
+pub const APPLICATION_DATA: u8 = 23;
+
+/// Wraps a TLS error as rustls's own streams do.
+pub fn invalid(error: rustls::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+/// Returns the length of the record with this header, including the header.
+///
+/// # Errors
+/// The record is too long.
+pub fn record_bytes(header: &[u8; HEADER_BYTES]) -> Result<usize, rustls::Error> {
+    match usize::from(u16::from_be_bytes([header[3], header[4]])) {
+        length @ ..=CIPHERTEXT_BYTES => Ok(HEADER_BYTES + length),
+        _ => Err(rustls::Error::PeerSentOversizedRecord),
+    }
+}
+
+/// The key of one direction, and the sequence number of its next record.
+pub struct Keys {
+    key: LessSafeKey,
+    iv: [u8; NONCE_LEN],
+    sequence: u64,
+}
+
+impl Keys {
+    /// Takes over a sequence number and secrets from rustls.
+    pub fn new((sequence, secrets): (u64, Secrets)) -> io::Result<Keys> {
+        let unsupported = || io::Error::other("the negotiated TLS cipher is not supported");
+        let (algorithm, key, iv) = match &secrets {
+            Secrets::Aes128Gcm { key, iv } => (&AES_128_GCM, key, iv),
+            Secrets::Aes256Gcm { key, iv } => (&AES_256_GCM, key, iv),
+            Secrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
+            _ => return Err(unsupported()),
+        };
+        let key = LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(|_| unsupported())?);
+        Ok(Keys { key, iv: iv.as_ref().try_into().map_err(|_| unsupported())?, sequence })
+    }
+
+    /// The number of records that this key has protected.
+    pub fn records(&self) -> u64 {
+        self.sequence
+    }
+
+    fn next_nonce(&mut self) -> Nonce {
+        let mut nonce = self.iv;
+        nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()).for_each(|(iv, byte)| *iv ^= byte);
+        self.sequence += 1;
+        Nonce::assume_unique_for_key(nonce)
+    }
+
+    /// Appends a record with at most [`PLAINTEXT_BYTES`] of content to `out`, which must have room for it.
+    pub fn encrypt(&mut self, kind: u8, content: &[u8], out: &mut Buf) -> io::Result<()> {
+        let [high, low] = ((content.len() + 1 + TAG_BYTES) as u16).to_be_bytes();
+        let (header, start) = ([APPLICATION_DATA, 3, 3, high, low], out.len());
+        out.extend_from_slice(&header);
+        out.extend_from_slice(content);
+        out.extend_from_slice(&[kind]);
+        let nonce = self.next_nonce();
+        let Ok(tag) =
+            self.key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut out[start + HEADER_BYTES..])
+        else {
+            out.set_len(start);
+            return Err(invalid(rustls::Error::EncryptError));
+        };
+        out.extend_from_slice(tag.as_ref());
+        Ok(())
+    }
+
+    /// Decrypts the record at the start of `bytes`, so that its content follows its header. Returns its content type, the length
+    /// of its content, and its whole length; `None` while it is incomplete.
+    ///
+    /// # Errors
+    /// The record is too long, is not authentic, or has no content type.
+    pub fn decrypt(&mut self, bytes: &mut [u8]) -> Result<Option<(u8, usize, usize)>, rustls::Error> {
+        let Some(header) = bytes.first_chunk().copied() else { return Ok(None) };
+        let length = record_bytes(&header)?;
+        let Some(ciphertext) = bytes.get_mut(HEADER_BYTES..length) else { return Ok(None) };
+        let nonce = self.next_nonce();
+        let inner = self
+            .key
+            .open_in_place(nonce, Aad::from(header), ciphertext)
+            .map_err(|_| rustls::Error::DecryptError)?;
+        match inner.iter().rposition(|byte| *byte != 0) {
+            Some(content @ ..=PLAINTEXT_BYTES) => Ok(Some((inner[content], content, length))),
+            Some(_) => Err(rustls::Error::PeerSentOversizedRecord),
+            None => Err(rustls::PeerMisbehaved::IllegalTlsInnerPlaintext.into()),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The methods of a simulated [`Stream`] that are built from its others.
+
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use super::net::Stream;
+
+impl Stream {
+    /// Like [`Stream::accept_tls`].
+    pub async fn accept_cluster_tls(self, config: Arc<rustls::ServerConfig>) -> io::Result<Stream> {
+        self.accept_tls(config).await
+    }
+
+    /// Reads into `buf`, and into `overflow` if `buf` is filled and more bytes are at hand. Returns their total.
+    pub fn poll_read_vectored(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+        overflow: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let count = ready!(self.poll_read(cx, buf))?;
+        let more = if count == buf.len() && !overflow.is_empty() {
+            self.poll_read(cx, overflow)?
+        } else {
+            Poll::Pending
+        };
+        Poll::Ready(Ok(count + if let Poll::Ready(more) = more { more } else { 0 }))
+    }
+
+    /// Writes some bytes of consecutive slices, none of which is empty; returns how many.
+    pub fn poll_write_vectored(
+        &mut self,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut written = 0;
+        for slice in slices {
+            let count = match self.poll_write(cx, slice) {
+                Poll::Ready(Ok(count)) => count,
+                // The next write reports the error again.
+                _ if written > 0 => break,
+                blocked_or_failed => return blocked_or_failed,
+            };
+            written += count;
+            if count < slice.len() {
+                break;
+            }
+        }
+        Poll::Ready(Ok(written))
+    }
+}

@@ -1,0 +1,180 @@
+//! Pipelined replication: the leader sends further append requests to a member before the earlier ones are answered.
+//!
+//! Requests arrive in order ([`super::Peers::send`]), and their results are returned in order. The number in flight grows with the
+//! round-trip time. Without delay it is one, because the entries that accumulate meanwhile share a message and a sync.
+
+use std::collections::VecDeque;
+use std::io;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use engine::io::{Instant, now};
+use engine::limits::LINK_BULK_BYTES;
+use futures_lite::future::BoxedLocal;
+use futures_lite::{FutureExt, Stream, StreamExt, stream};
+use openraft::errors::RPCError;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+
+use super::message::{Append, AppendReply, RpcKind};
+use super::network::{READ_LEASE, RPC_TIMEOUT, Shared, message, send, unreachable};
+use super::validate;
+use crate::consensus::types::{Entry, LogId, TypeConfig};
+use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
+use crate::limits::{APPEND_ENTRIES_MAX, APPENDS_IN_FLIGHT, ROUND_TRIP_PER_APPEND};
+
+// Entries that do not fit one message follow in the next.
+const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
+
+/// No request is taken while an earlier one has been unanswered for this long. openraft lets a response also acknowledge later
+/// requests without entries, and starts the leader lease at their time. So this much of the lease's margin is used up.
+const UNANSWERED_MAX: Duration = Duration::from_millis(READ_LEASE.as_millis() as u64 / 5);
+
+type Request = AppendEntriesRequest<TypeConfig>;
+type Response = BoxedLocal<io::Result<AppendEntriesResponse<TypeConfig>>>;
+/// The result of one request, in the form that openraft expects.
+pub(super) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
+/// Returns the last entry that a member has if it accepts the request.
+pub(super) fn last_of(request: &Request) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+}
+
+/// Shortens a request to the entries that fit one message, and returns a request for the others.
+pub(super) fn split_append(request: &mut Request) -> Option<Request> {
+    let mut bytes = 0;
+    let fits = |entry: &&Entry| {
+        bytes += entry_bytes(entry);
+        bytes <= LINK_BULK_BYTES
+    };
+    let fitting = request.entries.iter().take(APPEND_ENTRIES_MAX).take_while(fits).count();
+    let entries = Some(request.entries.split_off(fitting)).filter(|rest| !rest.is_empty())?;
+    Some(Request {
+        entries,
+        prev_log_id: last_of(request),
+        vote: request.vote,
+        leader_commit: request.leader_commit,
+    })
+}
+
+/// Sends a request that fits one message. Returns the future of its validated response.
+pub(super) async fn send_append(shared: Rc<Shared>, member: u64, request: Request) -> io::Result<Response> {
+    let (append, entries) = Append::encode(&request);
+    let append = message(RpcKind::Append, &append, &entries);
+    let reply =
+        send::<AppendReply>(&*shared.peers, member, append, RpcKind::AppendReply, RPC_TIMEOUT).await?;
+    Ok(Box::pin(async move {
+        let reply = reply.await?;
+        let response = AppendEntriesResponse::try_from(reply)?;
+        validate::append_reply(&request, &response)?;
+        shared.record_clock(member, reply.unix_ms);
+        Ok(response)
+    }))
+}
+
+/// Sends the requests of `input` to a member, and returns their results. The stream ends after the first that is no success.
+pub(super) fn pipeline(
+    shared: Rc<Shared>,
+    member: u64,
+    input: impl Stream<Item = Request> + Unpin,
+) -> impl Stream<Item = AppendResult> {
+    let mut pipeline =
+        Pipeline { shared, member, input: Some(input), rest: None, in_flight: VecDeque::new() };
+    stream::poll_fn(move |cx| pipeline.poll_result(cx))
+}
+
+struct Pipeline<S> {
+    shared: Rc<Shared>,
+    member: u64,
+    /// `None` once it has ended, or a request has failed.
+    input: Option<S>,
+    /// The part of the last request that did not fit one message.
+    rest: Option<Request>,
+    in_flight: VecDeque<InFlight>,
+}
+
+struct InFlight {
+    previous: Option<LogId>,
+    last: Option<LogId>,
+    taken: Instant,
+    stage: Stage,
+}
+
+enum Stage {
+    /// A later request could still overtake it.
+    Sending(BoxedLocal<io::Result<Response>>),
+    Sent(Response),
+}
+
+impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
+    fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendResult>> {
+        while self.poll_send(cx).is_ready() {}
+        let (previous, last, response) = match self.in_flight.front_mut() {
+            Some(InFlight { previous, last, stage: Stage::Sent(response), .. }) => {
+                (*previous, *last, ready!(response.poll(cx)))
+            }
+            None if self.input.is_none() => return Poll::Ready(None),
+            _ => return Poll::Pending,
+        };
+        self.in_flight.pop_front();
+        if !matches!(response, Ok(AppendEntriesResponse::Success)) {
+            self.stop();
+        }
+        Poll::Ready(Some(
+            response
+                .map(|response| response.into_stream_result(previous, last))
+                .map_err(|error| unreachable(&error)),
+        ))
+    }
+
+    fn stop(&mut self) {
+        (self.input, self.rest) = (None, None);
+        self.in_flight.clear();
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.in_flight.front().is_some_and(|oldest| oldest.taken.elapsed() > UNANSWERED_MAX)
+    }
+
+    /// Ready when it has started another request.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(InFlight { stage, .. }) = self.in_flight.back_mut()
+            && let Stage::Sending(sending) = stage
+        {
+            *stage = Stage::Sent(match ready!(sending.poll(cx)) {
+                Ok(response) => response,
+                Err(error) => {
+                    (self.input, self.rest) = (None, None);
+                    Box::pin(async { Err(error) })
+                }
+            });
+        }
+        let depth =
+            1 + self.shared.peers.round_trip(self.member).as_micros() / ROUND_TRIP_PER_APPEND.as_micros();
+        if self.in_flight.len() >= APPENDS_IN_FLIGHT.min(depth as usize) || self.is_overdue() {
+            return Poll::Pending;
+        }
+        let next = match (self.rest.take(), &mut self.input) {
+            (None, Some(input)) => ready!(input.poll_next(cx)),
+            (rest, _) => rest,
+        };
+        let Some(mut request) = next else {
+            self.input = None;
+            return Poll::Pending;
+        };
+        if self.is_overdue() {
+            // The process has stalled while it took the request. openraft starts a new stream after the acknowledged entries.
+            self.stop();
+            return Poll::Pending;
+        }
+        engine::reach!("appends-pipelined", !self.in_flight.is_empty());
+        self.rest = split_append(&mut request);
+        let (previous, last) = (request.prev_log_id, last_of(&request));
+        let stage = Stage::Sending(Box::pin(send_append(self.shared.clone(), self.member, request)));
+        self.in_flight.push_back(InFlight { previous, last, taken: now(), stage });
+        Poll::Ready(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

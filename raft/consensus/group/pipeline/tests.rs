@@ -1,0 +1,125 @@
+//! Tests of the pipeline against a member that answers when the test says so.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use engine::io::{OneshotSender, block_on, oneshot, sleep};
+use engine::transport::link::Message;
+use futures_lite::future::poll_once;
+
+use super::*;
+use crate::consensus::group::{Fence, Peers, PendingResponse};
+use crate::consensus::types::{Vote, log_id};
+
+struct Member {
+    round_trip: Duration,
+    unanswered: RefCell<Vec<OneshotSender<Message>>>,
+}
+
+impl Member {
+    fn answer(&self, at: usize, response: AppendEntriesResponse<TypeConfig>) {
+        self.unanswered.borrow_mut().remove(at).send(message(
+            RpcKind::AppendReply,
+            &AppendReply::from(response),
+            &[],
+        ));
+    }
+
+    fn count(&self) -> usize {
+        self.unanswered.borrow().len()
+    }
+}
+
+impl Peers for Member {
+    fn call(&self, _: u64, _: Message) -> PendingResponse {
+        unreachable!("appends are sent in order")
+    }
+
+    fn send(&self, _: u64, _: Message) -> BoxedLocal<io::Result<PendingResponse>> {
+        let (sender, response) = oneshot();
+        self.unanswered.borrow_mut().push(sender);
+        Box::pin(async {
+            Ok(Box::pin(async { response.await.map_err(|_| io::ErrorKind::BrokenPipe.into()) })
+                as PendingResponse)
+        })
+    }
+
+    fn round_trip(&self, _: u64) -> Duration {
+        self.round_trip
+    }
+
+    fn connected(&self) -> Vec<u64> {
+        vec![2]
+    }
+}
+
+type Results = stream::BoxedLocal<AppendResult>;
+
+/// Runs a test with a function that queues the request after an index.
+fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64), &mut Results)) {
+    let directory = tempfile::tempdir().expect("temporary directory");
+    block_on(async {
+        let member = Rc::new(Member { round_trip, unanswered: RefCell::default() });
+        let fence =
+            Fence::open(directory.path().to_owned(), false, Arc::new(|why| panic!("{why}"))).expect("opens");
+        let shared = Shared {
+            peers: member.clone(),
+            alone: Arc::default(),
+            progress: Arc::new(crate::metadata::feed::Progress::new(1)),
+            fence,
+            clocks: RefCell::default(),
+        };
+        let (queue, requests) = flume::unbounded();
+        let request = |index| {
+            let (vote, prev_log_id) = (Vote::new_committed(1, 1), Some(log_id(1, 1, index)));
+            queue
+                .send(Request { vote, prev_log_id, entries: Vec::new(), leader_commit: None })
+                .expect("queued");
+        };
+        test(&member, &request, &mut pipeline(Rc::new(shared), 2, requests.into_stream()).boxed_local())
+            .await;
+    })
+    .expect("executor");
+}
+
+#[test]
+fn results_keep_their_order_and_end_at_the_first_conflict() {
+    with_member(2 * ROUND_TRIP_PER_APPEND, async |member, request, results| {
+        (1..=3).for_each(request);
+        // On a stalled machine the pipeline takes no further requests, which the next test covers.
+        let began = now();
+        assert!(poll_once(results.next()).await.is_none());
+        if began.elapsed() > UNANSWERED_MAX {
+            return;
+        }
+        assert_eq!(member.count(), 3);
+        member.answer(2, AppendEntriesResponse::Success);
+        member.answer(1, AppendEntriesResponse::Conflict);
+        assert!(poll_once(results.next()).await.is_none());
+        member.answer(0, AppendEntriesResponse::Success);
+        assert!(matches!(results.next().await, Some(Ok(Ok(Some(id)))) if id.index == 1));
+        assert!(matches!(results.next().await, Some(Ok(Err(_)))));
+        assert!(results.next().await.is_none());
+    });
+}
+
+/// The late response would also acknowledge the second request, and extend the leader's lease from that later time.
+#[test]
+fn no_request_is_taken_behind_an_overdue_one_or_without_delay() {
+    for (round_trip, pause) in
+        [(10 * ROUND_TRIP_PER_APPEND, 2 * UNANSWERED_MAX), (Duration::ZERO, Duration::ZERO)]
+    {
+        with_member(round_trip, async |member, request, results| {
+            request(1);
+            assert!(poll_once(results.next()).await.is_none());
+            sleep(pause).await;
+            request(1);
+            assert!(poll_once(results.next()).await.is_none());
+            assert_eq!(member.count(), 1);
+            member.answer(0, AppendEntriesResponse::Success);
+            assert!(matches!(results.next().await, Some(Ok(Ok(_)))));
+            assert!(poll_once(results.next()).await.is_none());
+            assert_eq!(member.count(), 1, "the second request follows");
+        });
+    }
+}
