@@ -149,10 +149,9 @@ impl Shared {
     async fn compact(self: &Rc<Self>, id: u32) -> Result<()> {
         let (stage, generation, length) = {
             let mut state = self.state.borrow_mut();
-            let Some(segment) = state.logs.get_mut(id) else { return Ok(()) };
-            let before = segment.stage;
-            segment.stage = Stage::Compacting;
-            let found = (before, segment.generation, segment.length);
+            let Some(segment) = state.logs.get(id) else { return Ok(()) };
+            let found = (segment.stage, segment.generation, segment.length);
+            state.logs.set_stage(id, Stage::Compacting);
             state.logs.shadow(id);
             found
         };

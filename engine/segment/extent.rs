@@ -3,9 +3,16 @@
 //!
 //! There are two kinds of free ranges. *Backed* ranges have disk blocks allocated, so a write into them can't run out
 //! of space. *Sparse* ranges may be holes (they were punched out, or their state is unknown since a restart) and are
-//! allocated before use. Reservations use first fit among the backed ranges, so that data gathers at the front.
+//! allocated before use. Reservations take the best fit among the backed ranges.
+//!
+//! The free ranges of all segments are indexed together, and totals are kept current, so that the cost of an operation does not
+//! grow with the number of segments or extents.
 
-use std::collections::BTreeMap;
+mod free;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use free::FreeRanges;
 
 use super::index::Key;
 use crate::io::align_up;
@@ -46,38 +53,9 @@ struct TakenRange {
 }
 
 #[derive(Debug, Default)]
-struct Ranges(BTreeMap<u64, u64>);
-
-impl Ranges {
-    fn add(&mut self, mut offset: u64, mut length: u64) {
-        if length == 0 {
-            return;
-        }
-        if let Some((&before, &len)) = self.0.range(..offset).next_back() {
-            assert!(before + len <= offset, "free ranges must not overlap");
-            if before + len == offset {
-                self.0.remove(&before);
-                (offset, length) = (before, length + len);
-            }
-        }
-        if let Some(len) = self.0.remove(&(offset + length)) {
-            length += len;
-        }
-        self.0.insert(offset, length);
-    }
-
-    fn take(&mut self, length: u64) -> Option<u64> {
-        let (&offset, &len) = self.0.iter().find(|(_, len)| **len >= length)?;
-        self.0.remove(&offset);
-        if len > length {
-            self.0.insert(offset + length, len - length);
-        }
-        Some(offset)
-    }
-
-    fn bytes(&self) -> u64 {
-        self.0.values().sum()
-    }
+struct FreeSpace {
+    backed: FreeRanges,
+    sparse: FreeRanges,
 }
 
 #[derive(Debug, Default)]
@@ -90,10 +68,6 @@ struct Segment {
     sealed: bool,
     /// Recovery may not know all extents in it: nothing is reserved in it or punched out of it.
     withheld: bool,
-    backed: Ranges,
-    sparse: Ranges,
-    /// Whether sparse ranges are known to be punched out.
-    trimmed: bool,
     taken: BTreeMap<u64, TakenRange>,
 }
 
@@ -106,6 +80,13 @@ impl Segment {
 #[derive(Debug, Default)]
 pub(super) struct Extents {
     segments: BTreeMap<u32, Segment>,
+    /// The free ranges of the usable segments, and of the others.
+    usable: FreeSpace,
+    unusable: FreeSpace,
+    /// The segments whose sparse ranges may not be punched out.
+    untrimmed: BTreeSet<u32>,
+    sealed: BTreeSet<u32>,
+    taken_bytes: u64,
     /// The number of the last reservation.
     reserved: u64,
 }
@@ -116,6 +97,37 @@ impl Extents {
     pub(super) fn add_segment(&mut self, id: u32, file_bytes: u64, missing: bool) {
         let old = self.segments.insert(id, Segment { file_bytes, missing, ..Segment::default() });
         assert!(old.is_none(), "extent segment {id} was added twice");
+        self.untrimmed.insert(id);
+    }
+
+    fn free_space(&mut self, id: u32) -> &mut FreeSpace {
+        if self.segments.get(&id).is_some_and(Segment::is_usable) {
+            &mut self.usable
+        } else {
+            &mut self.unusable
+        }
+    }
+
+    /// Changes whether a segment is usable, and moves its free ranges accordingly.
+    fn change(&mut self, id: u32, change: impl FnOnce(&mut Segment)) {
+        let FreeSpace { backed, sparse } = self.free_space(id);
+        let (backed, sparse) = (backed.take_segment(id), sparse.take_segment(id));
+        self.segments.get_mut(&id).map(change);
+        backed.into_iter().for_each(|at| self.add_backed(at));
+        sparse.into_iter().for_each(|at| self.add_sparse(at));
+    }
+
+    /// Removes a taken range without freeing it.
+    fn untake(&mut self, segment: u32, offset: u64) -> Option<TakenRange> {
+        let taken = self.segments.get_mut(&segment)?.taken.remove(&offset)?;
+        self.taken_bytes -= taken.length;
+        Some(taken)
+    }
+
+    fn free(&mut self, segment: u32, offset: u64) {
+        if let Some(taken) = self.untake(segment, offset) {
+            self.free_space(segment).backed.add(segment, offset, taken.length);
+        }
     }
 
     /// The highest segment id, including missing segments; 0 if there are none.
@@ -130,8 +142,7 @@ impl Extents {
     /// Reserves a backed range.
     pub(super) fn reserve(&mut self, length: u64) -> Option<Reservation> {
         let length = align_up(length);
-        let mut usable = self.segments.iter_mut().filter(|(_, segment)| segment.is_usable());
-        let (segment, offset) = usable.find_map(|(id, segment)| Some((*id, segment.backed.take(length)?)))?;
+        let Reservation { segment, offset, .. } = self.usable.backed.take(length, length)?;
         self.reserved += 1;
         self.take(segment, offset, length, RangeState::Reserved(self.reserved));
         Some(Reservation { segment, offset, length, number: self.reserved })
@@ -140,48 +151,41 @@ impl Extents {
     /// Removes a sparse range of `least` to `most` bytes from the free list, so that the caller can allocate it on
     /// disk. The caller hands it back with [`Extents::add_backed`] or [`Extents::add_sparse`].
     pub(super) fn take_sparse(&mut self, least: u64, most: u64) -> Option<Reservation> {
-        let mut usable = self.segments.iter_mut().filter(|(_, segment)| segment.is_usable());
-        usable.find_map(|(id, segment)| {
-            let (&offset, &found) = segment.sparse.0.iter().find(|(_, length)| **length >= least)?;
-            let length = found.min(most);
-            segment.sparse.0.remove(&offset);
-            segment.sparse.add(offset + length, found - length);
-            Some(Reservation { segment: *id, offset, length, number: 0 })
-        })
+        self.usable.sparse.take(least, most)
     }
 
     /// Adds a free range that has space on disk.
     pub(super) fn add_backed(&mut self, at: Reservation) {
-        if let Some(segment) = self.segments.get_mut(&at.segment) {
-            segment.backed.add(at.offset, at.length);
-        }
+        self.free_space(at.segment).backed.add(at.segment, at.offset, at.length);
     }
 
     /// Adds a free range that may have no space on disk.
     pub(super) fn add_sparse(&mut self, at: Reservation) {
-        if let Some(segment) = self.segments.get_mut(&at.segment) {
-            segment.sparse.add(at.offset, at.length);
-        }
+        self.free_space(at.segment).sparse.add(at.segment, at.offset, at.length);
     }
 
     fn take(&mut self, segment: u32, offset: u64, length: u64, state: RangeState) {
         if let Some(segment) = self.segments.get_mut(&segment) {
             let old = segment.taken.insert(offset, TakenRange { length, state, pins: 0 });
             assert!(old.is_none(), "the range is already taken");
+            self.taken_bytes += length;
         }
     }
 
-    /// Returns the id and length of a segment that can grow by `step`, if any.
+    /// Returns the id and length of a segment that can grow by `step`, if any. Usually that is the newest.
     pub(super) fn growable(&self, step: u64, limit: u64) -> Option<(u32, u64)> {
         let fits = |segment: &Segment| segment.is_usable() && segment.file_bytes + step <= limit;
-        self.segments.iter().find(|(_, segment)| fits(segment)).map(|(id, segment)| (*id, segment.file_bytes))
+        self.segments
+            .iter()
+            .rfind(|(_, segment)| fits(segment))
+            .map(|(id, segment)| (*id, segment.file_bytes))
     }
 
     /// Notes that a segment's file became longer. The added range is backed.
     pub(super) fn grow(&mut self, id: u32, new_length: u64) {
         if let Some(segment) = self.segments.get_mut(&id) {
-            segment.backed.add(segment.file_bytes, new_length - segment.file_bytes);
-            segment.file_bytes = new_length;
+            let old_length = std::mem::replace(&mut segment.file_bytes, new_length);
+            self.free_space(id).backed.add(id, old_length, new_length - old_length);
         }
     }
 
@@ -201,8 +205,8 @@ impl Extents {
     /// writer by now.
     pub(super) fn release(&mut self, at: Reservation) -> bool {
         let held = self.is_reserved(at);
-        if held && let Some(segment) = self.segments.get_mut(&at.segment) {
-            free(segment, at.offset);
+        if held {
+            self.free(at.segment, at.offset);
         }
         held
     }
@@ -210,7 +214,7 @@ impl Extents {
     /// Frees a range regardless of its state.
     #[cfg(test)]
     pub(super) fn forget(&mut self, at: Reservation) {
-        self.segments.get_mut(&at.segment).into_iter().for_each(|segment| free(segment, at.offset));
+        self.free(at.segment, at.offset);
     }
 
     /// Whether a writer holds this reservation.
@@ -223,9 +227,8 @@ impl Extents {
     /// extents stay.
     pub(super) fn seal(&mut self, id: u32) {
         crate::reach!("extent-segment-sealed");
-        if let Some(segment) = self.segments.get_mut(&id) {
-            segment.sealed = true;
-        }
+        self.change(id, |segment| segment.sealed = true);
+        self.sealed.insert(id);
     }
 
     pub(super) fn is_sealed(&self, id: u32) -> bool {
@@ -242,13 +245,15 @@ impl Extents {
 
     /// Notes that a publish record became durable in log segment `log`. Frees the reservation's unused tail.
     pub(super) fn published(&mut self, segment: u32, offset: u64, length: u64, key: Key, log: u32) {
-        let Some(segment) = self.segments.get_mut(&segment) else { return };
-        let Some(taken) = segment.taken.get_mut(&offset) else { return };
+        let Some(taken) = self.segments.get_mut(&segment).and_then(|it| it.taken.get_mut(&offset)) else {
+            return;
+        };
         let wanted = align_up(length);
         assert!(wanted <= taken.length, "an extent must fit its reservation");
         let rest = taken.length - wanted;
         *taken = TakenRange { length: wanted, state: RangeState::Published { key, log }, pins: taken.pins };
-        segment.backed.add(offset + wanted, rest);
+        self.taken_bytes -= rest;
+        self.free_space(segment).backed.add(segment, offset + wanted, rest);
     }
 
     /// Replays a publish record. Returns the older extents that it overlaps and so supersedes.
@@ -266,7 +271,7 @@ impl Extents {
         }
         let end = offset + align_up(length);
         let mut superseded = Vec::new();
-        if let Some(known) = self.segments.get_mut(&segment) {
+        if let Some(known) = self.segments.get(&segment) {
             let overlapping: Vec<u64> = known
                 .taken
                 .range(..end)
@@ -276,7 +281,7 @@ impl Extents {
                 .collect();
             for start in overlapping {
                 if let Some(TakenRange { state: RangeState::Published { key, log }, .. }) =
-                    known.taken.remove(&start)
+                    self.untake(segment, start)
                 {
                     superseded.push((key, log));
                 }
@@ -327,14 +332,14 @@ impl Extents {
             taken.state = RangeState::Deleted;
             crate::reach!("extent-deleted-while-read", taken.pins > 0);
             if taken.pins == 0 {
-                free(segment, offset);
+                self.free(id, offset);
             }
         }
     }
 
     /// Replays a delete. Returns the publish record's segment.
     pub(super) fn replay_delete(&mut self, segment: u32, offset: u64) -> Option<u32> {
-        match self.segments.get_mut(&segment)?.taken.remove(&offset)?.state {
+        match self.untake(segment, offset)?.state {
             RangeState::Published { log, .. } => Some(log),
             _ => None,
         }
@@ -343,16 +348,18 @@ impl Extents {
     /// Ends recovery. Unclaimed ranges become free and count as sparse, because it is unknown whether they are backed.
     /// If `damaged`, publish records may have been missed, so all free space is withheld.
     pub(super) fn finish_recovery(&mut self, damaged: bool) {
-        for segment in self.segments.values_mut() {
+        for (&id, segment) in &mut self.segments {
             segment.withheld = damaged;
+            let sparse =
+                if segment.is_usable() { &mut self.usable.sparse } else { &mut self.unusable.sparse };
             let mut at = 0;
             for (offset, taken) in &segment.taken {
                 if *offset > at {
-                    segment.sparse.add(at, (*offset).min(segment.file_bytes).saturating_sub(at));
+                    sparse.add(id, at, (*offset).min(segment.file_bytes).saturating_sub(at));
                 }
                 at = at.max(offset + taken.length);
             }
-            segment.sparse.add(at, segment.file_bytes.saturating_sub(at));
+            sparse.add(id, at, segment.file_bytes.saturating_sub(at));
         }
     }
 
@@ -362,7 +369,9 @@ impl Extents {
 
     /// Releases the withheld space: all extents are known.
     pub(super) fn end_withholding(&mut self) {
-        self.segments.values_mut().for_each(|segment| segment.withheld = false);
+        let withheld: Vec<u32> =
+            self.segments.iter().filter(|(_, it)| it.withheld).map(|(id, _)| *id).collect();
+        withheld.into_iter().for_each(|id| self.change(id, |segment| segment.withheld = false));
     }
 
     pub(super) fn pin(&mut self, segment: u32, offset: u64) -> bool {
@@ -380,61 +389,39 @@ impl Extents {
         taken.pins -= 1;
         if taken.pins == 0 && taken.state == RangeState::Deleted {
             crate::reach!("extent-freed-by-its-last-reader");
-            free(segment, offset);
+            self.free(id, offset);
         }
     }
 
     /// Free bytes that have space on disk and can be reserved.
     pub(super) fn backed_bytes(&self) -> u64 {
-        let usable = self.segments.values().filter(|segment| segment.is_usable());
-        usable.map(|segment| segment.backed.bytes()).sum()
+        self.usable.backed.bytes()
     }
 
     /// Removes ranges from the free lists for hole punching: backed ranges beyond `keep` bytes in total, every backed
     /// range of a sealed segment and, with `untrimmed`, sparse ranges that may still be allocated. The caller hands
     /// them back with [`Extents::add_sparse`].
     pub(super) fn take_for_punching(&mut self, keep: u64, untrimmed: bool) -> Vec<Reservation> {
-        let mut excess = self.backed_bytes().saturating_sub(keep);
         let mut out = Vec::new();
-        let known = |segment: &Segment| !segment.missing && !segment.withheld;
-        for (&id, segment) in self.segments.iter_mut().rev().filter(|(_, segment)| known(segment)) {
-            while (excess > 0 || segment.sealed)
-                && let Some((offset, length)) = segment.backed.0.pop_last()
-            {
-                let cut = if segment.sealed { length } else { length.min(align_up(excess)) };
-                segment.backed.add(offset, length - cut);
-                if !segment.sealed {
-                    excess = excess.saturating_sub(cut);
-                }
-                let offset = offset + length - cut;
-                out.push(Reservation { segment: id, offset, length: cut, number: 0 });
-            }
-            if untrimmed && !segment.trimmed {
-                segment.trimmed = true;
-                let sparse = std::mem::take(&mut segment.sparse.0);
-                out.extend(sparse.into_iter().map(|(offset, length)| Reservation {
-                    segment: id,
-                    offset,
-                    length,
-                    number: 0,
-                }));
-            }
+        while let excess @ 1.. = self.backed_bytes().saturating_sub(keep) {
+            out.extend(self.usable.backed.take_last(align_up(excess)));
+        }
+        let is_known =
+            |id: &u32| self.segments.get(id).is_some_and(|segment| !segment.missing && !segment.withheld);
+        for id in self.sealed.iter().filter(|id| is_known(id)) {
+            out.extend(self.unusable.backed.take_segment(*id));
+        }
+        let trimmed: Vec<u32> =
+            if untrimmed { self.untrimmed.extract_if(.., is_known).collect() } else { Vec::new() };
+        for id in trimmed {
+            out.extend(self.free_space(id).sparse.take_segment(id));
         }
         out
     }
 
     /// Returns the number of segments, bytes taken, and bytes free for new extents in the files.
     pub(super) fn totals(&self) -> (usize, u64, u64) {
-        let taken = self.segments.values().flat_map(|segment| segment.taken.values()).map(|t| t.length).sum();
-        let usable = self.segments.values().filter(|segment| segment.is_usable());
-        let free = usable.map(|segment| segment.backed.bytes() + segment.sparse.bytes()).sum();
-        (self.segments.len(), taken, free)
-    }
-}
-
-fn free(segment: &mut Segment, offset: u64) {
-    if let Some(taken) = segment.taken.remove(&offset) {
-        segment.backed.add(offset, taken.length);
+        (self.segments.len(), self.taken_bytes, self.usable.backed.bytes() + self.usable.sparse.bytes())
     }
 }
 

@@ -5,6 +5,9 @@
 //! record of the deleted blob is in use.* The range of such segments is stored in the tombstone. Usually it is only the
 //! segment of the deleted record. Segments that hold *older copies* (a segment that is being compacted, or was when the
 //! process ended) are called *shadowed*, and extend the range.
+//!
+//! Totals and the order of compaction are updated with each change, so that no operation visits all segments. For that, a needed
+//! tombstone is filed under one segment of its range, its *witness*, and is examined again only when the witness is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,61 +39,127 @@ pub(super) struct LogSegment {
     pub(super) used: u64,
     /// Bytes of records that the index points to.
     pub(super) live: u64,
-    tombstones: BTreeMap<(u32, u32), u64>,
+    /// Bytes of tombstones that are needed, and their witnesses.
+    tombstones: u64,
+    witnesses: BTreeSet<u32>,
     pub(super) pins: u32,
 }
+
+impl LogSegment {
+    fn needed(&self) -> u64 {
+        self.live + self.tombstones
+    }
+
+    /// The needed share in thousandths, if the segment may be compacted.
+    fn rank(&self) -> Option<u64> {
+        matches!(self.stage, Stage::Sealed | Stage::Unsealed).then(|| self.needed() * 1000 / self.used.max(1))
+    }
+}
+
+/// The segments that may hold records of a deleted blob, from the first to the last.
+type TombstoneRange = (u32, u32);
 
 #[derive(Default)]
 pub(super) struct Logs {
     segments: BTreeMap<u32, LogSegment>,
     shadowed: BTreeSet<u32>,
+    /// Bytes of needed tombstones, by witness, then by the segment that holds them and their range.
+    tombstones: BTreeMap<u32, BTreeMap<(u32, TombstoneRange), u64>>,
+    /// The segments that may be compacted, emptiest first.
+    ranked: BTreeSet<(u64, u32)>,
+    dead: BTreeSet<u32>,
+    used: u64,
+    needed: u64,
 }
 
 const TOMBSTONE_COST: u64 = 24;
 
 impl Logs {
     pub(super) fn add(&mut self, id: u32, generation: u32, length: u64, stage: Stage) {
-        let segment =
-            LogSegment { generation, length, stage, used: 0, live: 0, tombstones: BTreeMap::new(), pins: 0 };
+        let witnesses = BTreeSet::new();
+        let segment = LogSegment {
+            generation,
+            length,
+            stage: Stage::Active,
+            used: 0,
+            live: 0,
+            tombstones: 0,
+            witnesses,
+            pins: 0,
+        };
         let old = self.segments.insert(id, segment);
         assert!(old.is_none(), "log segment {id} was added twice");
+        self.set_stage(id, stage);
     }
 
     pub(super) fn get(&self, id: u32) -> Option<&LogSegment> {
         self.segments.get(&id)
     }
 
-    pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut LogSegment> {
-        self.segments.get_mut(&id)
-    }
-
+    #[cfg(test)]
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &LogSegment)> {
         self.segments.iter().map(|(id, segment)| (*id, segment))
     }
 
-    pub(super) fn set_stage(&mut self, id: u32, stage: Stage) {
-        if let Some(segment) = self.segments.get_mut(&id) {
-            segment.stage = stage;
+    /// Returns the number of segments, the bytes of their batches, and the bytes that compaction would have to copy.
+    pub(super) fn totals(&self) -> (usize, u64, u64) {
+        (self.segments.len(), self.used, self.needed)
+    }
+
+    /// Changes a segment, and the totals and the order with it.
+    fn change(&mut self, id: u32, change: impl FnOnce(&mut LogSegment)) {
+        let Some(segment) = self.segments.get_mut(&id) else { return };
+        let (used, needed, rank) = (segment.used, segment.needed(), segment.rank());
+        change(segment);
+        (self.used, self.needed) = (self.used - used + segment.used, self.needed - needed + segment.needed());
+        if segment.rank() != rank {
+            rank.map(|rank| self.ranked.remove(&(rank, id)));
+            self.ranked.extend(segment.rank().map(|rank| (rank, id)));
         }
+    }
+
+    pub(super) fn set_stage(&mut self, id: u32, stage: Stage) {
+        self.change(id, |segment| segment.stage = stage);
+        self.dead.remove(&id);
+        self.dead.extend((stage == Stage::Dead).then_some(id));
     }
 
     /// Removes a segment whose file is no longer a log segment.
     pub(super) fn remove(&mut self, id: u32) -> Option<LogSegment> {
+        self.change(id, |segment| {
+            (segment.stage, segment.used, segment.live, segment.tombstones) = (Stage::Dead, 0, 0, 0)
+        });
         self.shadowed.remove(&id);
-        self.segments.remove(&id)
+        self.dead.remove(&id);
+        let removed = self.segments.remove(&id)?;
+        for witness in &removed.witnesses {
+            if let Some(filed) = self.tombstones.get_mut(witness) {
+                filed.extract_if((id, (0, 0))..=(id, (u32::MAX, u32::MAX)), |_, _| true).for_each(drop);
+            }
+        }
+        for ((holder, range), bytes) in self.tombstones.remove(&id).unwrap_or_default() {
+            self.change(holder, |segment| {
+                segment.tombstones -= bytes;
+                segment.witnesses.remove(&id);
+            });
+            self.file_tombstones(holder, range, bytes);
+        }
+        Some(removed)
+    }
+
+    pub(super) fn add_used(&mut self, id: u32, bytes: u64) {
+        self.change(id, |segment| segment.used += bytes);
     }
 
     pub(super) fn add_live(&mut self, id: u32, bytes: u64) {
-        if let Some(segment) = self.segments.get_mut(&id) {
-            segment.live += bytes;
-        }
+        self.change(id, |segment| segment.live += bytes);
     }
 
     pub(super) fn sub_live(&mut self, id: u32, bytes: u64) {
-        if let Some(segment) = self.segments.get_mut(&id) {
+        self.change(id, |segment| {
             assert!(segment.live >= bytes, "segment {id}: {bytes} dead > {} live bytes", segment.live);
             segment.live -= bytes;
-        }
+        });
     }
 
     pub(super) fn shadow(&mut self, id: u32) {
@@ -107,44 +176,47 @@ impl Logs {
         }
     }
 
-    pub(super) fn add_tombstone(&mut self, id: u32, range: (u32, u32)) {
-        if let Some(segment) = self.segments.get_mut(&id) {
-            *segment.tombstones.entry((range.0, range.1.min(id))).or_default() += TOMBSTONE_COST;
-        }
+    /// Counts a tombstone in segment `id`. The earlier segments must have been added.
+    pub(super) fn add_tombstone(&mut self, id: u32, (oldest, newest): TombstoneRange) {
+        self.file_tombstones(id, (oldest, newest.min(id)), TOMBSTONE_COST);
+    }
+
+    fn file_tombstones(&mut self, id: u32, range: TombstoneRange, bytes: u64) {
+        let Some(witness) = self.witness(id, range).filter(|_| self.segments.contains_key(&id)) else {
+            return;
+        };
+        *self.tombstones.entry(witness).or_default().entry((id, range)).or_default() += bytes;
+        self.change(id, |segment| {
+            segment.tombstones += bytes;
+            segment.witnesses.insert(witness);
+        });
+    }
+
+    /// Returns a segment of the range other than `id`.
+    fn witness(&self, id: u32, (oldest, newest): TombstoneRange) -> Option<u32> {
+        let mut in_range = (oldest <= newest).then(|| self.segments.range(oldest..=newest))?;
+        in_range.find(|(other, _)| **other != id).map(|(other, _)| *other)
     }
 
     /// Whether a tombstone in segment `id` with this range is still needed once `id` is removed.
-    pub(super) fn tombstone_needed(&self, id: u32, (oldest, newest): (u32, u32)) -> bool {
-        oldest <= newest && self.segments.range(oldest..=newest).any(|(other, _)| *other != id)
+    pub(super) fn tombstone_needed(&self, id: u32, range: TombstoneRange) -> bool {
+        self.witness(id, range).is_some()
     }
 
     /// Bytes that the active segment still has for batches and its footer.
     pub(super) fn active_room(&self) -> u64 {
-        let mut active = self.segments.values().filter(|segment| segment.stage == Stage::Active);
+        let mut active = self.segments.values().rev().filter(|segment| segment.stage == Stage::Active);
         active.next().map_or(0, |segment| segment.length.saturating_sub(segment.used))
     }
 
     /// Bytes of a segment that compaction would have to copy.
     pub(super) fn needed_bytes(&self, id: u32) -> u64 {
-        let Some(segment) = self.segments.get(&id) else { return 0 };
-        let tombstones: u64 = segment
-            .tombstones
-            .iter()
-            .filter(|(range, _)| self.tombstone_needed(id, **range))
-            .map(|(_, bytes)| bytes)
-            .sum();
-        segment.live + tombstones
+        self.segments.get(&id).map_or(0, LogSegment::needed)
     }
 
     /// Returns the segment with the smallest live share, if that share is below `percent` percent.
     pub(super) fn victim(&self, percent: u64) -> Option<u32> {
-        self.segments
-            .iter()
-            .filter(|(_, segment)| matches!(segment.stage, Stage::Sealed | Stage::Unsealed))
-            .map(|(id, segment)| (self.needed_bytes(*id), segment.used, *id))
-            .filter(|(needed, used, _)| needed * 100 < used * percent || *needed == 0)
-            .min_by_key(|(needed, used, id)| (needed * 1000 / (*used).max(1), *id))
-            .map(|(_, _, id)| id)
+        self.ranked.first().filter(|(rank, _)| *rank < percent * 10).map(|(_, id)| *id)
     }
 
     pub(super) fn pin(&mut self, id: u32) -> bool {
@@ -164,9 +236,10 @@ impl Logs {
 
     /// Returns the dead segments that have no readers.
     pub(super) fn reusable(&self) -> Vec<u32> {
-        self.iter()
-            .filter(|(_, segment)| segment.stage == Stage::Dead && segment.pins == 0)
-            .map(|(id, _)| id)
+        self.dead
+            .iter()
+            .copied()
+            .filter(|id| self.get(*id).is_some_and(|segment| segment.pins == 0))
             .collect()
     }
 }
@@ -209,8 +282,8 @@ mod tests {
     fn the_emptiest_segment_below_half_is_rewritten_first_and_a_damaged_one_never_is() {
         let mut logs = logs(&[1, 2, 3, 4]);
         for (id, live) in [(1, 50), (2, 40), (3, 10), (4, 0)] {
-            let segment = logs.get_mut(id).expect("added");
-            (segment.used, segment.live) = (100, live);
+            logs.add_used(id, 100);
+            logs.add_live(id, live);
         }
         logs.set_stage(4, Stage::Damaged);
         assert_eq!(logs.victim(50), Some(3));
@@ -224,14 +297,32 @@ mod tests {
     #[test]
     fn tombstones_count_as_live_while_they_are_needed() {
         let mut logs = logs(&[1, 2]);
-        logs.get_mut(2).expect("added").used = 100;
-        logs.get_mut(1).expect("added").used = 100;
-        logs.get_mut(1).expect("added").live = 100;
+        logs.add_used(2, 100);
+        logs.add_used(1, 100);
+        logs.add_live(1, 100);
         for _ in 0..3 {
             logs.add_tombstone(2, (1, u32::MAX));
         }
         assert_eq!((logs.needed_bytes(2), logs.victim(50)), (72, None));
         logs.remove(1);
         assert_eq!((logs.needed_bytes(2), logs.victim(50)), (0, Some(2)));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_running_totals_equal_a_recount(steps in proptest::collection::vec((0..4, 1_u32..9, 1_u32..9, 0_u32..4), 0..60)) {
+            let (mut logs, mut tombstones) = (logs(&[1, 2, 3, 4, 5, 6, 7, 8]), Vec::new());
+            for (kind, id, oldest, width) in steps {
+                if kind == 0 {
+                    logs.remove(id);
+                } else {
+                    logs.add_tombstone(id, (oldest, oldest + width));
+                    tombstones.push((id, (oldest, id.min(oldest + width))));
+                }
+                let needed = |id| tombstones.iter().filter(|it| it.0 == id && logs.tombstone_needed(id, it.1)).count() as u64 * TOMBSTONE_COST;
+                proptest::prop_assert!(logs.iter().all(|(id, _)| logs.needed_bytes(id) == needed(id)));
+                proptest::prop_assert_eq!(logs.totals().2, logs.iter().map(|(id, _)| needed(id)).sum::<u64>());
+            }
+        }
     }
 }

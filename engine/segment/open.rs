@@ -190,9 +190,7 @@ impl Replay<'_> {
         if loaded.tail > PAGE_BYTES as u64 || stage == Stage::Damaged {
             self.newest = id;
         }
-        if let Some(segment) = self.state.logs.get_mut(id) {
-            segment.used = loaded.tail - PAGE_BYTES as u64;
-        }
+        self.state.logs.add_used(id, loaded.tail - PAGE_BYTES as u64);
         self.report.from_footer += usize::from(loaded.from_footer);
         self.report.scanned += usize::from(!loaded.from_footer);
         self.report.torn_tails += usize::from(loaded.torn);

@@ -454,6 +454,7 @@ impl Store {
         let shared = &self.shared;
         let state = shared.state.borrow();
         let counters = shared.counters.borrow();
+        let (log_segments, log_used_bytes, log_live_bytes) = state.logs.totals();
         let (extent_segments, extent_live_bytes, extent_free_bytes) = state.extents.totals();
         Stats {
             batches: counters.batches,
@@ -463,10 +464,10 @@ impl Store {
             failed_batches: counters.failed_batches,
             extent_syncs: counters.extent_syncs,
             commit_us: counters.sync_us.clone(),
-            log_segments: state.logs.iter().count(),
+            log_segments,
             free_log_segments: shared.pool.len(),
-            log_used_bytes: state.logs.iter().map(|(_, segment)| segment.used).sum(),
-            log_live_bytes: state.logs.iter().map(|(id, _)| state.logs.needed_bytes(id)).sum(),
+            log_used_bytes,
+            log_live_bytes,
             extent_segments,
             extent_live_bytes,
             extent_free_bytes,

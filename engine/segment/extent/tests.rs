@@ -17,7 +17,7 @@ fn grown(pages: u64) -> Extents {
 }
 
 #[test]
-fn free_ranges_join_and_the_first_that_fits_is_taken() {
+fn free_ranges_join() {
     let mut extents = grown(10);
     let places: Vec<_> = (0..5).map(|_| extents.reserve(2 * PAGE).expect("room")).collect();
     assert_eq!(extents.reserve(1), None);
@@ -73,10 +73,10 @@ fn after_recovery_every_unclaimed_range_is_free_and_sparse() {
     assert_eq!(extents.totals(), (1, PAGE, 9 * PAGE));
     assert_eq!(extents.reserve(PAGE), None, "nothing is known to be backed");
     let at = extents.take_sparse(PAGE, 3 * PAGE).expect("sparse");
-    assert_eq!((at.offset, at.length), (0, 3 * PAGE));
-    assert_eq!(extents.take_sparse(5 * PAGE, 9 * PAGE), None, "no sparse range is that long");
+    assert_eq!((at.offset, at.length), (6 * PAGE, 3 * PAGE));
+    assert_eq!(extents.take_sparse(6 * PAGE, 9 * PAGE), None, "no sparse range is that long");
     extents.add_backed(at);
-    assert_eq!(extents.reserve(3 * PAGE).map(|at| at.offset), Some(0));
+    assert_eq!(extents.reserve(3 * PAGE).map(|at| at.offset), Some(6 * PAGE));
     assert_eq!(extents.totals(), (1, 4 * PAGE, 6 * PAGE));
     assert_eq!(extents.take_for_punching(0, true).len(), 2);
     assert!(extents.take_for_punching(0, true).is_empty(), "only once");
