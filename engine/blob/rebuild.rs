@@ -117,7 +117,7 @@ async fn write_extents(
             // Waiting for memory while holding some could deadlock, and clients need it more than read-ahead does.
             let held = match reading.is_empty() {
                 true => Some(holder.acquire(Class::Large, (k + 1) * len).await?),
-                false if bytes.budget().free() < crate::limits::BODY_BUDGET_BYTES / 2 => None,
+                false if !bytes.budget().is_plentiful() => None,
                 false => holder.try_acquire(Class::Large, (k + 1) * len),
             };
             let Some(mut held) = held else { break };

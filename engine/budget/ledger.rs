@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES, SMALL_RESERVE_BYTES, SPACE_BUDGET_BYTES};
+use super::CoreMemory;
+use crate::limits::{SMALL_RESERVE_BYTES, SPACE_BUDGET_BYTES};
 
 /// Idle accounts are kept until there are more entries than this, so that a single client causes no allocations.
 const IDLE_ACCOUNTS: usize = 256;
@@ -51,6 +52,7 @@ struct Waiting {
 
 #[derive(Default)]
 pub(super) struct Ledger {
+    pub(super) memory: CoreMemory,
     held: [usize; CLASSES],
     /// Body bytes by account and by credential.
     accounts: BTreeMap<Account, usize>,
@@ -70,11 +72,11 @@ impl Ledger {
     pub(super) fn free(&self, class: Class) -> usize {
         let bodies = self.held(Class::Small) + self.held(Class::Large);
         match class {
-            Class::Input => INPUT_BUDGET_BYTES - self.held(Class::Input),
-            Class::Small => BODY_BUDGET_BYTES - bodies,
-            Class::Large => (BODY_BUDGET_BYTES - SMALL_RESERVE_BYTES)
+            Class::Input => self.memory.input - self.held(Class::Input),
+            Class::Small => self.memory.bodies - bodies,
+            Class::Large => (self.memory.bodies - self.memory.scale(SMALL_RESERVE_BYTES))
                 .saturating_sub(self.held(Class::Large))
-                .min(BODY_BUDGET_BYTES - bodies),
+                .min(self.memory.bodies - bodies),
             Class::Space => SPACE_BUDGET_BYTES - self.held(Class::Space),
         }
     }

@@ -13,6 +13,7 @@
 //! reserve. Out of scope: how a request shrinks, and which response its client gets.
 
 mod ledger;
+mod sizes;
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -23,13 +24,13 @@ use std::time::Duration;
 
 use ledger::Ledger;
 pub use ledger::{Account, Class};
+pub use sizes::CoreMemory;
 
 use crate::error::{Error, Result};
 use crate::io::{self, Instant, OneshotSender, oneshot};
 use crate::limits::{
-    ABORT_AFTER_STALL, AMPLE_BODY_BYTES, BLOCK_BYTES, BODY_BUDGET_BYTES, BUDGET_WAIT, EXTENT_BYTES,
-    INPUT_BUDGET_BYTES, PIECE_BLOCKS, SHRINK_AFTER_STALL, SMALL_SPACE_BYTES, SMALL_SPACE_RESERVE_BYTES,
-    SPACE_BUDGET_BYTES,
+    ABORT_AFTER_STALL, AMPLE_BODY_BYTES, BLOCK_BYTES, BUDGET_WAIT, EXTENT_BYTES, PIECE_BLOCKS,
+    SHRINK_AFTER_STALL, SMALL_SPACE_BYTES, SMALL_SPACE_RESERVE_BYTES, SPACE_BUDGET_BYTES,
 };
 
 /// Interval between attempts to reclaim memory while the budget is under pressure.
@@ -116,9 +117,15 @@ pub struct BudgetPermit {
 }
 
 impl Budget {
-    /// Creates a budget with nothing in use.
+    /// Creates a budget of the full size, with nothing in use.
     pub fn new() -> Budget {
+        Budget::with_memory(CoreMemory::default())
+    }
+
+    /// Creates a budget of these sizes, with nothing in use.
+    pub fn with_memory(memory: CoreMemory) -> Budget {
         let budget = Budget::default();
+        budget.0.ledger.borrow_mut().memory = memory;
         budget.0.disk_limit.set(usize::MAX);
         budget
     }
@@ -170,6 +177,21 @@ impl Budget {
         self.0.ledger.borrow().free(Class::Small)
     }
 
+    /// Returns the sizes of the budget.
+    pub fn memory(&self) -> CoreMemory {
+        self.0.ledger.borrow().memory
+    }
+
+    /// Whether at least half of the body budget is free, so that large buffers and read-ahead are allowed.
+    pub fn is_plentiful(&self) -> bool {
+        self.free() >= self.memory().bodies / 2
+    }
+
+    /// Returns [`AMPLE_BODY_BYTES`] for the size of this budget.
+    pub fn ample_bytes(&self) -> usize {
+        self.memory().scale(AMPLE_BODY_BYTES)
+    }
+
     /// Returns the counters of refused, shrunk and evicted requests.
     pub fn shortages(&self) -> Shortages {
         self.0.shortages.get()
@@ -195,8 +217,8 @@ impl Budget {
 
     fn under_pressure(&self) -> bool {
         let ledger = self.0.ledger.borrow();
-        ledger.free(Class::Small) < AMPLE_BODY_BYTES
-            || ledger.free(Class::Input) < INPUT_BUDGET_BYTES / 4
+        ledger.free(Class::Small) < self.ample_bytes()
+            || ledger.free(Class::Input) < self.memory().input / 4
             || ledger.waiting(Class::Small) + ledger.waiting(Class::Large) > 0
             || ledger.held(Class::Space) > self.space_threshold()
     }
@@ -267,15 +289,15 @@ impl Budget {
             }
         };
         let bodies = |holder: &BudgetHolder| holder.bodies.get();
-        reclaim(Demand::Shrink, bodies, AMPLE_BODY_BYTES + waiting, free, SHRINK_AFTER_STALL);
+        reclaim(Demand::Shrink, bodies, self.ample_bytes() + waiting, free, SHRINK_AFTER_STALL);
         // The waiters need not all be served at once.
-        let soon = waiting.min(BODY_BUDGET_BYTES / 8);
-        reclaim(Demand::Evict, bodies, BODY_BUDGET_BYTES / 4 + soon, free, ABORT_AFTER_STALL);
+        let soon = waiting.min(self.memory().bodies / 8);
+        reclaim(Demand::Evict, bodies, self.memory().bodies / 4 + soon, free, ABORT_AFTER_STALL);
         reclaim(Demand::Evict, |holder| holder.space.get(), space, threshold, ABORT_AFTER_STALL);
         reclaim(
             Demand::Evict,
             |holder| holder.input.get(),
-            INPUT_BUDGET_BYTES / 4,
+            self.memory().input / 4,
             free_input,
             SHRINK_AFTER_STALL,
         );
@@ -290,7 +312,7 @@ impl BudgetHolder {
 
     /// Whether less than half of the input budget is free, so that a body should be received in small pieces.
     pub fn input_is_low(&self) -> bool {
-        self.budget.0.ledger.borrow().free(Class::Input) < INPUT_BUDGET_BYTES / 2
+        self.budget.0.ledger.borrow().free(Class::Input) < self.budget.memory().input / 2
     }
 
     /// Acquires `bytes` without waiting, if they are free and the class has no waiters.
@@ -380,7 +402,7 @@ impl BudgetHolder {
 
     async fn defer_to_clients(&self) {
         let began = io::now();
-        while self.budget.free() < BODY_BUDGET_BYTES / 2 && began.elapsed() < YIELD_WAIT {
+        while !self.budget.is_plentiful() && began.elapsed() < YIELD_WAIT {
             io::sleep(RECLAIM_INTERVAL).await;
         }
     }

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use super::*;
 use crate::blob::write::piece_blocks;
 use crate::io::{block_on, now, sleep, spawn};
-use crate::limits::{EXTENT_BYTES, PIECE_BLOCKS, SMALL_RESERVE_BYTES};
+use crate::limits::{BODY_BUDGET_BYTES, EXTENT_BYTES, PIECE_BLOCKS, SMALL_RESERVE_BYTES};
 
 const MIB: usize = 1 << 20;
 
@@ -57,7 +57,7 @@ fn stalled_requests_shrink_before_the_buffers_of_others_get_smaller() {
         let used = BODY_BUDGET_BYTES - AMPLE_BODY_BYTES + 1;
         let _held = holder.try_acquire(Class::Large, used).expect("memory");
         assert_eq!(poll_fn(|cx| holder.poll_demand(cx)).await, Demand::Shrink);
-        assert_eq!(piece_blocks(budget.free()), PIECE_BLOCKS);
+        assert_eq!(piece_blocks(&budget), PIECE_BLOCKS);
     })
     .expect("executor");
 }

@@ -11,23 +11,30 @@ use std::ops::{Deref, DerefMut};
 
 use memory::Memory;
 
+use crate::limits::BUFFER_POOL_BYTES;
+
 /// Every capacity is a multiple of this.
 const PAGE_BYTES: usize = 4096;
 /// Largest pooled capacity, bytes.
 const MAX_POOLED_BYTES: usize = 1 << 20;
 const CLASSES: usize = MAX_POOLED_BYTES / PAGE_BYTES + 1;
-/// Maximum free memory that a core's pool keeps, bytes.
-const POOL_LIMIT_BYTES: usize = 64 << 20;
 
 struct Pool {
     /// Free buffers by their number of pages.
     free: RefCell<[Vec<Memory>; CLASSES]>,
     free_bytes: Cell<usize>,
+    /// The most free memory that the pool keeps, bytes.
+    limit: Cell<usize>,
 }
 
 thread_local! {
     static POOL: Pool =
-        const { Pool { free: RefCell::new([const { Vec::new() }; CLASSES]), free_bytes: Cell::new(0) } };
+        const { Pool { free: RefCell::new([const { Vec::new() }; CLASSES]), free_bytes: Cell::new(0), limit: Cell::new(BUFFER_POOL_BYTES) } };
+}
+
+/// Sets the most free memory that this core's pool keeps, bytes.
+pub(crate) fn limit_pool(bytes: usize) {
+    POOL.with(|pool| pool.limit.set(bytes));
 }
 
 /// A fixed-capacity buffer aligned to 4096 bytes. Its memory goes to the pool of the core that drops it.
@@ -125,7 +132,7 @@ fn recycle(memory: Memory) {
         let mut free = pool.free.borrow_mut();
         free[class].push(memory);
         let mut free_bytes = pool.free_bytes.get() + capacity;
-        while free_bytes > POOL_LIMIT_BYTES {
+        while free_bytes > pool.limit.get() {
             // Evict from the class with the most free memory, whose size may no longer be in demand.
             let fullest = (0..CLASSES).max_by_key(|class| class * free[*class].len());
             free_bytes -= fullest.and_then(|class| free[class].pop()).map_or(free_bytes, |it| it.length());

@@ -26,18 +26,11 @@ impl Cipher {
         tag.as_ref().try_into().unwrap_or_else(|_| unreachable!("GCM's tags have 16 bytes"))
     }
 
-    /// Decrypts `bytes[gap..]` to the start of `bytes`. Returns false if authentication with this nonce and associated
+    /// Decrypts `bytes` in place. Returns false if authentication with this nonce and associated
     /// data fails; `bytes` must then be discarded.
-    pub(super) fn decrypt(
-        &self,
-        nonce: [u8; 12],
-        aad: &[u8],
-        bytes: &mut [u8],
-        gap: usize,
-        tag: &Tag,
-    ) -> bool {
+    pub(super) fn decrypt(&self, nonce: [u8; 12], aad: &[u8], bytes: &mut [u8], tag: &Tag) -> bool {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        self.0.open_in_place_separate_tag(nonce, Aad::from(aad), (*tag).into(), bytes, gap..).is_ok()
+        self.0.open_in_place_separate_tag(nonce, Aad::from(aad), (*tag).into(), bytes, 0..).is_ok()
     }
 }
 

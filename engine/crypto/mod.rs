@@ -59,13 +59,8 @@ impl DataKey {
     /// # Errors
     /// [`Corrupt::Block`] if authentication fails. The bytes must then be discarded.
     pub fn decrypt(&self, block: u64, payload: &mut [u8], tag: &Tag) -> Result<()> {
-        self.decrypt_shifted(block, payload, 0, tag)
-    }
-
-    /// Like [`DataKey::decrypt`] for `area[gap..]`, but writes the plaintext to the start of `area`, at no extra cost.
-    pub(crate) fn decrypt_shifted(&self, block: u64, area: &mut [u8], gap: usize, tag: &Tag) -> Result<()> {
-        let aad = associated_data(self.blob, block, area.len() - gap);
-        match self.cipher.decrypt(nonce(block), &aad, area, gap, tag) {
+        let aad = associated_data(self.blob, block, payload.len());
+        match self.cipher.decrypt(nonce(block), &aad, payload, tag) {
             true => Ok(()),
             false => Err(Corrupt::Block(block as u32).into()),
         }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use crate::FixedState;
 use crate::ids::DataId;
-use crate::limits::{CACHE_FILTER_SLOTS, HOT_BLOB_BYTES, HOT_BLOBS_BYTES};
+use crate::limits::{CACHE_FILTER_SLOTS, HOT_BLOB_BYTES};
 use crate::lru::LruCache;
 
 /// Caches the payloads of blobs of at most [`HOT_BLOB_BYTES`].
@@ -22,9 +22,9 @@ pub(crate) struct HotBlobs {
 }
 
 impl HotBlobs {
-    pub(crate) fn new() -> HotBlobs {
+    pub(crate) fn new(capacity_bytes: usize) -> HotBlobs {
         HotBlobs {
-            blobs: RefCell::new(LruCache::new(HOT_BLOBS_BYTES)),
+            blobs: RefCell::new(LruCache::new(capacity_bytes)),
             recent_reads: RefCell::new(vec![0; CACHE_FILTER_SLOTS].into()),
             hits: Cell::new(0),
         }
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn a_blob_is_kept_from_its_second_read_on() {
-        let hot = HotBlobs::new();
+        let hot = HotBlobs::new(crate::limits::HOT_BLOBS_BYTES);
         let blob = DataId([7; 16]);
         hot.note_read(blob, b"payload");
         assert_eq!(hot.get(blob), None);
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn large_blobs_are_not_kept() {
-        let hot = HotBlobs::new();
+        let hot = HotBlobs::new(crate::limits::HOT_BLOBS_BYTES);
         let blob = DataId([7; 16]);
         let payload = vec![0; HOT_BLOB_BYTES + 1];
         hot.note_read(blob, &payload);

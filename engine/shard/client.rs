@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use futures_lite::future::try_zip;
 use prost::Message as _;
 
 use super::drive::StoredShard;
@@ -78,6 +79,11 @@ impl RemoteDrive {
     /// Returns how long to wait for a read before hedging it; [`Duration::MAX`] if the node is unreachable.
     pub(super) fn hedge_delay(&self) -> Duration {
         self.links.hedge_delay(self.id.node())
+    }
+
+    /// Returns the bandwidth-delay product of the link to the node, bytes; 0 if the node is unreachable.
+    pub(super) fn bandwidth_delay(&self) -> usize {
+        self.link().map_or(0, |link| link.bandwidth_delay())
     }
 
     /// Whether the node is down, or the drive is faulty or slow.
@@ -210,12 +216,15 @@ pub(crate) struct RemoteReader {
     pub(super) shard: StoredShard,
     /// The channel that pins the shard for as long as it is open.
     hold: RefCell<Option<Channel>>,
+    /// Whether a read pins the shard, because later reads may follow.
+    pub(super) pins: Cell<bool>,
     retries: Cell<u8>,
 }
 
 impl RemoteReader {
     pub(super) fn new(drive: &RemoteDrive, shard: StoredShard) -> RemoteReader {
-        RemoteReader { drive: drive.clone(), shard, hold: RefCell::default(), retries: Cell::default() }
+        let pins = Cell::new(shard.blob.size > SMALL_BLOB_BYTES as u64);
+        RemoteReader { drive: drive.clone(), shard, pins, hold: RefCell::default(), retries: Cell::default() }
     }
 
     /// Pins the shard until this reader is dropped.
@@ -235,10 +244,17 @@ impl RemoteReader {
 
     /// Reads blocks that lie in one extent.
     pub(super) async fn read(&self, stripes: Range<u64>) -> Result<Buf> {
-        if self.shard.blob.size > SMALL_BLOB_BYTES as u64 {
-            // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
-            self.hold().await.or_else(|error| if error == NO_CHANNEL { Ok(()) } else { Err(error) })?;
+        if !self.pins.get() {
+            return self.read_unpinned(stripes).await;
         }
+        // Without a free stream the shard is read unpinned, which fails only if it is deleted meanwhile.
+        let pinned = async {
+            self.hold().await.or_else(|error| if error == NO_CHANNEL { Ok(()) } else { Err(error) })
+        };
+        Ok(try_zip(pinned, self.read_unpinned(stripes)).await?.1)
+    }
+
+    async fn read_unpinned(&self, stripes: Range<u64>) -> Result<Buf> {
         let len = self.shard.blob.framed(self.shard.name.shard, &stripes);
         let read = ReadBlocks {
             shard: Some(BlobIds::one(self.shard.name)),

@@ -239,6 +239,21 @@ impl ShardReader {
         }
     }
 
+    /// Returns how many bytes must be requested ahead to hide the network's delay.
+    pub(crate) fn bandwidth_delay(&self) -> usize {
+        match self {
+            ShardReader::Local(_) => 0,
+            ShardReader::Remote(reader) => reader.drive.bandwidth_delay(),
+        }
+    }
+
+    /// Sets whether reads of another node's shard pin it, which costs a stream and four messages.
+    pub(crate) fn pin_on_read(&self, pins: bool) {
+        if let ShardReader::Remote(reader) = self {
+            reader.pins.set(pins);
+        }
+    }
+
     /// Locates the shard, and pins its extents until this reader is dropped.
     ///
     /// # Errors

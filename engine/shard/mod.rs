@@ -51,7 +51,7 @@ pub use placement::Placement;
 pub use server::serve;
 pub(crate) use writer::{Blocks, LocalWriter};
 
-use crate::budget::Budget;
+use crate::budget::{Budget, CoreMemory};
 use crate::buf::Buf;
 use crate::drives::NodeDrives;
 use crate::erasure::{Layout, Position, REED_SOLOMON};
@@ -251,12 +251,17 @@ impl Responder {
 }
 
 /// One core's endpoint of the mesh between the cores of a node, to be passed to [`ByteStore::open`].
-pub type ByteStoreInit = MeshInit<MeshRequest, MeshResponse>;
+pub struct ByteStoreInit {
+    mesh: MeshInit<MeshRequest, MeshResponse>,
+    /// The sizes of the core's buffers and caches.
+    pub memory: CoreMemory,
+}
 
 /// Creates the endpoints of a node's mesh, one per core.
 pub fn mesh_inits(cores: usize) -> Vec<ByteStoreInit> {
     let (least, most) = PEER_OPERATIONS_PER_PAIR;
-    mesh::mesh(cores, (PEER_OPERATIONS / cores.max(1)).clamp(least, most))
+    let meshes = mesh::mesh(cores, (PEER_OPERATIONS / cores.max(1)).clamp(least, most));
+    meshes.into_iter().map(|mesh| ByteStoreInit { mesh, memory: CoreMemory::default() }).collect()
 }
 
 type RequestHandler = Box<dyn Fn(Box<dyn Any + Send>, Responder)>;
@@ -297,6 +302,8 @@ impl ByteStore {
         drives: Arc<NodeDrives>,
         configure: impl Fn(Config) -> Config,
     ) -> Result<ByteStore> {
+        let ByteStoreInit { mesh: init, memory } = init;
+        crate::buf::limit_pool(memory.buffer_pool);
         let states: Rc<[_]> = local::open_stores(&drives, init.core(), configure).await?.into();
         let (server, handler) = (states.clone(), Rc::<OnceCell<RequestHandler>>::default());
         let (shared_handler, in_flight) = (handler.clone(), InFlightWrites::default());
@@ -318,16 +325,16 @@ impl ByteStore {
             states,
             mesh,
             handler,
-            budget: Budget::new(),
+            budget: Budget::with_memory(memory),
             in_flight,
             pins: PinTable::default(),
             incarnation: Cell::default(),
-            copies: Semaphore::new(COPY_CONCURRENCY),
-            small_copies: Semaphore::new(SMALL_COPY_CONCURRENCY),
+            copies: Semaphore::new(memory.scale(COPY_CONCURRENCY)),
+            small_copies: Semaphore::new(memory.scale(SMALL_COPY_CONCURRENCY)),
             hashes: HashService::new(),
             corrupt_reads: Cell::new(0),
             reported: RefCell::default(),
-            hot: HotBlobs::new(),
+            hot: HotBlobs::new(memory.hot_blobs),
         })))
     }
 

@@ -201,7 +201,7 @@ impl<'a> Body<'a> {
             return Ok(None);
         }
         let room = usize::try_from(max.min(*left)).unwrap_or(usize::MAX).min(dst.len());
-        match self.wire.read(&mut dst[..room]).await {
+        match self.wire.read(&mut dst[..room], room as u64 == max).await {
             Ok(Transfer::Shrink) => Ok(Some(BodyEvent::Shrink)),
             Ok(Transfer::Bytes(0)) => Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into())),
             Ok(Transfer::Bytes(count)) => {

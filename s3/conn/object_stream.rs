@@ -243,6 +243,11 @@ impl ObjectStream {
         if slice.is_empty() { Err(record_mismatch()) } else { Ok(slice) }
     }
 
+    /// The slice that [`ObjectStream::fill`] returned, and the verified slices after it.
+    pub(crate) fn slices(&self) -> impl Iterator<Item = &[u8]> {
+        self.reader.iter().flat_map(|(reader, _)| reader.slices())
+    }
+
     /// Loads the next slice, if there is one.
     async fn load(&mut self) -> Result<(), Unreadable> {
         let is_open = self.reader.as_ref().is_some_and(|(_, left)| *left > 0) || self.open_next().await?;
@@ -257,7 +262,7 @@ impl ObjectStream {
         self.reader.as_ref().is_some_and(|(reader, _)| reader.holds_next())
     }
 
-    /// Marks the first `count` bytes of the slice as consumed.
+    /// Marks the first `count` bytes of the slices as consumed.
     pub(crate) fn consume(&mut self, count: usize) {
         if let Some((reader, left)) = &mut self.reader {
             reader.consume(count);

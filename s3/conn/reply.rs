@@ -1,11 +1,13 @@
 //! The HTTP response that a handler returns, and the code that sends it: the head and a small body in one write, a
-//! large body slice by slice.
+//! large body in vectored writes of several blocks.
 
+use std::io::IoSlice;
 use std::ops::Range;
 use std::rc::Rc;
 
 use engine::budget::{BudgetHolder, BudgetPermit, Class};
-use engine::limits::SMALL_BLOB_BYTES;
+use engine::limits::{SEND_BLOCKS, SMALL_BLOB_BYTES};
+use smallvec::SmallVec;
 
 use super::ObjectStream;
 use super::body::abort_code;
@@ -194,15 +196,13 @@ async fn send_object(
         return Ok(Sent::of(wire.write_all(out).await));
     }
     stream.fill().await?;
-    if let Err(error) = wire.write_all(out).await {
-        return Ok(Sent::of(Err(error)));
-    }
+    let mut head = &out[..];
     while stream.left() > 0 {
         // Acquire memory for the next slice only once the socket is writable.
         let room = if stream.holds_next() { Ok(Transfer::Bytes(0)) } else { wire.writable().await };
         let moved = match room {
             Ok(Transfer::Bytes(_)) => match stream.fill().await {
-                Ok(slice) => wire.write(slice).await,
+                Ok(_) => wire.write(&slices_of(head, &stream)).await,
                 Err(error) => {
                     engine::reach!("download-broken-off");
                     tracing::warn!(%error, "a download was cut off because its object cannot be read");
@@ -212,7 +212,10 @@ async fn send_object(
             waited => waited,
         };
         match moved {
-            Ok(Transfer::Bytes(count)) => stream.consume(count),
+            Ok(Transfer::Bytes(count)) => {
+                stream.consume(count.saturating_sub(head.len()));
+                head = head.get(count..).unwrap_or_default();
+            }
             Ok(Transfer::Shrink) => {
                 engine::reach!("download-released");
                 stream.release().await;
@@ -221,6 +224,11 @@ async fn send_object(
         }
     }
     Ok(Sent::of(wire.flush().await))
+}
+
+/// Returns the unsent part of the head, and the verified bytes of the object.
+fn slices_of<'a>(head: &'a [u8], stream: &'a ObjectStream) -> SmallVec<[IoSlice<'a>; SEND_BLOCKS + 1]> {
+    [head].into_iter().filter(|head| !head.is_empty()).chain(stream.slices()).map(IoSlice::new).collect()
 }
 
 fn has_length(headers: &[u8]) -> bool {

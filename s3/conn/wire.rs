@@ -2,7 +2,7 @@
 //! buffered input to the memory budget, and yields so that a fast client cannot starve other tasks.
 
 use std::cell::RefCell;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -21,6 +21,8 @@ use crate::service::deadline::Deadline;
 const SCRATCH_BYTES: usize = 16 << 10;
 /// The maximum size of a read for a chunk header, when the chunk's content will go straight into the caller's buffer.
 const CHUNK_HEADER_BYTES: usize = 4 << 10;
+/// The bytes between the contents of two signed chunks, at most: a line end, a length, a signature and a line end.
+const SIGNED_CHUNK_HEADER_BYTES: usize = 96;
 /// The number of free input buffers that a core keeps.
 const FREE_BUFFERS: usize = 256;
 /// How many bytes a connection may transfer before it yields. Each read or write also counts as `YIELD_BYTES_PER_IO`.
@@ -199,10 +201,7 @@ impl Wire {
             .guard(|cx| {
                 let polled = SCRATCH.with_borrow_mut(|scratch| {
                     stream.poll_read(cx, &mut scratch[..room]).map_ok(|count| {
-                        if input.capacity() == 0 {
-                            *input = FREE.with_borrow_mut(Vec::pop).unwrap_or_default();
-                        }
-                        input.extend_from_slice(&scratch[..count]);
+                        append(input, &scratch[..count]);
                         count
                     })
                 });
@@ -316,8 +315,9 @@ impl Wire {
         }
     }
 
-    /// Reads bytes of a body: first those buffered, then from the socket straight into `dst`.
-    pub(crate) async fn read(&mut self, dst: &mut [u8]) -> io::Result<Transfer> {
+    /// Reads bytes of a body: first those buffered, then from the socket straight into `dst`. If `dst` ends a chunk, the
+    /// same system call buffers the next chunk's header.
+    pub(crate) async fn read(&mut self, dst: &mut [u8], ends_chunk: bool) -> io::Result<Transfer> {
         let buffered = self.buffered();
         if !buffered.is_empty() {
             let count = buffered.len().min(dst.len());
@@ -328,25 +328,38 @@ impl Wire {
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_in);
         let (stream, holder) = (&mut self.stream, &self.holder);
-        let read = self.deadline.guard(|cx| or_shrink(stream.poll_read(cx, dst), holder, true, cx));
+        let mut header = [0; SIGNED_CHUNK_HEADER_BYTES];
+        let read = self.deadline.guard(|cx| {
+            let polled = if ends_chunk {
+                stream.poll_read_vectored(cx, dst, &mut header)
+            } else {
+                stream.poll_read(cx, dst)
+            };
+            or_shrink(polled, holder, true, cx)
+        });
         let moved = read.await;
-        let (moved, waited) = self.end_wait(moved)?;
+        let (mut moved, waited) = self.end_wait(moved)?;
         self.rate_in.record(waited, moved.bytes());
+        if let Some(count @ 1..) = moved.bytes().checked_sub(dst.len()) {
+            append(&mut self.input, &header[..count]);
+            moved = Transfer::Bytes(dst.len());
+        }
         self.bytes_in += moved.bytes() as u64;
         Ok(moved)
     }
 
-    /// Writes some of `bytes`. Times out if the client reads too slowly.
-    pub(crate) async fn write(&mut self, bytes: &[u8]) -> io::Result<Transfer> {
+    /// Writes some bytes of consecutive slices, none of which is empty. Times out if the client reads too slowly.
+    pub(crate) async fn write(&mut self, bytes: &[IoSlice<'_>]) -> io::Result<Transfer> {
         self.write_some(bytes, true).await
     }
 
-    async fn write_some(&mut self, bytes: &[u8], can_shrink: bool) -> io::Result<Transfer> {
+    async fn write_some(&mut self, bytes: &[IoSlice<'_>], can_shrink: bool) -> io::Result<Transfer> {
         self.maybe_yield().await;
         self.set_body_deadline(&self.rate_out);
         let (stream, holder) = (&mut self.stream, &self.holder);
-        let written =
-            self.deadline.guard(|cx| or_shrink(stream.poll_write(cx, bytes), holder, can_shrink, cx));
+        let written = self
+            .deadline
+            .guard(|cx| or_shrink(stream.poll_write_vectored(cx, bytes), holder, can_shrink, cx));
         let moved = written.await;
         let (moved, waited) = self.end_wait(moved)?;
         self.rate_out.record(waited, moved.bytes());
@@ -357,7 +370,7 @@ impl Wire {
     /// Writes all of `bytes`.
     pub(crate) async fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let moved = self.write_some(bytes, false).await?;
+            let moved = self.write_some(&[IoSlice::new(bytes)], false).await?;
             bytes = &bytes[moved.bytes()..];
         }
         self.flush().await
@@ -456,6 +469,14 @@ fn or_shrink(
             Poll::Ready(Demand::Shrink) => {}
         }
     }
+}
+
+/// Appends to an input buffer, which is first taken from the free list if it has no memory.
+fn append(input: &mut Vec<u8>, bytes: &[u8]) {
+    if input.capacity() == 0 {
+        *input = FREE.with_borrow_mut(Vec::pop).unwrap_or_default();
+    }
+    input.extend_from_slice(bytes);
 }
 
 fn recycle(buffer: Vec<u8>) {

@@ -35,7 +35,7 @@ async fn expect_reply_after_abort(service: &Rc<Service>, line: &str, body: &str)
     // The socket's buffer may grow while the first bytes travel.
     let filler = vec![b'-'; 1 << 20];
     for _ in 0..100 {
-        while let Some(Ok(_)) = future::poll_once(wire.write(&filler)).await {}
+        while let Some(Ok(_)) = future::poll_once(wire.write(&[std::io::IoSlice::new(&filler)])).await {}
         yield_now().await;
     }
     // A head of this length is charged to the input budget.

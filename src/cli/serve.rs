@@ -88,6 +88,9 @@ pub struct Flags {
     /// CPUs to pin the worker threads to, such as 0-3,8 [default: all available CPUs]
     #[arg(long, value_name = "LIST", value_parser = cpus::parse, help_heading = "Performance")]
     cpus: Option<CpuList>,
+    /// Memory for buffers and caches; the index adds up to 48 bytes per stored shard [default: 256MiB, plus 256MiB per core, at most half of the machine]
+    #[arg(long, value_name = "SIZE", value_parser = config::parse_bytes, help_heading = "Performance")]
+    memory: Option<u64>,
     /// I/O backend; auto uses io_uring if the system allows it, and epoll otherwise
     #[arg(long, value_name = "MODE", default_value = "auto", help_heading = "Performance")]
     io: IoMode,
@@ -235,6 +238,7 @@ pub fn config(flags: Flags) -> Result<Config> {
         tls: flags.tls_cert.zip(flags.tls_key).map(|(certificate, key)| TlsFiles { certificate, key }),
         access_log: AccessLog { format: flags.access_log, file: flags.access_log_file },
         event_log: event_log::Settings { format: flags.log_format, filter: flags.log_filter },
+        memory: flags.memory,
         repair_rate: flags.repair_rate,
         keys: flags.keys.sources(),
     })

@@ -4,6 +4,7 @@
 pub mod cpus;
 pub mod credentials;
 pub(crate) mod master_keys;
+pub mod memory;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -57,6 +58,8 @@ pub struct Config {
     pub cores: Option<u16>,
     /// The CPUs to run on; `None` uses all available CPUs.
     pub cpus: Option<CpuList>,
+    /// The memory for buffers and caches in bytes; `None` derives it from the cores and the machine.
+    pub memory: Option<u64>,
     /// The I/O backend.
     pub io: IoMode,
     /// Certificate and key of the S3 port.
@@ -84,6 +87,7 @@ impl Default for Config {
             settings: Arc::new(Settings { region: REGION.to_owned(), ..Settings::default() }),
             cores: None,
             cpus: None,
+            memory: None,
             io: IoMode::Auto,
             tls: None,
             event_log: event_log::Settings::default(),

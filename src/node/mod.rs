@@ -50,6 +50,8 @@ pub struct Plan {
     pub connections_per_core: usize,
     /// The sizes of the segment files, which hold the object data.
     pub sizes: Sizes,
+    /// The sizes of each core's buffers and caches.
+    pub core_memory: engine::budget::CoreMemory,
     /// The credentials that may sign requests; `None` only if the S3 port is off.
     pub credentials: Option<Credentials>,
     /// The master keys: the current one, then the next one.
@@ -155,7 +157,8 @@ impl NodeContext {
             .zip(metadata)
             .zip(Balancer::for_cores(cores, plan.connections_per_core))
             .zip(Handover::for_cores(cores))
-            .map(|(((bytes, metadata), balancer), handover)| {
+            .map(|(((mut bytes, metadata), balancer), handover)| {
+                bytes.memory = plan.core_memory;
                 Mutex::new(Some(CoreParts { bytes, metadata, group: group.take(), balancer, handover }))
             })
             .collect();
@@ -242,8 +245,9 @@ fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>
 
 /// Runs a node until it has shut down.
 pub fn run(startup: Startup) -> Result<()> {
-    let Startup { data, port_claims: _port_claims, cores, log_writer, mut plan } = startup;
-    let (kv, resyncs) = store::open(&data, &plan.identity.cluster_tls)?;
+    let Startup { data, port_claims: _port_claims, cores, memory, log_writer, mut plan } = startup;
+    tracing::info!("using {} MiB of memory for buffers and caches", memory.total >> 20);
+    let (kv, resyncs) = store::open(&data, &plan.identity.cluster_tls, memory.store)?;
     let drives::OpenDrives { shared: drives, records, locks: _locks } =
         drives::open(&data, &mut plan, cores, &kv.snapshot())?;
     let cores = usize::from(cores);
@@ -258,8 +262,15 @@ pub fn run(startup: Startup) -> Result<()> {
     // An interrupted `init` can leave the founding mark in a directory that `join` uses later.
     let founds = number == 1 && data.has_founding_mark()?;
     let group = GroupConfig::new(number, data.path().join(LOG_DIR), drives.system.clone(), cores, on_fatal());
-    let group =
-        GroupConfig { member, founds, resyncs, drives, generation: store::generation_guard(&data), ..group };
+    let group = GroupConfig {
+        row_cache_bytes: memory.row_cache,
+        member,
+        founds,
+        resyncs,
+        drives,
+        generation: store::generation_guard(&data),
+        ..group
+    };
     let shared = NodeContext::assemble(plan, group, Arc::new(kv))?;
 
     let closed = watch_exit(cores, shared.drives.clone())?;

@@ -10,6 +10,7 @@ use super::{checks, signals};
 use crate::cluster::LocalNode;
 use crate::cluster::tls::ClusterKeys;
 use crate::config::credentials::Credentials;
+use crate::config::memory::{self, MemoryPlan};
 use crate::config::{Config, cpus, master_keys};
 use crate::data_dir::{Addresses, DataDir, LOG_DIR};
 use crate::error::Result;
@@ -27,6 +28,8 @@ pub struct Startup {
     pub port_claims: Vec<std::os::unix::net::UnixListener>,
     /// The number of cores.
     pub cores: u16,
+    /// The sizes of the buffers and caches.
+    pub memory: MemoryPlan,
     /// Writes the access log, unless it is off. Call [`access_log::Writer::finish`] after the cores have exited.
     pub log_writer: Option<access_log::Writer>,
     /// The configuration and resources that the cores use.
@@ -56,6 +59,7 @@ pub fn prepare(
     data.check_format()?;
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
     let cores = config.cores.unwrap_or(cpus.min(usize::from(crate::data_dir::CORES_MAX)) as u16);
+    let memory = MemoryPlan::new(config.memory, cores, memory::of_machine())?;
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
     checks::file_access(data.path())?;
@@ -98,6 +102,7 @@ pub fn prepare(
         config,
         connections_per_core: checks::connections_per_core(open_files, cores),
         sizes: Sizes::default(),
+        core_memory: memory.core,
         credentials: s3_is_on.then(|| Signers::new(credentials.into_iter().map(signer))),
         keys,
         identity: LocalNode { record, cluster_tls, public_key, credentials: fingerprints },
@@ -113,5 +118,5 @@ pub fn prepare(
         drive_notes: Vec::new(),
         ready: Mutex::new(Some(ready)),
     };
-    Ok(Startup { data, port_claims, cores, log_writer, plan })
+    Ok(Startup { data, port_claims, cores, memory, log_writer, plan })
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use engine::io::{DiskSpace, block_on};
 use raft::consensus::wal::WalConfig;
 use raft::offline::{self, Damage};
-use raft::state::kv::FjallKv;
+use raft::state::kv::{FjallKv, StoreMemory};
 use raft::{GenerationGuard, RESTORE_ADVICE};
 
 use crate::cluster::tls::ClusterKeys;
@@ -17,10 +17,10 @@ use crate::error::{Error, Result};
 use crate::fatal;
 
 /// Returns the store, and whether the node resynchronises.
-pub fn open(data: &DataDir, keys: &Arc<ClusterKeys>) -> Result<(FjallKv, bool)> {
+pub fn open(data: &DataDir, keys: &Arc<ClusterKeys>, memory: StoreMemory) -> Result<(FjallKv, bool)> {
     let (mut resyncs, record) = (data.prepare_resync()?, keys.identity().record.clone());
     let (path, may_resync) = (data.path().join(METADATA_DIR), record.has_peers() && data.has_started());
-    let mut opened = open_store(&path)?;
+    let mut opened = open_store(&path, memory)?;
     if let Some(kv) = opened.as_ref().ok().filter(|_| may_resync) {
         let tail = offline_work(offline::read_tail(
             &log_at(&data.path().join(LOG_DIR)),
@@ -36,7 +36,7 @@ pub fn open(data: &DataDir, keys: &Arc<ClusterKeys>) -> Result<(FjallKv, bool)> 
         );
         request_resync(data.path(), true)?;
         resyncs = data.prepare_resync()?;
-        opened = open_store(&path)?;
+        opened = open_store(&path, memory)?;
     }
     let kv = opened.map_err(|damage| {
         Error::refused(format!("cannot open {}: {damage}: {RESTORE_ADVICE}", path.display()))
@@ -55,8 +55,8 @@ pub fn open(data: &DataDir, keys: &Arc<ClusterKeys>) -> Result<(FjallKv, bool)> 
 }
 
 /// Opens the store in a directory, unless it is damaged.
-pub(super) fn open_store(path: &Path) -> Result<std::result::Result<FjallKv, Damage>> {
-    match FjallKv::open(path) {
+pub(super) fn open_store(path: &Path, memory: StoreMemory) -> Result<std::result::Result<FjallKv, Damage>> {
+    match FjallKv::open_with(path, memory) {
         Ok(kv) => Ok(Ok(kv)),
         Err(damage @ raft::Error::StoreDamaged(_)) => Ok(Err(damage.to_string())),
         Err(error) => Err(Error::refused(format!("cannot open {}: {error}", path.display()))),

@@ -389,6 +389,7 @@ impl Machine {
             },
             connections_per_core: 1000,
             sizes: setup.sizes,
+            core_memory: Default::default(),
             credentials: Some(Credentials::single(sign::ACCESS_KEY, Secret::new(sign::SECRET_KEY))),
             keys,
             identity: inner,

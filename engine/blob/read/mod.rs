@@ -1,37 +1,39 @@
 //! The read path: streams a blob (the bytes of one PUT or one part), or a range of it, from its shards.
 //!
-//! Only the blocks that the range covers are read, in pieces of up to 1 MiB, with the next piece read ahead. Each block
-//! is verified before any of its bytes are returned.
+//! Only the blocks that the range covers are read, in pieces of up to 1 MiB per shard. The next piece is read ahead, and
+//! more of them if the network has delay. Each block is verified before any of its bytes are returned.
 //!
 //! Guarantees: a reader returns the bytes that were written, or an error; extents are pinned while they are read;
 //! memory per request is bounded, and none is held after [`BlobReader::release`]. Not handled here: choosing the object
 //! version, and repair.
 
+mod copies;
 mod hedge;
+mod piece;
 mod sharded;
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::ops::Range;
-use std::pin::pin;
 use std::rc::Rc;
 
-use futures_lite::future::{or, pending};
-use hedge::{Event, Reads, Run};
+use copies::Copies;
+use piece::{Piece, Slot};
 use sharded::ShardedReader;
 use smallvec::SmallVec;
 
 use super::write::{first_window, piece_blocks};
 use crate::budget::{BudgetHolder, BudgetPermit, Class as MemoryClass};
-use crate::buf::Buf;
 use crate::crypto::{DataKey, Tag};
 use crate::error::{Corrupt, Error, Result};
 use crate::frame::{
     BlockId, Content, block_len, block_of, blocks_of, content_of, payload_of_block, verify_block,
 };
 use crate::ids::DataId;
-use crate::io::{self, ALIGNMENT, JoinHandle, timeout};
+use crate::io::{self, ALIGNMENT, JoinHandle};
 use crate::limits::{
-    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES, PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
+    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, PIECE_BLOCKS, READ_AHEAD_BYTES, SEND_BLOCKS, SLICE_BLOCKS,
+    SMALL_BLOB_BYTES,
 };
 use crate::placement::Profile;
 use crate::shard::{BlobRef, ByteStore, Drive, Hold, Holder, LocalDrive, LocatedShard, ShardReader};
@@ -49,11 +51,12 @@ pub struct BlobReader {
     /// The blocks still to be returned.
     blocks: Range<u64>,
     piece: Option<Piece>,
-    /// The verified bytes in the piece.
-    verified: Range<usize>,
+    /// The next bytes of the range, which are verified: for each block, a buffer of the piece and a range in it.
+    verified: SmallVec<[(usize, Range<usize>); 1]>,
     /// Maximum number of blocks in the next piece: few at first and after a release, more while the bytes are consumed.
     window: usize,
-    ahead: Option<JoinHandle<Result<Piece>>>,
+    /// The pieces that follow, each with its blocks.
+    ahead: VecDeque<(Range<u64>, JoinHandle<Result<Piece>>)>,
     encryption: Encryption,
     /// The tag of the last block, if it is returned encrypted.
     tag: Option<Tag>,
@@ -102,73 +105,7 @@ enum Source {
     /// The only shard, or one of the copies of a small blob.
     Whole(ShardReader),
     /// Several shards.
-    Sharded(ShardedReader),
-}
-
-/// The copies of a small blob that have not been tried yet.
-#[derive(Default)]
-struct Copies {
-    /// The copies to try, last first, each with its index in the blob's drive list.
-    untried: SmallVec<[(u8, Holder); 2]>,
-    /// The copies whose reads a hedged read has overtaken. They are retried if all others fail.
-    overtaken: Vec<ShardReader>,
-    /// The last other error, returned if no copy can be read.
-    failed: Option<Error>,
-}
-
-impl Copies {
-    /// Reads blocks from `first`, and hedges with the other copies if that is slow. The copy that succeeds becomes
-    /// `first`.
-    async fn read(
-        &mut self,
-        blob: BlobRef,
-        first: &mut ShardReader,
-        blocks: Range<u64>,
-    ) -> Result<(Buf, usize)> {
-        let (winner, read) = {
-            let mut read = pin!(first.read(blocks.clone()));
-            if self.untried.is_empty() {
-                return read.await;
-            }
-            if let Ok(result) = timeout(first.hedge_delay(), &mut read).await {
-                return result;
-            }
-            let hedged = Box::pin(async {
-                let (shard, run) = self.hedge(blob, blocks).await;
-                (Some(shard), Ok((run.buf, run.start)))
-            });
-            or(async { (None, read.await) }, hedged).await
-        };
-        self.overtaken.extend(winner.map(|winner| std::mem::replace(first, winner)));
-        read
-    }
-
-    /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If all fail, it never
-    /// returns, so the original read determines the result.
-    async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
-        let reader =
-            |(index, holder): &(u8, Holder)| ShardReader::new(holder, blob, *index, Hold::Extents, None);
-        let (mut reads, mut untried) = (Reads::default(), (0..self.untried.len()).rev());
-        loop {
-            if let Some(at) = untried.next() {
-                reads.start(at as u8, Rc::new(reader(&self.untried[at])), blocks.clone());
-            }
-            match reads.next().await {
-                Some((at, Event::Done(Ok(run)))) => return (reader(&self.untried.remove(at.into())), run),
-                Some(_) => {}
-                None => return pending().await,
-            }
-        }
-    }
-}
-
-/// A run of blocks in memory.
-struct Piece {
-    buf: Buf,
-    /// The start of the first block.
-    start: usize,
-    blocks: Range<u64>,
-    held: BudgetPermit,
+    Sharded(Rc<ShardedReader>),
 }
 
 impl BlobReader {
@@ -196,7 +133,7 @@ impl BlobReader {
                     .filter(|_| is_local(&first) && !copies.untried.iter().any(|(_, copy)| is_local(copy)));
                 Source::Whole(ShardReader::new(&first, blob, index, Hold::Extents, located))
             }
-            _ => Source::Sharded(ShardedReader::new(shards, blob)),
+            _ => Source::Sharded(Rc::new(ShardedReader::new(shards, blob))),
         };
         BlobReader {
             bytes: bytes.clone(),
@@ -208,9 +145,9 @@ impl BlobReader {
             blocks: blocks_of(range.clone()),
             range,
             piece: None,
-            verified: 0..0,
-            window: first_window(length, bytes.budget().free()),
-            ahead: None,
+            verified: SmallVec::new(),
+            window: first_window(length, bytes.budget()),
+            ahead: VecDeque::new(),
             encryption: Encryption::None,
             tag: None,
         }
@@ -229,7 +166,7 @@ impl BlobReader {
         self
     }
 
-    /// Returns the next verified payload bytes: at most one block, or [`SLICE_BLOCKS`] decrypted ones; empty at the end
+    /// Returns the next verified payload bytes: at most one block; empty at the end
     /// of the range. The same bytes are returned until they are [consumed](BlobReader::consume).
     ///
     /// # Errors
@@ -238,38 +175,51 @@ impl BlobReader {
     /// call may be retried.
     pub async fn fill(&mut self) -> Result<&[u8]> {
         if self.verified.is_empty() && !self.blocks.is_empty() {
-            self.verified = self.load_verified().await?;
+            self.load_verified().await?;
         }
-        let bytes = self.verified.clone();
-        Ok(self.piece.as_ref().map_or(&[], |piece| &piece.buf[bytes]))
+        Ok(self.slices().next().unwrap_or_default())
+    }
+
+    /// Returns the bytes that [`BlobReader::fill`] returned, and those that are verified after them: at most [`SEND_BLOCKS`] slices.
+    pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
+        self.piece
+            .iter()
+            .flat_map(|piece| self.verified.iter().map(|(buf, bytes)| &piece.bufs[*buf][bytes.clone()]))
     }
 
     /// Whether memory is held for the next block, because it is loaded or being read ahead.
     pub fn holds_next(&self) -> bool {
-        self.ahead.is_some()
+        !self.ahead.is_empty()
             || self.piece.as_ref().is_some_and(|piece| piece.blocks.contains(&self.blocks.start))
     }
 
-    /// Reports that the first `count` bytes that [`BlobReader::fill`] returned were consumed.
+    /// Reports that the first `count` bytes of [`BlobReader::slices`] were consumed.
     pub fn consume(&mut self, count: usize) {
-        debug_assert!(count <= self.verified.len(), "more than was returned");
-        self.verified.start += count;
+        let mut left = count;
+        self.verified.retain(|(_, bytes)| {
+            let consumed = left.min(bytes.len());
+            (bytes.start, left) = (bytes.start + consumed, left - consumed);
+            bytes.start < bytes.end
+        });
+        debug_assert_eq!(left, 0, "more than was returned");
         self.range.start += count as u64;
         self.blocks.start =
             if self.range.is_empty() { self.blocks.end } else { block_of(self.range.start).0 };
     }
 
-    /// Releases all memory. Unconsumed bytes are read again when needed, even if the blob is deleted meanwhile. A small
-    /// blob that is already deleted stays in memory, because it could not be read again.
+    /// Releases all memory. Unconsumed bytes are read again when needed, even if the blob is deleted meanwhile. A blob of one
+    /// piece that is already deleted stays in memory, because it could not be read again.
     pub async fn release(&mut self) {
-        if let Source::Whole(shard) = &self.source
-            && shard.hold().await.is_err()
-        {
+        let is_pinned = match &self.source {
+            Source::Whole(shard) => shard.hold().await.is_ok(),
+            Source::Sharded(sharded) => Box::pin(sharded.hold()).await,
+        };
+        if !is_pinned {
             crate::reach!("read-buffer-kept");
             return;
         }
         crate::reach!("read-buffer-released", !self.verified.is_empty());
-        (self.piece, self.ahead, self.verified, self.window) = (None, None, 0..0, 1);
+        (self.piece, self.ahead, self.verified, self.window) = (None, VecDeque::new(), SmallVec::new(), 1);
     }
 
     /// Frees the last buffer and returns its memory reservation.
@@ -283,9 +233,9 @@ impl BlobReader {
     /// As [`BlobReader::fill`].
     pub async fn next(&mut self) -> Result<Option<&[u8]>> {
         self.fill().await?;
-        let bytes = self.verified.clone();
+        let Some((buf, bytes)) = self.verified.first().cloned() else { return Ok(None) };
         self.consume(bytes.len());
-        Ok(self.piece.as_ref().map(|piece| &piece.buf[bytes]).filter(|bytes| !bytes.is_empty()))
+        Ok(self.piece.as_ref().map(|piece| &piece.bufs[buf][bytes]))
     }
 
     /// Like [`BlobReader::next`], with the tag of an encrypted block.
@@ -298,11 +248,11 @@ impl BlobReader {
         Ok(self.next().await?.map(|payload| (tag, payload)))
     }
 
-    /// Loads the next block, with retries and failover. Returns the range of its requested payload in the piece.
-    async fn load_verified(&mut self) -> Result<Range<usize>> {
+    /// Loads the next block, with retries and failover.
+    async fn load_verified(&mut self) -> Result<()> {
         loop {
             match self.try_load_verified().await {
-                Ok(bytes) => return Ok(bytes),
+                Ok(()) => return Ok(()),
                 Err(error) if matches!(&self.source, Source::Whole(shard) if shard.should_retry(&error)) => {
                     self.piece = None;
                 }
@@ -333,129 +283,135 @@ impl BlobReader {
         Ok(())
     }
 
-    /// Loads the next block, verifies it, and returns the range of its requested payload in the piece.
-    async fn try_load_verified(&mut self) -> Result<Range<usize>> {
+    /// Loads the next block and verifies it, and the blocks after it that one write can send with it.
+    async fn try_load_verified(&mut self) -> Result<()> {
         let block = self.blocks.start;
         if self.piece.as_ref().is_none_or(|piece| !piece.blocks.contains(&block)) {
             self.piece = None;
             self.piece = Some(self.load().await?);
         }
-        let piece = self.piece.as_mut().unwrap_or_else(|| unreachable!("loaded above"));
-        let start = piece.start_of(block);
-        let len = block_len(payload_of_block(self.blob.size, block));
-        let framed = piece.buf.get_mut(start..start + len).ok_or(Corrupt::Short)?;
-        let place = self.blob.place(block);
-        let mut decoded = self.encryption.decode(framed, block, place);
-        if let Source::Sharded(sharded) = &self.source
-            && decoded.is_err()
-        {
-            sharded.note_invalid(&self.bytes, block);
-            framed.copy_from_slice(&Box::pin(sharded.restore(&self.bytes, block)).await?);
-            decoded = self.encryption.decode(framed, block, place);
+        let mut verified = self.verify(block);
+        if let (Source::Sharded(sharded), Some(piece), Err(_)) = (&self.source, &mut self.piece, &verified) {
+            let restored = Box::pin(sharded.restore(&self.bytes, piece, block)).await?;
+            piece.framed(block, restored.len()).ok_or(Corrupt::Short)?.copy_from_slice(&restored);
+            verified = self.verify(block);
         }
-        let (len, tag) = decoded?;
-        if len != payload_of_block(self.blob.size, block) {
+        verified?;
+        // Each block that stays encrypted is returned with its own tag.
+        let most = if matches!(self.encryption, Encryption::AsStored(_)) { 1 } else { SEND_BLOCKS };
+        let end = self.piece.as_ref().map_or(block, |piece| piece.blocks.end);
+        for later in (block..end).take(most).skip(1) {
+            // A damaged block fails again when it is the next one, and is restored or reported then.
+            if self.verify(later).is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies a block of the piece, and appends its part of the range to the verified bytes.
+    fn verify(&mut self, block: u64) -> Result<()> {
+        let piece = self.piece.as_mut().unwrap_or_else(|| unreachable!("the block is loaded"));
+        let (Slot { buf, start }, expected) = (piece.slot(block), payload_of_block(self.blob.size, block));
+        let framed = piece.framed(block, block_len(expected)).ok_or(Corrupt::Short)?;
+        let (len, tag) = self.encryption.decode(framed, block, self.blob.place(block))?;
+        if len != expected {
             return Err(Corrupt::Block(block as u32).into());
         }
         self.tag = tag;
-        let payload = &framed[..len];
-
-        if len as u64 == self.blob.size && self.tag.is_none() {
-            self.bytes.note_read(self.blob.data_id, payload);
+        if len as u64 == self.blob.size && tag.is_none() {
+            self.bytes.note_read(self.blob.data_id, &framed[..len]);
         }
-        let end = match &self.encryption {
-            Encryption::With(key) => piece.decrypt_after(block, start + len, self.blob.size, key),
-            _ => start + len,
-        };
         let first = block * BLOCK_PAYLOAD_BYTES as u64;
         let from = self.range.start.saturating_sub(first) as usize;
-        let to = (self.range.end - first) as usize;
-        Ok(start + from..end.min(start + to))
+        self.verified.push((buf, start + from..start + (self.range.end - first).min(len as u64) as usize));
+        Ok(())
     }
 
+    /// Returns the piece that begins with the next block, and reads further pieces ahead.
     async fn load(&mut self) -> Result<Piece> {
-        let blocks = self.next_blocks(self.blocks.start);
-        let piece = match &mut self.source {
-            Source::Sharded(sharded) => {
-                let window = piece_blocks(self.bytes.budget().free()).min(self.window);
-                let blocks = sharded.piece(self.blocks.clone(), window)?;
-                let bytes = (blocks.end - blocks.start) as usize * BLOCK_BYTES;
-                // Two buffers: the blocks as read from the shards, and a copy in payload order.
-                let mut held = self.holder.acquire(self.class, 2 * bytes).await?;
-                let buf = Box::pin(sharded.read(&self.bytes, blocks.clone())).await?;
-                held.shrink(bytes);
-                Piece { buf, start: 0, blocks, held }
+        let is_first = self.ahead.is_empty();
+        let piece = match self.ahead.pop_front() {
+            Some((blocks, read)) if blocks.start == self.blocks.start => {
+                read.await.ok_or(Error::Closed)??
             }
-            Source::Whole(shard) => {
-                check_is_whole(&self.blob)?;
-                shard.locate().await?;
-                match self.ahead.take() {
-                    Some(ahead) => ahead.await.ok_or(Error::Closed)??,
-                    None => {
-                        let held = self.holder.acquire(self.class, buffer_bytes(&self.blob, &blocks)).await?;
-                        let (buf, start) = self.copies.read(self.blob, shard, blocks.clone()).await?;
-                        Piece { buf, start, blocks, held }
-                    }
-                }
+            _ => {
+                self.ahead.clear();
+                self.read_now().await?
             }
         };
         self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
-        if let Source::Whole(shard) = &self.source {
-            self.ahead = self.read_ahead(shard, piece.blocks.end);
+        // The read-ahead grows as the client consumes it, so that a client that stalls early holds little.
+        for _ in 0..if is_first { 1 } else { 3 } {
+            let from = self.ahead.back().map_or(piece.blocks.end, |(blocks, _)| blocks.end);
+            let Some(read) = self.read_ahead(piece.blocks.end, from) else { break };
+            self.ahead.push_back(read);
         }
         Ok(piece)
     }
 
-    /// Starts reading the next piece while memory is plentiful. A client that does not read its bytes must not hold two
-    /// pieces when others wait.
-    fn read_ahead(&self, shard: &ShardReader, from: u64) -> Option<JoinHandle<Result<Piece>>> {
-        let plenty = self.bytes.budget().free() >= BODY_BUDGET_BYTES / 2 && self.window == PIECE_BLOCKS;
-        if from >= self.blocks.end || !plenty {
+    async fn read_now(&mut self) -> Result<Piece> {
+        let blocks = self.next_blocks(self.blocks.start)?;
+        match &mut self.source {
+            Source::Sharded(sharded) => {
+                let held = self.holder.acquire(self.class, sharded.buffer_bytes(&blocks)).await?;
+                let is_all = blocks.end == self.blocks.end;
+                Box::pin(sharded.read(&self.bytes, blocks, is_all, held)).await
+            }
+            Source::Whole(shard) => {
+                check_is_whole(&self.blob)?;
+                shard.locate().await?;
+                let held = self.holder.acquire(self.class, buffer_bytes(&self.blob, &blocks)).await?;
+                let read = self.copies.read(self.blob, shard, blocks.clone()).await?;
+                Ok(Piece::contiguous(blocks, read, held))
+            }
+        }
+    }
+
+    /// Starts reading the piece at `from`, unless the blocks from `first` up to it cover the network's delay. A client that does
+    /// not read its bytes must not hold several pieces when others wait, so memory must be plentiful.
+    fn read_ahead(&self, first: u64, from: u64) -> Option<(Range<u64>, JoinHandle<Result<Piece>>)> {
+        if from >= self.blocks.end || self.window < PIECE_BLOCKS || !self.bytes.budget().is_plentiful() {
             return None;
         }
-        let blocks = self.next_blocks(from);
-        let held = self.holder.try_acquire(self.class, buffer_bytes(&self.blob, &blocks))?;
-        let shard = shard.clone();
-        Some(io::spawn(async move { Piece::read(&shard, blocks, held).await }))
-    }
-
-    /// Returns the blocks for one read starting at `from`: within the range and within one extent.
-    fn next_blocks(&self, from: u64) -> Range<u64> {
-        if self.blob.size <= SMALL_BLOB_BYTES as u64 {
-            return from..self.blocks.end;
+        let delay_bytes = match &self.source {
+            Source::Whole(shard) => shard.bandwidth_delay(),
+            Source::Sharded(sharded) => sharded.bandwidth_delay(),
+        };
+        let blocks = self.next_blocks(from).ok()?;
+        if (from - first) as usize * BLOCK_BYTES > delay_bytes.min(READ_AHEAD_BYTES) {
+            return None;
         }
-        let blocks = piece_blocks(self.bytes.budget().free()).min(self.window) as u64;
-        from..self.blocks.end.min(from + blocks).min(end_of_piece(from))
-    }
-}
-
-impl Piece {
-    async fn read(shard: &ShardReader, blocks: Range<u64>, held: BudgetPermit) -> Result<Piece> {
-        let (buf, start) = shard.read(blocks.clone()).await?;
-        Ok(Piece { buf, start, blocks, held })
-    }
-
-    fn start_of(&self, block: u64) -> usize {
-        self.start + (block - self.blocks.start) as usize * BLOCK_BYTES
-    }
-
-    /// Decrypts the blocks after `first` and appends them to its plaintext, which ends at `end`. Returns the new end. No
-    /// trailers remain between them, so one write sends them all.
-    ///
-    /// It stops at a damaged block. That block fails again when the reader reaches it, and is restored or reported then.
-    fn decrypt_after(&mut self, first: u64, mut end: usize, blob_size: u64, key: &DataKey) -> usize {
-        for block in (first..self.blocks.end).take(SLICE_BLOCKS).skip(1) {
-            let (start, len) = (self.start_of(block), payload_of_block(blob_size, block));
-            let Some(framed) = self.buf.get(start..start + block_len(len)) else { break };
-            let Ok(Content { payload, tag: Some(tag) }) = content_of(framed, block as u32) else { break };
-            if payload.len() != len
-                || key.decrypt_shifted(block, &mut self.buf[end..start + len], start - end, &tag).is_err()
-            {
-                break;
+        let wanted = blocks.clone();
+        let read = match &self.source {
+            Source::Whole(shard) => {
+                let (shard, held) =
+                    (shard.clone(), self.holder.try_acquire(self.class, buffer_bytes(&self.blob, &blocks))?);
+                io::spawn(
+                    async move { Ok(Piece::contiguous(wanted.clone(), shard.read(wanted).await?, held)) },
+                )
             }
-            end += len;
+            Source::Sharded(sharded) => {
+                let held = self.holder.try_acquire(self.class, sharded.buffer_bytes(&blocks))?;
+                let (sharded, bytes) = (sharded.clone(), self.bytes.clone());
+                io::spawn(async move { sharded.read(&bytes, wanted, false, held).await })
+            }
+        };
+        Some((blocks, read))
+    }
+
+    /// Returns the blocks of the piece that starts at `from`: within the range, and within one extent of each shard.
+    fn next_blocks(&self, from: u64) -> Result<Range<u64>> {
+        let window = piece_blocks(self.bytes.budget()).min(self.window);
+        match &self.source {
+            Source::Sharded(sharded) => {
+                // Each shard's part of a piece is one disk read and one message.
+                let shards = if window == PIECE_BLOCKS { usize::from(self.blob.profile.k).min(2) } else { 1 };
+                sharded.piece(from..self.blocks.end, window * shards)
+            }
+            Source::Whole(_) if self.blob.size <= SMALL_BLOB_BYTES as u64 => Ok(from..self.blocks.end),
+            Source::Whole(_) => Ok(from..self.blocks.end.min(from + window as u64).min(end_of_piece(from))),
         }
-        end
     }
 }
 

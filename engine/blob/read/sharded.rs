@@ -9,6 +9,8 @@ use smallvec::SmallVec;
 
 use super::end_of_piece;
 use super::hedge::{Event, Reads, Run};
+use super::piece::{Piece, ShardSet, Slot};
+use crate::budget::BudgetPermit;
 use crate::buf::Buf;
 use crate::erasure::{Layout, Position, restore_block};
 use crate::error::{Corrupt, Error, Result};
@@ -17,8 +19,6 @@ use crate::io;
 use crate::limits::BLOCK_BYTES;
 use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
 
-/// A set of shards: bit i is shard i.
-type ShardSet = u64;
 /// Blocks that were read, each run with its shard index.
 type Runs = SmallVec<[(u8, Run); 4]>;
 
@@ -26,25 +26,51 @@ type Runs = SmallVec<[(u8, Run); 4]>;
 pub(super) struct ShardedReader {
     blob: BlobRef,
     shards: Box<[Rc<ShardReader>]>,
-    /// Whether k shards have been read, which pins them until this is dropped.
+    /// Whether k shards are pinned, which lasts until this is dropped.
     is_pinned: Cell<bool>,
-    /// The shards that delivered blocks of the last piece.
-    delivered: Cell<ShardSet>,
-    /// The shards that were reported missing or corrupt while the last piece was read.
-    missing: Cell<ShardSet>,
 }
 
 impl ShardedReader {
     pub(super) fn new(holders: &[Holder], blob: BlobRef) -> ShardedReader {
         let reader = |(index, holder)| Rc::new(ShardReader::new(holder, blob, index, Hold::All, None));
         let shards = (0..=u8::MAX).zip(holders).map(reader).collect();
-        ShardedReader {
-            blob,
-            shards,
-            is_pinned: Cell::new(false),
-            delivered: Cell::new(0),
-            missing: Cell::new(0),
+        ShardedReader { blob, shards, is_pinned: Cell::new(false) }
+    }
+
+    /// Returns the largest bandwidth-delay product among the data shards' links, bytes.
+    pub(super) fn bandwidth_delay(&self) -> usize {
+        self.data_shards().map(|shard| shard.bandwidth_delay()).max().unwrap_or(0)
+    }
+
+    /// Returns the memory needed to read `blocks`. Reconstruction needs the other shards' blocks besides its result.
+    pub(super) fn buffer_bytes(&self, blocks: &Range<u64>) -> usize {
+        let is_degraded = self.data_shards().any(|shard| shard.is_avoided());
+        ((blocks.end - blocks.start) as usize * BLOCK_BYTES) << u8::from(is_degraded)
+    }
+
+    /// Pins the shards that can be reached, unless k are pinned already. Returns whether k are pinned now.
+    pub(super) async fn hold(&self) -> bool {
+        if self.is_pinned.get() {
+            return true;
         }
+        let mut pinned = 0;
+        let mut order: SmallVec<[u8; 8]> = self.indexes().collect();
+        order.sort_by_key(|index| self.shard(*index).is_avoided());
+        for index in order {
+            let (shard, is_empty) = (self.shard(index), self.layout().shard_payload(index) == 0);
+            pinned += u8::from(
+                is_empty || matches!(io::timeout(shard.hedge_delay(), shard.hold()).await, Ok(Ok(()))),
+            );
+            if pinned == self.blob.profile.k {
+                self.is_pinned.set(true);
+                break;
+            }
+        }
+        self.is_pinned.get()
+    }
+
+    fn data_shards(&self) -> impl Iterator<Item = &Rc<ShardReader>> {
+        self.shards.iter().take(self.blob.profile.k.into())
     }
 
     fn layout(&self) -> Layout {
@@ -75,46 +101,63 @@ impl ShardedReader {
         Ok(blocks.start..blocks.end.min(end).min(end_of_piece(blocks.start / k) * k))
     }
 
-    /// Reads the framed blocks, in payload order. A block that could be neither read nor reconstructed is left invalid,
-    /// for [`ShardedReader::restore`].
+    /// Reads framed blocks. A block that could be neither read nor reconstructed is left invalid, for
+    /// [`ShardedReader::restore`]. `is_all` says that the range has no other blocks, so that the shards need no pins.
     ///
     /// # Errors
     /// [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
-    pub(super) async fn read(&self, bytes: &ByteStore, blocks: Range<u64>) -> Result<Buf> {
-        let runs = self.fetch(bytes, &blocks).await?;
-        self.delivered.set(runs.iter().fold(0, |set, (index, _)| set | 1 << index));
-        if blocks.end - blocks.start >= self.blob.profile.k.into() {
+    pub(super) async fn read(
+        &self,
+        bytes: &ByteStore,
+        blocks: Range<u64>,
+        is_all: bool,
+        mut held: BudgetPermit,
+    ) -> Result<Piece> {
+        self.shards.iter().for_each(|shard| shard.pin_on_read(!is_all));
+        let (runs, missing) = self.fetch(bytes, &blocks).await?;
+        if !is_all && blocks.end - blocks.start >= self.blob.profile.k.into() {
             self.is_pinned.set(true);
         }
-        let mut out = Buf::with_capacity((blocks.end - blocks.start) as usize * BLOCK_BYTES);
-        out.set_len(out.capacity());
-        for (block, area) in blocks.zip(out.chunks_mut(BLOCK_BYTES)) {
-            let position = Position::of_block(self.blob.profile, block);
-            if let Some(framed) = self.find(&runs, position) {
-                area[..framed.len()].copy_from_slice(framed);
+        let position = |block| Position::of_block(self.blob.profile, block);
+        let absent = blocks.clone().filter(|block| self.find(&runs, position(*block)).is_none()).count();
+        let mut restored = if absent == 0 { Buf::empty() } else { Buf::with_capacity(absent * BLOCK_BYTES) };
+        let mut slots: SmallVec<[Slot; 1]> = SmallVec::with_capacity((blocks.end - blocks.start) as usize);
+        for at in blocks.clone().map(position) {
+            if let Some(slot) = self.slot(&runs, at) {
+                slots.push(slot);
                 continue;
             }
-            if self.reconstruct(&runs, position, area).is_ok() {
+            let start = restored.len();
+            restored.set_len(start + BLOCK_BYTES);
+            slots.push(Slot { buf: runs.len(), start });
+            if self.reconstruct(&runs, at, &mut restored[start..]).is_ok() {
                 crate::reach!("row-restored");
             } else {
                 // A recycled buffer may still hold a valid copy of this block.
-                area.fill(0);
+                restored[start..].fill(0);
             }
             io::yield_if_needed().await;
         }
-        Ok(out)
+        let delivered = runs.iter().fold(0, |set, (index, _)| set | 1 << index);
+        let if_used = |(at, (_, run)): (usize, (u8, Run))| {
+            if slots.iter().any(|slot| slot.buf == at) { run.buf } else { Buf::empty() }
+        };
+        let bufs: SmallVec<_> = runs.into_iter().enumerate().map(if_used).chain([restored]).collect();
+        held.shrink(held.bytes().min(bufs.iter().map(Buf::capacity).sum()));
+        Ok(Piece { blocks, bufs, slots, held, delivered, missing })
     }
 
-    /// Reads until the data shards have delivered `blocks`, or any k shards all the stripes that `blocks` touch.
-    async fn fetch(&self, bytes: &ByteStore, blocks: &Range<u64>) -> Result<Runs> {
+    /// Reads until the data shards have delivered `blocks`, or any k shards all the stripes that `blocks` touch. Also
+    /// returns the shards that are missing or corrupt.
+    async fn fetch(&self, bytes: &ByteStore, blocks: &Range<u64>) -> Result<(Runs, ShardSet)> {
         let k = u64::from(self.blob.profile.k);
         let stripes = |index: u8| {
             blocks.start / k..blocks.end.div_ceil(k).min(block_count(self.layout().shard_payload(index)))
         };
         let (mut reads, mut runs) = (Reads::default(), Runs::new());
         // `requested` and `complete` count only reads of all the stripes.
-        let [mut wanted, mut requested, mut complete, mut slow, mut failed]: [ShardSet; 5] = [0; 5];
-        self.missing.set(0);
+        let [mut wanted, mut requested, mut complete, mut slow, mut failed, mut missing]: [ShardSet; 6] =
+            [0; 6];
         for index in self.indexes() {
             let stripe_from = |block: u64| block.saturating_sub(index.into()).div_ceil(k);
             let own = stripe_from(blocks.start)..stripe_from(blocks.end);
@@ -147,7 +190,8 @@ impl ShardedReader {
                 }
                 Some((index, Event::Done(Err(error)))) => {
                     failed |= 1 << index;
-                    self.note_failure(bytes, index, &error);
+                    missing |= ShardSet::from(matches!(error, Error::NotFound | Error::Corrupt(_))) << index;
+                    bytes.note_failed_read(self.shard(index), &error);
                     if matches!(error, Error::Unreachable | Error::Busy(_)) {
                         unavailable |= 1 << index;
                         if wanted & unavailable != 0 && unavailable.count_ones() > self.blob.profile.m.into()
@@ -158,22 +202,22 @@ impl ShardedReader {
                 }
             }
         }
-        Ok(runs)
+        Ok((runs, missing))
     }
 
-    fn note_failure(&self, bytes: &ByteStore, index: u8, error: &Error) {
-        if matches!(error, Error::NotFound | Error::Corrupt(_)) {
-            self.missing.set(self.missing.get() | 1 << index);
-        }
-        bytes.note_failed_read(self.shard(index), error);
+    /// The run that holds the whole block at a position, and the block's offset in it.
+    fn slot(&self, runs: &Runs, at: Position) -> Option<Slot> {
+        let buf =
+            runs.iter().position(|(index, run)| *index == at.shard && run.stripes.contains(&at.stripe))?;
+        let run = &runs[buf].1;
+        let start = run.start + (at.stripe - run.stripes.start) as usize * BLOCK_BYTES;
+        (start + block_len(self.layout().payload(at)) <= run.buf.len()).then_some(Slot { buf, start })
     }
 
     /// The framed block at a position, if it was read.
     fn find<'a>(&self, runs: &'a Runs, at: Position) -> Option<&'a [u8]> {
-        let (_, run) =
-            runs.iter().find(|(index, run)| *index == at.shard && run.stripes.contains(&at.stripe))?;
-        let from = run.start + (at.stripe - run.stripes.start) as usize * BLOCK_BYTES;
-        run.buf.get(from..from + block_len(self.layout().payload(at)))
+        let Slot { buf, start } = self.slot(runs, at)?;
+        Some(&runs[buf].1.buf[start..start + block_len(self.layout().payload(at))])
     }
 
     /// The content of the block at a position, if it was read and is intact. A position past the blob's end is empty.
@@ -197,26 +241,16 @@ impl ShardedReader {
         Ok(len)
     }
 
-    /// Whether an invalid block of the last piece is permanently lost: its node responded, so it was not just slow.
-    fn is_lost(&self, block: u64) -> bool {
-        let shard = Position::of_block(self.blob.profile, block).shard;
-        (self.delivered.get() | self.missing.get()) >> shard & 1 == 1
-    }
-
-    /// Reports an invalid block of the last piece if it was read but is corrupt, as opposed to missing.
-    pub(super) fn note_invalid(&self, bytes: &ByteStore, block: u64) {
-        let Position { shard, stripe } = Position::of_block(self.blob.profile, block);
-        if self.delivered.get() >> shard & 1 == 1 {
-            bytes.note_failed_read(self.shard(shard), &Corrupt::Block(stripe as u32).into());
-        }
-    }
-
-    /// Restores a block of the payload, framed, from the first k intact others of its stripe that arrive.
-    pub(super) async fn restore(&self, bytes: &ByteStore, block: u64) -> Result<Vec<u8>> {
+    /// Restores an invalid block of a piece, framed, from the first k intact others of its stripe that arrive.
+    pub(super) async fn restore(&self, bytes: &ByteStore, piece: &Piece, block: u64) -> Result<Vec<u8>> {
         let lost = Position::of_block(self.blob.profile, block);
+        if piece.delivered >> lost.shard & 1 == 1 {
+            bytes.note_failed_read(self.shard(lost.shard), &Corrupt::Block(lost.stripe as u32).into());
+        }
+        let has_responded = (piece.delivered | piece.missing) >> lost.shard & 1 == 1;
         let (mut reads, mut runs, mut failed) = (Reads::default(), Runs::new(), Error::NotFound);
         // The block's own shard may only have been late.
-        for shard in self.indexes().filter(|shard| *shard != lost.shard || !self.is_lost(block)) {
+        for shard in self.indexes().filter(|shard| *shard != lost.shard || !has_responded) {
             if self.layout().payload(Position { shard, ..lost }) > 0 {
                 reads.start(shard, self.shard(shard).clone(), lost.stripe..lost.stripe + 1);
             }

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::drives::NodeDrives;
 use crate::io::run_executors;
+use crate::limits::BODY_BUDGET_BYTES;
 use crate::shard::harness::{directory, flip, keep, on_one_core, open, pattern, reader, write};
 use crate::shard::mesh_inits;
 
@@ -46,8 +47,8 @@ fn a_small_range_of_a_large_blob_reads_one_block() {
         let mut reader = reader(&bytes, blob, 1_000_000..1_004_096);
         assert_eq!(reader.next().await.expect("read").map(<[u8]>::len), Some(4096));
         let piece = reader.piece.as_ref().expect("a piece");
-        assert_eq!(piece.buf.len(), BLOCK_BYTES);
-        assert!(reader.ahead.is_none());
+        assert_eq!(piece.bufs[0].len(), BLOCK_BYTES);
+        assert!(reader.ahead.is_empty());
         assert_eq!(reader.next().await, Ok(None));
     });
 }

@@ -89,7 +89,8 @@ fn decrypted_blocks_are_joined_and_a_release_among_them_loses_no_byte() {
                 let reader = harness::reader(&stores[0], blob, range.start as u64..range.end as u64);
                 let (mut reader, mut found, mut longest) = (reader.decrypt(key.clone()), Vec::new(), 0);
                 for turn in 1.. {
-                    let run = reader.fill().await.expect("read");
+                    reader.fill().await.expect("read");
+                    let run = reader.slices().collect::<Vec<_>>().concat();
                     if run.is_empty() {
                         break;
                     }

@@ -29,7 +29,7 @@ use park::Spilled;
 use smallvec::SmallVec;
 use stripes::encode_stripes;
 
-use crate::budget::{BudgetHolder, BudgetPermit, Class as MemoryClass};
+use crate::budget::{Budget, BudgetHolder, BudgetPermit, Class as MemoryClass};
 use crate::buf::Buf;
 use crate::crypto::{Encryptor, Tag};
 use crate::erasure::{Layout, Position, REED_SOLOMON};
@@ -40,8 +40,8 @@ use crate::hash::{BodyHash, Digests, Plan, Ranges};
 use crate::ids::DataId;
 use crate::io::{self, ALIGNMENT, oneshot};
 use crate::limits::{
-    AMPLE_BODY_BYTES, BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES, EXTENT_BYTES, MAX_CHUNK_ENDS,
-    MAX_EXTENTS, PIECE_BLOCKS, SLICE_BLOCKS, SMALL_BLOB_BYTES,
+    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, MAX_CHUNK_ENDS, MAX_EXTENTS, PIECE_BLOCKS, SLICE_BLOCKS,
+    SMALL_BLOB_BYTES,
 };
 use crate::placement::ack::write_quorum;
 use crate::placement::{DriveIds, Partition, Profile};
@@ -143,20 +143,20 @@ impl Finished {
 
 /// Returns the size of the next buffer in blocks: large while memory is plentiful, otherwise small, so that many slow
 /// clients can share the rest.
-pub(crate) fn piece_blocks(budget_free: usize) -> usize {
-    match budget_free {
-        free if free >= BODY_BUDGET_BYTES / 2 => PIECE_BLOCKS,
-        free if free >= BODY_BUDGET_BYTES / 4 => SLICE_BLOCKS,
+pub(crate) fn piece_blocks(budget: &Budget) -> usize {
+    match budget.free() {
+        _ if budget.is_plentiful() => PIECE_BLOCKS,
+        free if free >= budget.memory().bodies / 4 => SLICE_BLOCKS,
         _ => 1,
     }
 }
 
 /// Returns the size of the first buffer in blocks: a few for a long blob, whose client may be slow, and only one if
 /// memory use suggests many such clients.
-pub(crate) fn first_window(size: u64, budget_free: usize) -> usize {
+pub(crate) fn first_window(size: u64, budget: &Budget) -> usize {
     if size <= (PIECE_BLOCKS * BLOCK_PAYLOAD_BYTES) as u64 {
         PIECE_BLOCKS
-    } else if budget_free >= AMPLE_BODY_BYTES {
+    } else if budget.free() >= budget.ample_bytes() {
         SLICE_BLOCKS
     } else {
         1
@@ -208,7 +208,7 @@ impl BlobWriter {
             received: 0,
             closed_blocks: 0,
             filling: None,
-            window: first_window(size.unwrap_or(u64::MAX), bytes.budget().free()),
+            window: first_window(size.unwrap_or(u64::MAX), bytes.budget()),
             shards: shards.collect(),
             in_flight: placement.track_in_flight(data_id),
             placement,

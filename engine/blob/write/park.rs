@@ -55,7 +55,7 @@ impl BlobWriter {
         let free = self.bytes.budget().free();
         let piece_bytes = PIECE_BLOCKS * BLOCK_BYTES * self.shards.len() / usize::from(self.blob.k);
         let most = if piece_bytes <= free / 3 * 2 { PIECE_BLOCKS } else { SLICE_BLOCKS };
-        piece_blocks(free).min(self.window).min(most)
+        piece_blocks(self.bytes.budget()).min(self.window).min(most)
     }
 
     /// Releases the memory that a stalled body does not need. A large one keeps less than a page.

@@ -3,6 +3,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::limits::SMALL_BLOB_BYTES;
+use crate::limits::{BODY_BUDGET_BYTES, INPUT_BUDGET_BYTES};
 
 const A: Account = Account { credential: 1, address: 1 };
 const B: Account = Account { credential: 1, address: 2 };

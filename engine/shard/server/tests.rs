@@ -11,7 +11,7 @@ use crate::blob::write::BlobWriter;
 use crate::erasure::Layout;
 use crate::frame::frame;
 use crate::hash::Plan;
-use crate::io::{DiskFault, JoinHandle, Listener, Stream, sleep, spawn, timeout};
+use crate::io::{DiskFault, JoinHandle, Listener, Stream, block_on, sleep, spawn, timeout};
 use crate::limits::{BODY_BUDGET_BYTES, PEER_TIMEOUT};
 use crate::shard::harness::{directory, fill, keep, on_one_core, pattern, start};
 use crate::shard::{BlobRef, Drive, Holder, Placement, RemoteDrive};
@@ -336,4 +336,56 @@ fn a_shard_on_a_missing_drive_of_a_peer_is_unavailable_and_not_lost() {
         bytes.drive(DRIVE).expect("its drive").disk().set_missing("unmounted".to_owned());
         assert!(matches!(read(&bytes, &drives, blob).await, Err(Error::Busy(_))));
     });
+}
+
+/// A range of one piece is read without pins. They are taken only if its buffers must be released.
+#[test]
+fn a_remote_blob_that_is_deleted_during_a_download_is_read_to_its_end() {
+    for (size, releases, deletes_first) in
+        [(300_000, true, false), (300_000, true, true), (5 << 20, false, false)]
+    {
+        let directories = [(); 2].map(|()| directory());
+        block_on(async {
+            let (here, there) =
+                (start(2, directories[0].path()).await, start(1, directories[1].path()).await);
+            let served = there.clone();
+            let (remote, _near, far) = peer(move |channel| drop(spawn(serve(served.clone(), channel)))).await;
+            far.report_drives(there.node_drives());
+            let (drives, payload) = ([remote, Drive::Local(here.first_drive())], pattern(size));
+            let blob =
+                crate::shard::harness::keep(write_blob(&here, &drives, 1, &payload).await.expect("written"))
+                    .await;
+            let delete = async || {
+                for drive in &drives {
+                    drive.delete(7, vec![blob.data_id]).await.expect("deleted");
+                }
+            };
+            let shards = drives.clone().map(Into::into);
+            let mut reader = crate::blob::read::BlobReader::new(
+                &here,
+                &shards,
+                &here.budget().holder(),
+                blob,
+                None,
+                0..u64::MAX,
+            );
+            let mut back = reader.next().await.expect("read").expect("bytes").to_vec();
+            if deletes_first {
+                delete().await;
+            }
+            if releases {
+                reader.release().await;
+                assert_eq!(reader.holds_next(), deletes_first);
+            }
+            delete().await;
+            while let Some(piece) = reader.next().await.expect("read") {
+                back.extend_from_slice(piece);
+            }
+            assert!(back == payload);
+            for store in [here, there] {
+                store.home().segments().shutdown().await;
+            }
+        })
+        .expect("executor");
+    }
 }

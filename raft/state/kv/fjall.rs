@@ -6,31 +6,59 @@
 //! To replace all rows, the store writes them into a new generation of both keyspaces, with the applied state row last.
 //! After a crash at any point, the valid generation is therefore the latest one that has an applied state.
 //!
-//! Memory: the block cache plus at most five write buffers per keyspace (fjall halts writers at four sealed buffers)
-//! stays below [`MEMORY_BOUND`], even during a replacement. Small write buffers also shorten fjall's stalls, because it
-//! frees a full buffer under a lock that readers need.
+//! Memory: see [`StoreMemory`]. Index and filter blocks stay in memory only for the first level. Those of the lower levels, which
+//! hold nearly all rows, are partitioned and share the block cache.
+//!
+//! fjall frees a flushed write buffer, row by row, under a lock that every read needs. The store therefore keeps the last reference
+//! to each buffer, and drops it on a thread of its own.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use ::fjall::compaction::Leveled;
 use ::fjall::compaction::filter::{
     CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
 };
-use ::fjall::config::{PinningPolicy, RestartIntervalPolicy};
-use ::fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
+use ::fjall::config::{PartitioningPolicy, PinningPolicy, RestartIntervalPolicy};
+use ::fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot};
 
 use super::{Batch, Kv, Reader, Slice, Visit};
 use crate::state::key::{APPLIED, TAG_VERSION};
 use crate::{Error, Result};
 
 const MIB: u64 = 1024 * 1024;
-const CACHE_BYTES: u64 = 32 * MIB;
-const WRITE_BUFFER_BYTES: u64 = 6 * MIB;
-/// Maximum memory that the store may take, bytes.
-pub const MEMORY_BOUND: u64 = 160 * MIB;
-const _: () = assert!(CACHE_BYTES + 4 * 5 * WRITE_BUFFER_BYTES <= MEMORY_BOUND);
+/// The largest write buffer. Larger ones make a start after a crash slower.
+const WRITE_BUFFER_BYTES: u64 = 8 * MIB;
+/// The write buffers that two keyspaces have while one of each is flushed. fjall allows ten if the disk falls behind.
+const WRITE_BUFFERS: u64 = 4;
+
+/// The memory of the store, bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreMemory {
+    cache: u64,
+    write_buffer: u64,
+}
+
+impl StoreMemory {
+    /// Divides `bytes` between the write buffers and the block cache.
+    pub fn within(bytes: u64) -> StoreMemory {
+        let write_buffer = (bytes / 3 / WRITE_BUFFERS).min(WRITE_BUFFER_BYTES);
+        StoreMemory { cache: bytes - WRITE_BUFFERS * write_buffer, write_buffer }
+    }
+
+    /// Returns the sum of the cache and the write buffers.
+    pub fn total(&self) -> u64 {
+        self.cache + WRITE_BUFFERS * self.write_buffer
+    }
+}
+
+impl Default for StoreMemory {
+    /// Enough for offline work, which reads each row once.
+    fn default() -> StoreMemory {
+        StoreMemory::within(48 * MIB)
+    }
+}
 
 /// Maximum size of the journal kept for rows that are not in tables yet.
 const JOURNAL_BYTES: u64 = 128 * MIB;
@@ -53,6 +81,9 @@ pub struct FjallKv {
     /// The current generation.
     keyspaces: RwLock<Arc<Keyspaces>>,
     poisoned: AtomicBool,
+    write_buffer_bytes: u64,
+    /// The write buffers that fjall may still use, by address.
+    write_buffers: Mutex<Vec<Arc<dyn Send + Sync>>>,
     on_damage: OnDamage,
 }
 
@@ -65,10 +96,15 @@ struct Keyspaces {
 }
 
 impl FjallKv {
-    /// Opens the store in `directory`, or creates it there.
+    /// Like [`FjallKv::open_with`], with little memory.
     pub fn open(directory: &Path) -> Result<Self> {
+        Self::open_with(directory, StoreMemory::default())
+    }
+
+    /// Opens the store in `directory`, or creates it there.
+    pub fn open_with(directory: &Path, memory: StoreMemory) -> Result<Self> {
         let database = Database::builder(directory)
-            .cache_size(CACHE_BYTES)
+            .cache_size(memory.cache)
             .max_journaling_size(JOURNAL_BYTES)
             .worker_threads(THREADS)
             .with_compaction_filter_factories(Arc::new(|_| Some(Arc::new(DropTombstones))))
@@ -86,7 +122,15 @@ impl FjallKv {
             replaced.delete(&database)?;
         }
         let (keyspaces, poisoned) = (RwLock::new(Arc::new(current)), AtomicBool::new(false));
-        Ok(Self { database, keyspaces, poisoned, on_damage: Arc::new(|_| ()) })
+        let (write_buffer_bytes, write_buffers) = (memory.write_buffer, Mutex::default());
+        Ok(Self {
+            database,
+            keyspaces,
+            poisoned,
+            write_buffer_bytes,
+            write_buffers,
+            on_damage: Arc::new(|_| ()),
+        })
     }
 
     /// Sets the callback for damage that is found from now on.
@@ -117,8 +161,31 @@ impl FjallKv {
                 out.insert(keyspace, key, value.unwrap_or_else(Slice::empty));
             }
             // Written to the OS but not synced, so the batch survives kill -9. The Raft log covers a machine crash.
-            out.durability(Some(PersistMode::Buffer)).commit()
+            out.durability(Some(PersistMode::Buffer)).commit()?;
+            self.manage_write_buffers(keyspaces)
         })
+    }
+
+    /// Flushes write buffers above the configured size, and frees those that fjall no longer uses. fjall's own limit cannot change
+    /// after a keyspace is created.
+    fn manage_write_buffers(&self, keyspaces: &Keyspaces) -> ::fjall::Result<()> {
+        let mut buffers = self.write_buffers.lock().unwrap_or_else(PoisonError::into_inner);
+        for keyspace in [&keyspaces.versions, &keyspaces.others] {
+            let buffer = keyspace.tree.active_memtable();
+            if self.write_buffer_bytes < WRITE_BUFFER_BYTES && buffer.size() > self.write_buffer_bytes {
+                keyspace.rotate_memtable()?;
+            }
+            if !buffers.iter().any(|known| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(&buffer))) {
+                buffers.push(buffer);
+            }
+        }
+        let unused: Vec<_> = buffers.extract_if(.., |buffer| Arc::strong_count(buffer) == 1).collect();
+        if !unused.is_empty()
+            && let Err(error) = engine::io::spawn_thread("free-rows", move || drop(unused))
+        {
+            tracing::warn!(%error, "cannot start a thread to free a write buffer, so the apply thread has freed it");
+        }
+        Ok(())
     }
 
     /// Durably writes rows to the keyspaces of a new generation, with the applied state last.
@@ -177,8 +244,10 @@ impl Keyspaces {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(WRITE_BUFFER_BYTES)
                 .compaction_strategy(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)))
-                .index_block_pinning_policy(PinningPolicy::all(true))
-                .filter_block_pinning_policy(PinningPolicy::all(true))
+                .index_block_pinning_policy(PinningPolicy::new([true, false]))
+                .filter_block_pinning_policy(PinningPolicy::new([true, false]))
+                .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
+                .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .data_block_restart_interval_policy(RestartIntervalPolicy::all(16))
         };
         let versions = database.keyspace(&name_of("versions", generation), options).map_err(store_error)?;

@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 /// A row's key or value: reference-counted bytes.
 pub use ::fjall::Slice;
 
-pub use self::fjall::FjallKv;
+pub use self::fjall::{FjallKv, StoreMemory};
 pub use self::memory::MemoryKv;
 use crate::Result;
 

@@ -79,7 +79,7 @@ fn a_tls_client_that_reads_nothing_cannot_keep_its_connection_from_closing() {
         let bytes = vec![0; 1 << 20];
         // The socket's buffer may grow while the first bytes travel.
         for _ in 0..100 {
-            while let Some(Ok(_)) = future::poll_once(wire.write(&bytes)).await {}
+            while let Some(Ok(_)) = future::poll_once(wire.write(&[std::io::IoSlice::new(&bytes)])).await {}
             engine::io::yield_now().await;
         }
         let mut closed = pin!(wire.linger(0, STALL));

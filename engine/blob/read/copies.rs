@@ -1,0 +1,71 @@
+//! Reads a small blob from one of its copies, and hedges with the others.
+
+use std::ops::Range;
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures_lite::future::{or, pending};
+use smallvec::SmallVec;
+
+use super::hedge::{Event, Reads, Run};
+use crate::buf::Buf;
+use crate::error::{Error, Result};
+use crate::io::timeout;
+use crate::shard::{BlobRef, Hold, Holder, ShardReader};
+
+/// The copies of a small blob that have not been tried yet.
+#[derive(Default)]
+pub(super) struct Copies {
+    /// The copies to try, last first, each with its index in the blob's drive list.
+    pub(super) untried: SmallVec<[(u8, Holder); 2]>,
+    /// The copies whose reads a hedged read has overtaken. They are retried if all others fail.
+    pub(super) overtaken: Vec<ShardReader>,
+    /// The last other error, returned if no copy can be read.
+    pub(super) failed: Option<Error>,
+}
+
+impl Copies {
+    /// Reads blocks from `first`, and hedges with the other copies if that is slow. The copy that succeeds becomes
+    /// `first`.
+    pub(super) async fn read(
+        &mut self,
+        blob: BlobRef,
+        first: &mut ShardReader,
+        blocks: Range<u64>,
+    ) -> Result<(Buf, usize)> {
+        let (winner, read) = {
+            let mut read = pin!(first.read(blocks.clone()));
+            if self.untried.is_empty() {
+                return read.await;
+            }
+            if let Ok(result) = timeout(first.hedge_delay(), &mut read).await {
+                return result;
+            }
+            let hedged = Box::pin(async {
+                let (shard, run) = self.hedge(blob, blocks).await;
+                (Some(shard), Ok((run.buf, run.start)))
+            });
+            or(async { (None, read.await) }, hedged).await
+        };
+        self.overtaken.extend(winner.map(|winner| std::mem::replace(first, winner)));
+        read
+    }
+
+    /// Reads another copy whenever a read is slow or fails, and returns the first that succeeds. If all fail, it never
+    /// returns, so the original read determines the result.
+    async fn hedge(&mut self, blob: BlobRef, blocks: Range<u64>) -> (ShardReader, Run) {
+        let reader =
+            |(index, holder): &(u8, Holder)| ShardReader::new(holder, blob, *index, Hold::Extents, None);
+        let (mut reads, mut untried) = (Reads::default(), (0..self.untried.len()).rev());
+        loop {
+            if let Some(at) = untried.next() {
+                reads.start(at as u8, Rc::new(reader(&self.untried[at])), blocks.clone());
+            }
+            match reads.next().await {
+                Some((at, Event::Done(Ok(run)))) => return (reader(&self.untried.remove(at.into())), run),
+                Some(_) => {}
+                None => return pending().await,
+            }
+        }
+    }
+}

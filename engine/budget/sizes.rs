@@ -1,0 +1,51 @@
+//! The sizes of one core's buffers and caches.
+
+use crate::limits::{BODY_BUDGET_BYTES, BUFFER_POOL_BYTES, HOT_BLOBS_BYTES, INPUT_BUDGET_BYTES};
+
+/// The memory of one core, bytes. The default has the full sizes of [`crate::limits`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CoreMemory {
+    /// See [`BODY_BUDGET_BYTES`].
+    pub bodies: usize,
+    /// See [`INPUT_BUDGET_BYTES`].
+    pub input: usize,
+    /// See [`HOT_BLOBS_BYTES`].
+    pub hot_blobs: usize,
+    /// See [`BUFFER_POOL_BYTES`].
+    pub buffer_pool: usize,
+}
+
+impl Default for CoreMemory {
+    fn default() -> CoreMemory {
+        CoreMemory::within(CoreMemory::MAX_BYTES)
+    }
+}
+
+impl CoreMemory {
+    /// The most that a core can use.
+    pub const MAX_BYTES: usize = BODY_BUDGET_BYTES + INPUT_BUDGET_BYTES + HOT_BLOBS_BYTES + BUFFER_POOL_BYTES;
+    /// The least with which a core can serve the largest document, and rebuild the widest stripe.
+    pub const MIN_BYTES: usize = CoreMemory::MAX_BYTES / 8;
+
+    /// Scales all sizes down to a total of `bytes`, which is clamped to the two limits.
+    pub fn within(bytes: usize) -> CoreMemory {
+        let bytes = bytes.clamp(CoreMemory::MIN_BYTES, CoreMemory::MAX_BYTES) as u64;
+        let scale = |full: usize| (full as u64 * bytes / CoreMemory::MAX_BYTES as u64) as usize;
+        CoreMemory {
+            bodies: scale(BODY_BUDGET_BYTES),
+            input: scale(INPUT_BUDGET_BYTES),
+            hot_blobs: scale(HOT_BLOBS_BYTES),
+            buffer_pool: scale(BUFFER_POOL_BYTES),
+        }
+    }
+
+    /// Returns the sum of all sizes.
+    pub fn total(&self) -> usize {
+        self.bodies + self.input + self.hot_blobs + self.buffer_pool
+    }
+
+    /// Scales a limit of [`crate::limits`] that is derived from the body budget. The result is at least 1.
+    pub fn scale(&self, limit: usize) -> usize {
+        (limit as u64 * self.bodies as u64 / BODY_BUDGET_BYTES as u64).max(1) as usize
+    }
+}

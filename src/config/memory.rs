@@ -1,0 +1,118 @@
+//! Divides `--memory` among the buffers of the cores and the caches of the metadata.
+//!
+//! Not included, because it grows with the data and cannot be evicted: the index of the node's shards, up to 48 bytes each. Nor are
+//! the state of connections, and messages from other nodes that wait for a slow disk.
+
+use engine::budget::CoreMemory;
+use raft::state::kv::StoreMemory;
+
+use crate::error::{Error, Result};
+
+const MIB: u64 = 1 << 20;
+/// The program, its stacks and rings, and the queues of the logs.
+const OVERHEAD_BYTES: u64 = 32 * MIB;
+/// The least memory for the metadata.
+const METADATA_MIN_BYTES: u64 = 32 * MIB;
+/// The default is this much for each core, and once more for the node.
+const DEFAULT_BYTES_PER_CORE: u64 = 256 * MIB;
+
+/// The sizes of a node's buffers and caches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryPlan {
+    /// The budget that the other fields divide, bytes.
+    pub total: u64,
+    /// The share of each core.
+    pub core: CoreMemory,
+    /// The version records that all cores together cache, bytes.
+    pub row_cache: usize,
+    /// The share of the metadata store.
+    pub store: StoreMemory,
+}
+
+impl MemoryPlan {
+    /// Divides `given` bytes, or else the default, which takes at most half of the `machine`'s bytes if that suffices.
+    ///
+    /// # Errors
+    /// `given` is too little for this many cores, or more than the machine has.
+    pub fn new(given: Option<u64>, cores: u16, machine: Option<u64>) -> Result<MemoryPlan> {
+        let (cores, machine) = (u64::from(cores), machine.unwrap_or(u64::MAX));
+        let least = OVERHEAD_BYTES + METADATA_MIN_BYTES + cores * CoreMemory::MIN_BYTES as u64;
+        let total = match given {
+            Some(given) if given < least => {
+                return Err(Error::usage(format!(
+                    "--memory {}MiB is too little with --cores {cores}: give at least {}MiB, or use fewer cores",
+                    given / MIB,
+                    least.div_ceil(MIB)
+                )));
+            }
+            Some(given) if given > machine => {
+                return Err(Error::usage(format!(
+                    "--memory {}MiB exceeds the {}MiB of this machine or container: give less",
+                    given / MIB,
+                    machine / MIB
+                )));
+            }
+            Some(given) => given,
+            None => ((cores + 1) * DEFAULT_BYTES_PER_CORE).min(machine / 2).max(least),
+        };
+        let available = total - OVERHEAD_BYTES;
+        let for_cores = (available / 5 * 3).min(available - METADATA_MIN_BYTES);
+        let core = CoreMemory::within((for_cores / cores) as usize);
+        let metadata = available - cores * core.total() as u64;
+        Ok(MemoryPlan {
+            total,
+            core,
+            row_cache: (metadata / 4) as usize,
+            store: StoreMemory::within(metadata / 4 * 3),
+        })
+    }
+}
+
+/// Returns the machine's memory in bytes, or the lowest limit of this process's control groups if that is less.
+pub fn of_machine() -> Option<u64> {
+    let read = |path: &std::path::Path| std::fs::read_to_string(path).ok();
+    let info = read("/proc/meminfo".as_ref())?;
+    let kib: u64 = info.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok()?;
+    let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+    let group = std::path::Path::new("/sys/fs/cgroup").join(group);
+    // Version 2 has a limit at each level. With version 1, a container sees its own group as the root.
+    let files = group.ancestors().map(|group| group.join("memory.max"));
+    let files = files.chain(["/sys/fs/cgroup/memory/memory.limit_in_bytes".into()]);
+    files.filter_map(|file| read(&file)?.trim().parse().ok()).chain([kib << 10]).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_default_follows_the_cores_and_leaves_half_of_a_small_machine() {
+        let plan = |cores, machine| MemoryPlan::new(None, cores, Some(machine * MIB)).unwrap();
+        assert_eq!((plan(2, 24_000).total, plan(2, 24_000).core), (768 * MIB, CoreMemory::default()));
+        assert_eq!(plan(2, 512).total, 256 * MIB);
+        assert_eq!(plan(2, 128).total, 116 * MIB);
+        assert!(of_machine().is_some_and(|bytes| bytes > 64 * MIB));
+    }
+
+    #[test]
+    fn too_little_and_too_much_are_refused_with_the_limit() {
+        let refusal = |given, cores| {
+            MemoryPlan::new(Some(given * MIB), cores, Some(1024 * MIB)).unwrap_err().to_string()
+        };
+        assert!(refusal(128, 8).contains("at least 272MiB"), "{}", refusal(128, 8));
+        assert!(refusal(2048, 1).contains("1024MiB"));
+    }
+
+    proptest! {
+        #[test]
+        fn the_parts_never_exceed_the_budget(mib in 90_u64..100_000, cores in 1_u16..200) {
+            if let Ok(plan) = MemoryPlan::new(Some(mib * MIB), cores, None) {
+                let parts = u64::from(cores) * plan.core.total() as u64 + plan.row_cache as u64 + plan.store.total();
+                prop_assert!(OVERHEAD_BYTES + parts <= mib * MIB, "{plan:?}");
+            }
+        }
+    }
+}
