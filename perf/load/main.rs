@@ -2,6 +2,7 @@
 //! See perf/README.md.
 
 mod client;
+mod floor;
 mod relay;
 mod sign;
 mod workload;
@@ -26,6 +27,8 @@ enum Command {
     List(workload::Flags),
     /// Forward TCP connections with a delay in each direction
     Relay(relay::Flags),
+    /// Measure the unavoidable CPU costs of an object on this machine
+    Floor(floor::Flags),
 }
 
 async fn run(command: Command) -> std::io::Result<bool> {
@@ -34,6 +37,10 @@ async fn run(command: Command) -> std::io::Result<bool> {
         Command::Get(flags) => workload::run(Operation::Get, flags).await?,
         Command::List(flags) => workload::run(Operation::List, flags).await?,
         Command::Relay(flags) => return relay::run(flags).await.map(|()| true),
+        Command::Floor(flags) => {
+            return writeln!(std::io::stdout(), "{}", serde_json::to_string(&floor::run(flags).await?)?)
+                .map(|()| true);
+        }
     };
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&report)?)?;
     Ok(report.errors.is_empty())

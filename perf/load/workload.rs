@@ -48,6 +48,9 @@ pub struct Flags {
     /// Number of different keys [default: one for each connection]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     keys: Option<u64>,
+    /// Number of the first key that a PUT writes
+    #[arg(long, default_value_t = 0)]
+    first_key: u64,
     /// Begin no request after this time
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
@@ -128,8 +131,11 @@ impl Run {
             Some(client) => client,
             none => none.insert(Client::connect(*endpoint).await?),
         };
-        let index =
-            if self.operation == Operation::Put { number } else { scatter(self.began.as_nanos() ^ number) };
+        let index = if self.operation == Operation::Put {
+            self.flags.first_key + number
+        } else {
+            scatter(self.began.as_nanos() ^ number)
+        };
         let key = scatter(index % keys.unwrap_or(*connections));
         let (method, path, query) = match self.operation {
             Operation::Put => ("PUT", format!("/{bucket}/{key:016x}"), String::new()),

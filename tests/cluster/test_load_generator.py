@@ -1,4 +1,6 @@
-"""The load generator and the relay of perf/load do what their reports say."""
+"""The load generator and the relay of perf/load do what their reports say, and a cluster works through relays."""
+
+import os
 
 import pytest
 
@@ -35,3 +37,25 @@ def test_the_relay_delays_and_an_open_loop_counts_the_wait_for_a_connection(lab)
     flags = {"port": relay(node.host, node.s3_port, 50), "size": 1 << 20, "connections": 1, "requests": 10}
     assert load(node, "put", **flags)["p50_ms"] >= 50
     assert load(node, "get", rate=1000, **flags)["max_ms"] >= 10 * 49
+
+
+def test_nodes_with_delay_and_little_memory_serve_at_a_follower_while_one_is_down(lab):
+    nodes = []
+    for _ in range(3):
+        nodes.append(lab.node(serve_args=["--memory", "90MiB"]))
+        nodes[-1].serve_args += ["--advertise", f"{nodes[-1].host}:{relay(nodes[-1].host, nodes[-1].cluster_port, 10)}"]
+        nodes[-1].start()
+    follower, bodies = nodes[2], {f"key{size}": os.urandom(size) for size in (1000, 300_000, 20 << 20)}
+    follower.shows(lambda status: sum(member["role"] in ("leader", "voter") for member in status["members"]) == 3)
+    follower.wait_for_metric("hamster_buffers_limit_bytes", 12 << 20)
+    load(follower, "put", bucket=BUCKET, connections=16, keys=200, requests=200)
+    for key, body in bodies.items():
+        follower.s3().put_object(Bucket=BUCKET, Key=key, Body=body)
+    for down in (None, nodes[1]):
+        down and down.kill()
+        for key, body in bodies.items():
+            assert follower.s3().get_object(Bucket=BUCKET, Key=key)["Body"].read() == body
+        assert load(follower, "get", bucket=BUCKET, connections=16, keys=200, requests=200)["requests"] == 200
+    nodes[1].serve_args[1] = "64MiB"
+    with pytest.raises(RuntimeError, match="--memory 64MiB is too little with --cores 1: give at least 90MiB"):
+        nodes[1].start()

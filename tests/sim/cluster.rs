@@ -366,10 +366,10 @@ fn choose(random: &mut Random) -> Setup {
     }
 }
 
-/// Runs a scenario in the current world. `only` restricts it to one fault.
-pub async fn run(only: Option<Fault>) -> Report {
+/// Runs a scenario in the current world. `only` restricts it to one fault, and `nodes` sets the initial size.
+pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
     let mut random = control::random();
-    let count = [1, 2, 3, 3, 3, 4, 4, 5, NODES_MAX][random.index(9)];
+    let count = nodes.unwrap_or([1, 2, 3, 3, 3, 4, 4, 5, NODES_MAX][random.index(9)]);
     let cluster = Rc::new(Cluster::new(count, &mut random));
     let faults = only.map_or_else(|| faults::choose(count, &mut random), |fault| vec![fault]);
     control::trace(|| format!("{count} nodes, {:?}, faults {faults:?}", cluster.setup));

@@ -53,6 +53,9 @@ pub struct Flags {
     /// Skip the seeds that have only one node
     #[arg(long)]
     clusters: bool,
+    /// Run only clusters of this many nodes
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=100), conflicts_with = "long")]
+    nodes: Option<u8>,
     /// Plant this bug
     #[arg(long, value_parser = canaries::parse_canary)]
     pub canary: Option<&'static str>,
@@ -112,11 +115,20 @@ fn message(payload: &dyn Any) -> String {
 fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) -> Outcome {
     let (only, long) = (flags.fault, flags.long);
     let ran = catch_unwind(AssertUnwindSafe(|| {
+        if let Some(nodes) = flags.nodes {
+            return control::run(
+                seed,
+                STEPS_MAX * u64::from(nodes),
+                trace,
+                planted,
+                cluster::run(only, Some(nodes.into())),
+            );
+        }
         if shards::is_chosen(seed) && only.is_none() && !long {
             return control::run(seed, STEPS_MAX, trace, planted, shards::run());
         }
         if cluster::is_chosen(seed) && (flags.clusters || only.is_none()) && !long {
-            return control::run(seed, STEPS_MAX, trace, planted, cluster::run(only));
+            return control::run(seed, STEPS_MAX, trace, planted, cluster::run(only, None));
         }
         control::run(seed, STEPS_MAX, trace, planted, scenario::run(only, long))
     }));
@@ -135,8 +147,8 @@ fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) ->
 #[derive(Default)]
 struct Total {
     seeds: u64,
-    /// Seed counts by cluster size: one node, two nodes, and so on.
-    nodes: [u64; cluster::NODES_MAX],
+    /// Seed counts by cluster size.
+    nodes: BTreeMap<usize, u64>,
     joins: u64,
     elections: u64,
     required: u64,
@@ -164,8 +176,9 @@ fn replay(seed: u64, flags: &Flags) -> String {
     let fault = flags.fault.map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
     let planted = flags.canary.map_or(String::new(), |canary| format!(" --canary {canary}"));
     let clusters = if flags.clusters && flags.fault.is_some() { " --clusters" } else { "" };
+    let nodes = flags.nodes.map_or(String::new(), |nodes| format!(" --nodes {nodes}"));
     format!(
-        "tests/sim/run --seed {seed}{clusters}{fault}{planted}{}",
+        "tests/sim/run --seed {seed}{nodes}{clusters}{fault}{planted}{}",
         if flags.long { " --long" } else { "" }
     )
 }
@@ -174,7 +187,7 @@ impl Total {
     fn add(&mut self, seed: u64, flags: &Flags, outcome: &Outcome) {
         let Outcome { summary, report } = outcome;
         self.seeds += 1;
-        self.nodes[report.nodes.saturating_sub(1)] += 1;
+        *self.nodes.entry(report.nodes.max(1)).or_default() += 1;
         self.joins += report.joins;
         self.elections += report.elections;
         self.required += report.required;
@@ -206,8 +219,8 @@ impl Total {
 
     fn print(&self) {
         print_line(&format!("seeds: {}", self.seeds));
-        for (others, count) in self.nodes.iter().enumerate() {
-            print_line(&format!("seeds with {} nodes: {count}", others + 1));
+        for (nodes, count) in &self.nodes {
+            print_line(&format!("seeds with {nodes} nodes: {count}"));
         }
         print_line(&format!("nodes that joined a cluster: {}", self.joins));
         print_line(&format!("elections in clusters: {}", self.elections));
@@ -293,7 +306,7 @@ fn run_in_children(first: u64, flags: &Flags) -> ExitCode {
     sums.print();
     sums.print_speed(timer.elapsed());
     sums.check_undecided();
-    if flags.fault.is_none() && flags.canary.is_none() && !flags.clusters {
+    if flags.fault.is_none() && flags.canary.is_none() && !flags.clusters && flags.nodes.is_none() {
         sums.check_reach();
     }
     if sums.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -305,6 +318,7 @@ pub fn chunk(from: u64, seeds: u64, flags: &Flags, planted: Option<&'static str>
     command.args(["--here", "--from", &from.to_string(), "--seeds", &seeds.to_string()]);
     command.args(flags.fault.iter().flat_map(|fault| ["--fault", fault.name()]));
     command.args(planted.iter().flat_map(|canary| ["--canary", *canary]));
+    command.args(flags.nodes.map(|nodes| format!("--nodes={nodes}")));
     command.args(flags.long.then_some("--long"));
     command.args((flags.clusters || planted.is_some_and(canaries::needs_a_cluster)).then_some("--clusters"));
     command

@@ -1,0 +1,87 @@
+"""Formats the measurements of perf/benchmark as Markdown tables and as an SVG chart."""
+
+import itertools
+import pathlib
+import re
+import statistics
+
+DOCS = pathlib.Path(__file__).resolve().parents[1] / "docs"
+COLOURS = {"Hamster": "#e07b00", "MinIO": "#4e79a7", "SeaweedFS": "#59a14f", "Garage": "#9c755f"}
+
+
+def medians(results):
+    """Returns one result for each scenario and server, in the order of the tables. Errors are summed, and memory is the maximum."""
+    groups, sizes = {}, list(dict.fromkeys(result["size"] for result in results))
+    for result in sorted(results, key=lambda it: (it["nodes"], it["operation"] != "put", sizes.index(it["size"]), it["server"] == "floor")):
+        groups.setdefault((result["nodes"], scenario(result), result["server"]), []).append(result)
+
+    def merge(group, key):
+        values = [result[key] for result in group]
+        return {"errors": sum, "peak_mib": max}.get(key, statistics.median if isinstance(values[0], float) else lambda _: values[0])(values)
+
+    return [{key: merge(group, key) for key in group[0]} for group in groups.values()]
+
+
+def scenario(result):
+    return f"{result['operation'].upper()} {result['size'][:-3]} {result['size'][-3:]}"
+
+
+def cpu(result):
+    return f"{result['cpu_s_per_1000'] * 1000:,.0f} µs" if result["size"].endswith("KiB") else f"{result['cpu_s_per_gb']:.2f} s/GB"
+
+
+def row(result, ours=None):
+    """Returns a table row. Figures that are better than those of `ours` by more than 5 % are bold."""
+    def cell(text, key, sign=1):
+        is_better = ours and result["server"] in COLOURS and (ours[key] / result[key]) ** sign > 1.05
+        return f"**{text}**" if is_better else text
+
+    cells = [scenario(result), result["server"], cell(cpu(result), "cpu_s_per_1000"), "", "", ""]
+    if "req_per_s" in result:
+        speed = f"{result['req_per_s']:,.0f} /s" if result["size"].endswith("KiB") else f"{result['gb_per_s'] * 1000:,.0f} MB/s"
+        speed += f" ({result['errors']} failed)" if result["errors"] else ""
+        cells[3:] = cell(speed, "req_per_s", -1), cell(f"{result['p99_ms']:,.0f}", "p99_ms"), cell(f"{result['peak_mib']:,.0f}", "peak_mib")
+    return "| " + " | ".join(cells) + " |"
+
+
+def tables(results):
+    lines = []
+    for nodes, rows in itertools.groupby(medians(results), lambda result: result["nodes"]):
+        lines += [f"### {'One node' if nodes == 1 else 'Four nodes'}", "", "| scenario | server | CPU | throughput | p99, ms | peak MiB |",
+                  "|---|---|--:|--:|--:|--:|"]
+        for _, (ours, *others) in itertools.groupby(rows, scenario):
+            lines += [row(ours), *("| |" + row(other, ours).split("|", 2)[2] for other in others)]
+        lines.append("")
+    return "\n".join(lines)
+
+
+def chart(results):
+    """Returns a bar chart of the CPU cost, with a panel for each number of nodes. Each scenario is scaled to its longest bar."""
+    def text(x, y, words, more=""):
+        return f'<text x="{x:.0f}" y="{y:.0f}" {more}>{words}</text>'
+
+    shown = [result for result in medians(results) if result["server"] in COLOURS]
+    parts = [text(16, 26, "Server CPU per request or per GB, under warp (shorter is better)", 'font-size="15" font-weight="bold"')]
+    for at, name in enumerate(dict.fromkeys(result["server"] for result in shown)):
+        parts += [f'<rect x="{16 + 110 * at}" y="38" width="10" height="10" fill="{COLOURS[name]}"/>', text(31 + 110 * at, 47, name)]
+    scenarios = list(dict.fromkeys(map(scenario, shown)))
+    for panel, (nodes, rows) in enumerate(itertools.groupby(shown, lambda result: result["nodes"])):
+        left = 110 + 360 * panel
+        parts.append(text(left, 74, "One node" if nodes == 1 else "Four nodes, all together", 'font-weight="bold"'))
+        for name, group in itertools.groupby(rows, scenario):
+            group, top = list(group), 84 + 58 * scenarios.index(name)
+            parts += [text(16, top + 28, name)] * (panel == 0)
+            for at, result in enumerate(group):
+                width, y = 260 * result["cpu_s_per_1000"] / max(it["cpu_s_per_1000"] for it in group), top + 24 + 12 * (at - len(group) / 2)
+                parts += [f'<rect x="{left}" y="{y:.0f}" width="{width:.0f}" height="10" fill="{COLOURS[result["server"]]}"/>',
+                          text(left + width + 5, y + 9, cpu(result), 'font-size="10"')]
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" width="820" height="{90 + 58 * len(scenarios)}" font-family="sans-serif" font-size="12" fill="#222">'
+    return "\n".join([head, '<rect width="100%" height="100%" rx="6" fill="#fff"/>', *parts, "</svg>", ""])
+
+
+def publish(results):
+    page = DOCS / "BENCHMARKS.md"
+    text, count = re.subn(r"(?s)(?<=<!-- results -->\n).*(?=<!-- end of results -->)", lambda _: "\n" + tables(results) + "\n", page.read_text())
+    assert count == 1, f"{page} has no place for the results"
+    page.write_text(text)
+    (DOCS / "benchmarks.svg").write_text(chart(results))
