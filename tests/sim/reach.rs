@@ -169,6 +169,7 @@ pub const RARE: &[&str] = &[
     "purge-waits-for-a-transfer",
     "request-shed",
     "snapshot-transfer-resumed",
+    "snapshot-acknowledged-again",
     "download-follows-a-move",
     "unreadable-record-left-behind",
     // These need corruption, which is usually detected elsewhere first.

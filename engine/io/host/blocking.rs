@@ -123,7 +123,6 @@ pub async fn blocking<T: Send + 'static>(
 }
 
 /// Drops `value` on another thread.
-#[cfg(not(feature = "glommio"))]
 pub fn drop_in_background<T: Send + 'static>(value: T) {
     if let Ok(calls) = RARE.start() {
         let _ = calls.send(Box::new(move || drop(value)));

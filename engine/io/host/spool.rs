@@ -2,17 +2,36 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::ops::Deref;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags};
 
-use super::blocking;
+use super::{blocking, drop_in_background};
 
 /// An anonymous temporary file, deleted when its last handle is dropped. Clones share the file position.
 #[derive(Clone, Debug)]
-pub struct Spool(Arc<File>);
+pub struct Spool(Arc<Unlinked>);
+
+/// A file that is closed on another thread. Freeing gigabytes takes seconds, during which a core would miss its pings.
+#[derive(Debug)]
+struct Unlinked(Option<File>);
+
+impl Deref for Unlinked {
+    type Target = File;
+
+    fn deref(&self) -> &File {
+        self.0.as_ref().unwrap_or_else(|| unreachable!("the file is taken only on drop"))
+    }
+}
+
+impl Drop for Unlinked {
+    fn drop(&mut self) {
+        drop_in_background(self.0.take());
+    }
+}
 
 impl Spool {
     /// Creates an empty file on the file system of `directory`.
@@ -21,7 +40,7 @@ impl Spool {
         blocking(move || {
             let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
             let file = rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)?;
-            Ok(Spool(Arc::new(File::from(file))))
+            Ok(Spool(Arc::new(Unlinked(Some(File::from(file))))))
         })
         .await
     }
@@ -59,13 +78,13 @@ impl Spool {
 
 impl Read for Spool {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        (&*self.0).read(buf)
+        (&**self.0).read(buf)
     }
 }
 
 impl Write for Spool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        (&*self.0).write(bytes)
+        (&**self.0).write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -75,6 +94,6 @@ impl Write for Spool {
 
 impl Seek for Spool {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        (&*self.0).seek(to)
+        (&**self.0).seek(to)
     }
 }

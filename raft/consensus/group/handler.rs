@@ -53,8 +53,10 @@ struct Inner {
     /// The directory in which an incoming snapshot is spooled.
     dir: PathBuf,
     incoming: RefCell<Option<Incoming>>,
-    /// Held while a chunk is spooled, so that pipelined chunks are written in the order of their arrival.
+    /// Held while a chunk is handled, so that pipelined chunks are written in order, and none passes an installation.
     spooling: Semaphore,
+    /// The number and the leader of the last complete snapshot, and the response to it, which may have been lost.
+    installed: Cell<Option<(u64, Vote, SnapshotAck)>>,
 }
 
 impl RpcHandler {
@@ -70,6 +72,7 @@ impl RpcHandler {
             dir,
             incoming: RefCell::default(),
             spooling: Semaphore::new(1),
+            installed: Cell::default(),
         }))
     }
 
@@ -263,7 +266,13 @@ impl RpcHandler {
         let vote = Vote::from(chunk.vote);
         validate::sender(from, true, &vote, None)?;
         self.check_leader(&vote, []).await?;
-        let turn = self.0.spooling.acquire(1).await;
+        let _turn = self.0.spooling.acquire(1).await;
+        if let Some((.., ack)) =
+            self.0.installed.get().filter(|last| (last.0, last.1) == (chunk.number, vote))
+        {
+            engine::reach!("snapshot-acknowledged-again");
+            return Ok(ack);
+        }
         let known = self.0.incoming.take().filter(|incoming| incoming.matches(&chunk));
         let mut incoming = match known {
             Some(incoming) => incoming,
@@ -274,7 +283,6 @@ impl RpcHandler {
             *self.0.incoming.borrow_mut() = Some(incoming);
             return Ok(ack);
         };
-        drop(turn);
         validate::sender(from, true, &vote, state.last)?;
         validate::membership(state.membership.membership())?;
         validate::require(
@@ -295,7 +303,9 @@ impl RpcHandler {
         let group = &self.0.raft.group;
         let installed =
             group.install_full_snapshot(vote, snapshot).await.map_err(|error| raft_stopped(&error))?;
-        Ok(SnapshotAck { vote: Some(installed.vote.into()), ..ack })
+        let ack = SnapshotAck { vote: Some(installed.vote.into()), ..ack };
+        self.0.installed.set(Some((chunk.number, vote, ack)));
+        Ok(ack)
     }
 }
 

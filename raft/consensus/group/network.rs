@@ -224,23 +224,34 @@ impl PeerClient {
         if snapshot.last().is_some_and(|last| last.leader_id > vote.leader_id) {
             return Err(io::Error::other("cannot send a snapshot that contains entries of a later leader"));
         }
-        let mut advanced = now();
+        // Counted from the first error, because the installation alone may take longer than the timeout.
+        let mut failing_since = None;
         loop {
-            match self.send_chunks(vote, &snapshot, &mut advanced).await {
+            let error = match self.send_chunks(vote, &snapshot, &mut failing_since).await {
                 Ok(vote) => return validate::term(&vote).map(|()| vote),
-                // openraft would try again with a later snapshot, and so from the beginning.
-                Err(_) if advanced.elapsed() < TRANSFER_STALL_TIMEOUT => {
-                    engine::reach!("snapshot-transfer-resumed");
-                    sleep(LEADER_CHECK_INTERVAL).await;
-                }
-                Err(error) => return Err(error),
+                Err(error) => error,
+            };
+            if failing_since.is_none() {
+                tracing::warn!(%error, "the transfer of a snapshot to member {} was interrupted, and will resume", self.number);
             }
+            // openraft would try again with a later snapshot, and so from the beginning.
+            if failing_since.get_or_insert_with(now).elapsed() >= TRANSFER_STALL_TIMEOUT {
+                tracing::warn!(%error, "cannot send a snapshot to member {}: see its log", self.number);
+                return Err(error);
+            }
+            engine::reach!("snapshot-transfer-resumed");
+            sleep(LEADER_CHECK_INTERVAL).await;
         }
     }
 
-    /// Asks for the member's offset and sends the chunks from there on, as many at a time as the member accepts. Sets `advanced`
+    /// Asks for the member's offset and sends the chunks from there on, as many at a time as the member accepts. Clears `failing_since`
     /// whenever a chunk is acknowledged.
-    async fn send_chunks(&self, vote: Vote, snapshot: &Outgoing, advanced: &mut Instant) -> io::Result<Vote> {
+    async fn send_chunks(
+        &self,
+        vote: Vote,
+        snapshot: &Outgoing,
+        failing_since: &mut Option<Instant>,
+    ) -> io::Result<Vote> {
         let send_chunk = async |offset| {
             let (chunk, bytes) = snapshot.chunk(vote, offset).await?;
             let chunk = message(RpcKind::Snapshot, &chunk, &bytes);
@@ -274,7 +285,7 @@ impl PeerClient {
             if ack.bytes != end && ack.vote.is_none() {
                 return Err(io::Error::other("the member expects another chunk of the snapshot"));
             }
-            *advanced = now();
+            *failing_since = None;
         }
     }
 }
