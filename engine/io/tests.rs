@@ -434,17 +434,3 @@ fn an_urgent_task_overtakes_a_backlog_and_does_not_starve_it() {
     });
     assert_eq!(seen.unwrap(), Some(0));
 }
-
-#[test]
-fn a_write_with_its_sync_stores_the_bytes_or_reports_the_failure_of_the_write() {
-    let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
-    block_on(async {
-        let file = File::create(&directory.path().join("log")).await.expect("created");
-        let mut page = Buf::with_capacity(ALIGNMENT);
-        page.extend_from_slice(&[7; ALIGNMENT]);
-        file.write_and_sync(page.clone(), ALIGNMENT as u64).await.expect("written");
-        assert_eq!(file.read_at(ALIGNMENT as u64, ALIGNMENT).await.expect("read")[..], page[..]);
-        assert!(file.write_and_sync(page, 1 << 63).await.is_err(), "no file has this offset");
-    })
-    .expect("executor");
-}

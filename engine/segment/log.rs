@@ -304,16 +304,20 @@ async fn write(
 
 async fn write_synced(shared: &Shared, file: &File, buf: Buf, offset: u64) -> Result<()> {
     #[cfg(test)]
-    if let Some(fail) = shared.fail.take() {
-        if fail == Fail::Sync {
-            file.write_at(buf, offset).await.expect("written");
-        }
+    let fail = shared.fail.take();
+    #[cfg(test)]
+    if fail == Some(Fail::Write) {
         return Err(Error::io("write a log segment", &std::io::Error::other("injected")));
     }
     shared
-        .track(file.write_and_sync(buf, offset))
+        .track(file.write_at(buf, offset))
         .await
-        .map_err(|error| Error::io("write a log segment", &error))
+        .map_err(|error| Error::io("write a log segment", &error))?;
+    #[cfg(test)]
+    if fail == Some(Fail::Sync) {
+        return Err(Error::io("sync a log segment", &std::io::Error::other("injected")));
+    }
+    shared.track(file.sync_data()).await.map_err(|error| Error::io("sync a log segment", &error))
 }
 
 /// Seals the active segment and opens the next.

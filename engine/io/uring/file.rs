@@ -176,40 +176,6 @@ impl File {
         self.operate(Request::SyncData, Buf::empty()).await.map(drop)
     }
 
-    /// [`File::write_at`] and then [`File::sync_data`]. On io_uring they are linked, so the sync does not wait for this core.
-    pub async fn write_and_sync(&self, buf: Buf, pos: u64) -> io::Result<()> {
-        let len = length_of(buf.len())?;
-        if with_ring(|_| ()).is_none() {
-            self.write_at(buf, pos).await?;
-            return self.sync_data().await;
-        }
-        let operation = |request: Request, buf: Buf| {
-            (
-                request.entry(self.descriptor.raw(), &buf, len),
-                Resources { file: self.descriptor.clone(), buf },
-            )
-        };
-        let (write, sync) =
-            (operation(Request::Write { pos }, buf), operation(Request::SyncData, Buf::empty()));
-        let keys = with_ring(|ring| ring.begin_linked(write, sync));
-        let [write, sync] = [0, 1].map(|at| Operation(keys.map(|keys| keys[at])));
-        // The sync completes last, so the task wakes only once.
-        let ((synced, _), (written, resources)) = (sync.await, write.await);
-        match (written, synced) {
-            _ if matches!(-written, libc::EINTR | libc::EAGAIN) => {
-                drop(self.write_at(resources.buf, pos).await?)
-            }
-            (..0, _) => return Err(io::Error::from_raw_os_error(-written)),
-            _ if written.cast_unsigned() != len => {
-                return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
-            }
-            (_, 0..) => return Ok(()),
-            _ if matches!(-synced, libc::EINTR | libc::EAGAIN | libc::ECANCELED) => {}
-            _ => return Err(io::Error::from_raw_os_error(-synced)),
-        }
-        self.sync_data().await
-    }
-
     /// Calls `fallocate`. Returns false, and enables `fallback`, if the file system lacks this mode.
     async fn fallocate(
         &self,

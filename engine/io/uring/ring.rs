@@ -113,14 +113,9 @@ impl Ring {
     }
 
     fn push(&mut self, entry: &squeue::Entry) {
-        self.push_together(std::slice::from_ref(entry));
-    }
-
-    /// Queues entries so that one system call submits them all, which a link between them requires.
-    fn push_together(&mut self, entries: &[squeue::Entry]) {
         loop {
-            // SAFETY: `self.entries` keeps any memory that an entry points to alive until the entry completes.
-            if unsafe { self.ring.submission().push_multiple(entries) }.is_ok() {
+            // SAFETY: `self.entries` keeps any memory that `entry` points to alive until the entry completes.
+            if unsafe { self.ring.submission().push(entry) }.is_ok() {
                 return;
             }
             // The submission queue is full, so submit it. The kernel returns EBUSY while the completion queue
@@ -140,29 +135,10 @@ impl Ring {
 
     /// Queues an operation that uses `resources`, and returns its key.
     pub fn begin(&mut self, entry: squeue::Entry, resources: Resources) -> usize {
-        let key = self.register(resources);
+        let key = self.entries.insert(InFlight::Operation(resources, State::Waiting(None)));
+        self.in_flight += 1;
         self.push(&entry.user_data(key as u64));
         key
-    }
-
-    /// Queues two operations, and returns their keys. The kernel starts the second when the first has completed in full, and
-    /// cancels it otherwise.
-    pub fn begin_linked(
-        &mut self,
-        first: (squeue::Entry, Resources),
-        second: (squeue::Entry, Resources),
-    ) -> [usize; 2] {
-        let keys = [self.register(first.1), self.register(second.1)];
-        self.push_together(&[
-            first.0.flags(squeue::Flags::IO_LINK).user_data(keys[0] as u64),
-            second.0.user_data(keys[1] as u64),
-        ]);
-        keys
-    }
-
-    fn register(&mut self, resources: Resources) -> usize {
-        self.in_flight += 1;
-        self.entries.insert(InFlight::Operation(resources, State::Waiting(None)))
     }
 
     /// Polls for the result of an operation.

@@ -110,7 +110,8 @@ impl Wal {
         let len = buf.len() as u64;
         let start = if fresh { 0 } else { position };
         let disk = &self.0.config.disk;
-        disk.track(WriteSource::RaftLog, file.write_and_sync(buf, start)).await?;
+        disk.track(WriteSource::RaftLog, file.write_at(buf, start)).await?;
+        disk.track(WriteSource::RaftLog, file.sync_data()).await?;
         let state = &mut *self.0.state.borrow_mut();
         state.sequence += 1;
         state.position = start + len;
