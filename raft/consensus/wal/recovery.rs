@@ -79,8 +79,7 @@ pub async fn recover(directory: &Path, segment_bytes: u64, cache_bytes: usize) -
     // A killed process may have renamed a segment without a sync. If a power loss undid that after the file was zeroed below, the
     // old name would return with damaged contents.
     sync_dir(directory).await?;
-    let mut bytes = Vec::new();
-    let mut end_of_last = None;
+    let (mut end_of_last, mut is_dirty) = (None, false);
     for path in read_dir(directory)? {
         if path.extension().is_some_and(|extension| extension == "tmp") {
             engine::reach!("wal-draft-removed");
@@ -90,13 +89,13 @@ pub async fn recover(directory: &Path, segment_bytes: u64, cache_bytes: usize) -
         let Some(id) = segment::id_of(&path) else { continue };
         let file = Rc::new(File::open(&path).await?);
         let len = file.len().await?;
-        read_all(&file, len, &mut bytes).await?;
-        let header = segment::parse_header(id, &bytes).map_err(|why| refused(&path, why))?;
+        let mut window = Window { file: file.clone(), len, start: 0, bytes: Vec::new() };
+        let header = segment::parse_header(id, window.at(0).await?).map_err(|why| refused(&path, why))?;
         let Some(header) = header else {
             engine::reach!("wal-blank-found");
-            engine::reach!("wal-blank-was-used-before", !is_zero(&bytes));
             // The header and the first batch are one write, and only that write may have been torn.
-            check_no_later_batch(&path, id, &found, &bytes, 0)?;
+            is_dirty = check_no_later_batch(&path, id, &found, &mut window, 0).await?;
+            engine::reach!("wal-blank-was-used-before", is_dirty);
             if len < segment_bytes {
                 segment::zero(&file, len, segment_bytes).await?;
             }
@@ -121,34 +120,56 @@ pub async fn recover(directory: &Path, segment_bytes: u64, cache_bytes: usize) -
         }
         (found.sequence, found.salt) = (header.first_sequence, Some(header.log_salt));
         let mut used = Segment { id, file, max_index: 0 };
-        let end = replay(&path, &mut used, &bytes, &mut found)?;
+        let end = replay(&path, &mut used, &mut window, &mut found).await?;
+        is_dirty = check_no_later_batch(&path, id, &found, &mut window, end as usize).await? || end > len;
         engine::reach!("wal-header-without-a-batch", end == HEADER_PAGE);
         end_of_last = Some(end);
         found.position = end;
         found.segments.push(used);
     }
-    finish(directory, segment_bytes, &bytes, &mut found).await?;
+    finish(directory, segment_bytes, is_dirty, &mut found).await?;
     Ok(found)
 }
 
-async fn read_all(file: &File, len: u64, bytes: &mut Vec<u8>) -> io::Result<()> {
-    bytes.clear();
-    let mut pos = 0;
-    while pos < len {
-        let part = file.read_at(pos, READ_BYTES).await?;
-        if part.is_empty() {
-            break;
+/// Reads a segment from front to back, and keeps only a few batches of it in memory.
+struct Window {
+    file: Rc<File>,
+    len: u64,
+    /// The offset of `bytes` in the file.
+    start: usize,
+    bytes: Vec<u8>,
+}
+
+impl Window {
+    /// Returns the bytes from `offset` on: at least the longest batch, unless the file ends. Offsets must not decrease.
+    async fn at(&mut self, offset: usize) -> io::Result<&[u8]> {
+        let passed = (offset - self.start).min(self.bytes.len());
+        if passed as u64 >= MAX_BATCH_BYTES / 2 {
+            self.bytes.drain(..passed);
+            self.start += passed;
         }
-        bytes.extend_from_slice(&part);
-        pos += part.len() as u64;
+        loop {
+            let end = (self.start + self.bytes.len()) as u64;
+            if end >= self.len.min(offset as u64 + MAX_BATCH_BYTES) {
+                return Ok(self.bytes.get(offset - self.start..).unwrap_or_default());
+            }
+            let part = self.file.read_at(end, READ_BYTES).await?;
+            self.len = if part.is_empty() { end } else { self.len };
+            self.bytes.extend_from_slice(&part);
+        }
     }
-    Ok(())
 }
 
 /// Replays a segment's complete batches; returns the offset after the last.
-fn replay(path: &Path, used: &mut Segment, bytes: &[u8], found: &mut Recovered) -> io::Result<u64> {
+async fn replay(
+    path: &Path,
+    used: &mut Segment,
+    window: &mut Window,
+    found: &mut Recovered,
+) -> io::Result<u64> {
     let mut position = usize::try_from(HEADER_PAGE).unwrap_or(ALIGNMENT);
-    while let Some((records, end)) = decode_batch(path, used.id, found, bytes, position)? {
+    while let Some((records, end)) = decode_batch(path, used.id, found, window.at(position).await?, position)?
+    {
         for (record, location) in records {
             if let LogRecord::Entry(entry) = &record {
                 used.max_index = used.max_index.max(entry.log_id.index);
@@ -158,13 +179,12 @@ fn replay(path: &Path, used: &mut Segment, bytes: &[u8], found: &mut Recovered) 
         found.sequence += 1;
         position = end;
     }
-    check_no_later_batch(path, used.id, found, bytes, position)?;
     Ok(position as u64)
 }
 
 type Batch = (Vec<(LogRecord, RecordLocation)>, usize);
 
-/// Decodes the batch at `position` and returns it with the next batch's offset; `None` if it is incomplete.
+/// Decodes the batch that `bytes` begin with, at `position` in the file, and returns it with the next batch's offset; `None` if it is incomplete.
 fn decode_batch(
     path: &Path,
     id: u64,
@@ -176,7 +196,7 @@ fn decode_batch(
     let mut records = Vec::new();
     let mut at = position;
     loop {
-        let rest = bytes.get(at..).unwrap_or_default();
+        let rest = bytes.get(at - position..).unwrap_or_default();
         let record = match LogRecord::decode(salt, found.sequence, rest) {
             Ok(record) => record,
             Err(RecordError::Absent) => {
@@ -197,38 +217,39 @@ fn decode_batch(
     }
 }
 
-/// Refuses a segment in which another batch follows the incomplete batch at `end`.
-fn check_no_later_batch(path: &Path, id: u64, found: &Recovered, bytes: &[u8], end: usize) -> io::Result<()> {
-    for at in (end..bytes.len()).step_by(ALIGNMENT) {
+/// Refuses a segment in which another batch follows the incomplete batch at `end`. Returns whether any byte from there on is not zero.
+async fn check_no_later_batch(
+    path: &Path,
+    id: u64,
+    found: &Recovered,
+    window: &mut Window,
+    end: usize,
+) -> io::Result<bool> {
+    let mut is_dirty = false;
+    for at in (end..window.len as usize).step_by(ALIGNMENT) {
+        let bytes = window.at(at).await?;
+        is_dirty = is_dirty || !is_zero(&bytes[..bytes.len().min(ALIGNMENT)]);
         let is_later = match found.salt {
-            Some(salt) => frame(segment::salt(salt, id), &bytes[at..])
-                .is_some_and(|(sequence, _)| sequence > found.sequence),
+            Some(salt) => {
+                frame(segment::salt(salt, id), bytes).is_some_and(|(sequence, _)| sequence > found.sequence)
+            }
             // The log's very first segment, which was never recycled: only its first batch can be torn, one page.
-            None => at as u64 > HEADER_PAGE && starts_as_record(&bytes[at..]),
+            None => at as u64 > HEADER_PAGE && starts_as_record(bytes),
         };
         if is_later {
             return Err(refused(path, format!("the log is damaged at byte {end}")));
         }
     }
-    Ok(())
+    Ok(is_dirty)
 }
 
 /// Zeroes the remains of a torn write, in the active segment and in blank segments.
-async fn finish(
-    directory: &Path,
-    segment_bytes: u64,
-    bytes_of_last: &[u8],
-    found: &mut Recovered,
-) -> io::Result<()> {
+async fn finish(directory: &Path, segment_bytes: u64, dirty: bool, found: &mut Recovered) -> io::Result<()> {
     found.index.finish_replay().map_err(|why| refused(directory, why))?;
     if let Some(active) = found.segments.last() {
         let from = found.position;
         let to = segment_bytes.min(from + MAX_BATCH_BYTES);
-        let dirty = usize::try_from(from)
-            .ok()
-            .and_then(|from| bytes_of_last.get(from..))
-            .is_none_or(|rest| !is_zero(rest));
-        // If blank segments follow, `bytes_of_last` is not the active segment, so assume that it is dirty.
+        // If blank segments follow, `dirty` does not describe the active segment, so assume that it is dirty.
         engine::reach!("wal-tail-zeroed", dirty);
         if from < to && (dirty || !found.blanks.is_empty()) {
             segment::zero(&active.file, from, to).await?;
