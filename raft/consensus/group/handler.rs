@@ -11,7 +11,9 @@ use engine::io::{Instant, Semaphore, now, spawn_worker, timeout};
 use engine::transport::link::Message;
 use engine::transport::wire::{self, Fault};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 
 use super::message::{
@@ -271,7 +273,22 @@ impl RpcHandler {
             self.0.installed.get().filter(|last| (last.0, last.1) == (chunk.number, vote))
         {
             engine::reach!("snapshot-acknowledged-again");
-            return Ok(ack);
+            // The leader counts the response towards its lease, so Raft must still accept that leader.
+            let heartbeat =
+                AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            return match self
+                .0
+                .raft
+                .group
+                .append_entries(heartbeat)
+                .await
+                .map_err(|error| raft_stopped(&error))?
+            {
+                AppendEntriesResponse::HigherVote(higher) => {
+                    Ok(SnapshotAck { vote: Some(higher.into()), ..ack })
+                }
+                _ => Ok(ack),
+            };
         }
         let known = self.0.incoming.take().filter(|incoming| incoming.matches(&chunk));
         let mut incoming = match known {

@@ -268,3 +268,37 @@ fn no_raft_message_makes_a_node_panic() {
         });
     }
 }
+
+/// Regression: after a lost acknowledgement the leader sent the whole snapshot again, for ever if each installation broke the link.
+#[test]
+fn an_installed_snapshot_is_acknowledged_again_with_the_current_vote() {
+    on_node(2, async |handler| {
+        use crate::state::kv::{Batch, Kv};
+        open_fence(&handler, 1, None);
+        let (last, voters) =
+            (Some(log_id(1, 3, 9)), Membership::new_with_defaults(vec![BTreeSet::from([3])], [2]));
+        let applied =
+            AppliedState { last, membership: crate::consensus::types::StoredMembership::new(last, voters) }
+                .to_row();
+        let (kv, mut batch) = (MemoryKv::new(), Batch::default());
+        batch.put(crate::state::key::APPLIED, applied.clone());
+        kv.write(batch).expect("written");
+        let file = engine::io::Spool::create(&handler.0.dir).await.expect("created");
+        snapshot::export(&kv.snapshot(), Box::new(file.clone())).expect("exported");
+        let (rows, [old, new]) =
+            (file.read_at(0, 1 << 20).await.expect("read"), [1, 2].map(|term| Vote::new_committed(term, 3)));
+        let chunk =
+            SnapshotChunk { vote: old.into(), number: 7, applied, length: rows.len() as u64, offset: 0 };
+        let vote_after = async |bytes: &[u8]| {
+            let response =
+                handler.handle(3, message(RpcKind::Snapshot, &chunk, bytes)).await.expect("answers");
+            decode::<SnapshotAck>(&response.body).expect("reads").vote.map(Vote::from)
+        };
+        assert_eq!(
+            [vote_after(&[]).await, vote_after(&rows).await, vote_after(&[]).await],
+            [None, Some(old), Some(old)]
+        );
+        handler.handle(3, append(new, last, Vec::new(), None)).await.expect("answers");
+        assert_eq!(vote_after(&[]).await, Some(new));
+    });
+}
