@@ -184,7 +184,12 @@ impl Budget {
 
     /// Whether at least half of the body budget is free, so that large buffers and read-ahead are allowed.
     pub fn is_plentiful(&self) -> bool {
-        self.free() >= self.memory().bodies / 2
+        self.can_spare(0)
+    }
+
+    /// Whether half of the body budget would still be free after `bytes` more were taken.
+    pub fn can_spare(&self, bytes: usize) -> bool {
+        self.free() >= self.memory().bodies / 2 + bytes
     }
 
     /// Returns [`AMPLE_BODY_BYTES`] for the size of this budget.

@@ -35,9 +35,18 @@ impl Document {
     async fn space(&mut self, ex: &mut Exchange<'_, '_>) -> S3Result<&mut [u8]> {
         if self.received == self.bytes.len() {
             ex.body.ready().await?;
-            let more = self.bytes.len().max(INITIAL_BYTES);
-            let class = if self.bytes.len() + more <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large };
-            self.memory.push(ex.holder.acquire(class, more).await?);
+            // One byte beyond the limit shows that a document is too long.
+            let more =
+                self.bytes.len().max(INITIAL_BYTES).min(limits::XML_BODY_BYTES_MAX + 1 - self.bytes.len());
+            self.memory.push(match self.bytes.len() {
+                ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, more).await?,
+                SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, more).await?,
+                // Documents that wait for more memory while each holds much could deadlock.
+                _ => ex
+                    .holder
+                    .try_acquire(Class::Large, more)
+                    .ok_or_else(|| Code::SlowDown.with("The memory for documents is in use."))?,
+            });
             self.bytes.reserve_exact(more);
             self.bytes.resize(self.bytes.len() + more, 0);
         }
@@ -98,4 +107,33 @@ pub(super) async fn read_with_digests(
     verify_body(ex, declared, &hash.finish())?;
     ex.reauthorise().await?;
     Ok(document)
+}
+
+#[cfg(test)]
+mod tests {
+    use engine::budget::Class;
+
+    use crate::test_support::{Client, on_a_node};
+
+    /// Regression: five long documents each held a fifth of a small budget, and all waited for more until their timeout.
+    #[test]
+    fn a_long_document_does_not_wait_for_memory_while_it_holds_some() {
+        on_a_node(async |service, address| {
+            let (budget, mut others) = (service.bytes.budget(), Vec::new());
+            others.extend(std::iter::from_fn(|| budget.holder().try_acquire(Class::Large, 256 << 10)));
+            others.pop();
+            let mut client = Client::connect(address).await;
+            let (head, body) = client
+                .request(
+                    "POST /bucket?delete=",
+                    &[("content-md5", "1B2M2Y8AsgTpgAmY7PhCfg==")],
+                    &" ".repeat(300_000),
+                )
+                .await;
+            assert!(
+                head.starts_with("HTTP/1.1 503 ") && body.contains("memory for documents"),
+                "{head}{body}"
+            );
+        });
+    }
 }

@@ -369,9 +369,10 @@ impl BlobReader {
     }
 
     /// Starts reading the piece at `from`, unless the blocks from `first` up to it cover the network's delay. A client that does
-    /// not read its bytes must not hold several pieces when others wait, so memory must be plentiful.
+    /// not read its bytes must not hold several pieces when others wait, and a copy must leave memory for its writer, so half of
+    /// the budget must stay free.
     fn read_ahead(&self, first: u64, from: u64) -> Option<(Range<u64>, JoinHandle<Result<Piece>>)> {
-        if from >= self.blocks.end || self.window < PIECE_BLOCKS || !self.bytes.budget().is_plentiful() {
+        if from >= self.blocks.end || self.window < PIECE_BLOCKS {
             return None;
         }
         let delay_bytes = match &self.source {
@@ -382,17 +383,19 @@ impl BlobReader {
         if (from - first) as usize * BLOCK_BYTES > delay_bytes.min(READ_AHEAD_BYTES) {
             return None;
         }
+        let acquire = |bytes| {
+            self.bytes.budget().can_spare(bytes).then(|| self.holder.try_acquire(self.class, bytes))?
+        };
         let wanted = blocks.clone();
         let read = match &self.source {
             Source::Whole(shard) => {
-                let (shard, held) =
-                    (shard.clone(), self.holder.try_acquire(self.class, buffer_bytes(&self.blob, &blocks))?);
+                let (shard, held) = (shard.clone(), acquire(buffer_bytes(&self.blob, &blocks))?);
                 io::spawn(
                     async move { Ok(Piece::contiguous(wanted.clone(), shard.read(wanted).await?, held)) },
                 )
             }
             Source::Sharded(sharded) => {
-                let held = self.holder.try_acquire(self.class, sharded.buffer_bytes(&blocks))?;
+                let held = acquire(sharded.buffer_bytes(&blocks))?;
                 let (sharded, bytes) = (sharded.clone(), self.bytes.clone());
                 io::spawn(async move { sharded.read(&bytes, wanted, false, held).await })
             }
@@ -406,7 +409,9 @@ impl BlobReader {
         match &self.source {
             Source::Sharded(sharded) => {
                 // Each shard's part of a piece is one disk read and one message.
-                let shards = if window == PIECE_BLOCKS { usize::from(self.blob.profile.k).min(2) } else { 1 };
+                let is_wide =
+                    window == PIECE_BLOCKS && self.bytes.budget().can_spare(2 * PIECE_BLOCKS * BLOCK_BYTES);
+                let shards = if is_wide { usize::from(self.blob.profile.k).min(2) } else { 1 };
                 sharded.piece(from..self.blocks.end, window * shards)
             }
             Source::Whole(_) if self.blob.size <= SMALL_BLOB_BYTES as u64 => Ok(from..self.blocks.end),

@@ -4,6 +4,7 @@
 use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
@@ -18,6 +19,9 @@ use crate::frame::{BlockId, Content, block_count, block_len, verify_block};
 use crate::io;
 use crate::limits::BLOCK_BYTES;
 use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
+
+/// How long a release waits for the pin of one shard before it tries another shard.
+const PIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Blocks that were read, each run with its shard index.
 type Runs = SmallVec<[(u8, Run); 4]>;
@@ -58,9 +62,8 @@ impl ShardedReader {
         order.sort_by_key(|index| self.shard(*index).is_avoided());
         for index in order {
             let (shard, is_empty) = (self.shard(index), self.layout().shard_payload(index) == 0);
-            pinned += u8::from(
-                is_empty || matches!(io::timeout(shard.hedge_delay(), shard.hold()).await, Ok(Ok(()))),
-            );
+            pinned +=
+                u8::from(is_empty || matches!(io::timeout(PIN_TIMEOUT, shard.hold()).await, Ok(Ok(()))));
             if pinned == self.blob.profile.k {
                 self.is_pinned.set(true);
                 break;

@@ -167,6 +167,8 @@ struct Pool {
     used: usize,
     /// The window of each channel.
     window: usize,
+    /// The window while more than half of the pool is in use, so that a few stalled channels cannot take all of it.
+    crowded_window: usize,
 }
 
 impl Pool {
@@ -174,7 +176,8 @@ impl Pool {
     fn has_room(&self, channel: u64, bytes: usize, more: usize) -> bool {
         let pooled = |bytes: usize| bytes.saturating_sub(share(channel));
         let extra = pooled(bytes + more) - pooled(bytes);
-        (more == 0 || bytes + more <= self.window) && (extra == 0 || self.used + extra <= LINK_POOL_BYTES)
+        let window = if self.used > LINK_POOL_BYTES / 2 { self.crowded_window } else { self.window };
+        (more == 0 || bytes + more <= window) && (extra == 0 || self.used + extra <= LINK_POOL_BYTES)
     }
 
     /// Updates a channel's bytes in flight, and the pool with them.
@@ -228,8 +231,8 @@ impl Table {
             opened: 1,
             calls: Semaphore::new(LINK_CALLS),
             streams: Semaphore::new(LINK_STREAMS),
-            outgoing: Pool { used: 0, window: LINK_WINDOW_BYTES },
-            incoming: Pool { used: 0, window: LINK_WINDOW_MAX_BYTES },
+            outgoing: Pool { used: 0, window: LINK_WINDOW_BYTES, crowded_window: LINK_WINDOW_BYTES },
+            incoming: Pool { used: 0, window: LINK_WINDOW_MAX_BYTES, crowded_window: LINK_WINDOW_MAX_BYTES },
             blocked: BTreeSet::new(),
             queue: Vec::new(),
             long_messages: VecDeque::new(),
