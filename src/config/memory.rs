@@ -33,15 +33,15 @@ impl MemoryPlan {
     /// Divides `given` bytes, or else the default, which takes at most half of the `machine`'s bytes if that suffices.
     ///
     /// # Errors
-    /// `given` is too little for this many cores, or more than the machine has.
+    /// `given` or the machine has too little for this many cores, or `given` is more than the machine has.
     pub fn new(given: Option<u64>, cores: u16, machine: Option<u64>) -> Result<MemoryPlan> {
         let (cores, machine) = (u64::from(cores), machine.unwrap_or(u64::MAX));
         let least = OVERHEAD_BYTES + METADATA_MIN_BYTES + cores * CoreMemory::MIN_BYTES as u64;
         let total = match given {
             Some(given) if given < least => {
                 return Err(Error::usage(format!(
-                    "--memory {}MiB is too little with --cores {cores}: give at least {}MiB, or use fewer cores",
-                    given / MIB,
+                    "--memory {} is too little with --cores {cores}: give at least {}MiB, or use fewer cores",
+                    if given < MIB { format!("{given} (bytes)") } else { format!("{}MiB", given / MIB) },
                     least.div_ceil(MIB)
                 )));
             }
@@ -53,8 +53,24 @@ impl MemoryPlan {
                 )));
             }
             Some(given) => given,
+            None if least > machine => {
+                return Err(Error::refused(format!(
+                    "with --cores {cores} this node needs {}MiB of memory, but this machine or container has {}MiB: give it more, or use \
+                     fewer cores",
+                    least.div_ceil(MIB),
+                    machine / MIB
+                )));
+            }
             None => ((cores + 1) * DEFAULT_BYTES_PER_CORE).min(machine / 2).max(least),
         };
+        if total > machine / 3 * 2 {
+            tracing::warn!(
+                "buffers and caches may take {} of the {} MiB of this machine or container, which leaves little for the index and for \
+                 connections: give it more memory, or lower --memory or --cores",
+                total / MIB,
+                machine / MIB
+            );
+        }
         let available = total - OVERHEAD_BYTES;
         let for_cores = (available / 5 * 3).min(available - METADATA_MIN_BYTES);
         let core = CoreMemory::within((for_cores / cores) as usize);
@@ -65,6 +81,15 @@ impl MemoryPlan {
             row_cache: (metadata / 4) as usize,
             store: StoreMemory::within(metadata / 4 * 3),
         })
+    }
+
+    /// Turns off transparent huge pages if the budget is small. The allocator asks for them, and partly used ones cost tens of MiB.
+    pub fn limit_page_size(&self) {
+        if self.total < 2 * DEFAULT_BYTES_PER_CORE
+            && let Err(error) = rustix::thread::disable_transparent_huge_pages(true)
+        {
+            tracing::warn!(%error, "cannot turn off transparent huge pages, so the node may use more memory than --memory");
+        }
     }
 }
 
@@ -103,6 +128,7 @@ mod tests {
             MemoryPlan::new(Some(given * MIB), cores, Some(1024 * MIB)).unwrap_err().to_string()
         };
         assert!(refusal(128, 8).contains("at least 272MiB"), "{}", refusal(128, 8));
+        assert!(MemoryPlan::new(None, 32, Some(512 * MIB)).unwrap_err().to_string().contains("needs 896MiB"));
         assert!(refusal(2048, 1).contains("1024MiB"));
     }
 

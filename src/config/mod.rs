@@ -162,7 +162,10 @@ pub fn parse_bytes(text: &str) -> std::result::Result<u64, String> {
     let number: Option<u64> = digits.trim().parse().ok();
     match number.and_then(|number| number.checked_mul(unit)) {
         Some(bytes) if bytes > 0 => Ok(bytes),
-        _ => Err("expected a positive integer with an optional unit, such as 500GB or 10TiB".to_owned()),
+        _ => {
+            Err("expected a positive integer with an optional unit, such as 512MiB, 500GB or 10TiB"
+                .to_owned())
+        }
     }
 }
 

@@ -60,6 +60,7 @@ pub fn prepare(
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
     let cores = config.cores.unwrap_or(cpus.min(usize::from(crate::data_dir::CORES_MAX)) as u16);
     let memory = MemoryPlan::new(config.memory, cores, memory::of_machine())?;
+    memory.limit_page_size();
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
     checks::file_access(data.path())?;
