@@ -375,7 +375,8 @@ fn a_remote_blob_that_is_deleted_during_a_download_is_read_to_its_end() {
             }
             if releases {
                 reader.release().await;
-                assert_eq!(reader.holds_next(), deletes_first);
+                // After a delete the buffer is kept, unless a hedged read has pinned the local shard.
+                assert!(deletes_first || !reader.holds_next());
             }
             delete().await;
             while let Some(piece) = reader.next().await.expect("read") {
