@@ -94,6 +94,11 @@ impl Availability {
         if !self.is_steady_since(invoked) || !self.servers.borrow().contains(&server) || lacks_shards {
             return Ok(());
         }
+        // A removed node exits at once, and the monitor may not have taken it off the list yet.
+        let exit = control::exit_message(crate::machine::machine_at(server));
+        if outcome.is_err() && exit.is_some_and(|message| message.contains("was removed from the cluster")) {
+            return Ok(());
+        }
         let mut owed = self.required.get();
         owed.requests += 1;
         let failure = match outcome {
