@@ -414,6 +414,29 @@ fn a_task_that_is_always_ready_lets_others_run() {
     });
 }
 
+/// A task that yielded was polled up to 15 more times before the core looked at its sockets and timers. So long steps of
+/// hashing added up, until peers took the node for down.
+#[cfg(not(feature = "glommio"))]
+#[test]
+fn a_task_that_exceeds_the_time_slice_ends_the_round() {
+    let steps = std::rc::Rc::new(std::cell::Cell::new(0));
+    let seen = block_on(async {
+        let counted = steps.clone();
+        spawn(async move {
+            loop {
+                let began = now();
+                while began.elapsed() < Duration::from_millis(2) {}
+                counted.update(|count| count + 1);
+                yield_if_needed().await;
+            }
+        });
+        // The main future is polled once per round.
+        yield_now().await;
+        steps.get()
+    });
+    assert_eq!(seen.expect("the executor starts"), 1);
+}
+
 #[cfg(not(feature = "glommio"))]
 #[test]
 fn an_urgent_task_overtakes_a_backlog_and_does_not_starve_it() {

@@ -131,6 +131,8 @@ pub struct Core {
     pub driver: RefCell<Driver>,
     batcher: EventBatcher,
     round_began: Cell<Instant>,
+    /// Whether a task has found the time slice over, and yielded.
+    was_preempted: Cell<bool>,
     wakers: Cell<Vec<Waker>>,
 }
 
@@ -175,6 +177,7 @@ impl Core {
             driver: RefCell::new(driver),
             batcher: EventBatcher::default(),
             round_began: Cell::new(now()),
+            was_preempted: Cell::new(false),
             wakers: Cell::default(),
         })
     }
@@ -203,11 +206,13 @@ impl Core {
         for runnable in (0..urgent).map_while(|_| self.ready.borrow_mut()[1].pop_front()) {
             runnable.run();
         }
+        self.was_preempted.set(false);
         let mut polls = 0_u32;
         while let Some(runnable) = self.next_ready() {
             runnable.run();
             polls += 1;
-            if polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over() {
+            if self.was_preempted.get() || polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over()
+            {
                 return;
             }
         }
@@ -388,6 +393,7 @@ fn spawn_task<T: 'static>(future: impl Future<Output = T> + 'static, is_urgent: 
 /// Lets other tasks run if this round has used up its time slice. Call it in every loop over ready data.
 pub async fn yield_if_needed() {
     if with(Core::slice_is_over) {
+        with(|core| core.was_preempted.set(true));
         crate::io::yield_now().await;
     }
 }
