@@ -81,12 +81,15 @@ def test_requests_that_queue_for_a_second_are_shed_by_class_and_retried_by_the_s
     lab.cluster(2)[0].fill("k", 1, 1000)
     leader, follower = lab.leader(), lab.follower()
     clients = [leader.boto3(retries={"mode": mode, "total_max_attempts": 10}) for mode in ("legacy", "standard", "adaptive")]
-    with flood([(leader, request(leader, "delete", "absent"))] * WORKING), concurrent.futures.ThreadPoolExecutor() as pool:
+    refused = set()
+    for s3 in clients:
+        s3.meta.events.register("needs-retry.s3", lambda response, s3=s3, **_: refused.add(s3) if response and response[0].status_code == 503 else None)
+    with flood([(leader, request(leader, "delete", "absent"))] * (WORKING + 1)), concurrent.futures.ThreadPoolExecutor() as pool:
         # Without a quorum the deletes stay at work, and the next ones queue.
         follower.process.send_signal(signal.SIGSTOP)
-        time.sleep(0.3)
+        until(lambda: shed(leader, **{"class": "delete"}))
         replies = [pool.submit(s3.delete_object, Bucket=BUCKET, Key="k0") for s3 in clients]
-        until(lambda: shed(leader, **{"class": "delete"}) >= len(clients))
+        until(lambda: len(refused) == len(clients))
         follower.process.send_signal(signal.SIGCONT)
         assert all(reply.result()["ResponseMetadata"]["RetryAttempts"] for reply in replies)
     assert shed(leader) == shed(leader, **{"class": "delete"})
