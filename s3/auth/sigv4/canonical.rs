@@ -76,17 +76,18 @@ pub(crate) fn request(head: &RequestHead, signed: &[u8], payload: &[u8], presign
     out.extend_from_slice(payload);
 }
 
-/// Appends a trimmed value with each run of spaces collapsed to one.
+/// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and the SDK for Rust sign it.
 fn collapse(value: &[u8], out: &mut Vec<u8>) {
-    if memchr::memchr(b' ', value).is_none() {
+    if memchr::memchr2(b' ', b'\t', value).is_none() {
         return out.extend_from_slice(value);
     }
-    let mut space = false;
+    let mut follows_space = false;
     for &byte in value {
-        if byte != b' ' || !space {
-            out.push(byte);
+        let is_space = matches!(byte, b' ' | b'\t');
+        if !is_space || !follows_space {
+            out.push(if is_space { b' ' } else { byte });
         }
-        space = byte == b' ';
+        follows_space = is_space;
     }
 }
 
