@@ -124,6 +124,6 @@ def test_a_rotation_converges_when_nodes_crash_and_join_at_any_step(lab):
         # The issuer has switched to the new CA since it made the token.
         assert "rotate-ca" in str(error)
         joiner = lab.add()
-    until(lambda: not joiner.status()["ca"]["rotation"])
+    until(lambda: not any(node.status()["ca"]["rotation"] for node in lab.running()))
     check_rotated(lab, before)
     joiner.check(objects)

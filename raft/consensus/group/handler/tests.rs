@@ -260,9 +260,11 @@ fn no_raft_message_makes_a_node_panic() {
             open_fence(&handler, 0, None);
             let (mut generator, mut answered) = (Generator(seed), 0);
             for _ in 0..200 {
-                let request = handler.handle(3, generator.message(&handler.0.monitor.state()));
-                answered +=
-                    u32::from(matches!(timeout(Duration::from_millis(100), request).await, Ok(Ok(_))));
+                let message = generator.message(&handler.0.monitor.state());
+                // An append that is cancelled on a busy machine does not record its commit id for the checks of the next.
+                let limit =
+                    Duration::from_millis(if message.kind == RpcKind::Append as u16 { 10_000 } else { 100 });
+                answered += u32::from(matches!(timeout(limit, handler.handle(3, message)).await, Ok(Ok(_))));
             }
             assert!(answered > 0, "seed {seed}");
         });
