@@ -19,5 +19,8 @@ mod test_support;
 pub mod xml;
 
 pub use iam::{ACCOUNT_ID, OWNER_ID};
-pub use server::serve;
+pub use server::{Forwarded, serve, serve_forwarded};
 pub use service::{Balancer, Inbox};
+
+/// The header with which an administrator imports a version from another server; see `op/import.rs`.
+pub const IMPORT_HEADER: &str = "x-amz-hamster-import";

@@ -56,6 +56,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             log: Box::new(|_| {}),
             ready: Box::new(|| true),
             has_wrong_credential: Default::default(),
+            is_traced: Default::default(),
         };
         let cluster = ClusterView::new(bytes.clone(), Links::none());
         let service = Service::new(config, metadata, bytes.clone(), cluster);

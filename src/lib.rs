@@ -1,7 +1,7 @@
 //! Hamster: an S3-compatible object store in one binary.
 //!
 //! A subcommand of [`cli`] turns the command line into a validated [`config::Config`], and [`node`] runs a node from it.
-//! Each module imports only those listed after it: `cli`, `node`, `admin`, `jobs`, `cluster`, `identity`, `net`,
+//! Each module imports only those listed after it: `cli`, `import`, `node`, `web`, `admin`, `jobs`, `cluster`, `identity`, `net`,
 //! `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch` and `limits`.
 
 #![forbid(unsafe_code)]
@@ -14,9 +14,11 @@ pub mod data_dir;
 pub mod error;
 mod fatal;
 pub mod identity;
+mod import;
 mod jobs;
 pub mod latch;
 mod limits;
 mod net;
 pub mod node;
 pub mod telemetry;
+pub mod web;

@@ -8,12 +8,14 @@
 //! A command may be proposed several times, for example if the leader failed before it responded. Apply executes it
 //! once.
 
+mod import;
 mod member;
 mod tenancy;
 mod topology;
 
 use engine::placement::DriveId;
 
+pub use self::import::Import;
 pub use self::member::{CaStep, ChangeCa, Join, StartIncarnation};
 pub use self::tenancy::{ChangeKey, ChangeUsage, Expire, SaveLifecycle};
 pub use self::topology::{
@@ -244,9 +246,17 @@ pub struct Precondition {
     /// The client already knows the id of the new version, so a [`PutVersion`] must not be given a different id.
     #[prost(bool, tag = "6")]
     pub keeps_version_id: bool,
+    /// Set if the new version is a copy from another server.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub import: Option<Box<Import>>,
 }
 
 impl Precondition {
+    /// Returns the import that a command's precondition describes.
+    pub fn import_of(precondition: Option<&Precondition>) -> Option<&Import> {
+        precondition?.import.as_deref()
+    }
+
     /// Returns the [`Precondition::base_version`] of a key with this current object.
     pub fn base_version_of(object: Option<&VersionRecord>) -> Bytes16 {
         object.map(|object| object.version_id).unwrap_or_default()

@@ -9,7 +9,7 @@
 //!    until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
 
-use super::command::{CommandKind, Setting, VersionChange};
+use super::command::{CommandKind, Precondition, Setting, VersionChange};
 use super::record::SettingsRecord;
 pub use crate::limits::GENERATION;
 use crate::{Error, Result};
@@ -18,12 +18,19 @@ use crate::{Error, Result};
 pub const FIRST_GENERATION: u32 = 5;
 /// The generation that added access keys, policies, ACLs, CORS, lifecycle, usage and quotas.
 pub const TENANCY_GENERATION: u32 = 6;
+/// The generation that added imported versions.
+pub const IMPORT_GENERATION: u32 = 7;
 
 impl CommandKind {
     /// The generation that a member must support to execute this command.
     pub fn generation(&self) -> u32 {
         let needs_tenancy = |needs: bool| if needs { TENANCY_GENERATION } else { FIRST_GENERATION };
+        let imports =
+            |precondition: &Option<Precondition>| Precondition::import_of(precondition.as_ref()).is_some();
         match self {
+            Self::PutVersion(put) if imports(&put.precondition) => IMPORT_GENERATION,
+            Self::DeleteVersion(delete) if imports(&delete.precondition) => IMPORT_GENERATION,
+            Self::CompleteUpload(complete) if imports(&complete.precondition) => IMPORT_GENERATION,
             Self::ChangeKey(_) | Self::ChangeUsage(_) | Self::Expire(_) | Self::SaveLifecycle(_) => {
                 TENANCY_GENERATION
             }

@@ -14,6 +14,9 @@ use crate::http::time::iso8601_string;
 /// The name of the root credential, which no access key may have.
 pub const ROOT_NAME: &str = "root";
 
+/// The name of a key's own policy in explanations.
+const OWN_POLICY: &str = "the key's policy";
+
 /// The actions of `--read`.
 const READ_ACTIONS: [&str; 9] = [
     "s3:GetBucketLocation",
@@ -128,7 +131,7 @@ impl Identity {
     /// Returns the identity of a key's pair with this access key id.
     pub fn of_key(key: &KeyRecord, access_key: Arc<str>) -> Identity {
         let own = Some(key.policy.clone()).filter(|policy| !policy.is_empty());
-        let policies = [("the key's policy", own), ("the key's --read and --write", shorthand_policy(key))];
+        let policies = [(OWN_POLICY, own), ("the key's --read and --write", shorthand_policy(key))];
         let parse = |(name, text): (_, Option<String>)| Some((name, Policy::stored(&text?, Holder::Key)));
         let grace_ms =
             key.pairs.iter().find(|pair| *pair.access_key_id == *access_key).and_then(|pair| pair.until_ms);
@@ -156,6 +159,15 @@ impl Principal {
     /// Whether the root credential itself has signed, and not a session of it.
     pub fn is_root(&self) -> bool {
         matches!(self, Principal::Root(_))
+    }
+
+    /// Whether the caller may administer the cluster: it is the root credential or an admin key. A session, or an admin key with a
+    /// policy of its own, may not: it could create a key without its restrictions.
+    pub fn is_administrator(&self) -> bool {
+        let is_unrestricted = |key: &Identity| {
+            key.is_admin && key.session.is_none() && key.policies.iter().all(|(name, _)| *name != OWN_POLICY)
+        };
+        self.is_root() || self.identity().is_some_and(is_unrestricted)
     }
 
     /// The access key id of a signed request.

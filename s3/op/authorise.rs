@@ -21,7 +21,9 @@ use crate::iam::acl::Acl;
 use crate::iam::action::Action;
 use crate::iam::principal::Principal;
 use crate::operation::Operation;
+use crate::service::Peer;
 use crate::service::access::LoadedBucket;
+use crate::service::stages::Stopwatch;
 
 /// A write that has taken longer is authorised again. That costs a read barrier, which quick writes are spared.
 const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
@@ -31,7 +33,7 @@ pub(crate) struct Access {
     pub(crate) principal: Principal,
     pub(super) signature: Option<Signature>,
     /// The other end of the connection, and the client behind any trusted proxies.
-    pub(super) peer: Option<SocketAddr>,
+    pub(super) peer: Peer,
     pub(super) client: Option<SocketAddr>,
     /// The request's bucket, as of its authorisation.
     pub(super) bucket: Option<LoadedBucket>,
@@ -42,11 +44,12 @@ pub(crate) struct Access {
     authorised_at: Option<Instant>,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
+    pub(crate) stopwatch: Stopwatch,
 }
 
 impl Access {
     /// Starts with an anonymous caller.
-    pub(crate) fn new(peer: Option<SocketAddr>, client: Option<SocketAddr>) -> Access {
+    pub(crate) fn new(peer: Peer, client: Option<SocketAddr>, stopwatch: Stopwatch) -> Access {
         let (signature, bucket, is_fresh, denial) = Default::default();
         Access {
             principal: Principal::Anonymous,
@@ -58,6 +61,7 @@ impl Access {
             depends_on_object: false,
             authorised_at: None,
             denial,
+            stopwatch,
         }
     }
 

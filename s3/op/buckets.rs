@@ -116,6 +116,9 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .lines()
         .header("x-amz-bucket-region", ex.service.region())
         .header("x-amz-access-point-alias", "false");
+    if super::import::fields(ex)?.is_some() {
+        reply.lines().header(crate::IMPORT_HEADER, "supported");
+    }
     Ok(reply)
 }
 

@@ -10,7 +10,7 @@ use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
 
 use super::multipart::{commit, missing_upload, upload_id};
 use super::xml_body::Document;
-use super::{Exchange, headers, lifecycle, xml_body};
+use super::{Exchange, headers, import, lifecycle, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::uri;
@@ -67,7 +67,7 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         upload_id,
         parts: parts.iter().map(|part| to_completed_part(part, spec)).collect::<S3Result<_>>()?,
         version_id: ex.service.new_id(ex.now_ms).into(),
-        precondition,
+        precondition: import::add_to(ex, precondition)?,
         expected_checksum: value.map(|(value, kind)| Checksum::new(&value, kind.unwrap_or(spec.kind()))),
         expected_size,
     };

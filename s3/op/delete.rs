@@ -10,7 +10,7 @@ use super::authorise::Check;
 use super::context::Details;
 use super::get_object::{parse_version_id, version_selector};
 use super::locking::{self, BYPASS};
-use super::{Exchange, headers, no_such_bucket, outcome, xml_body};
+use super::{Exchange, headers, import, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::Object;
@@ -35,7 +35,7 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if names_version && headers::parse_precondition(ex).is_some() {
         return Err(conditional_delete_of_version().field("Header", "If-Match"));
     }
-    let precondition = headers::write_precondition(ex).await?;
+    let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
     let delete = CommandKind::DeleteVersion(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),
         key: ex.key()?.to_owned(),

@@ -15,6 +15,7 @@ mod delete;
 mod encryption;
 mod get_object;
 mod headers;
+mod import;
 mod lifecycle;
 mod list_objects;
 mod list_params;
@@ -126,7 +127,7 @@ impl Exchange<'_, '_> {
 
     /// Parses the SSE-C key in `headers`, if the request has one.
     fn customer_key(&self, headers: &KeyHeaders) -> S3Result<Option<CustomerKey>> {
-        CustomerKey::from_head(self.head, headers, self.service.allows_sse_c())
+        CustomerKey::from_head(self.head, headers, self.service.allows_sse_c(self.access.peer))
     }
 
     /// Parses the SSE-C key for a new object, if any, and validates the request's other encryption headers.
@@ -138,7 +139,9 @@ impl Exchange<'_, '_> {
 
     /// Parses the Object Lock headers for a new object; fails if they are present and the bucket has no Object Lock.
     async fn new_object_lock(&self) -> S3Result<Option<ObjectLock>> {
-        let lock = object_lock::from_head(self.head, self.now_ms)?;
+        // An imported retention may have ended.
+        let earliest_ms = if import::fields(self)?.is_some() { 0 } else { self.now_ms };
+        let lock = object_lock::from_head(self.head, earliest_ms)?;
         if lock.is_some() && self.bucket_record().await?.object_lock.is_none() {
             return Err(object_lock::not_enabled());
         }
@@ -258,6 +261,7 @@ operations!(dispatch);
 /// Rejects headers of unsupported features, then runs the request's handler.
 pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     object_headers::refuse_unsupported(ex.head, ex.route.operation.row().features, OWNER)?;
+    import::fields(ex)?;
     handle(ex).await
 }
 

@@ -7,7 +7,7 @@ use engine::placement::{self, Partition};
 use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Outcome, Precondition};
 use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
 
-use super::{Exchange, headers, lifecycle, receive};
+use super::{Exchange, headers, import, lifecycle, receive};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::request::encryption::{self, CustomerKey};
@@ -26,7 +26,7 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
-    let upload_id = Bytes16::from(ex.service.new_id(ex.now_ms));
+    let upload_id = import::upload_id(ex)?;
     let upload = UploadRecord {
         upload_id,
         bucket: bucket.clone(),

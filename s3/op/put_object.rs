@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raft::state::record::{Bytes16, VersionRecord, Versioning};
 
 use super::receive::{NewObject, Received};
-use super::{Exchange, headers, lifecycle, receive};
+use super::{Exchange, headers, import, lifecycle, receive};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::request::encryption::CustomerKey;
@@ -31,7 +31,7 @@ pub(super) async fn describe(ex: &Exchange<'_, '_>) -> S3Result<(NewObject, Opti
     let storage_class = object_headers::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
     let customer_key = ex.customer_key_for_write()?;
-    let precondition = headers::write_precondition(ex).await?;
+    let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
     ex.bucket_for_write().await?;
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;

@@ -22,6 +22,7 @@ use crate::operation::Operation;
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::encryption::{CustomerKey, new_data_key, rewrap};
 use crate::request::part_number::PartNumber;
+use crate::service::stages::Stage;
 
 /// A blob whose bytes have all arrived.
 pub(super) struct Received {
@@ -69,8 +70,13 @@ pub(super) async fn receive(
     let (mut writer, key) = new_writer(ex, partition, size, plan, customer_key)?;
     let needs_both = ex.route.operation == Operation::UploadPart && plan.checksum != Some(default);
     let mut second = needs_both.then(|| Box::new(ChecksumState::new(default)));
-    fill(ex, &mut writer, second.as_deref_mut()).await?;
-    let mut received = Received::finish(writer, key).await?;
+    ex.access.stopwatch.lap(Stage::Metadata);
+    let filled = fill(ex, &mut writer, second.as_deref_mut()).await;
+    ex.access.stopwatch.lap(Stage::Receive);
+    filled?;
+    let finished = Received::finish(writer, key).await;
+    ex.access.stopwatch.lap(Stage::Sync);
+    let mut received = finished?;
     received.hide_md5(ex, customer_key)?;
     if let Some(second) = second {
         received.blob.checksum = second.finish().as_bytes().to_vec();
@@ -329,7 +335,9 @@ async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: CommandKind
             Finished::Stored(durable) => metadata.commit_durable(durable, kind).await,
         }
     });
+    ex.access.stopwatch.lap(Stage::Receive);
     let outcome = ex.with_keepalive(work.as_mut()).await;
+    ex.access.stopwatch.lap(Stage::Commit);
     super::outcome::to_result(outcome?)
 }
 

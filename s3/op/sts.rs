@@ -57,8 +57,10 @@ pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         let token = with_web_identity(ex, parameters).await?;
         return issue(ex, &action, &token);
     }
-    let verified =
-        ex.service.authenticate(|verifier| verifier.verify_sts(ex.head, &body, ex.now_ms / 1000)).await?;
+    let verified = ex
+        .service
+        .authenticate(|verifier| verifier.verify_service("sts", ex.head, &body, ex.now_ms / 1000))
+        .await?;
     ex.access.adopt(&verified);
     if action != "GetCallerIdentity" {
         let token = with_signature(ex, parameters).await?;

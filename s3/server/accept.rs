@@ -3,7 +3,7 @@
 
 use std::future::Future;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use futures_lite::future;
 
 use super::{probe, serve_connection};
 use crate::limits;
-use crate::service::Service;
 use crate::service::balancer::{Assigned, Destination, Inbox};
 use crate::service::deadline::Deadline;
+use crate::service::{Peer, Service};
 
 /// The pause after a failure to accept (for example, when no descriptors are left).
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
@@ -27,6 +27,30 @@ pub fn serve(service: &Rc<Service>, listeners: Vec<Listener>, inbox: Inbox) {
         io::spawn(accept(service.clone(), listener));
     }
     io::spawn(receive(service.clone(), inbox));
+}
+
+/// A connection over which another port of this process forwards the requests of a client.
+pub struct Forwarded {
+    /// One end of a non-blocking socket pair.
+    pub socket: OwnedFd,
+    /// The client, as policies and logs see it.
+    pub peer: Peer,
+}
+
+/// Serves a forwarded connection on this core, or closes it if the core is full or draining.
+pub fn serve_forwarded(service: &Rc<Service>, Forwarded { socket, peer }: Forwarded) {
+    let (permit, counters) =
+        (service.balancer.acquire_own().filter(|_| !service.draining()), &service.counters);
+    let (Some(permit), Ok(stream)) = (permit, Stream::adopt(socket)) else {
+        return counters.connections_refused.update(|refused| refused + 1);
+    };
+    counters.connections.update(|open| open + 1);
+    let service = service.clone();
+    io::spawn(async move {
+        let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, permit);
+        serve_connection(service.clone(), stream, peer, deadline).await;
+        service.counters.connections.update(|open| open - 1);
+    });
 }
 
 async fn accept(service: Rc<Service>, listener: Listener) {
@@ -83,16 +107,14 @@ fn admit(service: &Rc<Service>, Assigned { connection: accepted, permit: seat }:
 
 /// Reads the PROXY header and performs the TLS handshake, if configured. Returns the stream and the client's address,
 /// or `None` if the connection failed.
-async fn handshake(
-    service: &Service,
-    mut stream: Stream,
-    deadline: &Deadline,
-) -> Option<(Stream, Option<SocketAddr>)> {
+async fn handshake(service: &Service, mut stream: Stream, deadline: &Deadline) -> Option<(Stream, Peer)> {
     let mut peer = stream.peer_addr().ok();
     if let Some(proxy) = peer.filter(|peer| service.trusts(*peer)) {
         peer = Some(probe::read_proxy_header(&mut stream, deadline, proxy).await?);
     }
-    if let Some(config) = service.tls() {
+    let tls = service.tls();
+    let peer = Peer { address: peer, is_tls: tls.is_some() };
+    if let Some(config) = tls {
         stream = timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config)).await.ok()?.ok()?;
     }
     Some((stream, peer))

@@ -13,9 +13,10 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-pub use accept::serve;
+pub use accept::{Forwarded, serve, serve_forwarded};
 use engine::FixedState;
 use engine::budget::Account;
 use engine::io::{self, Stream};
@@ -33,7 +34,8 @@ use crate::op::{self, Access, Exchange};
 use crate::operation::Operation;
 use crate::request::name::{BucketName, ObjectKey};
 use crate::service::deadline::Deadline;
-use crate::service::{RequestId, RequestRecord, Service};
+use crate::service::stages::{Stage, Stopwatch};
+use crate::service::{Peer, RequestId, RequestRecord, Service};
 
 /// The connection's next step after a reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,12 +63,7 @@ enum HeadResult {
 const KEEP_OUT_BYTES: usize = 8 << 10;
 
 /// Serves one connection to its end.
-async fn serve_connection(
-    service: Rc<Service>,
-    stream: Stream,
-    peer: Option<SocketAddr>,
-    deadline: Rc<Deadline>,
-) {
+async fn serve_connection(service: Rc<Service>, stream: Stream, peer: Peer, deadline: Rc<Deadline>) {
     let holder = service.bytes.budget().holder();
     let mut wire = Wire::new(stream, deadline, holder, limits::STALL_TIMEOUT);
     let mut head = RequestHead::new();
@@ -96,7 +93,7 @@ async fn serve_requests(
     service: &Rc<Service>,
     wire: &mut Wire,
     head: &mut RequestHead,
-    peer: Option<SocketAddr>,
+    peer: Peer,
     out: &mut Vec<u8>,
 ) -> Next {
     loop {
@@ -173,7 +170,7 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
 async fn refuse_head(
     service: &Service,
     wire: &mut Wire,
-    peer: Option<SocketAddr>,
+    peer: Peer,
     error: &S3Error,
     out: &mut Vec<u8>,
 ) -> Next {
@@ -186,7 +183,7 @@ async fn refuse_head(
         out.extend_from_slice(body);
     }
     let unparsed = RequestRecord::unparsed(error.status(), &request_id);
-    service.record_request(&RequestRecord { peer, error: Some(error.code()), ..unparsed });
+    service.record_request(&RequestRecord { peer: peer.address, error: Some(error.code()), ..unparsed });
     match wire.write_all(out).await {
         Ok(()) => Next::Close,
         Err(_) => Next::Lost,
@@ -198,15 +195,16 @@ async fn serve_request(
     service: &Rc<Service>,
     wire: &mut Wire,
     head: &RequestHead,
-    peer: Option<SocketAddr>,
+    peer: Peer,
     out: &mut Vec<u8>,
 ) -> Next {
     if let Some(probe) = service.probe(head) {
         return probe::respond(service, wire, head, probe, out).await;
     }
-    let client = peer.map(|peer| service.client(peer, head));
-    let mut access = Access::new(peer, client);
+    let client = peer.address.map(|peer| service.client(peer, head));
     let started = io::now();
+    let mut access =
+        Access::new(peer, client, Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started));
     let _request = io::begin_request();
     let request_id = service.next_request_id();
     let (bytes_in, bytes_out) = (wire.bytes_in, wire.bytes_out);
@@ -214,6 +212,7 @@ async fn serve_request(
     let mut rest = UnreadBody::from_head(head);
     let mut early_reply = EarlyReply::new(service, head, &request_id);
     let result = handle(service, wire, head, &mut access, &mut record, &mut rest, &mut early_reply).await;
+    access.stopwatch.lap(Stage::Metadata);
     let denied = result.as_ref().err().filter(|error| error.code().fault() == Fault::Identity);
     record.denial = access.denial.take().or_else(|| denied.map(|error| error.message().to_owned()));
     record.principal = access.principal;
@@ -239,6 +238,7 @@ async fn serve_request(
     if let Sent::Aborted(code) = sent {
         record.error = Some(code);
     }
+    record.stages = access.stopwatch.finish();
     record.duration = started.elapsed();
     record.bytes_in = wire.bytes_in - bytes_in;
     record.bytes_out = wire.bytes_out - bytes_out;
@@ -287,7 +287,14 @@ async fn handle(
         (io::unix_ms(), record.operation.is_none_or(|it| it.row().action.is_some()));
     let mut payload = PayloadMode::Unsigned;
     if is_checked_here {
-        let verified = service.verify(head, now_ms / 1000).await?;
+        let verified = service.verify(head, now_ms / 1000).await;
+        access.stopwatch.lap(Stage::Auth);
+        if verified.is_err()
+            && let Ok(route) = &route
+        {
+            record.bucket = route.bucket.clone().map(BucketName::into_string);
+        }
+        let verified = verified?;
         access.adopt(&verified);
         payload = verified.payload;
     }
@@ -302,10 +309,14 @@ async fn handle(
     let mut exchange = Exchange { service, head, access, route, now_ms, payload, holder, early_reply, body };
     let run = async {
         if is_checked_here {
-            exchange.authorise().await?;
+            let authorised = exchange.authorise().await;
+            exchange.access.stopwatch.lap(Stage::Auth);
+            authorised?;
         }
         let operation = exchange.route.operation;
-        let mut admitted = service.admission.admit(operation.row().class).await?;
+        let admitted = service.admission.admit(operation.row().class).await;
+        exchange.access.stopwatch.lap(Stage::Queue);
+        let mut admitted = admitted?;
         if matches!(operation, Operation::CopyObject | Operation::UploadPartCopy) {
             admitted.release();
         }

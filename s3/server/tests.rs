@@ -15,6 +15,8 @@ use crate::service::balancer::Destination;
 use crate::service::health::Probe;
 use crate::test_support::{Client, on_a_node};
 
+const PEER: Peer = Peer { address: None, is_tls: false };
+
 /// A connection that ends when it makes no progress for `stall`, and its client.
 async fn connected(service: &Service, stall: Duration) -> (Wire, Client) {
     let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -46,7 +48,7 @@ async fn expect_reply_after_abort(service: &Rc<Service>, line: &str, body: &str)
     let (first, second) = body.split_at(body.len() / 2);
     client.send_text(first).await;
     let (mut out, budget) = (Vec::new(), service.bytes.budget());
-    let mut served = pin!(serve_request(service, &mut wire, &head, None, &mut out));
+    let mut served = pin!(serve_request(service, &mut wire, &head, PEER, &mut out));
     let mut polls_while_reading = 0;
     while polls_while_reading < 10 {
         assert!(future::poll_once(served.as_mut()).await.is_none(), "the request must wait for its body");
@@ -88,7 +90,7 @@ fn an_upload_takes_no_memory_before_its_body_comes() {
                 HeadResult::Head
             ));
             let mut out = Vec::new();
-            let mut served = pin!(serve_request(&service, &mut wire, &head, None, &mut out));
+            let mut served = pin!(serve_request(&service, &mut wire, &head, PEER, &mut out));
             for _ in 0..100 {
                 assert!(
                     future::poll_once(served.as_mut()).await.is_none(),
@@ -223,7 +225,7 @@ fn a_client_that_takes_a_download_too_slowly_is_cut_off() {
                 sleep(Duration::from_millis(150)).await;
             }
         };
-        let served = future::or(serve_request(&service, &mut wire, &head, None, &mut out), slowly);
+        let served = future::or(serve_request(&service, &mut wire, &head, PEER, &mut out), slowly);
         let next = timeout(Duration::from_secs(10), served).await;
         assert!(matches!(next, Ok(Next::Lost)), "the slow client was not cut off");
         assert!(wire.bytes_out < body.len() as u64 / 2, "{}", wire.bytes_out);

@@ -1,8 +1,10 @@
 //! Authenticates requests against current keys, and caches the parsed policies of buckets.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use raft::Metadata;
 use raft::state::record::BucketRecord;
 
 use super::Service;
@@ -27,26 +29,31 @@ impl LoadedBucket {
     }
 }
 
+/// Verifies a request. Unless the root credential has signed it, this passes the read barrier first, so that keys and policies
+/// include every change that was acknowledged before: a node that cannot know of a revocation accepts no key.
+pub async fn authenticate(
+    metadata: &Metadata,
+    verifier: &RefCell<Verifier>,
+    verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
+) -> S3Result<Verified> {
+    let (version, verified) = (metadata.keys().version(), verify(&mut verifier.borrow_mut()));
+    let depends_on_keys = match &verified {
+        Ok(verified) => !verified.principal.is_root(),
+        Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),
+    };
+    if depends_on_keys {
+        metadata.read_barrier().await?;
+    }
+    if metadata.keys().version() == version { verified } else { verify(&mut verifier.borrow_mut()) }
+}
+
 impl Service {
-    /// Verifies a request. Unless the root credential has signed it, this passes the read barrier first, so that keys and policies
-    /// include every change that was acknowledged before: a node that cannot know of a revocation accepts no key.
+    /// Calls [`authenticate`] with this core's verifier.
     pub(crate) async fn authenticate(
         &self,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> S3Result<Verified> {
-        let (version, verified) = (self.metadata.keys().version(), verify(&mut self.verifier.borrow_mut()));
-        let depends_on_keys = match &verified {
-            Ok(verified) => !verified.principal.is_root(),
-            Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),
-        };
-        if depends_on_keys {
-            self.metadata.read_barrier().await?;
-        }
-        if self.metadata.keys().version() == version {
-            verified
-        } else {
-            verify(&mut self.verifier.borrow_mut())
-        }
+        authenticate(&self.metadata, &self.verifier, verify).await
     }
 
     /// Returns a bucket from this node's applied state.

@@ -142,6 +142,11 @@ impl Balancer {
         receivers.into_iter().enumerate().map(share).collect()
     }
 
+    /// Counts a connection on this core, if it has room.
+    pub(crate) fn acquire_own(&self) -> Option<ConnectionPermit> {
+        self.loads.acquire(|loads| (loads[self.core].1 < self.loads.connections_max).then_some(self.core))
+    }
+
     /// Finds a core for a connection that this core accepted.
     pub(crate) fn assign(&self, connection: Accepted) -> Destination {
         let max = self.loads.connections_max;
@@ -155,8 +160,7 @@ impl Balancer {
             return Destination::OtherCore;
         };
         // The chosen core's inbox is full or closed: serve the connection here if this core has room.
-        let own = self.loads.acquire(|loads| (loads[self.core].1 < max).then_some(self.core));
-        own.map_or(Destination::Refused, |permit| {
+        self.acquire_own().map_or(Destination::Refused, |permit| {
             Destination::Local(Assigned { connection: refused.connection, permit })
         })
     }

@@ -7,6 +7,7 @@ pub(crate) mod balancer;
 pub mod counters;
 pub(crate) mod deadline;
 pub mod health;
+pub mod stages;
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+pub use access::authenticate;
 use access::{LoadedBucket, POLICY_CACHE_BYTES};
 use admission::Admission;
 pub use balancer::{Balancer, Inbox};
@@ -27,6 +29,7 @@ use engine::lru::LruCache;
 use engine::shard::{ByteStore, ClusterView};
 use health::{HealthPath, Probe};
 use raft::Metadata;
+use stages::StageTimes;
 
 use crate::auth::sigv4::keys::Credentials;
 use crate::auth::sigv4::{Verified, Verifier};
@@ -84,6 +87,8 @@ pub struct ServiceConfig {
     /// Set while `credentials` lacks the cluster's root credential. Requests are then refused, because the credential
     /// that signed them may have been revoked.
     pub has_wrong_credential: Arc<AtomicBool>,
+    /// Set while the stages of requests are timed.
+    pub is_traced: Arc<AtomicBool>,
 }
 
 /// The S3 front end of one core.
@@ -114,6 +119,16 @@ pub struct Service {
     log: LogSink,
     ready: Readiness,
     has_wrong_credential: Arc<AtomicBool>,
+    pub(crate) is_traced: Arc<AtomicBool>,
+}
+
+/// The other end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer {
+    /// Its address, if it is known.
+    pub address: Option<SocketAddr>,
+    /// Whether it uses TLS.
+    pub is_tls: bool,
 }
 
 impl Service {
@@ -152,6 +167,7 @@ impl Service {
             log: config.log,
             ready: config.ready,
             has_wrong_credential: config.has_wrong_credential,
+            is_traced: config.is_traced,
         })
     }
 
@@ -198,9 +214,9 @@ impl Service {
         (self.tls)()
     }
 
-    /// Whether SSE-C keys are accepted on this port.
-    pub(crate) fn allows_sse_c(&self) -> bool {
-        self.settings.sse_c_without_tls || self.tls().is_some()
+    /// Whether SSE-C keys are accepted from a peer.
+    pub(crate) fn allows_sse_c(&self, peer: Peer) -> bool {
+        self.settings.sse_c_without_tls || peer.is_tls
     }
 
     /// The fingerprint of the master key for new blobs, if the cluster encrypts.
@@ -229,14 +245,14 @@ impl Service {
     }
 
     /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says so.
-    pub(crate) fn is_secure(&self, peer: Option<SocketAddr>, head: &RequestHead) -> bool {
+    pub(crate) fn is_secure(&self, peer: Peer, head: &RequestHead) -> bool {
         let stated = head
             .header_all("x-forwarded-proto")
             .last()
-            .filter(|_| peer.is_some_and(|peer| self.trusts(peer)));
+            .filter(|_| peer.address.is_some_and(|peer| self.trusts(peer)));
         match stated.and_then(|protocols| protocols.rsplit(|byte| *byte == b',').next()) {
             Some(protocol) => protocol.trim_ascii().eq_ignore_ascii_case(b"https"),
-            None => self.tls().is_some(),
+            None => peer.is_tls,
         }
     }
 
@@ -322,6 +338,8 @@ pub struct RequestRecord<'a> {
     pub bytes_in: u64,
     /// See `bytes_in`.
     pub bytes_out: u64,
+    /// The time spent in each stage, if the request was traced.
+    pub stages: Option<Box<StageTimes>>,
 }
 
 impl<'a> RequestRecord<'a> {
@@ -348,6 +366,7 @@ impl<'a> RequestRecord<'a> {
             duration: Duration::ZERO,
             bytes_in: 0,
             bytes_out: 0,
+            stages: None,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The table of admin operations. Each row gives an operation's number on the wire, its request and response types, its
-//! time limit and its handler. The server's dispatch and the CLI's typed calls are both generated from it.
+//! time limit and its handler. The server's dispatch, the CLI's typed calls, the HTTP routes and the OpenAPI document are all
+//! generated from it.
 //!
 //! Each call is logged with its caller, its request and its result.
 
@@ -8,21 +9,29 @@ use std::time::Duration;
 use engine::io::timeout;
 use engine::transport::wire;
 use prost::Message;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 pub use super::backup::{BackupChunk, BackupRequest, Confirmed};
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
+pub use super::failure::{FailureReport, FailureRequest};
 pub use super::keys::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, PreviousPair,
     RotateRequest,
 };
+pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
-pub use super::quota::{QuotaRequest, UsagePage, UsageReport};
+pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 use super::status::{Encryption, Status};
+pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
+pub use super::trace::{TracePage, TraceRequest};
 use super::{
-    Admin, backup, ca, can_stop, damaged, encryption, keys, progress, quota, settings, status, topology,
+    Admin, backup, ca, can_stop, damaged, encryption, failure, keys, locate, progress, quota, settings,
+    status, token, topology, trace,
 };
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::telemetry::event_log::AUDIT;
@@ -41,15 +50,58 @@ pub trait Operation {
     /// The time after which the node gives up with [`ErrorCode::Unavailable`].
     const TIMEOUT: Duration;
     /// The request. Its `Debug` is logged, and must omit secrets.
-    type Request: Message + Default + std::fmt::Debug;
+    type Request: Message + Default + std::fmt::Debug + DeserializeOwned + JsonSchema;
     /// The response.
-    type Response: Message + Default;
+    type Response: Message + Default + Serialize + JsonSchema;
+}
+
+/// A row of the table without its types, for the HTTP API.
+pub struct Row {
+    /// See [`Operation::NAME`].
+    pub name: &'static str,
+    /// See [`Operation::KIND`].
+    pub kind: u16,
+    /// One sentence that describes the operation.
+    pub summary: &'static str,
+    /// Converts a request from JSON to protobuf.
+    pub request_from_json: fn(&[u8]) -> serde_json::Result<Vec<u8>>,
+    /// Converts a response from protobuf to JSON.
+    pub response_to_json: fn(&[u8]) -> RpcResult<Vec<u8>>,
+    /// Returns the schema of the request.
+    pub request_schema: fn(&mut SchemaGenerator) -> Schema,
+    /// Returns the schema of the response.
+    pub response_schema: fn(&mut SchemaGenerator) -> Schema,
+}
+
+impl Row {
+    const fn of<O: Operation>(summary: &'static str) -> Row {
+        Row {
+            name: O::NAME,
+            kind: O::KIND,
+            summary: summary.trim_ascii(),
+            request_from_json: |json| Ok(serde_json::from_slice::<O::Request>(json)?.encode_to_vec()),
+            response_to_json: |bytes| {
+                serde_json::to_vec(&O::Response::decode(bytes)?)
+                    .map_err(|error| ErrorCode::Internal.with(format!("cannot encode the response: {error}")))
+            },
+            request_schema: SchemaGenerator::subschema_for::<O::Request>,
+            response_schema: SchemaGenerator::subschema_for::<O::Response>,
+        }
+    }
+}
+
+/// Returns the HTTP path of an operation, such as `/api/v1/get-status` for `GetStatus`.
+pub fn path(name: &str) -> String {
+    let words = name
+        .chars()
+        .flat_map(|letter| [letter.is_uppercase().then_some('-'), Some(letter.to_ascii_lowercase())]);
+    format!("/api/v1/{}", words.flatten().skip(1).collect::<String>())
 }
 
 macro_rules! operations {
-    ($($(#[$doc:meta])* $name:ident = $kind:literal: $request:ty => $response:ty, $timeout:expr, $handler:path;)*) => {
+    ($(#[doc = $doc:literal] $name:ident = $kind:literal: $request:ty => $response:ty, $timeout:expr, $handler:path;)*) => {
         $(
-            $(#[$doc])*
+            #[doc = $doc]
             pub struct $name;
 
             impl Operation for $name {
@@ -61,13 +113,13 @@ macro_rules! operations {
             }
         )*
 
-        #[cfg(test)]
-        const KINDS: &[u16] = &[$($kind),*];
+        /// All operations.
+        pub const TABLE: &[Row] = &[$(Row::of::<$name>($doc)),*];
 
         /// Runs the operation with this message kind, and returns the encoded response.
-        pub(super) async fn dispatch(admin: &Admin, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+        pub(crate) async fn dispatch(admin: &Admin, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
             match kind {
-                $($kind => run::<$name>(caller, body, async |request| $handler(admin, request).await).await,)*
+                $($kind => run::<$name>(caller, body, is_poll(admin, kind, body), async |request| $handler(admin, request).await).await,)*
                 _ => Err(ErrorCode::InvalidRequest
                     .with(format!("this node has no operation {kind}: use the same version of hamster as the node"))),
             }
@@ -79,7 +131,7 @@ operations! {
     /// Reports the state of the node and of the members.
     GetStatus = 3: StatusRequest => Status, TIMEOUT, status::get;
     /// Reports the node's metrics.
-    GetMetrics = 5: () => Metrics, TIMEOUT, metrics;
+    GetMetrics = 5: Empty => Metrics, TIMEOUT, metrics;
     /// Changes the given settings of the cluster and labels of a node, and reports all of them.
     Tune = 9: TuneRequest => Settings, TIMEOUT, settings::tune;
     /// Turns encryption on, or starts a rotation of the master key.
@@ -109,7 +161,7 @@ operations! {
     /// Starts a backup of the metadata, or returns its next bytes.
     ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read;
     /// Confirms the last recovery, which resumes orphan collection.
-    ConfirmRecovery = 41: () => Confirmed, TIMEOUT, backup::confirm_recovery;
+    ConfirmRecovery = 41: Empty => Confirmed, TIMEOUT, backup::confirm_recovery;
     /// Creates an access key or a role, or imports a pair.
     CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create;
     /// Changes a key's permissions, expiry or trust.
@@ -127,21 +179,30 @@ operations! {
     /// Changes the given limits of a bucket, and reports its usage.
     ChangeQuota = 57: QuotaRequest => UsageReport, TIMEOUT, quota::change;
     /// Lists the usage of one page of the buckets after a name.
-    ListUsage = 59: String => UsagePage, TIMEOUT, quota::list;
+    ListUsage = 59: UsageRequest => UsagePage, TIMEOUT, quota::list;
+    /// Predicts the consequences if nodes or drives fail now. Changes nothing.
+    PredictFailure = 61: FailureRequest => FailureReport, TIMEOUT, failure::predict;
+    /// Reports the drives that hold the shards of an object version.
+    LocateObject = 63: LocateRequest => Location, TIMEOUT, locate::locate;
+    /// Starts a trace of the S3 requests at all nodes, or returns its next requests.
+    ReadTrace = 65: TraceRequest => TracePage, TIMEOUT, trace::read;
+    /// Issues a token that lets one node join the cluster.
+    CreateToken = 67: TokenRequest => TokenReport, TIMEOUT, token::create;
 }
 
-async fn metrics(admin: &Admin, (): ()) -> RpcResult<Metrics> {
+async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
     Ok(Metrics { text: render(&admin.stats) })
 }
 
 /// Whether a request only asks for a state, as programs do every second. It is logged only at the level `debug`.
-fn is_poll(kind: u16, body: &[u8]) -> bool {
+fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
     match kind {
         GetStatus::KIND | GetMetrics::KIND | GetDrainProgress::KIND | GetRemovalProgress::KIND => true,
         Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
             JobRequest::decode(body).is_ok_and(|it| it.action() == JobAction::Show)
         }
         ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|it| it.id != 0),
+        ReadTrace::KIND => TraceRequest::decode(body).is_ok_and(|it| admin.tracer.is_running(it.id)),
         _ => false,
     }
 }
@@ -149,6 +210,7 @@ fn is_poll(kind: u16, body: &[u8]) -> bool {
 async fn run<O: Operation>(
     caller: &str,
     body: &[u8],
+    is_poll: bool,
     handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
 ) -> RpcResult<Vec<u8>> {
     let shows = if O::NAME.ends_with("Key") { "key list" } else { "status" };
@@ -163,7 +225,7 @@ async fn run<O: Operation>(
     let (operation, arguments) = (O::NAME, format!("{request:?}"));
     let response = timeout(O::TIMEOUT, handler(request)).await.map_err(timed_out).flatten();
     let result = response.as_ref().map_or_else(|error| error.message.as_str(), |_| "ok");
-    if is_poll(O::KIND, body) {
+    if is_poll {
         tracing::debug!(target: AUDIT, operation, caller, result, "admin operation");
     } else {
         tracing::info!(target: AUDIT, operation, caller, %arguments, result, "admin operation");
@@ -172,8 +234,14 @@ async fn run<O: Operation>(
     Ok(wire::encode(O::KIND + 1, |out| response.encode_raw(out)))
 }
 
+/// The request of an operation without arguments.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Empty {}
+
 /// The request of [`GetStatus`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct StatusRequest {
     /// Ask neither the leader nor the other members. The counts are then about a second old.
     #[prost(bool, tag = "1")]
@@ -181,7 +249,7 @@ pub struct StatusRequest {
 }
 
 /// The response of [`GetMetrics`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Metrics {
     /// The metrics in the Prometheus text format.
     #[prost(string, tag = "1")]
@@ -189,7 +257,8 @@ pub struct Metrics {
 }
 
 /// The request of [`ChangeEncryption`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct EncryptionRequest {
     /// Rotate to the next master key, instead of turning encryption on.
     #[prost(bool, tag = "1")]
@@ -205,8 +274,8 @@ mod tests {
 
     #[test]
     fn no_two_messages_of_the_cluster_port_share_a_kind() {
-        let kinds: BTreeSet<u16> = KINDS.iter().flat_map(|kind| [*kind, kind + 1]).collect();
-        assert_eq!(kinds.len(), 2 * KINDS.len());
+        let kinds: BTreeSet<u16> = TABLE.iter().flat_map(|row| [row.kind, row.kind + 1]).collect();
+        assert_eq!(kinds.len(), 2 * TABLE.len());
         assert!(kinds.into_iter().all(|kind| wire::kind::<RpcKind>(kind).is_err()));
     }
 }

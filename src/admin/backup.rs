@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use engine::io::{Instant, Spool, now, random_u64, sleep, spawn};
 use raft::state::command::ChangeSettings;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::Admin;
+use super::api::Empty;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::jobs::backup::describe;
 
@@ -23,7 +25,8 @@ const EXPORTS_MAX: usize = 4;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The request of [`super::api::ReadBackup`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct BackupRequest {
     /// The id in the first response; 0 starts a backup.
     #[prost(fixed64, tag = "1")]
@@ -34,13 +37,15 @@ pub struct BackupRequest {
 }
 
 /// The response of [`super::api::ReadBackup`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct BackupChunk {
     /// Identifies the backup.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The bytes at the offset; empty while the export runs.
     #[prost(bytes = "vec", tag = "2")]
+    #[serde(with = "super::json::base64")]
+    #[schemars(with = "String")]
     pub bytes: Vec<u8>,
     /// The backup ends with these bytes, and the node has forgotten it.
     #[prost(bool, tag = "3")]
@@ -48,7 +53,7 @@ pub struct BackupChunk {
 }
 
 /// The response of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Confirmed {
     /// Whether a recovery was waiting for the confirmation.
     #[prost(bool, tag = "1")]
@@ -120,7 +125,7 @@ pub(super) async fn read(
     Ok(BackupChunk { id, bytes, is_last })
 }
 
-pub(super) async fn confirm_recovery(admin: &Admin, (): ()) -> RpcResult<Confirmed> {
+pub(super) async fn confirm_recovery(admin: &Admin, _: Empty) -> RpcResult<Confirmed> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     let was_recovering = admin.metadata.settings().is_recovering;

@@ -2,6 +2,7 @@
 
 use raft::state::command::{CaStep, ChangeCa, CommandKind, Outcome};
 use raft::state::record::{CaPhase, CaRecord};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::api::{JobAction, JobRequest, Progress, ProgressState};
@@ -11,7 +12,7 @@ use crate::identity::fingerprint;
 use crate::net::tls::certificates;
 
 /// The CA in a status report. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct CaStatus {
     /// The SHA-256 fingerprints of the CAs that this node trusts. The first has issued its certificate.
     #[prost(string, repeated, tag = "1")]

@@ -1,14 +1,16 @@
 //! Decides whether a node can be stopped without loss of availability.
 
 use engine::placement::DriveId;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::status::{self, Member, MemberState, Status, tolerance};
 use super::{Admin, dependents, find_member};
 use crate::cluster::RpcResult;
 
 /// The request of [`super::api::CanStop`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct CanStopRequest {
     /// The node's name, number or id; by default the node that is asked.
     #[prost(string, optional, tag = "1")]
@@ -16,7 +18,7 @@ pub struct CanStopRequest {
 }
 
 /// The response of [`super::api::CanStop`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct StopVerdict {
     /// Whether reads and writes of all objects go on without the node.
     #[prost(bool, tag = "1")]

@@ -1,14 +1,25 @@
-//! Calls admin operations from the CLI, with the certificate and the address in a node's data directory.
+//! Calls admin operations from the CLI, either with the certificate and the address in a node's data directory, or over
+//! the admin API with an admin key.
 
 use std::path::Path;
+use std::time::Duration;
 
 use engine::transport::wire;
 use prost::Message;
 
-use super::api::Operation;
+use super::api::{self, Operation};
+use crate::cluster::REPLY_BYTES_MAX;
 use crate::cluster::client::{call_at, is_closed};
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::net::http::{Endpoint, Signer, Signing};
 use crate::{data_dir, identity};
+
+/// The service for which requests to the admin API are signed.
+pub const SERVICE: &str = "hamster";
+/// The content type of requests and responses in protobuf.
+pub const PROTOBUF: &str = "application/x-protobuf";
+/// The time limit of a request to the admin API.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs an operation at the node that serves `data_dir`. Blocks.
 ///
@@ -25,4 +36,58 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
 /// Whether no process listens at the address of the node in `data_dir`.
 pub fn is_stopped(data_dir: &Path) -> bool {
     data_dir::addresses(data_dir).is_ok_and(|addresses| addresses.is_none_or(|it| is_closed(it.listen)))
+}
+
+/// A client of one node's admin API.
+pub struct HttpClient {
+    /// The URL of the admin port.
+    pub endpoint: Endpoint,
+    /// Sends the requests.
+    pub agent: ureq::Agent,
+    /// Signs them.
+    pub signer: Signer,
+}
+
+impl HttpClient {
+    /// Runs an operation. Blocks.
+    ///
+    /// # Errors
+    /// As [`call_at`]. A refused credential is `Error::Failed`.
+    pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
+        let response = self.post(&api::path(O::NAME), &request.encode_to_vec())?;
+        O::Response::decode(&response[..]).map_err(|error| {
+            Error::failed(format!("cannot decode the response of {}: {error}", self.endpoint))
+        })
+    }
+
+    fn post(&self, path: &str, body: &[u8]) -> Result<Vec<u8>> {
+        let endpoint = &self.endpoint;
+        let request = endpoint.request("POST", path).header("content-type", PROTOBUF).body(body);
+        let mut request = request.map_err(|error| Error::usage(error.to_string()))?;
+        self.signer.sign(&mut request, Signing::Service(SERVICE, body)).map_err(Error::usage)?;
+        let request = self.agent.configure_request(request).timeout_global(Some(HTTP_TIMEOUT)).build();
+        let unreachable = |error| {
+            Error::refused(format!("no response from {endpoint} ({error}): check --endpoint and --ca"))
+        };
+        let mut response = self.agent.run(request).map_err(unreachable)?;
+        let body = response
+            .body_mut()
+            .with_config()
+            .limit(REPLY_BYTES_MAX as u64)
+            .read_to_vec()
+            .map_err(unreachable)?;
+        let (status, kind) = (response.status().as_u16(), response.headers().get("content-type"));
+        if status == 200 && kind.is_some_and(|kind| kind == PROTOBUF) {
+            return Ok(body);
+        }
+        let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        Err(match (error["message"].as_str(), status) {
+            (None, _) => Error::refused(format!(
+                "{endpoint} responded with {status}: give the admin port of a current Hamster"
+            )),
+            (Some(message), 400 | 404) => Error::usage(message),
+            (Some(message), 503) => Error::refused(message),
+            (Some(message), _) => Error::failed(message),
+        })
+    }
 }

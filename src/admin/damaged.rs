@@ -9,7 +9,8 @@ use raft::Metadata;
 use raft::state::command::Selector;
 use raft::state::key::{self, RowKey};
 use raft::state::record::public_id;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::Admin;
 use super::status::by_name;
@@ -17,15 +18,18 @@ use crate::cluster::{ErrorCode, RpcResult};
 use crate::limits::DAMAGED_PAGE_BLOBS;
 
 /// The request of [`super::api::ListDamaged`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct DamagedRequest {
     /// The cursor of the previous page; empty for the first.
     #[prost(bytes = "vec", tag = "1")]
+    #[serde(with = "super::json::base64")]
+    #[schemars(with = "String")]
     pub cursor: Vec<u8>,
 }
 
 /// Why an object cannot be read. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum Damage {
@@ -36,7 +40,7 @@ pub enum Damage {
 }
 
 /// An object version or an open upload that cannot be read. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct DamagedObject {
     /// Its bucket.
     #[prost(string, tag = "1")]
@@ -53,17 +57,20 @@ pub struct DamagedObject {
     /// The state of its worst blob.
     #[prost(enumeration = "Damage", tag = "5")]
     #[serde(serialize_with = "by_name::<Damage, _, _>")]
+    #[schemars(with = "Option<Damage>")]
     pub state: i32,
 }
 
 /// The response of [`super::api::ListDamaged`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct DamagedPage {
     /// The objects, each once. An object of several parts can also be on other pages.
     #[prost(message, repeated, tag = "1")]
     pub objects: Vec<DamagedObject>,
     /// Where the next page begins; empty after the last.
     #[prost(bytes = "vec", tag = "2")]
+    #[serde(with = "super::json::base64")]
+    #[schemars(with = "String")]
     pub cursor: Vec<u8>,
 }
 

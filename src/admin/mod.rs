@@ -1,7 +1,7 @@
 //! Administration of a running node.
 //!
 //! [`api`] declares the operations, [`Admin`] runs them on the Raft core (core 0), and the CLI calls them through `client`.
-//! Every decision is made here, so the CLI only prints, asks and polls. `http` serves metrics and health checks.
+//! Every decision is made here, so the CLI only prints, asks and polls. `crate::web` offers them over HTTP.
 
 pub mod api;
 pub(crate) mod backup;
@@ -11,16 +11,20 @@ pub(crate) mod client;
 mod damaged;
 mod dependents;
 mod encryption;
-pub(crate) mod http;
+mod failure;
 mod join;
+mod json;
 mod keys;
+mod locate;
 pub(crate) mod monitor;
 mod progress;
 mod quota;
 mod settings;
 pub mod status;
 pub(crate) mod text;
+mod token;
 mod topology;
+mod trace;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -45,6 +49,7 @@ use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcResult};
 use crate::identity::NodeRecord;
 use crate::latch::Latch;
 use crate::telemetry::metrics::StatsRegistry;
+use crate::telemetry::trace::Tracer;
 
 /// How long an operation that commits a command waits for a node that is still starting.
 const START_TIMEOUT: Duration = Duration::from_secs(8);
@@ -56,6 +61,8 @@ pub struct Admin {
     pub record: NodeRecord,
     /// This node's counters and health.
     pub stats: Arc<StatsRegistry>,
+    /// Collects this node's requests for traces.
+    pub tracer: Arc<Tracer>,
     /// The Raft core's handle to the metadata.
     pub metadata: Metadata,
     /// This node's part of the Raft group.

@@ -7,7 +7,8 @@ use engine::placement::plan::{Reason, Topology};
 use raft::state::command::{ChangeSettings, TopologyChange};
 use raft::state::key;
 use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::Admin;
 use super::status::{self, Count, Member, by_name, eta_seconds, health};
@@ -16,7 +17,7 @@ use crate::cluster::RpcResult;
 use crate::limits::REPAIR_BACKOFF_MAX;
 
 /// The state of a long operation. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum ProgressState {
@@ -29,11 +30,12 @@ pub enum ProgressState {
 }
 
 /// The progress of a long operation. Field numbers are frozen.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Progress {
     /// Its state.
     #[prost(enumeration = "ProgressState", tag = "1")]
     #[serde(serialize_with = "by_name::<ProgressState, _, _>")]
+    #[schemars(with = "Option<ProgressState>")]
     pub state: i32,
     /// The blobs that are left. For a scrub: an estimate of the shards.
     #[prost(message, required, tag = "2")]
@@ -66,8 +68,9 @@ impl AsRef<Progress> for Progress {
 }
 
 /// What to do with a job. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Deserialize, JsonSchema)]
 #[repr(i32)]
+#[serde(rename_all = "lowercase")]
 pub enum JobAction {
     /// Only report its progress.
     Show = 0,
@@ -78,10 +81,13 @@ pub enum JobAction {
 }
 
 /// The request of [`super::api::Optimize`] and [`super::api::Scrub`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct JobRequest {
     /// What to do.
     #[prost(enumeration = "JobAction", tag = "1")]
+    #[serde(deserialize_with = "super::json::named::<JobAction, _>")]
+    #[schemars(with = "JobAction", extend("default" = "show"))]
     pub action: i32,
 }
 
@@ -93,7 +99,7 @@ impl JobRequest {
 }
 
 /// One node's part in the requested scrub. Field numbers are frozen.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct NodeScrub {
     /// The node's name.
     #[prost(string, tag = "1")]
@@ -122,7 +128,7 @@ pub struct NodeScrub {
 }
 
 /// The response of [`super::api::Scrub`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct ScrubReport {
     /// The progress of the nodes that are up.
     #[prost(message, required, tag = "1")]

@@ -2,13 +2,15 @@
 
 use raft::state::command::{ChangeUsage, CommandKind, Outcome};
 use raft::state::record::UsageRecord;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 
 /// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct QuotaRequest {
     /// The bucket.
     #[prost(string, tag = "1")]
@@ -22,7 +24,7 @@ pub struct QuotaRequest {
 }
 
 /// A bucket's usage and quota. The usage is absent until the bucket is counted. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct UsageReport {
     /// The bucket.
     #[prost(string, tag = "1")]
@@ -44,8 +46,17 @@ pub struct UsageReport {
     pub quota_objects: Option<u64>,
 }
 
+/// The request of [`super::api::ListUsage`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct UsageRequest {
+    /// The last bucket of the previous page; empty for the first page.
+    #[prost(string, tag = "1")]
+    pub after: String,
+}
+
 /// The response of [`super::api::ListUsage`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct UsagePage {
     /// The next buckets by name; none after the last.
     #[prost(message, repeated, tag = "1")]
@@ -86,7 +97,7 @@ pub(super) async fn change(
     Ok(report(bucket, usage))
 }
 
-pub(super) async fn list(admin: &Admin, after: String) -> RpcResult<UsagePage> {
+pub(super) async fn list(admin: &Admin, UsageRequest { after }: UsageRequest) -> RpcResult<UsagePage> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     let page = admin.metadata.bucket_states(&after).await?;

@@ -11,7 +11,8 @@ use raft::state::command::{
 };
 use raft::state::record::{ClockRecord, Member, ProfileRecord, SettingsRecord};
 use raft::state::topology::layout;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::status::Count;
 use super::topology::{profile_change, refused};
@@ -24,7 +25,8 @@ use crate::jobs::lifecycle::clock;
 const SHORTEST_TIME: Duration = Duration::from_secs(1);
 
 /// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct TuneRequest {
     /// The bytes per second that each node writes for repair, drain and rebalancing.
     #[prost(uint64, optional, tag = "1")]
@@ -62,7 +64,7 @@ pub struct TuneRequest {
 }
 
 /// The settings in effect. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Settings {
     /// The repair rate of the node that was asked, bytes per second.
     #[prost(uint64, tag = "1")]
@@ -91,7 +93,7 @@ pub struct Settings {
 }
 
 /// A node's labels. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Labels {
     /// Its name.
     #[prost(string, tag = "1")]
@@ -108,7 +110,8 @@ pub struct Labels {
 }
 
 /// The request of [`super::api::ChangeProfile`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct ProfileRequest {
     /// The profile to pin as `K+M`, or `auto` to unpin it; absent to change nothing.
     #[prost(string, optional, tag = "1")]
@@ -119,7 +122,7 @@ pub struct ProfileRequest {
 }
 
 /// The response of [`super::api::ChangeProfile`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct ProfileReport {
     /// Whether the request was carried out. If not, it needs to be confirmed.
     #[prost(bool, tag = "1")]

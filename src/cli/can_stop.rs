@@ -3,7 +3,6 @@
 use super::Out;
 use super::remote::Remote;
 use crate::admin::api::{CanStop, CanStopRequest, StopVerdict};
-use crate::admin::client;
 use crate::error::{Error, Result};
 
 /// The flags of `can-stop`.
@@ -11,7 +10,7 @@ use crate::error::{Error, Result};
 pub struct Flags {
     #[command(flatten)]
     remote: Remote,
-    /// Name, number or id of the node to stop [default: the node of --data-dir]
+    /// Name, number or id of the node to stop [default: the node that is asked]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 }
@@ -19,7 +18,7 @@ pub struct Flags {
 /// Prints YES or NO. Exit codes: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.
 pub fn run(Flags { remote, node }: Flags, out: Out<'_>) -> Result<()> {
     // No error may look like a NO.
-    let asked = client::call::<CanStop>(&remote.data_dir, &CanStopRequest { node });
+    let asked = remote.connection.call::<CanStop>(&CanStopRequest { node });
     let verdict = asked.map_err(|error| match error {
         Error::Failed(cause) => Error::Refused(cause),
         other => other,

@@ -9,6 +9,7 @@ mod can_stop;
 mod damaged;
 mod encrypt;
 mod environment;
+mod import;
 mod init;
 mod jobs;
 mod join;
@@ -27,6 +28,7 @@ mod serve;
 mod status;
 mod token;
 mod topology;
+mod trace;
 mod tune;
 mod verbs;
 
@@ -91,6 +93,15 @@ pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
             Err(Error::failed(format!("cannot write to standard output: {error}")))
         }
         _ => Ok(()),
+    }
+}
+
+/// Writes and flushes the output of a verb that runs until it is stopped. Returns false once the reader has closed the pipe.
+fn write_while_read(out: Out<'_>, text: &str) -> Result<bool> {
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(Error::failed(format!("cannot write to standard output: {error}"))),
+        Ok(()) => Ok(true),
     }
 }
 

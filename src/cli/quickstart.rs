@@ -61,12 +61,14 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     // The output of a container often goes to a log, so a secret that the operator knows already is not printed.
     let (shown, region) = ((!is_given).then(|| credentials.clone()), config.settings.region.clone());
     let (encrypted, bucket) = (config.tls.is_some(), buckets.first().cloned().unwrap_or_default());
+    let console_scheme = if config.admin_tls.is_some() { "https" } else { "http" };
     let ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
             // This is the only place that prints the secret.
             let _ = write!(
                 std::io::stdout(),
-                "{}",
+                "# The console is at {console_scheme}://{}; sign in with the credential below.\n{}",
+                dial_address(addresses.admin),
                 instructions(*address, encrypted, &region, &bucket, shown.as_ref())
             );
         }

@@ -3,7 +3,7 @@
 use super::Out;
 use super::remote::Remote;
 use super::status::page::Page;
-use crate::admin::api::{ChangeQuota, ListUsage, QuotaRequest, UsagePage, UsageReport};
+use crate::admin::api::{ChangeQuota, ListUsage, QuotaRequest, UsagePage, UsageReport, UsageRequest};
 use crate::admin::text::bytes;
 use crate::config;
 use crate::error::Result;
@@ -40,8 +40,8 @@ pub fn run(Flags { remote, bucket, bytes, objects }: Flags, out: Out<'_>) -> Res
     }
     let mut all = UsagePage::default();
     loop {
-        let page = remote
-            .call::<ListUsage>(&all.buckets.last().map(|last| last.bucket.clone()).unwrap_or_default())?;
+        let after = all.buckets.last().map(|last| last.bucket.clone()).unwrap_or_default();
+        let page = remote.call::<ListUsage>(&UsageRequest { after })?;
         if page.buckets.is_empty() {
             return remote.print(out, &all, &table(&all.buckets));
         }

@@ -4,21 +4,20 @@ use std::path::PathBuf;
 
 use raft::state::command::CommandKind;
 
+use super::remote::Connection;
 use super::{Out, print_line};
-use crate::admin::api::ConfirmRecovery;
-use crate::admin::client;
+use crate::admin::api::{ConfirmRecovery, Empty};
 use crate::admin::text::counted;
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
+use crate::identity;
 use crate::node::recovery::{Recovery, Request, Source, Summary};
-use crate::{config, identity};
 
 /// The flags of `recover`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// Data directory of the stopped survivor; with --from it may be empty
-    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    connection: Connection,
     /// Restore the metadata from this backup, instead of using the node's own
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
@@ -41,11 +40,16 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     if flags.confirm {
         return confirm(flags, out);
     }
+    if flags.connection.endpoint.is_some() {
+        return Err(Error::usage(
+            "a recovery runs on the survivor's machine: --endpoint works only with --confirm",
+        ));
+    }
     if flags.from.is_none() && flags.drive.is_empty() {
         // Taking the lock would create the directory.
-        identity::load(&flags.data_dir)?;
+        identity::load(&flags.connection.data_dir)?;
     }
-    let data = DataDir::lock(&flags.data_dir)?;
+    let data = DataDir::lock(&flags.connection.data_dir)?;
     let request = Request { from: flags.from.as_deref(), drives: &flags.drive, node: flags.node.as_deref() };
     let recovery = Recovery::plan(&data, &request)?;
     explain(&recovery).iter().try_for_each(|line| print_line(out, format_args!("{line}")))?;
@@ -60,7 +64,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         return Err(Error::usage("nothing was changed: to do this, give --force"));
     }
     let result = recovery.run()?;
-    let directory = flags.data_dir.display();
+    let directory = flags.connection.data_dir.display();
     print_line(out, format_args!("\nrecovered {}. Next:", contents(&result)))?;
     print_line(out, format_args!("  1. hamster serve --data-dir {directory}"))?;
     print_line(
@@ -154,7 +158,7 @@ fn describe(kind: &CommandKind) -> Option<String> {
 }
 
 fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let confirmed = client::call::<ConfirmRecovery>(&flags.data_dir, &())?;
+    let confirmed = flags.connection.call::<ConfirmRecovery>(&Empty {})?;
     let result = match confirmed.was_recovering {
         true => "the recovery is confirmed: garbage collection, repair and automatic backups resume",
         false => "no recovery waits for a confirmation",

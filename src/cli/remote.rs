@@ -1,19 +1,24 @@
 //! What the verbs that ask a running node share: their flags, their output, questions, and watching a long operation.
 
+use std::cell::OnceCell;
 use std::io::{IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread::park_timeout;
 use std::time::Duration;
 
 use engine::io::now;
 use serde::Serialize;
 
+use super::environment::environment;
 use super::{Out, print_line};
 use crate::admin::api::{Operation, Progress, ProgressState};
-use crate::admin::client;
+use crate::admin::client::{self, HttpClient};
 use crate::admin::text::{bytes, duration};
 use crate::config;
+use crate::config::credentials::{self, Credentials};
+use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
+use crate::net::http::{self, Endpoint, Signer};
 
 /// The interval at which progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,12 +29,61 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Watching ends when the node could not be asked for this long.
 const ASK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The node to ask, and the format of the output.
+/// The node to ask.
 #[derive(clap::Args)]
-pub struct Remote {
+pub struct Connection {
     /// Data directory of a running node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     pub data_dir: PathBuf,
+    /// URL of a node's admin port, instead of --data-dir; needs an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY
+    #[arg(long, value_name = "URL")]
+    pub endpoint: Option<Endpoint>,
+    /// CA certificates (PEM) for an https --endpoint [default: those of the system]
+    #[arg(long, value_name = "FILE", requires = "endpoint")]
+    ca: Option<PathBuf>,
+    #[arg(skip)]
+    client: OnceCell<Result<HttpClient>>,
+}
+
+impl Connection {
+    /// Runs an operation at the node.
+    pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
+        let Some(endpoint) = &self.endpoint else { return client::call::<O>(&self.data_dir, request) };
+        let connect = || {
+            let signer = Signer::new(&admin_key("--endpoint")?, None, config::REGION);
+            Ok(HttpClient { endpoint: endpoint.clone(), agent: http_agent(self.ca.as_deref())?, signer })
+        };
+        self.client.get_or_init(connect).as_ref().map_err(Error::clone)?.call::<O>(request)
+    }
+
+    /// Whether no process listens at the node's address.
+    pub fn is_stopped(&self) -> bool {
+        self.endpoint
+            .as_ref()
+            .map_or_else(|| client::is_stopped(&self.data_dir), Endpoint::refuses_connections)
+    }
+}
+
+/// Reads the admin key from the environment. `user` names the flag or verb that needs it.
+pub fn admin_key(user: &str) -> Result<Credentials> {
+    credentials::from_environment(environment)?.ok_or_else(|| {
+        Error::usage(format!(
+            "{user} needs an admin key: set HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY"
+        ))
+    })
+}
+
+/// Returns an HTTP client that trusts the CA certificates in a file, or those of the system.
+pub fn http_agent(ca: Option<&Path>) -> Result<ureq::Agent> {
+    let pem = ca.map(|path| files::read(path, Secrecy::Public)).transpose()?.unwrap_or_default();
+    http::client(&String::from_utf8_lossy(&pem)).map_err(Error::usage)
+}
+
+/// The node to ask, and the format of the output.
+#[derive(clap::Args)]
+pub struct Remote {
+    #[command(flatten)]
+    pub connection: Connection,
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
@@ -38,7 +92,7 @@ pub struct Remote {
 impl Remote {
     /// Runs an operation at the node. An argument that only the node can reject, such as a name, counts as a refusal.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
-        client::call::<O>(&self.data_dir, request).map_err(|error| match error {
+        self.connection.call::<O>(request).map_err(|error| match error {
             Error::Usage(cause) => Error::Failed(cause),
             other => other,
         })

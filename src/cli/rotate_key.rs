@@ -1,35 +1,26 @@
 //! `hamster rotate-key`: replaces the master key of the cluster.
 
-use std::path::PathBuf;
 use std::thread::park_timeout;
 use std::time::Duration;
 
+use super::remote::Connection;
 use super::{Out, print_line};
-use crate::admin::{api, client};
-use crate::config;
+use crate::admin::api;
 use crate::error::Result;
 
 /// The interval at which the rotation's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The flags of `rotate-key`.
-#[derive(clap::Args)]
-pub struct Flags {
-    /// Data directory of a running node
-    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
-    data_dir: PathBuf,
-}
-
 /// Starts the rotation and waits for it to finish. The rotation continues without this command; run it again to resume
 /// waiting.
-pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
+pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
     let call = api::EncryptionRequest { rotate: true };
-    let mut state = client::call::<api::ChangeEncryption>(&flags.data_dir, &call)?;
+    let mut state = connection.call::<api::ChangeEncryption>(&call)?;
     print_line(out, format_args!("new objects are encrypted with the master key {}", state.master_key))?;
     let mut shown = 0;
     while !state.retiring_key.is_empty() {
         park_timeout(POLL_INTERVAL);
-        let status = client::call::<api::GetStatus>(&flags.data_dir, &api::StatusRequest::default())?;
+        let status = connection.call::<api::GetStatus>(&api::StatusRequest::default())?;
         let left = status.keys_left();
         if left != shown && left > 0 {
             print_line(

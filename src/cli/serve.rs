@@ -73,9 +73,15 @@ pub struct Flags {
     /// Host name or address that other nodes connect to [default: the last one given, or --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port, help_heading = "Cluster")]
     advertise: Option<String>,
-    /// Address of the admin port, which serves metrics and health checks
-    #[arg(long, value_name = "IP:PORT", default_value_t = config::ADMIN_ADDRESS, value_parser = parse_address, help_heading = "Logs and metrics")]
+    /// Address of the admin port, which serves the console, the admin API, metrics and health checks
+    #[arg(long, value_name = "IP:PORT", default_value_t = config::ADMIN_ADDRESS, value_parser = parse_address, help_heading = "Admin port")]
     admin: SocketAddr,
+    /// Require HTTPS for the console and the admin API, with this certificate chain (PEM); reloaded when the file changes
+    #[arg(long, value_name = "FILE", requires = "admin_tls_key", help_heading = "Admin port")]
+    admin_tls_cert: Option<PathBuf>,
+    /// Private key for --admin-tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "admin_tls_cert", help_heading = "Admin port")]
+    admin_tls_key: Option<PathBuf>,
     /// Region that clients sign requests for
     #[arg(long, value_name = "NAME", default_value = config::REGION, help_heading = "S3")]
     region: String,
@@ -236,6 +242,10 @@ pub fn config(flags: Flags) -> Result<Config> {
         cpus: flags.cpus,
         io: flags.io,
         tls: flags.tls_cert.zip(flags.tls_key).map(|(certificate, key)| TlsFiles { certificate, key }),
+        admin_tls: flags
+            .admin_tls_cert
+            .zip(flags.admin_tls_key)
+            .map(|(certificate, key)| TlsFiles { certificate, key }),
         access_log: AccessLog { format: flags.access_log, file: flags.access_log_file },
         event_log: event_log::Settings { format: flags.log_format, filter: flags.log_filter },
         memory: flags.memory,

@@ -1,9 +1,11 @@
 //! `hamster token`: issues a token that lets one node join. It works while the local node is stopped.
 
-use std::path::PathBuf;
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::remote::Connection;
 use super::{Out, print_line};
+use crate::admin::api::{CreateToken, TokenReport, TokenRequest};
 use crate::cluster::client::dial_address;
 use crate::error::{Result, note};
 use crate::identity::{self, Token};
@@ -12,9 +14,8 @@ use crate::{config, data_dir};
 /// The flags of `token`.
 #[derive(clap::Args)]
 pub struct Flags {
-    /// Data directory of any member
-    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    connection: Connection,
     /// Lifetime of the token, such as 30m; at most 720h
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_ttl)]
     ttl: Duration,
@@ -25,23 +26,36 @@ pub struct Flags {
 
 /// Prints the token.
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let identity = identity::load(&flags.data_dir)?;
+    let TokenReport { token, address } = match flags.connection.endpoint {
+        Some(_) => {
+            let request =
+                TokenRequest { ttl_ms: flags.ttl.as_millis() as u64, address: flags.address.clone() };
+            flags.connection.call::<CreateToken>(&request)?
+        }
+        None => issue(flags)?,
+    };
+    if flags.address.is_none() && address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+    {
+        note(format_args!(
+            "other machines cannot connect to {address}: to join from them, give --address HOST:PORT, or run `hamster serve` with \
+             --listen or --advertise"
+        ));
+    }
+    print_line(out, format_args!("{token}"))
+}
+
+/// Issues a token with the key in the data directory.
+fn issue(flags: &Flags) -> Result<TokenReport> {
+    let identity = identity::load(&flags.connection.data_dir)?;
     let address = match &flags.address {
         Some(address) => address.clone(),
         None => {
-            let listen = data_dir::addresses(&flags.data_dir)?.map(|addresses| addresses.listen);
+            let listen = data_dir::addresses(&flags.connection.data_dir)?.map(|addresses| addresses.listen);
             let address = identity.record.advertised(listen.unwrap_or(identity.record.listen_address()));
-            let numeric = address.parse().ok().map(dial_address);
-            if let Some(address) = numeric.filter(|address| address.ip().is_loopback()) {
-                note(format_args!(
-                    "other machines cannot connect to {address}: to join from them, give --address HOST:PORT, or run `hamster serve` with \
-                     --listen or --advertise"
-                ));
-            }
-            numeric.map_or(address, |address| address.to_string())
+            address.parse().map_or(address, |numeric| dial_address(numeric).to_string())
         }
     };
-    print_line(out, format_args!("{}", Token::issue(&identity, address, flags.ttl)?))
+    Ok(TokenReport { token: Token::issue(&identity, address.clone(), flags.ttl)?, address })
 }
 
 fn parse_ttl(text: &str) -> std::result::Result<Duration, String> {

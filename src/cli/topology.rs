@@ -5,7 +5,6 @@ use serde::Serialize;
 use super::Out;
 use super::remote::Remote;
 use crate::admin::api::{self, ChangeReport, ChangeRequest, Operation, Progress, ProgressState};
-use crate::admin::client;
 use crate::error::{Error, Result};
 
 /// The flags of `undrain`, which the other two verbs share.
@@ -92,7 +91,7 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
     let (report, remote) = (target.change::<api::Remove>(out, force, yes)?, &target.remote);
     let poll = || match remote.call::<api::GetRemovalProgress>(&report.target) {
         // The process of a node exits when the node is removed.
-        Err(_) if report.is_local && client::is_stopped(&remote.data_dir) => {
+        Err(_) if report.is_local && remote.connection.is_stopped() => {
             Ok(Progress { state: ProgressState::Done.into(), ..Progress::default() })
         }
         Err(error) if report.is_local => Err(Error::refused(error.to_string())),

@@ -86,7 +86,8 @@ pub fn accepted(root: Credentials, variable: impl Fn(&str) -> Option<String>) ->
     Ok([root].into_iter().chain(old).collect())
 }
 
-fn read_pair(
+/// Reads a credential from the two variables with these names, if they are set.
+pub(crate) fn read_pair(
     variable: &impl Fn(&str) -> Option<String>,
     [id_name, secret_name]: [&str; 2],
 ) -> Result<Option<Credentials>> {

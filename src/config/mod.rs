@@ -64,6 +64,8 @@ pub struct Config {
     pub io: IoMode,
     /// Certificate and key of the S3 port.
     pub tls: Option<TlsFiles>,
+    /// Certificate and key of the admin port.
+    pub admin_tls: Option<TlsFiles>,
     /// The event log.
     pub event_log: event_log::Settings,
     /// The access log.
@@ -90,6 +92,7 @@ impl Default for Config {
             memory: None,
             io: IoMode::Auto,
             tls: None,
+            admin_tls: None,
             event_log: event_log::Settings::default(),
             access_log: AccessLog { format: LogFormat::Off, file: None },
             repair_rate: None,

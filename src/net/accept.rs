@@ -1,4 +1,4 @@
-//! The accept loop of the cluster port and the admin port. It limits the number of unauthenticated connections.
+//! The accept loop of the cluster port. It limits the number of unauthenticated connections.
 
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};

@@ -1,5 +1,6 @@
-//! Helpers shared by the listening ports: the accept loop and TLS certificates.
+//! Helpers shared by the ports and by outgoing requests: the accept loop, TLS certificates and an HTTP client.
 
 pub(crate) mod accept;
+pub(crate) mod http;
 pub(crate) mod oidc;
 pub(crate) mod tls;

@@ -1,15 +1,13 @@
 //! Fetches the public keys of an OpenID Connect issuer (OpenID Connect Discovery 1.0, 4).
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use s3::auth::web_identity::normalise_keys;
 use serde::Deserialize;
 use ureq::http::Uri;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use super::tls::{certificates, provider};
+use super::http::client_tls;
 
 /// The time limit of each of the two requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -38,17 +36,8 @@ fn is_safe(url: &str) -> bool {
 
 /// Returns the issuer's key set. `ca` has the trusted CA certificates as PEM, or is empty for those of the system. Blocks.
 pub fn fetch_keys(issuer: &str, ca: &str) -> Result<String, String> {
-    let roots = match ca {
-        "" => rustls_native_certs::load_native_certs().certs,
-        pem => certificates(pem.as_bytes())
-            .map_err(|error| format!("the CA certificates are not valid: {error}"))?,
-    };
-    let roots = RootCerts::Specific(Arc::new(
-        roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect(),
-    ));
-    let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider()).root_certs(roots).build();
     let agent = ureq::Agent::config_builder()
-        .tls_config(tls)
+        .tls_config(client_tls(ca)?)
         .timeout_global(Some(REQUEST_TIMEOUT))
         .max_redirects(0)
         .build()

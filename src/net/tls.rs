@@ -1,4 +1,4 @@
-//! TLS on the S3 port: loads the operator's certificate and key files, and reloads them when they change. For the
+//! TLS on the S3 port and the admin port: loads the operator's certificate and key files, and reloads them when they change. For the
 //! cluster port see [`crate::cluster::tls`].
 
 use std::path::Path;
@@ -17,8 +17,8 @@ use crate::error::{Error, Result};
 /// How often the certificate and key files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The current TLS configuration of the S3 port, shared by the cores.
-pub struct S3Tls {
+/// The current TLS configuration of a port.
+pub struct FileTls {
     files: TlsFiles,
     current: Mutex<Loaded>,
 }
@@ -31,7 +31,7 @@ struct Loaded {
 /// The inode, size and modification time of both files, used to detect that either was replaced.
 type Stamp = [(u64, u64, i64, i64); 2];
 
-impl S3Tls {
+impl FileTls {
     /// Loads the certificate and the key. Fails if either is invalid, or if they do not match.
     pub fn load(files: &TlsFiles) -> Result<Arc<Self>> {
         let current = Mutex::new(Loaded { stamp: stamp(files)?, config: read_config(files)? });
@@ -62,13 +62,13 @@ impl S3Tls {
                 if let Some(error) = &failure
                     && reported != failure
                 {
-                    tracing::warn!("cannot reload the S3 port's certificate; keeping the old one: {error}");
+                    tracing::warn!("cannot reload a certificate; keeping the old one: {error}");
                 }
                 reported = failure;
             }
         };
         engine::io::spawn_thread("tls-files", body).map(drop).map_err(|error| {
-            Error::failed(format!("cannot start the thread that watches --tls-cert: {error}"))
+            Error::failed(format!("cannot start the thread that watches a certificate: {error}"))
         })
     }
 
@@ -82,7 +82,7 @@ impl S3Tls {
         // tries again.
         let config = read_config(&self.files)?;
         *self.lock() = Loaded { config, stamp };
-        tracing::info!(path = %self.files.certificate.display(), "the S3 port loaded a new certificate");
+        tracing::info!(path = %self.files.certificate.display(), "loaded a new certificate");
         Ok(true)
     }
 
@@ -93,11 +93,16 @@ impl S3Tls {
 
 fn read_config(files: &TlsFiles) -> Result<Arc<ServerConfig>> {
     let invalid = |path: &Path, problem: &str| Error::refused(format!("{}: {problem}", path.display()));
-    let chain = certificates(&files::read(&files.certificate, Secrecy::Public)?)
-        .map_err(|_| invalid(&files.certificate, "no PEM certificate found: pass the chain to --tls-cert"))?;
+    let chain = certificates(&files::read(&files.certificate, Secrecy::Public)?).map_err(|_| {
+        invalid(
+            &files.certificate,
+            "no PEM certificate found: pass the chain to --tls-cert or --admin-tls-cert",
+        )
+    })?;
     let key = zeroize::Zeroizing::new(files::read(&files.key, Secrecy::Public)?);
-    let key = PrivateKeyDer::from_pem_slice(&key)
-        .map_err(|_| invalid(&files.key, "no PEM private key found: pass the key to --tls-key"))?;
+    let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| {
+        invalid(&files.key, "no PEM private key found: pass the key to --tls-key or --admin-tls-key")
+    })?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
@@ -146,7 +151,7 @@ mod tests {
         let (certificate, key) = pair("one");
         std::fs::write(&files.certificate, &certificate).unwrap();
         std::fs::write(&files.key, &key).unwrap();
-        let tls = S3Tls::load(&files).unwrap();
+        let tls = FileTls::load(&files).unwrap();
         let first = tls.current();
         assert!(!tls.reload().unwrap());
 
@@ -178,7 +183,7 @@ mod tests {
         let (certificate, key) = pair("one");
         std::fs::write(&files.certificate, &certificate).unwrap();
         std::fs::write(&files.key, &key).unwrap();
-        let tls = S3Tls::load(&files).unwrap();
+        let tls = FileTls::load(&files).unwrap();
         let first = tls.current();
 
         // Opening a FIFO that has no writer blocks, like a hung mount.
@@ -208,6 +213,6 @@ mod tests {
         let files = TlsFiles { certificate: dir.path().join("c"), key: dir.path().join("k") };
         std::fs::write(&files.certificate, pair("one").0).unwrap();
         std::fs::write(&files.key, pair("two").1).unwrap();
-        assert!(S3Tls::load(&files).err().unwrap().to_string().contains("matching pair"));
+        assert!(FileTls::load(&files).err().unwrap().to_string().contains("matching pair"));
     }
 }

@@ -1,5 +1,5 @@
 //! The main task of each core: opens its segments, metadata and ports, starts the background jobs, serves until
-//! shutdown, and then drains. Core 0 also runs the Raft node, the cluster port and the admin port.
+//! shutdown, and then drains. Core 0 also runs the Raft node, the cluster port and the admin operations.
 
 use std::cell::{LazyCell, RefCell};
 use std::net::SocketAddr;
@@ -18,12 +18,11 @@ use futures_lite::future;
 use raft::state::command::{CommandKind, CreateBucket, Outcome};
 use raft::state::record::{Bytes16, ReleasedBlob};
 use raft::{Metadata, NodeInit, RESTORE_ADVICE};
-use s3::service::{Service, ServiceConfig};
+use s3::service::{RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
 use super::health::HealthCheck;
 use super::stats;
-use crate::admin::http::serve_admin;
 use crate::admin::{Admin, monitor};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
@@ -63,12 +62,6 @@ pub(super) const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Runs a core from start-up to shutdown.
 pub async fn run(core: usize, shared: Arc<NodeContext>) {
     let Some(parts) = shared.take_parts(core) else { return };
-    if core == 0 {
-        spawn_urgent(serve_admin(
-            bind("the admin port", shared.plan.addresses.admin),
-            shared.plan.registry.clone(),
-        ));
-    }
     if core == 0 {
         shared.drives.start_monitors();
     }
@@ -208,6 +201,7 @@ async fn start_raft(
         backups: Rc::default(),
         record: plan.identity.record.clone(),
         stats: plan.registry.clone(),
+        tracer: shared.tracer.clone(),
         metadata: metadata.clone(),
         group: starting.node(),
         last_contact: Rc::default(),
@@ -221,6 +215,11 @@ async fn start_raft(
         start_cancelled: shared.start_cancelled.clone(),
     };
     spawn(monitor::run(admin.clone()));
+    plan.gateway.serve_calls(
+        admin.clone(),
+        &plan.config.settings.region,
+        shared.has_wrong_credential.clone(),
+    );
     let (record, keys) = (plan.identity.record.clone(), plan.identity.cluster_tls.clone());
     let server = Server {
         record,
@@ -319,6 +318,11 @@ fn open_s3(
     let credentials = plan.credentials.clone()?;
     let listeners: Vec<_> = plan.addresses.s3.iter().map(|address| bind("S3", *address)).collect();
     let (tls, logger, registry) = (plan.s3_tls.clone(), plan.logger.clone(), plan.registry.clone());
+    let tracer = shared.tracer.clone();
+    let log = move |request: &RequestRecord<'_>| {
+        stats::log_request(logger.as_ref(), request);
+        tracer.record(request);
+    };
     let config = ServiceConfig {
         settings: plan.config.settings.clone(),
         core,
@@ -327,13 +331,15 @@ fn open_s3(
         credentials,
         keys: plan.keys.clone(),
         tls: Box::new(move || tls.as_ref().map(|tls| tls.current())),
-        log: Box::new(move |request| stats::log_request(logger.as_ref(), request)),
+        log: Box::new(log),
         ready: Box::new(move || registry.waits_for().is_empty()),
         has_wrong_credential: shared.has_wrong_credential.clone(),
+        is_traced: shared.tracer.is_active.clone(),
     };
     let service = Service::new(config, metadata.clone(), bytes.clone(), cluster.clone());
     service.set_starting(true);
     s3::serve(&service, listeners, inbox);
+    plan.gateway.serve_s3(service.clone());
     Some(service)
 }
 

@@ -35,9 +35,11 @@ use crate::error::{Error, Result};
 use crate::fatal;
 use crate::identity::NodeRecord;
 use crate::latch::{self, Latch, Opener};
-use crate::net::tls::S3Tls;
+use crate::net::tls::FileTls;
 use crate::telemetry::access_log::Logger;
 use crate::telemetry::metrics::StatsRegistry;
+use crate::telemetry::trace::Tracer;
+use crate::web::{self, Gateway};
 
 /// A callback that runs once, when the node serves on all of its ports.
 pub type Ready = Box<dyn FnOnce(&Addresses) + Send>;
@@ -63,7 +65,9 @@ pub struct Plan {
     /// Whether the node writes backups of the metadata to its drives.
     pub keeps_backups: bool,
     /// TLS of the S3 port, if it is on.
-    pub s3_tls: Option<Arc<S3Tls>>,
+    pub s3_tls: Option<Arc<FileTls>>,
+    /// Carries the requests of the admin port to the cores.
+    pub gateway: Gateway,
     /// The registry in which cores publish their statistics.
     pub registry: Arc<StatsRegistry>,
     /// The access log, unless it is off.
@@ -113,6 +117,8 @@ pub struct NodeContext {
     pub start_cancelled: Arc<AtomicBool>,
     /// Set while the cluster's root credential is not among those that this node accepts.
     pub has_wrong_credential: Arc<AtomicBool>,
+    /// Collects requests for traces.
+    pub tracer: Arc<Tracer>,
     /// The number of cores that have opened their segments, and of the index entries that they found.
     opened: AtomicUsize,
     index_entries: AtomicUsize,
@@ -173,6 +179,7 @@ impl NodeContext {
             group_started,
             start_cancelled: Arc::default(),
             has_wrong_credential: Arc::default(),
+            tracer: Arc::default(),
             opened: AtomicUsize::new(0),
             index_entries: AtomicUsize::new(0),
             serving: AtomicUsize::new(0),
@@ -245,7 +252,15 @@ fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>
 
 /// Runs a node until it has shut down.
 pub fn run(startup: Startup) -> Result<()> {
-    let Startup { data, port_claims: _port_claims, cores, memory, log_writer, mut plan } = startup;
+    let Startup { data, port_claims: _port_claims, cores, memory, log_writer, admin_tls, mut plan } = startup;
+    web::start(web::Port {
+        addresses: plan.addresses.clone(),
+        tls: admin_tls,
+        s3_has_tls: plan.s3_tls.is_some(),
+        settings: plan.config.settings.clone(),
+        registry: plan.registry.clone(),
+        gateway: plan.gateway.clone(),
+    })?;
     tracing::info!("using {} MiB of memory for buffers and caches", memory.total >> 20);
     let (kv, resyncs) = store::open(&data, &plan.identity.cluster_tls, memory.store)?;
     let drives::OpenDrives { shared: drives, records, locks: _locks } =

@@ -15,7 +15,7 @@ use crate::config::{Config, cpus, master_keys};
 use crate::data_dir::{Addresses, DataDir, LOG_DIR};
 use crate::error::Result;
 use crate::identity::{self, Identity, NodeRecord};
-use crate::net::tls::S3Tls;
+use crate::net::tls::FileTls;
 use crate::node::{Plan, Ready};
 use crate::telemetry::metrics::StatsRegistry;
 use crate::telemetry::{access_log, event_log};
@@ -32,6 +32,8 @@ pub struct Startup {
     pub memory: MemoryPlan,
     /// Writes the access log, unless it is off. Call [`access_log::Writer::finish`] after the cores have exited.
     pub log_writer: Option<access_log::Writer>,
+    /// TLS of the admin port, if it is on.
+    pub admin_tls: Option<Arc<FileTls>>,
     /// The configuration and resources that the cores use.
     pub plan: Plan,
 }
@@ -82,7 +84,8 @@ pub fn prepare(
     let (public_key, data_dir) = (identity.public_key()?, data.path().to_owned());
     let cluster_tls =
         ClusterKeys::new(identity, Box::new(move |identity| identity::save(&data_dir, identity)))?;
-    let s3_tls = config.tls.as_ref().map(S3Tls::load).transpose()?;
+    let s3_tls = config.tls.as_ref().map(FileTls::load).transpose()?;
+    let admin_tls = config.admin_tls.as_ref().map(FileTls::load).transpose()?;
     let registry = StatsRegistry::new(cores);
     let (logger, log_writer) = access_log::start(&config.access_log, &registry)?.unzip();
     let record = NodeRecord { advertise: config.advertise.clone().unwrap_or(record.advertise), ..record };
@@ -92,7 +95,7 @@ pub fn prepare(
     data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
     let shutdown = signals::watch()?;
-    s3_tls.as_ref().map(S3Tls::watch).transpose()?;
+    s3_tls.iter().chain(&admin_tls).try_for_each(FileTls::watch)?;
 
     config.data_dir = data.path().to_owned();
     let s3_is_on = !config.s3.is_empty();
@@ -110,6 +113,7 @@ pub fn prepare(
         cluster_secret: None,
         keeps_backups: true,
         s3_tls,
+        gateway: Default::default(),
         registry,
         logger,
         addresses,
@@ -119,5 +123,5 @@ pub fn prepare(
         drive_notes: Vec::new(),
         ready: Mutex::new(Some(ready)),
     };
-    Ok(Startup { data, port_claims, cores, memory, log_writer, plan })
+    Ok(Startup { data, port_claims, cores, memory, log_writer, admin_tls, plan })
 }

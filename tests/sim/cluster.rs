@@ -26,7 +26,7 @@ use engine::segment::Sizes;
 use engine::transport::link::{Link, Message};
 use raft::consensus::proposal::Proposal;
 use raft::state::command::{Command, CommandKind, Join};
-use raft::state::generation::GENERATION;
+use raft::state::generation::{FIRST_GENERATION, GENERATION};
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::{Bytes16, MemberRecord};
 
@@ -157,7 +157,7 @@ impl Cluster {
             domains: (random.between(1, 4), [2, 3, 1000][random.index(3)]),
             most_drives: if count == 1 { 3 } else { [0, 2, 3][random.index(3)] },
             repair_rate: [64 << 10, 512 << 10, FAST_REPAIR][random.index(3)],
-            generation: Cell::new(GENERATION - u32::from(random.one_in(2))),
+            generation: Cell::new(if random.one_in(2) { FIRST_GENERATION } else { GENERATION }),
             is_recovered: Cell::default(),
             nodes: RefCell::default(),
             last: Cell::default(),

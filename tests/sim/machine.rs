@@ -394,6 +394,7 @@ impl Machine {
             keys,
             identity: inner,
             s3_tls: None,
+            gateway: Default::default(),
             cluster_secret: None,
             keeps_backups: false,
             registry: shown,

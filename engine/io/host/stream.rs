@@ -161,6 +161,14 @@ pub struct Stream<S> {
 }
 
 impl<S: Socket> Stream<S> {
+    /// Binds a connected, non-blocking stream socket that another thread has created to this core.
+    ///
+    /// # Errors
+    /// Only in the simulator, which has no descriptors.
+    pub fn adopt(socket: OwnedFd) -> io::Result<Stream<S>> {
+        Ok(Stream::plain(S::unpark(socket)))
+    }
+
     /// Creates an unencrypted stream.
     pub(in crate::io) fn plain(socket: S) -> Stream<S> {
         let buffered = Buffered { socket, buffer: Box::default(), unread: 0..0, reads_ahead: false };

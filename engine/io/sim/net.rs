@@ -443,6 +443,11 @@ pub struct Stream {
 }
 
 impl Stream {
+    /// Fails: the simulator has no descriptors.
+    pub fn adopt(_socket: std::os::fd::OwnedFd) -> io::Result<Stream> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Connects to `address`.
     pub async fn connect(address: SocketAddr) -> io::Result<Stream> {
         let latency = with(|world| world.delay(LATENCY[0], LATENCY[1]));

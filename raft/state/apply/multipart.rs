@@ -6,7 +6,6 @@ use std::slice;
 use engine::hash::ChecksumAlgorithm;
 use md5::{Digest, Md5};
 
-use super::precondition::refusal;
 use super::{Change, Session, checksum};
 use crate::Result;
 use crate::limits::MIN_PART_BYTES;
@@ -117,11 +116,11 @@ impl<R: Reader> Session<'_, R> {
     ) -> Result<Outcome> {
         let Ok(name) = Name::new(&command.bucket, &command.key) else { return Ok(Outcome::InvalidKey) };
         let Some(bucket) = self.bucket(&command.bucket)? else { return Ok(Outcome::NoSuchBucket) };
-        let state = self.key_state(name, bucket.versioning())?;
+        let (state, refused) = self.state_for_write(name, &bucket, command.precondition.as_ref())?;
         let Some(upload) = self.record::<UploadRecord>(&name.upload(command.upload_id))? else {
             return self.repeated_complete(name, command);
         };
-        if let Some(outcome) = refusal(command.precondition.as_ref(), state.target()) {
+        if let Some(outcome) = refused {
             return Ok(outcome);
         }
         let parts = self.parts(name, command.upload_id)?;
@@ -134,7 +133,7 @@ impl<R: Reader> Session<'_, R> {
             Err(refused) => return Ok(refused),
         };
         // The parts are counted already.
-        if !self.object_fits_quota(&command.bucket, 0, state.replaced(bucket.versioning())) {
+        if !self.object_fits_quota(&command.bucket, 0, state.replaced()) {
             return Ok(Outcome::QuotaExceeded);
         }
         // Both lists ascend by number.

@@ -4,7 +4,7 @@ use super::precondition::refusal;
 use super::versions::target_of;
 use super::{Change, Session};
 use crate::state::command::{
-    ChangeRetention, ChangeVersion, DeleteVersion, Outcome, PutVersion, Selector, VersionChange,
+    ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector, VersionChange,
 };
 use crate::state::key::{MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
@@ -28,8 +28,8 @@ impl<R: Reader> Session<'_, R> {
         let Some(record) = self.bucket(&bucket)? else {
             return Ok(self.refuse(Outcome::NoSuchBucket, &version.blobs, changes));
         };
-        let state = self.key_state(name, record.versioning())?;
-        if let Some(outcome) = refusal(precondition.as_ref(), state.target()) {
+        let (state, refused) = self.state_for_write(name, &record, precondition.as_ref())?;
+        if let Some(outcome) = refused {
             engine::reach!("condition-failed-at-commit");
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
@@ -44,7 +44,7 @@ impl<R: Reader> Session<'_, R> {
         if version.grants != 0 && !record.has_acls() {
             return Ok(self.refuse(Outcome::AclsDisabled, &version.blobs, changes));
         }
-        if !self.object_fits_quota(&bucket, version.size, state.replaced(record.versioning())) {
+        if !self.object_fits_quota(&bucket, version.size, state.replaced()) {
             return Ok(self.refuse(Outcome::QuotaExceeded, &version.blobs, changes));
         }
         if !self.are_encrypted(&version.blobs)? {
@@ -67,6 +67,12 @@ impl<R: Reader> Session<'_, R> {
         let Ok(name) = Name::new(&command.bucket, &command.key) else { return Ok(Outcome::InvalidKey) };
         let Some(record) = self.bucket(&command.bucket)? else { return Ok(Outcome::NoSuchBucket) };
         let versioning = record.versioning();
+        // An import adds a delete marker, and never deletes.
+        if Precondition::import_of(command.precondition.as_ref()).is_some()
+            && (versioning == Versioning::Unversioned || !matches!(selector, Selector::Current(_)))
+        {
+            return Ok(Outcome::PreconditionFailed);
+        }
         let version = match selector {
             Selector::Current(_) | Selector::Null(_) if versioning == Versioning::Unversioned => {
                 return self.delete_unversioned(name, command, changes);
@@ -110,8 +116,8 @@ impl<R: Reader> Session<'_, R> {
         command: &DeleteVersion,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        let state = self.key_state(name, bucket.versioning())?;
-        if let Some(outcome) = refusal(command.precondition.as_ref(), state.target()) {
+        let (state, refused) = self.state_for_write(name, bucket, command.precondition.as_ref())?;
+        if let Some(outcome) = refused {
             return Ok(outcome);
         }
         let existed = state.target().is_some();

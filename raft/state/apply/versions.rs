@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::precondition::Target;
+use super::precondition::{Target, refusal};
 use super::{Change, Session};
 use crate::Result;
-use crate::state::command::Outcome;
+use crate::state::command::{Import, Outcome, Precondition, Selector};
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -16,6 +16,10 @@ pub(super) struct KeyState {
     newest: Option<VersionRecord>,
     /// The null version, if it is not the newest and a write would replace it.
     older_null: Option<VersionRecord>,
+    /// The versioning state under which the command writes. An import chooses its own.
+    versioning: Versioning,
+    /// The Last-Modified time of an imported version.
+    imported_ms: Option<u64>,
 }
 
 impl KeyState {
@@ -25,9 +29,11 @@ impl KeyState {
     }
 
     /// The version that a write would replace.
-    pub(super) fn replaced(&self, versioning: Versioning) -> Option<&VersionRecord> {
-        let newest =
-            self.newest.as_ref().filter(|newest| newest.null_version && versioning != Versioning::Enabled);
+    pub(super) fn replaced(&self) -> Option<&VersionRecord> {
+        let newest = self
+            .newest
+            .as_ref()
+            .filter(|newest| newest.null_version && self.versioning != Versioning::Enabled);
         newest.or(self.older_null.as_ref())
     }
 
@@ -52,7 +58,40 @@ impl<R: Reader> Session<'_, R> {
             Versioning::Suspended if covered => read::older_null_row(&self.rows, name)?,
             _ => None,
         };
-        Ok(KeyState { newest, older_null })
+        Ok(KeyState { newest, older_null, versioning, imported_ms: None })
+    }
+
+    /// Reads the state of a key for a client's new version. Also returns the refusal if the precondition does not hold.
+    pub(super) fn state_for_write(
+        &self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        precondition: Option<&Precondition>,
+    ) -> Result<(KeyState, Option<Outcome>)> {
+        let Some(Import { modified_ms, is_null, follows }) = Precondition::import_of(precondition) else {
+            let state = self.key_state(name, bucket.versioning())?;
+            let refused = refusal(precondition, state.target());
+            return Ok((state, refused));
+        };
+        let versioning = match (bucket.versioning(), is_null) {
+            (Versioning::Unversioned, _) => Versioning::Unversioned,
+            (_, true) => Versioning::Suspended,
+            (_, false) => Versioning::Enabled,
+        };
+        let state = KeyState { imported_ms: Some(*modified_ms), ..self.key_state(name, versioning)? };
+        let newest = state.newest.as_ref().map(|newest| match newest.null_version {
+            true => Selector::Null(true),
+            false => Selector::Id(newest.version_id),
+        });
+        let refused = if newest != *follows || versioning == Versioning::Unversioned && !is_null {
+            Some(Outcome::PreconditionFailed)
+        } else if state.replaced().is_some_and(|replaced| self.is_protected(replaced, false)) {
+            // No other write replaces a version in a bucket with Object Lock.
+            Some(Outcome::ObjectLocked)
+        } else {
+            refusal(precondition, state.target())
+        };
+        Ok((state, refused))
     }
 
     /// Adds the newest version of a key, replacing the null version if the bucket's versioning state says so.
@@ -64,11 +103,12 @@ impl<R: Reader> Session<'_, R> {
         mut version: VersionRecord,
         changes: &mut Vec<Change>,
     ) -> Result<Arc<VersionRecord>> {
-        let versioning = bucket.versioning();
-        if !version.is_delete_marker() {
+        let versioning = state.versioning;
+        if !version.is_delete_marker() && state.imported_ms.is_none() {
             version.lock = self.lock_of_new(bucket, version.lock);
         }
-        version.modified_ms = modified_ms(self.now_ms, state.newest.as_ref());
+        version.modified_ms =
+            state.imported_ms.unwrap_or_else(|| modified_ms(self.now_ms, state.newest.as_ref()));
         version.null_version = versioning != Versioning::Enabled;
         if let Some(null) = &state.older_null {
             self.drop_older(name, null, changes)?;

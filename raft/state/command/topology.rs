@@ -50,7 +50,17 @@ pub struct ChangeTopology {
 }
 
 /// The protection that a layout gives to new blobs.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    prost::Message,
+    serde::Serialize,
+    serde::Deserialize,
+    schemars::JsonSchema,
+)]
 pub struct StatedProfile {
     /// The profile.
     #[prost(message, required, tag = "1")]

@@ -52,7 +52,8 @@ pub struct KeyPair {
 }
 
 /// The OpenID Connect tokens whose holders may assume a role.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Deserialize, schemars::JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct WebIdentity {
     /// The required `iss` claim.
     #[prost(string, tag = "1")]

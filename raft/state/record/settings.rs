@@ -8,7 +8,17 @@ use super::Record;
 use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
 
 /// An erasure-coding profile.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    prost::Message,
+    serde::Serialize,
+    serde::Deserialize,
+    schemars::JsonSchema,
+)]
 pub struct ProfileRecord {
     /// Data shards.
     #[prost(uint32, tag = "1")]

@@ -6,24 +6,24 @@ use crate::http::head::RequestHead;
 use crate::http::time;
 
 impl Verifier {
-    /// `sts_hash` is the hash of the body of a request to the security token service, in hexadecimal.
+    /// `other` is set for a service other than S3: its name, and the hash of the body in hexadecimal.
     pub(super) fn verify_header(
         &mut self,
         head: &RequestHead,
         authorization: &[u8],
-        sts_hash: Option<&[u8]>,
+        other: Option<(&'static str, &[u8])>,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
         let (credential, signed_headers, signature) = parse_authorization(authorization)?;
         let scope = scope(credential, Code::AuthorizationHeaderMalformed)?;
         let mut date = [0u8; 16];
         let (timestamp, signed_s) = timestamp(head, &mut date, now_s)?;
-        let payload_text = sts_hash.or_else(|| head.header("x-amz-content-sha256")).ok_or_else(|| {
+        let (service, body_hash) = other.unzip();
+        let payload_text = body_hash.or_else(|| head.header("x-amz-content-sha256")).ok_or_else(|| {
             Code::InvalidRequest.with("Missing required header for this request: x-amz-content-sha256")
         })?;
         let content = ContentSha256::parse(payload_text)?;
-        let (token, service) =
-            (head.header("x-amz-security-token"), if sts_hash.is_some() { "sts" } else { "s3" });
+        let (token, service) = (head.header("x-amz-security-token"), service.unwrap_or("s3"));
         let claim = Claim {
             scope,
             timestamp,

@@ -33,7 +33,7 @@ impl Secret {
     }
 
     /// Compares two secrets in a time that depends only on their lengths.
-    fn equals(&self, other: &Secret) -> bool {
+    pub(super) fn equals(&self, other: &Secret) -> bool {
         Arc::ptr_eq(&self.0, &other.0) || self.expose().ct_eq(other.expose()).into()
     }
 }

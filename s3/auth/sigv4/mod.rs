@@ -16,7 +16,7 @@ mod header;
 pub mod keys;
 mod query;
 
-use keys::{Credentials, SigningKey, SigningKeyCache};
+use keys::{Credentials, Secret, SigningKey, SigningKeyCache};
 use raft::metadata::KeyTable;
 use sha2::{Digest, Sha256};
 
@@ -123,7 +123,7 @@ struct Claim<'a> {
     presigned: bool,
     /// The session token.
     token: Option<&'a [u8]>,
-    /// The service that the request is for: `s3` or `sts`.
+    /// The service that the request is for, such as `s3`.
     service: &'static str,
 }
 
@@ -202,10 +202,30 @@ impl Verifier {
         }
     }
 
-    /// Verifies a request to the security token service, whose signature covers the SHA-256 of its body.
-    pub fn verify_sts(&mut self, head: &RequestHead, body: &[u8], now_s: u64) -> Result<Verified, S3Error> {
+    /// Verifies a request to a service other than S3, such as `sts`, whose signature covers the SHA-256 of its body.
+    pub fn verify_service(
+        &mut self,
+        service: &'static str,
+        head: &RequestHead,
+        body: &[u8],
+        now_s: u64,
+    ) -> Result<Verified, S3Error> {
         let authorization = head.header("authorization").ok_or(Code::MissingAuthenticationToken)?;
-        self.verify_header(head, authorization, Some(&hex64(&Sha256::digest(body).into())), now_s)
+        self.verify_header(head, authorization, Some((service, &hex64(&Sha256::digest(body).into()))), now_s)
+    }
+
+    /// Verifies an access key id and its secret, which a person has typed.
+    pub fn verify_secret(
+        &mut self,
+        access_key: &str,
+        claimed: &Secret,
+        now_s: u64,
+    ) -> Result<Verified, S3Error> {
+        let Signer { secret, principal } = self.identities.find(access_key, None, now_s)?;
+        if !secret.equals(claimed) {
+            return Err(Code::SignatureDoesNotMatch.into());
+        }
+        Ok(Verified { principal, payload: PayloadMode::Unsigned, signature: None })
     }
 
     /// Checks that a scope is for the day of a valid `timestamp`, this region and this service.
@@ -222,7 +242,7 @@ impl Verifier {
                 scope.day
             )));
         }
-        // Clients sign for the security token service with their default region, or with none.
+        // Clients sign for the other services with their default region, or with none.
         if scope.region != self.region && service == "s3" {
             let text = format!("The region '{}' is wrong; expecting '{}'", scope.region, self.region);
             return Err(malformed.with(text).field("Region", self.region.clone()));

@@ -2,11 +2,13 @@
 
 use std::fmt;
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 /// The request of [`CreateKey`](crate::admin::api::CreateKey) and [`UpdateKey`](crate::admin::api::UpdateKey). An update keeps
 /// the parts that are absent.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct KeyRequest {
     /// The key's name.
     #[prost(string, tag = "1")]
@@ -26,7 +28,8 @@ pub struct KeyRequest {
 }
 
 /// The permissions of a key.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct Permissions {
     /// The buckets that it may read; `*` stands for all.
     #[prost(string, repeated, tag = "1")]
@@ -43,8 +46,9 @@ pub struct Permissions {
 }
 
 /// An access key id and its secret, which `Debug` omits.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
 #[prost(skip_debug)]
+#[serde(default, deny_unknown_fields)]
 pub struct Pair {
     /// The access key id.
     #[prost(string, tag = "1")]
@@ -61,7 +65,8 @@ impl fmt::Debug for Pair {
 }
 
 /// Names a key.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct KeyName {
     /// Its name.
     #[prost(string, tag = "1")]
@@ -69,7 +74,8 @@ pub struct KeyName {
 }
 
 /// The request of [`RotateAccessKey`](crate::admin::api::RotateAccessKey).
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct RotateRequest {
     /// The key's name.
     #[prost(string, tag = "1")]
@@ -80,7 +86,7 @@ pub struct RotateRequest {
 }
 
 /// The description of a key. Times are ISO 8601.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 #[prost(skip_debug)]
 pub struct KeyReport {
     /// Its name.
@@ -135,7 +141,7 @@ pub struct KeyReport {
 }
 
 /// A pair in its grace period.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct PreviousPair {
     /// Its access key id.
     #[prost(string, tag = "1")]
@@ -152,7 +158,7 @@ impl fmt::Debug for KeyReport {
 }
 
 /// The response of [`ListKeys`](crate::admin::api::ListKeys).
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct KeyPage {
     /// The next keys by name; none after the last.
     #[prost(message, repeated, tag = "1")]
@@ -160,7 +166,8 @@ pub struct KeyPage {
 }
 
 /// The request of [`CheckKey`](crate::admin::api::CheckKey).
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct CheckRequest {
     /// The key's name, `root` or `anonymous`.
     #[prost(string, tag = "1")]
@@ -177,7 +184,7 @@ pub struct CheckRequest {
 }
 
 /// The response of [`CheckKey`](crate::admin::api::CheckKey).
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct CheckReport {
     /// Whether the request would be allowed.
     #[prost(bool, tag = "1")]

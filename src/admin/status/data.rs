@@ -5,13 +5,14 @@ use std::fmt;
 use engine::placement::group::BlobCount;
 use engine::placement::plan::Reason;
 use engine::placement::redundancy::{State, Tolerance};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{DiskFault, by_name};
 use crate::admin::text::{bytes, counted};
 
 /// A number of blobs, and their size as clients sent them.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Count {
     /// The number of blobs.
     #[prost(uint64, tag = "1")]
@@ -34,7 +35,7 @@ impl fmt::Display for Count {
 }
 
 /// How many further failures of one kind leave every object readable, whichever they hit.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Tolerates {
     /// Drives. This counts object data only: a node also needs the disk of its data directory.
     #[prost(uint32, tag = "1")]
@@ -75,7 +76,7 @@ impl fmt::Display for Tolerates {
 }
 
 /// The blobs whose next step can be taken now, by its reason.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Pending {
     /// A shard is missing, or the profile has less parity than the cluster's.
     #[prost(message, required, tag = "1")]
@@ -103,7 +104,7 @@ impl Pending {
 }
 
 /// The stored data of the whole cluster.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Data {
     /// Whether the node is in contact with a quorum. If not, the counts may be stale.
     #[prost(bool, tag = "1")]
@@ -177,7 +178,7 @@ impl Data {
 }
 
 /// A drive's committed state, which includes that of its node. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum DriveState {
@@ -190,7 +191,7 @@ pub enum DriveState {
 }
 
 /// A drive of a member.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Drive {
     /// Its number on its node; 0 for the data directory.
     #[prost(uint32, tag = "1")]
@@ -201,10 +202,12 @@ pub struct Drive {
     /// Its state: active, out or draining.
     #[prost(enumeration = "DriveState", tag = "3")]
     #[serde(serialize_with = "by_name::<DriveState, _, _>")]
+    #[schemars(with = "Option<DriveState>")]
     pub state: i32,
     /// Why it accepts no writes; absent if it works or its node is down.
     #[prost(enumeration = "DiskFault", optional, tag = "4")]
     #[serde(serialize_with = "by_name::<DiskFault, _, _>")]
+    #[schemars(with = "Option<DiskFault>")]
     pub fault: Option<i32>,
     /// What its node knows about the fault.
     #[prost(string, optional, tag = "5")]
@@ -233,7 +236,7 @@ pub struct Drive {
 }
 
 /// A background job, summed over the nodes that responded. Counters start at zero with each process.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Job {
     /// Its name.
     #[prost(string, tag = "1")]

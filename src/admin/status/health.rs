@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use engine::limits::RESERVE_BYTES;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{DiskFault, Drive, DriveState, Member, MemberState, Status, by_name};
@@ -18,7 +19,7 @@ pub const RECENT_ERROR: Duration = JOB_BACKOFF_MAX.saturating_mul(2);
 const ALMOST_FULL_DIVISOR: u64 = 20;
 
 /// How bad a finding is. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "UPPERCASE")]
 #[repr(i32)]
 pub enum Severity {
@@ -31,7 +32,7 @@ pub enum Severity {
 }
 
 /// One finding. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Check {
     /// The name of the check. It occurs once for each node, drive or job that it concerns.
     #[prost(string, tag = "1")]
@@ -39,6 +40,7 @@ pub struct Check {
     /// `OK` for a note, `WARN` or `ERROR`.
     #[prost(enumeration = "Severity", tag = "2")]
     #[serde(serialize_with = "by_name::<Severity, _, _>")]
+    #[schemars(with = "Option<Severity>")]
     pub status: i32,
     /// What was found.
     #[prost(string, tag = "3")]
@@ -49,11 +51,12 @@ pub struct Check {
 }
 
 /// The verdict. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Health {
     /// The worst status of the checks.
     #[prost(enumeration = "Severity", tag = "1")]
     #[serde(serialize_with = "by_name::<Severity, _, _>")]
+    #[schemars(with = "Option<Severity>")]
     pub status: i32,
     /// The findings, worst first.
     #[prost(message, repeated, tag = "2")]

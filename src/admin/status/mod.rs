@@ -14,13 +14,14 @@ pub use data::{Count, Data, Drive, DriveState, Job, Pending, Tolerates};
 pub use health::{Check, Health, Severity, verdict};
 use raft::Role;
 use raft::state::record::EncryptionRecord;
+use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
 pub use super::ca::CaStatus;
 use crate::config::master_keys::format_fingerprint;
 
 /// A member's role in the Raft group. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum MemberRole {
@@ -33,7 +34,7 @@ pub enum MemberRole {
 }
 
 /// A member's committed state. Whether it is up now is [`Member::reachable`]. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum MemberState {
@@ -52,7 +53,7 @@ pub enum MemberState {
 }
 
 /// The reason why a disk accepts no writes. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum DiskFault {
@@ -65,7 +66,7 @@ pub enum DiskFault {
 }
 
 /// The kernel interface that a node uses for I/O. Numbers are frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[repr(i32)]
 pub enum IoBackend {
@@ -89,7 +90,7 @@ pub fn json_name(value: impl Serialize) -> String {
 }
 
 /// A node's response to the status call. Field numbers are frozen.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Status {
     /// The verdict on everything else in this report.
     #[prost(message, required, tag = "13")]
@@ -136,6 +137,7 @@ pub struct Status {
     /// The I/O backend in use.
     #[prost(enumeration = "IoBackend", tag = "12")]
     #[serde(serialize_with = "by_name::<IoBackend, _, _>")]
+    #[schemars(with = "Option<IoBackend>")]
     pub io: i32,
     /// Problems that do not keep the node from serving.
     #[prost(string, repeated, tag = "20")]
@@ -167,7 +169,7 @@ pub struct Status {
 }
 
 /// The cluster's encryption settings. Master keys are identified by their fingerprints.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Encryption {
     /// The master key for new blobs.
     #[prost(string, tag = "1")]
@@ -193,7 +195,7 @@ impl Encryption {
 }
 
 /// A member of the cluster. Tags 7, 10 and 13 are reserved.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Member {
     /// The node's id.
     #[prost(string, tag = "1")]
@@ -216,6 +218,7 @@ pub struct Member {
     /// Its role in the Raft group: leader, voter or learner.
     #[prost(enumeration = "MemberRole", tag = "14")]
     #[serde(serialize_with = "by_name::<MemberRole, _, _>")]
+    #[schemars(with = "Option<MemberRole>")]
     pub role: i32,
     /// Its number.
     #[prost(uint32, tag = "8")]
@@ -226,6 +229,7 @@ pub struct Member {
     /// Its state: joining, active, out, draining or leaving.
     #[prost(enumeration = "MemberState", tag = "15")]
     #[serde(serialize_with = "by_name::<MemberState, _, _>")]
+    #[schemars(with = "Option<MemberState>")]
     pub state: i32,
     /// Whether the reporting node can reach it.
     #[prost(bool, tag = "11")]
@@ -233,6 +237,7 @@ pub struct Member {
     /// `hung` or `failing` while the disk of its data directory accepts no writes.
     #[prost(enumeration = "DiskFault", optional, tag = "16")]
     #[serde(serialize_with = "by_name::<DiskFault, _, _>")]
+    #[schemars(with = "Option<DiskFault>")]
     pub disk_fault: Option<i32>,
     /// Its own status report; absent if it was not requested, or did not arrive in time.
     #[prost(message, optional, boxed, tag = "12")]
@@ -264,7 +269,7 @@ impl Member {
 
 /// One core. Rates and latencies cover the last 5 to 10 seconds, unless a field says otherwise. Tags 15 to 21
 /// are reserved.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Core {
     /// Its number.
     #[prost(uint32, tag = "1")]
@@ -311,7 +316,7 @@ pub struct Core {
 }
 
 /// A named number.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct NamedCount {
     /// The name.
     #[prost(string, tag = "1")]
@@ -322,7 +327,7 @@ pub struct NamedCount {
 }
 
 /// The latency of a class of operations on one core.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct ClassLatency {
     /// The class.
     #[prost(string, tag = "1")]
@@ -339,11 +344,12 @@ pub struct ClassLatency {
 }
 
 /// The Raft group. Tag 1 is reserved.
-#[derive(Clone, PartialEq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Raft {
     /// This node's role.
     #[prost(enumeration = "Role", tag = "7")]
     #[serde(serialize_with = "by_name::<Role, _, _>")]
+    #[schemars(with = "Option<Role>")]
     pub state: i32,
     /// The term.
     #[prost(uint64, tag = "2")]

@@ -20,7 +20,8 @@ use raft::state::command::{
 };
 use raft::state::record::{DriveRecord, DriveState, Member};
 use raft::state::topology::layout;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::status::{self, Count, Status};
 use super::text::bytes;
@@ -28,7 +29,8 @@ use super::{Admin, dependents, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 
 /// The request to drain, undrain or remove a node or a drive. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct ChangeRequest {
     /// The node's name, number or id.
     #[prost(string, tag = "1")]
@@ -51,7 +53,8 @@ pub struct ChangeRequest {
 }
 
 /// A node, or one of its drives. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
 pub struct Target {
     /// The node's number.
     #[prost(uint32, tag = "1")]
@@ -74,7 +77,7 @@ impl Target {
 }
 
 /// The response to a [`ChangeRequest`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct ChangeReport {
     /// Whether the change was made. If not, it needs a confirmed request.
     #[prost(bool, tag = "1")]
@@ -97,9 +100,8 @@ pub struct ChangeReport {
     /// The blobs that a forced removal loses.
     #[prost(message, required, tag = "7")]
     pub lost: Count,
-    /// The profile after the change.
+    /// The profile after the change, which a confirmed request repeats as `accepted_profile`.
     #[prost(message, required, tag = "8")]
-    #[serde(skip)]
     pub profile: StatedProfile,
 }
 

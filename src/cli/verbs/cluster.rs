@@ -2,11 +2,13 @@
 
 use clap::Args;
 
-use crate::cli::remote::Remote;
-use crate::cli::{Verb, can_stop, damaged, flags, jobs, metrics, profile, quota, status, topology, tune};
+use crate::cli::remote::{Connection, Remote};
+use crate::cli::{
+    Verb, can_stop, damaged, flags, jobs, metrics, profile, quota, status, topology, trace, tune,
+};
 
 /// The verbs of the groups `observe` and `operate`.
-pub const VERBS: [Verb; 13] = [
+pub const VERBS: [Verb; 14] = [
     Verb {
         name: "status",
         group: "observe",
@@ -26,9 +28,35 @@ It also works without a quorum. Rates and latencies cover the last 5 to 10 secon
   queued     operations that wait; --json lists them by queue
   live       stored bytes that are still needed
   dead       bytes of deleted small objects that compaction has not reclaimed yet",
-        examples: &["hamster status --data-dir /var/lib/hamster", "hamster status --json"],
-        flags: Remote::augment_args,
+        examples: &[
+            "hamster status --data-dir /var/lib/hamster",
+            "hamster status --json",
+            "hamster status --watch --endpoint https://node1.example.com:9001",
+        ],
+        flags: status::Flags::augment_args,
         run: |matches, out| status::run(&flags(matches)?, out),
+    },
+    Verb {
+        name: "trace",
+        group: "observe",
+        summary: "Print the S3 requests of all nodes as they end",
+        description: "\
+Each line has the time, node, status, operation, object, caller, size and duration, and the stages
+that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C ends the trace.
+
+  auth      verifying the signature and evaluating policies
+  queue     waiting for admission
+  metadata  reading metadata, and committing a change that stores no bytes
+  receive   receiving or copying the object, and writing its shards
+  sync      waiting until the shards are durable
+  commit    committing through Raft; an object of up to 128 KiB is also written here
+  send      reading the object, and sending the response",
+        examples: &[
+            "hamster trace --bucket photos --data-dir /var/lib/hamster",
+            "hamster trace --status 5xx --slower-than 200ms --json",
+        ],
+        flags: trace::Flags::augment_args,
+        run: |matches, out| trace::run(flags(matches)?, out),
     },
     Verb {
         name: "metrics",
@@ -36,7 +64,7 @@ It also works without a quorum. Rates and latencies cover the last 5 to 10 secon
         summary: "Print a running node's Prometheus metrics",
         description: "Prints the same text as /metrics on the admin port.",
         examples: &["hamster metrics --data-dir /var/lib/hamster"],
-        flags: metrics::Flags::augment_args,
+        flags: Connection::augment_args,
         run: |matches, out| metrics::run(&flags(matches)?, out),
     },
     Verb {

@@ -1,11 +1,30 @@
-//! The verbs that save and restore the metadata.
+//! The verbs that save and restore the metadata, and that import buckets.
 
 use clap::Args;
 
-use crate::cli::{Verb, backup, flags, recover};
+use crate::cli::{Verb, backup, flags, import, recover};
 
 /// The verbs of the group `data`.
-pub const VERBS: [Verb; 2] = [
+pub const VERBS: [Verb; 3] = [
+    Verb {
+        name: "import",
+        group: "data",
+        summary: "Copy buckets from another S3 server, with their history",
+        description: "\
+Copies all versions and delete markers with their times, ETags, tags, retention and legal holds, and
+the settings of the buckets. It verifies each copy, and never changes the source. Run it again to resume,
+or to catch up. It lists everything that it could not carry over, and exits with 1 if a version or a
+bucket is missing.
+
+Set the source's key in HAMSTER_SOURCE_ACCESS_KEY_ID and HAMSTER_SOURCE_SECRET_ACCESS_KEY (and
+HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY.",
+        examples: &[
+            "hamster import --from https://minio.example.com:9000 --to https://hamster.example.com:9000",
+            "hamster import --from http://192.0.2.9:9000 --to http://127.0.0.1:9000 --delete photos backups",
+        ],
+        flags: import::Flags::augment_args,
+        run: |matches, out| import::run(flags(matches)?, out),
+    },
     Verb {
         name: "backup",
         group: "data",
@@ -32,7 +51,11 @@ Do not use it while the missing nodes may come back: a cluster with a quorum nee
             "hamster recover --data-dir /var/lib/hamster --from hamster.backup --drive /mnt/d1 --drive /mnt/d2 --force",
             "hamster recover --data-dir /var/lib/hamster --confirm",
         ],
-        flags: recover::Flags::augment_args,
+        flags: |command| {
+            recover::Flags::augment_args(command).mut_arg("data_dir", |flag| {
+                flag.help("Data directory of the stopped survivor; with --from it may be empty")
+            })
+        },
         run: |matches, out| recover::run(&flags(matches)?, out),
     },
 ];

@@ -5,6 +5,7 @@ mod data;
 
 use clap::Args;
 
+use super::remote::Connection;
 use super::{
     Verb, encrypt, flags, help, init, join, key, manual, quickstart, rotate_ca, rotate_key, serve, token,
     version,
@@ -55,7 +56,10 @@ once per cluster, then start the node with `hamster serve`. Other nodes use `ham
 Run it at any member. The token is a secret, admits one node, and expires. The member must be
 running when the new node joins.",
         examples: &["hamster token --data-dir /var/lib/hamster --ttl 30m"],
-        flags: token::Flags::augment_args,
+        flags: |command| {
+            token::Flags::augment_args(command)
+                .mut_arg("data_dir", |flag| flag.help("Data directory of any member"))
+        },
         run: |matches, out| token::run(&flags(matches)?, out),
     },
     Verb {
@@ -125,7 +129,7 @@ holds on all nodes when the command returns. `hamster key ACTION --help` shows t
 First start every node with the same master key (see `hamster help serve`). Existing objects stay
 unencrypted. Encryption cannot be turned off, and encrypted objects are lost without the master key.",
         examples: &["hamster encrypt --data-dir /var/lib/hamster"],
-        flags: encrypt::Flags::augment_args,
+        flags: Connection::augment_args,
         run: |matches, out| encrypt::run(&flags(matches)?, out),
     },
     Verb {
@@ -137,7 +141,7 @@ First restart every node with both keys: --master-key-file OLD --new-master-key-
 rewraps the objects' data keys; it does not rewrite their bytes. The command waits until no object
 needs the old key. Ctrl-C stops only the waiting.",
         examples: &["hamster rotate-key --data-dir /var/lib/hamster"],
-        flags: rotate_key::Flags::augment_args,
+        flags: Connection::augment_args,
         run: |matches, out| rotate_key::run(&flags(matches)?, out),
     },
     Verb {

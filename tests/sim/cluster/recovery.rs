@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{sleep, timeout};
-use hamster::admin::api::ConfirmRecovery;
+use hamster::admin::api::{ConfirmRecovery, Empty};
 use raft::offline;
 use raft::state::command::Join;
 use raft::state::kv::Kv;
@@ -47,7 +47,7 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     for node in others {
         readmit(cluster, &survivor, node).await?;
     }
-    cluster.demand::<ConfirmRecovery>(&()).await?;
+    cluster.demand::<ConfirmRecovery>(&Empty {}).await?;
     cluster.availability.set_servers(cluster.nodes().iter().map(|node| node.address()).collect());
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use engine::io::sim::{Fault, control};
 use engine::io::sleep;
 use hamster::admin::api::{ChangeQuota, QuotaRequest};
-use raft::state::generation::GENERATION;
+use raft::state::generation::{FIRST_GENERATION, GENERATION};
 use raft::state::kv::Kv;
 
 use super::faults::up_to;
@@ -33,7 +33,7 @@ pub async fn step(cluster: Rc<Cluster>) {
         control::record_fault(Fault::Operator, &format!("member {} changes its version", node.number));
         cluster.generation.set(GENERATION);
         cluster.stop(&node, random);
-        node.generation.set(GENERATION - u32::from(rolls_back));
+        node.generation.set(if rolls_back { FIRST_GENERATION } else { GENERATION });
         node.is_rolled_back.set(rolls_back);
         sleep(up_to(&[10, 3000], random)).await;
         cluster.release(&node);

@@ -4,6 +4,7 @@ mod blobs;
 mod buckets;
 mod encryption;
 mod history;
+mod import;
 mod incarnation;
 mod lock;
 mod maintenance;

@@ -1,0 +1,96 @@
+//! Predicts, from the census of the placement index, the consequences if nodes or drives fail now.
+
+use engine::placement::DriveId;
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::plan::Condition;
+use engine::placement::redundancy::State;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::status::{self, Count, tolerance};
+use super::topology::Target;
+use super::{Admin, dependents};
+use crate::cluster::{ErrorCode, RpcResult};
+
+/// The request of [`super::api::PredictFailure`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct FailureRequest {
+    /// The nodes and drives that fail together. Drive 0 is the data directory, and takes its node with it.
+    #[prost(message, repeated, tag = "1")]
+    pub targets: Vec<Target>,
+}
+
+/// The state of the cluster after the failure and before any repair, with the faults that it has already. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct FailureReport {
+    /// Whether a quorum of the voters is left. Without one, no request is served.
+    #[prost(bool, tag = "1")]
+    pub has_quorum: bool,
+    /// Whether enough drives are left for new objects.
+    #[prost(bool, tag = "2")]
+    pub accepts_writes: bool,
+    /// The blobs with too few shards left to be read.
+    #[prost(message, required, tag = "3")]
+    pub unreadable: Count,
+    /// The blobs that can be read, but cannot lose another shard.
+    #[prost(message, required, tag = "4")]
+    pub critical: Count,
+    /// The blobs that are not fully redundant, but can lose another shard.
+    #[prost(message, required, tag = "5")]
+    pub degraded: Count,
+    /// Some objects that become unreadable, as `bucket/key`.
+    #[prost(string, repeated, tag = "6")]
+    pub examples: Vec<String>,
+    /// The other drives that count as failed, because they have not verified their shards since their start.
+    #[prost(uint32, tag = "7")]
+    pub unverified_drives: u32,
+}
+
+pub(super) async fn predict(
+    admin: &Admin,
+    FailureRequest { targets }: FailureRequest,
+) -> RpcResult<FailureReport> {
+    admin.wait_for_start().await?;
+    let (status, before) = (status::with_peers(admin).await, admin.current_topology().await?);
+    for Target { node, drive } in &targets {
+        let member = status.members.iter().find(|member| member.number == *node);
+        if !member.is_some_and(|it| drive.is_none_or(|drive| it.drives.iter().any(|it| it.number == drive))) {
+            let name = drive.map_or(format!("node {node}"), |drive| format!("drive {drive} of node {node}"));
+            return Err(ErrorCode::NotFound
+                .with(format!("{name} does not exist: `hamster status` lists the members")));
+        }
+    }
+    let node_fails = |node: u32| targets.iter().any(|it| it.node == node && it.drive.unwrap_or(0) == 0);
+    let fails = |id: DriveId| {
+        node_fails(id.node().into())
+            || targets.contains(&Target { node: id.node().into(), drive: Some(id.number().into()) })
+    };
+    let mut after = before.clone();
+    for (drive, condition) in before.layout.drives().iter().zip(&mut after.conditions) {
+        if fails(drive.id) || before.unverified.contains(&drive.id) {
+            *condition = Condition::Down;
+        }
+    }
+    let [mut unreadable, mut critical, mut degraded] = [BlobCount::default(); 3];
+    let add = |group: Group, count| match after.availability(&group) {
+        Some(State::Lost | State::Unavailable) => unreadable += count,
+        Some(State::Critical) => critical += count,
+        Some(_) => degraded += count,
+        None => {}
+    };
+    admin.metadata.census().for_each(|_| true, add).await;
+    let examples = dependents::find(admin, fails, |drive| before.is_verified(drive)).await?.examples;
+    let keeps_quorum = |voters: &[u32]| {
+        2 * status.ready_among(voters).filter(|it| !node_fails(it.number)).count() > voters.len()
+    };
+    Ok(FailureReport {
+        has_quorum: status.voter_sets().all(keeps_quorum),
+        accepts_writes: tolerance::accepts_writes(&before, fails),
+        unreadable: unreadable.into(),
+        critical: critical.into(),
+        degraded: degraded.into(),
+        examples: examples.into_iter().collect(),
+        unverified_drives: before.unverified.iter().filter(|drive| !fails(**drive)).count() as u32,
+    })
+}

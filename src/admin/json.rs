@@ -1,0 +1,25 @@
+//! The JSON forms of protobuf fields that have no natural one.
+
+use serde::{Deserialize, Deserializer};
+
+/// Reads an enum field by its name.
+pub fn named<'de, E: Deserialize<'de> + Into<i32>, D: Deserializer<'de>>(input: D) -> Result<i32, D::Error> {
+    E::deserialize(input).map(Into::into)
+}
+
+/// Bytes as a string in base64.
+pub mod base64 {
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    /// Encodes.
+    pub fn serialize<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_str(&STANDARD.encode(bytes))
+    }
+
+    /// Decodes.
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<u8>, D::Error> {
+        STANDARD.decode(String::deserialize(input)?).map_err(serde::de::Error::custom)
+    }
+}

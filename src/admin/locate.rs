@@ -1,0 +1,121 @@
+//! Reports where the shards of an object version are.
+
+use engine::placement::plan::Topology;
+use engine::shard::ShardAddress;
+use raft::state::command::Selector;
+use raft::state::record::{BlobRecord, Bytes16, Member};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Admin;
+use crate::cluster::{ErrorCode, RpcResult};
+
+/// The number of blobs on a page.
+const PAGE_BLOBS: usize = 100;
+
+/// The request of [`super::api::LocateObject`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct LocateRequest {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The key.
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// The version's id; by default the current version.
+    #[prost(string, optional, tag = "3")]
+    pub version_id: Option<String>,
+    /// The number of blobs to skip.
+    #[prost(uint32, tag = "4")]
+    pub offset: u32,
+}
+
+/// The response of [`super::api::LocateObject`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Location {
+    /// The number of the version's blobs: one for each part, and none if it is empty.
+    #[prost(uint32, tag = "1")]
+    pub blob_count: u32,
+    /// The next blobs, at most 100.
+    #[prost(message, repeated, tag = "2")]
+    pub blobs: Vec<BlobLocation>,
+}
+
+/// The shards of one blob. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct BlobLocation {
+    /// Its part number; 0 unless the object was uploaded in parts.
+    #[prost(uint32, tag = "1")]
+    pub part: u32,
+    /// Its size, bytes.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The number of shards that a read needs. The first so many hold the data, and the others parity or copies.
+    #[prost(uint32, tag = "3")]
+    pub data_shards: u32,
+    /// Its shards.
+    #[prost(message, repeated, tag = "4")]
+    pub shards: Vec<ShardLocation>,
+}
+
+/// The place of one shard. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct ShardLocation {
+    /// The name of its node; absent if the shard was never written.
+    #[prost(string, optional, tag = "1")]
+    pub node: Option<String>,
+    /// The number of its drive on that node.
+    #[prost(uint32, tag = "2")]
+    pub drive: u32,
+    /// `available`, `down` while its drive is, `damaged`, or `missing` if no drive of the cluster has it.
+    #[prost(string, tag = "3")]
+    pub state: String,
+}
+
+pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<Location> {
+    let LocateRequest { bucket, key, version_id, offset } = request;
+    let missing =
+        || ErrorCode::NotFound.with(format!("the bucket {bucket:?} has no such version of {key:?}"));
+    let selector = match version_id.as_deref() {
+        None => Selector::Current(true),
+        Some("null") => Selector::Null(true),
+        Some(id) => Selector::Id(Bytes16::from_hex(id).ok_or_else(missing)?),
+    };
+    admin.wait_for_start().await?;
+    let topology = admin.current_topology().await?;
+    let version = match admin.metadata.resolve_local(&bucket, &key, selector).await {
+        Err(raft::Error::InvalidName(_)) => None,
+        resolved => resolved?,
+    };
+    let version = version.filter(|version| !version.is_delete_marker()).ok_or_else(missing)?;
+    let members = admin.metadata.members();
+    let describe = |blob: &BlobRecord| BlobLocation {
+        part: blob.part_number,
+        bytes: blob.size,
+        data_shards: blob.k,
+        shards: blob
+            .shards()
+            .filter(|_| blob.size > 0)
+            .map(|shard| place(shard, &topology, &members))
+            .collect(),
+    };
+    let blobs = version.blobs.iter().skip(offset as usize).take(PAGE_BLOBS).map(describe).collect();
+    Ok(Location { blob_count: version.blobs.len() as u32, blobs })
+}
+
+fn place(
+    ShardAddress { drive, is_damaged, .. }: ShardAddress,
+    topology: &Topology,
+    members: &[Member],
+) -> ShardLocation {
+    let state = match (topology.layout.position(drive), is_damaged, topology.is_available(drive)) {
+        (None, ..) => "missing",
+        (_, true, _) => "damaged",
+        (_, _, false) => "down",
+        (_, _, true) => "available",
+    };
+    let node =
+        members.iter().find(|member| member.number == drive.node()).map(|member| member.record.name.clone());
+    ShardLocation { node, drive: drive.number().into(), state: state.to_owned() }
+}

@@ -1,0 +1,56 @@
+//! Issues join tokens for callers that have no data directory.
+
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Admin;
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::config::parse_host_port;
+use crate::identity::Token;
+
+/// The request of [`super::api::CreateToken`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct TokenRequest {
+    /// The token's lifetime, milliseconds; at most 720 hours.
+    #[prost(uint64, tag = "1")]
+    pub ttl_ms: u64,
+    /// The `HOST:PORT` at which the new node reaches this member; by default its advertised address.
+    #[prost(string, optional, tag = "2")]
+    pub address: Option<String>,
+}
+
+/// The response of [`super::api::CreateToken`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct TokenReport {
+    /// The token, which is a secret.
+    #[prost(string, tag = "1")]
+    pub token: String,
+    /// The address in it.
+    #[prost(string, tag = "2")]
+    pub address: String,
+}
+
+pub(super) async fn create(
+    admin: &Admin,
+    TokenRequest { ttl_ms, address }: TokenRequest,
+) -> RpcResult<TokenReport> {
+    let ttl = Duration::from_millis(ttl_ms);
+    if ttl.is_zero() || ttl > Token::TTL_MAX {
+        return Err(
+            ErrorCode::InvalidRequest.with(format!("ttl_ms is {ttl_ms}: give 1 millisecond to 720 hours"))
+        );
+    }
+    admin.wait_for_start().await?;
+    let address = match address {
+        Some(text) => parse_host_port(&text).map_err(|why| ErrorCode::InvalidRequest.with(why))?,
+        None => admin.member(&admin.record.node_id().to_string())?.record.address,
+    };
+    let token = Token::issue(&admin.cluster_keys.identity(), address.clone(), ttl);
+    Ok(TokenReport {
+        token: token.map_err(|error| ErrorCode::FailedPrecondition.with(error.to_string()))?,
+        address,
+    })
+}

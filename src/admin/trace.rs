@@ -1,0 +1,82 @@
+//! The handler of `hamster trace`, which polls. The node that is asked polls the other members in turn.
+
+use engine::io::spawn_urgent;
+use engine::transport::wire;
+use prost::Message;
+use raft::state::record::Member;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Admin;
+use super::api::{Operation, ReadTrace};
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::telemetry::trace::{Filter, TRACES_MAX, TracedRequest};
+
+/// The maximum number of requests in a response. Their size stays below the limit of the cluster port.
+const PAGE_REQUESTS_MAX: usize = 8000;
+
+/// The request of [`ReadTrace`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct TraceRequest {
+    /// A random number that names the trace. The first request with it starts the trace, which ends 5 s after the last.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The requests to trace.
+    #[prost(message, required, tag = "2")]
+    pub filter: Filter,
+    /// Trace only the node that is asked.
+    #[prost(bool, tag = "3")]
+    pub local_only: bool,
+}
+
+/// The response of [`ReadTrace`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct TracePage {
+    /// The requests that have ended since the last response, in that order.
+    #[prost(message, repeated, tag = "1")]
+    pub requests: Vec<TracedRequest>,
+    /// The number of matching requests that were left out, because there were too many.
+    #[prost(uint64, tag = "2")]
+    pub dropped: u64,
+    /// The members whose requests are missing, each with the reason.
+    #[prost(string, repeated, tag = "3")]
+    pub missing: Vec<String>,
+    /// The members that have started the trace with this request, and know no earlier requests.
+    #[prost(string, repeated, tag = "4")]
+    pub started: Vec<String>,
+}
+
+pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<TracePage> {
+    let (peers, name) = (&admin.peers, &admin.record.node_name);
+    let started = Vec::from_iter((!admin.tracer.is_running(request.id)).then(|| name.clone()));
+    let (mut requests, dropped) = admin.tracer.poll(request.id, &request.filter).ok_or_else(|| {
+        ErrorCode::FailedPrecondition.with(format!("{TRACES_MAX} traces are running: end one, and wait 5 s"))
+    })?;
+    requests.iter_mut().for_each(|request| request.node.clone_from(name));
+    let mut page = TracePage { requests, dropped, missing: Vec::new(), started };
+    let forwarded = TraceRequest { local_only: true, ..request.clone() };
+    let start_call = |Member { number, record }| {
+        let (dialler, name) = (peers.dialler(), record.name.clone());
+        let message = wire::encode(ReadTrace::KIND, |out| forwarded.encode_raw(out));
+        let call = async move { dialler.call::<TracePage>(&record, &message, ReadTrace::KIND + 1).await };
+        (name, peers.cluster.is_reachable(number).then(|| spawn_urgent(call)))
+    };
+    let others =
+        peers.members().into_iter().filter(|member| member.number != peers.number() && !request.local_only);
+    for (name, call) in others.map(start_call).collect::<Vec<_>>() {
+        match if let Some(call) = call { call.await } else { None } {
+            Some(Ok(own)) => {
+                page.requests.extend(own.requests);
+                page.started.extend(own.started);
+                page.dropped += own.dropped;
+            }
+            Some(Err(error)) => page.missing.push(format!("{name}: {error}")),
+            None => page.missing.push(format!("{name}: it is down")),
+        }
+    }
+    page.requests.sort_by_key(|request| request.ended_ms);
+    page.dropped += page.requests.len().saturating_sub(PAGE_REQUESTS_MAX) as u64;
+    page.requests.truncate(PAGE_REQUESTS_MAX);
+    Ok(page)
+}

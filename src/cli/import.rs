@@ -1,0 +1,133 @@
+//! `hamster import`: copies buckets from another S3 server, and reports the progress and the result.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use engine::io::{now, spawn_thread};
+use flume::RecvTimeoutError;
+
+use super::environment::environment;
+use super::remote::{admin_key, http_agent};
+use super::{Out, print_line};
+use crate::admin::text::{bytes, counted};
+use crate::config::{self, credentials};
+use crate::error::{Error, Result, note};
+use crate::import::{Client, Event, Importer, Summary};
+use crate::net::http::{Endpoint, Signer};
+
+/// The interval between lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The import is given up when no server has responded and no byte has moved for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(90);
+/// The maximum number of events that wait to be printed.
+const EVENTS_MAX: usize = 1024;
+
+/// The flags of `import`.
+#[derive(clap::Args)]
+pub struct Flags {
+    /// Buckets to copy [default: all buckets of the source]
+    #[arg(value_name = "BUCKET")]
+    buckets: Vec<String>,
+    /// URL of the source's S3 port
+    #[arg(long, value_name = "URL")]
+    from: Endpoint,
+    /// Region of the source
+    #[arg(long, value_name = "NAME", default_value = config::REGION)]
+    from_region: String,
+    /// URL of Hamster's S3 port
+    #[arg(long, value_name = "URL")]
+    to: Endpoint,
+    /// Region of Hamster
+    #[arg(long, value_name = "NAME", default_value = config::REGION)]
+    to_region: String,
+    /// CA certificates (PEM) for both servers [default: those of the system]
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Number of keys that are copied at the same time
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
+    jobs: u16,
+    /// Delete the versions and settings of these buckets that the source does not have, and weaken locks to match it, even if clients made them in Hamster
+    #[arg(long)]
+    delete: bool,
+    /// Print each finding, and then the totals, as one line of JSON
+    #[arg(long)]
+    json: bool,
+}
+
+fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
+    const NAMES: [&str; 2] = ["HAMSTER_SOURCE_ACCESS_KEY_ID", "HAMSTER_SOURCE_SECRET_ACCESS_KEY"];
+    if flags.from == flags.to {
+        return Err(Error::usage("--from and --to are the same server"));
+    }
+    let source_key = credentials::read_pair(&environment, NAMES)?.ok_or_else(|| {
+        Error::usage(format!("import needs a key of the source: set {}", NAMES.join(" and ")))
+    })?;
+    let token = credentials::variable_or_file(&environment, "HAMSTER_SOURCE_SESSION_TOKEN")?;
+    let client = |endpoint: &Endpoint, signer| {
+        Ok(Client::new(endpoint.clone(), http_agent(flags.ca.as_deref())?, signer, events.clone()))
+    };
+    Ok(Importer {
+        source: client(
+            &flags.from,
+            Signer::new(&source_key, token.as_deref().map(String::as_str), &flags.from_region),
+        )?,
+        target: client(&flags.to, Signer::new(&admin_key("import")?, None, &flags.to_region))?,
+        jobs: flags.jobs.into(),
+        deletes: flags.delete,
+        events: events.clone(),
+    })
+}
+
+/// Runs the import.
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let (sender, events) = flume::bounded(EVENTS_MAX);
+    let (importer, buckets, (done, result)) = (importer(&flags, sender)?, flags.buckets, flume::bounded(1));
+    spawn_thread("import", move || drop(done.send(importer.run(buckets))))
+        .map_err(|error| Error::refused(format!("cannot start a thread: {error}")))?;
+    let (mut summary, mut bucket, mut shown) = (Summary::default(), "all buckets".to_owned(), (now(), 0));
+    let (mut advanced, mut problem) = (now(), String::new());
+    loop {
+        let event = match events.recv_timeout(PROGRESS_INTERVAL) {
+            Err(RecvTimeoutError::Disconnected) => break,
+            received => received.ok(),
+        };
+        event.iter().for_each(|event| summary.add(event));
+        if !matches!(event, None | Some(Event::Retrying(_))) {
+            advanced = now();
+        } else if advanced.elapsed() > STALL_TIMEOUT {
+            let cause = format!("the import has made no progress for {STALL_TIMEOUT:?}{problem}");
+            return Err(Error::failed(format!("{cause}: check both servers, and run it again to resume")));
+        }
+        match event {
+            Some(Event::Retrying(why)) => problem = format!(" (retrying: {})", why.escape_debug()),
+            Some(Event::Bucket(name)) => {
+                note(format_args!("importing {}", name.escape_debug()));
+                bucket = name;
+            }
+            Some(Event::Finding(finding)) if flags.json => {
+                print_line(out, format_args!("{}", serde_json::json!(finding)))?
+            }
+            Some(Event::Finding(finding)) => print_line(out, format_args!("{finding}"))?,
+            _ => {}
+        }
+        if shown.0.elapsed() >= PROGRESS_INTERVAL {
+            let rate = (summary.bytes - shown.1) as f64 / shown.0.elapsed().as_secs_f64();
+            note(format_args!("{}: {summary}; {}/s{problem}", bucket.escape_debug(), bytes(rate as u64)));
+            shown = (now(), summary.bytes);
+            if advanced.elapsed() < PROGRESS_INTERVAL {
+                problem.clear();
+            }
+        }
+    }
+    let text =
+        if flags.json { serde_json::json!({ "totals": summary }).to_string() } else { summary.to_string() };
+    print_line(out, format_args!("{text}"))?;
+    result.recv().map_err(|_| Error::failed("the import has ended unexpectedly: run it again"))??;
+    match summary.failures {
+        0 => Ok(()),
+        count => Err(Error::failed(format!(
+            "the import is incomplete, with {}: correct them, and run it again",
+            counted(count, "failure")
+        ))),
+    }
+}

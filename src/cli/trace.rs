@@ -1,0 +1,139 @@
+//! `hamster trace`: prints the S3 requests of all nodes as they end.
+
+use std::fmt::Write;
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use s3::http::time::iso8601_string;
+
+use super::remote::Remote;
+use super::{Out, write_while_read};
+use crate::admin::api::{ReadTrace, TraceRequest};
+use crate::admin::text::{bytes, counted};
+use crate::error::{Error, Result, note};
+use crate::telemetry::trace::{Filter, Stages, TracedRequest};
+
+/// The interval at which the nodes are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The flags of `trace`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Show only requests for this bucket; repeatable
+    #[arg(long, value_name = "NAME")]
+    bucket: Vec<String>,
+    /// Show only responses with this status, such as 404 or 5xx; repeatable
+    #[arg(long, value_name = "STATUS", value_parser = parse_status, value_delimiter = ',')]
+    status: Vec<u32>,
+    /// Show only requests that took at least this long, such as 100ms
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    slower_than: Option<u64>,
+    /// End after this many requests
+    #[arg(long, value_name = "N")]
+    count: Option<usize>,
+}
+
+fn parse_status(text: &str) -> std::result::Result<u32, &'static str> {
+    let (digits, range) = text.strip_suffix("xx").map_or((text, 200..600), |class| (class, 2..6));
+    digits
+        .parse()
+        .ok()
+        .filter(|status| range.contains(status))
+        .ok_or("expected a status such as 404, or a class such as 5xx")
+}
+
+fn parse_duration(text: &str) -> std::result::Result<u64, &'static str> {
+    let micros = text.parse::<jiff::SignedDuration>().ok().and_then(|time| time.as_micros().try_into().ok());
+    micros.ok_or("expected a duration such as 100ms or 2s")
+}
+
+/// Prints requests until Ctrl-C. Everything that is missing from the output is noted on standard error.
+pub fn run(Flags { remote, bucket, status, slower_than, count }: Flags, out: Out<'_>) -> Result<()> {
+    let filter = Filter { buckets: bucket, statuses: status, min_duration_us: slower_than.unwrap_or(0) };
+    let request = TraceRequest { id: engine::io::random_u64(), filter, local_only: false };
+    let (mut polled, mut missing, mut left) =
+        (Ok(remote.call::<ReadTrace>(&request)?), Vec::new(), count.unwrap_or(usize::MAX));
+    while left > 0 {
+        let page = match polled {
+            Err(Error::Refused(cause)) => {
+                crate::admin::api::TracePage { missing: vec![cause], ..Default::default() }
+            }
+            other => other?,
+        };
+        if !page.started.is_empty() {
+            note(format_args!("tracing {} from now on", page.started.join(", ")));
+        }
+        page.missing
+            .iter()
+            .filter(|why| !missing.contains(*why))
+            .for_each(|why| note(format_args!("requests are missing: {why}")));
+        missing = page.missing;
+        let render =
+            |request| if remote.json { format!("{}\n", serde_json::json!(request)) } else { line(request) };
+        if !write_while_read(out, &page.requests.iter().take(left).map(render).collect::<String>())? {
+            break;
+        }
+        if page.dropped > 0 {
+            note(format_args!(
+                "{} left out, because there are too many: add a filter",
+                counted(page.dropped, "request")
+            ));
+        }
+        left = left.saturating_sub(page.requests.len());
+        park_timeout(POLL_INTERVAL);
+        polled = remote.call::<ReadTrace>(&request);
+    }
+    Ok(())
+}
+
+fn millis(micros: u64) -> String {
+    format!("{:.1}ms", micros as f64 / 1000.0)
+}
+
+/// Formats a request. A key cannot add lines or escape sequences.
+fn line(request: &TracedRequest) -> String {
+    let text = |field: &Option<String>| field.as_deref().unwrap_or("-").escape_debug().to_string();
+    let key = request.key.as_ref().map(|key| format!("/{}", key.escape_debug())).unwrap_or_default();
+    let time = iso8601_string(request.ended_ms);
+    let mut line = format!(
+        "{} {} {} {} {}{key} {}@{} {} {}",
+        time.split('T').nth(1).unwrap_or_default(),
+        request.node,
+        request.status,
+        text(&request.operation),
+        text(&request.bucket),
+        text(&request.key_name),
+        text(&request.client),
+        bytes(request.bytes_in.max(request.bytes_out)).replace(' ', ""),
+        millis(request.duration_us),
+    );
+    let Stages { auth, queue, metadata, receive, sync, commit, send } = request.stages_us.unwrap_or_default();
+    let names = ["auth", "queue", "metadata", "receive", "sync", "commit", "send"];
+    for (name, micros) in
+        names.into_iter().zip([auth, queue, metadata, receive, sync, commit, send]).filter(|it| it.1 >= 50)
+    {
+        let _ = write!(line, " {name}={}", millis(micros));
+    }
+    line + &request.error.as_ref().map(|code| format!(" {code}")).unwrap_or_default() + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hostile_key_stays_on_its_line() {
+        let text = line(&TracedRequest { key: Some("a\n\x1b[2J".to_owned()), ..TracedRequest::default() });
+        assert!(text.contains(r"/a\n\u{1b}[2J ") && text.lines().count() == 1, "{text}");
+    }
+
+    #[test]
+    fn a_status_is_a_number_or_a_class() {
+        assert_eq!(
+            ["404", "5xx", "5", "9xx", "40xx"].map(|text| parse_status(text).ok()),
+            [Some(404), Some(5), None, None, None]
+        );
+    }
+}

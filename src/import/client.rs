@@ -1,0 +1,250 @@
+//! Sends signed S3 requests, classifies their failures, and repeats those that may succeed later.
+
+use std::fmt;
+use std::io::Read;
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest, Md5};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use ureq::http::{HeaderMap, Response};
+use ureq::{Body, SendBody};
+
+use super::report::Event;
+use crate::net::http::{Endpoint, Signer, Signing, s3_target};
+
+/// The time limit of a request, before the allowance for its body.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A transfer is given up if it is slower than this, bytes per second.
+const RATE_MIN: u64 = 256 << 10;
+/// The pauses between the attempts of a step. Together they outlast an election.
+const PAUSES_MS: [u64; 6] = [100, 500, 1000, 2000, 4000, 8000];
+/// The maximum size of a document, bytes.
+const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
+
+/// The code of a refused HEAD that has found a delete marker.
+pub const DELETE_MARKER: &str = "DeleteMarker";
+
+/// The reason why a step has failed.
+#[derive(Debug)]
+pub enum Failure {
+    /// A server has refused a request.
+    Refused {
+        /// The HTTP status.
+        status: u16,
+        /// The S3 error code; for a HEAD, empty or [`DELETE_MARKER`].
+        code: String,
+        /// The server, the request and the server's message.
+        text: String,
+    },
+    /// No complete response has arrived.
+    Transport(String),
+    /// A response cannot be used, or a copy differs from its source.
+    Invalid(String),
+}
+
+pub type Outcome<T> = Result<T, Failure>;
+
+impl Failure {
+    /// The HTTP status, if a server has refused.
+    pub fn status(&self) -> Option<u16> {
+        if let Failure::Refused { status, .. } = self { Some(*status) } else { None }
+    }
+
+    /// Whether a server has refused with this S3 error code.
+    pub fn is(&self, expected: &str) -> bool {
+        matches!(self, Failure::Refused { code, .. } if code == expected)
+    }
+
+    /// Whether the same request may succeed later.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Failure::Transport(_) | Failure::Refused { status: 408 | 429 | 500 | 502..=504, .. })
+            || self.is("RequestTimeout")
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Failure::Refused { text, .. } | Failure::Transport(text) | Failure::Invalid(text)) = self;
+        out.write_str(text)
+    }
+}
+
+/// Repeats a step, with pauses, while it fails in a way that `may_retry` accepts.
+pub fn retry<T>(may_retry: impl Fn(&Failure) -> bool, mut step: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+    for pause_ms in PAUSES_MS {
+        match step() {
+            Err(failure) if may_retry(&failure) => park_timeout(Duration::from_millis(pause_ms)),
+            result => return result,
+        }
+    }
+    step()
+}
+
+/// Parses an XML document.
+pub fn parse<T: DeserializeOwned>(xml: &str) -> Outcome<T> {
+    quick_xml::de::from_str(xml)
+        .map_err(|error| Failure::Invalid(format!("cannot parse a response: {error}")))
+}
+
+/// Returns a header as text.
+pub fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    str::from_utf8(headers.get(name)?.as_bytes()).ok()
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ErrorDocument {
+    code: String,
+    message: String,
+}
+
+/// A client of one S3 server, with path-style addressing.
+pub struct Client {
+    endpoint: Endpoint,
+    agent: ureq::Agent,
+    signer: Signer,
+    events: flume::Sender<Event>,
+}
+
+/// A request that has not been sent.
+pub struct Call<'a> {
+    client: &'a Client,
+    method: &'static str,
+    target: String,
+    headers: Vec<(String, String)>,
+    /// The most bytes of an object that it transfers.
+    bytes: u64,
+}
+
+impl Client {
+    /// Creates a client.
+    pub fn new(
+        endpoint: Endpoint,
+        agent: ureq::Agent,
+        signer: Signer,
+        events: flume::Sender<Event>,
+    ) -> Client {
+        Client { endpoint, agent, signer, events }
+    }
+
+    /// Begins a request. An empty bucket or key is left out.
+    pub(super) fn call(
+        &self,
+        method: &'static str,
+        bucket: &str,
+        key: &str,
+        query: &[(&str, &str)],
+    ) -> Call<'_> {
+        Call { client: self, method, target: s3_target(bucket, key, query), headers: Vec::new(), bytes: 0 }
+    }
+}
+
+impl Call<'_> {
+    /// Adds headers.
+    pub fn headers(
+        mut self,
+        headers: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
+    ) -> Self {
+        self.headers.extend(headers.into_iter().map(|(name, value)| (name.into(), value.into())));
+        self
+    }
+
+    /// Allows the time for transferring so many bytes.
+    pub fn transferring(self, bytes: u64) -> Self {
+        Call { bytes, ..self }
+    }
+
+    /// Sends the request once, without a body.
+    pub fn send(&self) -> Outcome<Response<Body>> {
+        if matches!(self.method, "PUT" | "POST") {
+            self.send_stream(&mut &[][..], 0)
+        } else {
+            self.run(SendBody::none(), None)
+        }
+    }
+
+    /// Sends the request once, with `length` bytes from a reader.
+    pub fn send_stream(&self, body: &mut dyn Read, length: u64) -> Outcome<Response<Body>> {
+        self.run(SendBody::from_reader(body), Some(length))
+    }
+
+    /// Sends the request once, with a document. Returns the headers and the document of the response.
+    pub fn send_document(self, document: &str) -> Outcome<(HeaderMap, String)> {
+        let call = self.headers([("content-md5", STANDARD.encode(Md5::digest(document)))]);
+        call.read(call.send_stream(&mut document.as_bytes(), document.len() as u64)?)
+    }
+
+    /// Sends a request that is safe to repeat until it has a definite result. Returns the headers and the document of the response.
+    pub fn fetch(&self) -> Outcome<(HeaderMap, String)> {
+        retry(Failure::is_transient, || self.read(self.send()?))
+    }
+
+    /// Like [`Call::fetch`], but ignores the body of the response.
+    pub fn fetch_headers(&self) -> Outcome<HeaderMap> {
+        retry(Failure::is_transient, || Ok(self.send()?.into_parts().0.headers))
+    }
+
+    /// Receives the headers and the document of a response.
+    pub fn read(&self, response: Response<Body>) -> Outcome<(HeaderMap, String)> {
+        let (head, body) = response.into_parts();
+        let text = body.into_with_config().limit(DOCUMENT_BYTES_MAX).read_to_string();
+        Ok((head.headers, text.map_err(|error| self.broken(&error))?))
+    }
+
+    fn broken(&self, error: &dyn fmt::Display) -> Failure {
+        Failure::Transport(format!("a {} at {} failed: {error}", self.method, self.client.endpoint))
+    }
+
+    fn run(&self, body: SendBody<'_>, length: Option<u64>) -> Outcome<Response<Body>> {
+        let result = self.exchange(body, length);
+        let failure = result.as_ref().err().filter(|failure| failure.is_transient());
+        // The receiver is gone only when the process is ending.
+        let _ = self
+            .client
+            .events
+            .send(failure.map_or(Event::Responded, |failure| Event::Retrying(failure.to_string())));
+        result
+    }
+
+    fn exchange(&self, body: SendBody<'_>, length: Option<u64>) -> Outcome<Response<Body>> {
+        let Client { endpoint, agent, signer, .. } = self.client;
+        let headers = self
+            .headers
+            .iter()
+            .cloned()
+            .chain(length.map(|length| ("content-length".to_owned(), length.to_string())));
+        let request = headers.fold(endpoint.request(self.method, &self.target), |request, (name, value)| {
+            request.header(name, value.as_bytes())
+        });
+        let mut request = request
+            .body(body)
+            .map_err(|error| Failure::Invalid(format!("cannot build a request: {error}")))?;
+        signer.sign(&mut request, Signing::S3).map_err(Failure::Invalid)?;
+        let limit = REQUEST_TIMEOUT + Duration::from_secs(self.bytes / RATE_MIN);
+        let request = agent.configure_request(request).timeout_global(Some(limit)).build();
+        let response = agent.run(request).map_err(|error| self.broken(&error))?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let is_marker = response.headers().contains_key("x-amz-delete-marker");
+        let ErrorDocument { mut code, message } =
+            self.read(response).and_then(|(_, xml)| parse(&xml)).unwrap_or_default();
+        let reason = if code.is_empty() { status.to_string() } else { format!("{code}: {message}") };
+        if code.is_empty() && is_marker {
+            code = DELETE_MARKER.to_owned();
+        }
+        // The first parameter names the setting, and so the permission that is missing.
+        let setting = self.target.split(['?', '=']).nth(1).filter(|name| *name != "versionId");
+        let setting = setting.map(|name| format!(" of ?{name}")).unwrap_or_default();
+        Err(Failure::Refused {
+            status: status.as_u16(),
+            code,
+            text: format!("{endpoint} refused a {}{setting} ({reason})", self.method),
+        })
+    }
+}

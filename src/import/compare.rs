@@ -1,0 +1,87 @@
+//! Pairs the versions of a key at the source with their copies in Hamster. Does no I/O.
+//!
+//! A copy has another id than its original, but the same time, size and kind.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::listing::{NULL, Version};
+
+/// The differences between the two histories of a key.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Comparison<'a> {
+    /// Each version of the source that has a copy, with that copy.
+    pub pairs: Vec<(&'a Version, &'a Version)>,
+    /// The source's versions after the last one that has a copy, oldest first.
+    pub new: Vec<&'a Version>,
+    /// Its earlier versions without a copy. A history can only be appended to.
+    pub gaps: Vec<&'a Version>,
+    /// The versions that only Hamster has.
+    pub extra: Vec<&'a Version>,
+}
+
+fn identity(version: &Version) -> (u64, u64, bool, bool) {
+    (version.modified_ms, version.size, version.is_marker, version.id == NULL)
+}
+
+/// Compares two histories, each oldest first.
+pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'a> {
+    let mut unpaired: BTreeMap<_, VecDeque<usize>> = BTreeMap::new();
+    source
+        .iter()
+        .enumerate()
+        .for_each(|(index, version)| unpaired.entry(identity(version)).or_default().push_back(index));
+    let (mut comparison, mut has_copy) = (Comparison::default(), vec![false; source.len()]);
+    for copy in target {
+        let original = unpaired.get_mut(&identity(copy)).and_then(|candidates| {
+            // The ETag tells versions of the same second apart, but does not survive every copy.
+            candidates
+                .remove(candidates.iter().position(|index| source[*index].etag == copy.etag).unwrap_or(0))
+        });
+        match original {
+            Some(index) => {
+                has_copy[index] = true;
+                comparison.pairs.push((&source[index], copy));
+            }
+            None => comparison.extra.push(copy),
+        }
+    }
+    let end = has_copy.iter().rposition(|has| *has).map_or(0, |last| last + 1);
+    comparison.gaps =
+        source[..end].iter().zip(has_copy).filter(|(_, has)| !has).map(|(version, _)| version).collect();
+    comparison.new = source[end..].iter().collect();
+    comparison
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each word is a version: its time, then its ETag, or `-` for a delete marker.
+    fn history(text: &str) -> Vec<Version> {
+        let version = |word: &str| {
+            let (modified_ms, etag) = (word[..1].parse().unwrap(), word[1..].to_owned());
+            Version { id: word.to_owned(), modified_ms, size: 0, is_marker: etag == "-", etag }
+        };
+        text.split_whitespace().map(version).collect()
+    }
+
+    #[test]
+    fn versions_are_new_missing_or_extra() {
+        for (source, target, expected) in [
+            ("1a 2- 3b", "", ["1a 2- 3b", "", ""]),
+            ("1a 2- 3b", "1a 2-", ["3b", "", ""]),
+            ("1a 2- 3b", "1a 3b 4c", ["", "2-", "4c"]),
+            ("1a 1a 1- 1-", "1a 1a 1-", ["1-", "", ""]),
+            ("1a 1b", "1b", ["", "1a", ""]),
+            ("1a 2b", "1x", ["2b", "", ""]),
+            ("", "1a", ["", "", "1a"]),
+        ] {
+            let (source, target) = (history(source), history(target));
+            let Comparison { new, gaps, extra, .. } = compare(&source, &target);
+            let ids = |versions: Vec<&Version>| {
+                versions.iter().map(|it| it.id.as_str()).collect::<Vec<_>>().join(" ")
+            };
+            assert_eq!([new, gaps, extra].map(ids), expected, "{source:?}");
+        }
+    }
+}

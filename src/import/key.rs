@@ -1,0 +1,342 @@
+//! Brings one key in Hamster up to date: its versions, and their tags and locks.
+
+use std::sync::atomic::Ordering;
+
+use engine::io::unix_ms;
+use s3::http::time::{iso8601_string, parse_iso8601_ms};
+use serde::Deserialize;
+
+use super::client::{Call, Client, DELETE_MARKER, Failure, Outcome, parse, retry};
+use super::compare::{Comparison, compare};
+use super::listing::{Lister, NULL, Version};
+use super::{Bucket, Event, Severity};
+
+pub(super) const MODE: &str = "x-amz-object-lock-mode";
+pub(super) const UNTIL: &str = "x-amz-object-lock-retain-until-date";
+pub(super) const HOLD: &str = "x-amz-object-lock-legal-hold";
+const BYPASS: &str = "x-amz-bypass-governance-retention";
+
+/// The properties of a version that can change after it was written.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Attributes {
+    /// By key.
+    pub(super) tags: Vec<Tag>,
+    /// The mode, and the end in milliseconds since 1970.
+    pub(super) retention: Option<(String, u64)>,
+    pub(super) has_hold: bool,
+}
+
+#[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Tag {
+    pub(super) key: String,
+    #[serde(default)]
+    pub(super) value: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Tagging {
+    tag_set: TagSet,
+}
+
+#[derive(Deserialize)]
+struct TagSet {
+    #[serde(default, rename = "Tag")]
+    tags: Vec<Tag>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Lock {
+    mode: Option<String>,
+    retain_until_date: String,
+    status: String,
+}
+
+/// The result of comparing a version with its copy.
+enum Update {
+    Unchanged,
+    /// The copy's tags or lock were changed.
+    Changed,
+    /// It is not a copy after all: the original was replaced in the same second, with the same size.
+    OtherBytes,
+}
+
+/// Whether comparing the key again may help: a server was busy, or the key has changed since it was listed.
+fn may_retry(failure: &Failure) -> bool {
+    failure.is_transient() || matches!(failure.status(), Some(404 | 409 | 412)) || failure.is("BadDigest")
+}
+
+/// The results of one attempt at a key. Only those of the last attempt are reported.
+#[derive(Default)]
+pub(super) struct Attempt {
+    /// Each with the id of its version.
+    pub(super) findings: Vec<(Severity, String, String)>,
+    unchanged: usize,
+}
+
+impl Bucket<'_> {
+    /// Imports a key. `listed` has its versions at the source, if they are known.
+    pub(super) fn import_key(&self, key: &str, mut listed: Option<Vec<Version>>) {
+        let mut attempt = Attempt::default();
+        let result = retry(
+            |failure| may_retry(failure) && (!failure.is_transient() || self.servers_respond()),
+            || {
+                attempt.findings.retain(|(severity, ..)| *severity == Severity::Differs);
+                attempt.unchanged = 0;
+                let list_source =
+                    || Lister::new(&self.importer.source, self.name, self.is_versioned).versions_of(key);
+                self.synchronise(key, &listed.take().map_or_else(list_source, Ok)?, &mut attempt)
+            },
+        );
+        if let Err(failure) = result {
+            self.is_incomplete.store(true, Ordering::Relaxed);
+            attempt.findings.push((Severity::Failed, String::new(), failure.to_string()));
+        }
+        (0..attempt.unchanged).for_each(|_| self.importer.send(Event::Unchanged));
+        attempt
+            .findings
+            .into_iter()
+            .for_each(|(severity, id, reason)| self.report(severity, Some((key, &id)), reason));
+    }
+
+    /// Whether both servers still serve the bucket, so that a failure concerns only its key. If not, the import stops.
+    fn servers_respond(&self) -> bool {
+        for client in [&self.importer.source, &self.importer.target] {
+            if self.outage.get().is_none()
+                && let Err(failure) = client.call("HEAD", self.name, "", &[]).fetch()
+                && failure.is_transient()
+            {
+                self.outage.get_or_init(|| failure.to_string());
+            }
+        }
+        self.outage.get().is_none()
+    }
+
+    /// Whether the source has a key that it does not list. MinIO hides `a/b` while the object `a` exists.
+    fn is_hidden(&self, key: &str) -> Outcome<bool> {
+        match self.importer.source.call("HEAD", self.name, key, &[]).fetch() {
+            Err(failure) if matches!(failure.status(), Some(400 | 404)) => Ok(failure.is(DELETE_MARKER)),
+            found => found.map(|_| true),
+        }
+    }
+
+    fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Outcome<()> {
+        if source.is_empty() && self.is_hidden(key)? {
+            let reason = "the source has it but does not list it, so Hamster's copy was left as it is";
+            attempt.findings.push((Severity::Differs, String::new(), reason.to_owned()));
+            return Ok(());
+        }
+        let list_target = || Lister::new(&self.importer.target, self.name, true).versions_of(key);
+        let mut target = list_target()?;
+        if self.importer.deletes && self.delete_extra(key, compare(source, &target), attempt)? {
+            target = list_target()?;
+        }
+        let Comparison { pairs, mut new, gaps, mut extra } = compare(source, &target);
+        for (original, copy) in pairs {
+            match self.update(key, original, copy, attempt) {
+                Ok(Update::OtherBytes) if original.id == NULL && source.last() == Some(original) => {
+                    new.push(original)
+                }
+                Ok(Update::OtherBytes) => attempt.fail(
+                    original,
+                    format!("Hamster's version {} has its time and size, but other bytes", copy.id),
+                ),
+                Ok(Update::Changed) => self.importer.send(Event::Updated),
+                Ok(Update::Unchanged) => attempt.unchanged += 1,
+                Err(failure) if may_retry(&failure) => return Err(failure),
+                Err(failure) => attempt.fail(original, format!("cannot update its tags or lock: {failure}")),
+            }
+        }
+        for version in gaps {
+            attempt.fail(version, "it cannot be inserted before the later versions in Hamster: delete those, and run the import again");
+        }
+        let mut newest = target.last().map(|version| version.id.clone());
+        for version in new {
+            if extra.last().is_some_and(|own| own.modified_ms > version.modified_ms) {
+                attempt.fail(
+                    version,
+                    "Hamster has a newer version that the source lacks: to replace it, give --delete",
+                );
+                continue;
+            }
+            match self.copy(key, version, newest.as_deref(), attempt) {
+                Ok(id) => {
+                    extra.retain(|replaced| replaced.id != id);
+                    newest = Some(id);
+                    self.importer.send(Event::Copied);
+                }
+                // Later versions must wait for this one, unless it is encrypted with a client's key or archived.
+                Err(failure) if !failure.is("InvalidRequest") && !failure.is("InvalidObjectState") => {
+                    return Err(failure);
+                }
+                Err(failure) => attempt.fail(version, failure.to_string()),
+            }
+        }
+        for version in extra.into_iter().filter(|_| !self.importer.deletes) {
+            attempt.findings.push((
+                Severity::Differs,
+                version.id.clone(),
+                "only Hamster has it; --delete removes it".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Deletes the versions that only Hamster has. Returns whether there were any.
+    fn delete_extra(&self, key: &str, comparison: Comparison<'_>, attempt: &mut Attempt) -> Outcome<bool> {
+        // A copy replaces the null version in one step.
+        let is_replaced = |version: &Version| {
+            version.id == NULL
+                && comparison.new.iter().any(|new| new.id == NULL && new.modified_ms >= version.modified_ms)
+        };
+        for version in comparison.extra.iter().filter(|version| !is_replaced(version)) {
+            let delete = self.importer.target.call("DELETE", self.name, key, &[("versionId", &version.id)]);
+            match delete.headers(self.has_lock.then_some((BYPASS, "true"))).fetch() {
+                Ok(_) => self.report(
+                    Severity::Deleted,
+                    Some((key, &version.id)),
+                    "the source does not have it".to_owned(),
+                ),
+                Err(failure) if failure.is_transient() => return Err(failure),
+                Err(failure) => {
+                    attempt.fail(version, format!("only Hamster has it, and cannot delete it: {failure}"))
+                }
+            }
+        }
+        Ok(!comparison.extra.is_empty())
+    }
+
+    /// Begins a request for a version. The parameters in `query` are added.
+    pub(super) fn call_version<'c>(
+        &self,
+        client: &'c Client,
+        method: &'static str,
+        (key, version): (&str, &Version),
+        query: &[(&str, &str)],
+    ) -> Call<'c> {
+        let id = self.is_versioned.then_some(("versionId", version.id.as_str()));
+        client.call(method, self.name, key, &Vec::from_iter(query.iter().copied().chain(id)))
+    }
+
+    /// Reads the attributes of a version. The headers of the object do not serve: servers omit those that the caller may not see.
+    pub(super) fn attributes(&self, client: &Client, version: (&str, &Version)) -> Outcome<Attributes> {
+        let get = |name| self.call_version(client, "GET", version, &[(name, "")]).fetch().map(|(_, xml)| xml);
+        let lock = |name| match get(name) {
+            Err(failure) if failure.is("NoSuchObjectLockConfiguration") => Ok(Lock::default()),
+            xml => parse::<Lock>(&xml?),
+        };
+        let mut tags = match get("tagging") {
+            Err(failure) if failure.is("NoSuchTagSet") || failure.status() == Some(501) => Vec::new(),
+            xml => parse::<Tagging>(&xml?)?.tag_set.tags,
+        };
+        tags.sort();
+        let mut attributes = Attributes { tags, ..Attributes::default() };
+        if self.has_lock {
+            let Lock { mode, retain_until_date: until, .. } = lock("retention")?;
+            if let Some(mode) = mode.filter(|mode| !mode.is_empty()) {
+                let until_ms = parse_iso8601_ms(until.as_bytes());
+                attributes.retention = Some((
+                    mode,
+                    until_ms.ok_or_else(|| Failure::Invalid(format!("a retention ends at {until:?}")))?,
+                ));
+            }
+            attributes.has_hold = lock("legal-hold")?.status == "ON";
+        }
+        Ok(attributes)
+    }
+
+    /// Gives a copy the attributes of its original. Without `deletes`, it weakens no lock: an operator may have set that in Hamster.
+    fn update(
+        &self,
+        key: &str,
+        original: &Version,
+        copy: &Version,
+        attempt: &mut Attempt,
+    ) -> Outcome<Update> {
+        if original.is_marker {
+            return Ok(Update::Unchanged);
+        }
+        let (source, target) = (&self.importer.source, &self.importer.target);
+        let has_same_parts = original.etag.split('-').nth(1) == copy.etag.split('-').nth(1);
+        if original.etag != copy.etag
+            && has_same_parts
+            && super::copy::keeps_etag(
+                original,
+                &self.call_version(source, "HEAD", (key, original), &[]).fetch()?.0,
+            )
+        {
+            return Ok(Update::OtherBytes);
+        }
+        let [mut wanted, mut found] =
+            [self.attributes(source, (key, original))?, self.attributes(target, (key, copy))?];
+        for attributes in [&mut wanted, &mut found] {
+            attributes.retention.take_if(|(_, until_ms)| *until_ms <= unix_ms());
+        }
+        if !self.importer.deletes && wanted.keep_lock_of(&found) {
+            let reason = "its lock in Hamster is stronger than at the source; --delete weakens it";
+            attempt.findings.push((Severity::Differs, original.id.clone(), reason.to_owned()));
+        }
+        let mut changes = Vec::new();
+        if wanted.tags != found.tags {
+            let escape = |text: &str| quick_xml::escape::escape(text).into_owned();
+            let tag = |tag: &Tag| {
+                format!("<Tag><Key>{}</Key><Value>{}</Value></Tag>", escape(&tag.key), escape(&tag.value))
+            };
+            changes.push((
+                "tagging",
+                format!(
+                    "<Tagging><TagSet>{}</TagSet></Tagging>",
+                    wanted.tags.iter().map(tag).collect::<String>()
+                ),
+            ));
+        }
+        if wanted.has_hold != found.has_hold {
+            changes.push((
+                "legal-hold",
+                format!(
+                    "<LegalHold><Status>{}</Status></LegalHold>",
+                    if wanted.has_hold { "ON" } else { "OFF" }
+                ),
+            ));
+        }
+        if wanted.retention != found.retention {
+            let fields = |(mode, ms)| {
+                format!("<Mode>{mode}</Mode><RetainUntilDate>{}</RetainUntilDate>", iso8601_string(ms))
+            };
+            changes.push((
+                "retention",
+                format!("<Retention>{}</Retention>", wanted.retention.map(fields).unwrap_or_default()),
+            ));
+        }
+        for (name, xml) in &changes {
+            let put = self.call_version(target, "PUT", (key, copy), &[(name, "")]);
+            put.headers((*name == "retention").then_some((BYPASS, "true"))).send_document(xml)?;
+        }
+        Ok(if changes.is_empty() { Update::Unchanged } else { Update::Changed })
+    }
+}
+
+impl Attributes {
+    /// Takes over the parts of another lock that protect more. Returns whether there were any.
+    fn keep_lock_of(&mut self, other: &Attributes) -> bool {
+        let is_shorter = other.retention.as_ref().is_some_and(|(mode, until_ms)| {
+            self.retention
+                .as_ref()
+                .is_none_or(|own| own.1 < *until_ms || mode == "COMPLIANCE" && own.0 != *mode)
+        });
+        if is_shorter {
+            self.retention.clone_from(&other.retention);
+        }
+        let lacks_hold = other.has_hold && !self.has_hold;
+        self.has_hold |= lacks_hold;
+        is_shorter || lacks_hold
+    }
+}
+
+impl Attempt {
+    fn fail(&mut self, version: &Version, reason: impl Into<String>) {
+        self.findings.push((Severity::Failed, version.id.clone(), reason.into()));
+    }
+}

@@ -1,0 +1,57 @@
+//! The routes of the admin operations, one for each row of the table. Bodies are JSON, or protobuf for the CLI.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use engine::transport::wire::HEAD_BYTES;
+use serde::Serialize;
+
+use super::App;
+use super::auth::read_body;
+use super::error::{ApiError, ApiResult};
+use crate::admin::api::{self, Row, TABLE};
+use crate::admin::client::PROTOBUF;
+use crate::telemetry::event_log::AUDIT;
+
+const JSON: &str = "application/json";
+
+pub(super) fn routes() -> Router<Arc<App>> {
+    TABLE.iter().fold(Router::new(), |router, row| {
+        router.route(&api::path(row.name), post(move |State(app), request| run(app, row, request)))
+    })
+}
+
+/// Returns a JSON response.
+pub(super) fn json(value: &impl Serialize) -> Response {
+    ([(header::CONTENT_TYPE, JSON)], serde_json::json!(value).to_string()).into_response()
+}
+
+async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Response> {
+    let (request, body) = request.into_parts();
+    let body = read_body(body).await?;
+    let caller = app.authenticate(&request, body.clone()).await?;
+    let described = format!("the key {} from {}", caller.name, app.address_of(&request));
+    if !caller.is_admin {
+        tracing::warn!(target: AUDIT, operation = row.name, caller = described, result = "denied", "admin operation");
+        return Err(ApiError::denied(format!(
+            "{} needs the root credential, or an admin key that has no policy and is not temporary",
+            row.name
+        )));
+    }
+    let is_protobuf = request.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == PROTOBUF);
+    let arguments = match is_protobuf || body.is_empty() {
+        true => body.to_vec(),
+        false => (row.request_from_json)(&body).map_err(ApiError::invalid)?,
+    };
+    let called = app.port.gateway.call(move |backend| {
+        Box::pin(async move { Ok(api::dispatch(&backend.admin, &described, row.kind, &arguments).await?) })
+    });
+    let response = called.await?.split_off(HEAD_BYTES);
+    let (kind, body) =
+        if is_protobuf { (PROTOBUF, response) } else { (JSON, (row.response_to_json)(&response)?) };
+    Ok(([(header::CONTENT_TYPE, kind)], body).into_response())
+}

@@ -1,0 +1,43 @@
+//! The console's files, which are compiled into the binary as they are.
+
+use axum::extract::Path;
+use axum::http::{StatusCode, header};
+use axum::response::{Html, IntoResponse, Response};
+
+macro_rules! files {
+    ($($name:literal),*) => { [$(($name, include_str!(concat!("console/", $name)))),*] };
+}
+
+const FILES: &[(&str, &str)] = &files![
+    "api.js",
+    "app.js",
+    "bucket.js",
+    "buckets.js",
+    "chart.js",
+    "cluster.js",
+    "format.js",
+    "keys.js",
+    "logo.svg",
+    "object.js",
+    "objects.js",
+    "overview.js",
+    "style.css",
+    "ui.js",
+    "upload.js"
+];
+
+pub(super) async fn page() -> Html<&'static str> {
+    Html(include_str!("console/index.html"))
+}
+
+pub(super) async fn file(Path(name): Path<String>) -> Response {
+    let kind = match name.rsplit('.').next() {
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        _ => "image/svg+xml",
+    };
+    match FILES.iter().find(|(known, _)| *known == name) {
+        Some((_, text)) => ([(header::CONTENT_TYPE, kind)], *text).into_response(),
+        None => StatusCode::NOT_FOUND.into_response(),
+    }
+}

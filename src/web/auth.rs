@@ -1,0 +1,171 @@
+//! Authenticates a request by its signature (AWS Signature Version 4, service `hamster`) or by the token of a console session.
+//!
+//! No credential travels in a cookie, so another site cannot make a browser send one. Each request checks its key anew: a
+//! revocation holds at once.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use engine::io::{now, unix_ms};
+use raft::state::record::KeyRecord;
+use s3::auth::sigv4::keys::Secret;
+use s3::auth::sigv4::{Verified, Verifier};
+use s3::error::S3Result;
+use s3::http::head::RequestHead;
+use s3::iam::policy::S3_ARN;
+use s3::request::name::BucketName;
+use serde_json::Value;
+
+use super::error::{ApiError, ApiResult};
+use super::gateway::Backend;
+use super::{App, Client, lock};
+use crate::admin::client::SERVICE;
+use crate::cluster::CALL_BYTES_MAX;
+use crate::config::credentials::Credentials;
+use crate::telemetry::event_log::AUDIT;
+
+/// The time limit of receiving a body that is not an object.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The holder of a valid credential.
+pub(super) struct Caller {
+    /// The name of its key.
+    pub(super) name: String,
+    /// Whether it may run admin operations.
+    pub(super) is_admin: bool,
+    /// The buckets that its key's permissions name. It may be unable to list all buckets.
+    pub(super) buckets: BTreeSet<String>,
+}
+
+/// Receives a small body.
+pub(super) async fn read_body(body: Body) -> ApiResult<Bytes> {
+    let read = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, CALL_BYTES_MAX)).await;
+    read.map_err(|_| ApiError::invalid("its body did not arrive in time"))?
+        .map_err(|error| ApiError::invalid(format!("cannot read a body of at most 64 KiB: {error}")))
+}
+
+/// Returns the token in a request's `Authorization: Bearer` header.
+pub(super) fn bearer(request: &Parts) -> Option<&str> {
+    request.headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+}
+
+impl App {
+    /// Returns the address of a request's client, behind any trusted proxies.
+    pub(super) fn address_of(&self, request: &Parts) -> IpAddr {
+        let forwarded = request.headers.get_all("x-forwarded-for").iter().map(|value| value.as_bytes());
+        let client = Client::of(&request.extensions)
+            .map(|it| self.port.settings.proxies.client(it.address, forwarded));
+        client.map_or(IpAddr::from([0; 4]), |client| client.ip().to_canonical())
+    }
+
+    /// Verifies a request's session, and returns its credential and its holder.
+    pub(super) async fn session(&self, request: &Parts) -> ApiResult<(Credentials, Caller)> {
+        let pair = bearer(request)
+            .and_then(|token| lock(&self.sessions).find(token))
+            .ok_or_else(ApiError::session_ended)?;
+        let caller = self.verify_pair(request, pair.clone()).await?;
+        Ok((pair, caller))
+    }
+
+    /// Verifies an access key id and its secret.
+    pub(super) async fn verify_pair(&self, request: &Parts, pair: Credentials) -> ApiResult<Caller> {
+        let secret = Secret::new(pair.secret_access_key.as_str());
+        self.verify(request, move |verifier| {
+            verifier.verify_secret(&pair.access_key_id, &secret, unix_ms() / 1000)
+        })
+        .await
+    }
+
+    /// Verifies a request's session or signature.
+    pub(super) async fn authenticate(&self, request: &Parts, body: Bytes) -> ApiResult<Caller> {
+        if bearer(request).is_some() {
+            return Ok(self.session(request).await?.1);
+        }
+        if !request.headers.contains_key(header::AUTHORIZATION) {
+            return Err(ApiError::unauthenticated(format!(
+                "sign the request with an admin key, by AWS Signature Version 4 for the service `{SERVICE}`"
+            )));
+        }
+        let head = to_head(request)?;
+        let verify =
+            move |verifier: &mut Verifier| verifier.verify_service(SERVICE, &head, &body, unix_ms() / 1000);
+        self.throttled(request, self.verify(request, verify)).await
+    }
+
+    /// Makes an attempt to authenticate, unless the client has failed too often.
+    pub(super) async fn throttled(
+        &self,
+        request: &Parts,
+        attempt: impl Future<Output = ApiResult<Caller>>,
+    ) -> ApiResult<Caller> {
+        let address = self.address_of(request);
+        let check = || match lock(&self.throttle).delay(address, now()) {
+            Duration::ZERO => Ok(()),
+            delay => {
+                let message = format!(
+                    "too many wrong credentials from {address}: try again in {} s",
+                    delay.as_secs() + 1
+                );
+                Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "TooManyAttempts", message))
+            }
+        };
+        check()?;
+        let result = attempt.await;
+        // Of many attempts at once, the later ones must not reveal their results either.
+        check()?;
+        if let Some(error) = result.as_ref().err().filter(|error| error.status == StatusCode::UNAUTHORIZED) {
+            lock(&self.throttle).fail(address, now());
+            tracing::warn!(target: AUDIT, %address, reason = error.body.message, "the admin port refused a credential");
+        }
+        result
+    }
+
+    async fn verify(
+        &self,
+        request: &Parts,
+        verify: impl Fn(&mut Verifier) -> S3Result<Verified> + Send + 'static,
+    ) -> ApiResult<Caller> {
+        let identify = async move |backend: Rc<Backend>| {
+            let principal = backend.authenticate(verify).await?;
+            let name = principal.name().unwrap_or_default().to_owned();
+            let buckets = backend.admin.metadata.keys().named(&name).map(|key| named_buckets(&key));
+            Ok(Caller { name, is_admin: principal.is_administrator(), buckets: buckets.unwrap_or_default() })
+        };
+        let caller = self.port.gateway.call(move |backend| Box::pin(identify(backend))).await?;
+        Client::of(&request.extensions).inspect(|client| client.set_authenticated(&caller.name));
+        Ok(caller)
+    }
+}
+
+/// Converts a request's head to the form that the verifier reads.
+fn to_head(request: &Parts) -> ApiResult<RequestHead> {
+    let (mut text, mut head) =
+        (format!("{} {} HTTP/1.1\r\n", request.method, request.uri).into_bytes(), RequestHead::new());
+    for (name, value) in &request.headers {
+        text.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+    }
+    text.extend(b"\r\n");
+    match head.parse(&text) {
+        Ok(Some(_)) => Ok(head),
+        Ok(None) => Err(ApiError::invalid("its head is incomplete")),
+        Err(error) => Err(ApiError::invalid(error.message())),
+    }
+}
+
+/// Returns the buckets in a key's `--read` and `--write`, and in the statements of its policy that allow something.
+fn named_buckets(key: &KeyRecord) -> BTreeSet<String> {
+    fn each(value: &Value) -> &[Value] {
+        value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
+    }
+    let policy: Value = serde_json::from_str(&key.policy).unwrap_or_default();
+    let allowing = each(&policy["Statement"]).iter().filter(|statement| statement["Effect"] == "Allow");
+    let resources = allowing.flat_map(|statement| each(&statement["Resource"]));
+    let in_policy = resources.filter_map(|arn| arn.as_str()?.strip_prefix(S3_ARN)?.split('/').next());
+    let names = key.read.iter().chain(&key.write).map(String::as_str).chain(in_policy);
+    names.filter(|name| BucketName::parse(name).is_ok()).map(str::to_owned).collect()
+}

@@ -1,0 +1,176 @@
+// Calls the admin API, and sends S3 requests through it. The session's token is kept per tab, and never in a cookie.
+
+/** The description of the current session; null while nobody is signed in. */
+export let session = null;
+
+const authorization = () => ({ authorization: `Bearer ${sessionStorage.getItem("token")}` });
+const failure = (status, code, message) => Object.assign(new Error(message), { status, code });
+const unreachable = () => failure(0, "Unreachable", "The node does not respond. It may be stopped or frozen, or the network is down.");
+
+function endSession(reason) {
+  sessionStorage.removeItem("token");
+  session = null;
+  dispatchEvent(new CustomEvent("signout", { detail: reason }));
+}
+
+/** Returns the error in a failed response: JSON from the admin API, or XML from S3. */
+function errorOf(status, body) {
+  const element = (name) => decodeEntities(body.match(new RegExp(`<${name}>([^<]*)`))?.[1] ?? "");
+  const { code, message } = body.startsWith("{") ? JSON.parse(body) : { code: element("Code"), message: element("Message") };
+  if (session && (status === 401 || code === "InvalidAccessKeyId")) endSession("Your session has ended. Sign in again.");
+  return failure(status, code, message || { 403: "Access is denied.", 404: "It does not exist." }[status] || `The request failed with status ${status}.`);
+}
+
+/** A node that hangs must not leave its last status on the screen. Only a copy can take long. */
+const timeLimitMs = (path, options) => (path.endsWith("get-status") ? 8000 : options.headers?.["x-amz-copy-source"] ? 3600000 : 60000);
+
+async function send(path, options) {
+  try {
+    const response = await fetch(path, { ...options, signal: AbortSignal.timeout(timeLimitMs(path, options)), headers: { ...authorization(), ...options.headers } });
+    const body = await response.text();
+    // A copy can fail after its status was sent.
+    if (response.ok && !/^(<\?[^>]*>)?\s*<Error>/.test(body)) return { body, headers: response.headers };
+    throw errorOf(response.ok ? 500 : response.status, body);
+  } catch (error) {
+    throw error.status === undefined ? unreachable() : error;
+  }
+}
+
+async function post(path, request) {
+  const { body } = await send(path, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(request) });
+  return body && JSON.parse(body);
+}
+
+/** Runs an admin operation, such as `get-status`. */
+export const admin = (operation, request = {}) => post(`api/v1/${operation}`, request);
+
+export async function signIn(credential) {
+  const { token, ...described } = await post("api/console/sign-in", credential);
+  sessionStorage.setItem("token", token);
+  session = described;
+}
+
+/** Continues this tab's session, if it has one that is still valid. */
+export async function resume() {
+  if (!sessionStorage.getItem("token")) return;
+  try {
+    session = JSON.parse((await send("api/console/session", {})).body);
+  } catch (error) {
+    if (error.status !== 401) throw error;
+  }
+}
+
+export const signOut = () => post("api/console/sign-out", {}).finally(() => endSession());
+
+export const shareLink = async (request) => (await post("api/console/share", request)).url;
+
+export async function download(bucket, key, versionId) {
+  // The browser would save an error as the file.
+  await s3("HEAD", { bucket, key, versionId });
+  const { url } = await post("api/console/download", { bucket, key, version_id: versionId });
+  Object.assign(document.createElement("a"), { href: `.${url}`, download: "" }).click();
+}
+
+const s3Path = (parameters) => `api/console/s3?${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value != null))}`;
+
+function crc32(bytes) {
+  let crc = -1;
+  for (const byte of bytes) {
+    crc ^= byte;
+    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (0xedb88320 & -(crc & 1));
+  }
+  return btoa(String.fromCharCode(...[24, 16, 8, 0].map((shift) => (~crc >>> shift) & 255)));
+}
+
+/** Sends an S3 request. `parameters` has the bucket, the key and the query. Returns the body, its XML and the headers. */
+export async function s3(method, parameters, text, headers = {}) {
+  const body = text && new TextEncoder().encode(text);
+  // In CompleteMultipartUpload the header would describe the object.
+  const checksum = body && !parameters.uploadId ? { "x-amz-checksum-crc32": crc32(body) } : {};
+  const response = await send(s3Path(parameters), { method, body, headers: { ...checksum, ...headers } });
+  return { ...response, xml: parseXml(response.body) };
+}
+
+/** Like a GET by `s3`, but returns null for a setting that is not set. */
+export const setting = (parameters) =>
+  s3("GET", parameters).catch((error) => (error.status === 404 && error.code !== "NoSuchBucket" ? null : Promise.reject(error)));
+
+/** PUTs a blob, and reports the bytes sent. Returns its ETag. */
+export function put(parameters, blob, headers, signal, onProgress) {
+  return new Promise((resolve, reject) => {
+    signal.throwIfAborted();
+    const request = new XMLHttpRequest();
+    request.open("PUT", s3Path(parameters));
+    Object.entries({ ...authorization(), ...headers }).forEach(([name, value]) => request.setRequestHeader(name, value));
+    request.upload.onprogress = (event) => onProgress(event.loaded);
+    request.onload = () => (request.status === 200 ? resolve(request.getResponseHeader("etag")) : reject(errorOf(request.status, request.responseText)));
+    request.onerror = () => reject(failure(0, "Unreachable", "The upload was cut off. The node may have refused it, or does not respond."));
+    request.onabort = () => reject(signal.reason);
+    signal.addEventListener("abort", () => request.abort());
+    request.send(blob);
+  });
+}
+
+const ENTITIES = { amp: "&", lt: "<", gt: ">", quot: '"', apos: "'" };
+
+const decodeEntities = (text) =>
+  text.replace(/&(#?\w+);/g, (all, name) => (name[0] === "#" ? String.fromCodePoint(Number(`0${name.slice(1)}`)) : ENTITIES[name] ?? all));
+
+/** An XML element. The console reads only the plain XML that Hamster writes: its security policy forbids the browser's parser. */
+class Element {
+  children = [];
+  text = "";
+
+  constructor(name) {
+    this.name = name;
+  }
+
+  all(...names) {
+    return this.children.filter((child) => names.includes(child.name));
+  }
+
+  find(...path) {
+    return path.reduce((element, name) => element?.all(name)[0], this);
+  }
+
+  get(...path) {
+    return this.find(...path)?.text;
+  }
+
+  /** The `Key` or `Prefix` of a listing with `encoding-type=url`. */
+  decoded(name) {
+    return this.find(name) && decodeURIComponent(this.get(name).replaceAll("+", " "));
+  }
+
+  toString() {
+    return String(this.children.length ? xml(this.name, this.children) : xml(this.name, this.text));
+  }
+}
+
+function parseXml(text) {
+  const open = [new Element("")];
+  for (const [, closes, name, isEmpty, content] of text.matchAll(/<\?[^>]*>|<(\/?)([\w:]+)[^>]*?(\/?)>|([^<]+)/g)) {
+    if (content) open.at(-1).text += decodeEntities(content);
+    else if (closes && open.length > 1) open.pop();
+    else if (name) {
+      const element = new Element(name);
+      open.at(-1).children.push(element);
+      if (!isEmpty) open.push(element);
+    }
+  }
+  return open[0].children[0] ?? open[0];
+}
+
+/** Builds XML. Strings and numbers are escaped, and children that are false, null or undefined are left out. */
+export function xml(name, ...children) {
+  const write = (child) => (typeof child === "object" ? child : String(child).replace(/[&<>\r]/g, (letter) => `&#${letter.charCodeAt(0)};`));
+  const text = `<${name}>${children.flat().filter((child) => child !== false && child != null).map(write).join("")}</${name}>`;
+  return { toString: () => text };
+}
+
+/** Returns all items of a paged admin operation. `request` makes the request that follows the last item so far. */
+export async function allPages(operation, field, request) {
+  const all = [];
+  for (let page; (page = (await admin(operation, request(all.at(-1))))[field]).length; ) all.push(...page);
+  return all;
+}

@@ -1,0 +1,67 @@
+// The list of buckets, and the header that the pages of one bucket share.
+
+import { allPages, s3, session } from "./api.js";
+import { bytes, href, number, time } from "./format.js";
+import { button, checkbox, dialog, empty, field, h, header, icon, input, lazy, meter, name, notice, table } from "./ui.js";
+
+export function bucketHeader(bucket, current, ...actions) {
+  const tab = (page, title) => h("a", { href: href(page, { bucket }), "aria-current": page === current ? "page" : null }, title);
+  return [header(name(bucket), actions), h("nav.tabs", { "aria-label": "Bucket" }, tab("objects", "Objects"), tab("bucket", "Settings"))];
+}
+
+/** Shows the part of the tighter quota that is used. */
+export function quotaUse(usage) {
+  if (!usage?.quota_bytes && !usage?.quota_objects) return h("small", "No quota");
+  const used = Math.max((usage.bytes + usage.upload_bytes) / (usage.quota_bytes ?? Infinity), usage.objects / (usage.quota_objects ?? Infinity));
+  const limits = [usage.quota_bytes && bytes(usage.quota_bytes), usage.quota_objects && `${number(usage.quota_objects)} objects`].filter(Boolean);
+  return [meter(used, "Used quota", used > 0.9 ? "error" : "accent"), h("small", `${Math.round(used * 100)} % of ${limits.join(" or ")}`)];
+}
+
+function create() {
+  const fields = [
+    field("Name", input("bucket", { required: true, minlength: 3, maxlength: 63 }), "3 to 63 lowercase letters, digits, dots and hyphens."),
+    checkbox("lock", "Object Lock: versions can be protected from deletion. It cannot be turned off."),
+  ];
+  const submit = async ({ bucket, lock }) => {
+    await s3("PUT", { bucket }, undefined, lock ? { "x-amz-bucket-object-lock-enabled": "true" } : {});
+    location.hash = href("objects", { bucket });
+  };
+  return dialog("Create a bucket", fields, { action: "Create", submit });
+}
+
+function openByName() {
+  const submit = ({ bucket }) => void (location.hash = href("objects", { bucket }));
+  return dialog("Open a bucket", field("Name", input("bucket", { required: true })), { action: "Open", submit });
+}
+
+/** Returns all buckets; null if the key may not list them. */
+async function listBuckets() {
+  const all = [];
+  try {
+    let token;
+    do {
+      const { xml } = await s3("GET", { "continuation-token": token });
+      all.push(...xml.find("Buckets").children.map((it) => ({ bucket: it.get("Name"), created: it.get("CreationDate") })));
+      token = xml.get("ContinuationToken");
+    } while (token);
+  } catch (error) {
+    if (error.status === 403) return null;
+    throw error;
+  }
+  return all;
+}
+
+async function list() {
+  const [listed, usages] = await Promise.all([listBuckets(), session.admin ? allPages("list-usage", "buckets", (last) => ({ after: last?.bucket })) : []]);
+  const [buckets, usageOf] = [listed ?? session.buckets.map((bucket) => ({ bucket })), new Map(usages.map((it) => [it.bucket, it]))];
+  const link = (bucket) => h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket);
+  const withUsage = ({ bucket, created }, usage = usageOf.get(bucket)) =>
+    [link(bucket), usage?.objects == null ? "–" : number(usage.objects), usage?.bytes == null ? "–" : bytes(usage.bytes), quotaUse(usage), created && time(created)];
+  return h(".stack",
+    !listed && notice("plain", "This key may not list all buckets. These are named in its permissions. ", button("Open another", openByName, "small")),
+    h(".card", buckets.length === 0 ? empty("No buckets yet", listed && "Create one to store objects in it.")
+      : session.admin ? table(["Name", "Objects|number", "Size|number", "Quota|wide", "Created|wide"], buckets.map((it) => withUsage(it)))
+      : table(["Name"], buckets.map((it) => [link(it.bucket)]))));
+}
+
+export const bucketsPage = () => [header("Buckets", button("Create bucket", create, "primary")), lazy(list)];

@@ -1,0 +1,193 @@
+// The console's building blocks. Text becomes text nodes only: no string is ever parsed as markup.
+
+function fill(element, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) {
+    if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
+    else if (name === "style") Object.assign(element.style, value);
+    else if (value !== false && value != null) element.setAttribute(name, value === true ? "" : value);
+  }
+  return show(element, children);
+}
+
+/** Replaces the children of an element. Arrays are flattened; false, null and undefined are left out. */
+export function show(element, ...children) {
+  element.replaceChildren(...children.flat(Infinity).filter((child) => child !== false && child != null));
+  return element;
+}
+
+/** Creates an element from `tag.class.class`, optional attributes, and children. */
+export function h(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const attributes = children[0]?.constructor === Object ? children.shift() : {};
+  return fill(document.createElement(tag || "div"), { class: classes.join(" ") || null, ...attributes }, children);
+}
+
+export const svg = (tag, attributes, ...children) =>
+  fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+
+const ICONS = {
+  overview: "M4 13h6V4H4zm10 7h6v-9h-6zM4 20h6v-3H4zM14 7h6V4h-6z",
+  cluster: "M4 4h16v6H4zm0 10h16v6H4zM8 7h.01M8 17h.01",
+  buckets: "M4 7c0-4 16-4 16 0s-16 4-16 0l2 11c0 3.5 12 3.5 12 0l2-11",
+  keys: "M15 4a5 5 0 1 0 0 10 5 5 0 0 0 0-10zm-3.5 8.500L4 20m2-2 2 2m1-5 2 2",
+  folder: "M3 6h6l2 2h10v11H3z",
+  file: "M6 3h8l4 4v14H6zm8 0v4h4",
+};
+
+export const icon = (name) => svg("svg", { class: "icon", viewBox: "0 0 24 24", "aria-hidden": "true" }, svg("path", { d: ICONS[name] }));
+
+/** Shows a name that a stranger may have chosen. Characters that are invisible or reorder text appear as escapes. */
+export const name = (text) =>
+  h("bdi.name", text.replace(/[\p{Cc}\u200b\u200e\u200f\u202a-\u202e\u2066-\u2069]/gu, (letter) => `\\u{${letter.codePointAt(0).toString(16)}}`));
+
+/** `tone` is ok, warn, error or plain. */
+export const badge = (text, tone = "plain") => h(`span.badge.${tone}`, text);
+
+export const notice = (tone, ...children) => h(`.notice.${tone}`, { role: tone === "error" ? "alert" : null }, children);
+
+/** Shows a message of the server, in which `this` marks a command. */
+export const prose = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
+
+export const empty = (title, hint) => h(".empty", h("strong", title), hint && h("p", hint));
+
+export const loading = () => h(".empty", { "aria-busy": "true" }, h(".spinner"), h("p", "Loading…"));
+
+export function failure(error, retry) {
+  if (error.status === 403) return empty("This key has no permission for this", error.message);
+  return h(".failure", notice("error", prose(error.message)),
+    error.status === 503 && h("small", "The cluster cannot serve this now. An administrator can see why in the overview."), retry && button("Try again", retry));
+}
+
+export const header = (title, ...actions) => h("header.page", h("h1", { tabindex: -1 }, title), h(".actions", actions));
+
+export const card = (title, body, ...actions) =>
+  h("section.card", { "aria-label": title }, h("header", h("h2", title), h(".actions", actions)), body);
+
+export const facts = (rows) => h("dl", rows.filter(Boolean).map(([term, value]) => [h("dt", term), h("dd", value)]));
+
+export function meter(fraction, label, tone = "accent") {
+  const percent = Math.round(100 * Math.min(1, fraction || 0));
+  return h(`.meter.${tone}`, { role: "progressbar", "aria-label": label, "aria-valuenow": percent }, h("span", { style: { width: `${percent}%` } }));
+}
+
+/** A column is its title, followed by `|number` or `|wide` for one that is right-aligned or hidden on narrow screens. */
+export function table(columns, rows) {
+  const classes = columns.map((column) => column.split("|").slice(1).map((kind) => `.${kind}`).join(""));
+  const head = columns.map((column, index) => h(`th${classes[index]}`, { scope: "col" }, column.split("|")[0]));
+  const body = rows.map((cells) => h("tr", cells.map((cell, index) => h(`td${classes[index]}`, cell))));
+  return h(".scroll", h("table", h("thead", h("tr", head)), h("tbody", body)));
+}
+
+export function toast(text, tone = "ok") {
+  const element = h(`.toast.${tone}`, prose(text));
+  document.querySelector(".toast.ok")?.remove();
+  document.getElementById("toasts").append(element);
+  setTimeout(() => element.remove(), tone === "error" ? 12000 : 4000);
+}
+
+/** A button that ignores clicks while its action runs, and reports the action's error. */
+export function button(text, action, kind = "plain", attributes = {}) {
+  const onclick = async () => {
+    if (element.ariaDisabled) return;
+    element.ariaDisabled = "true";
+    try {
+      await action();
+    } catch (error) {
+      toast(error.message, "error");
+    }
+    element.ariaDisabled = null;
+  };
+  const element = h(`button.${kind}`, { type: "button", onclick, ...attributes }, text);
+  return element;
+}
+
+/** An element that shows the result of `render(reload)`, and meanwhile the loading or the error state. */
+export function lazy(render) {
+  const element = h("div", loading());
+  const reload = () => render(reload).then((content) => show(element, content), (error) => show(element, failure(error, reload)));
+  reload();
+  return element;
+}
+
+/** Calls `step` every two seconds for as long as `element` is in the document. */
+export async function poll(element, step) {
+  do {
+    if (!document.hidden) await step();
+    await new Promise((resolve) => setTimeout(resolve, 2000));
+  } while (element.isConnected);
+}
+
+/** Like `show`, but keeps the keyboard focus on the control with the same `data-focus`. */
+export function refresh(element, ...children) {
+  const focused = element.contains(document.activeElement) && document.activeElement.dataset.focus;
+  show(element, children);
+  if (focused) element.querySelector(`[data-focus="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
+}
+
+let fields = 0;
+
+export function field(label, control, hint) {
+  control.id = `field-${fields++}`;
+  if (hint) control.setAttribute("aria-describedby", `${control.id}-hint`);
+  return h(".field", h("label", { for: control.id }, label), control, hint && h("small", { id: `${control.id}-hint` }, hint));
+}
+
+export const input = (name, attributes = {}) => h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes });
+
+export const editor = (name, text, placeholder) => h("textarea", { name, rows: 12, spellcheck: "false", placeholder }, text);
+
+export const checkbox = (name, label, checked = false) => h("label.check", h("input", { type: "checkbox", name, checked }), label);
+
+export const select = (name, options, chosen) =>
+  h("select", { name }, options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
+
+/** A form that passes its values to `submit`, and shows the error of that above its buttons. */
+export function form(content, buttons, submit) {
+  const problem = h("div");
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    if (element.ariaBusy) return;
+    element.ariaBusy = "true";
+    show(problem);
+    try {
+      await submit(Object.fromEntries(new FormData(element)));
+    } catch (error) {
+      show(problem, notice("error", prose(error.message)));
+    }
+    element.ariaBusy = null;
+  };
+  const element = h("form", { onsubmit }, content, problem, h("footer", buttons));
+  return element;
+}
+
+/** Opens a modal dialog. Resolves when it closes: to the result of `submit`, or true, or to false if it was cancelled. */
+export function dialog(title, content, { action, submit, danger } = {}) {
+  return new Promise((resolve) => {
+    let result = false;
+    const cancel = h("button.plain", { type: "button", onclick: () => element.close() }, action ? "Cancel" : "Close");
+    const body = form(content, [cancel, action && h(danger ? "button.danger.solid" : "button.primary", action)], async (values) => {
+      result = (await submit?.(values)) ?? true;
+      element.close();
+    });
+    const onclose = () => {
+      element.remove();
+      resolve(result);
+    };
+    const element = h("dialog", { "aria-label": title, onclose }, h("h2", title), body);
+    document.body.append(element);
+    element.showModal();
+  });
+}
+
+/** Shows a value with a button that copies it. */
+export function copyable(label, value) {
+  const control = input("", { value, readonly: true, onfocus: () => control.select() });
+  const copy = async () => {
+    control.select();
+    // Without TLS, browsers offer only the older interface.
+    if (navigator.clipboard) await navigator.clipboard.writeText(value);
+    else document.execCommand("copy");
+    toast("Copied");
+  };
+  return h(".copyable", field(label, control), button("Copy", copy, "plain", { "aria-label": `Copy the ${label.toLowerCase()}` }));
+}

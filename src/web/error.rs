@@ -1,0 +1,77 @@
+//! The error response of the admin API.
+
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::cluster::{ErrorCode, RpcError};
+
+/// The body of an error response.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ErrorBody {
+    /// The class of the error, such as `NotFound`.
+    pub code: String,
+    /// One line with the cause and the next step.
+    pub message: String,
+}
+
+/// A refused or failed request.
+#[derive(Debug)]
+pub(super) struct ApiError {
+    pub(super) status: StatusCode,
+    pub(super) body: ErrorBody,
+}
+
+pub(super) type ApiResult<T> = Result<T, ApiError>;
+
+impl ApiError {
+    pub(super) fn new(status: StatusCode, code: &str, message: impl Into<String>) -> ApiError {
+        ApiError { status, body: ErrorBody { code: code.to_owned(), message: message.into() } }
+    }
+
+    pub(super) fn unauthenticated(message: impl Into<String>) -> ApiError {
+        ApiError::new(StatusCode::UNAUTHORIZED, "Unauthenticated", message)
+    }
+
+    pub(super) fn session_ended() -> ApiError {
+        ApiError::unauthenticated("the session has ended: sign in again")
+    }
+
+    pub(super) fn denied(message: impl Into<String>) -> ApiError {
+        ErrorCode::Denied.with(message).into()
+    }
+
+    pub(super) fn invalid(why: impl std::fmt::Display) -> ApiError {
+        ErrorCode::InvalidRequest.with(format!("the request is not valid: {why}")).into()
+    }
+
+    pub(super) fn unavailable(message: impl Into<String>) -> ApiError {
+        ErrorCode::Unavailable.with(message).into()
+    }
+}
+
+impl From<RpcError> for ApiError {
+    fn from(error: RpcError) -> ApiError {
+        let status = match error.code() {
+            ErrorCode::InvalidRequest => StatusCode::BAD_REQUEST,
+            ErrorCode::Denied => StatusCode::FORBIDDEN,
+            ErrorCode::NotFound => StatusCode::NOT_FOUND,
+            ErrorCode::FailedPrecondition | ErrorCode::DataLoss | ErrorCode::NameTaken => {
+                StatusCode::CONFLICT
+            }
+            ErrorCode::Unavailable | ErrorCode::Removed => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorCode::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        ApiError::new(status, &format!("{:?}", error.code()), error.message)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let challenge =
+            (self.status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        let body = serde_json::json!(self.body).to_string();
+        (self.status, challenge, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+    }
+}

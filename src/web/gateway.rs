@@ -1,0 +1,140 @@
+//! Carries the requests of the admin port's thread to the cores.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use engine::io::{spawn, spawn_urgent};
+use flume::{Receiver, Sender};
+use futures_lite::future::BoxedLocal;
+use s3::Forwarded;
+use s3::auth::sigv4::{Verified, Verifier};
+use s3::error::{Fault, S3Result};
+use s3::iam::principal::Principal;
+use s3::service::{Service, authenticate};
+
+use super::error::{ApiError, ApiResult};
+use crate::admin::Admin;
+
+/// The maximum number of calls, and of S3 connections, that wait for a core.
+const QUEUE_LENGTH: usize = 256;
+/// The time limit of a call. It exceeds that of every operation.
+const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+
+type Call = Box<dyn FnOnce(Rc<Backend>) -> BoxedLocal<()> + Send>;
+
+/// The queues between the admin port and the cores. Clones share them.
+#[derive(Clone)]
+pub struct Gateway {
+    calls: (Sender<Call>, Receiver<Call>),
+    connections: (Sender<Forwarded>, Receiver<Forwarded>),
+    /// Set once core 0 takes calls.
+    is_open: Arc<AtomicBool>,
+}
+
+/// The state with which core 0 runs calls.
+pub(super) struct Backend {
+    pub(super) admin: Admin,
+    /// `None` if the node has no root credential, and so cannot decrypt the secret of any key.
+    verifier: Option<RefCell<Verifier>>,
+    has_wrong_credential: Arc<AtomicBool>,
+}
+
+impl Default for Gateway {
+    fn default() -> Gateway {
+        Gateway {
+            calls: flume::bounded(QUEUE_LENGTH),
+            connections: flume::bounded(QUEUE_LENGTH),
+            is_open: Arc::default(),
+        }
+    }
+}
+
+impl Gateway {
+    /// Runs the calls on this core from now on.
+    pub(crate) fn serve_calls(&self, admin: Admin, region: &str, has_wrong_credential: Arc<AtomicBool>) {
+        let verifier =
+            |roots| RefCell::new(Verifier::with_keys(region, roots, admin.metadata.keys().clone()));
+        let verifier = admin.roots.credentials.clone().map(verifier);
+        let (backend, calls) =
+            (Rc::new(Backend { admin, verifier, has_wrong_credential }), self.calls.1.clone());
+        spawn_urgent(async move {
+            while let Ok(call) = calls.recv_async().await {
+                spawn_urgent(call(backend.clone()));
+            }
+        });
+        self.is_open.store(true, Ordering::Release);
+    }
+
+    /// Serves a share of the console's S3 requests on this core from now on.
+    pub(crate) fn serve_s3(&self, service: Rc<Service>) {
+        let connections = self.connections.1.clone();
+        spawn(async move {
+            while let Ok(connection) = connections.recv_async().await {
+                s3::serve_forwarded(&service, connection);
+            }
+        });
+    }
+
+    /// Runs a function on core 0. It runs to its end even if the caller stops waiting.
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        run: impl FnOnce(Rc<Backend>) -> BoxedLocal<ApiResult<T>> + Send + 'static,
+    ) -> ApiResult<T> {
+        if !self.is_open.load(Ordering::Acquire) {
+            return Err(ApiError::unavailable("the node is starting: try again"));
+        }
+        let (sender, result) = flume::bounded(1);
+        let call: Call =
+            Box::new(move |backend| Box::pin(async move { drop(sender.send(run(backend).await)) }));
+        self.calls.0.try_send(call).map_err(|_| busy())?;
+        match tokio::time::timeout(CALL_TIMEOUT, result.recv_async()).await {
+            Ok(Ok(result)) => result,
+            _ => Err(ApiError::unavailable(
+                "the node did not respond, and the request may still take effect: see its log",
+            )),
+        }
+    }
+
+    /// Hands a connection to any core.
+    pub(super) fn forward(&self, connection: Forwarded) -> ApiResult<()> {
+        self.connections.0.try_send(connection).map_err(|_| busy())
+    }
+}
+
+fn busy() -> ApiError {
+    ApiError::unavailable("the node has too many requests: try again")
+}
+
+impl Backend {
+    /// Verifies a credential as the S3 port does. Only the root credential works without a quorum.
+    pub(super) async fn authenticate(
+        &self,
+        verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
+    ) -> ApiResult<Principal> {
+        let verifier = self.verifier.as_ref().filter(|_| !self.has_wrong_credential.load(Ordering::Relaxed));
+        let verifier = verifier.ok_or_else(|| {
+            ApiError::unavailable("this node lacks the cluster's root credential, and cannot verify keys: use a node that serves S3")
+        })?;
+        match authenticate(&self.admin.metadata, verifier, verify).await {
+            Ok(verified) => Ok(verified.principal),
+            Err(error) if error.status() >= 500 && error.status() != 501 => {
+                Err(ApiError::unavailable(format!(
+                    "cannot verify the key ({}): without a quorum, only the root credential works",
+                    error.message()
+                )))
+            }
+            // The reply does not tell which access key ids exist.
+            Err(error)
+                if error.code().fault() == Fault::Identity && error.field_value("ServerTime").is_none() =>
+            {
+                Err(ApiError::unauthenticated(
+                    "the access key id or the secret is wrong, or the key has expired",
+                ))
+            }
+            Err(error) => Err(ApiError::unauthenticated(error.message())),
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The admin port. One thread beside the cores serves it, with tokio and axum.
+//!
+//! | path | response | needs |
+//! |---|---|---|
+//! | `/metrics` | Prometheus text | |
+//! | `/health/live` | 200 while the process responds | |
+//! | `/health/ready` | 200 when the node serves, else 503 with the reasons | |
+//! | `/`, `/assets/` | the console's files | |
+//! | `/api/openapi.json` | the description of the routes below | |
+//! | `/api/v1/` | the admin operations | an administrator's signature or session |
+//! | `/api/console/` | sessions, and the console's S3 requests | a session |
+//!
+//! This thread decides nothing about the cluster: core 0 verifies credentials and runs operations, and the cores serve the S3
+//! requests. With TLS, plain HTTP still reaches metrics and health, and nothing else.
+
+mod api;
+mod assets;
+mod auth;
+mod error;
+mod gateway;
+mod listener;
+mod objects;
+mod openapi;
+mod sessions;
+mod throttle;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{any, get, post};
+use error::ApiError;
+pub use gateway::Gateway;
+use listener::Client;
+use s3::service::Settings;
+
+use crate::data_dir::Addresses;
+use crate::error::{Error, Result};
+use crate::net::tls::FileTls;
+use crate::telemetry::metrics::{self, StatsRegistry};
+
+/// No script, style or connection from elsewhere, no markup from strings, and no framing.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; form-action 'none'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+/// The inputs of [`start`].
+pub(crate) struct Port {
+    /// The addresses of the node's ports.
+    pub addresses: Addresses,
+    /// TLS of the admin port, if it is on.
+    pub tls: Option<Arc<FileTls>>,
+    /// Whether the S3 port uses TLS.
+    pub s3_has_tls: bool,
+    /// The settings of the S3 port, whose trusted proxies apply here too.
+    pub settings: Arc<Settings>,
+    /// The node's metrics and health.
+    pub registry: Arc<StatsRegistry>,
+    /// The way to the cores.
+    pub gateway: Gateway,
+}
+
+/// The state of the admin port.
+struct App {
+    port: Port,
+    sessions: Mutex<sessions::Sessions>,
+    throttle: Mutex<throttle::Throttle>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Binds the admin port, and serves it until the process ends.
+///
+/// # Errors
+/// The address cannot be bound, or no thread can be started.
+pub(crate) fn start(port: Port) -> Result<()> {
+    let (address, tls) = (port.addresses.admin, port.tls.clone());
+    let app = Arc::new(App { port, sessions: Mutex::default(), throttle: Mutex::default() });
+    listener::start(address, tls, router(app))
+        .map_err(|error| Error::refused(format!("cannot listen on {address} for the admin port: {error}")))
+}
+
+fn router(app: Arc<App>) -> Router {
+    let protected = api::routes()
+        .route("/", get(assets::page))
+        .route("/assets/{name}", get(assets::file))
+        .route("/api/openapi.json", get(async || api::json(&openapi::document())))
+        .route(sessions::SIGN_IN, post(sessions::sign_in))
+        .route(sessions::SIGN_OUT, post(sessions::sign_out))
+        .route(sessions::SESSION, get(sessions::describe))
+        .route(objects::FORWARD, any(objects::forward))
+        .route(objects::SHARE, post(objects::share))
+        .route(objects::DOWNLOAD, post(objects::issue_ticket).get(objects::download))
+        .layer(middleware::from_fn_with_state(app.clone(), protect));
+    Router::new()
+        .route("/metrics", get(serve_metrics))
+        .route("/health/live", get(async || text(StatusCode::OK, "live\n".to_owned())))
+        .route("/health/ready", get(serve_readiness))
+        .merge(protected)
+        .fallback(async || {
+            ApiError::new(StatusCode::NOT_FOUND, "NotFound", "no such path: /api/openapi.json lists them")
+        })
+        .with_state(app)
+}
+
+/// Refuses plain HTTP on a port with TLS, and adds the headers that restrict a browser.
+async fn protect(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
+    if app.port.tls.is_some() && !Client::of(request.extensions()).is_some_and(|client| client.is_tls) {
+        return ApiError::denied("this port serves the console and the API only over TLS: use https://")
+            .into_response();
+    }
+    let mut response = next.run(request).await;
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (header::CACHE_CONTROL, "no-store"),
+        (header::HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
+        (header::HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+    ] {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    response
+}
+
+fn text(status: StatusCode, body: String) -> Response {
+    (status, [(header::CACHE_CONTROL, "no-store"), (header::CONNECTION, "close")], body).into_response()
+}
+
+async fn serve_metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
+    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    (kind, text(StatusCode::OK, metrics::render(&app.port.registry)))
+}
+
+async fn serve_readiness(State(app): State<Arc<App>>) -> Response {
+    match app.port.registry.waits_for().as_slice() {
+        [] => text(StatusCode::OK, "ready\n".to_owned()),
+        waits => text(StatusCode::SERVICE_UNAVAILABLE, format!("waits for: {}\n", waits.join(", "))),
+    }
+}
+
+#[cfg(test)]
+mod tests;

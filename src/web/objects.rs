@@ -1,0 +1,200 @@
+//! The console's S3 requests. Each is signed with the session's key, and served by a core like any other, with the browser's
+//! address and transport. So policies decide it, and the access log shows it.
+//!
+//! Every response is an attachment of an inert type in a sandbox: no object can run in the console's origin.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Query, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::Response;
+use hyper_util::rt::TokioIo;
+use s3::Forwarded;
+use s3::auth::sigv4::EXPIRES_SECONDS_MAX;
+use s3::service::Peer;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::net::UnixStream;
+
+use super::api::json;
+use super::auth::{bearer, read_body};
+use super::error::{ApiError, ApiResult};
+use super::{App, Client, lock};
+use crate::config::credentials::Credentials;
+use crate::net::http::{Endpoint, Signer, Signing, s3_target};
+
+pub(super) const FORWARD: &str = "/api/console/s3";
+pub(super) const SHARE: &str = "/api/console/share";
+pub(super) const DOWNLOAD: &str = "/api/console/download";
+
+/// The time limit of a request until its response begins. It includes an upload of one part, or a copy.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The headers of a request that are passed on, beside those of S3.
+const REQUEST_HEADERS: [&str; 7] = [
+    "content-length",
+    "content-type",
+    "content-md5",
+    "if-none-match",
+    "user-agent",
+    "x-forwarded-for",
+    "x-forwarded-proto",
+];
+/// The same for a response.
+const RESPONSE_HEADERS: [&str; 3] = ["content-length", "etag", "last-modified"];
+
+/// One version of an object.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ObjectName {
+    bucket: String,
+    key: String,
+    /// By default the current version.
+    version_id: Option<String>,
+}
+
+/// The request for a link that anyone can use to download an object.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct ShareRequest {
+    #[serde(flatten)]
+    object: ObjectName,
+    /// The URL at which the link's users reach the S3 port.
+    endpoint: String,
+    /// The link's lifetime; at most seven days.
+    seconds: u64,
+}
+
+/// A link to an object.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Link {
+    url: String,
+}
+
+impl ObjectName {
+    fn target(&self) -> ApiResult<String> {
+        let is_name = |text: &String, longest| (1..=longest).contains(&text.len());
+        if !is_name(&self.bucket, 63)
+            || !is_name(&self.key, 1024)
+            || self.version_id.as_ref().is_some_and(|id| !is_name(id, 32))
+        {
+            return Err(ApiError::invalid("the bucket, the key or the version id is empty or too long"));
+        }
+        let query = Vec::from_iter(self.version_id.as_deref().map(|id| ("versionId", id)));
+        Ok(s3_target(&self.bucket, &self.key, &query))
+    }
+}
+
+fn parameters(request: &Parts) -> ApiResult<Vec<(String, String)>> {
+    Query::try_from_uri(&request.uri).map(|Query(pairs)| pairs).map_err(ApiError::invalid)
+}
+
+/// Forwards a request. The bucket and the key are parameters, because browsers remove `..` from paths.
+pub(super) async fn forward(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
+    let (request, body) = request.into_parts();
+    let ((pair, _), parameters) = (app.session(&request).await?, parameters(&request)?);
+    let pairs = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let (names, query): (Vec<_>, Vec<_>) = pairs.partition(|(name, _)| matches!(*name, "bucket" | "key"));
+    let [bucket, key] =
+        ["bucket", "key"].map(|name| names.iter().find(|it| it.0 == name).map_or("", |it| it.1));
+    send(&app, &pair, &request, &s3_target(bucket, key, &query), body).await
+}
+
+pub(super) async fn issue_ticket(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
+    let (request, body) = request.into_parts();
+    app.session(&request).await?;
+    let object: ObjectName = serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
+    let ticket = lock(&app.sessions).issue_ticket(bearer(&request).unwrap_or_default(), object.target()?);
+    let ticket = ticket.ok_or_else(ApiError::session_ended)?;
+    Ok(json(&Link { url: format!("{DOWNLOAD}?ticket={ticket}") }))
+}
+
+pub(super) async fn download(State(app): State<Arc<App>>, request: Parts) -> ApiResult<Response> {
+    let ticket = parameters(&request)?.into_iter().find(|(name, _)| name == "ticket");
+    let (pair, target) =
+        ticket.and_then(|(_, ticket)| lock(&app.sessions).redeem(&ticket)).ok_or_else(|| {
+            ApiError::unauthenticated("the link was used or has expired: start the download again")
+        })?;
+    app.verify_pair(&request, pair.clone()).await?;
+    let mut response = send(&app, &pair, &request, &target, Body::empty()).await?;
+    // The path is percent-encoded, as RFC 8187 needs it.
+    let name = target.split('?').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+    let disposition =
+        HeaderValue::try_from(format!("attachment; filename*=UTF-8''{name}")).map_err(ApiError::invalid)?;
+    response.headers_mut().insert(header::CONTENT_DISPOSITION, disposition);
+    Ok(response)
+}
+
+pub(super) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
+    let (request, body) = request.into_parts();
+    let (pair, _) = app.session(&request).await?;
+    let ShareRequest { object, endpoint, seconds } =
+        serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
+    if !(1..=EXPIRES_SECONDS_MAX).contains(&seconds) {
+        return Err(ApiError::invalid("a link lasts from one second to seven days"));
+    }
+    let endpoint: Endpoint = endpoint.parse().map_err(ApiError::invalid)?;
+    let mut link = endpoint.request("GET", &object.target()?).body(()).map_err(ApiError::invalid)?;
+    let signer = Signer::new(&pair, None, &app.port.settings.region);
+    signer.sign(&mut link, Signing::S3Url(Duration::from_secs(seconds))).map_err(ApiError::invalid)?;
+    Ok(json(&Link { url: link.uri().to_string() }))
+}
+
+/// Returns the headers of S3, and those in a list.
+fn select(headers: &HeaderMap, listed: &[&str]) -> HeaderMap {
+    let is_selected = |name: &str| listed.contains(&name) || name.starts_with("x-amz-");
+    headers
+        .iter()
+        .filter(|(name, _)| is_selected(name.as_str()))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
+}
+
+async fn send(
+    app: &App,
+    pair: &Credentials,
+    original: &Parts,
+    target: &str,
+    body: Body,
+) -> ApiResult<Response> {
+    let request = Request::builder().method(&original.method).uri(target).header(header::HOST, "console");
+    let mut request = request.body(body).map_err(ApiError::invalid)?;
+    request.headers_mut().extend(select(&original.headers, &REQUEST_HEADERS));
+    Signer::new(pair, None, &app.port.settings.region)
+        .sign(&mut request, Signing::S3)
+        .map_err(ApiError::invalid)?;
+
+    let failed = |error: &dyn std::fmt::Display| {
+        ApiError::unavailable(format!("the S3 request failed ({error}): try again"))
+    };
+    let (near, far) = UnixStream::pair().map_err(|error| failed(&error))?;
+    let client = Client::of(&original.extensions);
+    let peer = Peer { address: client.map(|it| it.address), is_tls: client.is_some_and(|it| it.is_tls) };
+    app.port
+        .gateway
+        .forward(Forwarded { socket: far.into_std().map_err(|error| failed(&error))?.into(), peer })?;
+    let exchange = async {
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(near)).await?;
+        // Its errors also end the response or its body. It ends when they are dropped.
+        tokio::spawn(connection);
+        sender.send_request(request).await
+    };
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|error| failed(&error))?;
+    let (head, body) = response.map_err(|error| failed(&error))?.into_parts();
+
+    let (mut response, mut headers) =
+        (Response::new(Body::new(body)), select(&head.headers, &RESPONSE_HEADERS));
+    headers.extend(
+        head.headers
+            .get(header::CONTENT_TYPE)
+            .map(|kind| (header::HeaderName::from_static("x-content-type"), kind.clone())),
+    );
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    headers.insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static("sandbox allow-downloads; default-src 'none'"),
+    );
+    (*response.status_mut(), *response.headers_mut()) = (head.status, headers);
+    Ok(response)
+}

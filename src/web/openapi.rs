@@ -1,0 +1,94 @@
+//! Generates the OpenAPI 3.1 document from the table of admin operations, and from the types of the console's routes.
+
+use schemars::Schema;
+use schemars::generate::SchemaSettings;
+use serde_json::{Value, json};
+
+use super::error::ErrorBody;
+use super::objects::{DOWNLOAD, FORWARD, Link, ObjectName, SHARE, ShareRequest};
+use super::sessions::{SESSION, SIGN_IN, SIGN_OUT, SessionReport, SignIn};
+use crate::admin::api::{self, TABLE};
+
+const DESCRIPTION: &str = "Administers a Hamster cluster through any of its nodes. The operations need the root credential, or an \
+    admin key without a policy. Sign requests by AWS Signature Version 4 for the service `hamster` and any region, as \
+    `curl --aws-sigv4 aws:amz:any:hamster --user ID:SECRET` does. A field that a request omits is zero, empty or absent.";
+
+fn content(schema: Schema) -> Value {
+    json!({ "application/json": { "schema": schema } })
+}
+
+/// Returns the document.
+pub(super) fn document() -> Value {
+    let settings =
+        SchemaSettings::draft2020_12().with(|it| it.definitions_path = "/components/schemas".into());
+    let mut types = settings.into_generator();
+    let error = json!({ "description": "The request was refused or has failed.", "content": content(types.subschema_for::<ErrorBody>()) });
+    let route = |summary: &str, request: Option<Schema>, response: Option<Schema>| {
+        let mut route = json!({ "summary": summary, "responses": { "2XX": { "description": "Success." }, "default": error } });
+        if let Some(request) = request {
+            route["requestBody"] = json!({ "content": content(request) });
+        }
+        if let Some(response) = response {
+            route["responses"]["2XX"]["content"] = content(response);
+        }
+        route
+    };
+    let mut paths = json!({});
+    for row in TABLE {
+        let mut route = route(
+            row.summary,
+            Some((row.request_schema)(&mut types)),
+            Some((row.response_schema)(&mut types)),
+        );
+        (route["operationId"], route["tags"]) = (json!(row.name), json!(["admin"]));
+        route["security"] = json!([{ "signature": [] }, { "session": [] }]);
+        paths[api::path(row.name)] = json!({ "post": route });
+    }
+    let (session, link) = (Some(types.subschema_for::<SessionReport>()), Some(types.subschema_for::<Link>()));
+    let forwarded = route(
+        "Forwards an S3 request for the parameters `bucket` and `key`, with all other parameters.",
+        None,
+        None,
+    );
+    let console = [
+        (SIGN_IN, "post", route("Begins a session.", Some(types.subschema_for::<SignIn>()), session.clone())),
+        (SIGN_OUT, "post", route("Ends the session.", None, None)),
+        (SESSION, "get", route("Describes the session.", None, session)),
+        (
+            SHARE,
+            "post",
+            route("Presigns a download.", Some(types.subschema_for::<ShareRequest>()), link.clone()),
+        ),
+        (
+            DOWNLOAD,
+            "post",
+            route(
+                "Returns a link for one download within 30 s.",
+                Some(types.subschema_for::<ObjectName>()),
+                link,
+            ),
+        ),
+        (DOWNLOAD, "get", route("Downloads the object of a ticket.", None, None)),
+    ];
+    let s3 = ["get", "head", "put", "post", "delete"].map(|method| (FORWARD, method, forwarded.clone()));
+    for (path, method, mut route) in console.into_iter().chain(s3) {
+        route["tags"] = json!(["console"]);
+        route["security"] = match (path, method) {
+            (SIGN_IN, _) => json!([]),
+            (DOWNLOAD, "get") => json!([{ "ticket": [] }]),
+            _ => json!([{ "session": [] }]),
+        };
+        paths[path][method] = route;
+    }
+    let schemes = json!({
+        "signature": { "type": "apiKey", "in": "header", "name": "Authorization", "description": "AWS Signature Version 4." },
+        "session": { "type": "http", "scheme": "bearer" },
+        "ticket": { "type": "apiKey", "in": "query", "name": "ticket" },
+    });
+    json!({
+        "openapi": "3.1.0",
+        "info": { "title": "Hamster admin API", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
+        "paths": paths,
+        "components": { "schemas": types.take_definitions(true), "securitySchemes": schemes },
+    })
+}

@@ -1,0 +1,208 @@
+//! The console's sessions. A session is a random token that stands for an access key, in the memory of one node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::Response;
+use engine::io::{Instant, fill_random, now};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::api::json;
+use super::auth::{Caller, bearer, read_body};
+use super::error::{ApiError, ApiResult};
+use super::{App, lock};
+use crate::config::credentials::Credentials;
+use crate::telemetry::event_log::AUDIT;
+
+pub(super) const SIGN_IN: &str = "/api/console/sign-in";
+pub(super) const SIGN_OUT: &str = "/api/console/sign-out";
+pub(super) const SESSION: &str = "/api/console/session";
+
+const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+/// The maximum number of sessions of one access key, and of all. At either limit the oldest ends.
+const SESSIONS_MAX: (usize, usize) = (32, 4096);
+const TICKET_LIFETIME: Duration = Duration::from_secs(30);
+/// The maximum number of unused tickets of one session.
+const TICKETS_MAX: usize = 8;
+
+/// The SHA-256 of a token, so that the time of a comparison reveals nothing about the token.
+type Hashed = [u8; 32];
+
+/// The open sessions, oldest first.
+#[derive(Default)]
+pub(super) struct Sessions(Vec<Session>);
+
+struct Session {
+    token: Hashed,
+    pair: Credentials,
+    began: Instant,
+    tickets: Vec<Ticket>,
+}
+
+/// The permission for one download. A browser cannot send a header when it follows a link.
+struct Ticket {
+    token: Hashed,
+    issued: Instant,
+    /// The path and query of the S3 request.
+    target: String,
+}
+
+fn hash(token: &str) -> Hashed {
+    Sha256::digest(token).into()
+}
+
+fn new_token() -> String {
+    let mut bytes = [0; 32];
+    fill_random(&mut bytes);
+    hex::encode(bytes)
+}
+
+impl Sessions {
+    fn open(&mut self, pair: Credentials) -> String {
+        let is_own = |session: &Session| session.pair.access_key_id == pair.access_key_id;
+        let has_many = self.0.iter().filter(|session| is_own(session)).count() >= SESSIONS_MAX.0;
+        if let Some(oldest) =
+            self.0.iter().position(|it| if has_many { is_own(it) } else { self.0.len() >= SESSIONS_MAX.1 })
+        {
+            self.0.remove(oldest);
+        }
+        let token = new_token();
+        self.0.push(Session { token: hash(&token), pair, began: now(), tickets: Vec::new() });
+        token
+    }
+
+    fn current(&mut self) -> impl Iterator<Item = &mut Session> {
+        let expired = self.0.partition_point(|session| session.began.elapsed() > SESSION_LIFETIME);
+        self.0.drain(..expired);
+        self.0.iter_mut()
+    }
+
+    /// Returns the credential of a session.
+    pub(super) fn find(&mut self, token: &str) -> Option<Credentials> {
+        let token = hash(token);
+        self.current().find(|session| session.token == token).map(|session| session.pair.clone())
+    }
+
+    /// Returns a ticket with which a session downloads `target` once.
+    pub(super) fn issue_ticket(&mut self, token: &str, target: String) -> Option<String> {
+        let (token, ticket) = (hash(token), new_token());
+        let tickets = &mut self.current().find(|session| session.token == token)?.tickets;
+        tickets.drain(..tickets.len().saturating_sub(TICKETS_MAX - 1));
+        tickets.push(Ticket { token: hash(&ticket), issued: now(), target });
+        Some(ticket)
+    }
+
+    /// Uses a ticket up. Returns the credential of its session, and its target.
+    pub(super) fn redeem(&mut self, ticket: &str) -> Option<(Credentials, String)> {
+        let token = hash(ticket);
+        self.current().find_map(|session| {
+            let ticket = session.tickets.remove(session.tickets.iter().position(|it| it.token == token)?);
+            (ticket.issued.elapsed() < TICKET_LIFETIME).then(|| (session.pair.clone(), ticket.target))
+        })
+    }
+}
+
+/// The credential with which a session begins.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct SignIn {
+    access_key_id: String,
+    secret_access_key: String,
+}
+
+/// The description of a session.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct SessionReport {
+    /// The value for `Authorization: Bearer`, only in the response to the sign-in. It lasts 12 hours, at this node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
+    /// The name of the key.
+    name: String,
+    /// Whether the key may run admin operations.
+    admin: bool,
+    /// The buckets that the key's permissions name.
+    buckets: BTreeSet<String>,
+    /// The number of this node's S3 port.
+    s3_port: Option<u16>,
+    /// Whether that port uses TLS.
+    s3_tls: bool,
+    /// The version of this node.
+    version: &'static str,
+}
+
+fn report(app: &App, Caller { name, is_admin, buckets }: Caller, token: Option<String>) -> Response {
+    let (s3_port, s3_tls) =
+        (app.port.addresses.s3.first().map(|address| address.port()), app.port.s3_has_tls);
+    json(&SessionReport {
+        token,
+        name,
+        admin: is_admin,
+        buckets,
+        s3_port,
+        s3_tls,
+        version: env!("CARGO_PKG_VERSION"),
+    })
+}
+
+pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
+    let (request, body) = request.into_parts();
+    // Another site can send this type only after a preflight, which fails. It could otherwise get the browser's address blocked.
+    if request
+        .headers
+        .get("content-type")
+        .is_none_or(|kind| !kind.as_bytes().starts_with(b"application/json"))
+    {
+        return Err(ApiError::invalid("its Content-Type must be application/json"));
+    }
+    let SignIn { access_key_id, secret_access_key } = serde_json::from_slice(&read_body(body).await?)
+        .map_err(|_| ApiError::invalid("give access_key_id and secret_access_key as strings"))?;
+    let pair = Credentials { access_key_id, secret_access_key: secret_access_key.into() };
+    let caller = app.throttled(&request, app.verify_pair(&request, pair.clone())).await?;
+    tracing::info!(target: AUDIT, key = caller.name, address = %app.address_of(&request), "console sign-in");
+    let token = lock(&app.sessions).open(pair);
+    Ok(report(&app, caller, Some(token)))
+}
+
+pub(super) async fn describe(State(app): State<Arc<App>>, request: Parts) -> ApiResult<Response> {
+    Ok(report(&app, app.session(&request).await?.1, None))
+}
+
+pub(super) async fn sign_out(State(app): State<Arc<App>>, request: Parts) -> ApiResult<StatusCode> {
+    // The key is not verified, so that a session can end without a quorum.
+    let (token, sessions) = (bearer(&request).map(hash), &mut lock(&app.sessions).0);
+    sessions
+        .remove(sessions.iter().position(|it| Some(it.token) == token).ok_or_else(ApiError::session_ended)?);
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::credentials::random;
+
+    #[test]
+    fn many_sessions_of_one_key_displace_only_its_own() {
+        let (mut sessions, greedy) = (Sessions::default(), random());
+        let other = sessions.open(random());
+        let own: Vec<String> = (0..=SESSIONS_MAX.0).map(|_| sessions.open(greedy.clone())).collect();
+        assert_eq!(
+            [&other, &own[0], &own[1]].map(|token| sessions.find(token).is_some()),
+            [true, false, true]
+        );
+    }
+
+    #[test]
+    fn a_ticket_works_once_and_is_no_session() {
+        let mut sessions = Sessions::default();
+        let token = sessions.open(random());
+        let ticket = sessions.issue_ticket(&token, "/bucket/key".to_owned()).unwrap();
+        assert!(sessions.find(&ticket).is_none() && sessions.redeem(&token).is_none());
+        assert_eq!(sessions.redeem(&ticket).unwrap().1, "/bucket/key");
+        assert!(sessions.redeem(&ticket).is_none());
+    }
+}
