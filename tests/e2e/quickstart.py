@@ -72,6 +72,7 @@ def pasted_lines_put_and_get():
     folder = temp_dir("quick") / "hamster-data"
     ports = [free_port() for _ in range(3)]
     first = Quickstart(folder, ports)
+    assert f"The console is at http://{HOST}:{first.admin_port};" in first.text()
     exports = first.exports()
     buckets = shell(exports, "aws s3 ls").split()
     assert buckets, "quickstart makes a first bucket"

@@ -1,0 +1,204 @@
+"""The admin API and the console's routes, at a follower of three nodes."""
+
+import concurrent.futures
+import json
+import os
+import pty
+import shutil
+import subprocess
+import urllib.parse
+
+import pytest
+
+from support.access import at, caller, fetch, key_verb, new_key, session, statement
+from support.admin import bearer, call, remote, remote_command, send, sign_in, signature, url
+from support.lab import BUCKET, MIB, Lab, until
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    lab = Lab()
+    lab.cluster(3)
+    yield lab
+    lab.close()
+
+
+@pytest.fixture
+def node(cluster):
+    return cluster.follower()
+
+
+def s3(node, token, method, body=b"", headers=(), **parameters):
+    return send(node, method, "/api/console/s3?" + urllib.parse.urlencode({"bucket": BUCKET, **parameters}), body, {**token, **dict(headers)})
+
+
+@pytest.mark.short
+def test_every_route_refuses_a_caller_without_the_right(node):
+    status, document, _ = send(node, "GET", "/api/openapi.json")
+    routes = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods]
+    operations = [path for _, path in routes if path.startswith("/api/v1/")]
+    assert status == 200 and len(operations) >= 30
+    for name in json.dumps(document).split('"$ref": "#/components/schemas/')[1:]:
+        assert name.split('"')[0] in document["components"]["schemas"]
+
+    revoked = new_key(node, "--admin")
+    ended = bearer(revoked)
+    key_verb(node, "revoke", revoked.key_name)
+    signed_out = bearer(node)
+    assert send(node, "POST", "/api/console/sign-out", headers=signed_out)[0] == 204
+    for method, path in sorted(routes, key=lambda route: "sign-out" in route[1]):
+        for headers in ({}, {"authorization": "Bearer " + "0" * 64}, signed_out, {"cookie": bearer(node)["authorization"]}):
+            assert send(node, method, path, headers=headers)[0] in ((400,) if "sign-in" in path else (401,)), (method, path)
+        if "sign-" not in path:
+            assert send(node, method, f"{path}?bucket={BUCKET}", headers=ended)[0] == 401, (method, path)
+
+    admin = new_key(node, "--admin")
+    temporary = [session(node, owner.boto3("sts").assume_role(RoleArn="arn:xxx:xxx:xxx:xxxx", RoleSessionName="test")) for owner in (node, admin)]
+    restricted = [new_key(node), new_key(node, "--read", "*", "--write", "*"), new_key(node, statement("*", "*")),
+                  new_key(node, "--admin", statement("DeleteObject", "*", effect="Deny"))]
+    tokens = [bearer(key) for key in restricted]
+    for path in operations:
+        for key in restricted + temporary:
+            assert send(node, "POST", path, {}, signature(key, path, {}))[0] == 403, (path, key.access_key)
+        assert {send(node, "POST", path, {}, token)[0] for token in tokens} == {403}, path
+        # Only after the right is checked is the request read.
+        assert call(admin, path.rsplit("/")[-1], no_such_field=1)[0] == 400, path
+
+
+def test_a_signature_covers_the_operation_the_body_and_the_service(node):
+    path, body = "/api/v1/show-key", {"name": "a"}
+    for sent_path, sent_body, service in [("/api/v1/revoke-key", body, "hamster"), (path, {"name": "b"}, "hamster"), (path, body, "sts")]:
+        assert send(node, "POST", sent_path, sent_body, signature(node, path, body, service), source="127.0.0.9")[0] == 401
+    assert call(node, "show-key", name="a") == (404, {"code": "NotFound", "message": 'no key has the name "a": `hamster key list` shows the keys'})
+    assert call(node, "scrub", action="show")[1]["progress"]["state"] != "running"
+    assert call(node, "get-status")[1].keys() == node.status().keys()
+
+
+def test_guessing_blocks_the_address_but_neither_the_key_nor_open_sessions(node):
+    token, wrong = bearer(node), caller(node, node.access_key, "wrong-secret")
+    with concurrent.futures.ThreadPoolExecutor(30) as pool:
+        statuses = list(pool.map(lambda _: sign_in(wrong, source="127.0.0.7")[0], range(30)))
+    assert statuses.count(401) <= 11 and statuses.count(429) >= 19, statuses
+    assert sign_in(node, source="127.0.0.7")[0] == 429 and sign_in(node)[0] == 200
+    assert send(node, "POST", "/api/v1/get-status", headers=token, source="127.0.0.7")[0] == 200
+    assert sign_in(wrong, source="127.0.0.8") == sign_in(caller(node, "UNKNOWN", "wrong-secret"), source="127.0.0.8")
+    assert "refused a credential" in node.log() and "wrong-secret" not in node.log()
+
+
+def test_policies_see_the_browser_and_objects_arrive_inert(node):
+    page = b"<script>alert(1)</script>"
+    assert s3(node, bearer(node), "PUT", page, {"content-type": "text/html"}, key="a/../a b+.html")[0] == 200
+    assert node.s3().get_object(Bucket=BUCKET, Key="a/../a b+.html")["ContentType"] == "text/html"
+    token = bearer(new_key(node, statement("GetObject", f"{BUCKET}/*", Condition={"IpAddress": {"aws:SourceIp": "127.0.0.5"}})))
+    query = "/api/console/s3?" + urllib.parse.urlencode({"bucket": BUCKET, "key": "a/../a b+.html", "response-content-type": "text/html"})
+    assert send(node, "GET", query, headers={**token, "x-forwarded-for": "127.0.0.5"})[0] == 403
+    status, body, headers = send(node, "GET", query, headers=token, source="127.0.0.5")
+    assert (status, body, headers["content-type"], headers["content-disposition"]) == (200, page, "application/octet-stream", "attachment")
+    assert headers["content-security-policy"].startswith("sandbox") and "access-control-allow-origin" not in headers
+    only_tls = bearer(new_key(node, statement("GetObject", f"{BUCKET}/*", Condition={"Bool": {"aws:SecureTransport": "true"}})))
+    assert send(node, "GET", query, headers={**only_tls, "x-forwarded-proto": "https"})[0] == 403
+
+
+def test_a_link_that_is_too_long_is_refused(node):
+    """Regression: the signer panicked, so any key could stop the node."""
+    request, token = {"bucket": "b", "key": "k", "endpoint": "http://h", "seconds": 1}, bearer(new_key(node))
+    for long in ({"version_id": "!" * 21800}, {"bucket": "!" * 21800}, {"endpoint": "http://" + "h" * 65400}):
+        assert send(node, "POST", "/api/console/share", {**request, **long}, token)[0] == 400
+
+
+def test_links_end_with_their_key(node):
+    objects, key = node.fill("linked", 1, MIB), new_key(node, "--read", BUCKET)
+    token, name = bearer(key), {"bucket": BUCKET, "key": "linked0"}
+    first, second = [send(node, "POST", "/api/console/download", name, token)[1]["url"] for _ in range(2)]
+    shared = send(node, "POST", "/api/console/share", {**name, "endpoint": node.endpoint, "seconds": 60}, token)[1]["url"]
+    assert send(node, "GET", first)[1] == objects["linked0"] and send(node, "GET", first)[0] == 401 and fetch(shared) == 200
+    key_verb(node, "revoke", key.key_name)
+    assert send(node, "GET", second)[0] == 401 and fetch(shared) == 403
+
+
+@pytest.mark.short
+def test_verbs_work_without_a_data_directory(node, tmp_path):
+    admin = new_key(node, "--admin")
+    for words in ["status", "jobs", "metrics", "damaged", "quota", "tune", "profile", "can-stop", "token", "key list", "key create far",
+                  "recover --confirm", f"backup {tmp_path}/backup"]:
+        code, said = remote(admin, *words.split())
+        assert code == 0 or "NO: " in said, (words, said)
+    assert f"the key {admin.key_name} from 127.0.0.1" in node.log()
+    for key, endpoint, expected in [(new_key(node), None, (1, "admin key")), (caller(node, "NOBODY", "wrong-secret"), None, (1, "is wrong")),
+                                    (admin, node.endpoint, (3, "admin port")), (admin, "http://127.0.0.1:1", (3, "no response"))]:
+        code, said = remote(key, "status", endpoint=endpoint)
+        assert code == expected[0] and expected[1] in said, said
+
+
+def test_a_prediction_is_true(cluster):
+    node, victim = cluster.leader(), cluster.follower()
+    node.fill("predicted", 2, MIB)
+    cluster.healed()
+    numbers = {member["name"]: member["number"] for member in node.status()["members"]}
+    predicted = call(node, "predict-failure", targets=[{"node": numbers[victim.name]}])[1]
+    assert predicted["has_quorum"] and predicted["unreadable"]["blobs"] == 0 and predicted["critical"]["blobs"] >= 2
+    worse = call(node, "predict-failure", targets=[{"node": number} for name, number in numbers.items() if name != node.name])[1]
+    assert not worse["has_quorum"] and worse["unreadable"]["blobs"] >= 2 and worse["examples"]
+    assert call(node, "predict-failure", targets=[{"node": 9}])[0] == 404
+    with cluster.without(victim):
+        assert node.status()["data"]["critical"] == predicted["critical"]
+        shards = call(node, "locate-object", bucket=BUCKET, key="predicted0")[1]["blobs"][0]["shards"]
+        assert {shard["node"]: shard["state"] for shard in shards} == {name: "down" if name == victim.name else "available" for name in numbers}
+
+
+def test_without_a_quorum_only_the_root_credential_works(lab):
+    node, *others = lab.cluster(3)
+    admin = new_key(node, "--admin")
+    for other in others:
+        other.kill()
+    node.wait_unready("quorum")
+    assert call(node, "get-status")[1]["health"]["status"] == "ERROR"
+    status, error = call(admin, "get-status")
+    assert status == 503 and "only the root credential" in error["message"]
+
+
+def test_a_node_joins_and_removes_itself_through_the_api(lab):
+    first, *_ = lab.cluster(3)
+    admin, node = new_key(first, "--admin"), lab.node()
+    node.founded, node.joining = True, ["--token", call(admin, "create-token", ttl_ms=60000)[1]["token"], *node.labels()]
+    node.start()
+    lab.settle()
+    for verb in ("drain", "remove"):
+        code, said = remote(at(node, admin), verb, "--yes", node.name)
+        assert code == 0, said
+    assert len(first.status()["members"]) == 3
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl")
+def test_with_tls_only_metrics_and_health_remain_in_plain_http(lab, tmp_path):
+    cert, key = tmp_path / "cert", tmp_path / "key"
+    subprocess.run(["openssl", *"req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1".split(), "-addext",
+                    "basicConstraints=CA:FALSE", "-out", cert, "-keyout", key], check=True, capture_output=True)
+    node = lab.add(serve_args=["--admin-tls-cert", cert, "--admin-tls-key", key])
+    secure = url(node).replace("http", "https")
+    assert node.admin("/metrics")[0] == 200 and node.admin("/")[0] == 403 and call(node, "get-status")[0] == 403
+    assert remote(node, "status", "--ca", cert, endpoint=secure)[0] == 0
+    assert remote(node, "status", endpoint=secure)[0] == 3
+    if shutil.which("curl"):
+        curl = ["curl", "-sf", "--noproxy", "*", "--cacert", cert, "--aws-sigv4", "aws:amz:any:hamster", "--user", f"{node.access_key}:{node.secret_key}"]
+        assert json.loads(subprocess.check_output([*curl, "--json", '{"name": "app"}', f"{secure}/api/v1/create-key"]))["secret_access_key"]
+
+
+def test_status_watch_refreshes_in_place_and_outlives_the_node(lab):
+    node, (screen, terminal), seen = lab.add(), pty.openpty(), []
+    watch = subprocess.Popen(remote_command(node, "status", "--watch"), env=node.env(), stdout=terminal)
+
+    def shows(text):
+        until(lambda: seen.append(os.read(screen, 1 << 16).decode()) or text in "".join(seen), what=text)
+        assert "\x1b[H" in "".join(seen)
+        seen.clear()
+
+    try:
+        shows("leader")
+        node.kill()
+        shows("no status: no response")
+        node.start()
+        shows("leader")
+    finally:
+        watch.kill()
+        watch.wait()
