@@ -70,7 +70,7 @@ impl<H: Handler> Server<H> {
                 }
             }
         };
-        accept("cluster", listener, serve).await;
+        accept(listener, serve).await;
     }
 
     async fn connection(&self, stream: Stream, slot: HandshakeSlot) -> io::Result<()> {

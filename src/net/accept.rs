@@ -7,7 +7,7 @@ use std::time::Duration;
 use engine::io::{Event, Listener, Stream, sleep, spawn_urgent, yield_if_needed};
 use futures_lite::future;
 
-/// Maximum number of unauthenticated connections per port. At the limit the oldest is closed, so that idle connections
+/// Maximum number of unauthenticated connections. At the limit the oldest is closed, so that idle connections
 /// cannot lock a peer out.
 const CONNECTIONS_MAX: usize = 64;
 /// Delay after a failed accept, which usually means that the process is out of file descriptors.
@@ -18,8 +18,8 @@ pub struct HandshakeSlot {
     _held: Rc<()>,
 }
 
-/// Serves each connection with `serve` in a task of its own, forever. `port` names the port in the log.
-pub async fn accept<F>(port: &str, listener: Listener, serve: impl Fn(Stream, HandshakeSlot) -> F)
+/// Serves each connection with `serve` in a task of its own, forever.
+pub async fn accept<F>(listener: Listener, serve: impl Fn(Stream, HandshakeSlot) -> F)
 where
     F: Future<Output = ()> + 'static,
 {
@@ -29,7 +29,7 @@ where
         let stream = match listener.accept().await {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::warn!("cannot accept a connection on the {port} port: {error}");
+                tracing::warn!("cannot accept a connection on the cluster port: {error}");
                 sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -41,7 +41,7 @@ where
             && let Some((_, evicted)) = slots.pop_front()
         {
             tracing::warn!(
-                "the {port} port has {CONNECTIONS_MAX} unauthenticated connections; closing the oldest"
+                "the cluster port has {CONNECTIONS_MAX} unauthenticated connections; closing the oldest"
             );
             evicted.notify();
         }
