@@ -51,7 +51,7 @@ pub const ROWS_PER_TURN: usize = if cfg!(sim) { 11 } else { 4096 };
 /// Whether some committed proposals are sent again, as after a lost response. Only the simulator does so.
 pub const REPEATS_PROPOSALS: bool = cfg!(sim);
 /// The latest [generation](crate::state::generation) that this binary supports.
-pub const GENERATION: u32 = 7;
+pub const GENERATION: u32 = 8;
 /// How long a snapshot transfer, or a member that catches up after it, may make no progress before the leader gives it up.
 pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 60 });
 /// Maximum number of access keys and roles. Every core keeps them in memory.
