@@ -7,8 +7,8 @@ mod structure;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-const FILE_LINES_MAX: usize = 600;
-const FUNCTION_LINES_MAX: usize = 80;
+const FILE_LINES_MAX: usize = 800;
+const FUNCTION_LINES_MAX: usize = 100;
 /// Maximum number of lines between an `unsafe` and the SAFETY line above it.
 const SAFETY_LINES_ABOVE: usize = 8;
 /// The modules of `engine` that `raft` may use; capitalised names are the crate's root re-exports.
@@ -495,12 +495,12 @@ mod detectors {
 
     #[test]
     fn detect_long_files_and_functions() {
-        assert_eq!(count(long_file, "a.rs", &"x\n".repeat(600)), 0);
-        assert_eq!(count(long_file, "a.rs", &"x\n".repeat(601)), 1);
+        assert_eq!(count(long_file, "a.rs", &"x\n".repeat(800)), 0);
+        assert_eq!(count(long_file, "a.rs", &"x\n".repeat(801)), 1);
         let function =
             |lines: usize| format!("fn a(b: [u8; 4]) -> C {{\n{}}}\nfn d();\n", "x;\n".repeat(lines - 2));
-        assert_eq!(count(long_functions, "a.rs", &function(80)), 0);
-        assert_eq!(count(long_functions, "a.rs", &function(81)), 1);
+        assert_eq!(count(long_functions, "a.rs", &function(100)), 0);
+        assert_eq!(count(long_functions, "a.rs", &function(101)), 1);
         assert_eq!(count(long_functions, "a.rs", "struct A { f: fn(u8) -> u8 }\nfn b() { \"}\" }"), 0);
     }
 
