@@ -1,4 +1,7 @@
 //! The server side of the Raft RPCs. Every request is validated first, and every wait has a deadline.
+//!
+//! A request may be cancelled at any await. Raft goes on with what it was given, so a handler records a request before it
+//! passes it on, or runs as a task of its own.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -7,7 +10,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::io::{Instant, Semaphore, now, spawn_worker, timeout};
+use engine::io::{Instant, Semaphore, now, spawn, spawn_worker, timeout};
 use engine::transport::link::Message;
 use engine::transport::wire::{self, Fault};
 use openraft::async_runtime::WatchReceiver;
@@ -21,6 +24,7 @@ use super::message::{
     TransferLeader, VoteReply,
 };
 use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
+use super::pipeline::last_of;
 use super::snapshot_transfer::Incoming;
 use super::validate::Claims;
 use super::{Monitor, RaftHandle, validate};
@@ -48,10 +52,7 @@ struct Inner {
     monitor: Rc<Monitor>,
     readers: Readers,
     started: Instant,
-    /// The latest entry that a successful append has committed here.
-    committed: Cell<Option<LogId>>,
-    /// The leader of the latest append, and its claims so far.
-    claims: Cell<Option<(Vote, Claims)>>,
+    leader: RefCell<Leader>,
     /// The directory in which an incoming snapshot is spooled.
     dir: PathBuf,
     incoming: RefCell<Option<Incoming>>,
@@ -59,6 +60,15 @@ struct Inner {
     spooling: Semaphore,
     /// The number and the leader of the last complete snapshot, and the response to it, which may have been lost.
     installed: Cell<Option<(u64, Vote, SnapshotAck)>>,
+}
+
+/// What the latest leader's append requests have said.
+#[derive(Default)]
+struct Leader {
+    vote: Option<Vote>,
+    claims: Claims,
+    /// The latest entry that this leader or an earlier one has sent as committed.
+    committed: Option<LogId>,
 }
 
 impl RpcHandler {
@@ -69,8 +79,7 @@ impl RpcHandler {
             monitor,
             readers,
             started: now(),
-            committed: Cell::default(),
-            claims: Cell::default(),
+            leader: RefCell::default(),
             dir,
             incoming: RefCell::default(),
             spooling: Semaphore::new(1),
@@ -146,7 +155,7 @@ impl RpcHandler {
         let kind = wire::kind(request.kind)?;
         self.0.raft.shared.alone.store(false, Ordering::Release);
         let limit = if kind == RpcKind::Snapshot { SNAPSHOT_TIMEOUT } else { RPC_TIMEOUT };
-        let response = timeout(limit, self.dispatch(from.into(), kind, &request.body, &request.bulk)).await;
+        let response = timeout(limit, self.dispatch(from.into(), kind, request)).await;
         let response = response.map_err(|_| io::ErrorKind::TimedOut)?;
         let cause = response.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref());
         // Only a leader's log says which generation the cluster has reached.
@@ -158,8 +167,10 @@ impl RpcHandler {
         response
     }
 
-    async fn dispatch(&self, from: u64, kind: RpcKind, body: &[u8], bulk: &[u8]) -> io::Result<Message> {
+    async fn dispatch(&self, from: u64, kind: RpcKind, request: Message) -> io::Result<Message> {
         let raft = &self.0.raft;
+        let body = &request.body[..];
+        let bulk = &request.bulk[..];
         Ok(match kind {
             RpcKind::Append => message(
                 RpcKind::AppendReply,
@@ -171,11 +182,14 @@ impl RpcHandler {
                 &self.vote(from, kind, decode::<RequestVote>(body)?.into()).await?,
                 &[],
             ),
-            RpcKind::Snapshot => message(
-                RpcKind::SnapshotAck,
-                &Box::pin(self.receive_chunk(from, decode(body)?, bulk)).await?,
-                &[],
-            ),
+            RpcKind::Snapshot => {
+                let chunk = decode(body)?;
+                let handler = self.clone();
+                // A chunk that is written, or a snapshot that is installed, must also be recorded as such.
+                let task = spawn(async move { handler.receive_chunk(from, chunk, &request.bulk).await });
+                let ack = task.await.ok_or(io::ErrorKind::WouldBlock)??;
+                message(RpcKind::SnapshotAck, &ack, &[])
+            }
             RpcKind::Propose => {
                 let proposal = Proposal::of(0, validate::forwarded(from, bulk)?);
                 let result = raft.begin_local_proposal(from, &proposal).await.await;
@@ -206,7 +220,11 @@ impl RpcHandler {
         if !shared.fence.allows_vote(vote) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let committed = self.0.monitor.committed_before(vote, self.0.committed.get());
+        // A deposed leader need not have what its successor committed.
+        if Some(*vote) < self.0.leader.borrow().vote {
+            return Ok(());
+        }
+        let committed = self.0.monitor.committed_before(vote, self.0.leader.borrow().committed);
         match ids.into_iter().find(|id| !validate::can_share_log(Some(*id), committed)) {
             Some(id) => Err(Box::pin(shared.fence.stop_as_stale(&digest::diverged(id.index))).await),
             None => Ok(()),
@@ -215,28 +233,38 @@ impl RpcHandler {
 
     async fn append(&self, from: u64, request: AppendEntriesRequest<TypeConfig>) -> io::Result<AppendReply> {
         validate::append(from, &request)?;
-        let (vote, commit) = (request.vote, request.leader_commit);
+        let vote = request.vote;
         self.check_leader(&vote, validate::ids(&request)).await?;
-        let claims = || {
-            self.0
-                .claims
-                .get()
-                .filter(|(leader, _)| *leader == vote)
-                .map(|(_, claims)| claims)
-                .unwrap_or_default()
-        };
-        validate::consistent(&request, claims(), |index| self.0.monitor.id_at(index))?;
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        self.record_append(&request)?;
+        let last = last_of(&request);
         let response =
             self.0.raft.group.append_entries(request).await.map_err(|error| raft_stopped(&error))?;
-        let matched = last.filter(|_| response.is_success());
-        self.0.committed.set(self.0.committed.get().max(matched.min(commit)));
-        if self.0.claims.get().is_none_or(|(leader, _)| leader <= vote) {
-            let before = claims();
-            let claims = Claims { matched: before.matched.max(matched), commit: before.commit.max(commit) };
-            self.0.claims.set(Some((vote, claims)));
+        let mut leader = self.0.leader.borrow_mut();
+        if response.is_success() && leader.vote == Some(vote) {
+            leader.claims.accepted(last);
         }
         Ok(response.into())
+    }
+
+    /// Checks a request against the earlier ones of its leader, and records what it says.
+    fn record_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        let monitor = &self.0.monitor;
+        let mut leader = self.0.leader.borrow_mut();
+        let vote = Some(request.vote);
+        if vote < leader.vote || vote < monitor.vote() {
+            // Raft refuses the requests of a deposed leader.
+            return Ok(());
+        }
+        if leader.vote == vote {
+            leader.claims.add(request, |index| monitor.id_at(index))?;
+        } else {
+            let mut claims = Claims::default();
+            claims.add(request, |index| monitor.id_at(index))?;
+            leader.vote = vote;
+            leader.claims = claims;
+        }
+        leader.committed = leader.committed.max(last_of(request).min(request.leader_commit));
+        Ok(())
     }
 
     async fn vote(

@@ -141,6 +141,11 @@ impl Monitor {
         self.wal.last().max(self.raft.group.metrics().borrow_watched().last_applied)
     }
 
+    /// Returns the latest vote of this node, which may not be durable yet.
+    pub fn vote(&self) -> Option<Vote> {
+        self.wal.vote()
+    }
+
     /// Returns the id of the entry at `index` in this node's log.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         self.wal.id_at(index)

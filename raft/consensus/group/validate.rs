@@ -1,17 +1,22 @@
 //! Validates Raft messages from peers. openraft and apply assume these conditions, and panic or stop if they are
 //! violated. Pure.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::RangeInclusive;
 
 use engine::ids::Origin;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
 use crate::consensus::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
-use crate::consensus::types::{LogId, Membership, Payload, TypeConfig, Vote};
+use crate::consensus::types::{LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
 use crate::state::command::{Command, CommandKind};
 
 /// Terms and indexes stay below this bound, so that incrementing them cannot overflow.
 const COUNTER_MAX: u64 = 1 << 62;
+/// The number of leaders whose entries [`Claims`] remembers.
+const CLAIMED_LEADERS_MAX: usize = 256;
 
 /// Returns an error with the message `violation` unless `holds`.
 pub fn require(holds: bool, violation: &str) -> io::Result<()> {
@@ -61,30 +66,67 @@ pub fn ids(request: &AppendEntriesRequest<TypeConfig>) -> impl Iterator<Item = L
     request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).chain(request.leader_commit)
 }
 
-/// Facts about one leader's log, taken from its earlier requests.
-#[derive(Clone, Copy, Default)]
+/// What one leader's requests have said about its log.
+///
+/// A request is recorded before Raft handles it. The checks of the next request therefore do not depend on whether the
+/// earlier one has been answered, is still waiting for the disk, or was cancelled.
+#[derive(Default)]
 pub struct Claims {
+    /// The lowest and the highest index that was claimed for the entries of each leader.
+    indexes: BTreeMap<LeaderId, RangeInclusive<u64>>,
     /// The last entry up to which this node's log is known to equal the leader's.
-    pub matched: Option<LogId>,
+    shared: Option<LogId>,
     /// The leader's latest committed entry.
-    pub commit: Option<LogId>,
+    commit: Option<LogId>,
 }
 
-/// Checks that a leader contradicts neither its earlier requests nor the entries that it shares with this node, whose ids
-/// `own` returns. openraft applies up to the commit id without checking that its log holds that entry.
-pub fn consistent(
-    request: &AppendEntriesRequest<TypeConfig>,
-    claims: Claims,
-    own: impl Fn(u64) -> Option<LogId>,
-) -> io::Result<()> {
-    let shared = claims.matched.max(request.prev_log_id.filter(|prev| own(prev.index) == Some(*prev)));
-    let commit = claims.commit.max(request.leader_commit);
-    let fits = |id: LogId| {
-        let is_shared = shared.is_some_and(|shared| id.index <= shared.index);
-        [claims.matched, claims.commit, commit].iter().all(|claimed| can_share_log(Some(id), *claimed))
-            && (!is_shared || own(id.index).is_none_or(|own| own == id))
-    };
-    require(ids(request).chain(claims.commit).all(fits), "the leader contradicts its own log")
+impl Claims {
+    /// Records a request, and checks that it contradicts neither the earlier requests nor the entries that the leader shares
+    /// with this node, whose ids `own` returns. openraft applies up to the commit id without checking that its log holds
+    /// that entry.
+    pub fn add(
+        &mut self,
+        request: &AppendEntriesRequest<TypeConfig>,
+        own: impl Fn(u64) -> Option<LogId>,
+    ) -> io::Result<()> {
+        const CONTRADICTION: &str = "the leader contradicts its own log";
+        let mut shared = self.shared;
+        if let Some(previous) = request.prev_log_id
+            && own(previous.index) == Some(previous)
+        {
+            shared = shared.max(Some(previous));
+        }
+        for id in ids(request).chain(self.commit) {
+            let is_shared = shared.is_some_and(|shared| id.index <= shared.index);
+            require(!is_shared || own(id.index).is_none_or(|own| own == id), CONTRADICTION)?;
+            require(self.insert(id), CONTRADICTION)?;
+        }
+        self.shared = shared;
+        self.commit = self.commit.max(request.leader_commit);
+        Ok(())
+    }
+
+    /// Records that Raft has accepted the leader's entries up to `last`.
+    pub fn accepted(&mut self, last: Option<LogId>) {
+        self.shared = self.shared.max(last);
+    }
+
+    /// Adds an id. Returns false if it cannot be in one log with the earlier ids.
+    fn insert(&mut self, id: LogId) -> bool {
+        let earlier = self.indexes.range(..id.leader_id).next_back();
+        let later = self.indexes.range((Excluded(id.leader_id), Unbounded)).next();
+        if earlier.is_some_and(|(_, indexes)| *indexes.end() >= id.index)
+            || later.is_some_and(|(_, indexes)| *indexes.start() <= id.index)
+        {
+            return false;
+        }
+        let indexes = self.indexes.entry(id.leader_id).or_insert(id.index..=id.index);
+        *indexes = id.index.min(*indexes.start())..=id.index.max(*indexes.end());
+        if self.indexes.len() > CLAIMED_LEADERS_MAX {
+            self.indexes.pop_first();
+        }
+        true
+    }
 }
 
 /// Returns whether two ids can be in the same log, where ids ascend with their indexes.

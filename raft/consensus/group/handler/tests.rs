@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use engine::ids::{Origin, mix64};
 use engine::io::{DiskSpace, run_executors, sleep};
+use futures_lite::future::poll_once;
 
 use super::*;
 use crate::consensus::group::ProposalResult;
@@ -110,6 +111,22 @@ fn a_follower_stops_when_the_leader_replaces_a_committed_entry() {
         handler.0.raft.group.wait(None).applied_index(Some(0), "applied").await.expect("applies");
         let error = handler.handle(3, first_entry(2)).await.expect_err("stops");
         assert!(error.to_string().contains("diverged"), "{error}");
+    });
+}
+
+/// Regression: an append that was cancelled while it waited for the disk was not recorded. The next one could then contradict
+/// it, and Raft committed an entry that its log did not hold.
+#[test]
+fn a_cancelled_append_still_binds_its_leader() {
+    on_node(2, async |handler| {
+        open_fence(&handler, 0, None);
+        let leader = Vote::new_committed(2, 3);
+        let entries = [log_id(1, 3, 0), log_id(1, 3, 1), log_id(2, 3, 2)];
+        let entries = entries.map(|log_id| Entry { log_id, payload: Payload::Blank });
+        assert!(poll_once(handler.handle(3, append(leader, None, entries.into(), None))).await.is_none());
+        let contradiction = append(leader, None, Vec::new(), Some(log_id(2, 3, 1)));
+        let error = handler.handle(3, contradiction).await.expect_err("is refused");
+        assert!(error.to_string().contains("contradicts"), "{error}");
     });
 }
 
@@ -260,11 +277,14 @@ fn no_raft_message_makes_a_node_panic() {
             open_fence(&handler, 0, None);
             let (mut generator, mut answered) = (Generator(seed), 0);
             for _ in 0..200 {
-                let message = generator.message(&handler.0.monitor.state());
-                // An append that is cancelled on a busy machine does not record its commit id for the checks of the next.
-                let limit =
-                    Duration::from_millis(if message.kind == RpcKind::Append as u16 { 10_000 } else { 100 });
-                answered += u32::from(matches!(timeout(limit, handler.handle(3, message)).await, Ok(Ok(_))));
+                let request = handler.handle(3, generator.message(&handler.0.monitor.state()));
+                if generator.below(4) == 0 {
+                    // The request is cancelled as soon as Raft has it.
+                    drop(poll_once(request).await);
+                    continue;
+                }
+                let response = timeout(Duration::from_millis(100), request).await;
+                answered += u32::from(matches!(response, Ok(Ok(_))));
             }
             assert!(answered > 0, "seed {seed}");
         });
