@@ -301,18 +301,13 @@ impl NodeInit {
         let machine = StateMachine::new(self.applier.clone(), self.store.applied.clone());
         let (id, dir) = (self.config.node_id, self.config.wal.directory.clone());
         let outbox = Outbox::new(self.applier.clone(), dir.clone());
-        let shared = Rc::new(Shared {
-            peers,
-            alone: self.alone.clone(),
-            progress: self.progress.clone(),
-            fence: Fence::open(dir.clone(), self.config.resyncs, self.config.on_fatal.clone())?,
-            clocks: Default::default(),
-        });
+        let fence = Fence::open(dir.clone(), self.config.resyncs, self.config.on_fatal.clone())?;
+        let shared = Rc::new(Shared::new(peers, self.alone.clone(), self.progress.clone(), fence));
         let network = Network { shared: shared.clone(), outbox: outbox.clone() };
         let group = Raft::new(id, raft_config(&self.config)?, network, LogStore::new(wal.clone()), machine)
             .await
             .map_err(|error| Error::Store(format!("raft: {error}")))?;
-        let raft = RaftHandle { id, group, shared };
+        let raft = RaftHandle { id, group, wal: wal.clone(), shared };
         spawn(exit_on_raft_failure(raft.clone(), self.config.on_fatal.clone()));
         let is_initialized = raft.group.is_initialized().await.map_err(|error| raft_error(&error))?;
         if self.config.founds && !is_initialized {
@@ -322,7 +317,7 @@ impl NodeInit {
         if is_initialized && raft.is_only_voter() {
             raft.group.trigger().elect(false).await.map_err(|error| raft_error(&error))?;
         }
-        let monitor = Monitor::start(raft.clone(), wal.clone(), self.config.wal.disk.clone());
+        let monitor = Monitor::start(raft.clone(), self.config.wal.disk.clone());
         let (applier, readers) = (self.applier.clone(), self.readers.clone());
         let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir);
         let node =

@@ -20,11 +20,12 @@ use openraft::raft::{
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 
 use super::message::{
-    Append, AppendReply, LastSeen, ProposeReply, ReadIndex, RequestVote, RpcKind, SnapshotAck, SnapshotChunk,
-    TransferLeader, VoteReply,
+    Append, AppendReply, LastSeen, Probe, ProposeReply, ReadIndex, ReadRequest, RequestVote, RpcKind,
+    SnapshotAck, SnapshotChunk, TransferLeader, VoteReply,
 };
 use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
 use super::pipeline::last_of;
+use super::read_index::Witness;
 use super::snapshot_transfer::Incoming;
 use super::validate::Claims;
 use super::{Monitor, RaftHandle, validate};
@@ -36,7 +37,8 @@ use crate::consensus::types::{LogId, TypeConfig, Vote};
 use crate::metadata::reader_pool::Readers;
 use crate::state::{read, snapshot};
 
-/// A member withholds its vote for this long after a start: a leader's read lease may rely on its previous incarnation.
+/// A member withholds its vote for this long after a start. A leader of generation 7 or earlier serves reads under a lease,
+/// which may rely on the member's previous incarnation.
 const VOTE_DELAY: Duration = Duration::from_secs(1);
 
 /// If no known member has confirmed a new or copied directory within this time, the node accepts an unknown peer's
@@ -196,7 +198,9 @@ impl RpcHandler {
                 message(RpcKind::ProposeReply, &ProposeReply { result: result.into() }, &[])
             }
             RpcKind::Read => {
-                message(RpcKind::ReadIndex, &ReadIndex { index: raft.local_read_index().await }, &[])
+                let vote = decode::<ReadRequest>(body)?.vote.map(Vote::from);
+                let witness = vote.map(|vote| Witness { member: from, leader: vote.leader_id });
+                message(RpcKind::ReadIndex, &ReadIndex { index: raft.local_read_index(witness).await }, &[])
             }
             RpcKind::Transfer => {
                 let request: TransferLeaderRequest<TypeConfig> = decode::<TransferLeader>(body)?.into();
@@ -206,6 +210,9 @@ impl RpcHandler {
                     raft.group.handle_transfer_leader(request).await.map_err(|error| raft_stopped(&error))?;
                 result.map_err(|error| io::Error::other(error.to_string()))?;
                 message(RpcKind::TransferReply, &(), &[])
+            }
+            RpcKind::Probe if decode::<Probe>(body)?.is_brief => {
+                message(RpcKind::PeerState, &self.0.monitor.brief_state(), &[])
             }
             RpcKind::Probe => message(RpcKind::PeerState, &self.0.monitor.state(), &[]),
             kind => return Err(Fault::Kind(kind as u16).into()),
@@ -251,7 +258,7 @@ impl RpcHandler {
         let monitor = &self.0.monitor;
         let mut leader = self.0.leader.borrow_mut();
         let vote = Some(request.vote);
-        if vote < leader.vote || vote < monitor.vote() {
+        if vote < leader.vote || vote < self.0.raft.wal.vote() {
             // Raft refuses the requests of a deposed leader.
             return Ok(());
         }
@@ -273,7 +280,7 @@ impl RpcHandler {
         kind: RpcKind,
         request: VoteRequest<TypeConfig>,
     ) -> io::Result<VoteReply> {
-        let RaftHandle { id, group, shared } = &self.0.raft;
+        let RaftHandle { id, group, shared, .. } = &self.0.raft;
         validate::require(from != *id, "the sender claims to be this node")?;
         validate::sender(from, false, &request.vote, request.last_log_id)?;
         let is_early = !request.leadership_transfer && self.0.started.elapsed() < VOTE_DELAY;

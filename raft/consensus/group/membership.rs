@@ -57,7 +57,7 @@ async fn reconcile(
     down_since: &mut BTreeMap<u16, Instant>,
 ) -> Result<()> {
     // A new leader's rows may lack members that vote already. The monitor reports a lost quorum.
-    let Some(index) = raft.local_read_index().await else { return Ok(()) };
+    let Some(index) = raft.local_read_index(None).await else { return Ok(()) };
     raft.shared.progress.wait_for(index).await;
     let (_, (members, settings)) =
         readers.read(|view| Ok((read::members(view)?, read::settings(view)?))).await?;

@@ -37,7 +37,7 @@ pub enum RpcKind {
     Propose = 39,
     /// The response to [`RpcKind::Propose`].
     ProposeReply = 40,
-    /// Requests a read index from the leader: an empty body, answered by [`ReadIndex`].
+    /// Requests a read index from the leader: [`ReadRequest`], answered by [`ReadIndex`].
     Read = 41,
     /// The response to [`RpcKind::Read`].
     ReadIndex = 42,
@@ -45,7 +45,7 @@ pub enum RpcKind {
     Transfer = 43,
     /// The response to [`RpcKind::Transfer`]: an empty body. The member may still lose the election.
     TransferReply = 44,
-    /// Requests a member's state: an empty body, answered by [`PeerState`].
+    /// Requests a member's state: [`Probe`], answered by [`PeerState`].
     Probe = 45,
     /// The response to [`RpcKind::Probe`].
     PeerState = 46,
@@ -319,6 +319,14 @@ pub struct ProposeReply {
     pub result: i32,
 }
 
+/// Requests a read index.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct ReadRequest {
+    /// The sender's latest vote. It is absent if the sender may have forgotten a later one, or is an earlier version.
+    #[prost(message, optional, tag = "1")]
+    pub vote: Option<VoteMessage>,
+}
+
 /// The response to [`RpcKind::Read`]: the read index, or `None` if the responder is not the leader.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ReadIndex {
@@ -360,6 +368,14 @@ pub struct Voters {
     pub members: Vec<u64>,
 }
 
+/// Requests a member's state.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Probe {
+    /// Only the clocks, the vote and [`PeerState::is_fenced`] are needed. Earlier versions send everything.
+    #[prost(bool, tag = "1")]
+    pub is_brief: bool,
+}
+
 /// A member's state, which every other member polls.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PeerState {
@@ -386,6 +402,9 @@ pub struct PeerState {
     /// It has given up its log, and has not caught up again.
     #[prost(bool, tag = "8")]
     pub is_catching_up: bool,
+    /// It may have forgotten a later vote than `vote`.
+    #[prost(bool, tag = "9")]
+    pub is_fenced: bool,
 }
 
 /// The sender's last known state of the receiver, exchanged in the handshake. The receiver's data directory is stale if

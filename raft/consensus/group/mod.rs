@@ -9,6 +9,7 @@ mod message;
 mod monitor;
 mod network;
 mod pipeline;
+mod read_index;
 mod snapshot_transfer;
 mod validate;
 mod voters;

@@ -12,10 +12,8 @@ use engine::io::{DiskSpace, Instant, now, sleep, spawn, spawn_urgent, timeout, u
 use openraft::async_runtime::WatchReceiver;
 
 use super::RaftHandle;
-use super::message::{PeerState, RpcKind, Voters};
-use super::network::{call, message};
+use super::message::{PeerState, Probe, Voters};
 use crate::consensus::types::{LogId, Vote};
-use crate::consensus::wal::Wal;
 use crate::limits::PROBE_INTERVAL;
 
 /// Interval between probes while the directory waits for confirmation.
@@ -58,7 +56,6 @@ impl fmt::Display for Unavailable {
 /// This node's view of the group's health.
 pub struct Monitor {
     raft: RaftHandle,
-    wal: Wal,
     disk: Arc<DiskSpace>,
     /// When the leader last returned a read index.
     quorum_at: Cell<Option<Instant>>,
@@ -72,9 +69,15 @@ pub struct Monitor {
 
 impl Monitor {
     /// Starts the monitoring tasks, which run until Raft stops.
-    pub fn start(raft: RaftHandle, wal: Wal, disk: Arc<DiskSpace>) -> Rc<Monitor> {
-        let (quorum_at, awaited, acknowledged, offsets) = Default::default();
-        let monitor = Rc::new(Monitor { raft, wal, disk, quorum_at, awaited, acknowledged, offsets });
+    pub fn start(raft: RaftHandle, disk: Arc<DiskSpace>) -> Rc<Monitor> {
+        let monitor = Rc::new(Monitor {
+            raft,
+            disk,
+            quorum_at: Cell::default(),
+            awaited: Cell::default(),
+            acknowledged: RefCell::default(),
+            offsets: RefCell::default(),
+        });
         spawn_urgent(monitor.clone().watch_peers());
         spawn_urgent(monitor.clone().watch_quorum());
         spawn(monitor.clone().invalidate_copies());
@@ -118,7 +121,7 @@ impl Monitor {
     async fn invalidate_copies(self: Rc<Self>) {
         let (fence, mut recorded) = (&self.raft.shared.fence, None);
         while self.raft.is_running() {
-            let state = Some((self.wal.vote(), self.wal.last()));
+            let state = Some((self.raft.wal.vote(), self.raft.wal.last()));
             if state == recorded || fence.started().is_none() || self.raft.is_only_voter() {
                 sleep(PROBE_INTERVAL / 2).await;
                 continue;
@@ -138,17 +141,12 @@ impl Monitor {
 
     /// Returns the last entry of this node's log or snapshot.
     pub fn last_log(&self) -> Option<LogId> {
-        self.wal.last().max(self.raft.group.metrics().borrow_watched().last_applied)
-    }
-
-    /// Returns the latest vote of this node, which may not be durable yet.
-    pub fn vote(&self) -> Option<Vote> {
-        self.wal.vote()
+        self.raft.wal.last().max(self.raft.group.metrics().borrow_watched().last_applied)
     }
 
     /// Returns the id of the entry at `index` in this node's log.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
-        self.wal.id_at(index)
+        self.raft.wal.id_at(index)
     }
 
     /// Returns a committed entry that the leader with `vote` must have; `None` if that leader was deposed.
@@ -158,8 +156,8 @@ impl Monitor {
         let metrics = metrics.borrow_watched();
         // A membership change proves that the previous membership is committed.
         let membership = metrics.committed_membership_config.log_id().filter(|id| id.index > 0);
-        let committed = self.wal.committed().max(metrics.last_applied).max(membership).max(accepted);
-        committed.filter(|_| Some(*vote) >= self.wal.vote())
+        let committed = self.raft.wal.committed().max(metrics.last_applied).max(membership).max(accepted);
+        committed.filter(|_| Some(*vote) >= self.raft.wal.vote())
     }
 
     /// Returns the last committed index that a member is known to have acknowledged.
@@ -178,8 +176,20 @@ impl Monitor {
         }
     }
 
+    /// Returns this node's response to a brief probe.
+    pub(super) fn brief_state(&self) -> PeerState {
+        let vote = self.raft.wal.vote().unwrap_or_else(|| self.raft.group.metrics().borrow_watched().vote);
+        PeerState {
+            unix_ms: unix_ms(),
+            vote: vote.into(),
+            is_fenced: self.raft.trusted_vote().is_none(),
+            ..PeerState::default()
+        }
+    }
+
     /// Returns this node's response to a probe.
     pub(super) fn state(&self) -> PeerState {
+        let brief = self.brief_state();
         let (can_lead, last) = (self.fault().is_none(), self.last_log());
         let metrics = self.raft.group.metrics();
         let metrics = metrics.borrow_watched();
@@ -188,14 +198,13 @@ impl Monitor {
             Some((*member, (*matched).min(metrics.local_committed)?.index))
         };
         PeerState {
-            unix_ms: unix_ms(),
-            vote: self.wal.vote().unwrap_or(metrics.vote).into(),
             last: last.map(Into::into),
             voters: voters.map(|set| Voters { members: set.iter().copied().collect() }).collect(),
             confirmed: self.raft.shared.fence.is_confirmed(),
             can_lead,
             is_catching_up: self.raft.shared.fence.is_catching_up(),
             acknowledged: metrics.replication.iter().flatten().filter_map(acknowledged).collect(),
+            ..brief
         }
     }
 
@@ -234,11 +243,7 @@ impl Monitor {
     }
 
     async fn probe(self: Rc<Self>, member: u64) -> Option<PeerState> {
-        let (shared, request) = (&self.raft.shared, message(RpcKind::Probe, &(), &[]));
-        let state = call(&*shared.peers, member, request, RpcKind::PeerState, PROBE_TIMEOUT).await;
-        let state: PeerState =
-            state.inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}")).ok()?;
-        shared.record_clock(member, Some(state.unix_ms));
+        let state = self.raft.shared.probe(member, Probe::default(), PROBE_TIMEOUT).await?;
         self.offsets.borrow_mut().insert(member, state.unix_ms.wrapping_sub(unix_ms()).cast_signed());
         Some(state)
     }

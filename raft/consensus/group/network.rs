@@ -1,5 +1,5 @@
-//! The client side of the Raft RPCs: replication, votes, snapshots, forwarded proposals and read indexes. Every request
-//! has a deadline.
+//! The client side of the Raft RPCs: replication, votes, snapshots, probes and forwarded proposals. Every request has a
+//! deadline.
 //!
 //! The implementation of [`Peers`] connects to the members and authenticates them.
 
@@ -22,7 +22,6 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{ClientWriteError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
-use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -32,30 +31,27 @@ use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
 use super::clock::{Clocks, ClusterTime};
 use super::message::{
-    ProposalResult, ProposeReply, ReadIndex, RequestVote, RpcKind, SnapshotAck, TransferLeader, VoteReply,
+    PeerState, Probe, ProposalResult, ProposeReply, RequestVote, RpcKind, SnapshotAck, TransferLeader,
+    VoteReply,
 };
 use super::pipeline::{AppendResult, last_of, pipeline, send_append, split_append};
+use super::read_index::Confirmations;
 use super::snapshot_transfer::{Outbox, Outgoing};
 use super::{Fence, validate};
 use crate::consensus::node::Group;
 use crate::consensus::proposal::{Proposal, Stamp};
 use crate::consensus::state_machine::SnapshotData;
 use crate::consensus::types::{TypeConfig, Vote};
+use crate::consensus::wal::Wal;
 use crate::limits::{SNAPSHOT_CHUNKS_IN_FLIGHT, TRANSFER_STALL_TIMEOUT};
 use crate::metadata::feed::Progress;
-use crate::{Error, Result};
 
-/// The leader lease. A leader that a quorum answered this recently is still the leader: the others wait twice as long
-/// before they start an election, and clock rates differ by less than that.
-pub(super) const READ_LEASE: Duration = Duration::from_millis(500);
 /// The timeout of a request to a member. The member may have to sync its log first.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of a snapshot chunk. The response to the last chunk is sent only after the snapshot is installed.
 pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which a pending request to the leader checks whether the leader has changed.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a read waits for a leader to return a read index.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between attempts to reach the leader.
 pub(crate) const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -96,9 +92,38 @@ pub struct Shared {
     pub fence: Fence,
     /// The members' clocks.
     pub clocks: RefCell<Clocks>,
+    /// The leader's rounds of confirmation for reads.
+    pub(super) confirmations: Confirmations,
 }
 
 impl Shared {
+    /// Creates the state of a member that has exchanged no message yet.
+    pub fn new(
+        peers: Rc<dyn Peers>,
+        alone: Arc<AtomicBool>,
+        progress: Arc<Progress>,
+        fence: Fence,
+    ) -> Shared {
+        Shared {
+            peers,
+            alone,
+            progress,
+            fence,
+            clocks: RefCell::default(),
+            confirmations: Confirmations::default(),
+        }
+    }
+
+    /// Requests a member's state, and records its clock. Returns `None` if it does not answer within `limit`.
+    pub(super) async fn probe(&self, member: u64, probe: Probe, limit: Duration) -> Option<PeerState> {
+        let request = message(RpcKind::Probe, &probe, &[]);
+        let state = call(&*self.peers, member, request, RpcKind::PeerState, limit).await;
+        let state: PeerState =
+            state.inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}")).ok()?;
+        self.record_clock(member, Some(state.unix_ms));
+        Some(state)
+    }
+
     /// Records the clock reading in a member's response. Earlier versions send none.
     pub(super) fn record_clock(&self, member: u64, unix_ms: Option<u64>) {
         if let Some(unix_ms) = unix_ms {
@@ -372,6 +397,8 @@ pub struct RaftHandle {
     pub id: u64,
     /// The openraft instance.
     pub group: Group,
+    /// This node's log.
+    pub wal: Wal,
     /// See [`Shared`].
     pub shared: Rc<Shared>,
 }
@@ -392,7 +419,7 @@ impl RaftHandle {
 
     /// Sends `leader` a request. Aborts when the leader changes, because a leader whose disk hangs keeps its
     /// connections open.
-    async fn call_leader<A: prost::Message + Default>(
+    pub(super) async fn call_leader<A: prost::Message + Default>(
         &self,
         leader: u64,
         request: Message,
@@ -478,40 +505,5 @@ impl RaftHandle {
                 _ => ProposalResult::Unknown,
             }
         })
-    }
-
-    /// Returns the read index: the log index that must be applied before a linearisable read that begins now.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] if no leader answers in time.
-    pub async fn read_index(&self) -> Result<u64> {
-        let index = async {
-            loop {
-                let index = match self.leader() {
-                    Some(leader) if leader == self.id => self.local_read_index().await,
-                    Some(leader) => {
-                        let request = message(RpcKind::Read, &(), &[]);
-                        let response = self.call_leader(leader, request, RpcKind::ReadIndex).await;
-                        response.ok().and_then(|ReadIndex { index }| index)
-                    }
-                    None => None,
-                };
-                match index {
-                    Some(index) => return index,
-                    None => sleep(LEADER_RETRY_PAUSE).await,
-                }
-            }
-        };
-        timeout(READ_INDEX_TIMEOUT, index).await.map_err(|_| {
-            engine::reach!("read-without-a-leader");
-            Error::Unavailable("the group has no leader")
-        })
-    }
-
-    /// Returns the read index if this node is the leader.
-    pub(super) async fn local_read_index(&self) -> Option<u64> {
-        let option = LinearizerOption::new(Some(READ_LEASE), true);
-        let (read, _) = self.group.get_read_log_id(option).await.ok()?;
-        Some(read.log_id().index)
     }
 }

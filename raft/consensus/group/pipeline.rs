@@ -7,9 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use engine::io::{Instant, now};
 use engine::limits::LINK_BULK_BYTES;
 use futures_lite::future::BoxedLocal;
 use futures_lite::{FutureExt, Stream, StreamExt, stream};
@@ -17,7 +15,7 @@ use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 
 use super::message::{Append, AppendReply, RpcKind};
-use super::network::{READ_LEASE, RPC_TIMEOUT, Shared, message, send, unreachable};
+use super::network::{RPC_TIMEOUT, Shared, message, send, unreachable};
 use super::validate;
 use crate::consensus::types::{Entry, LogId, TypeConfig};
 use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
@@ -25,10 +23,6 @@ use crate::limits::{APPEND_ENTRIES_MAX, APPENDS_IN_FLIGHT, ROUND_TRIP_PER_APPEND
 
 // Entries that do not fit one message follow in the next.
 const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
-
-/// No request is taken while an earlier one has been unanswered for this long. openraft lets a response also acknowledge later
-/// requests without entries, and starts the leader lease at their time. So this much of the lease's margin is used up.
-const UNANSWERED_MAX: Duration = Duration::from_millis(READ_LEASE.as_millis() as u64 / 5);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 type Response = BoxedLocal<io::Result<AppendEntriesResponse<TypeConfig>>>;
@@ -96,7 +90,6 @@ struct Pipeline<S> {
 struct InFlight {
     previous: Option<LogId>,
     last: Option<LogId>,
-    taken: Instant,
     stage: Stage,
 }
 
@@ -110,7 +103,7 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendResult>> {
         while self.poll_send(cx).is_ready() {}
         let (previous, last, response) = match self.in_flight.front_mut() {
-            Some(InFlight { previous, last, stage: Stage::Sent(response), .. }) => {
+            Some(InFlight { previous, last, stage: Stage::Sent(response) }) => {
                 (*previous, *last, ready!(response.poll(cx)))
             }
             None if self.input.is_none() => return Poll::Ready(None),
@@ -132,10 +125,6 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
         self.in_flight.clear();
     }
 
-    fn is_overdue(&self) -> bool {
-        self.in_flight.front().is_some_and(|oldest| oldest.taken.elapsed() > UNANSWERED_MAX)
-    }
-
     /// Ready when it has started another request.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(InFlight { stage, .. }) = self.in_flight.back_mut()
@@ -151,7 +140,7 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
         }
         let depth =
             1 + self.shared.peers.round_trip(self.member).as_micros() / ROUND_TRIP_PER_APPEND.as_micros();
-        if self.in_flight.len() >= APPENDS_IN_FLIGHT.min(depth as usize) || self.is_overdue() {
+        if self.in_flight.len() >= APPENDS_IN_FLIGHT.min(depth as usize) {
             return Poll::Pending;
         }
         let next = match (self.rest.take(), &mut self.input) {
@@ -162,16 +151,11 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<S> {
             self.input = None;
             return Poll::Pending;
         };
-        if self.is_overdue() {
-            // The process has stalled while it took the request. openraft starts a new stream after the acknowledged entries.
-            self.stop();
-            return Poll::Pending;
-        }
         engine::reach!("appends-pipelined", !self.in_flight.is_empty());
         self.rest = split_append(&mut request);
         let (previous, last) = (request.prev_log_id, last_of(&request));
         let stage = Stage::Sending(Box::pin(send_append(self.shared.clone(), self.member, request)));
-        self.in_flight.push_back(InFlight { previous, last, taken: now(), stage });
+        self.in_flight.push_back(InFlight { previous, last, stage });
         Poll::Ready(())
     }
 }

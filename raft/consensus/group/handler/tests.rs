@@ -69,7 +69,7 @@ fn append(
     message(RpcKind::Append, &head, &entries)
 }
 
-/// The leader may still serve reads under a lease that the member's previous incarnation acknowledged.
+/// A leader of an earlier version may still serve reads under a lease that the member's previous incarnation acknowledged.
 #[test]
 fn a_member_that_has_just_started_withholds_its_vote() {
     on_node(2, async |handler| {

@@ -2,8 +2,9 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::Duration;
 
-use engine::io::{OneshotSender, block_on, oneshot, sleep};
+use engine::io::{OneshotSender, block_on, oneshot};
 use engine::transport::link::Message;
 use futures_lite::future::poll_once;
 
@@ -62,13 +63,8 @@ fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64
         let member = Rc::new(Member { round_trip, unanswered: RefCell::default() });
         let fence =
             Fence::open(directory.path().to_owned(), false, Arc::new(|why| panic!("{why}"))).expect("opens");
-        let shared = Shared {
-            peers: member.clone(),
-            alone: Arc::default(),
-            progress: Arc::new(crate::metadata::feed::Progress::new(1)),
-            fence,
-            clocks: RefCell::default(),
-        };
+        let progress = Arc::new(crate::metadata::feed::Progress::new(1));
+        let shared = Shared::new(member.clone(), Arc::default(), progress, fence);
         let (queue, requests) = flume::unbounded();
         let request = |index| {
             let (vote, prev_log_id) = (Vote::new_committed(1, 1), Some(log_id(1, 1, index)));
@@ -86,12 +82,7 @@ fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64
 fn results_keep_their_order_and_end_at_the_first_conflict() {
     with_member(2 * ROUND_TRIP_PER_APPEND, async |member, request, results| {
         (1..=3).for_each(request);
-        // On a stalled machine the pipeline takes no further requests, which the next test covers.
-        let began = now();
         assert!(poll_once(results.next()).await.is_none());
-        if began.elapsed() > UNANSWERED_MAX {
-            return;
-        }
         assert_eq!(member.count(), 3);
         member.answer(2, AppendEntriesResponse::Success);
         member.answer(1, AppendEntriesResponse::Conflict);
@@ -103,23 +94,16 @@ fn results_keep_their_order_and_end_at_the_first_conflict() {
     });
 }
 
-/// The late response would also acknowledge the second request, and extend the leader's lease from that later time.
 #[test]
-fn no_request_is_taken_behind_an_overdue_one_or_without_delay() {
-    for (round_trip, pause) in
-        [(10 * ROUND_TRIP_PER_APPEND, 2 * UNANSWERED_MAX), (Duration::ZERO, Duration::ZERO)]
-    {
-        with_member(round_trip, async |member, request, results| {
-            request(1);
-            assert!(poll_once(results.next()).await.is_none());
-            sleep(pause).await;
-            request(1);
-            assert!(poll_once(results.next()).await.is_none());
-            assert_eq!(member.count(), 1);
-            member.answer(0, AppendEntriesResponse::Success);
-            assert!(matches!(results.next().await, Some(Ok(Ok(_)))));
-            assert!(poll_once(results.next()).await.is_none());
-            assert_eq!(member.count(), 1, "the second request follows");
-        });
-    }
+fn without_delay_one_request_is_in_flight() {
+    with_member(Duration::ZERO, async |member, request, results| {
+        request(1);
+        request(1);
+        assert!(poll_once(results.next()).await.is_none());
+        assert_eq!(member.count(), 1);
+        member.answer(0, AppendEntriesResponse::Success);
+        assert!(matches!(results.next().await, Some(Ok(Ok(_)))));
+        assert!(poll_once(results.next()).await.is_none());
+        assert_eq!(member.count(), 1, "the second request follows");
+    });
 }

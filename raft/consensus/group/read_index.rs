@@ -1,0 +1,172 @@
+//! The read index: the log index that a node must have applied before a linearisable read may proceed (Ongaro, "Consensus:
+//! Bridging Theory and Practice", section 6.4).
+//!
+//! The leader returns an index only after a quorum has confirmed, since the read began, that it knows no later leader. No
+//! clock takes part in that, so a leader whose machine was paused cannot serve a stale read. A follower's request carries
+//! its vote and so is its own confirmation: with three voters, the leader asks nobody else.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use engine::io::{sleep, spawn_urgent, timeout};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::linearizable_read::LinearizerOption;
+use tokio::sync::Notify;
+
+use super::message::{Probe, ReadIndex, ReadRequest, RpcKind};
+use super::network::message;
+use super::{LEADER_RETRY_PAUSE, RaftHandle};
+use crate::consensus::types::{LeaderId, Vote};
+use crate::{Error, Result};
+
+/// How long a read waits for a leader to return a read index.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A member's statement that it has voted for no later leader than `leader`.
+#[derive(Clone, Copy)]
+pub(super) struct Witness {
+    pub member: u64,
+    pub leader: LeaderId,
+}
+
+/// The leader's rounds of confirmation. Each read begins a round, and a probe answers all rounds that began before it was
+/// sent. At most one probe per voter is in flight, however many reads wait.
+#[derive(Default)]
+pub struct Confirmations {
+    latest_round: Cell<u64>,
+    voters: RefCell<BTreeMap<u64, Answer>>,
+    answered: Notify,
+}
+
+/// The result of the last probe of a voter.
+#[derive(Clone, Copy, Default)]
+struct Answer {
+    round: u64,
+    /// The voter's vote; `None` if it did not answer, or may have forgotten a later vote.
+    leader: Option<LeaderId>,
+    is_probed_again: bool,
+}
+
+impl RaftHandle {
+    /// Returns the read index for a read that begins now.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if no leader answers in time.
+    pub async fn read_index(&self) -> Result<u64> {
+        let index = async {
+            loop {
+                let index = match self.leader() {
+                    Some(leader) if leader == self.id => self.local_read_index(None).await,
+                    Some(leader) => self.request_read_index(leader).await,
+                    None => None,
+                };
+                match index {
+                    Some(index) => return index,
+                    None => sleep(LEADER_RETRY_PAUSE).await,
+                }
+            }
+        };
+        timeout(READ_INDEX_TIMEOUT, index).await.map_err(|_| {
+            engine::reach!("read-without-a-leader");
+            Error::Unavailable("the group has no leader")
+        })
+    }
+
+    async fn request_read_index(&self, leader: u64) -> Option<u64> {
+        let request = ReadRequest { vote: self.trusted_vote().map(Into::into) };
+        let request = message(RpcKind::Read, &request, &[]);
+        let response: ReadIndex = self.call_leader(leader, request, RpcKind::ReadIndex).await.ok()?;
+        response.index
+    }
+
+    /// Returns this node's latest vote; `None` if it has none, or may have forgotten a later one.
+    pub(super) fn trusted_vote(&self) -> Option<Vote> {
+        self.wal.vote().filter(|vote| self.shared.fence.allows_vote(vote))
+    }
+
+    /// Returns the read index if this node is the leader, and a quorum confirms it. `witness` must have been stated after
+    /// the read began.
+    pub(super) async fn local_read_index(&self, witness: Option<Witness>) -> Option<u64> {
+        let leader = self.group.metrics().borrow_watched().vote.leader_id;
+        if leader.node_id != self.id || !self.confirm(leader, witness).await {
+            return None;
+        }
+        // This is the leader's own confirmation. It costs no message while openraft's lease is valid.
+        let (read, _) = self.group.get_read_log_id(LinearizerOption::new(None, true)).await.ok()?;
+        if *read.committed_leader_id() != leader {
+            return None;
+        }
+        Some(read.index())
+    }
+
+    /// Returns whether a quorum, counting this node, confirms from now on that it has voted for no later leader.
+    async fn confirm(&self, leader: LeaderId, witness: Option<Witness>) -> bool {
+        let confirmations = &self.shared.confirmations;
+        confirmations.latest_round.update(|round| round + 1);
+        let round = confirmations.latest_round.get();
+        loop {
+            let answered = confirmations.answered.notified();
+            let Some(unanswered) = self.missing_confirmations(leader, round, witness) else { return true };
+            if unanswered.is_empty() {
+                return false;
+            }
+            for voter in unanswered {
+                self.start_confirmation(voter);
+            }
+            answered.await;
+        }
+    }
+
+    /// Returns `None` if a quorum has confirmed `round`, and otherwise the voters that have yet to answer it.
+    fn missing_confirmations(
+        &self,
+        leader: LeaderId,
+        round: u64,
+        witness: Option<Witness>,
+    ) -> Option<BTreeSet<u64>> {
+        let answers = self.shared.confirmations.voters.borrow();
+        let metrics = self.group.metrics();
+        let metrics = metrics.borrow_watched();
+        let mut has_quorum = true;
+        // There are two sets of voters during joint consensus.
+        let sets = metrics.membership_config.membership().get_joint_config();
+        for voters in sets {
+            let mut confirmed = 0;
+            for &voter in voters {
+                let answer = answers.get(&voter).copied().unwrap_or_default();
+                let has_confirmed = voter == self.id
+                    || witness.is_some_and(|witness| witness.member == voter && witness.leader <= leader)
+                    || (answer.round >= round && answer.leader.is_some_and(|voted| voted <= leader));
+                confirmed += usize::from(has_confirmed);
+            }
+            has_quorum &= confirmed > voters.len() / 2;
+        }
+        if has_quorum {
+            return None;
+        }
+        let others = sets.iter().flatten().copied().filter(|voter| *voter != self.id);
+        Some(others.filter(|voter| answers.get(voter).is_none_or(|answer| answer.round < round)).collect())
+    }
+
+    /// Probes a voter, unless a probe of it is in flight.
+    fn start_confirmation(&self, voter: u64) {
+        let mut answers = self.shared.confirmations.voters.borrow_mut();
+        if std::mem::replace(&mut answers.entry(voter).or_default().is_probed_again, true) {
+            return;
+        }
+        drop(answers);
+        let raft = self.clone();
+        spawn_urgent(async move {
+            let confirmations = &raft.shared.confirmations;
+            let round = confirmations.latest_round.get();
+            let state = raft.shared.probe(voter, Probe { is_brief: true }, READ_INDEX_TIMEOUT).await;
+            let leader = match state {
+                Some(state) if !state.is_fenced => Some(Vote::from(state.vote).leader_id),
+                _ => None,
+            };
+            confirmations.voters.borrow_mut().insert(voter, Answer { round, leader, is_probed_again: false });
+            confirmations.answered.notify_waiters();
+        });
+    }
+}
