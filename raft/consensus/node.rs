@@ -253,6 +253,9 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         enable_elect: !config.resyncs,
         election_timeout_min: 600,
         election_timeout_max: 1000,
+        // A leader without a quorum pauses its heartbeats for this long. Otherwise the voters that it still reaches would
+        // keep following it, and refuse to elect another.
+        quorum_loss_probe_interval: Some(2500),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
         // Only `compact_log` purges: a second policy could contradict it, which openraft does not expect.
         max_in_snapshot_log_to_keep: u64::MAX,
