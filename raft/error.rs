@@ -19,9 +19,9 @@ pub enum Error {
     },
     /// The metadata is temporarily unavailable. The call had no effect and can be retried.
     Unavailable(&'static str),
-    /// The command was proposed, but its outcome is unknown: propose it again with `retry` set.
+    /// The outcome of the command is unknown. It takes effect before every later command and read, or never.
     OutcomeUnknown,
-    /// The command was applied, but this node caught up from a snapshot and so missed its outcome.
+    /// The command was applied or cancelled, but this node caught up from a snapshot and so missed its outcome.
     OutcomeLost,
     /// The byte store failed to store the blob that belongs to a command.
     Bytes(engine::shard::Error),
@@ -60,7 +60,7 @@ impl fmt::Display for Error {
             }
             Self::Unavailable(why) => write!(f, "metadata is temporarily unavailable ({why}): try again"),
             Self::OutcomeLost => {
-                write!(f, "the command was applied, but its outcome is lost: read the current state")
+                write!(f, "the command's outcome was lost while this node caught up: read the current state")
             }
             Self::OutcomeUnknown => write!(f, "the command's outcome is not known yet: try again"),
             Self::Bytes(error) => error.fmt(f),

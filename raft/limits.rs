@@ -28,8 +28,12 @@ pub const FEED_MAILBOX: usize = if cfg!(sim) { 4 } else { 256 };
 pub const ENTRY_COMMANDS: usize = if cfg!(sim) { 4 } else { 1024 };
 /// Maximum number of entries in flight. They may commit out of order, and apply tracks a limited number of gaps.
 pub const MAX_ENTRIES_IN_FLIGHT: usize = if cfg!(sim) { 6 } else { 48 };
-/// How long to wait for a command's outcome. The command may still be executed after the timeout.
-pub const OUTCOME_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 1 } else { 30 });
+/// A command's deadline: it enters the log within this time, or never. It outlasts an election.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 2 } else { 5 });
+/// How long to wait for a command's outcome. The time beyond the deadline covers a slow commit, and clocks that run at
+/// different rates.
+pub const OUTCOME_TIMEOUT: Duration = Duration::from_millis(if cfg!(sim) { 2500 } else { 30_000 });
+const _: () = assert!(COMMAND_TIMEOUT.as_millis() < OUTCOME_TIMEOUT.as_millis());
 /// Maximum number of reads in each queue of the reader pool; further reads wait for space.
 pub const READ_QUEUE: usize = if cfg!(sim) { 4 } else { 1024 };
 /// Maximum number of blobs in one `Reclaimed` command.

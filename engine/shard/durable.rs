@@ -65,6 +65,16 @@ impl Durable {
         }
     }
 
+    /// Keeps the blob, and has the drives of this node look for orphans: a record may or may not refer to it.
+    pub fn note_possible_orphans(mut self) {
+        self.kept = true;
+        for drive in self.placement.drives() {
+            if let Drive::Local(drive) = drive {
+                drive.disk().note_orphans();
+            }
+        }
+    }
+
     /// Deletes the blob, even if it was kept: no record references it or ever will.
     pub async fn discard(mut self) {
         self.kept = true;

@@ -305,7 +305,8 @@ impl NodeInit {
         let (id, dir) = (self.config.node_id, self.config.wal.directory.clone());
         let outbox = Outbox::new(self.applier.clone(), dir.clone());
         let fence = Fence::open(dir.clone(), self.config.resyncs, self.config.on_fatal.clone())?;
-        let shared = Rc::new(Shared::new(peers, self.alone.clone(), self.progress.clone(), fence));
+        let shared =
+            Rc::new(Shared::new(peers, self.alone.clone(), self.progress.clone(), fence, self.process.nonce));
         let network = Network { shared: shared.clone(), outbox: outbox.clone() };
         let group = Raft::new(id, raft_config(&self.config)?, network, LogStore::new(wal.clone()), machine)
             .await

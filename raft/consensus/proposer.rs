@@ -1,25 +1,29 @@
-//! Batches the commands of all cores into Raft log entries, and retries each entry until it is committed or refused.
+//! Batches the commands of all cores into Raft log entries, and proposes each entry until it is committed.
+//!
+//! A command is retried only until its deadline, and while somebody waits for it. If no leader can have accepted it by then,
+//! it is refused. Otherwise a [`Noop`] with the same id takes its place. Apply executes an id once, so the log decides which
+//! of the two counts, and the command's core learns for certain whether it took effect.
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::{
-    Pacer, Receiver, Semaphore, Sender, now, random_u64, sleep, spawn, timeout, unix_ms, yield_if_needed,
+    Instant, Pacer, Permit, Receiver, Semaphore, Sender, now, random_u64, sleep, spawn, timeout, unix_ms,
+    yield_if_needed,
 };
 use futures_lite::future::BoxedLocal;
 
 use super::group::{ProposalResult, RaftHandle};
 use super::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
 use crate::limits::{ENTRY_COMMANDS, MAX_ENTRIES_IN_FLIGHT};
-use crate::metadata::Submission;
 use crate::metadata::feed::Feed;
+use crate::metadata::{Lifetime, Submission};
+use crate::state::command::{Command, CommandKind, Noop};
 use crate::state::record::Bytes16;
 
 /// Maximum number of proposed commands whose result is pending.
 const MAX_IN_FLIGHT: usize = 16_384;
-/// Commands are refused once the group has had no leader for this long.
-const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Proposal counters since the node started.
@@ -33,9 +37,6 @@ pub struct ProposalCounts {
     pub refused: u64,
 }
 
-/// The command ids of one entry, each with the core that waits for its outcome.
-type Waiting = Vec<(usize, Bytes16)>;
-
 /// Proposes the commands that the cores submit, in batches, until the node stops.
 pub async fn run(
     raft: RaftHandle,
@@ -44,8 +45,13 @@ pub async fn run(
     feeds: Vec<Sender<Feed>>,
     counts: Rc<Cell<ProposalCounts>>,
 ) {
-    let (in_flight, entries_in_flight) =
-        (Semaphore::new(MAX_IN_FLIGHT), Semaphore::new(MAX_ENTRIES_IN_FLIGHT));
+    let proposer = Rc::new(Proposer {
+        raft,
+        feeds,
+        counts,
+        commands_in_flight: Semaphore::new(MAX_IN_FLIGHT),
+        entries_in_flight: Semaphore::new(MAX_ENTRIES_IN_FLIGHT),
+    });
     let mut gathered = Vec::new();
     loop {
         gather(&mut gathered, &mut submissions, &pacer).await;
@@ -54,28 +60,167 @@ pub async fn run(
         }
         pacer.started();
         let rest = gathered.split_off(count_fitting(&gathered));
-        let gathered = std::mem::replace(&mut gathered, rest);
-        let permits = (in_flight.acquire(gathered.len()).await, entries_in_flight.acquire(1).await);
-        let waiting: Waiting = gathered.iter().map(|next| (next.core, next.command.command_id)).collect();
-        let proposal = Proposal::of(unix_ms(), gathered.into_iter().map(|next| *next.command).collect());
-        let ProposalCounts { entries, commands, refused } = counts.get();
-        counts.set(ProposalCounts {
-            entries: entries + 1,
-            commands: commands + waiting.len() as u64,
-            refused,
-        });
-        // On the leader this preserves submission order: the entry is in openraft's queue on return.
-        let result = raft.begin_proposal(proposal.clone()).await;
-        let (raft, feeds, counts) = (raft.clone(), feeds.clone(), counts.clone());
-        spawn(async move {
-            let _permits = permits;
-            if !propose_until_resolved(&raft, proposal, result).await {
-                let ProposalCounts { entries, commands, refused } = counts.get();
-                counts.set(ProposalCounts { entries, commands, refused: refused + waiting.len() as u64 });
-                refuse(waiting, &feeds).await;
-            }
-        });
+        let mut batch = std::mem::replace(&mut gathered, rest);
+        if let Some(permits) = proposer.acquire_permits(&mut batch).await {
+            let entry = Entry::of(batch);
+            proposer.counts.update(|counts| ProposalCounts {
+                entries: counts.entries + 1,
+                commands: counts.commands + entry.waiters.len() as u64,
+                ..counts
+            });
+            // On the leader this preserves submission order: the entry is in openraft's queue on return.
+            let result = proposer.raft.begin_proposal(entry.proposal.clone(), entry.deadline()).await;
+            let proposer = proposer.clone();
+            spawn(async move {
+                proposer.propose_until_resolved(entry, result).await;
+                drop(permits);
+            });
+        }
         yield_if_needed().await;
+    }
+}
+
+struct Proposer {
+    raft: RaftHandle,
+    feeds: Vec<Sender<Feed>>,
+    counts: Rc<Cell<ProposalCounts>>,
+    commands_in_flight: Semaphore,
+    entries_in_flight: Semaphore,
+}
+
+/// An entry that is being proposed.
+struct Entry {
+    proposal: Proposal,
+    /// One for each command of the entry, in order.
+    waiters: Vec<Waiter>,
+}
+
+/// The core that waits for the outcome of a command.
+struct Waiter {
+    core: usize,
+    command_id: Bytes16,
+    /// `None` once a [`Noop`] has replaced the command.
+    lifetime: Option<Lifetime>,
+}
+
+impl Waiter {
+    fn of(submission: &Submission) -> Waiter {
+        Waiter {
+            core: submission.core,
+            command_id: submission.command.command_id,
+            lifetime: Some(submission.lifetime.clone()),
+        }
+    }
+
+    fn has_ended(&self, now: Instant) -> bool {
+        self.lifetime.as_ref().is_some_and(|lifetime| lifetime.has_ended(now))
+    }
+}
+
+impl Entry {
+    fn of(batch: Vec<Submission>) -> Entry {
+        let waiters = batch.iter().map(Waiter::of).collect();
+        let commands = batch.into_iter().map(|submission| *submission.command).collect();
+        Entry { proposal: Proposal::of(unix_ms(), commands), waiters }
+    }
+
+    /// Returns the earliest deadline of its commands; `None` if all were replaced.
+    fn deadline(&self) -> Option<Instant> {
+        self.waiters.iter().filter_map(|waiter| Some(waiter.lifetime.as_ref()?.deadline)).min()
+    }
+
+    /// Takes out the commands whose lifetime has ended. If a leader may have accepted the entry, they are replaced; otherwise
+    /// they are removed, and their waiters are returned.
+    fn withdraw_ended(&mut self, maybe_accepted: bool) -> Vec<Waiter> {
+        let now = now();
+        if !self.waiters.iter().any(|waiter| waiter.has_ended(now)) {
+            return Vec::new();
+        }
+        let before = self.proposal.take_commands().expect("this node has encoded the entry").commands;
+        let mut commands = Vec::new();
+        let mut removed = Vec::new();
+        for (command, mut waiter) in before.into_iter().zip(std::mem::take(&mut self.waiters)) {
+            if !waiter.has_ended(now) {
+                commands.push(command);
+                self.waiters.push(waiter);
+            } else if maybe_accepted {
+                engine::reach!("command-cancelled");
+                commands.push(Command { kind: Some(CommandKind::Noop(Noop {})), ..command });
+                waiter.lifetime = None;
+                self.waiters.push(waiter);
+            } else {
+                removed.push(waiter);
+            }
+        }
+        self.proposal = Proposal::of(unix_ms(), commands);
+        removed
+    }
+}
+
+impl Proposer {
+    /// Waits until another entry may be in flight, and meanwhile refuses the commands whose lifetime ends. Returns `None` if
+    /// no command is left.
+    async fn acquire_permits(&self, batch: &mut Vec<Submission>) -> Option<[Permit; 2]> {
+        loop {
+            let now = now();
+            let ended = batch.extract_if(.., |submission| submission.lifetime.has_ended(now));
+            let ended = ended.map(|submission| Waiter::of(&submission)).collect();
+            self.refuse(ended).await;
+            let time_left = batch.iter().map(|submission| submission.lifetime.deadline).min()? - now;
+            if let Some(commands) = self.commands_in_flight.acquire_within(batch.len(), time_left).await
+                && let Some(entry) = self.entries_in_flight.acquire_within(1, time_left).await
+                && !batch.iter().any(|submission| submission.lifetime.is_abandoned())
+            {
+                return Some([commands, entry]);
+            }
+        }
+    }
+
+    /// Proposes an entry until it is committed, or all its commands are refused. Apply reports the outcomes.
+    async fn propose_until_resolved(&self, mut entry: Entry, mut result: BoxedLocal<ProposalResult>) {
+        let raft = &self.raft;
+        let mut maybe_accepted = false;
+        loop {
+            match result.await {
+                ProposalResult::Committed => {
+                    // Simulate a lost response, after which the same commands are proposed again.
+                    if crate::limits::REPEATS_PROPOSALS && random_u64().is_multiple_of(16) {
+                        raft.propose(entry.proposal).await;
+                    }
+                    return;
+                }
+                ProposalResult::Unknown => maybe_accepted = true,
+                ProposalResult::NotAccepted => engine::reach!("proposal-not-taken"),
+            }
+            if !raft.is_running() {
+                return;
+            }
+            sleep(RETRY_PAUSE).await;
+            self.refuse(entry.withdraw_ended(maybe_accepted)).await;
+            if entry.waiters.is_empty() {
+                return;
+            }
+            result = raft.begin_proposal(entry.proposal.clone(), entry.deadline()).await;
+        }
+    }
+
+    /// Tells the cores that these commands never entered the log.
+    async fn refuse(&self, waiters: Vec<Waiter>) {
+        if waiters.is_empty() {
+            return;
+        }
+        self.counts
+            .update(|counts| ProposalCounts { refused: counts.refused + waiters.len() as u64, ..counts });
+        let mut by_core: Vec<Vec<Bytes16>> = vec![Vec::new(); self.feeds.len()];
+        for waiter in waiters {
+            by_core[waiter.core].push(waiter.command_id);
+        }
+        for (ids, feed) in by_core.into_iter().zip(&self.feeds) {
+            if !ids.is_empty() {
+                // A send fails only if the core has ended, and then nobody waits.
+                let _ = feed.send(Feed::Refused(ids)).await;
+            }
+        }
     }
 }
 
@@ -108,49 +253,4 @@ fn count_fitting(gathered: &[Submission]) -> usize {
         bytes <= MAX_ENTRY_BYTES
     };
     gathered.iter().take_while(fits).count()
-}
-
-/// Proposes an entry until it is committed. Returns false only if no leader accepted it within the timeout; otherwise
-/// apply reports the outcomes of its commands.
-async fn propose_until_resolved(
-    raft: &RaftHandle,
-    proposal: Proposal,
-    mut result: BoxedLocal<ProposalResult>,
-) -> bool {
-    let started = now();
-    let mut maybe_accepted = false;
-    loop {
-        match result.await {
-            ProposalResult::Committed => {
-                // Simulate a lost response, after which the same commands are proposed again.
-                if crate::limits::REPEATS_PROPOSALS && random_u64().is_multiple_of(16) {
-                    let _ = raft.propose(proposal).await;
-                }
-                return true;
-            }
-            ProposalResult::Unknown => maybe_accepted = true,
-            ProposalResult::NotAccepted => engine::reach!("proposal-not-taken"),
-        }
-        if !raft.is_running() {
-            return true;
-        }
-        if !maybe_accepted && started.elapsed() > NO_LEADER_TIMEOUT {
-            return false;
-        }
-        sleep(RETRY_PAUSE).await;
-        let (raft, proposal) = (raft.clone(), proposal.clone());
-        result = Box::pin(async move { raft.propose(proposal).await });
-    }
-}
-
-async fn refuse(waiting: Waiting, feeds: &[Sender<Feed>]) {
-    let mut by_core: Vec<Vec<Bytes16>> = vec![Vec::new(); feeds.len()];
-    for (core, id) in waiting {
-        by_core[core].push(id);
-    }
-    for (ids, feed) in by_core.into_iter().zip(feeds) {
-        if !ids.is_empty() {
-            let _ = feed.send(Feed::Refused(ids)).await;
-        }
-    }
 }

@@ -4,12 +4,12 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use engine::io::{oneshot, spawn, timeout};
+use engine::io::{now, oneshot, spawn, timeout};
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::DriveId;
 use engine::shard::{Durable, Hold, LocatedShard, Placement, SmallBlob};
 
-use super::{Metadata, OUTCOME_TIMEOUT, Reply, Request};
+use super::{Lifetime, Metadata, Reply, Request};
 use crate::state::command::{CommandKind, Outcome, Selector};
 use crate::state::record::{BlobRecord, VersionRecord};
 use crate::{Error, Result};
@@ -33,13 +33,18 @@ impl Metadata {
             return await_commit(blob, self.commit(kind)).await;
         }
         // Until the outcome is known, other nodes keep their shards, even if the caller stops waiting.
-        let (metadata, (sender, outcome)) = (self.clone(), oneshot());
+        let lifetime = Lifetime::begin(None);
+        let time_limit = lifetime.give_up_at() - now();
+        let metadata = self.clone();
+        let (sender, outcome) = oneshot();
         spawn(async move {
-            let outcome = metadata.propose_until_resolved(kind);
+            let outcome = metadata.propose_until_resolved(kind, lifetime);
             sender.send(await_commit(blob, outcome).await);
         });
-        let outcome = timeout(OUTCOME_TIMEOUT, outcome).await;
-        outcome.unwrap_or(Ok(Err(Error::OutcomeUnknown))).unwrap_or(Err(Error::OutcomeUnknown))
+        match timeout(time_limit, outcome).await {
+            Ok(Ok(outcome)) => outcome,
+            _ => Err(self.give_up()),
+        }
     }
 
     /// Stores a small blob, then commits the command that references it. If the blob is placed entirely on this node,
@@ -81,7 +86,7 @@ impl Metadata {
         let _writers = (home.writer(), self.0.writers.enter());
         let stored = drive.wait_for_write(pin!(home.store(&blob))).await;
         stored.inspect_err(|_| drive.disk().note_orphans()).flatten().map_err(Error::Bytes)?;
-        let outcome = self.propose(kind, Some(OUTCOME_TIMEOUT)).await;
+        let outcome = self.propose(kind, Lifetime::begin(None)).await;
         if is_not_proposed(&outcome) {
             let deleted = drive.wait_for_write(pin!(home.delete(&[data_id]))).await;
             if let Err(error) = deleted.flatten() {
@@ -138,11 +143,14 @@ async fn await_commit(mut blob: Durable, outcome: impl Future<Output = Result<Ou
         blob.discard().await;
     } else if outcome == Err(Error::OutcomeUnknown) {
         blob.mark_outcome_unknown();
+    } else if outcome == Err(Error::OutcomeLost) {
+        // If the command was cancelled, nothing refers to the blob.
+        blob.note_possible_orphans();
     }
     outcome
 }
 
-/// Whether a command was not proposed, so that no record will ever reference its blob.
+/// Whether a command was not proposed or was cancelled, so that no record will ever reference its blob.
 fn is_not_proposed(outcome: &Result<Outcome>) -> bool {
     let not_proposed = matches!(outcome, Err(Error::Unavailable(_)));
     engine::reach!("blob-stored-but-not-proposed", not_proposed);

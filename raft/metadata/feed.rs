@@ -66,6 +66,8 @@ pub struct Progress {
     cores: Vec<CoreProgress>,
     /// The last applied index. Set after the updates were sent to the cores.
     applied: AtomicU64,
+    /// How often a caller was told that the outcome of its command is unknown.
+    unknown_outcomes: AtomicU64,
     /// The counts of the placement groups.
     pub census: SharedCensus,
     /// The hashes of the applied entries.
@@ -84,8 +86,23 @@ impl Progress {
     /// Creates a tracker for `cores` cores, all at index 0.
     pub fn new(cores: usize) -> Progress {
         let cores = (0..cores).map(|_| CoreProgress::default()).collect();
-        let (applied, census, digests) = Default::default();
-        Progress { cores, applied, census, digests }
+        Progress {
+            cores,
+            applied: AtomicU64::new(0),
+            unknown_outcomes: AtomicU64::new(0),
+            census: SharedCensus::default(),
+            digests: Digests::default(),
+        }
+    }
+
+    /// Counts a command whose caller is about to be told that its outcome is unknown.
+    pub fn count_unknown_outcome(&self) {
+        self.unknown_outcomes.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns the number of such commands since the node started.
+    pub fn unknown_outcomes(&self) -> u64 {
+        self.unknown_outcomes.load(Ordering::Acquire)
     }
 
     /// Records that all entries up to `index` are applied, and that their updates were sent to the cores.

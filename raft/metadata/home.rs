@@ -6,11 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::ids::Origin;
-use engine::io::{Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
-use engine::limits::QUEUE_TIMEOUT;
+use engine::io::{Instant, Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
 
 use super::feed::{Applied, Feed};
-use super::{Metadata, OUTCOME_TIMEOUT, PendingCommand, Submission};
+use super::{Lifetime, Metadata, PendingCommand, Submission};
 use crate::consensus::proposal::Proposal;
 use crate::state::apply::Change;
 use crate::state::command::{Command, CommandKind, Outcome, Selector};
@@ -20,6 +19,7 @@ use crate::state::record::{Bytes16, VersionRecord, Versioning};
 use crate::{Error, Result};
 
 const QUEUE_FULL: Error = Error::Unavailable("too many commands are pending");
+const NOT_COMMITTED: Error = Error::Unavailable("no leader with a quorum accepted the write in time");
 
 thread_local! {
     /// Cache keys are built here, so that a lookup allocates nothing.
@@ -42,25 +42,38 @@ impl Metadata {
     /// Proposes a command whose home is this core, and waits for its outcome.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: nothing was done. [`Error::OutcomeUnknown`]: the command may have been executed, or
-    /// may still be.
+    /// As for [`Metadata::commit`].
     ///
     /// # Panics
     /// In debug builds, if this core is not the command's home: the outcome would go to another core.
     pub async fn commit_here(&self, kind: CommandKind) -> Result<Outcome> {
         let _writer = self.0.writers.enter();
-        self.propose(kind, Some(OUTCOME_TIMEOUT)).await
+        self.propose(kind, Lifetime::begin(None)).await
     }
 
     /// Like [`Metadata::propose_until_resolved`], for a command whose home is this core.
-    pub(super) async fn propose_until_resolved_here(&self, kind: CommandKind) -> Result<Outcome> {
+    pub(super) async fn propose_until_resolved_here(
+        &self,
+        kind: CommandKind,
+        lifetime: Lifetime,
+    ) -> Result<Outcome> {
         let _writer = self.0.writers.enter();
-        self.propose(kind, None).await
+        self.submit(kind, lifetime, None).await
     }
 
-    /// Proposes a command and waits for its outcome, indefinitely if `time_limit` is `None`. The caller must already
-    /// have entered `writers`.
-    pub(super) async fn propose(&self, kind: CommandKind, time_limit: Option<Duration>) -> Result<Outcome> {
+    /// Proposes a command and waits for its outcome. The caller must already have entered `writers`.
+    pub(super) async fn propose(&self, kind: CommandKind, lifetime: Lifetime) -> Result<Outcome> {
+        let give_up_at = lifetime.give_up_at();
+        self.submit(kind, lifetime, Some(give_up_at)).await
+    }
+
+    /// Hands a command to the proposer and waits for its outcome, indefinitely if `give_up_at` is `None`.
+    async fn submit(
+        &self,
+        kind: CommandKind,
+        lifetime: Lifetime,
+        give_up_at: Option<Instant>,
+    ) -> Result<Outcome> {
         debug_assert_eq!(
             self.home_of_command(&kind),
             self.0.core,
@@ -78,29 +91,32 @@ impl Metadata {
                 | CommandKind::ChangeEncryption(_)
                 | CommandKind::ChangeKey(_)
         );
-        let _permit = self.0.pending_permits.acquire_within(1, QUEUE_TIMEOUT).await.ok_or(QUEUE_FULL)?;
+        let deadline = lifetime.deadline;
+        let _permit = self.0.pending_permits.acquire_within(1, deadline - now()).await.ok_or(QUEUE_FULL)?;
         let number = self.0.next_command.get();
         let command = Command::new(self.origin().id(number), kind);
         let command_id = command.command_id;
         let bytes = Proposal::bytes_of(&command)?;
         self.0.next_command.set(number + 1);
         let (sender, outcome) = oneshot();
-        let pending =
-            PendingCommand { outcome: sender, deadline: time_limit.map(|time_left| now() + time_left) };
+        let pending = PendingCommand { outcome: sender, give_up_at };
         self.0.pending.borrow_mut().insert(command_id, pending);
-        let submission = Submission { command: Box::new(command), bytes, core: self.0.core };
+        let submission = Submission { command: Box::new(command), bytes, core: self.0.core, lifetime };
         if let Err(submission) = self.0.submit.try_send(submission) {
-            let sent = Box::pin(timeout(QUEUE_TIMEOUT, self.0.submit.send(submission))).await;
+            let sent = Box::pin(timeout(deadline - now(), self.0.submit.send(submission))).await;
             if !matches!(sent, Ok(Ok(()))) {
                 self.0.pending.borrow_mut().remove(&command_id);
                 return Err(sent.map_or(QUEUE_FULL, |_| Error::Unavailable("the node is stopping")));
             }
         }
         let outcome = outcome.await.unwrap_or(Err(Error::OutcomeUnknown))?;
+        if outcome == Outcome::Cancelled {
+            return Err(NOT_COMMITTED);
+        }
         if affects_all_cores {
             // Each core serves buckets, keys and encryption settings from its own cache, so wait for all cores. Wait after a
             // refusal too: a bucket that already exists may have been created a moment ago.
-            Box::pin(self.wait_for_cores()).await.map_err(|_| Error::OutcomeUnknown)?;
+            Box::pin(self.wait_for_cores()).await.map_err(|_| self.give_up())?;
         }
         Ok(outcome)
     }
@@ -187,7 +203,7 @@ impl Metadata {
                     for id in ids {
                         if let Some(pending) = self.0.pending.borrow_mut().remove(&id) {
                             engine::reach!("proposal-refused");
-                            pending.outcome.send(Err(Error::Unavailable("the group has no leader")));
+                            pending.outcome.send(Err(NOT_COMMITTED));
                         }
                     }
                 }
@@ -237,14 +253,13 @@ impl Metadata {
         self.0.reclaim.refill();
         self.0.seen_index.set(index);
         self.0.progress.set_seen(self.0.core, index);
-        self.expire(|pending| pending.deadline.is_some());
         if !self.0.pending.borrow().is_empty() {
             spawn(self.clone().fail_lost_commands());
         }
     }
 
     /// Fails the pending commands that an installed snapshot covers with [`Error::OutcomeLost`]: other nodes executed
-    /// them, so no outcome will arrive.
+    /// or cancelled them, so no outcome will arrive.
     async fn fail_lost_commands(self) {
         let node = self.0.incarnation.node;
         let incarnation = loop {
@@ -268,27 +283,19 @@ impl Metadata {
         }
     }
 
-    /// Periodically fails the pending commands whose deadline has passed.
+    /// Periodically fails the pending commands whose callers have waited long enough.
     pub(super) async fn expire_pending(self) {
         loop {
             sleep(Duration::from_secs(1)).await;
-            if self.0.pending.borrow().is_empty() {
-                continue;
-            }
             let now = now();
-            self.expire(|pending| pending.deadline.is_some_and(|deadline| deadline < now));
-        }
-    }
-
-    /// Fails the pending commands that match `predicate` with [`Error::OutcomeUnknown`].
-    fn expire(&self, predicate: impl Fn(&PendingCommand) -> bool) {
-        let expired: Vec<PendingCommand> = {
-            let mut pending = self.0.pending.borrow_mut();
-            pending.extract_if(|_, pending| predicate(pending)).map(|(_, pending)| pending).collect()
-        };
-        for pending in expired {
-            engine::reach!("outcome-unknown");
-            pending.outcome.send(Err(Error::OutcomeUnknown));
+            let expired: Vec<PendingCommand> = {
+                let mut pending = self.0.pending.borrow_mut();
+                let expired = pending.extract_if(|_, pending| pending.give_up_at.is_some_and(|at| at < now));
+                expired.map(|(_, pending)| pending).collect()
+            };
+            for pending in expired {
+                pending.outcome.send(Err(self.give_up()));
+            }
         }
     }
 }

@@ -7,6 +7,9 @@
 //! which the change feed keeps current; reader threads read everything else from the store. In a single-node group,
 //! every acknowledgement has passed through this node, so reads need no read index.
 //!
+//! A command that has returned, even with an error, is over: it takes effect before every later command and read, or never
+//! (strict linearizability; Aguilera and Frølund, "Strict Linearizability and the Power of Aborting").
+//!
 //! Pending commands, cached rows and buckets, and the in-memory reclaim queue are all bounded.
 
 mod blobs;
@@ -17,6 +20,7 @@ pub(crate) mod feed;
 mod home;
 mod index;
 mod keys;
+mod lifetime;
 mod listing;
 mod read_index;
 pub mod reader_pool;
@@ -43,11 +47,11 @@ use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
 pub use index::IndexCursor;
 pub use keys::KeyTable;
+pub use lifetime::{Abandonment, Lifetime};
 pub use listing::ListQuery;
 use reader_pool::Readers;
 pub use reclaim::Reclaimer;
 
-use crate::limits::OUTCOME_TIMEOUT;
 use crate::state::apply::Applier;
 use crate::state::command::{Command, CommandKind, Join, Outcome, Selector};
 use crate::state::key::Name;
@@ -76,12 +80,14 @@ pub struct Submission {
     pub bytes: usize,
     /// The core that waits for its outcome.
     pub core: usize,
+    /// The time during which it may enter the log.
+    pub lifetime: Lifetime,
 }
 
 /// A request from one core to another.
 pub(crate) enum Request {
     Commit(Box<CommandKind>),
-    ProposeUntilResolved(Box<CommandKind>),
+    ProposeUntilResolved(Box<(CommandKind, Lifetime)>),
     Resolve { bucket: String, key: String, selector: Selector },
     StoreAndCommit(Box<(DriveId, SmallBlob, CommandKind)>),
     ResolveLocated { bucket: String, key: String, selector: Selector },
@@ -122,7 +128,7 @@ pub(crate) struct LocalIncarnation {
 struct PendingCommand {
     outcome: OneshotSender<Result<Outcome>>,
     /// When the command fails with [`Error::OutcomeUnknown`]; `None` to wait indefinitely.
-    deadline: Option<Instant>,
+    give_up_at: Option<Instant>,
 }
 
 struct Inner {
@@ -257,8 +263,9 @@ impl Metadata {
             Request::Commit(kind) => drop(spawn(async move {
                 responder.send(Reply::Outcome(metadata.commit_here(*kind).await));
             })),
-            Request::ProposeUntilResolved(kind) => drop(spawn(async move {
-                responder.send(Reply::Outcome(metadata.propose_until_resolved_here(*kind).await));
+            Request::ProposeUntilResolved(both) => drop(spawn(async move {
+                let (kind, lifetime) = *both;
+                responder.send(Reply::Outcome(metadata.propose_until_resolved_here(kind, lifetime).await));
             })),
             Request::StoreAndCommit(both) => drop(spawn(async move {
                 let (drive, blob, kind) = *both;
@@ -327,8 +334,8 @@ impl Metadata {
     /// Proposes a command through its home core, and waits for its outcome.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: nothing was done. [`Error::OutcomeUnknown`]: the command may have been executed, or
-    /// may still be.
+    /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeUnknown`]: it takes effect before every
+    /// later command and read, or never.
     pub async fn commit(&self, kind: CommandKind) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         if home == self.0.core {
@@ -343,14 +350,14 @@ impl Metadata {
     /// Like [`Metadata::commit`], but waits for as long as the command may still be executed.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeLost`]: the command was executed.
-    /// [`Error::OutcomeUnknown`]: the node is stopping.
-    pub async fn propose_until_resolved(&self, kind: CommandKind) -> Result<Outcome> {
+    /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeLost`]: the command was executed
+    /// or cancelled. [`Error::OutcomeUnknown`]: the node is stopping.
+    async fn propose_until_resolved(&self, kind: CommandKind, lifetime: Lifetime) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         if home == self.0.core {
-            return self.propose_until_resolved_here(kind).await;
+            return self.propose_until_resolved_here(kind, lifetime).await;
         }
-        match self.call(home, Request::ProposeUntilResolved(Box::new(kind))).await {
+        match self.call(home, Request::ProposeUntilResolved(Box::new((kind, lifetime)))).await {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }

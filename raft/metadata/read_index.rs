@@ -2,7 +2,8 @@
 //!
 //! A read must see every write that any node acknowledged before the read began. It therefore obtains the commit index
 //! from the leader, and waits until this node has applied that index and all cores have processed the changes. Waiting
-//! reads share one request to the leader. Only a node whose group has never had other members skips the barrier.
+//! reads share one request to the leader. Only a node whose group has never had other members skips the barrier, and only
+//! while it has told no caller that an outcome is unknown: such a command must not take effect after a later read.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::atomic::Ordering;
@@ -18,6 +19,8 @@ use crate::{Error, Result};
 pub(super) struct ReadIndexQueue {
     reads: RefCell<Vec<OneshotSender<Result<u64>>>>,
     in_flight: Cell<bool>,
+    /// The number of unknown outcomes that a completed barrier has covered.
+    settled: Cell<u64>,
     /// The connection to the leader. Set only on the Raft core, once the group has started.
     line: OnceCell<RaftHandle>,
 }
@@ -34,7 +37,8 @@ impl Metadata {
     /// # Errors
     /// [`Error::Unavailable`] if no leader responds in time, or this node is far behind.
     pub async fn read_barrier(&self) -> Result<()> {
-        if self.0.alone.load(Ordering::Acquire) {
+        let unknown_outcomes = self.0.progress.unknown_outcomes();
+        if self.0.alone.load(Ordering::Acquire) && unknown_outcomes == self.0.read_index_queue.settled.get() {
             return Ok(());
         }
         let index = self.read_index().await?;
@@ -46,7 +50,16 @@ impl Metadata {
         timeout(FEED_TIMEOUT, caught_up).await.map_err(|_| {
             engine::reach!("read-gives-up-on-the-log");
             Error::Unavailable("this node lags behind the Raft log")
-        })
+        })?;
+        self.0.read_index_queue.settled.update(|settled| settled.max(unknown_outcomes));
+        Ok(())
+    }
+
+    /// Returns the error for a command whose outcome is still unknown after its deadline, and makes later reads wait for it.
+    pub(super) fn give_up(&self) -> Error {
+        engine::reach!("outcome-unknown");
+        self.0.progress.count_unknown_outcome();
+        Error::OutcomeUnknown
     }
 
     /// Returns the log index that must be applied before a read that begins now may proceed.

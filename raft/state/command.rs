@@ -96,7 +96,7 @@ pub enum CommandKind {
     /// Changes a version's retention, legal hold or tags: [`Outcome::Written`].
     #[prost(message, tag = "30")]
     ChangeVersion(ChangeVersion),
-    /// Does nothing; logs of earlier releases contain it: [`Outcome::Done`].
+    /// Uses up the id of a command that its proposer has withdrawn: [`Outcome::Cancelled`].
     #[prost(message, tag = "31")]
     Noop(Noop),
     /// Changes the cluster's encryption settings: [`Outcome::Done`].
@@ -367,7 +367,7 @@ pub struct ChangeRetention {
     pub bypasses_governance: bool,
 }
 
-/// A command without effect, found in logs of earlier releases.
+/// A command without effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Noop {}
 

@@ -12,6 +12,8 @@ use super::record::{Bytes16, VersionRecord};
 pub enum Outcome {
     /// Executed; there is nothing more to report.
     Done,
+    /// The proposer withdrew the command, which will never be executed.
+    Cancelled,
     /// The version was written.
     Written {
         /// The version as stored.

@@ -48,6 +48,7 @@ pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::InvalidKey => Code::InvalidURI.into(),
         // No S3 request produces these outcomes.
         Outcome::InvalidRecord
+        | Outcome::Cancelled
         | Outcome::Joined { .. }
         | Outcome::JoinRefused(_)
         | Outcome::KeyRefused(_)

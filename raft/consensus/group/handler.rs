@@ -194,11 +194,15 @@ impl RpcHandler {
             }
             RpcKind::Propose => {
                 let proposal = Proposal::of(0, validate::forwarded(from, bulk)?);
-                let result = raft.begin_local_proposal(from, &proposal).await.await;
+                let result = raft.append_forwarded(from, &proposal, decode(body)?).await;
                 message(RpcKind::ProposeReply, &ProposeReply { result: result.into() }, &[])
             }
             RpcKind::Read => {
-                let vote = decode::<ReadRequest>(body)?.vote.map(Vote::from);
+                let request: ReadRequest = decode(body)?;
+                if let Some(reading) = request.monotonic {
+                    raft.shared.deadlines.borrow_mut().detect_pause(from, reading, now());
+                }
+                let vote = request.vote.map(Vote::from);
                 let witness = vote.map(|vote| Witness { member: from, leader: vote.leader_id });
                 message(RpcKind::ReadIndex, &ReadIndex { index: raft.local_read_index(witness).await }, &[])
             }
@@ -250,7 +254,9 @@ impl RpcHandler {
         if response.is_success() && leader.vote == Some(vote) {
             leader.claims.accepted(last);
         }
-        Ok(response.into())
+        let mut reply = AppendReply::from(response);
+        reply.monotonic = Some(self.0.raft.shared.reading(now()));
+        Ok(reply)
     }
 
     /// Checks a request against the earlier ones of its leader, and records what it says.

@@ -32,7 +32,7 @@ pub enum RpcKind {
     Snapshot = 37,
     /// The response to [`RpcKind::Snapshot`].
     SnapshotAck = 38,
-    /// Forwards commands to the leader: an empty body, followed by an entry encoded as in the log, which the leader
+    /// Forwards commands to the leader: [`Propose`], followed by an entry encoded as in the log, which the leader
     /// validates and stamps. Answered by [`ProposeReply`].
     Propose = 39,
     /// The response to [`RpcKind::Propose`].
@@ -95,6 +95,17 @@ impl From<VoteMessage> for Vote {
     fn from(VoteMessage { term, node, committed }: VoteMessage) -> Vote {
         Vote { leader_id: LeaderId { term, node_id: node }, committed }
     }
+}
+
+/// A time on the monotonic clock of one process.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct ClockReading {
+    /// The nonce of the process. Each process has its own clock.
+    #[prost(fixed64, tag = "1")]
+    pub process: u64,
+    /// Nanoseconds since the process began.
+    #[prost(uint64, tag = "2")]
+    pub nanos: u64,
 }
 
 /// Raft's AppendEntries request; a heartbeat if it has no entries. The entries follow the message, encoded as in the
@@ -177,6 +188,9 @@ pub struct AppendReply {
     /// The member's clock, milliseconds since 1970.
     #[prost(uint64, optional, tag = "4")]
     pub unix_ms: Option<u64>,
+    /// The member's monotonic clock. Earlier versions send none.
+    #[prost(message, optional, tag = "5")]
+    pub monotonic: Option<ClockReading>,
 }
 
 impl From<AppendEntriesResponse<TypeConfig>> for AppendReply {
@@ -189,7 +203,7 @@ impl From<AppendEntriesResponse<TypeConfig>> for AppendReply {
             AppendEntriesResponse::Conflict => (AppendStatus::Conflict, None, None),
             AppendEntriesResponse::HigherVote(vote) => (AppendStatus::HigherVote, None, Some(vote.into())),
         };
-        AppendReply { status: status.into(), position, vote, unix_ms: Some(unix_ms()) }
+        AppendReply { status: status.into(), position, vote, unix_ms: Some(unix_ms()), monotonic: None }
     }
 }
 
@@ -312,6 +326,15 @@ pub enum ProposalResult {
     Unknown = 2,
 }
 
+/// The header of a forwarded entry.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Propose {
+    /// The leader must not append the entry once the sender's clock has reached this time. It is absent if the entry may take
+    /// effect at any time, or if the sender is an earlier version.
+    #[prost(message, optional, tag = "1")]
+    pub deadline: Option<ClockReading>,
+}
+
 /// The response to [`RpcKind::Propose`].
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ProposeReply {
@@ -325,6 +348,9 @@ pub struct ReadRequest {
     /// The sender's latest vote. It is absent if the sender may have forgotten a later one, or is an earlier version.
     #[prost(message, optional, tag = "1")]
     pub vote: Option<VoteMessage>,
+    /// The sender's monotonic clock. Earlier versions send none.
+    #[prost(message, optional, tag = "2")]
+    pub monotonic: Option<ClockReading>,
 }
 
 /// The response to [`RpcKind::Read`]: the read index, or `None` if the responder is not the leader.
@@ -405,6 +431,9 @@ pub struct PeerState {
     /// It may have forgotten a later vote than `vote`.
     #[prost(bool, tag = "9")]
     pub is_fenced: bool,
+    /// The member's monotonic clock. Earlier versions send none.
+    #[prost(message, optional, tag = "10")]
+    pub monotonic: Option<ClockReading>,
 }
 
 /// The sender's last known state of the receiver, exchanged in the handshake. The receiver's data directory is stale if

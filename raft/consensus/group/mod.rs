@@ -2,6 +2,7 @@
 //! directories.
 
 mod clock;
+mod deadline;
 mod fence;
 mod handler;
 mod membership;

@@ -182,6 +182,7 @@ impl Monitor {
         PeerState {
             unix_ms: unix_ms(),
             vote: vote.into(),
+            monotonic: Some(self.raft.shared.reading(now())),
             is_fenced: self.raft.trusted_vote().is_none(),
             ..PeerState::default()
         }

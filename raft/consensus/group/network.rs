@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::buf::Buf;
-use engine::io::{Instant, now, sleep, timeout, unix_ms};
+use engine::io::{Instant, now, sleep, spawn, timeout, unix_ms};
 use engine::transport::link::Message;
 use engine::transport::wire::Fault;
 use futures_lite::StreamExt;
@@ -30,9 +30,10 @@ use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
 use super::clock::{Clocks, ClusterTime};
+use super::deadline::{Deadlines, SteadyTime};
 use super::message::{
-    PeerState, Probe, ProposalResult, ProposeReply, RequestVote, RpcKind, SnapshotAck, TransferLeader,
-    VoteReply,
+    ClockReading, PeerState, Probe, ProposalResult, Propose, ProposeReply, RequestVote, RpcKind, SnapshotAck,
+    TransferLeader, VoteReply,
 };
 use super::pipeline::{AppendResult, last_of, pipeline, send_append, split_append};
 use super::read_index::Confirmations;
@@ -94,6 +95,10 @@ pub struct Shared {
     pub clocks: RefCell<Clocks>,
     /// The leader's rounds of confirmation for reads.
     pub(super) confirmations: Confirmations,
+    /// The deadlines of commands.
+    pub(super) deadlines: RefCell<Deadlines>,
+    /// The nonce of this process.
+    process: u64,
 }
 
 impl Shared {
@@ -103,6 +108,7 @@ impl Shared {
         alone: Arc<AtomicBool>,
         progress: Arc<Progress>,
         fence: Fence,
+        process: u64,
     ) -> Shared {
         Shared {
             peers,
@@ -111,17 +117,38 @@ impl Shared {
             fence,
             clocks: RefCell::default(),
             confirmations: Confirmations::default(),
+            deadlines: RefCell::default(),
+            process,
         }
     }
 
     /// Requests a member's state, and records its clock. Returns `None` if it does not answer within `limit`.
     pub(super) async fn probe(&self, member: u64, probe: Probe, limit: Duration) -> Option<PeerState> {
         let request = message(RpcKind::Probe, &probe, &[]);
+        let sent = self.steady_now();
         let state = call(&*self.peers, member, request, RpcKind::PeerState, limit).await;
         let state: PeerState =
             state.inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}")).ok()?;
         self.record_clock(member, Some(state.unix_ms));
+        self.record_monotonic(member, state.monotonic, sent);
         Some(state)
+    }
+
+    /// Returns a time of this process's monotonic clock as a message.
+    pub(super) fn reading(&self, time: Instant) -> ClockReading {
+        ClockReading { process: self.process, nanos: time.as_nanos() }
+    }
+
+    /// Returns the time by which this node judges deadlines.
+    pub(super) fn steady_now(&self) -> SteadyTime {
+        self.deadlines.borrow().steady(now())
+    }
+
+    /// Records the monotonic clock in a member's response to a request that was sent at `sent`.
+    pub(super) fn record_monotonic(&self, member: u64, reading: Option<ClockReading>, sent: SteadyTime) {
+        if let Some(reading) = reading {
+            self.deadlines.borrow_mut().record_response(member, reading, sent, now());
+        }
     }
 
     /// Records the clock reading in a member's response. Earlier versions send none.
@@ -439,12 +466,11 @@ impl RaftHandle {
     }
 
     /// Forwards a proposal to the leader.
-    async fn forward(self, leader: u64, proposal: Proposal) -> ProposalResult {
+    async fn forward(self, leader: u64, proposal: Proposal, deadline: Option<Instant>) -> ProposalResult {
         engine::reach!("commands-forwarded");
-        match self
-            .call_leader(leader, message(RpcKind::Propose, &(), proposal.bytes()), RpcKind::ProposeReply)
-            .await
-        {
+        let header = Propose { deadline: deadline.map(|deadline| self.shared.reading(deadline)) };
+        let request = message(RpcKind::Propose, &header, proposal.bytes());
+        match self.call_leader(leader, request, RpcKind::ProposeReply).await {
             Ok(ProposeReply { result: outcome }) => {
                 ProposalResult::try_from(outcome).unwrap_or(ProposalResult::Unknown)
             }
@@ -463,29 +489,65 @@ impl RaftHandle {
         self.group.metrics().borrow_watched().running_state.is_ok()
     }
 
-    /// Proposes an entry through the leader, and waits for the result.
+    /// Proposes an entry through the leader, and waits for the result. The entry has no deadline, so it must be harmless
+    /// however late it takes effect.
     pub async fn propose(&self, proposal: Proposal) -> ProposalResult {
-        self.begin_proposal(proposal).await.await
+        self.begin_proposal(proposal, None).await.await
     }
 
-    /// Starts a proposal and returns a future for its result. On the leader, the entry's order in the log is fixed on
-    /// return.
-    pub async fn begin_proposal(&self, proposal: Proposal) -> BoxedLocal<ProposalResult> {
+    /// Starts a proposal and returns a future for its result. No leader appends the entry after `deadline`. On the leader,
+    /// the entry's order in the log is fixed on return.
+    pub async fn begin_proposal(
+        &self,
+        proposal: Proposal,
+        deadline: Option<Instant>,
+    ) -> BoxedLocal<ProposalResult> {
         match self.leader() {
-            Some(leader) if leader != self.id => Box::pin(self.clone().forward(leader, proposal)),
-            _ => self.begin_local_proposal(self.id, &proposal).await,
+            Some(leader) if leader != self.id => Box::pin(self.clone().forward(leader, proposal, deadline)),
+            _ => {
+                let deadline = deadline.map(|deadline| self.shared.deadlines.borrow().steady(deadline));
+                self.begin_local_proposal(self.id, &proposal, deadline).await
+            }
         }
     }
 
-    /// Stamps the commands of member `proposer`, and appends them to the log if this node leads.
-    pub(super) async fn begin_local_proposal(
+    /// Appends the entry that member `proposer` has forwarded, and waits for the result.
+    pub(super) async fn append_forwarded(
         &self,
         proposer: u64,
         proposal: &Proposal,
+        header: Propose,
+    ) -> ProposalResult {
+        let mut deadline = None;
+        if let Some(reading) = header.deadline {
+            deadline = self.shared.deadlines.borrow().convert(proposer, reading, now());
+            if deadline.is_none() {
+                // The next heartbeat brings a reading of the proposer's clock.
+                return ProposalResult::NotAccepted;
+            }
+        }
+        self.begin_local_proposal(proposer, proposal, deadline).await.await
+    }
+
+    /// Stamps the commands of member `proposer`, and appends them to the log if this node leads and the deadline has not
+    /// passed.
+    async fn begin_local_proposal(
+        &self,
+        proposer: u64,
+        proposal: &Proposal,
+        deadline: Option<SteadyTime>,
     ) -> BoxedLocal<ProposalResult> {
         // Only the leader has clock readings from a quorum.
         if self.leader() != Some(self.id) {
             return Box::pin(async { ProposalResult::NotAccepted });
+        }
+        let mut admitted = None;
+        if let Some(deadline) = deadline {
+            if !self.shared.deadlines.borrow_mut().admit(deadline, now()) {
+                engine::reach!("entry-arrived-after-its-deadline");
+                return Box::pin(async { ProposalResult::NotAccepted });
+            }
+            admitted = Some(Admitted { shared: self.shared.clone(), deadline });
         }
         let ClusterTime { at_ms, passed_ms, .. } = self.time();
         let stamp = Stamp {
@@ -495,7 +557,9 @@ impl RaftHandle {
             digest: self.shared.progress.digests.latest(),
         };
         let results = self.group.client_write_many([proposal.stamped(stamp)]).await;
-        Box::pin(async move {
+        // The entry stays in the log if the caller stops waiting, so a task follows it to its end.
+        let result = spawn(async move {
+            let _admitted = admitted;
             let Ok(mut results) = results else { return ProposalResult::Unknown };
             match results.next().await {
                 Some(Ok(Ok(_))) => ProposalResult::Committed,
@@ -504,6 +568,19 @@ impl RaftHandle {
                 // later.
                 _ => ProposalResult::Unknown,
             }
-        })
+        });
+        Box::pin(async { result.await.unwrap_or(ProposalResult::Unknown) })
+    }
+}
+
+/// Counts an entry as unresolved until it is dropped.
+struct Admitted {
+    shared: Rc<Shared>,
+    deadline: SteadyTime,
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        self.shared.deadlines.borrow_mut().resolve(self.deadline);
     }
 }

@@ -55,6 +55,7 @@ pub(super) fn split_append(request: &mut Request) -> Option<Request> {
 pub(super) async fn send_append(shared: Rc<Shared>, member: u64, request: Request) -> io::Result<Response> {
     let (append, entries) = Append::encode(&request);
     let append = message(RpcKind::Append, &append, &entries);
+    let sent = shared.steady_now();
     let reply =
         send::<AppendReply>(&*shared.peers, member, append, RpcKind::AppendReply, RPC_TIMEOUT).await?;
     Ok(Box::pin(async move {
@@ -62,6 +63,7 @@ pub(super) async fn send_append(shared: Rc<Shared>, member: u64, request: Reques
         let response = AppendEntriesResponse::try_from(reply)?;
         validate::append_reply(&request, &response)?;
         shared.record_clock(member, reply.unix_ms);
+        shared.record_monotonic(member, reply.monotonic, sent);
         Ok(response)
     }))
 }

@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine::io::{sleep, spawn_urgent, timeout};
+use engine::io::{now, sleep, spawn_urgent, timeout};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::sync::Notify;
@@ -74,7 +74,10 @@ impl RaftHandle {
     }
 
     async fn request_read_index(&self, leader: u64) -> Option<u64> {
-        let request = ReadRequest { vote: self.trusted_vote().map(Into::into) };
+        let request = ReadRequest {
+            vote: self.trusted_vote().map(Into::into),
+            monotonic: Some(self.shared.reading(now())),
+        };
         let request = message(RpcKind::Read, &request, &[]);
         let response: ReadIndex = self.call_leader(leader, request, RpcKind::ReadIndex).await.ok()?;
         response.index
@@ -92,12 +95,20 @@ impl RaftHandle {
         if leader.node_id != self.id || !self.confirm(leader, witness).await {
             return None;
         }
+        // Checked before the commit index is read: an overdue entry that is resolved by then is covered by that index.
+        let has_overdue = self.shared.deadlines.borrow().has_overdue(now());
         // This is the leader's own confirmation. It costs no message while openraft's lease is valid.
         let (read, _) = self.group.get_read_log_id(LinearizerOption::new(None, true)).await.ok()?;
         if *read.committed_leader_id() != leader {
             return None;
         }
-        Some(read.index())
+        if !has_overdue {
+            return Some(read.index());
+        }
+        // A client was told that the outcome of its write is unknown. The write must not appear after this read.
+        engine::reach!("read-waits-for-an-overdue-entry");
+        let last = self.group.with_raft_state(|state| state.log_ids.last().copied()).await.ok()??;
+        (last.leader_id == leader).then_some(last.index)
     }
 
     /// Returns whether a quorum, counting this node, confirms from now on that it has voted for no later leader.

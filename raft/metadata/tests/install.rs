@@ -54,14 +54,12 @@ fn a_snapshot_invalidates_the_cores_caches() {
             let current =
                 async || metadata.resolve("b", &key, current()).await.expect("reads").expect("is there");
             assert_eq!(current().await.version_id, id(10));
-            // A pending command whose entry is in the snapshot.
+            // A pending command of an incarnation that the snapshot does not know.
             let (sender, outcome) = oneshot();
+            let command_id = metadata.origin().id(99).into();
+            let pending = PendingCommand { outcome: sender, give_up_at: None };
+            metadata.0.pending.borrow_mut().insert(command_id, pending);
             let deadline = now() + Duration::from_secs(20);
-            metadata
-                .0
-                .pending
-                .borrow_mut()
-                .insert(id(99), PendingCommand { outcome: sender, deadline: Some(deadline) });
             barrier(&at, 4).await;
             if let Some(node) = &node {
                 let others = [key_of(0), key_of(1)].map(|key| [put(&key, 20), put(&key, 21)]);
@@ -72,7 +70,7 @@ fn a_snapshot_invalidates_the_cores_caches() {
             barrier(&at, 6).await;
             metadata.wait_for_cores().await.expect("every core catches up");
             assert_eq!(current().await.version_id, id(21));
-            assert_eq!(outcome.await.expect("gets an outcome"), Err(Error::OutcomeUnknown));
+            assert_eq!(outcome.await.expect("gets an outcome"), Err(Error::OutcomeLost));
             // Partition 7 belongs to core 1.
             while core == 1 && !released.borrow().contains(&id(20)) {
                 assert!(now() < deadline, "the blob is not reclaimed");

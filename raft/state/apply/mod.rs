@@ -196,7 +196,7 @@ impl<R: Reader> Session<'_, R> {
             Some(CommandKind::Join(command)) => self.join(command, changes),
             Some(CommandKind::ChangeBlob(command)) => self.change_blob(*command, changes),
             Some(CommandKind::ChangeVersion(command)) => self.change_version(command, changes),
-            Some(CommandKind::Noop(_)) => Ok(Outcome::Done),
+            Some(CommandKind::Noop(_)) => Ok(Outcome::Cancelled),
             Some(CommandKind::RewrapKeys(command)) => self.rewrap_keys(*command, changes),
             Some(CommandKind::ChangeEncryption(command)) => self.change_encryption(command, changes),
             Some(CommandKind::ChangeMember(command)) => self.change_member(command, changes),

@@ -64,7 +64,7 @@ fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64
         let fence =
             Fence::open(directory.path().to_owned(), false, Arc::new(|why| panic!("{why}"))).expect("opens");
         let progress = Arc::new(crate::metadata::feed::Progress::new(1));
-        let shared = Shared::new(member.clone(), Arc::default(), progress, fence);
+        let shared = Shared::new(member.clone(), Arc::default(), progress, fence, 1);
         let (queue, requests) = flume::unbounded();
         let request = |index| {
             let (vote, prev_log_id) = (Vote::new_committed(1, 1), Some(log_id(1, 1, index)));
