@@ -14,6 +14,7 @@
 
 mod flush;
 mod index;
+mod marker;
 pub mod record;
 mod recovery;
 mod segment;
@@ -25,7 +26,9 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::io::{ALIGNMENT, DiskSpace, Event, OneshotSender, create_dir_all, oneshot, spawn_urgent};
+use engine::io::{
+    ALIGNMENT, DiskSpace, Event, JoinHandle, OneshotSender, create_dir_all, oneshot, spawn_urgent,
+};
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
 use record::LogRecord;
@@ -59,13 +62,15 @@ pub struct WalConfig {
     pub segment_bytes: u64,
     /// Entries kept in memory for readers, bytes.
     pub cache_bytes: usize,
+    /// Whether to open a log that has lost batches at its end, in order to read the rest. Nothing may be written to it.
+    pub accepts_lost_end: bool,
 }
 
 impl WalConfig {
     /// Returns the defaults: 64 MiB segments and 4 MiB of cached entries (about 10,000; apply needs the last few
     /// hundred).
     pub fn new(directory: PathBuf, disk: Arc<DiskSpace>) -> WalConfig {
-        WalConfig { directory, disk, segment_bytes: 64 << 20, cache_bytes: 4 << 20 }
+        WalConfig { directory, disk, segment_bytes: 64 << 20, cache_bytes: 4 << 20, accepts_lost_end: false }
     }
 }
 
@@ -142,6 +147,11 @@ struct Inner {
     /// Notified when the preparation of the next segment ends.
     prepared: Event,
     preparing: Cell<bool>,
+    /// Notified when the sync marker should be written.
+    synced: Event,
+    /// The task that writes the sync marker.
+    marking: Cell<Option<JoinHandle<()>>>,
+    is_closing: Cell<bool>,
     /// The disk had no space for the next segment.
     disk_full: Cell<bool>,
     on_fatal: Box<dyn Fn(&str)>,
@@ -159,7 +169,7 @@ impl Wal {
     pub async fn open(config: WalConfig, on_fatal: impl Fn(&str) + 'static) -> io::Result<Wal> {
         assert!(config.segment_bytes >= 64 << 10 && config.segment_bytes.is_multiple_of(ALIGNMENT as u64));
         create_dir_all(&config.directory)?;
-        let found = recovery::recover(&config.directory, config.segment_bytes, config.cache_bytes).await?;
+        let found = recovery::recover(&config).await?;
         let last_id = found.segments.last().map_or(0, |segment| segment.id);
         // At most one segment is ever prepared; a blank segment with a non-consecutive id would leave a gap.
         let (next, surplus): (Vec<_>, Vec<_>) =
@@ -190,6 +200,9 @@ impl Wal {
             work: Event::new(),
             prepared: Event::new(),
             preparing: Cell::new(false),
+            synced: Event::new(),
+            marking: Cell::new(None),
+            is_closing: Cell::new(false),
             disk_full: Cell::new(false),
             on_fatal: Box::new(on_fatal),
         };
@@ -197,6 +210,7 @@ impl Wal {
         wal.release_purged();
         wal.prepare_next(); // `release_purged` skips this if nothing was ever purged.
         spawn_urgent(wal.clone().flush_loop());
+        wal.0.marking.set(Some(spawn_urgent(wal.clone().mark_loop(found.marked_sequence))));
         Ok(wal)
     }
 
@@ -291,12 +305,17 @@ impl Wal {
         self.write(None).await
     }
 
-    /// Flushes the log and waits for segment preparation to end. Nothing may be written afterwards.
+    /// Flushes the log and its sync marker, and waits for segment preparation to end. Nothing may be written afterwards.
     ///
     /// # Errors
     /// The log has failed.
     pub async fn close(self) -> io::Result<()> {
         self.flush().await?;
+        self.0.is_closing.set(true);
+        self.0.synced.notify();
+        if let Some(marking) = self.0.marking.take() {
+            marking.await;
+        }
         while self.0.preparing.get() {
             self.0.prepared.wait().await;
         }

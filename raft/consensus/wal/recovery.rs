@@ -24,8 +24,11 @@
 //! | L18 | entries with a gap                              | a file was replaced                               | refuse                                    |
 //! | L19 | a commit marker beyond the last entry           | the batch with the entries was torn               | move it back to the last entry            |
 //! | L20 | a header with another salt                      | a file of another log                             | refuse                                    |
+//! | L21 | fewer batches than the sync marker names        | an acknowledged end was damaged or cut off        | refuse                                    |
+//! | L22 | no sync marker, or an unreadable one            | an earlier version wrote the log, or it was torn  | go by the segments alone                  |
 //!
-//! Segments missing at the end are detected by comparing the log with the store's applied state (`reconcile.rs`).
+//! L21 takes precedence over the rows that discard a torn write. Without a marker, an end that is missing is detected only by
+//! comparing the log with the store's applied state (`reconcile.rs`).
 //!
 //! Only one batch is in flight at a time and each starts on a new page, so a torn write damages only the last batch,
 //! which was not acknowledged. Its remains are zeroed before anything is written after them.
@@ -38,9 +41,10 @@ use engine::buf::is_zero;
 use engine::io::{ALIGNMENT, File, read_dir, remove_file, sync_dir};
 
 use super::index::WalIndex;
+use super::marker::Marker;
 use super::record::{LogRecord, RecordError, frame, starts_as_record};
 use super::segment::{self, BlankSegment, HEADER_PAGE, Segment};
-use super::{MAX_BATCH_BYTES, RecordLocation};
+use super::{MAX_BATCH_BYTES, RecordLocation, WalConfig};
 use crate::RESTORE_ADVICE;
 
 const READ_BYTES: usize = 1 << 20;
@@ -57,6 +61,8 @@ pub struct Recovered {
     pub position: u64,
     /// The sequence number of the next batch.
     pub sequence: u64,
+    /// The sequence number in the sync marker.
+    pub marked_sequence: u64,
     /// Prepared segments, in order.
     pub blanks: Vec<BlankSegment>,
 }
@@ -66,14 +72,17 @@ fn refused(path: &Path, why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}: {RESTORE_ADVICE}", path.display()))
 }
 
-/// Reads all segments of `directory`; `segment_bytes` is their length.
-pub async fn recover(directory: &Path, segment_bytes: u64, cache_bytes: usize) -> io::Result<Recovered> {
+/// Reads all segments of a log.
+pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
+    let directory = &*config.directory;
+    let segment_bytes = config.segment_bytes;
     let mut found = Recovered {
-        index: WalIndex::new(cache_bytes),
+        index: WalIndex::new(config.cache_bytes),
         segments: Vec::new(),
         salt: None,
         position: HEADER_PAGE,
         sequence: 1,
+        marked_sequence: 1,
         blanks: Vec::new(),
     };
     // A killed process may have renamed a segment without a sync. If a power loss undid that after the file was zeroed below, the
@@ -126,6 +135,19 @@ pub async fn recover(directory: &Path, segment_bytes: u64, cache_bytes: usize) -
         end_of_last = Some(end);
         found.position = end;
         found.segments.push(used);
+    }
+    if let Some(marker) = Marker::read(directory).await?
+        && found.salt.is_none_or(|salt| salt == marker.log_salt)
+    {
+        found.marked_sequence = marker.next_sequence;
+    }
+    if found.sequence < found.marked_sequence && !config.accepts_lost_end {
+        engine::reach!("wal-end-lost");
+        let lost = found.marked_sequence - found.sequence;
+        return Err(refused(
+            directory,
+            format!("the end of the log is damaged or missing (synced writes lost: {lost})"),
+        ));
     }
     finish(directory, segment_bytes, is_dirty, &mut found).await?;
     Ok(found)

@@ -157,7 +157,7 @@ fn old_entries_are_read_from_their_segments_and_purged_segments_are_used_again()
         }
         assert_eq!(wal.read(196, 198).await.expect("reads"), [entry(196, 3000), entry(197, 3000)]);
         let files = read_dir(directory).expect("lists").len();
-        assert!(files <= 8, "{files} files for {:?}", wal.stats());
+        assert!(files <= 9, "{files} files for {:?}", wal.stats());
         let wal = restart(wal, directory).await;
         assert_eq!(indexes(&wal).await, [196, 197, 198, 199]);
         // The log continues in the existing files.
@@ -166,12 +166,61 @@ fn old_entries_are_read_from_their_segments_and_purged_segments_are_used_again()
     });
 }
 
+/// Makes a log look as if the crash had come before the sync of its last batch.
+fn forget_marker(directory: &Path) {
+    std::fs::remove_file(directory.join(marker::FILE_NAME)).expect("removes");
+}
+
+/// L21: a last batch that was synced.
+///
+/// Regression: damage to it counted as a torn write. The node voted without an entry that it had acknowledged, and so helped to
+/// elect a leader that erased the entry from the other logs.
+#[test]
+fn a_damaged_or_shortened_end_is_refused() {
+    for case in ["a wrong byte", "a zeroed batch", "a short file", "no file"] {
+        in_directory(async |directory| {
+            let starts = three_batches(directory).await;
+            let file = first_segment(directory).await;
+            match case {
+                "a wrong byte" => overwrite(&file, starts[2] + 100, &[0xEE]).await,
+                "a zeroed batch" => segment::zero(&file, starts[2], SEGMENT).await.expect("zeroes"),
+                "a short file" => file.truncate(starts[1]).await.expect("truncates"),
+                _ => std::fs::remove_file(segment::path(directory, 1)).expect("removes"),
+            }
+            let rest = WalConfig { accepts_lost_end: true, ..config(directory) };
+            let rest = Wal::open(rest, |why| panic!("{why}")).await.expect("the rest can be read");
+            assert!(!indexes(&rest).await.contains(&2), "{case}");
+            rest.close().await.expect("closes");
+            let error = open(directory).await.err().unwrap_or_else(|| panic!("{case}: not refused"));
+            assert!(error.to_string().contains("the end of the log is damaged"), "{case}: {error}");
+        });
+    }
+}
+
+#[test]
+fn the_marker_follows_a_sync_without_a_close() {
+    in_directory(async |directory| {
+        let wal = reopen(directory).await;
+        append(&wal, [entry(0, 10)]).await;
+        let marked = async {
+            while marker::Marker::read(directory).await.expect("reads").is_none_or(|it| it.next_sequence < 2)
+            {
+                engine::io::yield_now().await;
+            }
+        };
+        engine::io::timeout(std::time::Duration::from_secs(30), marked).await.expect("the marker is written");
+        wal.close().await.expect("closes");
+    });
+}
+
 /// L14: a torn last batch.
+/// L22: no marker.
 #[test]
 fn a_torn_last_batch_is_cut_and_its_remains_never_come_back() {
     for torn_page in 0..2 {
         in_directory(async |directory| {
             let starts = three_batches(directory).await;
+            forget_marker(directory);
             let file = first_segment(directory).await;
             overwrite(&file, starts[2] + torn_page * 4096 + 100, &[0xEE; 8]).await;
             let wal = reopen(directory).await;

@@ -1,0 +1,162 @@
+//! The sync marker: a file beside the segments that says how far the log is known to have been synced.
+//!
+//! A torn last write and a corrupt last batch look alike, but only the second was acknowledged. The marker tells them apart
+//! (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18). It is written right after a sync, and
+//! nothing waits for it. It is therefore a lower bound: a crash can leave it behind the log, never ahead of it.
+//!
+//! | offset | bytes | field |
+//! |---|---|---|
+//! | 0 | 4 | magic `HWSM` |
+//! | 4 | 2 | version, 1 |
+//! | 6 | 2 | zero |
+//! | 8 | 8 | the log's salt |
+//! | 16 | 8 | the sequence number of the first batch that is not known to be synced |
+//! | 24 | 4 | CRC-32C over bytes 0..24 |
+//! | 28 | | zeros up to 4096 |
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use engine::buf::Buf;
+use engine::hash::crc32c;
+use engine::io::{ALIGNMENT, File, file_exists, now, sync_dir, timeout};
+
+use super::Wal;
+
+/// The name of the marker's file.
+pub const FILE_NAME: &str = "synced";
+const PREFIX: [u8; 8] = *b"HWSM\x01\0\0\0";
+/// The marker is synced once the log has been idle for this long. Until then each sync of the log flushes the disk's cache.
+const IDLE_BEFORE_SYNC: Duration = Duration::from_millis(100);
+/// While the log is busy, the marker is synced at this interval, because without direct I/O it stays in the page cache.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The contents of the marker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Marker {
+    /// The salt of the log that it describes.
+    pub log_salt: u64,
+    /// All batches with a lower sequence number were synced.
+    pub next_sequence: u64,
+}
+
+impl Marker {
+    /// Reads the marker of the log in `directory`. Returns `None` if there is none, as in a log of an earlier version, or if
+    /// its own write was torn.
+    pub async fn read(directory: &Path) -> io::Result<Option<Marker>> {
+        let path = directory.join(FILE_NAME);
+        if !file_exists(&path) {
+            return Ok(None);
+        }
+        let page = File::open(&path).await?.read_at(0, ALIGNMENT).await?;
+        Ok(Marker::decode(&page))
+    }
+
+    fn decode(page: &[u8]) -> Option<Marker> {
+        let (log_salt, rest) = page.strip_prefix(&PREFIX)?.split_first_chunk()?;
+        let (next_sequence, rest) = rest.split_first_chunk()?;
+        if u32::from_le_bytes(*rest.first_chunk()?) != crc32c(&page[..24]) {
+            return None;
+        }
+        Some(Marker {
+            log_salt: u64::from_le_bytes(*log_salt),
+            next_sequence: u64::from_le_bytes(*next_sequence),
+        })
+    }
+
+    fn encode(self) -> Buf {
+        let mut page = Buf::with_capacity(ALIGNMENT);
+        page.extend_from_slice(&PREFIX);
+        page.extend_from_slice(&self.log_salt.to_le_bytes());
+        page.extend_from_slice(&self.next_sequence.to_le_bytes());
+        let crc = crc32c(&page);
+        page.extend_from_slice(&crc.to_le_bytes());
+        page.pad_to(ALIGNMENT);
+        page
+    }
+}
+
+impl Wal {
+    /// Keeps the marker up to date, until the log is closed. `marked` is the sequence number that the file holds.
+    pub(super) async fn mark_loop(self, mut marked: u64) {
+        let mut file = None;
+        let mut is_failing = false;
+        loop {
+            let is_last_round = self.0.is_closing.get();
+            match self.mark_until_idle(&mut file, &mut marked).await {
+                Ok(()) => is_failing = false,
+                // The log itself is intact, and a later marker may succeed.
+                Err(error) if !is_failing => {
+                    tracing::warn!(%error, "cannot write the sync marker of the Raft log: check the disk");
+                    is_failing = true;
+                }
+                Err(_) => {}
+            }
+            if is_last_round {
+                return;
+            }
+            if !self.0.is_closing.get() {
+                self.0.synced.wait().await;
+            }
+        }
+    }
+
+    /// Writes the marker after each sync of the log, and syncs it once the log is idle.
+    async fn mark_until_idle(&self, file: &mut Option<File>, marked: &mut u64) -> io::Result<()> {
+        while self.marker().next_sequence > *marked {
+            let open = match file {
+                Some(open) => open,
+                None => file.insert(open_or_create(&self.0.config.directory).await?),
+            };
+            let began = now();
+            loop {
+                let marker = self.marker();
+                open.write_at(marker.encode(), 0).await?;
+                *marked = marker.next_sequence;
+                if self.0.is_closing.get()
+                    || began.elapsed() > SYNC_INTERVAL
+                    || timeout(IDLE_BEFORE_SYNC, self.0.synced.wait()).await.is_err()
+                {
+                    break;
+                }
+            }
+            open.sync_data().await?;
+        }
+        Ok(())
+    }
+
+    fn marker(&self) -> Marker {
+        let state = self.0.state.borrow();
+        Marker { log_salt: state.salt, next_sequence: state.sequence }
+    }
+}
+
+async fn open_or_create(directory: &Path) -> io::Result<File> {
+    let path = directory.join(FILE_NAME);
+    if file_exists(&path) {
+        return File::open(&path).await;
+    }
+    let file = File::create(&path).await?;
+    sync_dir(directory).await?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_are_frozen_and_any_damage_is_noticed() {
+        let marker = Marker { log_salt: 0x5a17, next_sequence: 9 };
+        let mut page = marker.encode();
+        assert_eq!(hex::encode(&page[..24]), "4857534d01000000175a0000000000000900000000000000");
+        assert_eq!(Marker::decode(&page), Some(marker));
+        for at in 0..28 {
+            page[at] ^= 1;
+            assert_eq!(Marker::decode(&page), None, "byte {at}");
+            assert_eq!(Marker::decode(&page[..at]), None, "{at} bytes");
+            page[at] ^= 1;
+        }
+    }
+}
