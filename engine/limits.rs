@@ -120,6 +120,17 @@ pub const LINK_QUEUE_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 1 << 20 };
 pub const LINK_PING_INTERVAL: Duration = Duration::from_millis(250);
 /// A link is broken when a ping gets no reply, and no channel makes progress, for this many intervals.
 pub const LINK_TIMEOUT_INTERVALS: u32 = 4;
+/// A ping that takes this much longer than the shortest has waited in a queue.
+pub const LINK_QUEUEING_DELAY: Duration = Duration::from_millis(500);
+/// A link is congested when all its pings have waited in a queue for this many intervals.
+pub const LINK_CONGESTED_INTERVALS: u32 = 8;
+/// The size of the message that tests a faulty link, bytes. It needs many full-sized packets, and about 4 Mbit/s.
+pub const LINK_PROBE_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 512 << 10 };
+/// The shortest and the longest time for which a circuit breaker stays open before a probe.
+pub const BREAKER_BACKOFF: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(if cfg!(sim) { 8 } else { 30 }));
+/// A circuit breaker forgets the failures of a part that has had none for this long.
+pub const BREAKER_MEMORY: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 120 });
 
 /// Largest body of a record, bytes.
 pub const MAX_RECORD_BODY_BYTES: usize = 256 << 10;

@@ -1,7 +1,8 @@
 //! Client side of the shard protocol: writes, reads, pins and deletes shards on another node over a link (a multiplexed
 //! connection). It is the remote counterpart of [`super::writer`] and [`super::reader`].
 //!
-//! Every wait for the peer ends after [`PEER_TIMEOUT`]; a write ends as soon as the peer reports a disk fault.
+//! Every wait for the peer ends after [`PEER_TIMEOUT`]; a write ends as soon as the peer reports a disk fault, or is
+//! skipped because of its links.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -23,7 +24,7 @@ use crate::drives::UnconfirmedShard;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
 use crate::ids::DataId;
-use crate::limits::{IDS_PER_REQUEST, PEER_TIMEOUT, SMALL_BLOB_BYTES};
+use crate::limits::{IDS_PER_REQUEST, LINK_PROBE_BYTES, PEER_TIMEOUT, SMALL_BLOB_BYTES};
 use crate::placement::{DriveId, Partition};
 use crate::transport::link::{Channel, End, Link, Message};
 use crate::transport::link_pool::Links;
@@ -34,6 +35,8 @@ pub struct RemoteDrive {
     /// The drive.
     pub id: DriveId,
     links: Links,
+    /// The node was skipped already when this client was created, so the caller has no better choice.
+    is_last_resort: bool,
 }
 
 const NO_CHANNEL: Error = Error::Busy("all channels to another node are in use");
@@ -66,10 +69,18 @@ async fn send(channel: &mut Channel, message: Message) -> Result<()> {
     expect(response, ShardOp::Done).and(Err(link_error(end)))
 }
 
+/// Returns a large request without effect, which tests a link. Every version answers it, and ignores its bulk.
+pub(super) fn probe_request() -> Message {
+    let mut bulk = Buf::with_capacity(LINK_PROBE_BYTES);
+    bulk.set_len(LINK_PROBE_BYTES);
+    bulk.fill(0);
+    message(ShardOp::InFlight, &BlobIds::all(&[]), bulk)
+}
+
 impl RemoteDrive {
     /// Creates a client for a drive.
     pub fn new(id: DriveId, links: Links) -> RemoteDrive {
-        RemoteDrive { id, links }
+        RemoteDrive { id, is_last_resort: links.is_skipped(id.node()), links }
     }
 
     fn link(&self) -> Result<Link> {
@@ -86,15 +97,20 @@ impl RemoteDrive {
         self.link().map_or(0, |link| link.bandwidth_delay())
     }
 
-    /// Whether the node is down, or the drive is faulty or slow.
+    /// Whether the node is down or skipped, or the drive is faulty or slow.
     pub(super) fn is_avoided(&self) -> bool {
+        self.links.is_skipped(self.id.node()) || self.is_down_or_faulty()
+    }
+
+    fn is_down_or_faulty(&self) -> bool {
         self.links.link(self.id.node()).is_none_or(|link| link.drive_status(self.id.number()).is_avoided())
     }
 
     /// Waits for a step that writes to the peer's disk.
     async fn wait_for_write<T>(&self, step: Pin<&mut impl Future<Output = Result<T>>>) -> Result<T> {
-        let result = deadline::wait(step, PEER_TIMEOUT, || self.is_avoided()).await;
-        result.unwrap_or(Err(Error::Busy("the disk of another node does not respond")))
+        let should_abort = || if self.is_last_resort { self.is_down_or_faulty() } else { self.is_avoided() };
+        let result = deadline::wait(step, PEER_TIMEOUT, should_abort).await;
+        result.unwrap_or(Err(Error::Busy("another node's disk or network is too slow")))
     }
 
     async fn call(&self, request: Message, expected: ShardOp) -> Result<Message> {
@@ -104,7 +120,9 @@ impl RemoteDrive {
     /// Stores a small blob. It is durable on return.
     pub(super) async fn store(&self, blob: SmallBlob) -> Result<()> {
         let store = message(ShardOp::Store, &blob_message(self.id, &blob.header), blob.framed);
-        self.wait_for_write(pin!(self.call(store, ShardOp::Done))).await.map(drop)
+        self.wait_for_write(pin!(self.call(store, ShardOp::Done))).await?;
+        self.links.record_success(self.id.node());
+        Ok(())
     }
 
     /// Returns the subset of `blobs` whose writes are still in flight on the peer, which must have created them.
@@ -203,7 +221,9 @@ impl RemoteWriter {
                 .await?;
             expect(channel.receive().await.map_err(link_error)?, ShardOp::Done).map(drop)
         });
-        self.drive.wait_for_write(finish).await
+        self.drive.wait_for_write(finish).await?;
+        self.drive.links.record_success(self.drive.id.node());
+        Ok(())
     }
 }
 

@@ -3,6 +3,8 @@
 //!
 //! Writes skip a drive that is unreachable, full or faulty. If too few remain, the blob is written degraded, with a smaller
 //! profile. If only one node of several remains, writes are refused: losing that node would destroy acknowledged data.
+//!
+//! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), unless they are impossible without it.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,6 +20,7 @@ use crate::placement::layout::Layout;
 use crate::placement::plan::{Condition, Topology};
 use crate::placement::{DriveId, Partition, Profile};
 use crate::transport::link_pool::Links;
+use crate::transport::peer_health::LinkFault;
 
 struct Inner {
     local: ByteStore,
@@ -33,6 +36,7 @@ impl ClusterView {
     /// Creates the view of a node that reaches its peers through `links`. It is alone until a layout is set.
     pub fn new(local: ByteStore, links: Links) -> ClusterView {
         links.report_drives(local.node_drives());
+        links.probe_with(super::client::probe_request);
         ClusterView(Rc::new(Inner { local, links, layout: RefCell::default() }))
     }
 
@@ -74,7 +78,22 @@ impl ClusterView {
         Some(drives.position(drive).map_or(missing, |at| drives.status(&drives.all()[at])))
     }
 
+    /// Returns how the links to a node keep failing, if they do.
+    pub fn link_fault(&self, number: u16) -> Option<LinkFault> {
+        self.0.links.fault(number)
+    }
+
     fn condition(&self, drive: DriveId) -> Condition {
+        let reported = self.reported_condition(drive);
+        if reported.is_available() && self.0.links.is_skipped(drive.node()) {
+            Condition::Faulty
+        } else {
+            reported
+        }
+    }
+
+    /// Returns a drive's condition by the report of its node, however bad the links to that node are.
+    fn reported_condition(&self, drive: DriveId) -> Condition {
         match self.drive_status(drive) {
             None | Some(DriveStatus { fault: Some(DiskFault::Missing), .. }) => Condition::Down,
             Some(DriveStatus { fault: Some(_), .. }) => Condition::Faulty,
@@ -123,9 +142,14 @@ impl ClusterView {
         if let Some(only) = only {
             return only.check_disk().map(|()| Placement::local(&only));
         }
-        let Some((profile, drives)) = layout.place(partition, |drive| self.condition(drive) == Condition::Up)
-        else {
-            let are_full = layout.place(partition, |drive| self.condition(drive).is_available()).is_some();
+        let mut placed = layout.place(partition, |drive| self.condition(drive) == Condition::Up);
+        if placed.is_none() {
+            placed = layout.place(partition, |drive| self.reported_condition(drive) == Condition::Up);
+            crate::reach!("written-to-a-skipped-node", placed.is_some());
+        }
+        let Some((profile, drives)) = placed else {
+            let are_full =
+                layout.place(partition, |drive| self.reported_condition(drive).is_available()).is_some();
             return Err(if are_full {
                 Error::Full
             } else {

@@ -1,5 +1,5 @@
 //! Maintains this core's links (multiplexed connections) to other nodes: dials and redials them, and tracks their
-//! reachability and read latency.
+//! reachability, health and read latency.
 //!
 //! Guarantees: a node is dialled while its address is known and no link to it works. Inbound links are used too, so
 //! only one side needs to know the other's address. Reachability is always up to date, even without requests.
@@ -14,8 +14,9 @@ use std::time::Duration;
 use futures_lite::future::BoxedLocal;
 
 use super::link::{Channel, End, Link, Message, Traffic};
+use super::peer_health::{LinkFault, PeerHealth, PeerHealthTable};
 use crate::drives::NodeDrives;
-use crate::io::{DiskFault, Event, Instant, Stream, now, sleep, spawn_urgent};
+use crate::io::{DiskFault, Event, Instant, Stream, now, sleep, spawn_urgent, timeout};
 
 /// Opens a mutually authenticated connection to a node at an address. It applies its own timeout and reports its
 /// errors.
@@ -25,6 +26,12 @@ pub type Serve = Box<dyn Fn(u16, Channel)>;
 
 /// The minimum time between two attempts to dial a node.
 const DIAL_PAUSE: Duration = Duration::from_millis(250);
+/// How often a link that works is checked for congestion, and for a probe that is due.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A probe fails if it takes longer than this, plus [`PROBE_ROUND_TRIPS`].
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The round trips that TCP's slow start needs for a probe.
+const PROBE_ROUND_TRIPS: u32 = 8;
 /// Bounds of the delay before a read is hedged. Hedging sooner than the lower bound gains little.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
 pub(crate) const HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -70,6 +77,9 @@ struct Inner {
     serve: Rc<Serve>,
     /// The drives whose status the links report.
     drives: OnceCell<Arc<NodeDrives>>,
+    /// Creates the request that tests a faulty link. Only links that have one are probed.
+    probe: OnceCell<fn() -> Message>,
+    health: PeerHealthTable,
     nodes: RefCell<BTreeMap<u16, Rc<PeerLinks>>>,
 }
 
@@ -82,6 +92,7 @@ struct PeerLinks {
     earlier: Cell<Traffic>,
     /// The time after which a read is hedged.
     hedge_delay: Cell<Duration>,
+    health: Arc<PeerHealth>,
     changed: Event,
 }
 
@@ -94,6 +105,9 @@ impl PeerLinks {
                 let mut earlier = self.earlier.get();
                 earlier += link.traffic();
                 self.earlier.set(earlier);
+                if link.has_failed() {
+                    self.health.record_failure(LinkFault::Unstable);
+                }
             }
             !link.is_broken()
         });
@@ -115,12 +129,14 @@ impl PeerLinks {
 pub struct Links(Rc<Inner>);
 
 impl Links {
-    /// Creates an empty set of links.
-    pub fn new(dial: Dial, serve: Serve) -> Links {
+    /// Creates an empty set of links. All sets of a node share `health`.
+    pub fn new(dial: Dial, serve: Serve, health: PeerHealthTable) -> Links {
         Links(Rc::new(Inner {
             dial,
             serve: Rc::new(serve),
             drives: OnceCell::new(),
+            probe: OnceCell::new(),
+            health,
             nodes: RefCell::default(),
         }))
     }
@@ -128,13 +144,13 @@ impl Links {
     /// Creates a set of links that cannot connect, for a single node.
     pub fn none() -> Links {
         let refused = || Box::pin(async { Err(io::ErrorKind::NotConnected.into()) });
-        Links::new(Box::new(move |_, _| refused()), Box::new(|_, _| ()))
+        Links::new(Box::new(move |_, _| refused()), Box::new(|_, _| ()), PeerHealthTable::default())
     }
 
     fn peer_entry(&self, node: u16) -> Rc<PeerLinks> {
         let mut nodes = self.0.nodes.borrow_mut();
         let known = nodes.entry(node).or_insert_with(|| {
-            let peer = Rc::new(PeerLinks::default());
+            let peer = Rc::new(PeerLinks { health: self.0.health.of(node), ..PeerLinks::default() });
             spawn_urgent(keep_linked(Rc::downgrade(&self.0), node, Rc::downgrade(&peer)));
             peer
         });
@@ -199,6 +215,51 @@ impl Links {
         self.0.drives.get_or_init(|| drives.clone());
     }
 
+    /// Sets the request with which these links test a peer that is skipped. Any response passes the test.
+    pub(crate) fn probe_with(&self, request: fn() -> Message) {
+        self.0.probe.get_or_init(|| request);
+    }
+
+    /// Whether a node is skipped while other nodes can do its work, because its links have failed.
+    pub fn is_skipped(&self, node: u16) -> bool {
+        self.0.nodes.borrow().get(&node).is_some_and(|peer| peer.health.is_skipped())
+    }
+
+    /// Returns how the links to a node keep failing, if they do.
+    pub fn fault(&self, node: u16) -> Option<LinkFault> {
+        self.0.nodes.borrow().get(&node)?.health.fault()
+    }
+
+    /// Forgets the failures of the links to a node, on all cores. Call it when the node has restarted.
+    pub fn reset_health(&self, node: u16) {
+        self.0.health.of(node).reset();
+    }
+
+    /// Records that a shard was written to a node.
+    pub(crate) fn record_success(&self, node: u16) {
+        if let Some(peer) = self.0.nodes.borrow().get(&node) {
+            peer.health.record_success();
+        }
+    }
+
+    /// Checks a link that works: records its congestion, and starts a probe if one is due.
+    fn check(&self, link: &Link, health: &Arc<PeerHealth>) {
+        // If all links are congested, the bottleneck is at this node, and skipping a peer would not help.
+        if link.is_congested() && self.has_uncongested_link() {
+            crate::reach!("link-slow");
+            health.record_failure(LinkFault::Slow);
+        }
+        if let Some(request) = self.0.probe.get()
+            && health.begin_probe()
+        {
+            spawn_urgent(probe(link.clone(), request(), health.clone()));
+        }
+    }
+
+    fn has_uncongested_link(&self) -> bool {
+        self.0.nodes.borrow().values().any(|peer| peer.link().is_some_and(|link| !link.is_congested()))
+    }
+
     /// The nodes that this core knows.
     pub fn peers(&self) -> Vec<Peer> {
         self.0.nodes.borrow().iter().map(|(node, peer)| peer.describe(*node)).collect()
@@ -236,14 +297,26 @@ fn call_error(end: End) -> io::Error {
     }
 }
 
+/// Tests a link with a large request.
+async fn probe(link: Link, request: Message, health: Arc<PeerHealth>) {
+    let limit = PROBE_TIMEOUT + PROBE_ROUND_TRIPS * link.min_round_trip();
+    let has_passed = matches!(timeout(limit, link.call(request)).await, Ok(Ok(_)));
+    crate::reach!("link-probe-failed", !has_passed);
+    health.end_probe(has_passed);
+}
+
 /// Dials a node whenever no link to it works, for as long as it is not forgotten.
 async fn keep_linked(links: Weak<Inner>, node: u16, peer: Weak<PeerLinks>) {
     let mut dialled: Option<Instant> = None;
     loop {
         let Some(known) = peer.upgrade() else { return };
         if let Some(link) = known.link() {
+            if let Some(links) = links.upgrade() {
+                Links(links).check(&link, &known.health);
+            }
             drop(known);
-            link.broken().await;
+            // Whether the link has broken or not, the next round looks at it again.
+            timeout(CHECK_INTERVAL, link.broken()).await.ok();
             continue;
         }
         let address = known.address.borrow().clone();

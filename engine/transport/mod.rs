@@ -3,4 +3,5 @@
 pub mod link;
 pub mod link_pool;
 pub mod mesh;
+pub mod peer_health;
 pub mod wire;

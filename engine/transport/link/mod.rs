@@ -37,7 +37,8 @@ use crate::buf::Buf;
 use crate::drives::{DriveStatus, NodeDrives};
 use crate::io::{DiskFault, Event, Permit, Semaphore, Stream, spawn_urgent};
 use crate::limits::{
-    LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_BYTES_PER_SECOND, LINK_CALLS, LINK_STREAMS, QUEUE_TIMEOUT,
+    LINK_BODY_BYTES, LINK_BULK_BYTES, LINK_BYTES_PER_SECOND, LINK_CALLS, LINK_CONGESTED_INTERVALS,
+    LINK_QUEUEING_DELAY, LINK_STREAMS, QUEUE_TIMEOUT,
 };
 
 /// A message of a channel.
@@ -102,6 +103,8 @@ struct Shared {
     /// The last and the shortest time that a ping took.
     round_trip: Cell<Option<Duration>>,
     min_round_trip: Cell<Duration>,
+    /// The number of ping intervals that have ended with a ping unanswered, since a ping was last answered promptly.
+    late_intervals: Cell<u32>,
     /// The drives whose status this end reports in its pongs.
     drives: OnceCell<Arc<NodeDrives>>,
     /// The status of the other end's drives in its last pong; `None` before the first.
@@ -117,6 +120,9 @@ impl Shared {
     fn record_round_trip(&self, took: Duration) {
         if self.round_trip.replace(Some(took)).is_none() || took < self.min_round_trip.get() {
             self.min_round_trip.set(took);
+        }
+        if took < self.min_round_trip.get() + LINK_QUEUEING_DELAY {
+            self.late_intervals.set(0);
         }
     }
 
@@ -139,6 +145,7 @@ impl Link {
             streams: Semaphore::new(LINK_STREAMS),
             round_trip: Cell::new(None),
             min_round_trip: Cell::default(),
+            late_intervals: Cell::default(),
             drives: OnceCell::new(),
             peer_fault: Cell::default(),
             peer_drives: RefCell::default(),
@@ -208,6 +215,12 @@ impl Link {
         self.0.min_round_trip.get()
     }
 
+    /// Whether messages have waited in a queue for some seconds: the network carries less than is sent. The other node's
+    /// disks have no part in that, because pings do not wait for them.
+    pub fn is_congested(&self) -> bool {
+        self.0.late_intervals.get() >= LINK_CONGESTED_INTERVALS
+    }
+
     /// The bytes that must be in flight to use [`LINK_BYTES_PER_SECOND`]: the bandwidth-delay product.
     pub fn bandwidth_delay(&self) -> usize {
         self.0.bandwidth_delay()
@@ -249,6 +262,11 @@ impl Link {
     /// Whether the connection has ended.
     pub fn is_broken(&self) -> bool {
         self.0.reason.get().is_some()
+    }
+
+    /// Whether the connection has ended other than by [`Link::close`].
+    pub fn has_failed(&self) -> bool {
+        self.0.reason.get().is_some_and(|reason| reason.kind() != io::ErrorKind::ConnectionAborted)
     }
 
     /// Waits until the connection has ended, and returns the reason: a socket error, [`io::ErrorKind::TimedOut`] if the

@@ -240,7 +240,10 @@ impl<S: Fn(Channel)> Task<S> {
         }
         match &mut self.pinged {
             Some((_, LINK_TIMEOUT_INTERVALS)) => return Err(io::ErrorKind::TimedOut.into()),
-            Some((_, ticks)) => *ticks += 1,
+            Some((_, ticks)) => {
+                *ticks += 1;
+                self.link.late_intervals.update(|count| count.saturating_add(1));
+            }
             None => {
                 self.pinged = Some((now, 1));
                 self.link.table.borrow_mut().send_control(FrameType::Ping, 0, 0);

@@ -10,14 +10,14 @@ use engine::placement::DriveId;
 use engine::placement::layout::Role;
 use engine::placement::plan::{Condition, Reason, Topology};
 use engine::placement::redundancy::{Redundancy, State};
-use engine::transport::wire;
+use engine::transport::{peer_health, wire};
 use futures_lite::future;
 use prost::Message;
 use raft::state::record::{self, DriveRecord};
 
 use super::{
-    Data, DiskFault, Drive, DriveState, Encryption, IoBackend, Job, Member, MemberRole, MemberState, Pending,
-    Raft, Status, cores, eta_seconds, tolerance, verdict,
+    Data, DiskFault, Drive, DriveState, Encryption, IoBackend, Job, LinkFault, Member, MemberRole,
+    MemberState, Pending, Raft, Status, cores, eta_seconds, tolerance, verdict,
 };
 use crate::admin::Admin;
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
@@ -215,6 +215,7 @@ fn member(admin: &Admin, record::Member { number, record }: record::Member, driv
         reachable,
         last_contact_ms: if reachable { Some(0) } else { silence },
         disk_fault: admin.peers.cluster.disk_fault(number).map(fault_number),
+        link_fault: admin.peers.cluster.link_fault(number).map(link_fault_number),
         drives,
         ..Member::default()
     }
@@ -225,6 +226,13 @@ fn fault_number(fault: io::DiskFault) -> i32 {
         io::DiskFault::Hung => DiskFault::Hung,
         io::DiskFault::Failing => DiskFault::Failing,
         io::DiskFault::Missing => DiskFault::Missing,
+    })
+}
+
+fn link_fault_number(fault: peer_health::LinkFault) -> i32 {
+    i32::from(match fault {
+        peer_health::LinkFault::Unstable => LinkFault::Unstable,
+        peer_health::LinkFault::Slow => LinkFault::Slow,
     })
 }
 

@@ -3,13 +3,14 @@
 //! ERROR means that requests fail, or that one more failure loses data which should be redundant. WARN means that something
 //! is down, faulty or not fully redundant. A check with the status OK is a note, and needs no action.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use engine::limits::RESERVE_BYTES;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{DiskFault, Drive, DriveState, Member, MemberState, Status, by_name};
+use super::{DiskFault, Drive, DriveState, LinkFault, Member, MemberState, Status, by_name};
 use crate::admin::text::{bytes, counted, duration};
 use crate::limits::JOB_BACKOFF_MAX;
 
@@ -81,6 +82,7 @@ impl Health {
 pub fn verdict(status: &Status) -> Health {
     let mut health = Health::default();
     service(&mut health, status);
+    links(&mut health, status);
     blobs(&mut health, status);
     for member in &status.members {
         liveness(&mut health, status, member);
@@ -238,6 +240,44 @@ fn liveness(health: &mut Health, status: &Status, member: &Member) {
         let message = format!("{name} cannot be reached by {}", names.join(", "));
         health.add(Severity::Warn, "partition", message, "check the routes and firewalls between them");
     }
+}
+
+/// Names the faulty links. Those of one node are reported together, since its own network is their likely cause.
+fn links(health: &mut Health, status: &Status) {
+    let mut faulty = BTreeMap::new();
+    for from in &status.members {
+        let Some(report) = status.of(from) else { continue };
+        for to in report.members.iter().filter(|to| to.link_fault.is_some()) {
+            let mut ends = [from.name.as_str(), to.name.as_str()];
+            ends.sort_unstable();
+            faulty.insert(ends, to.link_fault());
+        }
+    }
+    while let Some(node) = most_frequent_end(&faulty) {
+        let mut others = Vec::new();
+        let mut problem = "data moves much more slowly than between other nodes";
+        for (ends, fault) in faulty.extract_if(.., |ends, _| ends.contains(&node)) {
+            others.push(if ends[0] == node { ends[1] } else { ends[0] });
+            if fault == LinkFault::Unstable {
+                problem = "connections break or time out";
+            }
+        }
+        let (subject, place) = match others[..] {
+            [other] => (format!("the link between {node} and {other} is"), "between them".to_owned()),
+            _ => (format!("the links between {node} and {} are", others.join(", ")), format!("of {node}")),
+        };
+        let next_step = format!("check the network {place}: MTU, packet loss, cables and bandwidth");
+        health.add(Severity::Warn, "link_faulty", format!("{subject} faulty: {problem}"), next_step);
+    }
+}
+
+/// Returns the node that is an end of the most links.
+fn most_frequent_end<'a>(links: &BTreeMap<[&'a str; 2], LinkFault>) -> Option<&'a str> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for end in links.keys().flatten() {
+        *counts.entry(end).or_default() += 1;
+    }
+    counts.into_iter().rev().max_by_key(|(_, count)| *count).map(|(node, _)| node)
 }
 
 fn own_report(health: &mut Health, name: &str, report: &Status) {

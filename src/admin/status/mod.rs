@@ -258,6 +258,22 @@ pub struct Member {
     /// The cluster was recovered without it, and it was not readmitted.
     #[prost(bool, tag = "24")]
     pub detached: bool,
+    /// `unstable` or `slow` while the reporting node's links to it keep failing.
+    #[prost(enumeration = "LinkFault", optional, tag = "25")]
+    #[serde(serialize_with = "by_name::<LinkFault, _, _>")]
+    #[schemars(with = "Option<LinkFault>")]
+    pub link_fault: Option<i32>,
+}
+
+/// How the links between two nodes keep failing. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[repr(i32)]
+pub enum LinkFault {
+    /// Connections break or time out, although new ones can be opened.
+    Unstable = 0,
+    /// Data moves much more slowly than to other nodes.
+    Slow = 1,
 }
 
 impl Member {

@@ -158,6 +158,7 @@ impl PeerPool {
         self.handshakes.failures.borrow_mut().remove(&member);
         if nonce != 0 && self.handshakes.nonces.borrow_mut().insert(member, nonce) != Some(nonce) {
             self.raft_links.close(member);
+            self.raft_links.reset_health(member);
         }
     }
 

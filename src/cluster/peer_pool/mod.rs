@@ -14,6 +14,7 @@ use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn, spawn_urgen
 use engine::shard::{ByteStore, ClusterView, serve};
 use engine::transport::link::{Channel, Message};
 use engine::transport::link_pool::{Links, Peer, Serve};
+use engine::transport::peer_health::PeerHealthTable;
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
 use raft::state::record::SettingsRecord;
@@ -38,11 +39,12 @@ pub struct ParkedConnection {
     connection: Parked,
 }
 
-/// One core's mailboxes for moving accepted connections between cores.
+/// What one core's pool shares with the others: mailboxes for moving accepted connections, and the health of the peers.
 pub struct Handover {
     core: usize,
     inboxes: Arc<[Sender<ParkedConnection>]>,
     inbox: Receiver<ParkedConnection>,
+    health: PeerHealthTable,
 }
 
 impl Handover {
@@ -50,7 +52,8 @@ impl Handover {
     pub fn for_cores(cores: usize) -> Vec<Handover> {
         let (senders, inboxes) = mailboxes(cores, HANDOVER_QUEUE_MAX);
         let senders: Arc<[_]> = senders.into();
-        let part = |(core, inbox)| Handover { core, inboxes: senders.clone(), inbox };
+        let health = PeerHealthTable::default();
+        let part = |(core, inbox)| Handover { core, inboxes: senders.clone(), inbox, health: health.clone() };
         inboxes.into_iter().enumerate().map(part).collect()
     }
 }
@@ -78,7 +81,7 @@ pub struct PeerPool {
 impl PeerPool {
     /// Starts the links of a core with this byte store.
     pub fn start(local: &LocalNode, handover: Handover, bytes: &ByteStore, nonce: u64) -> Rc<PeerPool> {
-        let Handover { core, inboxes, inbox } = handover;
+        let Handover { core, inboxes, inbox, health } = handover;
         let dialler =
             Rc::new(Dialler::new(local.cluster_tls.clone(), &local.record, core, inboxes.len(), nonce));
         let links = |this: &Weak<PeerPool>, purpose, serve: Serve| {
@@ -89,7 +92,7 @@ impl PeerPool {
                     this.ok_or(io::ErrorKind::NotConnected)?.dial(number, &address, purpose).await
                 })
             };
-            Links::new(Box::new(dial), serve)
+            Links::new(Box::new(dial), serve, health.clone())
         };
         let raft_handler: Rc<OnceCell<RpcHandler>> = Rc::default();
         let handler_cell = raft_handler.clone();

@@ -1,0 +1,168 @@
+//! A circuit breaker: decides whether a part that half works is used or skipped (Nygard, "Release It!"). Pure.
+//!
+//! | state | the part | next |
+//! |---|---|---|
+//! | closed | is used | open, when real work fails or is very slow |
+//! | open | is skipped | half-open, when a probe passes after the back-off |
+//! | half-open | is used on trial | closed, when real work succeeds; open, when it fails |
+//!
+//! A probe can only prove a fault, so it never closes the breaker. The back-off doubles with each failure, and is forgotten
+//! only after a long time without one. A part that flaps is therefore skipped for longer and longer.
+
+use std::time::Duration;
+
+use crate::io::Instant;
+use crate::limits::{BREAKER_BACKOFF, BREAKER_MEMORY};
+
+/// Whether a part is used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BreakerState {
+    /// It is used.
+    #[default]
+    Closed,
+    /// It is skipped, unless nothing else can do its work.
+    Open,
+    /// It is used, but has not succeeded since its last failure.
+    HalfOpen,
+}
+
+/// The health of one part, from the results of its work.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CircuitBreaker {
+    state: BreakerState,
+    /// The failures since the part last worked for [`BREAKER_MEMORY`].
+    failures: u32,
+    failed_at: Instant,
+    is_probing: bool,
+}
+
+impl CircuitBreaker {
+    /// Returns whether the part is used.
+    pub fn state(&self) -> BreakerState {
+        self.state
+    }
+
+    /// Records that real work failed or was very slow. Returns whether that has opened the breaker. Failures of work that was
+    /// in flight when it opened do not count again.
+    pub fn record_failure(&mut self, now: Instant) -> bool {
+        if self.state == BreakerState::Open {
+            return false;
+        }
+        if now - self.failed_at > BREAKER_MEMORY {
+            self.failures = 0;
+        }
+        self.open(now);
+        true
+    }
+
+    /// Records that real work succeeded. Returns whether that has closed the breaker.
+    pub fn record_success(&mut self) -> bool {
+        let closes = self.state == BreakerState::HalfOpen;
+        if closes {
+            self.state = BreakerState::Closed;
+        }
+        closes
+    }
+
+    /// Returns whether a probe is due. If so, the caller must run one and call [`CircuitBreaker::end_probe`].
+    pub fn begin_probe(&mut self, now: Instant) -> bool {
+        let is_due =
+            self.state == BreakerState::Open && !self.is_probing && now - self.failed_at >= self.backoff();
+        self.is_probing |= is_due;
+        is_due
+    }
+
+    /// Records the result of a probe.
+    pub fn end_probe(&mut self, has_passed: bool, now: Instant) {
+        if !std::mem::take(&mut self.is_probing) {
+            return;
+        }
+        if has_passed {
+            self.state = BreakerState::HalfOpen;
+        } else {
+            self.open(now);
+        }
+    }
+
+    /// Whether the part has failed repeatedly, and has not yet worked again for as long as it was last skipped.
+    pub fn keeps_failing(&self, now: Instant) -> bool {
+        self.failures > 1 && (self.state == BreakerState::Open || now - self.failed_at < 2 * self.backoff())
+    }
+
+    fn open(&mut self, now: Instant) {
+        self.state = BreakerState::Open;
+        self.failures = self.failures.saturating_add(1);
+        self.failed_at = now;
+    }
+
+    fn backoff(&self) -> Duration {
+        let (shortest, longest) = BREAKER_BACKOFF;
+        let factor = 2_u32.saturating_pow(self.failures.saturating_sub(1));
+        shortest.saturating_mul(factor).min(longest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP: Duration = Duration::from_millis(100);
+
+    /// Advances `now` until a probe is due, and returns how long that took.
+    fn wait_for_probe(breaker: &mut CircuitBreaker, now: &mut Instant) -> Duration {
+        let began = *now;
+        while !breaker.begin_probe(*now) {
+            *now += STEP;
+        }
+        *now - began
+    }
+
+    #[test]
+    fn only_real_work_closes_it() {
+        let mut breaker = CircuitBreaker::default();
+        let mut now = Instant(0);
+        assert!(!breaker.begin_probe(now + BREAKER_MEMORY));
+        assert!(breaker.record_failure(now));
+        assert!(!breaker.record_success(), "work that was in flight proves nothing");
+        wait_for_probe(&mut breaker, &mut now);
+        assert!(!breaker.begin_probe(now), "one probe at a time");
+        breaker.end_probe(true, now);
+        assert_eq!(breaker.state(), BreakerState::HalfOpen);
+        assert!(breaker.record_success());
+        assert_eq!(breaker.state(), BreakerState::Closed);
+    }
+
+    #[test]
+    fn a_part_that_flaps_is_skipped_for_longer_and_longer() {
+        let mut breaker = CircuitBreaker::default();
+        let mut now = Instant(0);
+        let mut waits = Vec::new();
+        for _ in 0..7 {
+            breaker.record_failure(now);
+            assert!(!breaker.record_failure(now), "the other work in flight fails too");
+            waits.push(wait_for_probe(&mut breaker, &mut now).as_secs());
+            breaker.end_probe(true, now);
+            breaker.record_success();
+        }
+        assert_eq!(waits, [1, 2, 4, 8, 16, 30, 30]);
+        assert!(breaker.keeps_failing(now));
+
+        now += BREAKER_MEMORY;
+        assert!(!breaker.keeps_failing(now));
+        breaker.record_failure(now);
+        assert!(!breaker.keeps_failing(now), "one failure is no pattern");
+        assert_eq!(wait_for_probe(&mut breaker, &mut now), BREAKER_BACKOFF.0);
+    }
+
+    #[test]
+    fn a_failed_probe_keeps_it_open() {
+        let mut breaker = CircuitBreaker::default();
+        let mut now = Instant(0);
+        breaker.record_failure(now);
+        wait_for_probe(&mut breaker, &mut now);
+        breaker.end_probe(false, now);
+        assert_eq!(breaker.state(), BreakerState::Open);
+        assert!(breaker.keeps_failing(now + BREAKER_MEMORY));
+        assert_eq!(wait_for_probe(&mut breaker, &mut now), 2 * BREAKER_BACKOFF.0);
+    }
+}

@@ -1,0 +1,100 @@
+//! The health of this node's links to each other node: one [`CircuitBreaker`] per peer, which all cores share.
+//!
+//! Pings are small, so they can pass a network that loses large packets, flaps or is nearly saturated. A peer is therefore
+//! judged by what happens to its links while they carry real work.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::breaker::{BreakerState, CircuitBreaker};
+use crate::io::now;
+
+/// How the links to a peer have failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LinkFault {
+    /// Connections break or time out, although new ones can be opened.
+    #[default]
+    Unstable,
+    /// Messages wait much longer than those to other peers.
+    Slow,
+}
+
+/// The health of the links to all peers. Clones share it.
+#[derive(Clone, Default)]
+pub struct PeerHealthTable(Arc<Mutex<BTreeMap<u16, Arc<PeerHealth>>>>);
+
+impl PeerHealthTable {
+    /// Returns the health of the links to a node.
+    pub fn of(&self, node: u16) -> Arc<PeerHealth> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_default().clone()
+    }
+}
+
+/// The health of the links to one peer.
+#[derive(Default)]
+pub struct PeerHealth {
+    /// Copies of the breaker's state, so that requests take no lock.
+    is_open: AtomicBool,
+    is_half_open: AtomicBool,
+    record: Mutex<Record>,
+}
+
+#[derive(Default)]
+struct Record {
+    breaker: CircuitBreaker,
+    last_fault: LinkFault,
+}
+
+impl PeerHealth {
+    fn update<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
+        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut record);
+        self.is_open.store(record.breaker.state() == BreakerState::Open, Ordering::Relaxed);
+        self.is_half_open.store(record.breaker.state() == BreakerState::HalfOpen, Ordering::Relaxed);
+        result
+    }
+
+    /// Whether the peer is skipped while other nodes can do its work.
+    pub fn is_skipped(&self) -> bool {
+        self.is_open.load(Ordering::Relaxed)
+    }
+
+    /// Returns the fault that an operator should know of. A single broken connection is none: the peer may have stopped.
+    pub fn fault(&self) -> Option<LinkFault> {
+        self.update(|record| {
+            let is_slow =
+                record.last_fault == LinkFault::Slow && record.breaker.state() == BreakerState::Open;
+            (is_slow || record.breaker.keeps_failing(now())).then_some(record.last_fault)
+        })
+    }
+
+    /// Forgets all failures. Call it when the peer has restarted, which explains them.
+    pub fn reset(&self) {
+        self.update(|record| *record = Record::default());
+    }
+
+    /// Records that a shard was written to the peer.
+    pub(crate) fn record_success(&self) {
+        if self.is_half_open.load(Ordering::Relaxed) {
+            self.update(|record| record.breaker.record_success());
+        }
+    }
+
+    pub(super) fn record_failure(&self, fault: LinkFault) {
+        self.update(|record| {
+            if record.breaker.record_failure(now()) {
+                record.last_fault = fault;
+            }
+        });
+    }
+
+    /// See [`CircuitBreaker::begin_probe`].
+    pub(super) fn begin_probe(&self) -> bool {
+        self.is_skipped() && self.update(|record| record.breaker.begin_probe(now()))
+    }
+
+    pub(super) fn end_probe(&self, has_passed: bool) {
+        self.update(|record| record.breaker.end_probe(has_passed, now()));
+    }
+}
