@@ -563,6 +563,12 @@ impl Node {
         Ok(self.0.applier.export(target, Some(backup)).await?.last.map_or(0, |last| last.index))
     }
 
+    /// Declines leadership from now on, and hands it over if this node leads. Call it when the node begins to stop. It takes
+    /// at most a few seconds.
+    pub async fn resign(&self) {
+        self.0.monitor.resign().await;
+    }
+
     /// Stops Raft and closes the log. Unacknowledged commands may be lost.
     ///
     /// # Errors

@@ -128,8 +128,12 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         tracing::info!("shutting down");
         shared.plan.registry.set_waits_for(vec!["its shutdown".to_owned()]);
     }
+    let resignation = group.clone().map(|group| spawn(async move { group.resign().await }));
     if let Some(service) = &*service {
         service.drain(DRAIN_TIMEOUT).await;
+    }
+    if let Some(resignation) = resignation {
+        resignation.await;
     }
     close(&shared, &bytes, group).await;
 }

@@ -419,7 +419,7 @@ pub struct PeerState {
     /// Its directory is known to be current.
     #[prost(bool, tag = "5")]
     pub confirmed: bool,
-    /// Its disk and its clock are healthy.
+    /// Its disk and its clock are healthy, and it is not stopping.
     #[prost(bool, tag = "6")]
     pub can_lead: bool,
     /// From the leader: the last committed index that each member has acknowledged as durable.
@@ -434,6 +434,9 @@ pub struct PeerState {
     /// The member's monotonic clock. Earlier versions send none.
     #[prost(message, optional, tag = "10")]
     pub monotonic: Option<ClockReading>,
+    /// The members to which its links keep failing.
+    #[prost(uint64, repeated, tag = "11")]
+    pub faulty_links: Vec<u64>,
 }
 
 /// The sender's last known state of the receiver, exchanged in the handshake. The receiver's data directory is stale if

@@ -12,6 +12,7 @@ mod network;
 mod pipeline;
 mod read_index;
 mod snapshot_transfer;
+mod succession;
 mod validate;
 mod voters;
 

@@ -1,8 +1,8 @@
 //! Monitors the Raft group's health from this node: probes the other members, tests whether reads work, and transfers
-//! leadership when this node's disk or clock is faulty.
+//! leadership when this node stops, or its disk, clock or network is faulty.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use std::time::Duration;
 use engine::io::{DiskSpace, Instant, now, sleep, spawn, spawn_urgent, timeout, unix_ms};
 use openraft::async_runtime::WatchReceiver;
 
-use super::RaftHandle;
 use super::message::{PeerState, Probe, Voters};
+use super::{RaftHandle, succession};
 use crate::consensus::types::{LogId, Vote};
 use crate::limits::PROBE_INTERVAL;
 
@@ -26,6 +26,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
 /// The node counts as behind if it needs this long to apply the log up to a read index. Reads time out then too.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node that stops waits for its successor to be elected.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which it checks for that.
+const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// A leader whose clock differs from the cluster time by more than this transfers leadership, milliseconds.
 const LEADER_SKEW_MS: u64 = 30_000;
 
@@ -65,6 +69,7 @@ pub struct Monitor {
     acknowledged: RefCell<BTreeMap<u64, u64>>,
     /// How far the clock of each member that answered the last probe is from this node's, milliseconds.
     offsets: RefCell<BTreeMap<u64, i64>>,
+    is_stopping: Cell<bool>,
 }
 
 impl Monitor {
@@ -77,6 +82,7 @@ impl Monitor {
             awaited: Cell::default(),
             acknowledged: RefCell::default(),
             offsets: RefCell::default(),
+            is_stopping: Cell::new(false),
         });
         spawn_urgent(monitor.clone().watch_peers());
         spawn_urgent(monitor.clone().watch_quorum());
@@ -203,6 +209,7 @@ impl Monitor {
             voters: voters.map(|set| Voters { members: set.iter().copied().collect() }).collect(),
             confirmed: self.raft.shared.fence.is_confirmed(),
             can_lead,
+            faulty_links: self.raft.shared.peers.faulty_links(),
             is_catching_up: self.raft.shared.fence.is_catching_up(),
             acknowledged: metrics.replication.iter().flatten().filter_map(acknowledged).collect(),
             ..brief
@@ -211,6 +218,9 @@ impl Monitor {
 
     /// Returns why this node should not be the leader, if there is a reason.
     fn fault(&self) -> Option<String> {
+        if self.is_stopping.get() {
+            return Some("it is stopping".to_owned());
+        }
         if let Some(fault) = self.disk.fault() {
             return Some(fault.to_string());
         }
@@ -222,16 +232,9 @@ impl Monitor {
     async fn watch_peers(self: Rc<Self>) {
         let fence = &self.raft.shared.fence;
         while self.raft.is_running() {
-            let members = self.raft.shared.peers.connected();
-            let probes: Vec<_> =
-                members.iter().map(|member| spawn_urgent(self.clone().probe(*member))).collect();
-            let mut states = BTreeMap::new();
-            for (member, probe) in members.into_iter().zip(probes) {
-                states.extend(probe.await.flatten().map(|state| (member, state)));
-            }
+            let states = self.probe_all().await;
             self.offsets.borrow_mut().retain(|member, _| states.contains_key(member));
             self.transfer_leadership_if_faulty(&states).await;
-            states.insert(self.raft.id, self.state());
             states.values().for_each(|state| self.note_acknowledged(state));
             fence.try_open(&states);
             // openraft takes the voters from an entry before that entry is applied.
@@ -243,32 +246,76 @@ impl Monitor {
         }
     }
 
+    /// Returns the states of the members that answer, and of this node.
+    async fn probe_all(self: &Rc<Self>) -> BTreeMap<u64, PeerState> {
+        let members = self.raft.shared.peers.connected();
+        let probes: Vec<_> = members.iter().map(|member| spawn_urgent(self.clone().probe(*member))).collect();
+        let mut states = BTreeMap::new();
+        for (member, probe) in members.into_iter().zip(probes) {
+            states.extend(probe.await.flatten().map(|state| (member, state)));
+        }
+        states.insert(self.raft.id, self.state());
+        states
+    }
+
     async fn probe(self: Rc<Self>, member: u64) -> Option<PeerState> {
         let state = self.raft.shared.probe(member, Probe::default(), PROBE_TIMEOUT).await?;
         self.offsets.borrow_mut().insert(member, state.unix_ms.wrapping_sub(unix_ms()).cast_signed());
         Some(state)
     }
 
-    /// If this node is a faulty leader, transfers leadership to the healthy voter with the longest log, provided that
-    /// one exists.
-    async fn transfer_leadership_if_faulty(&self, states: &BTreeMap<u64, PeerState>) {
+    /// Declines leadership from now on. If this node leads, hands over and waits until its successor is elected, so that
+    /// the clients of other nodes need not wait for an election timeout.
+    pub async fn resign(self: &Rc<Self>) {
+        self.is_stopping.set(true);
+        let id = self.raft.id;
+        if self.raft.leader() != Some(id)
+            || !self.transfer_leadership_if_faulty(&self.probe_all().await).await
+        {
+            return;
+        }
+        let elected = async {
+            while self.raft.leader().is_none_or(|leader| leader == id) {
+                sleep(HANDOVER_CHECK_INTERVAL).await;
+            }
+        };
+        if timeout(HANDOVER_TIMEOUT, elected).await.is_err() {
+            tracing::warn!(
+                "no other member has taken over leadership yet; the other voters will elect a leader"
+            );
+        }
+    }
+
+    /// If this node leads but should not, transfers leadership to a healthy voter. Returns whether it has begun to.
+    async fn transfer_leadership_if_faulty(&self, states: &BTreeMap<u64, PeerState>) -> bool {
         let RaftHandle { id, group, .. } = &self.raft;
-        let Some(fault) = self.fault().filter(|_| self.raft.leader() == Some(*id)) else { return };
+        if self.raft.leader() != Some(*id) {
+            return false;
+        }
+        let voters: BTreeSet<u64> = group.voter_ids().collect();
+        let fault = match self.fault() {
+            Some(fault) => fault,
+            None if succession::has_sound_quorum(*id, &voters, states) => return false,
+            None => "its links to the other voters keep failing".to_owned(),
+        };
         // A node whose disk hangs cannot record that it was deposed.
         let own = group.metrics().borrow_watched().vote;
         if states.values().any(|state| Vote::from(state.vote) > own) {
-            return;
+            return false;
         }
-        let voters = group.voter_ids().filter_map(|voter| states.get_key_value(&voter));
-        let healthy = voters.filter(|(_, state)| state.can_lead && state.confirmed);
-        let Some((successor, _)) = healthy.max_by_key(|(_, state)| state.last.map(LogId::from)) else {
-            return;
-        };
-        tracing::warn!("this node hands leadership to member {successor}: {fault}");
-        if !matches!(timeout(PROBE_TIMEOUT, group.trigger().transfer_leader(*successor)).await, Ok(Ok(()))) {
+        let Some(successor) = succession::successor(*id, &voters, states) else { return false };
+        if self.is_stopping.get() {
+            tracing::info!("this node hands leadership to member {successor}: {fault}");
+        } else {
+            tracing::warn!("this node hands leadership to member {successor}: {fault}");
+        }
+        let has_begun =
+            matches!(timeout(PROBE_TIMEOUT, group.trigger().transfer_leader(successor)).await, Ok(Ok(())));
+        if !has_begun {
             tracing::warn!(
                 "cannot transfer leadership, because Raft does not respond; the other voters will elect a leader"
             );
         }
+        has_begun
     }
 }

@@ -79,6 +79,11 @@ pub trait Peers {
 
     /// Returns the other members that are currently connected.
     fn connected(&self) -> Vec<u64>;
+
+    /// Returns the other members to which this node's links keep failing.
+    fn faulty_links(&self) -> Vec<u64> {
+        Vec::new()
+    }
 }
 
 /// The state that this member's senders and handlers share.

@@ -286,4 +286,9 @@ impl Peers for RaftLinks {
         let peers = self.links.peers().into_iter();
         peers.filter(|peer| peer.is_reachable && peer.node != self.own).map(|peer| peer.node.into()).collect()
     }
+
+    fn faulty_links(&self) -> Vec<u64> {
+        let nodes = self.links.peers().into_iter().map(|peer| peer.node);
+        nodes.filter(|node| self.links.fault(*node).is_some()).map(u64::from).collect()
+    }
 }

@@ -1,0 +1,69 @@
+//! Chooses the voter to which a leader hands over, and judges the members' links for that. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::message::PeerState;
+use crate::consensus::types::LogId;
+
+/// Returns whether a member and the voters to which it has sound links are a quorum. A link is faulty if either end says so.
+pub fn has_sound_quorum(member: u64, voters: &BTreeSet<u64>, states: &BTreeMap<u64, PeerState>) -> bool {
+    let faulty =
+        voters.iter().filter(|voter| blames(states, member, **voter) || blames(states, **voter, member));
+    voters.len() - faulty.count() > voters.len() / 2
+}
+
+fn blames(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64) -> bool {
+    states.get(&reporter).is_some_and(|state| state.faulty_links.contains(&other))
+}
+
+/// Returns the healthy voter with the longest log, other than `leader`.
+pub fn successor(leader: u64, voters: &BTreeSet<u64>, states: &BTreeMap<u64, PeerState>) -> Option<u64> {
+    let others = states.iter().filter(|(member, _)| **member != leader && voters.contains(member));
+    let healthy = others.filter(|(member, state)| {
+        state.can_lead && state.confirmed && has_sound_quorum(**member, voters, states)
+    });
+    healthy.max_by_key(|(_, state)| state.last.map(LogId::from)).map(|(member, _)| *member)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::types::log_id;
+
+    /// Returns the states of members 1, 2, …, which have these faulty links. A later member has a longer log.
+    fn states(faulty_links: &[&[u64]]) -> BTreeMap<u64, PeerState> {
+        let mut states = BTreeMap::new();
+        for (member, faulty) in (1..).zip(faulty_links) {
+            let last = Some(log_id(1, 1, member).into());
+            let faulty_links = faulty.to_vec();
+            states.insert(
+                member,
+                PeerState { last, faulty_links, can_lead: true, confirmed: true, ..PeerState::default() },
+            );
+        }
+        states
+    }
+
+    #[test]
+    fn a_leader_whose_own_network_is_faulty_is_replaced() {
+        let voters = BTreeSet::from([1, 2, 3]);
+        // A slow node finds all its links equally slow, so only the others blame it.
+        let slow_leader = states(&[&[], &[1], &[1]]);
+        assert!(!has_sound_quorum(1, &voters, &slow_leader));
+        assert_eq!(successor(1, &voters, &slow_leader), Some(3));
+    }
+
+    #[test]
+    fn a_faulty_follower_neither_deposes_nor_succeeds_the_leader() {
+        let voters = BTreeSet::from([1, 2, 3]);
+        let lossy_follower = states(&[&[3], &[], &[1, 2]]);
+        assert!(has_sound_quorum(1, &voters, &lossy_follower));
+        assert_eq!(successor(1, &voters, &lossy_follower), Some(2));
+    }
+
+    #[test]
+    fn nobody_succeeds_if_the_whole_network_is_faulty() {
+        assert_eq!(successor(1, &BTreeSet::from([1, 2, 3]), &states(&[&[2, 3], &[3], &[]])), None);
+        assert_eq!(successor(1, &BTreeSet::from([1, 2]), &states(&[&[2], &[], &[]])), None, "nor a learner");
+    }
+}
