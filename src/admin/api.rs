@@ -1,6 +1,6 @@
 //! The table of admin operations. Each row gives an operation's number on the wire, its request and response types, its
-//! time limit and its handler. The server's dispatch, the CLI's typed calls, the HTTP routes and the OpenAPI document are all
-//! generated from it.
+//! time limit, its handler and its [`Level`]. The server's dispatch, the CLI's typed calls, the HTTP routes and the OpenAPI
+//! document are all generated from it.
 //!
 //! Each call is logged with its caller, its request and its result.
 
@@ -21,6 +21,8 @@ pub use super::keys::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions, PreviousPair,
     RotateRequest,
 };
+pub(crate) use super::level::Caller;
+pub use super::level::{Level, Requirement};
 pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
@@ -49,10 +51,17 @@ pub trait Operation {
     const KIND: u16;
     /// The time after which the node gives up with [`ErrorCode::Unavailable`].
     const TIMEOUT: Duration;
+    /// The level that every request needs.
+    const LEVEL: Level;
+    /// The higher levels that some requests need, lowest first.
+    const HIGHER_LEVELS: &[Requirement];
     /// The request. Its `Debug` is logged, and must omit secrets.
     type Request: Message + Default + std::fmt::Debug + DeserializeOwned + JsonSchema;
     /// The response.
     type Response: Message + Default + Serialize + JsonSchema;
+
+    /// Returns the highest requirement that applies to a request.
+    fn requirement(request: &Self::Request) -> Requirement;
 }
 
 /// A row of the table without its types, for the HTTP API.
@@ -63,6 +72,10 @@ pub struct Row {
     pub kind: u16,
     /// One sentence that describes the operation.
     pub summary: &'static str,
+    /// See [`Operation::LEVEL`].
+    pub level: Level,
+    /// See [`Operation::HIGHER_LEVELS`].
+    pub higher_levels: &'static [Requirement],
     /// Converts a request from JSON to protobuf.
     pub request_from_json: fn(&[u8]) -> serde_json::Result<Vec<u8>>,
     /// Converts a response from protobuf to JSON.
@@ -79,6 +92,8 @@ impl Row {
             name: O::NAME,
             kind: O::KIND,
             summary: summary.trim_ascii(),
+            level: O::LEVEL,
+            higher_levels: O::HIGHER_LEVELS,
             request_from_json: |json| Ok(serde_json::from_slice::<O::Request>(json)?.encode_to_vec()),
             response_to_json: |bytes| {
                 serde_json::to_vec(&O::Response::decode(bytes)?)
@@ -98,8 +113,14 @@ pub fn path(name: &str) -> String {
     format!("/api/v1/{}", words.flatten().skip(1).collect::<String>())
 }
 
+/// Declares the operations. A row ends with the level that every request needs, and then with each higher level that some
+/// requests need, as `LEVEL if PREDICATE => "the predicate in words"`.
 macro_rules! operations {
-    ($(#[doc = $doc:literal] $name:ident = $kind:literal: $request:ty => $response:ty, $timeout:expr, $handler:path;)*) => {
+    ($(
+        #[doc = $doc:literal]
+        $name:ident = $kind:literal: $request:ty => $response:ty, $timeout:expr, $handler:path,
+            $level:ident $(, $higher:ident if $applies:path => $condition:literal)*;
+    )*) => {
         $(
             #[doc = $doc]
             pub struct $name;
@@ -108,16 +129,27 @@ macro_rules! operations {
                 const NAME: &str = stringify!($name);
                 const KIND: u16 = $kind;
                 const TIMEOUT: Duration = $timeout;
+                const LEVEL: Level = Level::$level;
+                const HIGHER_LEVELS: &[Requirement] =
+                    &[$(Requirement { level: Level::$higher, condition: Some($condition) }),*];
                 type Request = $request;
                 type Response = $response;
+
+                fn requirement(request: &$request) -> Requirement {
+                    let predicates: &[fn(&$request) -> bool] = &[$($applies),*];
+                    match predicates.iter().rposition(|applies| applies(request)) {
+                        Some(highest) => Self::HIGHER_LEVELS[highest],
+                        None => Requirement { level: Self::LEVEL, condition: None },
+                    }
+                }
             }
         )*
 
         /// All operations.
         pub const TABLE: &[Row] = &[$(Row::of::<$name>($doc)),*];
 
-        /// Runs the operation with this message kind, and returns the encoded response.
-        pub(crate) async fn dispatch(admin: &Admin, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+        /// Runs the operation with this message kind if the caller's level allows it, and returns the encoded response.
+        pub(crate) async fn dispatch(admin: &Admin, caller: Caller<'_>, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
             match kind {
                 $($kind => run::<$name>(caller, body, is_poll(admin, kind, body), async |request| $handler(admin, request).await).await,)*
                 _ => Err(ErrorCode::InvalidRequest
@@ -129,65 +161,87 @@ macro_rules! operations {
 
 operations! {
     /// Reports the state of the node and of the members.
-    GetStatus = 3: StatusRequest => Status, TIMEOUT, status::get;
+    GetStatus = 3: StatusRequest => Status, TIMEOUT, status::get, Observe;
     /// Reports the node's metrics.
-    GetMetrics = 5: Empty => Metrics, TIMEOUT, metrics;
+    GetMetrics = 5: Empty => Metrics, TIMEOUT, metrics, Observe;
     /// Changes the given settings of the cluster and labels of a node, and reports all of them.
-    Tune = 9: TuneRequest => Settings, TIMEOUT, settings::tune;
+    Tune = 9: TuneRequest => Settings, TIMEOUT, settings::tune,
+        Observe,
+        Operate if TuneRequest::is_change => "it changes a setting",
+        Local if TuneRequest::endangers_data => "it sets a zone, a host or the backup interval, or trusts the clock";
     /// Turns encryption on, or starts a rotation of the master key.
-    ChangeEncryption = 11: EncryptionRequest => Encryption, TIMEOUT, encryption::change;
+    // It cannot be undone, and makes objects depend on a key that the operator may not have saved.
+    ChangeEncryption = 11: EncryptionRequest => Encryption, TIMEOUT, encryption::change, Local;
     /// Decides whether a node can be stopped without loss of availability.
-    CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask;
+    CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe;
     /// Starts to move all shards off a node or a drive.
-    Drain = 19: ChangeRequest => ChangeReport, TIMEOUT, topology::drain;
+    // Enough drains would re-encode all objects to one drive. Apply lowers the profile only for a confirmed request.
+    Drain = 19: ChangeRequest => ChangeReport, TIMEOUT, topology::drain,
+        Operate,
+        Local if ChangeRequest::is_confirmed => "it confirms a lower profile or a shortage of space";
     /// Undoes a drain, or a node's removal that is not complete.
-    Undrain = 21: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain;
+    Undrain = 21: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain, Operate;
     /// Removes a drive, or starts to remove a node.
-    Remove = 23: ChangeRequest => ChangeReport, TIMEOUT, topology::remove;
+    // Even without force: a removal is final, and enough of them leave a single copy of the metadata.
+    Remove = 23: ChangeRequest => ChangeReport, TIMEOUT, topology::remove, Local;
     /// Reports the blobs that still have a shard on a draining node or drive.
-    GetDrainProgress = 25: Target => Progress, TIMEOUT, progress::drain;
+    GetDrainProgress = 25: Target => Progress, TIMEOUT, progress::drain, Observe;
     /// Reports whether a removal is complete.
-    GetRemovalProgress = 27: Target => Progress, TIMEOUT, progress::removal;
+    GetRemovalProgress = 27: Target => Progress, TIMEOUT, progress::removal, Observe;
     /// Starts, cancels or reports the re-encoding of all blobs to the cluster's profile.
-    Optimize = 29: JobRequest => Progress, TIMEOUT, progress::optimize;
+    Optimize = 29: JobRequest => Progress, TIMEOUT, progress::optimize,
+        Observe,
+        Operate if JobRequest::is_change => "it starts or cancels the job";
     /// Starts, cancels or reports a scrub of all drives at full rate.
-    Scrub = 31: JobRequest => ScrubReport, TIMEOUT, progress::scrub;
+    Scrub = 31: JobRequest => ScrubReport, TIMEOUT, progress::scrub,
+        Observe,
+        Operate if JobRequest::is_change => "it starts or cancels the job";
     /// Pins, unpins or reports the profile.
-    ChangeProfile = 33: ProfileRequest => ProfileReport, TIMEOUT, settings::profile;
+    // Even the same parity can be weaker: over more drives, or pinned before the cluster grows.
+    ChangeProfile = 33: ProfileRequest => ProfileReport, TIMEOUT, settings::profile,
+        Observe,
+        Local if ProfileRequest::is_change => "it pins or unpins a profile";
     /// Lists one page of the objects that are unavailable or lost.
-    ListDamaged = 35: DamagedRequest => DamagedPage, TIMEOUT, damaged::list;
+    ListDamaged = 35: DamagedRequest => DamagedPage, TIMEOUT, damaged::list, Observe;
     /// Starts or reports the rotation of the CA.
-    RotateCa = 37: JobRequest => Progress, TIMEOUT, ca::rotate;
+    RotateCa = 37: JobRequest => Progress, TIMEOUT, ca::rotate,
+        Observe,
+        Operate if JobRequest::is_change => "it starts a rotation";
     /// Starts a backup of the metadata, or returns its next bytes.
-    ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read;
+    // With the root credential, a backup yields the secret of every access key. It also has the wrapped data keys.
+    ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read, Local;
     /// Confirms the last recovery, which resumes orphan collection.
-    ConfirmRecovery = 41: Empty => Confirmed, TIMEOUT, backup::confirm_recovery;
+    // Orphan collection deletes the shards that a better copy of the metadata would still need.
+    ConfirmRecovery = 41: Empty => Confirmed, TIMEOUT, backup::confirm_recovery, Local;
     /// Creates an access key or a role, or imports a pair.
-    CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create;
+    CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create, Operate;
     /// Changes a key's permissions, expiry or trust.
-    UpdateKey = 45: KeyRequest => KeyReport, TIMEOUT, keys::update;
+    UpdateKey = 45: KeyRequest => KeyReport, TIMEOUT, keys::update, Operate;
     /// Gives a key a new pair.
-    RotateAccessKey = 47: RotateRequest => KeyReport, TIMEOUT, keys::rotate;
+    RotateAccessKey = 47: RotateRequest => KeyReport, TIMEOUT, keys::rotate, Operate;
     /// Deletes a key.
-    RevokeKey = 49: KeyName => KeyName, TIMEOUT, keys::revoke;
+    RevokeKey = 49: KeyName => KeyName, TIMEOUT, keys::revoke, Operate;
     /// Reports one key.
-    ShowKey = 51: KeyName => KeyReport, TIMEOUT, keys::show;
+    ShowKey = 51: KeyName => KeyReport, TIMEOUT, keys::show, Observe;
     /// Lists one page of the keys after a name.
-    ListKeys = 53: KeyName => KeyPage, TIMEOUT, keys::list;
+    ListKeys = 53: KeyName => KeyPage, TIMEOUT, keys::list, Observe;
     /// Decides a described S3 request.
-    CheckKey = 55: CheckRequest => CheckReport, TIMEOUT, keys::check::check;
+    CheckKey = 55: CheckRequest => CheckReport, TIMEOUT, keys::check::check, Observe;
     /// Changes the given limits of a bucket, and reports its usage.
-    ChangeQuota = 57: QuotaRequest => UsageReport, TIMEOUT, quota::change;
+    ChangeQuota = 57: QuotaRequest => UsageReport, TIMEOUT, quota::change,
+        Observe,
+        Operate if QuotaRequest::is_change => "it changes a limit";
     /// Lists the usage of one page of the buckets after a name.
-    ListUsage = 59: UsageRequest => UsagePage, TIMEOUT, quota::list;
+    ListUsage = 59: UsageRequest => UsagePage, TIMEOUT, quota::list, Observe;
     /// Predicts the consequences if nodes or drives fail now. Changes nothing.
-    PredictFailure = 61: FailureRequest => FailureReport, TIMEOUT, failure::predict;
+    PredictFailure = 61: FailureRequest => FailureReport, TIMEOUT, failure::predict, Observe;
     /// Reports the drives that hold the shards of an object version.
-    LocateObject = 63: LocateRequest => Location, TIMEOUT, locate::locate;
+    LocateObject = 63: LocateRequest => Location, TIMEOUT, locate::locate, Observe;
     /// Starts a trace of the S3 requests at all nodes, or returns its next requests.
-    ReadTrace = 65: TraceRequest => TracePage, TIMEOUT, trace::read;
+    ReadTrace = 65: TraceRequest => TracePage, TIMEOUT, trace::read, Observe;
     /// Issues a token that lets one node join the cluster.
-    CreateToken = 67: TokenRequest => TokenReport, TIMEOUT, token::create;
+    // A member gets the CA's key and all data, and has the level local.
+    CreateToken = 67: TokenRequest => TokenReport, TIMEOUT, token::create, Local;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -208,7 +262,7 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
 }
 
 async fn run<O: Operation>(
-    caller: &str,
+    caller: Caller<'_>,
     body: &[u8],
     is_poll: bool,
     handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
@@ -223,6 +277,11 @@ async fn run<O: Operation>(
     };
     let request = O::Request::decode(body)?;
     let (operation, arguments) = (O::NAME, format!("{request:?}"));
+    let Caller { description: caller, level } = caller;
+    if let Err(denial) = O::requirement(&request).check(operation, level) {
+        tracing::warn!(target: AUDIT, operation, caller, %arguments, result = "denied", "admin operation");
+        return Err(denial);
+    }
     let response = timeout(O::TIMEOUT, handler(request)).await.map_err(timed_out).flatten();
     let result = response.as_ref().map_or_else(|error| error.message.as_str(), |_| "ok");
     if is_poll {
@@ -277,5 +336,14 @@ mod tests {
         let kinds: BTreeSet<u16> = TABLE.iter().flat_map(|row| [row.kind, row.kind + 1]).collect();
         assert_eq!(kinds.len(), 2 * TABLE.len());
         assert!(kinds.into_iter().all(|kind| wire::kind::<RpcKind>(kind).is_err()));
+    }
+
+    #[test]
+    fn the_levels_of_each_operation_ascend() {
+        for row in TABLE {
+            let mut levels = vec![row.level];
+            levels.extend(row.higher_levels.iter().map(|higher| higher.level));
+            assert!(levels.is_sorted_by(|lower, higher| lower < higher), "{}", row.name);
+        }
     }
 }

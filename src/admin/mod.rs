@@ -15,6 +15,7 @@ mod failure;
 mod join;
 mod json;
 mod keys;
+mod level;
 mod locate;
 pub(crate) mod monitor;
 mod progress;
@@ -158,6 +159,8 @@ impl Handler for Admin {
     }
 
     async fn call(&self, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+        // The cluster port has checked that the caller holds a member's key.
+        let caller = api::Caller { description: caller, level: api::Level::Local };
         api::dispatch(self, caller, kind, body).await
     }
 }

@@ -92,9 +92,14 @@ pub struct JobRequest {
 }
 
 impl JobRequest {
+    /// Whether the request does more than ask for the progress.
+    pub(super) fn is_change(&self) -> bool {
+        self.action() != JobAction::Show
+    }
+
     /// Returns whether to start or to cancel the job; `None` for neither.
     fn starts(self) -> Option<bool> {
-        (self.action() != JobAction::Show).then_some(self.action() == JobAction::Start)
+        self.is_change().then_some(self.action() == JobAction::Start)
     }
 }
 

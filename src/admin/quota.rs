@@ -23,6 +23,13 @@ pub struct QuotaRequest {
     pub objects: Option<u64>,
 }
 
+impl QuotaRequest {
+    /// Whether the request does more than ask for the usage.
+    pub(super) fn is_change(&self) -> bool {
+        *self != QuotaRequest { bucket: self.bucket.clone(), ..QuotaRequest::default() }
+    }
+}
+
 /// A bucket's usage and quota. The usage is absent until the bucket is counted. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct UsageReport {

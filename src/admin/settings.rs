@@ -63,6 +63,19 @@ pub struct TuneRequest {
     pub trust_clock: bool,
 }
 
+impl TuneRequest {
+    /// Whether the request does more than ask for the settings, and for the labels of a node.
+    pub(super) fn is_change(&self) -> bool {
+        *self != TuneRequest { node: self.node.clone(), ..TuneRequest::default() }
+    }
+
+    /// Whether the request can cost data. False labels let shards gather in one failure domain while `status` reports a
+    /// tolerance, a short backup interval displaces all earlier backups, and a wrong clock expires objects early.
+    pub(super) fn endangers_data(&self) -> bool {
+        self.zone.is_some() || self.host.is_some() || self.backup_interval_ms.is_some() || self.trust_clock
+    }
+}
+
 /// The settings in effect. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Settings {
@@ -119,6 +132,13 @@ pub struct ProfileRequest {
     /// The operator has agreed to less parity.
     #[prost(bool, tag = "2")]
     pub confirmed: bool,
+}
+
+impl ProfileRequest {
+    /// Whether the request does more than ask for the profile.
+    pub(super) fn is_change(&self) -> bool {
+        self.profile.is_some()
+    }
 }
 
 /// The response of [`super::api::ChangeProfile`]. Field numbers are frozen.

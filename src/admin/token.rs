@@ -1,4 +1,4 @@
-//! Issues join tokens for callers that have no data directory.
+//! Issues join tokens at a running node. `hamster token` needs none: it signs with the keys in the data directory.
 
 use std::time::Duration;
 

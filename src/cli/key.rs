@@ -99,7 +99,7 @@ struct Settings {
     /// File with a policy in AWS's JSON; - for standard input
     #[arg(long, value_name = "FILE", help_heading = "Permissions")]
     policy: Option<PathBuf>,
-    /// Let it do everything in S3 that no policy denies; without --policy, also administer the cluster
+    /// Let it do everything in S3 that no policy denies; without --policy, also manage keys and operate the cluster
     #[arg(long, help_heading = "Permissions")]
     admin: bool,
     /// When it stops working: after a time such as 90d, on a date such as 2030-01-31 (UTC), or never

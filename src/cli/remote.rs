@@ -35,7 +35,8 @@ pub struct Connection {
     /// Data directory of a running node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     pub data_dir: PathBuf,
-    /// URL of a node's admin port, instead of --data-dir; needs an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY
+    /// URL of a node's admin port, instead of --data-dir; needs an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY,
+    /// and is refused for whatever can destroy data or reveal the cluster's keys
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<Endpoint>,
     /// CA certificates (PEM) for an https --endpoint [default: those of the system]

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::App;
 use super::auth::read_body;
 use super::error::{ApiError, ApiResult};
-use crate::admin::api::{self, Row, TABLE};
+use crate::admin::api::{self, Caller, Row, TABLE};
 use crate::admin::client::PROTOBUF;
 use crate::telemetry::event_log::AUDIT;
 
@@ -35,20 +35,23 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let body = read_body(body).await?;
     let caller = app.authenticate(&request, body.clone()).await?;
     let described = format!("the key {} from {}", caller.name, app.address_of(&request));
-    if !caller.is_admin {
+    let Some(level) = caller.level else {
         tracing::warn!(target: AUDIT, operation = row.name, caller = described, result = "denied", "admin operation");
         return Err(ApiError::denied(format!(
             "{} needs the root credential, or an admin key that has no policy and is not temporary",
             row.name
         )));
-    }
+    };
     let is_protobuf = request.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == PROTOBUF);
     let arguments = match is_protobuf || body.is_empty() {
         true => body.to_vec(),
         false => (row.request_from_json)(&body).map_err(ApiError::invalid)?,
     };
     let called = app.port.gateway.call(move |backend| {
-        Box::pin(async move { Ok(api::dispatch(&backend.admin, &described, row.kind, &arguments).await?) })
+        Box::pin(async move {
+            let caller = Caller { description: &described, level };
+            Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)
+        })
     });
     let response = called.await?.split_off(HEAD_BYTES);
     let (kind, body) =

@@ -18,12 +18,14 @@ use s3::auth::sigv4::{Verified, Verifier};
 use s3::error::S3Result;
 use s3::http::head::RequestHead;
 use s3::iam::policy::S3_ARN;
+use s3::iam::principal::Principal;
 use s3::request::name::BucketName;
 use serde_json::Value;
 
 use super::error::{ApiError, ApiResult};
 use super::gateway::Backend;
 use super::{App, Client, lock};
+use crate::admin::api::Level;
 use crate::admin::client::SERVICE;
 use crate::cluster::CALL_BYTES_MAX;
 use crate::config::credentials::Credentials;
@@ -36,8 +38,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Caller {
     /// The name of its key.
     pub(super) name: String,
-    /// Whether it may run admin operations.
-    pub(super) is_admin: bool,
+    /// The highest level of admin operations that it may run; `None` if it may run none.
+    pub(super) level: Option<Level>,
     /// The buckets that its key's permissions name. It may be unable to list all buckets.
     pub(super) buckets: BTreeSet<String>,
 }
@@ -134,12 +136,17 @@ impl App {
             let principal = backend.authenticate(verify).await?;
             let name = principal.name().unwrap_or_default().to_owned();
             let buckets = backend.admin.metadata.keys().named(&name).map(|key| named_buckets(&key));
-            Ok(Caller { name, is_admin: principal.is_administrator(), buckets: buckets.unwrap_or_default() })
+            Ok(Caller { name, level: level_of(&principal), buckets: buckets.unwrap_or_default() })
         };
         let caller = self.port.gateway.call(move |backend| Box::pin(identify(backend))).await?;
         Client::of(&request.extensions).inspect(|client| client.set_authenticated(&caller.name));
         Ok(caller)
     }
+}
+
+/// Returns the level that an S3 credential gives, which is never [`Level::Local`].
+fn level_of(principal: &Principal) -> Option<Level> {
+    principal.is_administrator().then_some(Level::Operate)
 }
 
 /// Converts a request's head to the form that the verifier reads.

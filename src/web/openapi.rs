@@ -7,14 +7,39 @@ use serde_json::{Value, json};
 use super::error::ErrorBody;
 use super::objects::{DOWNLOAD, FORWARD, Link, ObjectName, SHARE, ShareRequest};
 use super::sessions::{SESSION, SIGN_IN, SIGN_OUT, SessionReport, SignIn};
-use crate::admin::api::{self, TABLE};
+use crate::admin::api::{self, Level, Row, TABLE};
 
-const DESCRIPTION: &str = "Administers a Hamster cluster through any of its nodes. The operations need the root credential, or an \
-    admin key without a policy. Sign requests by AWS Signature Version 4 for the service `hamster` and any region, as \
+const DESCRIPTION: &str = "Administers a Hamster cluster through any of its nodes. Each operation states the level that it needs \
+    in `x-level`, and in `x-higher-levels` the levels that some of its requests need. The root credential, and an admin key without \
+    a policy, have the levels observe and operate. No caller of this API has the level local. \
+    Sign requests by AWS Signature Version 4 for the service `hamster` and any region, as \
     `curl --aws-sigv4 aws:amz:any:hamster --user ID:SECRET` does. A field that a request omits is zero, empty or absent.";
+const LOCAL_NOTE: &str =
+    "This API refuses the level local with 403: run the `hamster` command on a node's machine.";
 
 fn content(schema: Schema) -> Value {
     json!({ "application/json": { "schema": schema } })
+}
+
+/// Adds the levels of an operation to its route, for people and for programs.
+fn add_levels(route: &mut Value, row: &Row) {
+    let mut description = format!("Needs the level {}.", row.level);
+    let mut higher_levels = Vec::new();
+    for higher in row.higher_levels {
+        description.push_str(&format!(" Needs {higher}."));
+        higher_levels.push(json!({ "level": higher.level, "if": higher.condition }));
+    }
+    let highest = row.higher_levels.last().map_or(row.level, |higher| higher.level);
+    if highest == Level::Local {
+        description.push_str(&format!(" {LOCAL_NOTE}"));
+    }
+    route["description"] = json!(description);
+    route["x-level"] = json!(row.level);
+    route["x-higher-levels"] = json!(higher_levels);
+    if row.level == Level::Local {
+        // No request succeeds, so the only response is the error.
+        route["responses"] = json!({ "default": route["responses"]["default"] });
+    }
 }
 
 /// Returns the document.
@@ -42,6 +67,7 @@ pub(super) fn document() -> Value {
         );
         (route["operationId"], route["tags"]) = (json!(row.name), json!(["admin"]));
         route["security"] = json!([{ "signature": [] }, { "session": [] }]);
+        add_levels(&mut route, row);
         paths[api::path(row.name)] = json!({ "post": route });
     }
     let (session, link) = (Some(types.subschema_for::<SessionReport>()), Some(types.subschema_for::<Link>()));

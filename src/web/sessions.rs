@@ -17,6 +17,7 @@ use super::api::json;
 use super::auth::{Caller, bearer, read_body};
 use super::error::{ApiError, ApiResult};
 use super::{App, lock};
+use crate::admin::api::Level;
 use crate::config::credentials::Credentials;
 use crate::telemetry::event_log::AUDIT;
 
@@ -123,8 +124,8 @@ pub(super) struct SessionReport {
     token: Option<String>,
     /// The name of the key.
     name: String,
-    /// Whether the key may run admin operations.
-    admin: bool,
+    /// The highest level of admin operations that the key may run; null if it may run none.
+    level: Option<Level>,
     /// The buckets that the key's permissions name.
     buckets: BTreeSet<String>,
     /// The number of this node's S3 port.
@@ -135,18 +136,10 @@ pub(super) struct SessionReport {
     version: &'static str,
 }
 
-fn report(app: &App, Caller { name, is_admin, buckets }: Caller, token: Option<String>) -> Response {
+fn report(app: &App, Caller { name, level, buckets }: Caller, token: Option<String>) -> Response {
     let (s3_port, s3_tls) =
         (app.port.addresses.s3.first().map(|address| address.port()), app.port.s3_has_tls);
-    json(&SessionReport {
-        token,
-        name,
-        admin: is_admin,
-        buckets,
-        s3_port,
-        s3_tls,
-        version: env!("CARGO_PKG_VERSION"),
-    })
+    json(&SessionReport { token, name, level, buckets, s3_port, s3_tls, version: env!("CARGO_PKG_VERSION") })
 }
 
 pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {

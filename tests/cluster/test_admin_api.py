@@ -65,6 +65,47 @@ def test_every_route_refuses_a_caller_without_the_right(node):
         assert call(admin, path.rsplit("/")[-1], no_such_field=1)[0] == 400, path
 
 
+# For each level above observe, requests that need it. Every other request with no fields needs only observe.
+OPERATE = [("tune", {"repair_rate": 0}), ("tune", {"default_acls": False}), ("tune", {"node": "absent", "capacity_bytes": 1}),
+           ("drain", {}), ("undrain", {}), ("optimize", {"action": "start"}), ("scrub", {"action": "cancel"}), ("rotate-ca", {"action": "start"}),
+           ("create-key", {}), ("update-key", {}), ("rotate-access-key", {}), ("revoke-key", {}), ("change-quota", {"bucket": BUCKET, "bytes": 0})]
+LOCAL = [("remove", {}), ("remove", {"node": "node3", "force": True, "confirmed": True, "accepted_loss": 1000}),
+         ("drain", {"node": "node3", "confirmed": True}), ("change-profile", {"profile": "1+1"}), ("change-profile", {"profile": "auto"}),
+         ("create-token", {}), ("create-token", {"ttl_ms": 60000}), ("read-backup", {}), ("confirm-recovery", {}), ("change-encryption", {}),
+         ("tune", {"node": "node3", "zone": "a"}), ("tune", {"node": "node3", "host": "a"}), ("tune", {"backup_interval_ms": 1000}),
+         ("tune", {"trust_clock": True, "repair_rate": 0})]
+
+
+def documented_operations(node):
+    paths = send(node, "GET", "/api/openapi.json")[1]["paths"]
+    return {path.removeprefix("/api/v1/"): methods["post"] for path, methods in paths.items() if path.startswith("/api/v1/")}
+
+
+@pytest.mark.short
+def test_no_s3_credential_can_destroy_data_or_obtain_the_keys_of_the_cluster(node):
+    """Regression: the root credential removed two of three nodes by force, and with them versions under COMPLIANCE retention."""
+    admin = new_key(node, "--admin")
+    for operation, request in LOCAL:
+        for status, error in (call(node, operation, **request), call(admin, operation, **request),
+                              send(node, "POST", f"/api/v1/{operation}", request, bearer(node))[:2]):
+            assert status == 403 and "needs the level local" in error["message"], (operation, request, error)
+    # Without the confirmation, a drain that lowers the profile only states that.
+    assert call(admin, "drain", node="node3")[1]["applied"] is False
+    status = node.status()
+    assert status["data"]["profile"] == "2+1" and [member["state"] for member in status["members"]] == ["active"] * 3
+    until(lambda: any("CreateToken" in line and "denied" in line and admin.key_name in line for line in node.log().splitlines()))
+
+
+@pytest.mark.short
+def test_the_openapi_document_states_the_levels(node):
+    for operation, route in documented_operations(node).items():
+        needs = [(level, request) for level, cases in (("operate", OPERATE), ("local", LOCAL)) for name, request in cases if name == operation]
+        least = next((level for level, request in needs if not request), "observe")
+        assert route["x-level"] == least and f"the level {least}" in route["description"], operation
+        assert {higher["level"] for higher in route["x-higher-levels"]} == {level for level, _ in needs} - {least}, operation
+        assert ("2XX" in route["responses"]) == (least != "local"), operation
+
+
 def test_a_signature_covers_the_operation_the_body_and_the_service(node):
     path, body = "/api/v1/show-key", {"name": "a"}
     for sent_path, sent_body, service in [("/api/v1/revoke-key", body, "hamster"), (path, {"name": "b"}, "hamster"), (path, body, "sts")]:
@@ -119,10 +160,13 @@ def test_links_end_with_their_key(node):
 @pytest.mark.short
 def test_verbs_work_without_a_data_directory(node, tmp_path):
     admin = new_key(node, "--admin")
-    for words in ["status", "jobs", "metrics", "damaged", "quota", "tune", "profile", "can-stop", "token", "key list", "key create far",
-                  "recover --confirm", f"backup {tmp_path}/backup"]:
+    for words in ["status", "jobs", "metrics", "damaged", "quota", "tune", "profile", "can-stop", "key list", "key create far"]:
         code, said = remote(admin, *words.split())
         assert code == 0 or "NO: " in said, (words, said)
+    for words in ["token", "recover --confirm", f"backup {tmp_path}/backup", "profile 1+1 --yes", f"drain {node.name} --yes", f"remove {node.name}"]:
+        code, said = remote(admin, *words.split())
+        assert code == 1 and "needs the level local" in said and "--data-dir" in said, (words, said)
+    assert not list(tmp_path.iterdir())
     assert f"the key {admin.key_name} from 127.0.0.1" in node.log()
     for key, endpoint, expected in [(new_key(node), None, (1, "admin key")), (caller(node, "NOBODY", "wrong-secret"), None, (1, "is wrong")),
                                     (admin, node.endpoint, (3, "admin port")), (admin, "http://127.0.0.1:1", (3, "no response"))]:
@@ -157,15 +201,14 @@ def test_without_a_quorum_only_the_root_credential_works(lab):
     assert status == 503 and "only the root credential" in error["message"]
 
 
-def test_a_node_joins_and_removes_itself_through_the_api(lab):
-    first, *_ = lab.cluster(3)
-    admin, node = new_key(first, "--admin"), lab.node()
-    node.founded, node.joining = True, ["--token", call(admin, "create-token", ttl_ms=60000)[1]["token"], *node.labels()]
-    node.start()
-    lab.settle()
-    for verb in ("drain", "remove"):
-        code, said = remote(at(node, admin), verb, "--yes", node.name)
-        assert code == 0, said
+def test_a_node_is_drained_through_the_api_and_removes_itself_only_with_its_own_key(lab):
+    first, *_, node = lab.cluster(4)
+    admin = at(node, new_key(first, "--admin"))
+    code, said = remote(admin, "drain", node.name)
+    assert code == 0, said
+    code, said = remote(admin, "remove", node.name)
+    assert code == 1 and "needs the level local" in said, said
+    node.does("remove", node.name)
     assert len(first.status()["members"]) == 3
 
 

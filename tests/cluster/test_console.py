@@ -198,12 +198,12 @@ def test_cluster_map_prediction_and_drain(console, cluster):
 
     console.submit(f"Drain {leader.name}", "Drain")
     console.sees("profile: 2+1 -> 1+1", console.dialog)
+    console.sees("on a node's machine", console.dialog)
+    command = console.dialog.locator("code").last.inner_text().split()
     console.look("drain")
     console.close_dialog()
     assert node.member(leader)["state"] == "active"
-    console.submit(f"Drain {leader.name}", "Drain")
-    console.button("Drain anyway").click()
-    console.sees(f"{leader.name} is draining")
+    node.does(*command[1:], "--yes", "--no-wait")
     assert node.member(leader)["state"] == "draining"
     console.submit(f"Undrain {leader.name}", "Undrain")
     console.close_dialog()

@@ -52,6 +52,13 @@ pub struct ChangeRequest {
     pub accepted_profile: Option<StatedProfile>,
 }
 
+impl ChangeRequest {
+    /// Whether the request agrees to consequences that need the operator's consent.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.confirmed
+    }
+}
+
 /// A node, or one of its drives. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]

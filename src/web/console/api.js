@@ -41,6 +41,9 @@ async function post(path, request) {
   return body && JSON.parse(body);
 }
 
+/** Whether the session's key may run admin operations that change the cluster. */
+export const mayOperate = () => session.level === "operate";
+
 /** Runs an admin operation, such as `get-status`. */
 export const admin = (operation, request = {}) => post(`api/v1/${operation}`, request);
 

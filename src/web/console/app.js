@@ -19,6 +19,8 @@ const SECTIONS = [
   { name: "keys", title: "Keys", needsAdmin: true, pages: { keys: keysPage } },
 ];
 
+const ROLES = { operate: "Administrator" };
+
 const app = document.getElementById("app");
 const brand = () => h(".brand", h("img", { src: "assets/logo.svg", alt: "" }), "Hamster");
 
@@ -52,7 +54,7 @@ function render() {
   document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
   if (!session) return signInPage();
   const [, path = "", query] = location.hash.match(/^#\/([^?]*)\??(.*)$/) ?? [];
-  const sections = SECTIONS.filter((section) => session.admin || !section.needsAdmin);
+  const sections = SECTIONS.filter((section) => session.level || !section.needsAdmin);
   const page = path || sections[0].name;
   const current = sections.find((section) => Object.hasOwn(section.pages, page));
   const link = (section) =>
@@ -62,7 +64,7 @@ function render() {
     h(".card", empty("This page does not exist, or needs an admin key", h("a", { href: href("") }, "Go to the start page"))),
   ];
   const account = h(".account",
-    h(".who", h("strong", session.name), h("small", `${session.admin ? "Administrator" : "Restricted key"} · v${session.version}`)),
+    h(".who", h("strong", session.name), h("small", `${ROLES[session.level] ?? "Restricted key"} · v${session.version}`)),
     h(".actions", button("Theme", toggleTheme, "plain", { title: "Switch between light and dark" }), button("Sign out", signOut)));
   show(app, h("aside", brand(), h("nav", { "aria-label": "Sections" }, sections.map(link)), account), h("main", content), uploads);
   document.title = `${app.querySelector("h1").textContent} · Hamster`;

@@ -1,6 +1,6 @@
 // The settings of a bucket. Each card loads and fails by itself, because a key may have the right to only some of them.
 
-import { admin, s3, session, setting, xml } from "./api.js";
+import { admin, mayOperate, s3, session, setting, xml } from "./api.js";
 import { bucketHeader, quotaUse } from "./buckets.js";
 import { bytes, counted, href, number } from "./format.js";
 import { badge, button, card, checkbox, dialog, editor, facts, field, h, input, lazy, name, notice, select, table, toast } from "./ui.js";
@@ -31,7 +31,7 @@ async function usage({ bucket }, reload) {
   return body(
     it.objects == null ? h("p", "The bucket is being counted.")
       : facts([["Objects", number(it.objects)], ["Size", bytes(it.bytes)], ["Open uploads", bytes(it.upload_bytes)], ["Quota", quotaUse(it)]]),
-    edit("Set quota", fields, submit, reload));
+    mayOperate() && edit("Set quota", fields, submit, reload));
 }
 
 async function versioning({ bucket }, reload) {
@@ -169,7 +169,7 @@ export function bucketPage({ bucket = "" }) {
   return [
     bucketHeader(bucket, "bucket", button("Delete bucket", () => remove(bucket), "danger")),
     h(".stack",
-      h(".grid.charts", session.admin && section("Usage and quota", usage), section("Versioning", versioning), section("Object Lock", lock)),
+      h(".grid.charts", session.level && section("Usage and quota", usage), section("Versioning", versioning), section("Object Lock", lock)),
       section("Lifecycle", lifecycle), section("Policy", policy), section("CORS", cors)),
   ];
 }

@@ -52,7 +52,7 @@ async function listBuckets() {
 }
 
 async function list() {
-  const [listed, usages] = await Promise.all([listBuckets(), session.admin ? allPages("list-usage", "buckets", (last) => ({ after: last?.bucket })) : []]);
+  const [listed, usages] = await Promise.all([listBuckets(), session.level ? allPages("list-usage", "buckets", (last) => ({ after: last?.bucket })) : []]);
   const [buckets, usageOf] = [listed ?? session.buckets.map((bucket) => ({ bucket })), new Map(usages.map((it) => [it.bucket, it]))];
   const link = (bucket) => h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket);
   const withUsage = ({ bucket, created }, usage = usageOf.get(bucket)) =>
@@ -60,7 +60,7 @@ async function list() {
   return h(".stack",
     !listed && notice("plain", "This key may not list all buckets. These are named in its permissions. ", button("Open another", openByName, "small")),
     h(".card", buckets.length === 0 ? empty("No buckets yet", listed && "Create one to store objects in it.")
-      : session.admin ? table(["Name", "Objects|number", "Size|number", "Quota|wide", "Created|wide"], buckets.map((it) => withUsage(it)))
+      : session.level ? table(["Name", "Objects|number", "Size|number", "Quota|wide", "Created|wide"], buckets.map((it) => withUsage(it)))
       : table(["Name"], buckets.map((it) => [link(it.bucket)]))));
 }
 

@@ -1,6 +1,6 @@
 // The cluster page: a map of zones, nodes and drives, the jobs, predictions of failures, and drains.
 
-import { admin } from "./api.js";
+import { admin, mayOperate } from "./api.js";
 import { blobs, bytes, counted, duration, micros, number } from "./format.js";
 import { live, reportOf } from "./overview.js";
 import { badge, button, card, dialog, empty, facts, h, header, lazy, meter, name, notice, prose, table, toast } from "./ui.js";
@@ -27,23 +27,23 @@ const whatIf = (label, targets) =>
   button("What if it fails?", () => dialog(`If ${label} fails`, lazy(async () => prediction(await admin("predict-failure", { targets })))),
     "small", { "aria-label": `What if ${label} fails?`, "data-focus": `if ${label}` });
 
-/** Drains or undrains. The node answers with its warnings, and changes nothing, if it wants consent. */
+/** Drains or undrains. If the node wants consent, it changes nothing: only a command on a node's machine can give that. */
 async function change(verb, label, request) {
   const title = `${verb} ${label}`;
   const explanation = verb === "Drain" ? "Its shards move to the other drives, and it gets no new ones." : "It keeps its shards, and gets new ones again.";
-  const run = (more) => admin(verb.toLowerCase(), { ...request, ...more });
   const list = (report) => h("ul", report.facts.map((fact) => h("li", prose(fact))));
-  let report = await dialog(`${title}?`, h("p", explanation), { action: verb, submit: () => run() });
+  const report = await dialog(`${title}?`, h("p", explanation), { action: verb, submit: () => admin(verb.toLowerCase(), request) });
   if (report && !report.applied) {
-    const submit = () => run({ confirmed: true, accepted_profile: report.profile });
-    report = await dialog(`${title} anyway?`, [list(report), notice("warn", prose(report.question))], { action: `${verb} anyway`, danger: true, submit });
-  } else if (report && report.facts.length > 0) {
-    await dialog(`${title}: started`, list(report));
+    const command = `hamster drain --node ${report.target.node}${request.drive ? ` --drive ${request.drive}` : ""}`;
+    const nextStep = `Nothing was changed. The console cannot agree to this: run \`${command}\` on a node's machine.`;
+    return dialog(`${title}: not started`, [list(report), notice("warn", prose(nextStep))]);
   }
+  if (report && report.facts.length > 0) await dialog(`${title}: started`, list(report));
   if (report) toast(`${label} is ${verb === "Drain" ? "draining" : "undrained"}`);
 }
 
 function drainButton(label, state, request) {
+  if (!mayOperate()) return null;
   const verb = ["draining", "leaving"].includes(state) ? "Undrain" : "Drain";
   return button(`${verb} ${request.drive ? "drive" : "node"}`, () => change(verb, label, request), "small", { "aria-label": `${verb} ${label}`, "data-focus": `drain ${label}` });
 }

@@ -9,7 +9,7 @@ const permissionFields = (key = { read: [], write: [] }) => [
   field("Buckets that it may read", input("read", { value: key.read.join(", ") }), "Separated by commas; * stands for all."),
   field("Buckets that it may write", input("write", { value: key.write.join(", ") })),
   field("Expires", input("expires", { type: "datetime-local", step: 1, value: key.expires && localTime(key.expires) }), "Empty for never."),
-  checkbox("admin", "Admin: it may use every bucket and, without a policy, run the cluster", key.admin),
+  checkbox("admin", "Admin: it may use every bucket and, without a policy, manage keys and operate the cluster", key.admin),
   h("details", { open: Boolean(key.policy) }, h("summary", "Policy"), field("Policy in AWS's JSON", editor("policy", key.policy ?? ""), "It adds to the permissions above, or denies some.")),
 ];
 

@@ -160,7 +160,7 @@ export function objectPage({ bucket = "", key = "", versionId }) {
       h(".grid.halves", card("Properties", properties(found.headers)),
         h(".stack", card("Tags", lazy((reload) => tags(object, reload))), card("Retention", lazy((reload) => lock(object, reload))))),
       history,
-      session.admin && card("Shards", paged((offset) => shards(object, offset))));
+      session.level && card("Shards", paged((offset) => shards(object, offset))));
   };
   return [breadcrumbs(bucket, folderOf(key)), header(name(key.slice(folderOf(key).length) || key), actions), lazy(details)];
 }
