@@ -33,6 +33,9 @@ impl CommandKind {
             Self::PutVersion(put) if imports(&put.precondition) => IMPORT_GENERATION,
             Self::DeleteVersion(delete) if imports(&delete.precondition) => IMPORT_GENERATION,
             Self::CompleteUpload(complete) if imports(&complete.precondition) => IMPORT_GENERATION,
+            Self::ChangeKey(change) if change.new.as_ref().is_some_and(|key| key.is_read_only_admin) => {
+                SAFEGUARD_GENERATION
+            }
             Self::ChangeKey(_) | Self::ChangeUsage(_) | Self::Expire(_) | Self::SaveLifecycle(_) => {
                 TENANCY_GENERATION
             }

@@ -68,6 +68,8 @@ pub struct Identity {
     pub is_role: bool,
     /// It may do everything that no policy denies.
     pub is_admin: bool,
+    /// It may run the admin operations that change nothing. That gives it no right in S3.
+    pub is_read_only_admin: bool,
     /// The key's policies, each with its name in explanations.
     pub policies: Vec<(&'static str, Policy)>,
     /// When it stops working, milliseconds since 1970.
@@ -139,6 +141,7 @@ impl Identity {
             name: key.name.as_str().into(),
             is_role: key.web_identity.is_some(),
             is_admin: key.is_admin,
+            is_read_only_admin: key.is_read_only_admin,
             policies: policies.into_iter().filter_map(parse).collect(),
             expires_ms: key.expires_ms.into_iter().chain(grace_ms).min(),
             session: None,
@@ -168,6 +171,11 @@ impl Principal {
             key.is_admin && key.session.is_none() && key.policies.iter().all(|(name, _)| *name != OWN_POLICY)
         };
         self.is_root() || self.identity().is_some_and(is_unrestricted)
+    }
+
+    /// Whether the caller is a read-only administrator. A session of such a key is not, because its policy could not restrict that.
+    pub fn is_read_only_administrator(&self) -> bool {
+        self.identity().is_some_and(|key| key.is_read_only_admin && key.session.is_none())
     }
 
     /// The access key id of a signed request.

@@ -50,12 +50,12 @@ enum Action {
         /// Name of the key
         name: String,
     },
-    /// Change a key; any of --read, --write, --policy and --admin replaces all of its permissions
+    /// Change a key; any flag that gives a permission replaces all of its permissions
     Update {
         #[command(flatten)]
         settings: Settings,
         /// Take all permissions from the key
-        #[arg(long, conflicts_with_all = ["read", "write", "policy", "admin"], help_heading = "Permissions")]
+        #[arg(long, conflicts_with_all = ["read", "write", "policy", "admin", "read_only_admin"], help_heading = "Permissions")]
         no_permissions: bool,
     },
     /// Give a key a new pair; the old pair, its presigned URLs and its sessions stop working
@@ -102,6 +102,9 @@ struct Settings {
     /// Let it do everything in S3 that no policy denies; without --policy, also manage keys and operate the cluster
     #[arg(long, help_heading = "Permissions")]
     admin: bool,
+    /// Let it run the admin commands that change nothing, and see the console; this gives no access to objects
+    #[arg(long, conflicts_with_all = ["admin", "policy", "oidc_issuer"], help_heading = "Permissions")]
+    read_only_admin: bool,
     /// When it stops working: after a time such as 90d, on a date such as 2030-01-31 (UTC), or never
     #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
     expires: Option<u64>,
@@ -160,6 +163,7 @@ impl Settings {
             write: self.write,
             policy: file(self.policy)?,
             is_admin: self.admin,
+            is_read_only_admin: self.read_only_admin,
         };
         let (ca, jwks) = (file(self.oidc_ca)?.unwrap_or_default(), file(self.oidc_keys)?.unwrap_or_default());
         let trust = |(issuer, audience)| WebIdentity {
@@ -183,6 +187,12 @@ impl Settings {
 /// Runs the action and prints its result.
 pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     let shows_policies = matches!(action, Action::Show { .. });
+    let wants_read_only_admin = match &action {
+        Action::Create(settings) | Action::Import { settings, .. } | Action::Update { settings, .. } => {
+            settings.read_only_admin
+        }
+        _ => false,
+    };
     let key = match action {
         Action::Create(settings) => remote.call::<CreateKey>(&settings.request()?)?,
         Action::Import { settings, access_key_id, secret_file } => {
@@ -224,13 +234,22 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             return if report.allowed { Ok(()) } else { Err(Error::failed("the request would be denied")) };
         }
     };
-    remote.print(out, &key, &describe(&key, shows_policies))
+    remote.print(out, &key, &describe(&key, shows_policies))?;
+    // An earlier version ignores the field in the request.
+    if wants_read_only_admin && !key.read_only_admin {
+        return Err(Error::failed(format!(
+            "the key {} was stored without --read-only-admin, which the node does not know: upgrade all nodes, and run `hamster key update`",
+            key.name
+        )));
+    }
+    Ok(())
 }
 
 fn permissions(key: &KeyReport) -> String {
     let buckets = |verb, list: &[String]| (!list.is_empty()).then(|| format!("{verb} {}", list.join(", ")));
     let parts = [
         key.admin.then(|| "admin".to_owned()),
+        key.read_only_admin.then(|| "read-only admin".to_owned()),
         buckets("read", &key.read),
         buckets("write", &key.write),
         key.policy.as_ref().map(|_| "policy".to_owned()),

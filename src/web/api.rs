@@ -38,8 +38,9 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let Some(level) = caller.level else {
         tracing::warn!(target: AUDIT, operation = row.name, caller = described, result = "denied", "admin operation");
         return Err(ApiError::denied(format!(
-            "{} needs the root credential, or an admin key that has no policy and is not temporary",
-            row.name
+            "{} needs the level {}, and this key has none: admin operations need the root credential, or an admin key or read-only \
+             admin key that has no policy and is not temporary",
+            row.name, row.level
         )));
     };
     let is_protobuf = request.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == PROTOBUF);

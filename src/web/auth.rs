@@ -146,7 +146,13 @@ impl App {
 
 /// Returns the level that an S3 credential gives, which is never [`Level::Local`].
 fn level_of(principal: &Principal) -> Option<Level> {
-    principal.is_administrator().then_some(Level::Operate)
+    if principal.is_administrator() {
+        Some(Level::Operate)
+    } else if principal.is_read_only_administrator() {
+        Some(Level::Observe)
+    } else {
+        None
+    }
 }
 
 /// Converts a request's head to the form that the verifier reads.

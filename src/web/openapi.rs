@@ -11,7 +11,7 @@ use crate::admin::api::{self, Level, Row, TABLE};
 
 const DESCRIPTION: &str = "Administers a Hamster cluster through any of its nodes. Each operation states the level that it needs \
     in `x-level`, and in `x-higher-levels` the levels that some of its requests need. The root credential, and an admin key without \
-    a policy, have the levels observe and operate. No caller of this API has the level local. \
+    a policy, have the levels observe and operate. A read-only admin key has only observe. No caller of this API has the level local. \
     Sign requests by AWS Signature Version 4 for the service `hamster` and any region, as \
     `curl --aws-sigv4 aws:amz:any:hamster --user ID:SECRET` does. A field that a request omits is zero, empty or absent.";
 const LOCAL_NOTE: &str =

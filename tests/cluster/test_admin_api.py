@@ -10,7 +10,7 @@ import urllib.parse
 
 import pytest
 
-from support.access import at, caller, fetch, key_verb, new_key, session, statement
+from support.access import at, caller, fetch, key_verb, new_key, outcome, policy, session, statement
 from support.admin import bearer, call, remote, remote_command, send, sign_in, signature, url
 from support.lab import BUCKET, MIB, Lab, until
 
@@ -104,6 +104,36 @@ def test_the_openapi_document_states_the_levels(node):
         assert route["x-level"] == least and f"the level {least}" in route["description"], operation
         assert {higher["level"] for higher in route["x-higher-levels"]} == {level for level, _ in needs} - {least}, operation
         assert ("2XX" in route["responses"]) == (least != "local"), operation
+
+
+@pytest.mark.short
+def test_a_read_only_administrator_sees_everything_and_changes_nothing(node):
+    name = "observer"
+    created = call(node, "create-key", name=name, permissions={"is_read_only_admin": True})[1]
+    observer = caller(node, created["access_key_id"], created["secret_access_key"])
+    assert (created["read_only_admin"], created["admin"]) == (True, False)
+    assert [sign_in(key)[1]["level"] for key in (node, observer, new_key(node))] == ["operate", "observe", None]
+    for level, cases in (("operate", OPERATE), ("local", LOCAL)):
+        for operation, request in cases:
+            status, error = call(observer, operation, **request)
+            assert status == 403 and f"needs the level {level}" in error["message"], (operation, request, error)
+    for operation, route in documented_operations(node).items():
+        assert (call(observer, operation)[0] == 403) == (route["x-level"] != "observe"), operation
+    for words in ["status", "jobs", "metrics", "damaged", f"quota {BUCKET}", "tune --node node1", "profile", "key list", f"key show {name}"]:
+        code, said = remote(observer, *words.split())
+        assert code == 0, (words, said)
+    code, said = remote(observer, "key", "update", name, "--admin")
+    assert code == 1 and "read-only" in said, said
+
+    assert outcome(observer.boto3().list_objects_v2, Bucket=BUCKET) == "AccessDenied"
+    temporary = session(node, observer.boto3("sts").assume_role(RoleArn="arn:xxx:xxx:xxx:xxxx", RoleSessionName="test"))
+    assert call(temporary, "get-status")[0] == 403
+    for more in ({"is_admin": True}, {"policy": policy(statement("*", "*", effect="Deny"))}):
+        assert call(node, "update-key", name=name, permissions={"is_read_only_admin": True, **more})[0] == 400
+    token = bearer(observer)
+    key_verb(node, "update", name, "--no-permissions")
+    assert send(node, "POST", "/api/v1/get-status", {}, token)[0] == 403
+    assert key_verb(node, "update", name, "--read-only-admin")["read_only_admin"]
 
 
 def test_a_signature_covers_the_operation_the_body_and_the_service(node):

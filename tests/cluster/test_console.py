@@ -338,6 +338,16 @@ def test_keys(console, bucket):
     assert outcome(key.boto3().get_object, Bucket=bucket, Key="k") == "InvalidAccessKeyId"
 
 
+def test_a_read_only_administrator_is_offered_no_change(fresh, bucket):
+    console, page = fresh.sign_in(new_key(fresh.node, "--read-only-admin")), fresh.page
+    console.sees("Read-only administrator")
+    console.sees("Capacity")
+    for address, shown in (("cluster", "What if it fails?"), ("keys", "read-only admin"), ("buckets", bucket), (f"bucket?bucket={bucket}", "No quota")):
+        console.go(address)
+        console.sees(shown, page.locator("main"))
+        expect(page.get_by_role("button", name=re.compile("^(Drain|Undrain|Create key|Edit key|Revoke|Set quota)"))).to_have_count(0)
+
+
 def test_a_restricted_key_sees_and_does_only_what_it_may(fresh, s3, bucket):
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     for body in (b"old", b"new"):

@@ -219,6 +219,14 @@ fn the_bytes_of_the_commands_of_generation_6_are_frozen() {
 }
 
 #[test]
+fn a_read_only_administrator_is_stored_only_once_every_member_knows_the_field() {
+    let key = crate::state::record::KeyRecord { is_read_only_admin: true, ..Default::default() };
+    assert_eq!(hex::encode(key.encode_to_vec()), "6001");
+    let kind = CommandKind::ChangeKey(Box::new(ChangeKey { new: Some(key), ..ChangeKey::default() }));
+    assert_eq!(kind.generation(), 8);
+}
+
+#[test]
 fn an_entry_holds_many_commands() {
     let proposal = Proposal::of(u64::MAX, one_of_each());
     let commands = Proposal::from_bytes(proposal.bytes().to_vec()).take_commands().unwrap();

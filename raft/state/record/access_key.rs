@@ -32,6 +32,10 @@ pub struct KeyRecord {
     /// Set for a role: its secret is never shown, and only derives the secrets of sessions.
     #[prost(message, optional, tag = "9")]
     pub web_identity: Option<WebIdentity>,
+    /// It may run the admin operations that change nothing. This is independent of `is_admin`, so a binary that does not know
+    /// the field grants nothing for it.
+    #[prost(bool, tag = "12")]
+    pub is_read_only_admin: bool,
 }
 
 /// An access key id and its secret.

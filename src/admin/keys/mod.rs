@@ -93,6 +93,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         created: iso8601_string(key.created_ms),
         expires: key.expires_ms.map(iso8601_string),
         admin: key.is_admin,
+        read_only_admin: key.is_read_only_admin,
         read: key.read.clone(),
         write: key.write.clone(),
         policy: Some(key.policy.clone()).filter(|policy| !policy.is_empty()),
@@ -149,7 +150,7 @@ async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
 
 /// Validates the given parts of a request, and puts them into a key.
 async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
-    if let Some(Permissions { read, write, policy, is_admin }) = request.permissions {
+    if let Some(Permissions { read, write, policy, is_admin, is_read_only_admin }) = request.permissions {
         if let Some(bucket) =
             read.iter().chain(&write).find(|name| *name != "*" && BucketName::parse(name).is_err())
         {
@@ -158,6 +159,7 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
             )));
         }
         (key.read, key.write, key.is_admin) = (read, write, is_admin);
+        key.is_read_only_admin = is_read_only_admin;
         for text in policy.iter().chain(&shorthand_policy(key)) {
             Policy::parse(text, Holder::Key)
                 .map_err(|why| invalid(format!("the policy is not valid: {why}")))?;
@@ -172,6 +174,12 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
     }
     if let Some(trust) = request.web_identity {
         key.web_identity = Some(complete(trust).await?);
+    }
+    // Policies do not apply to admin operations, and roles cannot run any, so each of these would mislead.
+    if key.is_read_only_admin && (key.is_admin || !key.policy.is_empty() || key.web_identity.is_some()) {
+        return Err(invalid(
+            "a read-only administrator cannot also be an admin key, have a policy or be a role: use a second key for that",
+        ));
     }
     Ok(())
 }

@@ -43,6 +43,9 @@ pub struct Permissions {
     /// It may do everything that no policy denies.
     #[prost(bool, tag = "4")]
     pub is_admin: bool,
+    /// It may run the admin operations of the level observe. It excludes `is_admin` and `policy`, and gives no right in S3.
+    #[prost(bool, tag = "5")]
+    pub is_read_only_admin: bool,
 }
 
 /// An access key id and its secret, which `Debug` omits.
@@ -138,6 +141,9 @@ pub struct KeyReport {
     /// The subjects of a role.
     #[prost(string, repeated, tag = "17")]
     pub oidc_subjects: Vec<String>,
+    /// Whether it is a read-only administrator.
+    #[prost(bool, tag = "18")]
+    pub read_only_admin: bool,
 }
 
 /// A pair in its grace period.

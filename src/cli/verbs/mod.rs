@@ -112,6 +112,7 @@ holds on all nodes when the command returns. `hamster key ACTION --help` shows t
         examples: &[
             "hamster key create gallery --read photos --write photos --data-dir /var/lib/hamster",
             "hamster key create backup --policy append-only.json --expires 365d --json",
+            "hamster key create on-call --read-only-admin",
             "hamster key check gallery s3:GetObject photos/cat.jpg",
             "hamster key rotate gallery --grace 24h",
             "hamster key revoke gallery",

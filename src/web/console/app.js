@@ -19,7 +19,7 @@ const SECTIONS = [
   { name: "keys", title: "Keys", needsAdmin: true, pages: { keys: keysPage } },
 ];
 
-const ROLES = { operate: "Administrator" };
+const ROLES = { observe: "Read-only administrator", operate: "Administrator" };
 
 const app = document.getElementById("app");
 const brand = () => h(".brand", h("img", { src: "assets/logo.svg", alt: "" }), "Hamster");

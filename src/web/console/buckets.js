@@ -53,12 +53,15 @@ async function listBuckets() {
 
 async function list() {
   const [listed, usages] = await Promise.all([listBuckets(), session.level ? allPages("list-usage", "buckets", (last) => ({ after: last?.bucket })) : []]);
-  const [buckets, usageOf] = [listed ?? session.buckets.map((bucket) => ({ bucket })), new Map(usages.map((it) => [it.bucket, it]))];
+  // A read-only administrator may not list the buckets in S3, but sees the usage of each.
+  const known = session.level ? usages.map((it) => it.bucket) : session.buckets;
+  const buckets = listed ?? known.map((bucket) => ({ bucket }));
+  const usageOf = new Map(usages.map((it) => [it.bucket, it]));
   const link = (bucket) => h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket);
   const withUsage = ({ bucket, created }, usage = usageOf.get(bucket)) =>
     [link(bucket), usage?.objects == null ? "–" : number(usage.objects), usage?.bytes == null ? "–" : bytes(usage.bytes), quotaUse(usage), created && time(created)];
   return h(".stack",
-    !listed && notice("plain", "This key may not list all buckets. These are named in its permissions. ", button("Open another", openByName, "small")),
+    !listed && !session.level && notice("plain", "This key may not list all buckets. These are named in its permissions. ", button("Open another", openByName, "small")),
     h(".card", buckets.length === 0 ? empty("No buckets yet", listed && "Create one to store objects in it.")
       : session.level ? table(["Name", "Objects|number", "Size|number", "Quota|wide", "Created|wide"], buckets.map((it) => withUsage(it)))
       : table(["Name"], buckets.map((it) => [link(it.bucket)]))));

@@ -1,6 +1,6 @@
 // Creates, restricts and revokes access keys.
 
-import { admin, allPages } from "./api.js";
+import { admin, allPages, mayOperate } from "./api.js";
 import { words } from "./bucket.js";
 import { localTime, time } from "./format.js";
 import { badge, button, checkbox, copyable, dialog, editor, empty, field, h, header, input, lazy, notice, table, toast } from "./ui.js";
@@ -10,10 +10,17 @@ const permissionFields = (key = { read: [], write: [] }) => [
   field("Buckets that it may write", input("write", { value: key.write.join(", ") })),
   field("Expires", input("expires", { type: "datetime-local", step: 1, value: key.expires && localTime(key.expires) }), "Empty for never."),
   checkbox("admin", "Admin: it may use every bucket and, without a policy, manage keys and operate the cluster", key.admin),
+  checkbox("read_only_admin", "Read-only admin: it may see the cluster and the keys, and change nothing", key.read_only_admin),
   h("details", { open: Boolean(key.policy) }, h("summary", "Policy"), field("Policy in AWS's JSON", editor("policy", key.policy ?? ""), "It adds to the permissions above, or denies some.")),
 ];
 
-const permissionsOf = (values) => ({ read: words(values.read), write: words(values.write), is_admin: Boolean(values.admin), policy: values.policy.trim() || null });
+const permissionsOf = (values) => ({
+  read: words(values.read),
+  write: words(values.write),
+  is_admin: Boolean(values.admin),
+  is_read_only_admin: Boolean(values.read_only_admin),
+  policy: values.policy.trim() || null,
+});
 const expiryOf = (values) => (values.expires ? new Date(values.expires).getTime() : 0);
 
 async function create(reload) {
@@ -47,6 +54,7 @@ async function revoke(key, reload) {
 function row(key, reload) {
   const permissions = [
     key.admin && badge("admin", "accent"),
+    key.read_only_admin && badge("read-only admin", "accent"),
     key.read.length > 0 && badge(`read ${key.read.join(", ")}`),
     key.write.length > 0 && badge(`write ${key.write.join(", ")}`),
     key.policy && badge("policy"),
@@ -56,7 +64,7 @@ function row(key, reload) {
     key.access_key_id ? h("code", key.access_key_id) : `Role for ${key.oidc_issuer}`,
     permissions.length > 0 ? h(".actions", permissions) : h("small", "None of its own"),
     key.expires ? time(key.expires) : "never",
-    h(".actions",
+    mayOperate() && h(".actions",
       button("Edit", () => change(key, reload), "small", { "aria-label": `Edit ${key.name}` }),
       button("Revoke", () => revoke(key, reload), "small.danger", { "aria-label": `Revoke ${key.name}` })),
   ];
@@ -70,5 +78,5 @@ export function keysPage() {
     if (keys.length === 0) return empty("No access keys yet", "Give each application a key of its own, instead of the root credential.");
     return table(["Name", "Access key ID|wide", "Permissions", "Expires|wide", "|number"], keys.map((key) => row(key, reload)));
   });
-  return [header("Keys", button("Create key", () => create(reload), "primary")), h(".card", list)];
+  return [header("Keys", mayOperate() && button("Create key", () => create(reload), "primary")), h(".card", list)];
 }
