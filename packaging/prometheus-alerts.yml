@@ -1,6 +1,6 @@
 # Alert rules for Prometheus. docs/MONITORING.md has a runbook for each alert.
 #
-# Scrape the admin ports under `job_name: hamster`. Keep each field of a rule on one line:
+# Scrape each node's --metrics or --admin port under `job_name: hamster`. Keep each field of a rule on one line:
 # src/telemetry/metrics/monitoring_tests.rs parses this file and checks it against the exported metrics.
 
 groups:

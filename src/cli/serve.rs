@@ -114,6 +114,9 @@ pub struct Flags {
     /// Accept customer-provided keys (SSE-C) over plain HTTP, for use behind a TLS proxy
     #[arg(long, help_heading = "Encryption")]
     sse_c_without_tls: bool,
+    /// Address of a further port that serves only metrics and health checks, so that --admin can stay private
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address, help_heading = "Logs and metrics")]
+    metrics: Option<SocketAddr>,
     /// Format of the event log, which goes to standard error
     #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Logs and metrics")]
     log_format: event_log::Format,
@@ -221,6 +224,7 @@ pub fn config(flags: Flags) -> Result<Config> {
     let s3 = if flags.no_s3 { Vec::new() } else { flags.s3 };
     let ports = s3.iter().map(|address| ("--s3", *address));
     let ports = ports.chain([("--admin", flags.admin)]);
+    let ports = ports.chain(flags.metrics.map(|address| ("--metrics", address)));
     config::check_ports(ports.chain(flags.listen.map(|address| ("--listen", address))))?;
     let proxies = TrustedProxies::new(flags.trust_proxy);
     Ok(Config {
@@ -231,6 +235,7 @@ pub fn config(flags: Flags) -> Result<Config> {
         listen: flags.listen,
         advertise: flags.advertise,
         admin: flags.admin,
+        metrics: flags.metrics,
         settings: Arc::new(Settings {
             region: flags.region,
             domains,
@@ -259,5 +264,6 @@ fn ready_line(addresses: &Addresses) -> String {
         [] => "off".to_owned(),
         s3 => s3.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(" "),
     };
-    format!("ready: s3 {s3}, cluster {}, admin {}", addresses.listen, addresses.admin)
+    let metrics = addresses.metrics.map(|address| format!(", metrics {address}")).unwrap_or_default();
+    format!("ready: s3 {s3}, cluster {}, admin {}{metrics}", addresses.listen, addresses.admin)
 }

@@ -52,6 +52,8 @@ pub struct Config {
     pub advertise: Option<String>,
     /// The admin port.
     pub admin: SocketAddr,
+    /// The port that serves only metrics and health checks, if there is one.
+    pub metrics: Option<SocketAddr>,
     /// The settings of the S3 front end.
     pub settings: Arc<Settings>,
     /// The number of cores, if one was given.
@@ -86,6 +88,7 @@ impl Default for Config {
             listen: None,
             advertise: None,
             admin: ADMIN_ADDRESS,
+            metrics: None,
             settings: Arc::new(Settings { region: REGION.to_owned(), ..Settings::default() }),
             cores: None,
             cpus: None,

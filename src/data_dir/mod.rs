@@ -87,6 +87,9 @@ pub struct Addresses {
     pub listen: SocketAddr,
     /// The admin port.
     pub admin: SocketAddr,
+    /// The port that serves only metrics and health checks, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<SocketAddr>,
 }
 
 fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> std::result::Result<Vec<SocketAddr>, D::Error> {

@@ -20,8 +20,12 @@ fn addresses_are_read_back_by_another_command() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(addresses(dir.path()).unwrap(), None);
     let data = DataDir::lock(dir.path()).unwrap();
-    let recorded =
-        Addresses { s3: vec![], listen: "127.0.0.1:1".parse().unwrap(), admin: "[::1]:2".parse().unwrap() };
+    let recorded = Addresses {
+        s3: vec![],
+        listen: "127.0.0.1:1".parse().unwrap(),
+        admin: "[::1]:2".parse().unwrap(),
+        metrics: None,
+    };
     data.write_addresses(&recorded).unwrap();
     assert_eq!(addresses(dir.path()).unwrap(), Some(recorded));
 }
@@ -111,8 +115,12 @@ fn the_drives_are_never_guessed_if_there_is_data() {
 
 #[test]
 fn leftover_small_files_do_not_prevent_a_start() {
-    let recorded =
-        Addresses { s3: vec![], listen: "127.0.0.1:1".parse().unwrap(), admin: "[::1]:2".parse().unwrap() };
+    let recorded = Addresses {
+        s3: vec![],
+        listen: "127.0.0.1:1".parse().unwrap(),
+        admin: "[::1]:2".parse().unwrap(),
+        metrics: None,
+    };
     let text = serde_json::to_vec_pretty(&recorded).unwrap();
     let cases: &[(&str, &[Entry<'_>], bool)] = &[
         ("D1: `lock`, empty", &[("lock", b"")], false),

@@ -79,6 +79,7 @@ pub fn prepare(
         s3: config.s3.iter().map(|address| port("--s3", *address)).collect::<Result<_>>()?,
         listen: port("--listen", listen)?,
         admin: port("--admin", config.admin)?,
+        metrics: config.metrics.map(|address| port("--metrics", address)).transpose()?,
     };
     let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);
     let (public_key, data_dir) = (identity.public_key()?, data.path().to_owned());

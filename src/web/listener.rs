@@ -1,4 +1,4 @@
-//! Accepts the connections of the admin port, limits their number, and performs their TLS handshakes.
+//! Accepts the connections of the admin port or the metrics port, limits their number, and performs their TLS handshakes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -61,14 +61,22 @@ impl Client {
     }
 }
 
-/// Binds the address, and starts the thread that serves it.
-pub(super) fn start(address: SocketAddr, tls: Option<Arc<FileTls>>, router: Router) -> io::Result<()> {
+/// Binds the address, and starts the thread that serves it. `name` is the port's name in the log.
+pub(super) fn start(
+    name: &'static str,
+    address: SocketAddr,
+    tls: Option<Arc<FileTls>>,
+    router: Router,
+) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let listener = runtime.block_on(TcpListener::bind(address))?;
-    engine::io::spawn_thread("admin-port", move || runtime.block_on(accept(listener, tls, router))).map(drop)
+    engine::io::spawn_thread(&format!("{name}-port"), move || {
+        runtime.block_on(accept(name, listener, tls, router))
+    })
+    .map(drop)
 }
 
-async fn accept(listener: TcpListener, tls: Option<Arc<FileTls>>, router: Router) {
+async fn accept(name: &'static str, listener: TcpListener, tls: Option<Arc<FileTls>>, router: Router) {
     // Oldest first.
     let mut connections: Vec<(JoinHandle<()>, Client)> = Vec::new();
     let mut warned: Option<Instant> = None;
@@ -76,7 +84,7 @@ async fn accept(listener: TcpListener, tls: Option<Arc<FileTls>>, router: Router
         let (socket, address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!("cannot accept a connection on the admin port: {error}");
+                tracing::warn!("cannot accept a connection on the {name} port: {error}");
                 sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -87,7 +95,7 @@ async fn accept(listener: TcpListener, tls: Option<Arc<FileTls>>, router: Router
         let task = tokio::spawn(async move {
             // An I/O error or a timeout affects only this client.
             if let Err(error) = handshake(socket, client, tls, router).await {
-                tracing::debug!("a connection to the admin port from {address} ended: {error}");
+                tracing::debug!("a connection to the {name} port from {address} ended: {error}");
             }
         });
         connections.push((task, known));
@@ -95,7 +103,7 @@ async fn accept(listener: TcpListener, tls: Option<Arc<FileTls>>, router: Router
         while let Some(index) = surplus(connections.iter().map(|(_, client)| client.key.get())) {
             connections.remove(index).0.abort();
             if warned.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
-                tracing::warn!("the admin port has too many connections, and closes the oldest");
+                tracing::warn!("the {name} port has too many connections, and closes the oldest");
                 warned = Some(now());
             }
         }

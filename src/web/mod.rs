@@ -12,6 +12,8 @@
 //!
 //! This thread decides nothing about the cluster: core 0 verifies credentials and runs operations, and the cores serve the S3
 //! requests. With TLS, plain HTTP still reaches metrics and health, and nothing else.
+//!
+//! The optional metrics port serves only the first three paths, in plain HTTP. It has a thread and connection limits of its own.
 
 mod api;
 mod assets;
@@ -24,6 +26,7 @@ mod openapi;
 mod sessions;
 mod throttle;
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::Router;
@@ -73,15 +76,38 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Binds the admin port, and serves it until the process ends.
+/// Binds the admin port and the metrics port, and serves them until the process ends.
 ///
 /// # Errors
-/// The address cannot be bound, or no thread can be started.
+/// An address cannot be bound, or no thread can be started.
 pub(crate) fn start(port: Port) -> Result<()> {
-    let (address, tls) = (port.addresses.admin, port.tls.clone());
+    if let Some(address) = port.addresses.metrics {
+        let router = monitoring_routes(port.registry.clone()).fallback(async || {
+            text(
+                StatusCode::NOT_FOUND,
+                "this port serves only /metrics, /health/live and /health/ready\n".to_owned(),
+            )
+        });
+        listen("metrics", address, None, router)?;
+    }
+    let address = port.addresses.admin;
+    let tls = port.tls.clone();
     let app = Arc::new(App { port, sessions: Mutex::default(), throttle: Mutex::default() });
-    listener::start(address, tls, router(app))
-        .map_err(|error| Error::refused(format!("cannot listen on {address} for the admin port: {error}")))
+    listen("admin", address, tls, router(app))
+}
+
+fn listen(name: &'static str, address: SocketAddr, tls: Option<Arc<FileTls>>, router: Router) -> Result<()> {
+    listener::start(name, address, tls, router)
+        .map_err(|error| Error::refused(format!("cannot listen on {address} for the {name} port: {error}")))
+}
+
+/// The routes that need no credentials, and cannot reach the cores.
+fn monitoring_routes(registry: Arc<StatsRegistry>) -> Router {
+    Router::new()
+        .route("/metrics", get(serve_metrics))
+        .route("/health/live", get(async || text(StatusCode::OK, "live\n".to_owned())))
+        .route("/health/ready", get(serve_readiness))
+        .with_state(registry)
 }
 
 fn router(app: Arc<App>) -> Router {
@@ -96,15 +122,9 @@ fn router(app: Arc<App>) -> Router {
         .route(objects::SHARE, post(objects::share))
         .route(objects::DOWNLOAD, post(objects::issue_ticket).get(objects::download))
         .layer(middleware::from_fn_with_state(app.clone(), protect));
-    Router::new()
-        .route("/metrics", get(serve_metrics))
-        .route("/health/live", get(async || text(StatusCode::OK, "live\n".to_owned())))
-        .route("/health/ready", get(serve_readiness))
-        .merge(protected)
-        .fallback(async || {
-            ApiError::new(StatusCode::NOT_FOUND, "NotFound", "no such path: /api/openapi.json lists them")
-        })
-        .with_state(app)
+    monitoring_routes(app.port.registry.clone()).merge(protected.with_state(app)).fallback(async || {
+        ApiError::new(StatusCode::NOT_FOUND, "NotFound", "no such path: /api/openapi.json lists them")
+    })
 }
 
 /// Refuses plain HTTP on a port with TLS, and adds the headers that restrict a browser.
@@ -131,13 +151,13 @@ fn text(status: StatusCode, body: String) -> Response {
     (status, [(header::CACHE_CONTROL, "no-store"), (header::CONNECTION, "close")], body).into_response()
 }
 
-async fn serve_metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
+async fn serve_metrics(State(registry): State<Arc<StatsRegistry>>) -> impl IntoResponse {
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (kind, text(StatusCode::OK, metrics::render(&app.port.registry)))
+    (kind, text(StatusCode::OK, metrics::render(&registry)))
 }
 
-async fn serve_readiness(State(app): State<Arc<App>>) -> Response {
-    match app.port.registry.waits_for().as_slice() {
+async fn serve_readiness(State(registry): State<Arc<StatsRegistry>>) -> Response {
+    match registry.waits_for().as_slice() {
         [] => text(StatusCode::OK, "ready\n".to_owned()),
         waits => text(StatusCode::SERVICE_UNAVAILABLE, format!("waits for: {}\n", waits.join(", "))),
     }

@@ -8,8 +8,11 @@ use crate::admin::api::TABLE;
 
 fn serve(registry: Arc<StatsRegistry>) -> SocketAddr {
     let admin = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let (addresses, settings, gateway) =
-        (Addresses { s3: Vec::new(), listen: admin, admin }, Arc::default(), Gateway::default());
+    let (addresses, settings, gateway) = (
+        Addresses { s3: Vec::new(), listen: admin, admin, metrics: None },
+        Arc::default(),
+        Gateway::default(),
+    );
     start(Port { addresses, tls: None, s3_has_tls: false, settings, registry, gateway }).unwrap();
     admin
 }

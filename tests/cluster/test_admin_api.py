@@ -13,6 +13,7 @@ import pytest
 from support.access import at, caller, fetch, key_verb, new_key, outcome, policy, session, statement
 from support.admin import bearer, call, remote, remote_command, send, sign_in, signature, url
 from support.lab import BUCKET, MIB, Lab, until
+from support.server import free_port
 
 
 @pytest.fixture(scope="module")
@@ -255,6 +256,21 @@ def test_with_tls_only_metrics_and_health_remain_in_plain_http(lab, tmp_path):
     if shutil.which("curl"):
         curl = ["curl", "-sf", "--noproxy", "*", "--cacert", cert, "--aws-sigv4", "aws:amz:any:hamster", "--user", f"{node.access_key}:{node.secret_key}"]
         assert json.loads(subprocess.check_output([*curl, "--json", '{"name": "app"}', f"{secure}/api/v1/create-key"]))["secret_access_key"]
+
+
+@pytest.mark.short
+def test_the_metrics_port_serves_metrics_and_health_and_nothing_else(lab):
+    port = free_port()
+    node = lab.add(extra_env={"HAMSTER_METRICS": f"127.0.0.1:{port}"})
+    monitor = at(node, node)
+    monitor.admin_port = port
+    assert [monitor.admin(path)[0] for path in ("/health/live", "/health/ready")] == [200, 200]
+    assert "hamster_ready 1" in monitor.admin("/metrics")[1]
+    assert {monitor.admin(path)[0] for path in ("/", "/assets/app.js", "/api/openapi.json")} == {404}
+    assert call(monitor, "get-status")[0] == sign_in(monitor)[0] == 404
+    assert call(node, "get-status")[0] == 200 and node.is_ready()
+    code, said = node.verb("serve", "--admin", f"127.0.0.1:{port}")
+    assert code == 2 and "--admin and --metrics both use" in said, said
 
 
 def test_status_watch_refreshes_in_place_and_outlives_the_node(lab):

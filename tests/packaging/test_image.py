@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import socket
 
 import pytest
 
@@ -22,6 +23,8 @@ def test_the_image_serves_with_io_uring_and_without_privileges(network, runtime,
     assert (set(process["Uid"].split()), int(process["CapEff"], 16), process["Seccomp"]) == ({"10001"}, 0, "2")
     assert node.status()["io"] == "io_uring"
     assert " WARN " not in node.log() and SECRET_KEY not in node.log()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((node.address, 9001), timeout=10)
     objects = fill(node.s3(), "first-bucket")
     assert node.kill("TERM") == 0
     check(node.start().wait_healthy().s3(), "first-bucket", objects)

@@ -373,8 +373,12 @@ impl Machine {
         let inner =
             LocalNode { record, cluster_tls: self.keys(), public_key: Vec::new(), credentials: Vec::new() };
         let keys = operator::keys(self.lacks_old_key.get());
-        let addresses =
-            Addresses { s3: vec![self.address()], listen: address(id, CLUSTER), admin: address(id, ADMIN) };
+        let addresses = Addresses {
+            s3: vec![self.address()],
+            listen: address(id, CLUSTER),
+            admin: address(id, ADMIN),
+            metrics: None,
+        };
         let member = node::member_record(&inner.record, &addresses, self.cores.get());
         let plan = Plan {
             config: Config {

@@ -21,4 +21,4 @@ spec:
   selector: {{- include "hamster.labels" . | nindent 4 }}
   ports:
     - {name: cluster, port: 7946, targetPort: cluster}
-    - {name: admin, port: 9001, targetPort: admin}
+    - {name: metrics, port: 9002, targetPort: metrics}

@@ -76,19 +76,19 @@ spec:
             {{- end }}
           ports:
             - {name: s3, containerPort: 9000}
-            - {name: admin, containerPort: 9001}
+            - {name: metrics, containerPort: 9002}
             - {name: cluster, containerPort: 7946}
-          # The admin port is closed while a node waits for its peers. This allows an hour.
+          # The metrics port is closed while a node waits for its peers. This allows an hour.
           startupProbe:
-            httpGet: {path: /health/live, port: admin}
+            httpGet: {path: /health/live, port: metrics}
             periodSeconds: 5
             failureThreshold: 720
           livenessProbe:
-            httpGet: {path: /health/live, port: admin}
+            httpGet: {path: /health/live, port: metrics}
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /health/ready, port: admin}
+            httpGet: {path: /health/ready, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 3
           resources: {{ toJson .Values.resources }}
