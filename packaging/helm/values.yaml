@@ -31,6 +31,7 @@ resources:
     memory: 1Gi
 
 # Further variables of `hamster serve`, such as HAMSTER_REGION: eu-west-1.
+# A pod whose volume is lost for good waits, and logs the id that HAMSTER_REPLACES needs. Other pods ignore that variable.
 env: {}
 
 # The path of packaging/container/seccomp.json below the kubelet's seccomp directory, on every machine. If empty, the

@@ -12,6 +12,10 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
     admin.wait_for_start().await?;
+    // An empty data directory may be a bare mount point, and a replacement cannot be undone.
+    if candidate.is_unattended {
+        return Err(name_taken(admin, &candidate.name));
+    }
     let member = MemberRecord {
         node_id: candidate.node.0.into(),
         name: candidate.name.clone(),
@@ -49,16 +53,12 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
             admin.metadata.preview_join(Join { force: true, ..join.clone() }).await?
             && refusal != JoinRefusal::ReplacesNonMember
         {
-            return Err(refused(refusal, &candidate.name));
+            return Err(refused(admin, refusal, &candidate.name));
         }
         // A retry after a lost response replaces nothing, although the name may now match the candidate itself.
         if !admin.metadata.members().iter().any(|member| member.record.node_id.to_bytes() == candidate.node.0)
         {
             let replaced = replaced?;
-            // Two machines may have the same host name, and a member may be down only for a restart.
-            if candidate.is_unattended && replaced.record.address != candidate.address {
-                return Err(refused(JoinRefusal::NameTaken, &candidate.name));
-            }
             let lost;
             (join.unavailable_drives, lost) = check_replacement(admin, &replaced).await?;
             loss = (lost.count.blobs > 0).then(|| format!("replacing {} loses {lost}", replaced.record.name));
@@ -73,7 +73,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         (Outcome::JoinRefused(JoinRefusal::WouldLoseData(_)), Some(loss)) => {
             Err(ErrorCode::DataLoss.with(loss))
         }
-        (Outcome::JoinRefused(refusal), _) => Err(refused(refusal, &candidate.name)),
+        (Outcome::JoinRefused(refusal), _) => Err(refused(admin, refusal, &candidate.name)),
         (other, _) => Err(unexpected(&other)),
     }
 }
@@ -112,7 +112,20 @@ async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32
     Ok((dependents::unverified_drives(&topology), lost))
 }
 
-fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
+/// Explains the choices of a node without data whose name a member has.
+fn name_taken(admin: &Admin, name: &str) -> RpcError {
+    let Some(namesake) = admin.peers.members().into_iter().find(|member| member.record.name == name) else {
+        return ErrorCode::NameTaken
+            .with(format!("another member is called {name}: give this node another --node"));
+    };
+    ErrorCode::NameTaken.with(format!(
+        "another member is called {name}: if this is that member, mount its volume and start it again; if its data is lost for \
+         good, add --replaces {}; otherwise give this node another --node",
+        NodeId(namesake.record.node_id.to_bytes())
+    ))
+}
+
+fn refused(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
     use ErrorCode::{Denied, FailedPrecondition, NotFound};
     match refusal {
         JoinRefusal::TokenUsed => {
@@ -128,9 +141,7 @@ fn refused(refusal: JoinRefusal, name: &str) -> RpcError {
         JoinRefusal::Removed => {
             Denied.with("this node was removed from the cluster: join with a new data directory")
         }
-        JoinRefusal::NameTaken => {
-            ErrorCode::NameTaken.with(format!("another member is called {name}: give this node another --node"))
-        }
+        JoinRefusal::NameTaken => name_taken(admin, name),
         JoinRefusal::ReplacesNonMember => {
             NotFound.with("the member that --replaces names was removed meanwhile: see `hamster status`")
         }

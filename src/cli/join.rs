@@ -44,7 +44,7 @@ impl TokenFlags {
 pub struct JoinFlags {
     #[command(flatten)]
     pub token: TokenFlags,
-    /// Name, number or id of a permanently lost member that the new node replaces
+    /// Name, number or id of a permanently lost member that the new node replaces; with --peer, its id
     #[arg(long, value_name = "NODE", help_heading = "Joining")]
     pub replaces: Option<String>,
     /// With --replaces or --readmit: go ahead even if objects will be lost
@@ -64,6 +64,21 @@ impl JoinFlags {
     /// The member that the new node replaces.
     pub fn replaces(&self) -> Replaces<'_> {
         self.replaces.as_deref().map_or(Replaces::Nobody, |node| Replaces::Member { node, force: self.force })
+    }
+
+    /// The member that a node with `--peer` replaces, if that member has its name.
+    ///
+    /// # Errors
+    /// `--replaces` is not an id.
+    pub fn replaces_namesake(&self) -> Result<Replaces<'static>> {
+        let Some(text) = &self.replaces else { return Ok(Replaces::Nobody) };
+        let Ok(id) = text.parse() else {
+            return Err(Error::usage(format!(
+                "--replaces {text}: with --peer, give the member's id, which the waiting node logs; a name or a number could later \
+                 match a member that is intact"
+            )));
+        };
+        Ok(Replaces::Namesake { id, force: self.force })
     }
 }
 

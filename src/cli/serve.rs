@@ -15,7 +15,7 @@ use super::master_keys::KeyFlags;
 use super::{Out, print_line};
 use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::forming;
-use crate::cluster::join_client::join;
+use crate::cluster::join_client::{Replaces, join};
 use crate::config::cpus::{self, CpuList};
 use crate::config::{self, Config, IoMode, TlsFiles, credentials, parse_address, parse_cores};
 use crate::data_dir::{Addresses, DataDir};
@@ -34,7 +34,7 @@ pub struct ServeFlags {
     #[command(flatten)]
     join: JoinFlags,
     /// Cluster port of a node with which to form a cluster unattended; repeat it for each node, this one too
-    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port, conflicts_with = "replaces", help_heading = "Joining")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port, help_heading = "Joining")]
     peer: Vec<String>,
     #[command(flatten)]
     labels: Labels,
@@ -161,6 +161,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     // Validate the token or identity before taking the lock, which would create the directory.
     let forms = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
     let joining = if forms { None } else { joining(token, &labels, &config)? };
+    let namesake = if forms { join_flags.replaces_namesake()? } else { Replaces::Nobody };
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = joining {
         join(&data, &token, &record, join_flags.replaces())?;
@@ -169,7 +170,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         let record =
             labels.record(config.listen.unwrap_or(config::LISTEN_ADDRESS), config.advertise.as_deref())?;
         let shutdown = node::signals::watch()?;
-        if !forming::form(&data, record, (&peers, secret), &config.drives, || shutdown.is_open())? {
+        if !forming::form(&data, record, (&peers, secret), &config.drives, namesake, || shutdown.is_open())? {
             return Ok(());
         }
     }

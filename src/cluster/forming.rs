@@ -1,8 +1,8 @@
 //! Gives a node without an identity its place in a cluster, from a list of peers and a shared secret, without an operator.
 //!
 //! The node asks all peers ([`super::discovery`]), itself included, until one of these holds:
-//! - A peer is a member. The node joins, and replaces a member of its name and address that is down. If its drives have survived, it is
-//!   readmitted instead.
+//! - A peer is a member. The node joins or, if its drives have survived, is readmitted. If a member has its name, the node waits,
+//!   unless the operator has named that member's id: the empty directory may be a bare mount point.
 //! - The node is the first in the list, and every peer says that it holds no data and expects the same founder. The node founds
 //!   the cluster.
 //!
@@ -149,12 +149,14 @@ fn distinct(replies: Vec<std::result::Result<(Vec<u8>, NodeState), String>>, own
 /// advertised address, the node takes its own entry in `peers`. Returns false if `is_cancelled` holds first. Blocks.
 ///
 /// # Errors
-/// The directory holds data without an identity, or the cluster port cannot be opened. All else is logged and tried again.
+/// The directory holds data without an identity, a node's volume is mounted over it meanwhile, or the cluster port cannot be
+/// opened. All else is logged and tried again.
 pub fn form(
     data: &DataDir,
     mut record: NodeRecord,
     (peers, secret): (&[String], &ClusterSecret),
     paths: &[PathBuf],
+    replaces: Replaces<'_>,
     is_cancelled: impl Fn() -> bool,
 ) -> Result<bool> {
     let owner = drives::owner(paths)?;
@@ -173,6 +175,13 @@ pub fn form(
     let formed = loop {
         if is_cancelled() {
             break Ok(false);
+        }
+        // This process has locked the directory below the mount, so it must not go on. A supervisor restarts a failure.
+        if identity::exists(data.path()) {
+            let path = data.path().display();
+            break Err(Error::failed(format!(
+                "{path} now holds a node, as after a mount: start the node again"
+            )));
         }
         let answers = responder.ask(peers)?;
         let own = answers.iter().position(|answer| matches!(answer, Ok((true, _))));
@@ -194,7 +203,7 @@ pub fn form(
                     Some(node) => {
                         join_client::readmit(data, token, &NodeRecord { node, ..record.clone() }, paths, None)
                     }
-                    None => join_client::join(data, token, &record, Replaces::Namesake),
+                    None => join_client::join(data, token, &record, replaces),
                 };
                 let Err(error) = joined else { break Ok(true) };
                 responder.is_empty.store(owner.is_none(), Ordering::Release);

@@ -37,8 +37,13 @@ pub enum Replaces<'a> {
         /// Accept a loss of data.
         force: bool,
     },
-    /// The member that has the new node's name and address, if there is one and no data is lost.
-    Namesake,
+    /// The member with this id, but only if a member has the new node's name. Nodes may therefore share this choice, and keep it.
+    Namesake {
+        /// The member's id. A name would also match its successor.
+        id: NodeId,
+        /// Accept a loss of data.
+        force: bool,
+    },
 }
 
 /// Joins the cluster that a token names, and stores the new identity in the data directory. `record` holds the
@@ -54,16 +59,25 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<
     if let Replaces::Member { node, .. } = replaces {
         call.replaces = Some(node.to_owned());
     }
+    let mut name_taken = None;
     let joined = loop {
         let error = match send(&token, &call, record)? {
             Ok(joined) => break joined,
             Err(error) => error,
         };
         match (RpcError::from_io(&error).map(RpcError::code), replaces) {
-            (Some(ErrorCode::NameTaken), Replaces::Namesake) if call.replaces.is_none() => {
-                (call.replaces, call.is_unattended) = (Some(record.node_name.clone()), true);
+            (Some(ErrorCode::NameTaken), Replaces::Namesake { id, .. }) if call.replaces.is_none() => {
+                call.replaces = Some(id.to_string());
+                name_taken = Some(error);
             }
-            (Some(ErrorCode::DataLoss), Replaces::Member { force: true, .. }) if !call.force => {
+            // The id is left over from an earlier replacement. The first refusal names the current one.
+            (Some(ErrorCode::NotFound), Replaces::Namesake { .. }) => {
+                return Err(refused(&token, &name_taken.unwrap_or(error)));
+            }
+            (
+                Some(ErrorCode::DataLoss),
+                Replaces::Member { force: true, .. } | Replaces::Namesake { force: true, .. },
+            ) if !call.force => {
                 note(format_args!("{error}; continuing because of --force"));
                 (stated, call.force) = (Some(error.to_string()), true);
             }
@@ -75,7 +89,7 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<
             _ => return Err(refused(&token, &error)),
         }
     };
-    if call.is_unattended {
+    if name_taken.is_some() {
         tracing::warn!("this node has no data, and has replaced the member {}", record.node_name);
     }
     if let Some(loss) = joined.loss.as_ref().filter(|_| joined.loss != stated) {

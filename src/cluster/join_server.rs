@@ -56,7 +56,7 @@ pub struct Join {
     /// The index of that entry.
     #[prost(uint64, tag = "11")]
     pub log_index: u64,
-    /// No operator has chosen the member that it replaces.
+    /// No operator has chosen the member that it replaces. Only earlier versions send this, and it is refused.
     #[prost(bool, tag = "12")]
     pub is_unattended: bool,
 }

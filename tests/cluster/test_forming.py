@@ -1,5 +1,6 @@
 """Nodes that form a cluster without an operator, from a list of peers and a shared secret."""
 
+import re
 import shutil
 import time
 
@@ -33,10 +34,11 @@ def has_identity(node):
 @pytest.mark.short
 def test_the_first_node_returns_with_an_empty_disk_and_founds_no_second_cluster(lab):
     (first, second, third), objects = formed(lab, 3)
-    cluster = second.status()["cluster_id"]
+    cluster, lost = second.status()["cluster_id"], second.member(first)["node_id"]
     for node in lab.nodes:
         node.kill()
     shutil.rmtree(first.data_dir)
+    first.extra_env["HAMSTER_REPLACES"] = lost
     first.spawn()
     first.wait_logged(f"waits for 127.0.0.1:{second.cluster_port}")
     time.sleep(2)
@@ -48,6 +50,36 @@ def test_the_first_node_returns_with_an_empty_disk_and_founds_no_second_cluster(
     lab.healed()
     with lab.without(second):
         first.check(objects)
+
+
+@pytest.mark.short
+def test_a_start_on_a_bare_mount_point_evicts_nobody(lab):
+    """Regression: the empty node replaced the member of its name, whose intact volume was then refused for good."""
+    (first, second, third), objects = formed(lab, 3)
+    member, volume = first.member(third)["node_id"], third.data_dir.with_name("volume")
+    third.stop()
+    first.wait_down(third)
+    third.data_dir.rename(volume)
+    # An id that an earlier replacement has left in the environment is no consent.
+    for left_over in ("", re.sub("[0-9a-f]", "1", member)):
+        third.kill()
+        third.log_path.unlink()
+        third.extra_env["HAMSTER_REPLACES"] = left_over
+        third.spawn()
+        third.wait_logged(f"mount its volume and start it again; if its data is lost for good, add --replaces {member}")
+        assert first.member(third)["node_id"] == member and not has_identity(third)
+
+    code, said = third.verb("serve", *third.joining, "--replaces", third.name)
+    assert code == 2 and "give the member's id" in said, said
+
+    # The identity comes last and at once, as with a mount.
+    for path in sorted(volume.iterdir(), key=lambda path: path.name == "identity"):
+        path.rename(third.data_dir / path.name)
+    assert third.process.wait(30) == 1 and "now holds a node" in third.log_tail(1)
+    third.start()
+    lab.settle()
+    with lab.without(second):
+        third.check(objects)
 
 
 def test_nothing_is_founded_until_all_peers_answer_with_the_same_secret(lab):

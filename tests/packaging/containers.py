@@ -12,6 +12,7 @@ import json
 import os
 import pathlib
 import re
+import re
 import shutil
 import socket
 import subprocess
@@ -154,6 +155,13 @@ class Container:
             },
         }))
 
+    def set_variable(self, name, value):
+        """Sets an environment variable for the next start."""
+        config = json.loads((self.folder / "config.json").read_text())
+        others = [entry for entry in config["process"]["env"] if not entry.startswith(f"{name}=")]
+        config["process"]["env"] = [*others, f"{name}={value}"]
+        (self.folder / "config.json").write_text(json.dumps(config))
+
     def _prepare_volume(self):
         if self.fs_group is None:
             if not self.volume.exists():
@@ -276,6 +284,10 @@ def form_and_lose_the_first_disk(nodes):
     assert not first.is_healthy()
     second.start()
     third.start()
+    lost = until(lambda: re.search(r"--replaces ([0-9a-f-]+)", first.log()), 60, "the first node to ask for consent")[1]
+    first.kill()
+    first.set_variable("HAMSTER_REPLACES", lost)
+    first.start()
     assert one_cluster(nodes) == cluster
     assert "founds it" not in first.log()
 
