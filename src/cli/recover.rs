@@ -119,6 +119,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             }
         }
     }
+    lines.extend(explain_drives(recovery));
     let others: Vec<String> = recovery.others().into_iter().map(|member| member.name).collect();
     if !others.is_empty() {
         lines.push(format!("- These members are left out until they are readmitted: {}.", others.join(", ")));
@@ -131,6 +132,35 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     lines.push("- The node needs the root credential of that time.".to_owned());
     lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
     lines
+}
+
+fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
+    let mut lines = Vec::new();
+    let claimed = recovery.claimed_drives();
+    if !claimed.is_empty() {
+        lines.push(format!("- This data directory takes over these drives: {}.", list(&claimed)));
+        lines.push(
+            "  No other data directory can start with them afterwards, and the confirmation deletes every"
+                .to_owned(),
+        );
+        lines.push(
+            "  shard on them that this metadata does not name. For a test, use copies on another machine."
+                .to_owned(),
+        );
+    }
+    let unclaimed = recovery.unclaimed_drives();
+    if !unclaimed.is_empty() {
+        lines.push(format!("- These drives are left untouched, and count as missing: {}.", list(&unclaimed)));
+        lines.push(
+            "  A --drive that names one, here or for `hamster serve`, takes it over. Give none in a test."
+                .to_owned(),
+        );
+    }
+    lines
+}
+
+fn list(paths: &[PathBuf]) -> String {
+    paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// Describes a command of a client or an operator; `None` for the cluster's own housekeeping.

@@ -17,7 +17,7 @@ use raft::offline::{self, Damage, Tail};
 use raft::state::census::Census;
 use raft::state::command::CommandKind;
 use raft::state::kv::{FjallKv, Kv, MemoryKv, Reader};
-use raft::state::record::{BackupRecord, Member, MemberRecord, MemberState, Totals};
+use raft::state::record::{BackupRecord, DriveState, Member, MemberRecord, MemberState, Totals};
 use raft::state::{read, snapshot};
 
 use super::checks;
@@ -213,6 +213,26 @@ impl<'a> Recovery<'a> {
         }
         self.source = Source::Backup(path.to_owned(), backup);
         Ok(())
+    }
+
+    /// The directories of the drives that the recovered node uses even without a `--drive`, except for the data directory.
+    pub fn claimed_drives(&self) -> Vec<PathBuf> {
+        if self.data.has_started() { self.data.drive_paths() } else { self.drives.to_vec() }
+    }
+
+    /// The directories at which the metadata has further drives of the node, if its own list of drives is lost.
+    pub fn unclaimed_drives(&self) -> Vec<PathBuf> {
+        if self.data.has_started() {
+            return Vec::new();
+        }
+        let named = drives::numbers(self.drives);
+        let own = self.summary.members.iter().filter(|member| member.number == self.node.number());
+        own.flat_map(|member| &member.record.drives)
+            .filter(|drive| {
+                drive.number != 0 && drive.state() != DriveState::Removed && !named.contains(&drive.number)
+            })
+            .map(|drive| PathBuf::from(&drive.path))
+            .collect()
     }
 
     /// The other members, as the metadata or the identity knows them.

@@ -189,6 +189,33 @@ def test_a_backup_restores_a_node_whose_data_directory_is_lost_and_keeps_newer_s
     node.check(objects)
 
 
+def contents(directories):
+    """Describes every file in these directories in a way that any write changes."""
+    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for directory in directories for path in directory.rglob("*")}
+
+
+@pytest.mark.short
+def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(lab):
+    """Regression: the scratch node took the drives at the paths in the backup, and deleted the shards of newer objects."""
+    real = lab.add(drives=2)
+    objects, file = mixed(real), real.data_dir.with_name("backup")
+    real.does("backup", file)
+    objects |= mixed(real, "later")
+    real.stop()
+    before, scratch = contents(real.drives), lab.node()
+    assert f"takes over these drives: {real.drives[0]}." in scratch.verb("recover", "--from", file, "--drive", real.drives[0])[1]
+    assert f"left untouched, and count as missing: {real.drives[0]}, {real.drives[1]}." in recover(scratch, "--from", file)
+    assert scratch.s3(6).list_objects_v2(Bucket=BUCKET)["KeyCount"] == 10
+    scratch.does("recover", "--confirm")
+    assert [scratch.drive(path, real)["fault"] for path in real.drives] == ["missing"] * 2
+    scratch.stop()
+    assert contents(real.drives) == before
+    # A copy of the data directory knows the drives as its own, so the plan must say what becomes of them.
+    assert f"takes over these drives: {real.drives[0]}, {real.drives[1]}." in real.verb("recover")[1]
+    real.start()
+    real.check(objects)
+
+
 def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
     nodes = lab.cluster(3, drives=1)
     kept = DataSet(nodes[1])

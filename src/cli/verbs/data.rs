@@ -44,7 +44,9 @@ the surviving drives. Each node also keeps its four latest backups in `backups/`
         description: "\
 Stop all surviving nodes, and run it on one of them. It explains what would be lost and exits with 2;
 with --force it makes that node the only voter. The other survivors return with `hamster join --readmit`.
-Do not use it while the missing nodes may come back: a cluster with a quorum needs no recovery.",
+Do not use it while the missing nodes may come back: a cluster with a quorum needs no recovery.
+
+In an empty data directory it takes over only the drives that --drive names. To test a backup, name none.",
         examples: &[
             "hamster recover --data-dir /var/lib/hamster",
             "hamster recover --data-dir /var/lib/hamster --force",

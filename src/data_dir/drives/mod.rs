@@ -17,7 +17,8 @@
 //! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it                                            |
 //! | V10 | no usable directory, and no drive on record           | wrong flags                      | refuse                                             |
 //! | V11 | a drive with a higher probe count                     | a restored data directory        | refuse                                             |
-//! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it                                             |
+//! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it, if a `--drive` has named it since          |
+//! | V13 | as V12, but no `--drive` has named it                 | perhaps a test of a backup       | the drive is missing; nothing is written           |
 
 mod adopt;
 mod probe;
@@ -26,7 +27,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-pub use adopt::owner;
+pub use adopt::{numbers, owner};
 pub use probe::MARKER_FILE;
 use probe::{Found, Marker, Opened};
 
@@ -57,7 +58,7 @@ struct Known {
     /// Its directory at the last start; empty for the data directory.
     #[prost(string, tag = "2")]
     path: String,
-    /// See [`Marker::nonce`]; 0 if this record was rebuilt, and the drive has not been seen since.
+    /// See [`Marker::nonce`]; 0 if this record was rebuilt, and no `--drive` has named the drive since.
     #[prost(fixed64, tag = "3")]
     nonce: u64,
     #[prost(uint32, tag = "4")]
@@ -67,6 +68,13 @@ struct Known {
     is_default: bool,
     #[prost(bool, tag = "6")]
     is_retired: bool,
+}
+
+impl Known {
+    /// Whether only restored metadata ties the drive to this data directory. Another directory of the node may still use it.
+    fn is_unclaimed(&self) -> bool {
+        self.nonce == 0 && !self.path.is_empty()
+    }
 }
 
 /// The inputs of [`DataDir::open_drives`].
@@ -223,8 +231,10 @@ impl Matcher<'_> {
     }
 
     fn match_directories(&mut self, given: &[String]) {
-        let remembered =
-            self.positions().filter(|at| !self.is_removed(*at)).map(|at| self.record.drives[at].path.clone());
+        let remembered = self
+            .positions()
+            .filter(|at| !self.is_removed(*at) && !self.record.drives[*at].is_unclaimed())
+            .map(|at| self.record.drives[at].path.clone());
         // The remembered paths come first, so that a drive wins over its copy.
         let mut paths: Vec<String> = Vec::new();
         for path in remembered.chain(given.iter().cloned()).filter(|path| !path.is_empty()) {
@@ -427,6 +437,9 @@ impl Matcher<'_> {
             }
             let measured = match state {
                 None if known.path.is_empty() => probe::measure(data_dir),
+                None if known.is_unclaimed() => {
+                    Err("no --drive has named it since this data directory was restored".to_owned())
+                }
                 None => Err("another drive is at its path".to_owned()),
                 Some(opened) => opened.map(|Opened { lock, size, device, .. }| {
                     drives.locks.push(lock);

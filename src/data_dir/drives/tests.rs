@@ -341,7 +341,28 @@ fn surviving_drives_are_adopted_by_a_new_data_directory() {
     machine.remount("b", "moved");
     machine.remount("c", "shelf");
     assert_eq!(owner(&["a", "c"].map(|name| machine.path(name))), Ok(Some(b"node".to_vec())));
-    machine.data.adopt_drives(&[(1, "a"), (2, "b"), (3, "c")].map(record), &[machine.path("moved")]).unwrap();
+    machine
+        .data
+        .adopt_drives(
+            &[(1, "a"), (2, "b"), (3, "c")].map(record),
+            &["a", "moved"].map(|name| machine.path(name)),
+        )
+        .unwrap();
     assert_eq!(machine.start(""), "1a 2moved 3c?");
     assert_eq!((&machine.start("shelf")[..], machine.stores("shelf")[2]), ("1a 2moved 3shelf", 5));
+}
+
+/// V13: regression test. A backup that was restored into a scratch directory took over the drives of the real node.
+#[test]
+fn a_restored_data_directory_leaves_the_drives_alone_that_no_flag_has_named() {
+    let machine = Machine::with("a");
+    let path = machine.path("a").display().to_string();
+    let record = raft::state::record::DriveRecord { number: 1, path, ..Default::default() };
+    let count = probe::read_probe_count(&machine.path("a"));
+    fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
+    machine.data.adopt_drives(&[record], &[]).unwrap();
+    assert_eq!(machine.start(""), "1a?");
+    assert!(machine.causes("").contains("no --drive has named it"));
+    assert_eq!(probe::read_probe_count(&machine.path("a")), count);
+    assert_eq!([machine.start("a"), machine.start("")], ["1a", "1a"]);
 }
