@@ -8,6 +8,7 @@ use raft::state::record::{Bytes16, Member, MemberRecord};
 use super::dependents::{self, Dependents, is_dependable};
 use super::{Admin, unexpected};
 use crate::cluster::join_server::{Admission, Candidate};
+use crate::cluster::position::{Lack, LogEntry, Position};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
@@ -41,7 +42,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         readmit: candidate.readmit,
     };
     if candidate.readmit {
-        check_readmission(admin, candidate.node, candidate.former_log_end)?;
+        check_readmission(admin, candidate.node, candidate.former_position)?;
     }
     let mut loss = None;
     if let Some(text) = &candidate.replaces {
@@ -78,8 +79,8 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
     }
 }
 
-/// Refuses to readmit a member that is up, or whose log ends after the entry from which the cluster was recovered.
-fn check_readmission(admin: &Admin, node: NodeId, log_end: Option<(u64, u64)>) -> RpcResult<()> {
+/// Refuses to readmit a member that is up, or whose metadata may have writes that the recovered cluster lacks.
+fn check_readmission(admin: &Admin, node: NodeId, position: Option<Position>) -> RpcResult<()> {
     let members = admin.metadata.members();
     let member = members.iter().find(|member| member.record.node_id.to_bytes() == node.0);
     if member.is_some_and(|member| admin.peers.cluster.is_reachable(member.number)) {
@@ -87,16 +88,26 @@ fn check_readmission(admin: &Admin, node: NodeId, log_end: Option<(u64, u64)>) -
             ErrorCode::FailedPrecondition.with("this member is still up: stop it before it is readmitted")
         );
     }
+    let Some(position) = position else { return Ok(()) };
     let settings = admin.metadata.settings();
-    let kept = (settings.recovered_term, settings.recovered_index);
-    if let Some((term, index)) = log_end.filter(|end| *end > kept) {
-        return Err(ErrorCode::DataLoss.with(format!(
-            "this node's log reaches entry {index} of term {term}, but the cluster was recovered from entry {} of term {}, and \
-             lacks the writes in between: stop the cluster and run `hamster recover` on this node, or accept the loss with --force",
-            kept.1, kept.0
-        )));
-    }
-    Ok(())
+    let kept = LogEntry { term: settings.recovered_term, index: settings.recovered_index };
+    let message = match position.compare_with_recovery(kept) {
+        Lack::Nothing => return Ok(()),
+        Lack::LaterWrites => format!(
+            "this node's metadata reaches {}, but the cluster was recovered from {kept}, and lacks the writes in between: stop the \
+             cluster and run `hamster recover` on this node, or accept the loss with --force",
+            position.end
+        ),
+        Lack::BetterRecovery(own) => format!(
+            "this node holds a recovery from {own}, but the cluster was recovered from {kept}, and lacks the writes in between: stop \
+             the cluster, start this node and readmit the others through it, or accept the loss with --force"
+        ),
+        Lack::WritesSinceRecovery(own) => format!(
+            "this node holds a recovery from {own}; the cluster was recovered from {kept}, so it has every write from before that \
+             recovery, but may lack what clients wrote to this node after it: keep the cluster, and give those writes up with --force"
+        ),
+    };
+    Err(ErrorCode::DataLoss.with(message))
 }
 
 /// Refuses to replace a member that is up. Returns the drives that repair cannot rely on, and the blobs that it could not

@@ -121,8 +121,8 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let record = if flags.readmit {
         let record = returning(flags, record)?;
         let data = DataDir::lock(&flags.data_dir)?;
-        let log_end = if flags.join.force { None } else { recovery::local_end(&data) };
-        if !flags.join.force && log_end.is_none() {
+        let position = if flags.join.force { None } else { recovery::local_position(&data) };
+        if !flags.join.force && position.is_none() {
             print_line(
                 out,
                 format_args!(
@@ -130,7 +130,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
                 ),
             )?;
         }
-        join_client::readmit(&data, &token, &record, &flags.drive, log_end)?
+        join_client::readmit(&data, &token, &record, &flags.drive, position)?
     } else {
         join_client::join(&DataDir::lock(&flags.data_dir)?, &token, &record, flags.join.replaces())?
     };

@@ -8,6 +8,7 @@ use super::remote::Connection;
 use super::{Out, print_line};
 use crate::admin::api::{ConfirmRecovery, Empty};
 use crate::admin::text::counted;
+use crate::cluster::position::Position;
 use crate::data_dir::DataDir;
 use crate::error::{Error, Result};
 use crate::identity;
@@ -56,7 +57,8 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let running = recovery.running();
     if !running.is_empty() {
         return Err(Error::refused(format!(
-            "nothing was changed, because other members are running ({}): if they cannot form a quorum with this node, stop them first",
+            "nothing was changed, because other members are running ({}): if they serve, as after a recovery on one of them, run \
+             `hamster join --readmit` here; if they cannot form a quorum with this node, stop them first",
             running.join(", ")
         )));
     }
@@ -80,7 +82,8 @@ fn contents(summary: &Summary) -> String {
 }
 
 fn explain(recovery: &Recovery<'_>) -> Vec<String> {
-    let (node, (term, index)) = (&recovery.node, recovery.summary.end.unwrap_or_default());
+    let node = &recovery.node;
+    let position = recovery.summary.position();
     let mut lines =
         vec![format!("This makes {} the only voter of the cluster {}.", node.node_name, node.cluster_name)];
     match &recovery.source {
@@ -88,24 +91,18 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             let time =
                 jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed()).unwrap_or_default();
             lines.push(format!("- The metadata returns to {time}, when {} was taken.", path.display()));
-            lines.push(format!(
-                "  It has {}, up to log entry {index} of term {term}.",
-                contents(&recovery.summary)
-            ));
+            lines.push(format!("  It has {}, up to {}.", contents(&recovery.summary), position.shared_end()));
             lines.push("- Every later write is lost. An object that was deleted or moved since is listed as damaged.".to_owned());
-            if let Some((term, index)) = recovery.own_end.filter(|own| *own > (term, index)) {
+            if let Some(own) = recovery.own_position.filter(|own| own.is_ahead_of(&position)) {
                 lines.push(format!(
-                    "- WARNING: this node's own metadata is newer, up to log entry {index} of term {term}."
+                    "- WARNING: this node's own metadata is newer, up to {}.",
+                    own.shared_end()
                 ));
                 lines.push("  To use it, omit --from. Otherwise it moves to replaced/.".to_owned());
             }
         }
         Source::Local { damage, revived } => {
-            lines.push(format!("- The metadata is this node's, up to log entry {index} of term {term}."));
-            lines.push(
-                "  Any later write is lost, so use the survivor with the highest term, and then entry."
-                    .to_owned(),
-            );
+            lines.extend(explain_position(&position));
             lines.extend(
                 damage.as_ref().map(|damage| format!("- Only the intact part of it is used: {damage}.")),
             );
@@ -131,6 +128,32 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     lines.push("- Keys, policies and lifecycle rules return to that state too: repeat every later revocation and change.".to_owned());
     lines.push("- The node needs the root credential of that time.".to_owned());
     lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
+    lines
+}
+
+/// Says how far the node's own metadata reaches, in the terms in which survivors can be compared.
+fn explain_position(position: &Position) -> Vec<String> {
+    let mut lines = vec![
+        format!("- The metadata is this node's, up to {}.", position.shared_end()),
+        "  Any later write is lost, so use the survivor with the highest term, and then entry.".to_owned(),
+    ];
+    match position.fork {
+        Some(fork) if fork.is_confirmed => {
+            lines.push(format!("  It went through a confirmed recovery from {}. A survivor that", fork.kept));
+            lines.push(
+                "  does not say the same has another history: compare its entry with that one instead."
+                    .to_owned(),
+            );
+        }
+        Some(_) => {
+            lines.push("  It also keeps what was written since an unconfirmed recovery from that entry. Only between".to_owned());
+            lines.push(format!(
+                "  survivors with that same entry does its end count, which is at {}.",
+                position.end
+            ));
+        }
+        None => {}
+    }
     lines
 }
 

@@ -15,6 +15,7 @@ use raft::state::record::Member;
 
 use super::client::{Connection, Socket, dial};
 use super::join_server::{Join, Joined};
+use super::position::Position;
 use super::{ErrorCode, RpcError, RpcKind, encode, tls};
 use crate::data_dir::{DataDir, replaced};
 use crate::error::{Error, Result, note};
@@ -99,8 +100,8 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<
 }
 
 /// Makes the stopped member that `record` names take part in the cluster again, with its shards. It gives up its log and its
-/// metadata. `drives` are directories at which its drives may be now. With a `log_end`, the term and the index of its last
-/// entry, the cluster refuses the node if a recovery has lost some of its entries.
+/// metadata. `drives` are directories at which its drives may be now. With the `position` of that metadata, the
+/// cluster refuses the node if a recovery has lost some of its entries.
 ///
 /// # Errors
 /// The error names the next step. The directory is changed only after the cluster has agreed.
@@ -109,7 +110,7 @@ pub fn readmit(
     text: &str,
     record: &NodeRecord,
     drives: &[PathBuf],
-    log_end: Option<(u64, u64)>,
+    position: Option<Position>,
 ) -> Result<NodeRecord> {
     let token = Token::parse(text)?;
     if !record.cluster.is_empty() && record.cluster != token.cluster {
@@ -118,8 +119,9 @@ pub fn readmit(
     let cluster = token.cluster.clone();
     let mut applicant =
         Applicant::returning(data, NodeRecord { cluster, members: BTreeMap::new(), ..record.clone() })?;
-    let (log_term, log_index) = log_end.unwrap_or_default();
-    let call = Join { readmit: true, log_term, log_index, ..request(&applicant, text)? };
+    let Position { end, fork } = position.unwrap_or_default();
+    let call =
+        Join { readmit: true, log_term: end.term, log_index: end.index, fork, ..request(&applicant, text)? };
     let joined = send(&token, &call, record)?.map_err(|error| refused(&token, &error))?;
     let own = joined.members.get(&joined.number).cloned().unwrap_or_default();
     // The old log must be gone before the node has the certificate and the lineage to connect.

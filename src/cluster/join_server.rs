@@ -13,6 +13,7 @@ use prost::Message;
 use raft::state::record::{Member, MemberRecord};
 use rcgen::{PublicKey, PublicKeyData};
 
+use super::position::{Fork, LogEntry, Position};
 use super::server::{Handler, Server};
 use super::{ErrorCode, RpcResult};
 use crate::identity::{self, Ca, Identity, NodeRecord, Token};
@@ -59,6 +60,9 @@ pub struct Join {
     /// No operator has chosen the member that it replaces. Only earlier versions send this, and it is refused.
     #[prost(bool, tag = "12")]
     pub is_unattended: bool,
+    /// With `readmit`: the last recovery in the node's own metadata.
+    #[prost(message, optional, tag = "13")]
+    pub fork: Option<Fork>,
 }
 
 /// The response to a successful join. Field numbers are frozen.
@@ -122,8 +126,8 @@ pub struct Candidate {
     pub readmit: bool,
     /// The latest generation that its binary supports.
     pub generation: u32,
-    /// The term and the index at which its log ends, if that log is from before a recovery of the cluster.
-    pub former_log_end: Option<(u64, u64)>,
+    /// How far its metadata reaches, if a recovery has separated it from the cluster's.
+    pub former_position: Option<Position>,
     /// No operator has chosen the member that it replaces.
     pub is_unattended: bool,
 }
@@ -208,6 +212,7 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
     node.check_labels().map_err(|error| error.to_string())?;
     let replaces = call.replaces.as_deref().map(|text| identity::check_label("replaces", text));
     replaces.transpose().map_err(|error| error.to_string())?;
+    let position = Position { end: LogEntry { term: call.log_term, index: call.log_index }, fork: call.fork };
     Ok(Candidate {
         node: node.node_id(),
         key: key.der_bytes().to_vec(),
@@ -218,7 +223,7 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
         force: call.force,
         readmit: call.readmit,
         generation: call.generation,
-        former_log_end: (node.lineage != token.lineage).then_some((call.log_term, call.log_index)),
+        former_position: (node.lineage != token.lineage).then_some(position),
         is_unattended: call.is_unattended,
         address: node.advertised(node.listen_address()),
         name: node.node_name,

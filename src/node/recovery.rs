@@ -23,6 +23,7 @@ use raft::state::{read, snapshot};
 use super::checks;
 use super::store::{log_at, offline_work, open_store};
 use crate::cluster::client::{answers, key_at};
+use crate::cluster::position::{Fork, LogEntry, Position};
 use crate::config::{IoMode, LISTEN_ADDRESS};
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
 use crate::error::{Error, Result};
@@ -57,6 +58,8 @@ pub enum Source {
 pub struct Summary {
     /// The term and the index of its last log entry; `None` if it is empty.
     pub end: Option<(u64, u64)>,
+    /// The last recovery in its history.
+    pub fork: Option<Fork>,
     /// Its buckets and objects.
     pub totals: Totals,
     /// Its members that were not removed.
@@ -69,9 +72,16 @@ impl Summary {
             let mut members = read::members(rows)?;
             members.retain(|member| member.record.state() != MemberState::Removed);
             let end = AppliedState::read(rows)?.last.map(|last| (last.leader_id.term, last.index));
-            Ok(Summary { end, totals: Census::load(rows)?.totals, members })
+            let fork = Fork::of(&read::settings(rows)?);
+            Ok(Summary { end, fork, totals: Census::load(rows)?.totals, members })
         };
         read().map_err(failed)
+    }
+
+    /// Returns how far the copy reaches.
+    pub fn position(&self) -> Position {
+        let (term, index) = self.end.unwrap_or_default();
+        Position { end: LogEntry { term, index }, fork: self.fork }
     }
 }
 
@@ -89,8 +99,8 @@ pub struct Recovery<'a> {
     pub source: Source,
     /// That metadata. The totals lack the entries that the node has yet to apply.
     pub summary: Summary,
-    /// With a backup: the term and the index at which the node's own metadata ends, if it has any.
-    pub own_end: Option<(u64, u64)>,
+    /// With a backup: how far the node's own metadata reaches, if it has any.
+    pub own_position: Option<Position>,
 }
 
 fn failed(error: raft::Error) -> Error {
@@ -112,9 +122,10 @@ pub fn read_backup(path: &Path) -> Result<(BackupRecord, Summary)> {
     Ok((backup, Summary::of(&rows)?))
 }
 
-/// Returns the term and the index of the last entry in a stopped node's metadata; `None` if it has none that can be read.
-pub fn local_end(data: &DataDir) -> Option<(u64, u64)> {
-    Recovery::plan(data, &Request { from: None, drives: &[], node: None }).ok()?.summary.end
+/// Returns how far a stopped node's metadata reaches; `None` if it has none that can be read.
+pub fn local_position(data: &DataDir) -> Option<Position> {
+    let recovery = Recovery::plan(data, &Request { from: None, drives: &[], node: None }).ok()?;
+    Some(recovery.summary.position())
 }
 
 impl<'a> Recovery<'a> {
@@ -131,7 +142,7 @@ impl<'a> Recovery<'a> {
             replaces_store: false,
             source: Source::Local { damage: None, revived: Vec::new() },
             summary: Summary::default(),
-            own_end: request.from.and_then(|_| local_end(data)),
+            own_position: request.from.and_then(|_| local_position(data)),
         };
         match request.from {
             Some(path) => recovery.read_backup(path, request.node)?,

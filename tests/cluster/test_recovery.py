@@ -130,6 +130,46 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
     second.check(objects)
 
 
+def advertised_entry(node, *flags):
+    """Returns the term and the index by which `recover` tells the operator to choose a survivor."""
+    index, term = re.search(r"up to log entry (\d+) of term (\d+)", node.verb("recover", *flags)[1]).groups()
+    return int(term), int(index)
+
+
+@pytest.mark.short
+def test_after_a_recovery_on_the_worse_survivor_all_advice_leads_to_the_better_one(lab):
+    """Regression: a recovery begins a new term, so the worse copy looked like the later one, and the advice went in a circle."""
+    lab.cluster(3)
+    better, worse = lab.leader(), lab.follower()
+    objects, file = mixed(better), better.data_dir.with_name("backup")
+    worse.stop()
+    objects |= mixed(better, "later")
+    better.does("backup", file)
+    for node in lab.nodes:
+        node.kill()
+
+    def refusal(node, through):
+        return node.refuses("join", "--readmit", "--token", through.cli("token", "--data-dir", through.data_dir).split()[-1])
+
+    recover(worse)
+    assert "run `hamster recover` on this node" in refusal(better, worse)
+    worse.stop()
+    assert advertised_entry(worse) < advertised_entry(better)
+    assert "own metadata is newer" not in worse.verb("recover", "--from", file)[1]
+    recover(better)
+    said = refusal(worse, better)
+    assert "keep the cluster" in said and "hamster recover" not in said, said
+    assert "`hamster join --readmit` here" in worse.verb("recover", "--force")[1]
+
+    better.stop()
+    worse.start()
+    assert "start this node and readmit the others" in refusal(better, worse)
+    worse.stop()
+    better.start()
+    worse.readmit(better, "--force")
+    worse.check(objects)
+
+
 def test_requests_that_the_log_revives_are_listed(lab):
     lab.cluster(2)[0].fill("k", 1, 1000)
     leader = lab.leader()
