@@ -13,7 +13,7 @@ use crate::admin::api::{BackupRequest, ReadBackup};
 use crate::admin::text::{bytes, counted};
 use crate::data_dir::files;
 use crate::error::{Error, Result};
-use crate::node::recovery::read_backup;
+use crate::node::recovery::BackupFile;
 
 /// The interval at which the export is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,7 +36,7 @@ pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
     let mut draft = file.as_os_str().to_owned();
     draft.push(format!(".{}.partial", std::process::id()));
     let draft = PathBuf::from(draft);
-    let fetched = fetch(remote, &draft).and_then(|size| Ok((size, read_backup(&draft)?.1)));
+    let fetched = fetch(remote, &draft).and_then(|size| Ok((size, BackupFile::open(&draft)?.read()?.1)));
     let (size, summary) = fetched.or_else(|error| files::remove(&draft).and(Err(error)))?;
     files::rename(&draft, file)?;
     let (totals, (_, index)) = (summary.totals, summary.end.unwrap_or_default());

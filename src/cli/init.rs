@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::{Out, print_line};
 use crate::config::{self, parse_address, parse_bytes};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, user};
 use crate::error::Result;
 use crate::identity::{self, NodeRecord};
 
@@ -75,6 +75,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     identity::check_label("cluster", &flags.cluster)?;
     let record = flags.labels.record(flags.listen, flags.advertise.as_deref())?;
     let record = NodeRecord { cluster_name: flags.cluster.clone(), ..record };
+    user::become_owner(&flags.data_dir, &[])?;
     let record = identity::init(&DataDir::lock(&flags.data_dir)?, &record)?;
     print_line(out, format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name))?;
     print_line(out, format_args!("node    {} ({})", record.node_id(), record.node_name))?;

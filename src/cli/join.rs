@@ -8,7 +8,7 @@ use super::{Out, print_line};
 use crate::cluster::join_client::{self, Replaces};
 use crate::config::{self, parse_address};
 use crate::data_dir::files::{self, Secrecy};
-use crate::data_dir::{self, DataDir, drives};
+use crate::data_dir::{self, DataDir, drives, user};
 use crate::error::{Error, Result};
 use crate::identity::{self, NodeRecord, Token};
 use crate::node::recovery;
@@ -118,6 +118,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     if !flags.readmit {
         flags.join.check_force()?;
     }
+    user::become_owner(&flags.data_dir, &flags.drive)?;
     let record = if flags.readmit {
         let record = returning(flags, record)?;
         let data = DataDir::lock(&flags.data_dir)?;

@@ -10,7 +10,7 @@ use super::{Out, init, serve};
 use crate::cluster::client::dial_address;
 use crate::config;
 use crate::config::credentials::{self, Credentials};
-use crate::data_dir::{Addresses, DataDir};
+use crate::data_dir::{Addresses, DataDir, user};
 use crate::error::{Error, Result};
 use crate::identity::{self, NodeRecord};
 use crate::node::{self, startup};
@@ -46,6 +46,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         ));
     }
     startup::begin(&config)?;
+    user::refuse_root(&config.data_dir, &config.drives)?;
     let data = DataDir::lock(&config.data_dir)?;
     if !identity::exists(data.path()) {
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);

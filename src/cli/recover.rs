@@ -9,10 +9,10 @@ use super::{Out, print_line};
 use crate::admin::api::{ConfirmRecovery, Empty};
 use crate::admin::text::counted;
 use crate::cluster::position::Position;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, user};
 use crate::error::{Error, Result};
 use crate::identity;
-use crate::node::recovery::{Recovery, Request, Source, Summary};
+use crate::node::recovery::{BackupFile, Recovery, Request, Source, Summary};
 
 /// The flags of `recover`.
 #[derive(clap::Args)]
@@ -50,8 +50,11 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         // Taking the lock would create the directory.
         identity::load(&flags.connection.data_dir)?;
     }
+    // The backup may be readable only by root.
+    let backup = flags.from.as_deref().map(BackupFile::open).transpose()?;
+    user::become_owner(&flags.connection.data_dir, &flags.drive)?;
     let data = DataDir::lock(&flags.connection.data_dir)?;
-    let request = Request { from: flags.from.as_deref(), drives: &flags.drive, node: flags.node.as_deref() };
+    let request = Request { from: backup.as_ref(), drives: &flags.drive, node: flags.node.as_deref() };
     let recovery = Recovery::plan(&data, &request)?;
     explain(&recovery).iter().try_for_each(|line| print_line(out, format_args!("{line}")))?;
     let running = recovery.running();
@@ -87,10 +90,10 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     let mut lines =
         vec![format!("This makes {} the only voter of the cluster {}.", node.node_name, node.cluster_name)];
     match &recovery.source {
-        Source::Backup(path, backup) => {
+        Source::Backup(file, backup) => {
             let time =
                 jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed()).unwrap_or_default();
-            lines.push(format!("- The metadata returns to {time}, when {} was taken.", path.display()));
+            lines.push(format!("- The metadata returns to {time}, when {} was taken.", file.path.display()));
             lines.push(format!("  It has {}, up to {}.", contents(&recovery.summary), position.shared_end()));
             lines.push("- Every later write is lost. An object that was deleted or moved since is listed as damaged.".to_owned());
             if let Some(own) = recovery.own_position.filter(|own| own.is_ahead_of(&position)) {

@@ -18,7 +18,7 @@ use crate::cluster::forming;
 use crate::cluster::join_client::{Replaces, join};
 use crate::config::cpus::{self, CpuList};
 use crate::config::{self, Config, IoMode, TlsFiles, credentials, parse_address, parse_cores};
-use crate::data_dir::{Addresses, DataDir};
+use crate::data_dir::{Addresses, DataDir, user};
 use crate::error::{Error, Result};
 use crate::identity;
 use crate::identity::{NodeRecord, Token};
@@ -162,6 +162,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let forms = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
     let joining = if forms { None } else { joining(token, &labels, &config)? };
     let namesake = if forms { join_flags.replaces_namesake()? } else { Replaces::Nobody };
+    user::refuse_root(&config.data_dir, &config.drives)?;
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = joining {
         join(&data, &token, &record, join_flags.replaces())?;

@@ -35,6 +35,7 @@ pub mod drives;
 pub(crate) mod files;
 pub mod record;
 pub mod replaced;
+pub mod user;
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
@@ -64,6 +65,8 @@ const OLD_CORES_FILE: &str = "cores";
 /// so that a copy of the directory cannot either.
 pub const FOUNDING_MARK: &str = "founding";
 
+/// The directory of the node's identity.
+pub const IDENTITY_DIR: &str = "identity";
 /// The directory of the Raft log.
 pub const LOG_DIR: &str = "raft";
 /// The directory of the metadata store.
@@ -106,8 +109,10 @@ fn one_or_more<'de, D: Deserializer<'de>>(from: D) -> std::result::Result<Vec<So
 }
 
 impl DataDir {
-    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs a later version.
+    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs a later version, and
+    /// refuses root in the directory of another user.
     pub fn lock(path: &Path) -> Result<Self> {
+        user::refuse_root(path, &[])?;
         generation::require(recorded_generation(path)?, GENERATION).map_err(|error| {
             Error::refused(format!("cannot use {}: {error}; nothing was changed", path.display()))
         })?;

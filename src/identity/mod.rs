@@ -215,7 +215,7 @@ impl fmt::Debug for Identity {
 
 /// Returns the path of the identity directory.
 pub fn identity_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("identity")
+    data_dir.join(data_dir::IDENTITY_DIR)
 }
 
 /// Returns the path of the directory that becomes [`identity_dir`] when a join completes.

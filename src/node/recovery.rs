@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::Seek;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,7 +34,7 @@ use crate::jobs::backup;
 /// The operator's choices.
 pub struct Request<'a> {
     /// The backup to restore; `None` for the node's own metadata.
-    pub from: Option<&'a Path>,
+    pub from: Option<&'a BackupFile>,
     /// The node's surviving drives, if its data directory is lost.
     pub drives: &'a [PathBuf],
     /// The member's name, if neither an identity nor a drive says it.
@@ -41,7 +42,7 @@ pub struct Request<'a> {
 }
 
 /// The origin of the metadata.
-pub enum Source {
+pub enum Source<'a> {
     /// The node's own store and log.
     Local {
         /// Why the log, or the store, is not used.
@@ -50,7 +51,7 @@ pub enum Source {
         revived: Vec<CommandKind>,
     },
     /// A backup.
-    Backup(PathBuf, BackupRecord),
+    Backup(&'a BackupFile, BackupRecord),
 }
 
 /// The summary of a copy of the metadata.
@@ -96,7 +97,7 @@ pub struct Recovery<'a> {
     /// The node's record.
     pub node: NodeRecord,
     /// The origin of the metadata.
-    pub source: Source,
+    pub source: Source<'a>,
     /// That metadata. The totals lack the entries that the node has yet to apply.
     pub summary: Summary,
     /// With a backup: how far the node's own metadata reaches, if it has any.
@@ -107,19 +108,39 @@ fn failed(error: raft::Error) -> Error {
     Error::refused(error.to_string())
 }
 
-fn open_backup(path: &Path) -> Result<snapshot::Source> {
-    Ok(Box::new(File::open(path).map_err(|error| files::cannot("read", path, &error))?))
+/// An open backup. It stays readable after the process has given up its privileges.
+pub struct BackupFile {
+    /// Its path.
+    pub path: PathBuf,
+    file: File,
 }
 
-/// Verifies a backup, and returns its description and its summary.
-pub fn read_backup(path: &Path) -> Result<(BackupRecord, Summary)> {
-    let unusable = |cause: &dyn std::fmt::Display| {
-        Error::refused(format!("cannot use the backup {}: {cause}", path.display()))
-    };
-    let rows = snapshot::summary(&mut open_backup(path)?).map_err(|error| unusable(&error))?.snapshot();
-    let backup =
-        read::backup(&rows).map_err(failed)?.ok_or_else(|| unusable(&"it does not name its cluster"))?;
-    Ok((backup, Summary::of(&rows)?))
+impl BackupFile {
+    /// Opens a backup, without reading it.
+    pub fn open(path: &Path) -> Result<BackupFile> {
+        let file = File::open(path).map_err(|error| files::cannot("read", path, &error))?;
+        Ok(BackupFile { path: path.to_owned(), file })
+    }
+
+    /// Verifies the backup, and returns its description and its summary.
+    pub fn read(&self) -> Result<(BackupRecord, Summary)> {
+        let rows = snapshot::summary(&mut self.rewound()?).map_err(|error| self.unusable(&error))?.snapshot();
+        let backup = read::backup(&rows)
+            .map_err(failed)?
+            .ok_or_else(|| self.unusable(&"it does not name its cluster"))?;
+        Ok((backup, Summary::of(&rows)?))
+    }
+
+    /// Returns a reader of the whole file. It shares its offset with the earlier ones.
+    fn rewound(&self) -> Result<snapshot::Source> {
+        let mut file = self.file.try_clone().map_err(|error| self.unusable(&error))?;
+        file.rewind().map_err(|error| self.unusable(&error))?;
+        Ok(Box::new(file))
+    }
+
+    fn unusable(&self, cause: &dyn std::fmt::Display) -> Error {
+        Error::refused(format!("cannot use the backup {}: {cause}", self.path.display()))
+    }
 }
 
 /// Returns how far a stopped node's metadata reaches; `None` if it has none that can be read.
@@ -145,7 +166,7 @@ impl<'a> Recovery<'a> {
             own_position: request.from.and_then(|_| local_position(data)),
         };
         match request.from {
-            Some(path) => recovery.read_backup(path, request.node)?,
+            Some(file) => recovery.read_backup(file, request.node)?,
             None => recovery.read_local()?,
         }
         Ok(recovery)
@@ -189,13 +210,13 @@ impl<'a> Recovery<'a> {
         ))
     }
 
-    fn read_backup(&mut self, path: &Path, name: Option<&str>) -> Result<()> {
+    fn read_backup(&mut self, file: &'a BackupFile, name: Option<&str>) -> Result<()> {
         let backup;
-        (backup, self.summary) = read_backup(path)?;
+        (backup, self.summary) = file.read()?;
         if self.identity.is_some() && self.node.cluster != backup.cluster {
             return Err(Error::refused(format!(
                 "{} is a backup of another cluster than this node's",
-                path.display()
+                file.path.display()
             )));
         }
         let (own, owner) =
@@ -222,7 +243,7 @@ impl<'a> Recovery<'a> {
         if self.identity.is_none() {
             self.node = record_of(member, &backup);
         }
-        self.source = Source::Backup(path.to_owned(), backup);
+        self.source = Source::Backup(file, backup);
         Ok(())
     }
 
@@ -279,8 +300,8 @@ impl<'a> Recovery<'a> {
         data.create_private_dirs()?;
         let kv = Arc::new(FjallKv::open(&store).map_err(failed)?);
         match &self.source {
-            Source::Backup(path, _) => {
-                drop(snapshot::install(&*kv, open_backup(path)?, |_| Ok(())).map_err(failed)?)
+            Source::Backup(file, _) => {
+                drop(snapshot::install(&*kv, file.rewound()?, |_| Ok(())).map_err(failed)?)
             }
             Source::Local { .. } => offline_work(self.tail.apply(&kv))?,
         }

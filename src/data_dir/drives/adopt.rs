@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use raft::state::record::{DriveRecord, DriveState};
 
 use super::{DRIVES_FILE, DRIVES_RECORD, DataDir, DrivesRecord, Known, Secrecy, files, probe, record};
+use crate::data_dir::user::Owner;
 use crate::error::{Error, Result};
 
 /// Returns the id of the node whose drives are in these directories; `None` if none holds a drive.
@@ -31,6 +32,12 @@ pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
 pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
     let markers = probe::for_each(paths.to_vec(), probe::read_marker);
     markers.into_iter().flatten().flatten().map(|marker| marker.number).collect()
+}
+
+/// Returns the users who own the drives in these directories. [`owner`] reports those that cannot be read.
+pub(in crate::data_dir) fn marker_owners(paths: &[PathBuf]) -> Vec<Owner> {
+    let owners = probe::for_each(paths.to_vec(), |path| Ok(Owner::of(&path.join(probe::MARKER_FILE))));
+    owners.into_iter().flatten().flatten().collect()
 }
 
 impl DataDir {

@@ -27,6 +27,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+pub(super) use adopt::marker_owners;
 pub use adopt::{numbers, owner};
 pub use probe::MARKER_FILE;
 use probe::{Found, Marker, Opened};

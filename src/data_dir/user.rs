@@ -1,0 +1,97 @@
+//! Keeps root from leaving files in a data directory or on a drive that the node's own user cannot open.
+//!
+//! A command that runs once becomes that user. A node refuses to run instead, because it would lose privileges that its flags may
+//! need, and the operator has more likely bypassed the service by mistake.
+
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+use super::{IDENTITY_DIR, drives, files};
+use crate::error::{Error, Result, note};
+
+/// The user to whom a node's files belong.
+pub(super) struct Owner {
+    uid: u32,
+    gid: u32,
+    /// The file that shows it.
+    path: PathBuf,
+}
+
+impl Owner {
+    /// Returns the owner of a file; `None` if it cannot be examined, which its first use then reports.
+    pub(super) fn of(path: &Path) -> Option<Owner> {
+        let found = path.metadata().ok()?;
+        Some(Owner { uid: found.uid(), gid: found.gid(), path: path.to_owned() })
+    }
+
+    fn is_root(&self) -> bool {
+        self.uid == 0
+    }
+}
+
+/// Returns the node's user if this process is root and that user is not.
+fn other_user(data_dir: &Path, drive_paths: &[PathBuf]) -> Option<Owner> {
+    if !geteuid().is_root() {
+        return None;
+    }
+    // The identity decides: a node that has always run as root may be in a directory of another user.
+    if let Some(owner) = Owner::of(&data_dir.join(IDENTITY_DIR)) {
+        return (!owner.is_root()).then_some(owner);
+    }
+    Owner::of(data_dir).into_iter().chain(drives::marker_owners(drive_paths)).find(|owner| !owner.is_root())
+}
+
+/// Checks that this process is not root, or that the node with this data directory and these drives belongs to root.
+///
+/// # Errors
+/// It belongs to another user.
+pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
+    let Some(Owner { uid, path, .. }) = other_user(data_dir, drive_paths) else { return Ok(()) };
+    Err(Error::refused(format!(
+        "cannot run as root, because {} belongs to the user {uid}, who could not open the files that root would create: run as that \
+         user, with `systemctl start hamster` or `runuser -u USER --`, or give the directory to root with `chown -R`",
+        path.display()
+    )))
+}
+
+/// If this process is root and the node belongs to another user, becomes that user for good.
+///
+/// It changes only the calling thread and those that it starts later. Open the files that only root may read before.
+///
+/// # Errors
+/// The system refuses the change, or a missing data directory cannot be created.
+pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
+    let Some(owner) = other_user(data_dir, drive_paths) else { return Ok(()) };
+    // The directory was lost while the drives were not, and the user may be unable to write its parent.
+    if !data_dir.exists() {
+        create_for(&owner, data_dir)
+            .map_err(|error| files::cannot("create the directory", data_dir, &error))?;
+    }
+    let path = owner.path.display();
+    switch_to(&owner).map_err(|error| {
+        Error::refused(format!(
+            "cannot become the user {}, who owns {path}: {error}; run the command as that user",
+            owner.uid
+        ))
+    })?;
+    note(format_args!("running as the user {}, who owns {path}", owner.uid));
+    Ok(())
+}
+
+fn create_for(owner: &Owner, directory: &Path) -> io::Result<()> {
+    std::fs::DirBuilder::new().mode(0o700).create(directory)?;
+    lchown(directory, Some(owner.uid), Some(owner.gid))
+}
+
+fn switch_to(owner: &Owner) -> io::Result<()> {
+    let gid = Gid::from_raw(owner.gid);
+    let uid = Uid::from_raw(owner.uid);
+    // The groups come first, because only root may change them.
+    set_thread_groups(&[])?;
+    set_thread_res_gid(gid, gid, gid)?;
+    Ok(set_thread_res_uid(uid, uid, uid)?)
+}

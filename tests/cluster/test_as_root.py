@@ -1,0 +1,112 @@
+"""Commands that root runs on the directories of a service user. Regression: they left files that the service could not open."""
+
+import os
+import pathlib
+import shutil
+import subprocess
+import tempfile
+
+import pytest
+
+from support.lab import BUCKET, Member
+from support.server import binary
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+SERVICE = 54321
+
+
+class ServiceNode(Member):
+    """A node whose `serve` runs as the service user, in directories that were made for that user. Other commands run as root."""
+
+    def __init__(self, place, name, first=None):
+        super().__init__(data_dir=place / name, name=name, first=first, drives=1)
+        self.binary = place / "hamster"
+        self.data_dir.mkdir()
+        for path in (self.data_dir, *self.drives):
+            os.chown(path, SERVICE, SERVICE)
+
+    def command(self):
+        return ["setpriv", f"--reuid={SERVICE}", f"--regid={SERVICE}", "--clear-groups", *super().command()]
+
+    def foreign_files(self):
+        paths = [path for top in (self.data_dir, *self.drives) if top.exists() for path in (top, *top.rglob("*"))]
+        return [path for path in paths if (path.lstat().st_uid, path.lstat().st_gid) != (SERVICE, SERVICE)]
+
+    def run_as_root(self, command, *flags):
+        """Runs `serve` or `quickstart` as root with this node's flags. It must end by itself."""
+        return subprocess.run([binary(), command, *Member.command(self)[2:], *flags], env=self.env(), capture_output=True, text=True, timeout=30)
+
+
+@pytest.fixture
+def place():
+    """A directory with the binary that the service user can enter but not write. The checkout may be closed to that user."""
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as path:
+        os.chmod(path, 0o755)
+        shutil.copy(binary(), pathlib.Path(path) / "hamster")
+        yield pathlib.Path(path)
+
+
+def write_token(member, place):
+    """Returns a file with a token that only root can read."""
+    file = place / "token"
+    file.touch(0o600)
+    file.write_text(member.cli("token", "--data-dir", member.data_dir))
+    return file
+
+
+def test_init_join_and_recover_leave_only_files_of_the_service_user(place, lab):
+    first = ServiceNode(place, "node1")
+    second = ServiceNode(place, "node2")
+    lab.nodes += [first, second]
+    first.start()
+    second.does("join", "--token-file", write_token(first, place), "--listen", f"127.0.0.1:{second.cluster_port}", *second.labels())
+    second.start()
+    lab.settle()
+    first.s3(6).create_bucket(Bucket=BUCKET)
+    objects, backup = first.fill("k", 3, 300_000), place / "backup"
+    first.does("backup", backup)
+    for node in lab.nodes:
+        node.kill()
+
+    for flags, code in (([], 2), (["--force"], 0)):
+        assert first.verb("recover", *flags)[0] == code and not first.foreign_files()
+    first.start()
+    second.does("join", "--readmit", "--force", "--token-file", write_token(first, place))
+    assert not second.foreign_files()
+    second.start()
+    second.check(objects)
+
+    # Now only the drives tell whose nodes these are.
+    for node in lab.nodes:
+        node.kill()
+        shutil.rmtree(node.data_dir)
+    first.does("recover", "--force", "--from", backup, "--drive", first.drives[0])
+    first.start()
+    second.does("join", "--readmit", "--token-file", write_token(first, place), "--drive", second.drives[0], "--listen", f"127.0.0.1:{second.cluster_port}")
+    assert not second.foreign_files()
+    second.start()
+    second.check(objects)
+
+
+def test_a_node_of_the_service_user_refuses_to_run_as_root(place, lab):
+    node = ServiceNode(place, "node1")
+    lab.nodes.append(node)
+
+    def refuses(command, *flags):
+        done = node.run_as_root(command, *flags)
+        assert done.returncode == 3 and f"belongs to the user {SERVICE}" in done.stderr and not node.foreign_files(), done
+
+    refuses("quickstart")
+    node.start()
+    node.stop()
+    refuses("serve")
+    shutil.rmtree(node.data_dir)
+    node.extra_env["HAMSTER_CLUSTER_SECRET"] = "s" * 32
+    refuses("serve", "--peer", f"127.0.0.1:{node.cluster_port}")
+    refuses("quickstart")
+
+
+def test_a_node_that_has_always_run_as_root_starts_in_the_directory_of_another_user(lab):
+    node = lab.add()
+    os.chown(node.data_dir, SERVICE, SERVICE)
+    node.restart()
