@@ -388,7 +388,7 @@ fn is_crate_root(path: &str) -> bool {
         || dir.ends_with("/benches")
         || (dir.ends_with("/tests") && !dir.starts_with("src") && dir.matches('/').count() == 1)
         || dir.ends_with("/fuzz_targets")
-        || ((dir.starts_with("tests/") || dir.starts_with("perf/")) && file == "main.rs")
+        || (["tests/", "s3/tests/", "perf/"].iter().any(|top| dir.starts_with(top)) && file == "main.rs")
 }
 
 fn unreachable_files(sources: &[Source]) -> Vec<String> {
