@@ -142,7 +142,7 @@ fn string_to_sign(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8])
     out.extend_from_slice(head.path());
     let mut separator = b'?';
     for name in SIGNED_PARAMETERS.iter() {
-        let Some((_, value)) = head.query().pairs().find(|(n, _)| uri::name_is(n, name)) else {
+        let Some(value) = head.query().get_raw(name) else {
             continue;
         };
         out.push(separator);

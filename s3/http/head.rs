@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use super::uri::{self, Query};
+use super::uri::{self, Query, QueryIndex};
 use crate::error::{Code, S3Error};
 
 /// The maximum size of a head (request line and headers), in bytes.
@@ -83,6 +83,7 @@ pub struct RequestHead {
     authority: Option<Span>,
     path: Span,
     query: Span,
+    query_index: QueryIndex,
     headers: SmallVec<[(Span, Span); 24]>,
     /// The number of headers sent as header lines; the rest come from a presigned query.
     sent: usize,
@@ -117,9 +118,14 @@ impl RequestHead {
         self.http_1_0
     }
 
+    /// The memory that the head takes, bytes: its text, the headers of a presigned query, and the index of the query.
+    pub fn size_bytes(&self) -> usize {
+        self.bytes.len() + self.query_index.size_bytes()
+    }
+
     /// Frees the memory of an unusually long head, so that an idle connection does not hold it.
     pub fn trim(&mut self) {
-        if self.bytes.capacity() > KEEP_BYTES {
+        if self.bytes.capacity() + self.query_index.size_bytes() > KEEP_BYTES {
             *self = RequestHead::default();
         }
     }
@@ -206,6 +212,7 @@ impl RequestHead {
         self.authority = authority.map(|authority| Span::of(whole, authority));
         self.path = Span::of(whole, path);
         self.query = Span::of(whole, query);
+        self.query_index.parse(query)?;
         self.interpret()?;
         self.sent = self.headers.len();
         self.add_query_headers()
@@ -325,7 +332,7 @@ impl RequestHead {
 
     /// The query as sent, without `?`.
     pub fn query(&self) -> Query<'_> {
-        Query::new(&self.bytes[self.query.range()])
+        self.query_index.query(&self.bytes[self.query.range()])
     }
 
     /// The request's host and port, from the Host header (which must match an absolute target) or, for an HTTP/1.0

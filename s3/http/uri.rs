@@ -2,8 +2,12 @@
 //! normalised, and is decoded exactly once.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use crate::error::{Code, S3Error};
+
+/// The maximum number of parameters in the query of a request. A presigned URL may carry as many headers as a head.
+pub const PARAMETERS_MAX: usize = 256;
 
 /// The set of bytes that encoding leaves as they are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,12 +145,77 @@ pub fn decode_str(raw: &[u8], plus_is_space: bool) -> Result<Cow<'_, str>, S3Err
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Query<'a> {
     raw: &'a [u8],
+    index: Option<&'a QueryIndex>,
+}
+
+/// The parameters of a query, sorted by their decoded names. Routing alone asks for hundreds of names, so the query of a request
+/// is parsed once into this index.
+#[derive(Debug, Default)]
+pub struct QueryIndex {
+    /// The decoded names, one after the other.
+    names: Vec<u8>,
+    parameters: Vec<Parameter>,
+}
+
+#[derive(Debug)]
+struct Parameter {
+    /// Its position in `names`.
+    name: Range<usize>,
+    /// Its position in the raw query.
+    value: Range<usize>,
+}
+
+impl QueryIndex {
+    /// Indexes the bytes after the `?`, in place of the previous query.
+    ///
+    /// # Errors
+    /// The query has more than [`PARAMETERS_MAX`] parameters.
+    pub fn parse(&mut self, raw: &[u8]) -> Result<(), S3Error> {
+        let QueryIndex { names, parameters } = self;
+        names.clear();
+        parameters.clear();
+        for (count, (name, value)) in Query::new(raw).pairs().enumerate() {
+            if count == PARAMETERS_MAX {
+                return Err(
+                    Code::InvalidURI.with(format!("The query has more than {PARAMETERS_MAX} parameters."))
+                );
+            }
+            // A name with a broken escape matches nothing.
+            let Ok(name) = decode(name, true) else { continue };
+            let name_start = names.len();
+            names.extend_from_slice(&name);
+            // The value is a part of `raw`, so the distance of their starts is its offset.
+            let value_start = value.as_ptr().addr() - raw.as_ptr().addr();
+            parameters.push(Parameter {
+                name: name_start..names.len(),
+                value: value_start..value_start + value.len(),
+            });
+        }
+        // Of equal names, the first in the query stays first.
+        parameters.sort_unstable_by_key(|parameter| (&names[parameter.name.clone()], parameter.value.start));
+        Ok(())
+    }
+
+    /// Returns the query of `raw`, which must be the bytes that were last parsed.
+    pub fn query<'a>(&'a self, raw: &'a [u8]) -> Query<'a> {
+        Query { raw, index: Some(self) }
+    }
+
+    /// The memory that the current query takes here, bytes.
+    pub fn size_bytes(&self) -> usize {
+        self.names.len() + size_of_val(self.parameters.as_slice())
+    }
+
+    fn find(&self, name: &[u8]) -> Option<&Parameter> {
+        let at = self.parameters.partition_point(|parameter| self.names[parameter.name.clone()] < *name);
+        self.parameters.get(at).filter(|parameter| self.names[parameter.name.clone()] == *name)
+    }
 }
 
 impl<'a> Query<'a> {
-    /// Creates a query from the bytes after the `?`.
+    /// Creates a query from the bytes after the `?`. Each lookup scans them, so use a [`QueryIndex`] for more than a few.
     pub fn new(raw: &'a [u8]) -> Query<'a> {
-        Query { raw }
+        Query { raw, index: None }
     }
 
     /// The raw bytes.
@@ -159,14 +228,17 @@ impl<'a> Query<'a> {
         self.raw.split(|b| *b == b'&').filter(|pair| !pair.is_empty()).map(|pair| {
             match memchr::memchr(b'=', pair) {
                 Some(at) => (&pair[..at], &pair[at + 1..]),
-                None => (pair, &[][..]),
+                None => (pair, &pair[pair.len()..]),
             }
         })
     }
 
     /// The raw value of a parameter.
     pub fn get_raw(&self, name: &str) -> Option<&'a [u8]> {
-        self.pairs().find(|(n, _)| name_is(n, name)).map(|(_, value)| value)
+        match self.index {
+            Some(index) => index.find(name.as_bytes()).map(|parameter| &self.raw[parameter.value.clone()]),
+            None => self.pairs().find(|(n, _)| name_is(n, name)).map(|(_, value)| value),
+        }
     }
 
     /// The decoded value of a parameter.
@@ -182,10 +254,19 @@ impl<'a> Query<'a> {
 
 /// Whether a raw name, encoded or not, is `name`. A name with a broken escape matches nothing.
 pub fn name_is(raw: &[u8], name: &str) -> bool {
-    match memchr::memchr2(b'%', b'+', raw) {
-        None => raw == name.as_bytes(),
-        Some(_) => decode(raw, true).is_ok_and(|decoded| *decoded == *name.as_bytes()),
+    let mut at = 0;
+    for expected in name.bytes() {
+        let (byte, used) = match raw.get(at) {
+            Some(b'%') => (escape_at(raw, at), 3),
+            Some(b'+') => (Some(b' '), 1),
+            other => (other.copied(), 1),
+        };
+        if byte != Some(expected) {
+            return false;
+        }
+        at += used;
     }
+    at == raw.len()
 }
 
 #[cfg(test)]
@@ -236,5 +317,25 @@ mod tests {
         let mut out = Vec::new();
         encode_into("a b/c+d*ü~".as_bytes(), EncodeSet::ListEncoding, &mut out);
         assert_eq!(String::from_utf8(out).unwrap(), "a%20b/c%2Bd*%C3%BC%7E");
+    }
+
+    #[test]
+    fn the_number_of_parameters_is_limited() {
+        let mut index = QueryIndex::default();
+        assert!(index.parse("%&".repeat(PARAMETERS_MAX).as_bytes()).is_ok());
+        assert_eq!(
+            index.parse("%&".repeat(PARAMETERS_MAX + 1).as_bytes()).unwrap_err().code(),
+            Code::InvalidURI
+        );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_index_finds_what_a_scan_finds(raw in "(a|b|%61|%|\\+|=|&){0,24}", name in "[ab %]{0,2}") {
+            let mut index = QueryIndex::default();
+            index.parse(raw.as_bytes()).unwrap();
+            let scanned = Query::new(raw.as_bytes()).get_raw(&name);
+            proptest::prop_assert_eq!(index.query(raw.as_bytes()).get_raw(&name), scanned);
+        }
     }
 }

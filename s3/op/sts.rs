@@ -10,7 +10,7 @@ use crate::auth::identities::SessionToken;
 use crate::auth::web_identity;
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
-use crate::http::uri::Query;
+use crate::http::uri::{Query, QueryIndex};
 use crate::iam::access::Reason;
 use crate::iam::action::Action;
 use crate::iam::context::{CallerKey, Value};
@@ -37,7 +37,9 @@ pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let body = xml_body::read(ex).await?;
     let joined = [&body[..], b"&", ex.head.query().raw()].concat();
-    let parameters = Query::new(&joined);
+    let mut index = QueryIndex::default();
+    index.parse(&joined)?;
+    let parameters = index.query(&joined);
     let action = parameters.get("Action")?.unwrap_or_default();
     if !matches!(
         &*action,

@@ -127,7 +127,7 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
             match head.parse(wire.buffered()) {
                 Ok(Some(used)) => {
                     wire.consume(used);
-                    return match wire.begin(used) {
+                    return match wire.begin(head.size_bytes()) {
                         Ok(()) => HeadResult::Head,
                         Err(_) => HeadResult::Refused(Code::SlowDown.into()),
                     };
