@@ -9,6 +9,7 @@
 //! Transfer-Encoding, any transfer coding except `chunked`, more than one Host, and a Host that differs from the host
 //! in the request target (the signature covers only the header, and the target could name another bucket).
 
+use std::borrow::Cow;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
@@ -354,6 +355,16 @@ impl RequestHead {
     /// All values of a header, in order.
     pub fn header_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.values(name.as_bytes(), &self.headers)
+    }
+
+    /// The lines of a header as one comma-separated list (RFC 9110, 5.3). Bytes that are not UTF-8 become U+FFFD.
+    pub fn header_list(&self, name: &str) -> Option<Cow<'_, str>> {
+        let mut lines = self.header_all(name).map(String::from_utf8_lossy);
+        let mut list = lines.next()?;
+        for line in lines {
+            list.to_mut().extend([",", &line]);
+        }
+        Some(list)
     }
 
     /// All values of a header, excluding those from a presigned query.

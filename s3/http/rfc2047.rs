@@ -71,9 +71,10 @@ pub fn decode(value: &str) -> String {
 fn split_word(text: &str) -> Option<(String, usize)> {
     let mut parts = text.strip_prefix("=?")?.splitn(3, '?');
     let (charset, encoding, rest) = (parts.next()?, parts.next()?, parts.next()?);
-    let end = rest.find("?=")?;
+    // The encoded text has no `?` (RFC 2047, 2). So the search stops before the next word, and decoding takes linear time.
+    let end = rest.find('?')?;
     let body = &rest[..end];
-    if body.contains(' ') {
+    if !rest[end..].starts_with("?=") || body.contains(' ') {
         return None;
     }
     let bytes = match encoding {

@@ -4,11 +4,37 @@
 //! Entity tags take precedence over dates: with If-Match, If-Unmodified-Since is ignored; with If-None-Match,
 //! If-Modified-Since is ignored.
 
-use std::borrow::Cow;
-
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::time;
+
+/// The maximum number of entity tags in one condition.
+pub const TAGS_MAX: usize = 100;
+/// The maximum size of the list of one condition, bytes. [`TAGS_MAX`] of our tags fit.
+pub const LIST_BYTES_MAX: usize = 4 << 10;
+
+const LIST_HEADERS: [&str; 4] =
+    ["if-match", "if-none-match", "x-amz-copy-source-if-match", "x-amz-copy-source-if-none-match"];
+
+/// Checks the sizes of a request's lists of entity tags, before anything parses them. A parsed list is kept while the request
+/// waits, and travels through the Raft log, so it must be small enough to need no memory from the budget.
+///
+/// # Errors
+/// InvalidArgument if a list exceeds [`TAGS_MAX`] or [`LIST_BYTES_MAX`].
+pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
+    for name in LIST_HEADERS {
+        let bytes: usize = head.header_all(name).map(<[u8]>::len).sum();
+        let mut tags = head.header_all(name).flat_map(|line| line.split(|byte| *byte == b','));
+        if bytes > LIST_BYTES_MAX || tags.nth(TAGS_MAX).is_some() {
+            return Err(Code::InvalidArgument
+                .with(format!(
+                    "The header {name} may list at most {TAGS_MAX} ETags, in {LIST_BYTES_MAX} bytes."
+                ))
+                .field("ArgumentName", name));
+        }
+    }
+    Ok(())
+}
 
 /// The conditions of one request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -30,11 +56,7 @@ impl EntityTags {
     /// Reads a header, whose list may span several lines (RFC 9110, 5.3). S3's tags contain no commas, and S3 accepts
     /// them with or without quotes.
     fn read(head: &RequestHead, name: &str, comparison: Comparison) -> Option<EntityTags> {
-        let mut lines = head.header_all(name).map(String::from_utf8_lossy);
-        let mut list = lines.next()?;
-        for line in lines {
-            list = Cow::Owned(format!("{list},{line}"));
-        }
+        let list = head.header_list(name)?;
         if list.trim() == "*" {
             return Some(EntityTags::Any);
         }
@@ -294,5 +316,20 @@ mod tests {
         assert_eq!(write("If-Match: \"abc\"\r\n", None), Err(Code::NoSuchKey));
         assert_eq!(conditions("If-Match: \"abc\"\r\n").required_tags(), Some(&["abc".to_string()][..]));
         assert_eq!(conditions("If-None-Match: *\r\n").forbidden_tags(), Some(&[][..]));
+    }
+
+    #[test]
+    fn a_list_of_tags_is_limited_over_all_its_lines() {
+        let check =
+            |lines: &str| check_list_sizes(&crate::test_support::head(lines)).map_err(|error| error.code());
+        let longest = vec!["\"0123456789abcdef0123456789abcdef-1000\""; TAGS_MAX].join(",");
+        for name in LIST_HEADERS {
+            assert_eq!(check(&format!("{name}: {longest}\r\n")), Ok(()));
+            assert_eq!(check(&format!("{name}: {longest}\r\n{name}: a\r\n")), Err(Code::InvalidArgument));
+            assert_eq!(
+                check(&format!("{name}: {}\r\n", "a".repeat(LIST_BYTES_MAX + 1))),
+                Err(Code::InvalidArgument)
+            );
+        }
     }
 }

@@ -127,11 +127,15 @@ fn to_text(value: &[u8]) -> Cow<'_, str> {
 
 /// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and not the object.
 fn content_encoding(head: &RequestHead) -> Option<String> {
-    let lines: Vec<Cow<'_, str>> = head.header_all("content-encoding").map(to_text).collect();
-    let codings = lines.iter().flat_map(|line| line.split(','));
-    let kept: Vec<&str> =
-        codings.filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked")).collect();
-    Some(kept.join(",").trim().to_owned()).filter(|kept| !kept.is_empty())
+    let mut kept = String::new();
+    for line in head.header_all("content-encoding").map(to_text) {
+        for coding in line.split(',').filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked")) {
+            kept.push_str(coding);
+            kept.push(',');
+        }
+    }
+    kept.pop();
+    Some(kept.trim().to_owned()).filter(|kept| !kept.is_empty())
 }
 
 /// Collects the `x-amz-meta-*` headers in order of first appearance. Values with the same name are joined by commas.

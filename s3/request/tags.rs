@@ -14,13 +14,17 @@ pub const BUCKET_TAGS_MAX: usize = 50;
 const KEY_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
 
+fn too_many(max: usize) -> S3Error {
+    let what = if max == OBJECT_TAGS_MAX { "Object" } else { "Bucket" };
+    Code::BadRequest.with(format!("{what} tags cannot be greater than {max}"))
+}
+
 /// Sorts tags by key and validates them against AWS's rules, allowing at most `max` tags.
 pub fn check(mut tags: Tags, max: usize) -> Result<Tags, S3Error> {
-    tags.all.sort_by(|a, b| a.key.cmp(&b.key));
     if tags.all.len() > max {
-        let what = if max == OBJECT_TAGS_MAX { "Object" } else { "Bucket" };
-        return Err(Code::BadRequest.with(format!("{what} tags cannot be greater than {max}")));
+        return Err(too_many(max));
     }
+    tags.all.sort_by(|a, b| a.key.cmp(&b.key));
     for (index, Tag { key, value }) in tags.all.iter().enumerate() {
         let is_allowed =
             |text: &str| text.chars().all(|c| c.is_alphanumeric() || c == ' ' || "_.:/=+-@".contains(c));
@@ -50,6 +54,9 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
     };
     let mut tags = Tags::default();
     for pair in text.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
+        if tags.all.len() == OBJECT_TAGS_MAX {
+            return Err(too_many(OBJECT_TAGS_MAX));
+        }
         let (key, value) = match pair.iter().position(|byte| *byte == b'=') {
             Some(at) => (&pair[..at], &pair[at + 1..]),
             None => (pair, &[][..]),

@@ -32,6 +32,7 @@ use crate::iam::principal::Principal;
 use crate::limits;
 use crate::op::{self, Access, Exchange};
 use crate::operation::Operation;
+use crate::request::condition;
 use crate::request::name::{BucketName, ObjectKey};
 use crate::service::deadline::Deadline;
 use crate::service::stages::{Stage, Stopwatch};
@@ -302,6 +303,7 @@ async fn handle(
     let route = route.map_err(|error| {
         if access.principal == Principal::Anonymous { Code::AccessDenied.into() } else { error }
     })?;
+    condition::check_list_sizes(head)?;
     let holder = wire.holder().clone();
     holder.set_account(account(&access.principal, record.peer));
     let (mut body, payload) = Body::new(wire, head, payload)?;

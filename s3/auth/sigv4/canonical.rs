@@ -2,11 +2,20 @@
 //!
 //! S3's rules differ from those of other services: the path is encoded once and not normalised.
 
+use std::cmp::Ordering;
+
 use smallvec::SmallVec;
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{HEADERS_MAX, RequestHead};
 use crate::http::uri::{self, EncodeSet};
+
+/// Orders header names, whatever their case. Their lengths decide most comparisons.
+fn compare_names(a: &[u8], b: &[u8]) -> Ordering {
+    a.len()
+        .cmp(&b.len())
+        .then_with(|| a.iter().map(u8::to_ascii_lowercase).cmp(b.iter().map(u8::to_ascii_lowercase)))
+}
 
 /// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature always covers
 /// `x-amz-date` and, in header authentication, `x-amz-content-sha256`.)
@@ -18,15 +27,13 @@ pub(crate) fn check_signed_headers(
     signed: &[u8],
     presigned: bool,
 ) -> Result<(), S3Error> {
-    let names = || signed.split(|b| *b == b';');
-    let is_unique = |(at, name): (usize, &[u8])| {
-        at < HEADERS_MAX && !names().take(at).any(|n| n.eq_ignore_ascii_case(name))
-    };
-    if !names().enumerate().all(is_unique) {
+    let mut names: SmallVec<[&[u8]; 16]> = signed.split(|b| *b == b';').take(HEADERS_MAX + 1).collect();
+    names.sort_unstable_by(|a, b| compare_names(a, b));
+    if names.len() > HEADERS_MAX || names.windows(2).any(|pair| pair[0].eq_ignore_ascii_case(pair[1])) {
         return Err(Code::AccessDenied
             .with("SignedHeaders names a header twice, or more headers than a request may have."));
     }
-    let listed = |name: &[u8]| names().any(|s| s.eq_ignore_ascii_case(name));
+    let listed = |name: &[u8]| names.binary_search_by(|signed| compare_names(signed, name)).is_ok();
     let refuse = |names: String| {
         Err(Code::AccessDenied
             .with("There were headers present in the request which were not signed")
@@ -57,11 +64,15 @@ pub(crate) fn request(head: &RequestHead, signed: &[u8], payload: &[u8], presign
     out.push(b'\n');
     query(head, presigned, out);
     out.push(b'\n');
+    // The sort is stable, so the lines of one header keep their order.
+    let mut headers: SmallVec<[(&[u8], &[u8]); 24]> = head.sent_headers().collect();
+    headers.sort_by(|a, b| compare_names(a.0, b.0));
     for name in signed.split(|b| *b == b';') {
         out.extend(name.iter().map(u8::to_ascii_lowercase));
         out.push(b':');
         let mut first = true;
-        for (_, value) in head.sent_headers().filter(|(n, _)| n.eq_ignore_ascii_case(name)) {
+        let start = headers.partition_point(|(sent, _)| compare_names(sent, name).is_lt());
+        for (_, value) in headers[start..].iter().take_while(|(sent, _)| sent.eq_ignore_ascii_case(name)) {
             if !first {
                 out.push(b',');
             }
