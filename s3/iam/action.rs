@@ -1,6 +1,7 @@
 //! The actions that policies can name (AWS, "Actions, resources, and condition keys for Amazon S3").
 
 use std::fmt;
+use std::sync::LazyLock;
 
 use super::pattern::Pattern;
 
@@ -112,6 +113,10 @@ const NAMES: &[&str] = &[
     "sts:AssumeRole",
 ];
 
+/// [`NAMES`] in lower case, on which patterns are tried.
+static LOWER_CASE_NAMES: LazyLock<Vec<String>> =
+    LazyLock::new(|| NAMES.iter().map(|name| name.to_ascii_lowercase()).collect());
+
 /// An action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Action(u8);
@@ -218,10 +223,9 @@ impl ActionSet {
             return ActionSet(1 << action.0);
         }
         let pattern = Pattern::parse(&pattern.to_ascii_lowercase(), true, false).unwrap_or_default();
-        let bit = |(at, name): (usize, &&str)| {
-            u128::from(pattern.matches(&name.to_ascii_lowercase(), &Vec::new())) << at
-        };
-        ActionSet(NAMES.iter().enumerate().map(bit).sum())
+        let matching =
+            LOWER_CASE_NAMES.iter().enumerate().filter(|(_, name)| pattern.matches(name, &Vec::new()));
+        ActionSet(matching.map(|(at, _)| 1 << at).sum())
     }
 
     pub(super) fn without(self, action: Action) -> ActionSet {

@@ -185,7 +185,8 @@ impl Test {
         match self {
             Test::Like(patterns) => patterns.iter().any(|pattern| pattern.matches(value, context)),
             Test::EqualsIgnoringCase(patterns) => {
-                patterns.iter().any(|pattern| pattern.equals_ignoring_case(value, context))
+                let lower_case = value.to_lowercase();
+                patterns.iter().any(|pattern| pattern.equals_ignoring_case(&lower_case, context))
             }
             Test::Number(orders, bounds) => compare(number(value), orders, bounds),
             Test::Date(orders, bounds) => compare(date(value), orders, bounds),

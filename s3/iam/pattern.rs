@@ -1,6 +1,10 @@
 //! Text with wildcards and policy variables (AWS, "IAM policy elements: Variables and tags"). The value of a variable is always
 //! literal, so a `*` in a name or a header grants nothing.
 
+use std::borrow::Cow;
+
+use smallvec::SmallVec;
+
 use super::context::{Context, Key, Value};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,8 +14,22 @@ enum Token {
     Any,
     /// `?`.
     One,
-    /// A variable, and its default.
-    Variable(Key, Option<String>),
+    Variable(Box<Variable>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Variable {
+    key: Key,
+    default: Option<String>,
+}
+
+impl Variable {
+    fn value<'a>(&'a self, context: &'a dyn Context) -> Option<Cow<'a, str>> {
+        match context.get(&self.key) {
+            Value::One(value) => Some(value),
+            _ => self.default.as_deref().map(Cow::Borrowed),
+        }
+    }
 }
 
 /// A parsed pattern.
@@ -25,7 +43,8 @@ pub fn matches_wildcard(pattern: &str, text: &str) -> bool {
 
 impl Pattern {
     pub(super) fn parse(mut text: &str, has_wildcards: bool, has_variables: bool) -> Result<Pattern, String> {
-        let mut pattern = Pattern::default();
+        // Most patterns have one token, and a policy can have thousands.
+        let mut pattern = Pattern(Vec::with_capacity(1));
         while let Some(first) = text.chars().next() {
             if let Some(rest) = text.strip_prefix("${").filter(|_| has_variables) {
                 let (name, rest) =
@@ -71,6 +90,8 @@ impl Pattern {
     pub(super) fn matches(&self, text: &str, context: &dyn Context) -> bool {
         // Only the last `*` is ever extended, so the time is at most the product of both lengths.
         let (mut at, mut rest, mut last_star) = (0, text, None);
+        // The values of the variables that were reached, by position. Backtracking reaches them again and again.
+        let mut values: SmallVec<[(usize, Cow<'_, str>); 2]> = SmallVec::new();
         loop {
             let after = match self.0.get(at) {
                 None if rest.is_empty() => return true,
@@ -82,11 +103,14 @@ impl Pattern {
                 }
                 Some(Token::One) => without_first(rest),
                 Some(Token::Text(literal)) => rest.strip_prefix(literal.as_str()),
-                Some(Token::Variable(key, default)) => match (context.get(key), default) {
-                    (Value::One(value), _) => rest.strip_prefix(&*value),
-                    (_, Some(default)) => rest.strip_prefix(default.as_str()),
-                    (_, None) => return false,
-                },
+                Some(Token::Variable(variable)) => {
+                    let index = values.partition_point(|(position, _)| *position < at);
+                    if index == values.len() {
+                        let Some(value) = variable.value(context) else { return false };
+                        values.push((at, value));
+                    }
+                    rest.strip_prefix(&*values[index].1)
+                }
             };
             (at, rest) = match after {
                 Some(after) => (at + 1, after),
@@ -99,21 +123,19 @@ impl Pattern {
         }
     }
 
-    /// Whether a pattern without wildcards equals `text`, whatever the case.
-    pub(super) fn equals_ignoring_case(&self, text: &str, context: &dyn Context) -> bool {
-        let piece = |token: &Token| match token {
-            Token::Text(text) => Some(text.clone()),
-            Token::Variable(key, default) => match context.get(key) {
-                Value::One(value) => Some(value.into_owned()),
-                _ => default.clone(),
-            },
-            Token::Any | Token::One => None,
-        };
-        self.0
-            .iter()
-            .map(piece)
-            .collect::<Option<String>>()
-            .is_some_and(|own| own.to_lowercase() == text.to_lowercase())
+    /// Whether a pattern without wildcards equals `lower_case`, whatever the pattern's own case.
+    pub(super) fn equals_ignoring_case(&self, lower_case: &str, context: &dyn Context) -> bool {
+        let mut own = String::new();
+        for token in &self.0 {
+            let piece = match token {
+                Token::Text(text) => Some(Cow::from(text)),
+                Token::Variable(variable) => variable.value(context),
+                Token::Any | Token::One => None,
+            };
+            let Some(piece) = piece else { return false };
+            own.push_str(&piece);
+        }
+        own.to_lowercase() == lower_case
     }
 }
 
@@ -134,7 +156,7 @@ fn variable(text: &str) -> Result<Token, String> {
     };
     match Key::parse(name.trim())? {
         key @ (Key::Caller(_) | Key::SourceIp | Key::Region | Key::Account) => {
-            Ok(Token::Variable(key, default.map(unquoted).transpose()?))
+            Ok(Token::Variable(Box::new(Variable { key, default: default.map(unquoted).transpose()? })))
         }
         _ => Err(format!(
             "{name:?} cannot be a variable: use a key that describes the caller, such as aws:username"

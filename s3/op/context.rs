@@ -4,6 +4,7 @@
 //! that has no effect.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 
 use raft::state::record::{ObjectLock, Tags};
 
@@ -17,6 +18,39 @@ use crate::request::copy_source::CopySource;
 use crate::request::{object_lock, tags};
 
 const DAY_MS: u64 = 86_400_000;
+/// No version id is longer than this, in bytes.
+const VERSION_ID_BYTES_MAX: usize = 64;
+
+/// The values that conditions have read from the head of one request. A policy can ask for a key hundreds of times, and a
+/// request can evaluate its policies thousands of times, so each value is parsed only once.
+#[derive(Default)]
+pub(crate) struct HeadValues {
+    tags: OnceCell<Option<Tags>>,
+    lock: OnceCell<ObjectLock>,
+    texts: OnceCell<Box<ParsedText>>,
+}
+
+/// An entry of a list that only grows, so that its values can be borrowed. It has at most one entry for each condition key
+/// that names a header or a parameter.
+struct ParsedText {
+    key: Key,
+    text: Option<String>,
+    next: OnceCell<Box<ParsedText>>,
+}
+
+impl HeadValues {
+    /// Returns the value of a key. Only the first call for that key runs `parse`.
+    fn text<T: Into<String>>(&self, key: &Key, parse: impl FnOnce() -> Option<T>) -> Value<'_> {
+        let mut slot = &self.texts;
+        while let Some(other) = slot.get().filter(|entry| entry.key != *key) {
+            slot = &other.next;
+        }
+        let entry = slot.get_or_init(|| {
+            Box::new(ParsedText { key: key.clone(), text: parse().map(T::into), next: OnceCell::new() })
+        });
+        entry.text.as_deref().into()
+    }
+}
 
 /// The values that do not come from the request's head.
 #[derive(Clone, Copy, Default)]
@@ -44,7 +78,7 @@ impl Context for RequestContext<'_, '_, '_> {
         use Operation::{
             CompleteMultipartUpload, CopyObject, CreateMultipartUpload, UploadPart, UploadPartCopy,
         };
-        let Exchange { head, access, now_ms, route, service, .. } = self.ex;
+        let Exchange { head, access, now_ms, route, service, head_values, .. } = self.ex;
         let (operation, signature) = (route.operation, access.signature);
         let header = |name| head.header(name).map(String::from_utf8_lossy);
         let continues_upload = matches!(operation, UploadPart | UploadPartCopy | CompleteMultipartUpload);
@@ -55,7 +89,9 @@ impl Context for RequestContext<'_, '_, '_> {
         match key {
             Key::CurrentTime => Some(iso8601_string(*now_ms)).into(),
             Key::EpochTime => Some((now_ms / 1000).to_string()).into(),
-            Key::SecureTransport => Some(service.is_secure(access.peer, head).to_string()).into(),
+            Key::SecureTransport => {
+                head_values.text(key, || Some(service.is_secure(access.peer, head).to_string()))
+            }
             Key::SourceIp => access.client.map(|client| client.ip().to_canonical().to_string()).into(),
             Key::Region => Some(service.region()).into(),
             Key::AuthType => signature.map(|it| it.place).into(),
@@ -66,29 +102,24 @@ impl Context for RequestContext<'_, '_, '_> {
             Key::SignatureAge => {
                 signature.map(|it| now_ms.saturating_sub(it.signed_s.unwrap_or(0) * 1000).to_string()).into()
             }
-            Key::Header(name) => header(name).into(),
+            Key::Header(name) => head_values.text(key, || header(name)),
             Key::ListParameter("prefix") if self.details.prefix.is_some() => self.details.prefix.into(),
-            Key::ListParameter(name) => {
-                head.query().get(name).ok().flatten().filter(|_| operation.row().class == Class::List).into()
-            }
+            Key::ListParameter(_) if operation.row().class != Class::List => Value::Absent,
+            Key::ListParameter(name) => head_values.text(key, || head.query().get(name).ok().flatten()),
+            Key::CopySource if !is_copy => Value::Absent,
             Key::CopySource => {
-                CopySource::from_head(head).ok().filter(|_| is_copy).map(|it| it.canonical()).into()
+                head_values.text(key, || CopySource::from_head(head).ok().map(|it| it.canonical()))
             }
-            Key::MetadataDirective => {
-                header("x-amz-metadata-directive").filter(|_| operation == CopyObject).into()
-            }
-            Key::VersionId => self.details.version_id.map(str::to_ascii_lowercase).into(),
+            Key::MetadataDirective if operation != CopyObject => Value::Absent,
+            Key::MetadataDirective => head_values.text(key, || header("x-amz-metadata-directive")),
+            Key::VersionId => self.details.version_id.map(canonical_version_id).into(),
             Key::IfMatch if operation == Operation::DeleteObjects => self.details.etag.into(),
             Key::IfMatch | Key::IfNoneMatch if !takes_conditions => Value::Absent,
-            Key::IfMatch => {
-                header("if-match").filter(|_| Conditions::from_head(head).required_tags().is_some()).into()
-            }
+            Key::IfMatch => head_values.text(key, || header("if-match")),
             // Any other value would let a write replace an object.
-            Key::IfNoneMatch => Conditions::from_head(head)
-                .forbidden_tags()
-                .filter(|tags| tags.is_empty())
-                .map(|_| "*")
-                .into(),
+            Key::IfNoneMatch => head_values.text(key, || {
+                Conditions::from_head(head).forbidden_tags().filter(|tags| tags.is_empty()).map(|_| "*")
+            }),
             Key::ObjectCreationOperation => {
                 Some((!matches!(operation, CreateMultipartUpload | UploadPart | UploadPartCopy)).to_string())
                     .into()
@@ -100,11 +131,16 @@ impl Context for RequestContext<'_, '_, '_> {
             }
             // CreateMultipartUpload was checked with them.
             _ if continues_upload => Value::Deferred,
-            Key::ObjectHeader(name) => self.object_header(name),
+            Key::ObjectHeader(name) => self.object_header(key, name),
             Key::RequestTag(_) | Key::RequestTagKeys => self.tag(key),
             Key::LockMode | Key::LockUntil | Key::LockDays | Key::LegalHold => self.lock(key),
         }
     }
+}
+
+/// Returns the one spelling of a version id that policies see. Longer text names no version, and is not worth a copy.
+fn canonical_version_id(text: &str) -> Cow<'_, str> {
+    if text.len() > VERSION_ID_BYTES_MAX { text.into() } else { text.to_ascii_lowercase().into() }
 }
 
 impl RequestContext<'_, '_, '_> {
@@ -112,30 +148,33 @@ impl RequestContext<'_, '_, '_> {
         self.ex.route.operation.row().features.contains(&feature)
     }
 
-    fn object_header(&self, name: &str) -> Value<'_> {
+    fn object_header(&self, key: &Key, name: &str) -> Value<'_> {
         let is_grant = name.starts_with("x-amz-grant-");
         // Exactly the operations that create an object take tags in a header.
         if !self.supports(if is_grant || name == "x-amz-acl" { Feature::Acl } else { Feature::Tags }) {
             return Value::Absent;
         }
         // Every line of a grant takes effect, but only the first line of another header.
-        let lines = self.ex.head.header_all(name).take(if is_grant { usize::MAX } else { 1 });
-        lines.map(String::from_utf8_lossy).reduce(|all, line| format!("{all},{line}").into()).into()
+        let head = self.ex.head;
+        self.ex.head_values.text(key, || {
+            if is_grant { head.header_list(name) } else { head.header(name).map(String::from_utf8_lossy) }
+        })
     }
 
     fn tag(&self, key: &Key) -> Value<'_> {
         let tags = match (self.details.tags, self.ex.route.operation) {
-            (Some(tags), _) => Some(tags.clone()),
+            (Some(tags), _) => Some(tags),
             // The handler checks again, with the tags of the body or of the source.
             (None, Operation::PutObjectTagging | Operation::CopyObject) => return Value::Deferred,
+            (None, _) if !self.supports(Feature::Tags) => None,
             (None, _) => {
-                tags::from_head(self.ex.head).ok().flatten().filter(|_| self.supports(Feature::Tags))
+                self.ex.head_values.tags.get_or_init(|| tags::from_head(self.ex.head).ok().flatten()).as_ref()
             }
         };
-        let mut tags = tags.unwrap_or_default().all.into_iter();
+        let mut tags = tags.into_iter().flat_map(|tags| &tags.all);
         match key {
-            Key::RequestTag(name) => tags.find(|tag| tag.key == *name).map(|tag| tag.value).into(),
-            _ => Value::Many(tags.map(|tag| Cow::Owned(tag.key)).collect()),
+            Key::RequestTag(name) => tags.find(|tag| tag.key == *name).map(|tag| &tag.value).into(),
+            _ => Value::Many(tags.map(|tag| Cow::from(&tag.key)).collect()),
         }
     }
 
@@ -146,7 +185,9 @@ impl RequestContext<'_, '_, '_> {
             // The handler checks again, with the body.
             (None, Operation::PutObjectRetention | Operation::PutObjectLegalHold) => return Value::Deferred,
             (None, _) if !self.supports(Feature::Tags) => ObjectLock::default(),
-            (None, _) => object_lock::from_head(self.ex.head, now_ms).ok().flatten().unwrap_or_default(),
+            (None, _) => *self.ex.head_values.lock.get_or_init(|| {
+                object_lock::from_head(self.ex.head, now_ms).ok().flatten().unwrap_or_default()
+            }),
         };
         match key {
             Key::LockMode => retention.map(|it| object_lock::mode_name(it.mode())).into(),

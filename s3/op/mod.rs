@@ -52,6 +52,7 @@ use raft::state::record::{BucketRecord, ObjectLock, VersionRecord};
 pub(crate) use self::authorise::Access;
 use self::authorise::Check;
 use self::context::Details;
+pub(crate) use self::context::HeadValues;
 use crate::auth::sigv4::PayloadMode;
 use crate::conn::object_stream::Reclaimed;
 use crate::conn::{Body, EarlyReply, Reply};
@@ -71,6 +72,8 @@ use crate::xml::Owner;
 pub(crate) struct Exchange<'r, 'w> {
     pub(crate) service: &'r Rc<Service>,
     pub(crate) head: &'r RequestHead,
+    /// The values of condition keys that were parsed from `head`.
+    pub(crate) head_values: HeadValues,
     pub(crate) access: &'r mut Access,
     pub(crate) route: Route,
     pub(crate) now_ms: u64,

@@ -45,7 +45,10 @@ pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 
 /// Handles GetBucketPolicyStatus.
 pub(super) async fn status(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let policy = Policy::stored(&stored(ex).await?, Holder::Bucket(ex.bucket()?));
+    let name = ex.existing_bucket().await?;
+    let bucket = ex.service.load_bucket(name).await?;
+    let policy = bucket.as_ref().and_then(|bucket| bucket.borrowed().policy);
+    let policy = policy.ok_or_else(|| Code::NoSuchBucketPolicy.field("BucketName", name))?;
     Ok(Reply::xml(|out| xml::write_policy_status(policy.is_public(), out)))
 }
 

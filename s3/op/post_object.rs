@@ -12,7 +12,7 @@ use engine::limits::SMALL_BLOB_BYTES;
 use raft::state::record::VersionRecord;
 
 use super::receive::{self, Received};
-use super::{Exchange, OWNER, complete, put_object};
+use super::{Exchange, HeadValues, OWNER, complete, put_object};
 use crate::auth::post_policy::PostPolicy;
 use crate::auth::sigv4::PayloadMode;
 use crate::conn::{BodyEvent, Reply};
@@ -120,6 +120,7 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut put = Exchange {
         service: ex.service,
         head: &head,
+        head_values: HeadValues::default(),
         access: &mut *ex.access,
         route: ex.route.clone(),
         now_ms: ex.now_ms,

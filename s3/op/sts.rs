@@ -119,13 +119,14 @@ fn new_session(ex: &Exchange<'_, '_>, parameters: Query<'_>, key_id: &str) -> S3
 fn session_policy(text: &str) -> S3Result<String> {
     let invalid =
         |why: String| Code::MalformedPolicyDocument.with(format!("The session policy is not valid: {why}."));
-    Policy::parse(text, Holder::Key).map_err(invalid)?;
     let compact = serde_json::from_str::<serde_json::Value>(text)
         .map_err(|error| invalid(error.to_string()))?
         .to_string();
     if compact.len() > POLICY_BYTES_MAX {
         return Err(invalid(format!("it has {} bytes, and the limit is {POLICY_BYTES_MAX}", compact.len())));
     }
+    // The original text is validated, because the compact form has dropped repeated names.
+    Policy::parse(text, Holder::Key).map_err(invalid)?;
     Ok(compact)
 }
 

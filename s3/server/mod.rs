@@ -30,7 +30,7 @@ use crate::error::{Code, Fault, S3Error, S3Result};
 use crate::http::head::{Method, RequestHead};
 use crate::iam::principal::Principal;
 use crate::limits;
-use crate::op::{self, Access, Exchange};
+use crate::op::{self, Access, Exchange, HeadValues};
 use crate::operation::Operation;
 use crate::request::condition;
 use crate::request::name::{BucketName, ObjectKey};
@@ -308,7 +308,9 @@ async fn handle(
     holder.set_account(account(&access.principal, record.peer));
     let (mut body, payload) = Body::new(wire, head, payload)?;
     let (holder, body) = (&holder, &mut body);
-    let mut exchange = Exchange { service, head, access, route, now_ms, payload, holder, early_reply, body };
+    let head_values = HeadValues::default();
+    let mut exchange =
+        Exchange { service, head, head_values, access, route, now_ms, payload, holder, early_reply, body };
     let run = async {
         if is_checked_here {
             let authorised = exchange.authorise().await;
