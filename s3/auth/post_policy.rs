@@ -32,6 +32,17 @@ fn denied(why: String) -> S3Error {
     Code::AccessDenied.with(format!("Invalid according to Policy: {why}"))
 }
 
+/// Returns the longest prefix that all items of a comma-separated list have.
+fn common_prefix(list: &str) -> &[u8] {
+    let mut items = list.split(',').map(|item| item.trim_start().as_bytes());
+    let mut prefix = items.next().unwrap_or_default();
+    for item in items {
+        let length = prefix.iter().zip(item).take_while(|(a, b)| a == b).count();
+        prefix = &prefix[..length];
+    }
+    prefix
+}
+
 impl PostPolicy {
     /// Parses the `policy` field, which is base64.
     pub fn parse(field: &str) -> S3Result<PostPolicy> {
@@ -92,12 +103,13 @@ impl PostPolicy {
         if now_ms > self.expires_ms {
             return Err(denied("Policy expired.".to_owned()));
         }
+        // A browser uses the last type of a list, so a prefix must fit them all.
+        let type_prefix = common_prefix(fields.get("content-type").map_or("", String::as_str));
         for Condition { field, value, is_prefix } in &self.conditions {
             let sent = fields.get(field).map_or("", String::as_str);
             let holds = match (is_prefix, &field[..]) {
                 (false, _) => sent == value,
-                // A browser uses the last type of a list.
-                (true, "content-type") => sent.split(',').all(|kind| kind.trim_start().starts_with(value)),
+                (true, "content-type") => type_prefix.starts_with(value.as_bytes()),
                 (true, _) => sent.starts_with(value),
             };
             if !holds {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use memchr::memmem::{self, Finder};
+use memchr::memmem::Finder;
 
 use crate::error::{Code, S3Error, S3Result};
 
@@ -14,6 +14,9 @@ pub const FIELDS_BYTES_MAX: usize = 32 << 10;
 const FIELDS_MAX: usize = 80;
 /// The maximum length of a boundary (RFC 2046, 5.1.1).
 const BOUNDARY_BYTES_MAX: usize = 70;
+const HEAD_END: &[u8] = b"\r\n\r\n";
+/// The variable that stands for the name of the file.
+const FILENAME: &str = "${filename}";
 
 /// The fields of a form, by their names in lower case.
 pub type Fields = BTreeMap<String, String>;
@@ -48,12 +51,50 @@ fn parameter<'a>(header: &'a str, wanted: &str) -> Option<&'a str> {
     }
 }
 
+/// What the parser waits for. Offsets are in the body.
+enum State {
+    FirstDelimiter,
+    /// The end of the head of the part that begins at this offset.
+    Head {
+        start: usize,
+    },
+    /// The delimiter after the value of a field.
+    Value {
+        name: String,
+        start: usize,
+    },
+}
+
+/// Returns the name of a part in lower case, and its Content-Disposition.
+fn parse_part_head(head: &[u8]) -> S3Result<(String, &str)> {
+    let head = std::str::from_utf8(head).map_err(|_| malformed())?;
+    let mut lines =
+        head.strip_prefix("\r\n").ok_or_else(malformed)?.lines().filter_map(|line| line.split_once(':'));
+    let (_, disposition) =
+        lines.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition")).ok_or_else(malformed)?;
+    let name = parameter(disposition, "name").ok_or_else(malformed)?;
+    Ok((name.to_ascii_lowercase(), disposition))
+}
+
+/// Finds `needle` in `body` from `start` on, and returns its offset. Skips the first `searched` bytes of the body, in which an
+/// earlier call has not found it, and updates that count.
+fn find_from(needle: &Finder<'_>, body: &[u8], start: usize, searched: &mut usize) -> Option<usize> {
+    let from = start.max(searched.saturating_sub(needle.needle().len() - 1));
+    let found = needle.find(&body[from..]);
+    *searched = if found.is_some() { 0 } else { body.len() };
+    found.map(|at| from + at)
+}
+
 /// An incremental parser of one form.
 pub struct Form {
     /// CR LF, two dashes and the boundary.
     delimiter: Finder<'static>,
-    /// The offset just after the last delimiter that was parsed.
-    parsed: Option<usize>,
+    /// The empty line that ends the head of a part.
+    head_end: Finder<'static>,
+    state: State,
+    /// How many bytes of the body have been searched in vain for the end of the current state. A body that arrives byte by
+    /// byte must not be searched again for each.
+    searched: usize,
     /// The fields so far.
     pub fields: Fields,
     /// The name of the file without its directory, once the file has begun.
@@ -74,56 +115,80 @@ impl Form {
         let boundary =
             parameter(content_type, "boundary").filter(|it| (1..=BOUNDARY_BYTES_MAX).contains(&it.len()));
         let delimiter = Finder::new(&format!("\r\n--{}", boundary.ok_or_else(malformed)?)).into_owned();
-        Ok(Form { delimiter, parsed: None, fields: Fields::new(), filename: String::new() })
+        Ok(Form {
+            delimiter,
+            head_end: Finder::new(HEAD_END),
+            state: State::FirstDelimiter,
+            searched: 0,
+            fields: Fields::new(),
+            filename: String::new(),
+        })
     }
 
     /// Parses the fields in `body`, which is all that has arrived. Returns the offset of the file's content, or `None` if more
     /// bytes are needed.
     pub fn parse_fields(&mut self, body: &[u8]) -> S3Result<Option<usize>> {
         let needle = self.delimiter.needle();
-        // The first delimiter needs no line break before it.
-        let first = || match body.starts_with(&needle[2..]) {
-            true => Some(needle.len() - 2),
-            false => self.delimiter.find(body).map(|at| at + needle.len()),
-        };
-        self.parsed = self.parsed.or_else(first);
-        while let Some(start) = self.parsed {
-            let part = &body[start..];
-            if part.starts_with(b"--") {
-                return Err(Code::InvalidArgument
-                    .with("POST requires exactly one file upload per request.")
-                    .field("ArgumentName", "file"));
-            }
-            let Some(head_bytes) = memmem::find(part, b"\r\n\r\n") else { break };
-            let head = std::str::from_utf8(&part[..head_bytes]).map_err(|_| malformed())?;
-            let mut lines = head
-                .strip_prefix("\r\n")
-                .ok_or_else(malformed)?
-                .lines()
-                .filter_map(|line| line.split_once(':'));
-            let (_, disposition) = lines
-                .find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))
-                .ok_or_else(malformed)?;
-            let (name, content) = (
-                parameter(disposition, "name").ok_or_else(malformed)?.to_ascii_lowercase(),
-                start + head_bytes + 4,
-            );
-            if name == "file" {
-                let path = parameter(disposition, "filename").unwrap_or_default();
-                self.filename = path.rsplit(['/', '\\']).next().unwrap_or_default().to_owned();
-                return Ok(Some(content));
-            }
-            let Some(length) = self.delimiter.find(&body[content..]) else { break };
-            let value = std::str::from_utf8(&body[content..content + length]).map_err(|_| malformed())?;
-            if self.fields.len() == FIELDS_MAX {
-                return Err(Code::MaxPostPreDataLengthExceededError.into());
-            }
-            if self.fields.insert(name.clone(), value.to_owned()).is_some() {
-                return Err(Code::InvalidArgument.with(format!("The form has the field {name:?} twice.")));
-            }
-            self.parsed = Some(content + length + needle.len());
+        loop {
+            self.state = match &self.state {
+                // The first delimiter needs no line break before it.
+                State::FirstDelimiter if body.starts_with(&needle[2..]) => {
+                    self.searched = 0;
+                    State::Head { start: needle.len() - 2 }
+                }
+                State::FirstDelimiter => {
+                    let Some(at) = find_from(&self.delimiter, body, 0, &mut self.searched) else {
+                        return Ok(None);
+                    };
+                    State::Head { start: at + needle.len() }
+                }
+                State::Head { start } if body[*start..].starts_with(b"--") => {
+                    return Err(Code::InvalidArgument
+                        .with("POST requires exactly one file upload per request.")
+                        .field("ArgumentName", "file"));
+                }
+                State::Head { start } => {
+                    let Some(end) = find_from(&self.head_end, body, *start, &mut self.searched) else {
+                        return Ok(None);
+                    };
+                    let (name, disposition) = parse_part_head(&body[*start..end])?;
+                    let start = end + HEAD_END.len();
+                    if name == "file" {
+                        let path = parameter(disposition, "filename").unwrap_or_default();
+                        self.filename = path.rsplit(['/', '\\']).next().unwrap_or_default().to_owned();
+                        return Ok(Some(start));
+                    }
+                    State::Value { name, start }
+                }
+                State::Value { name, start } => {
+                    let Some(end) = find_from(&self.delimiter, body, *start, &mut self.searched) else {
+                        return Ok(None);
+                    };
+                    let value = std::str::from_utf8(&body[*start..end]).map_err(|_| malformed())?;
+                    if self.fields.len() == FIELDS_MAX {
+                        return Err(Code::MaxPostPreDataLengthExceededError.into());
+                    }
+                    if self.fields.insert(name.clone(), value.to_owned()).is_some() {
+                        return Err(
+                            Code::InvalidArgument.with(format!("The form has the field {name:?} twice."))
+                        );
+                    }
+                    State::Head { start: end + needle.len() }
+                }
+            };
         }
-        Ok(None)
+    }
+
+    /// Checks that replacing `${filename}` in all fields adds at most [`FIELDS_BYTES_MAX`] to them. Call it before any is
+    /// replaced: a form could otherwise grow to the product of a field and the name of its file.
+    pub fn check_variables(&self) -> S3Result<()> {
+        let uses: usize = self.fields.values().map(|value| value.matches(FILENAME).count()).sum();
+        if uses * self.filename.len() > FIELDS_BYTES_MAX {
+            return Err(Code::MaxPostPreDataLengthExceededError
+                .with(format!("The form uses {FILENAME} {uses} times, which makes its fields too long."))
+                .field("MaxPostPreDataLengthBytes", FIELDS_BYTES_MAX.to_string()));
+        }
+        Ok(())
     }
 
     /// Returns how many bytes at the start of `rest` are certainly content of the file, and whether the file ends there.

@@ -104,6 +104,7 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             return Err(form::malformed());
         }
     }
+    form.check_variables()?;
     let key = form::required(&form.fields, "key")?.replace("${filename}", &form.filename);
     ex.route.key = Some(ObjectKey::parse(key.clone())?);
     let named = form.fields.insert("bucket".to_owned(), ex.bucket()?.to_owned());
