@@ -31,7 +31,9 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let expected_size = object_size(ex)?;
     // Some clients repeat the encryption headers here.
     let customer_key = ex.customer_key_for_write()?;
-    let parts = request::complete(&read_document(ex).await?).await?;
+    // The document's memory stays charged until the commit, and so covers the list that is parsed from it.
+    let document = read_document(ex).await?;
+    let parts = request::complete(&document).await?;
     let spec = match ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id).await? {
         Some(UploadState::Open(upload)) => {
             encryption::check_upload_key_if_needed(&upload, customer_key.as_ref())?;

@@ -16,6 +16,7 @@ use crate::iam::action::Action;
 use crate::iam::context::{CallerKey, Value};
 use crate::iam::policy::{Holder, Policy, key_of_arn};
 use crate::iam::principal::key_arn;
+use crate::request::checksum::DeclaredDigests;
 use crate::xml::write::Xml;
 
 /// The maximum size of a request's body, bytes.
@@ -35,7 +36,8 @@ pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::ValidationError
             .with(format!("The request needs a Content-Length of at most {BODY_BYTES_MAX}.")));
     }
-    let body = xml_body::read(ex).await?;
+    let declared = DeclaredDigests::from_head(ex.head)?;
+    let body = xml_body::read_with_digests(ex, &declared).await?;
     let joined = [&body[..], b"&", ex.head.query().raw()].concat();
     let mut index = QueryIndex::default();
     index.parse(&joined)?;

@@ -11,9 +11,10 @@ use super::Exchange;
 use super::receive::verify_body;
 use crate::auth::sigv4::PayloadMode;
 use crate::conn::BodyEvent;
-use crate::error::{Code, S3Result};
+use crate::error::{Code, S3Error, S3Result};
 use crate::limits;
 use crate::request::checksum::DeclaredDigests;
+use crate::xml::tree;
 
 /// The initial buffer of a document, bytes; it doubles as the document arrives.
 const INITIAL_BYTES: usize = 16 << 10;
@@ -30,6 +31,10 @@ pub(super) struct Document {
     memory: Vec<BudgetPermit>,
 }
 
+fn no_memory() -> S3Error {
+    Code::SlowDown.with("The memory for documents is in use.")
+}
+
 impl Document {
     /// Returns free space for the next bytes, growing the buffer if it is full.
     async fn space(&mut self, ex: &mut Exchange<'_, '_>) -> S3Result<&mut [u8]> {
@@ -42,10 +47,7 @@ impl Document {
                 ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, more).await?,
                 SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, more).await?,
                 // Documents that wait for more memory while each holds much could deadlock.
-                _ => ex
-                    .holder
-                    .try_acquire(Class::Large, more)
-                    .ok_or_else(|| Code::SlowDown.with("The memory for documents is in use."))?,
+                _ => ex.holder.try_acquire(Class::Large, more).ok_or_else(no_memory)?,
             });
             self.bytes.reserve_exact(more);
             self.bytes.resize(self.bytes.len() + more, 0);
@@ -61,13 +63,22 @@ impl Deref for Document {
     }
 }
 
-/// Reads the body into memory and verifies it against the digests that its headers declare.
+/// Reads the document of a setting into memory and verifies it against the digests that its headers declare. Its parsed form
+/// can be many times as large, and is charged to the memory budget too.
 pub(super) async fn read(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
     let declared = DeclaredDigests::from_head(ex.head)?;
-    read_with_digests(ex, &declared).await
+    let mut document = read_with_digests(ex, &declared).await?;
+    let parsed_bytes = tree::memory_bytes(&document);
+    // The buffer of a short document is mostly unused, and covers its parsed form.
+    if parsed_bytes > INITIAL_BYTES {
+        let class = if parsed_bytes <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large };
+        // The request holds memory already, so it must not wait for more.
+        document.memory.push(ex.holder.try_acquire(class, parsed_bytes).ok_or_else(no_memory)?);
+    }
+    Ok(document)
 }
 
-/// Reads the body and verifies it against `declared`, for a request whose checksum headers do not describe its body.
+/// Reads the body and verifies it against `declared`. Only the bytes of the document are charged to the memory budget.
 pub(super) async fn read_with_digests(
     ex: &mut Exchange<'_, '_>,
     declared: &DeclaredDigests,

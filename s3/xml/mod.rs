@@ -21,7 +21,7 @@ pub mod object_lock;
 pub mod parse;
 pub mod request;
 pub mod tags;
-mod tree;
+pub(crate) mod tree;
 pub mod unconfigured;
 pub mod write;
 

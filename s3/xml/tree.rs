@@ -4,7 +4,20 @@ use std::str::FromStr;
 
 use super::parse::{Node, malformed};
 use super::request::bounded_parser;
-use crate::error::S3Result;
+use crate::error::{Code, S3Error, S3Result};
+
+/// No kind of document that is parsed into a tree may be larger, bytes.
+const DOCUMENT_BYTES_MAX: usize = 256 << 10;
+/// A document may have one element for this many bytes of its maximum size. The elements of valid documents are longer on
+/// average: `<Rule><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>` has 19 bytes for each.
+const BYTES_PER_ELEMENT: usize = 16;
+
+/// Returns an upper bound on the memory of the tree of a document, bytes.
+pub fn memory_bytes(document: &[u8]) -> usize {
+    let elements = memchr::memchr_iter(b'>', document).count().min(DOCUMENT_BYTES_MAX / BYTES_PER_ELEMENT);
+    // A list of children may be half empty.
+    document.len().min(DOCUMENT_BYTES_MAX) + 2 * elements * size_of::<Element>()
+}
 
 /// An element with its text or its children.
 #[derive(Debug, Default)]
@@ -14,15 +27,25 @@ pub(super) struct Element {
     children: Vec<Element>,
 }
 
+fn too_many_elements() -> S3Error {
+    Code::MalformedXML.with("The document has too many elements.")
+}
+
 impl Element {
     /// Parses a document of at most `max` bytes with this root.
     pub(super) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
         let (mut elements, mut open) = (bounded_parser(document, max)?, vec![Element::default()]);
+        debug_assert!(max <= DOCUMENT_BYTES_MAX);
+        let mut elements_left = max / BYTES_PER_ELEMENT;
         loop {
             match elements.node().await? {
-                Node::Open(name) => open.push(Element { name, ..Element::default() }),
+                Node::Open(name) => {
+                    elements_left = elements_left.checked_sub(1).ok_or_else(too_many_elements)?;
+                    open.push(Element { name, ..Element::default() });
+                }
                 Node::Close(text) => {
-                    let closed = Element { text, ..open.pop().ok_or_else(malformed)? };
+                    let mut closed = Element { text, ..open.pop().ok_or_else(malformed)? };
+                    closed.children.shrink_to_fit();
                     open.last_mut().ok_or_else(malformed)?.children.push(closed);
                 }
                 Node::End => {
