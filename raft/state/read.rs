@@ -142,11 +142,20 @@ pub fn completed_version(
     name: Name<'_>,
     upload_id: Bytes16,
 ) -> Result<Option<VersionRecord>> {
+    completed_row(reader, name, upload_id)?.map(|version| with_blobs(reader, name, version)).transpose()
+}
+
+/// Like [`completed_version`], but does not load a separate blob list.
+pub(crate) fn completed_row(
+    reader: &impl Reader,
+    name: Name<'_>,
+    upload_id: Bytes16,
+) -> Result<Option<VersionRecord>> {
     let mut next = newest_row(reader, name)?;
     for _ in 0..MAX_VERSIONS_SEARCHED {
         let Some(version) = next else { break };
         if version.upload_id == Some(upload_id) {
-            return with_blobs(reader, name, VersionRecord { newer: None, ..version }).map(Some);
+            return Ok(Some(VersionRecord { newer: None, ..version }));
         }
         next = next_older_row(reader, name, &version)?;
     }

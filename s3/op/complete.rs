@@ -8,7 +8,7 @@ use raft::state::command::{CommandKind, CompleteUpload, CompletedPart, Outcome};
 use raft::state::read::UploadState;
 use raft::state::record::{Bytes16, Checksum, ChecksumSpec, ChecksumType};
 
-use super::multipart::{commit, missing_upload, upload_id};
+use super::multipart::{commit, missing_upload, no_such_upload, upload_id};
 use super::xml_body::Document;
 use super::{Exchange, headers, import, lifecycle, xml_body};
 use crate::conn::Reply;
@@ -34,9 +34,10 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     // The document's memory stays charged until the commit, and so covers the list that is parsed from it.
     let document = read_document(ex).await?;
     let parts = request::complete(&document).await?;
-    let spec = match ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id).await? {
+    let state = ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id).await?;
+    let spec = match &state {
         Some(UploadState::Open(upload)) => {
-            encryption::check_upload_key_if_needed(&upload, customer_key.as_ref())?;
+            encryption::check_upload_key_if_needed(upload, customer_key.as_ref())?;
             if let Some((algorithm, kind)) = upload.checksum.and_then(ChecksumSpec::known) {
                 check_parts(&parts, algorithm, kind)?;
             }
@@ -48,9 +49,9 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         Some(UploadState::Completed(version)) => {
             engine::reach!("complete-of-a-completed-upload");
             if customer_key.is_some() {
-                encryption::check_customer_key(&version, customer_key.as_ref())?;
+                encryption::check_customer_key(version, customer_key.as_ref())?;
             }
-            version.checksum.map(|checksum| checksum.spec())
+            version.checksum.as_ref().map(|checksum| checksum.spec())
         }
         None => return Err(missing_upload(ex).await),
     };
@@ -73,9 +74,15 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         expected_checksum: value.map(|(value, kind)| Checksum::new(&value, kind.unwrap_or(spec.kind()))),
         expected_size,
     };
-    let Outcome::Written { version } = commit(ex, CommandKind::CompleteUpload(Box::new(command))).await?
-    else {
-        return Err(Code::InternalError.into());
+    let outcome = match state {
+        // In apply, the search for this version would cost every node as much as it has just cost this one.
+        Some(UploadState::Completed(version)) => command.repeated(version),
+        _ => commit(ex, CommandKind::CompleteUpload(Box::new(command))).await?,
+    };
+    let version = match outcome {
+        Outcome::Written { version } => version,
+        Outcome::NoSuchUpload => return Err(no_such_upload(ex)),
+        _ => return Err(Code::InternalError.into()),
     };
     let location = location(ex, &bucket, &key);
     // Without the key of an SSE-C object, its checksum would help to guess its bytes.

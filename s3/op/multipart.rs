@@ -73,7 +73,7 @@ pub(super) async fn missing_upload(ex: &Exchange<'_, '_>) -> S3Error {
 }
 
 /// NoSuchUpload, with the id of the upload.
-fn no_such_upload(ex: &Exchange<'_, '_>) -> S3Error {
+pub(super) fn no_such_upload(ex: &Exchange<'_, '_>) -> S3Error {
     Code::NoSuchUpload.field("UploadId", ex.head.query().get("uploadId").ok().flatten().unwrap_or_default())
 }
 

@@ -109,6 +109,8 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Completes an upload. A refusal releases no blobs and leaves the upload unchanged, so that the client can retry.
+    ///
+    /// A refusal can be repeated without end, so it reads only the listed parts. The others are read once, when they are released.
     pub(super) fn complete_upload(
         &mut self,
         command: &CompleteUpload,
@@ -123,8 +125,7 @@ impl<R: Reader> Session<'_, R> {
         if let Some(outcome) = refused {
             return Ok(outcome);
         }
-        let parts = self.parts(name, command.upload_id)?;
-        let chosen = match select_parts(&command.parts, &parts) {
+        let chosen = match self.listed_parts(name, command)? {
             Ok(chosen) => chosen,
             Err(refused) => return Ok(refused),
         };
@@ -136,6 +137,7 @@ impl<R: Reader> Session<'_, R> {
         if !self.object_fits_quota(&command.bucket, 0, state.replaced()) {
             return Ok(Outcome::QuotaExceeded);
         }
+        let parts = self.parts(name, command.upload_id)?;
         // Both lists ascend by number.
         let mut kept = chosen.iter().map(|part| part.number).peekable();
         let unused = |part: &PartRecord| kept.next_if_eq(&part.number).is_none();
@@ -147,14 +149,51 @@ impl<R: Reader> Session<'_, R> {
     /// Handles a Complete whose upload no longer exists. If an identical request created a version that still exists,
     /// returns the same outcome again, because the client may have missed the first response.
     fn repeated_complete(&self, name: Name<'_>, command: &CompleteUpload) -> Result<Outcome> {
-        let made = read::completed_version(&self.rows, name, command.upload_id)?;
-        Ok(match made.filter(|version| matches_version(command, version)) {
-            Some(version) => {
-                engine::reach!("complete-repeated");
-                Outcome::Written { version: version.into() }
+        let Some(row) = read::completed_row(&self.rows, name, command.upload_id)? else {
+            return Ok(Outcome::NoSuchUpload);
+        };
+        // A short list must not make apply load a long one.
+        let past_the_list =
+            name.version_part(row.version_id, u16::try_from(command.parts.len()).unwrap_or(u16::MAX));
+        if row.has_blob_list && self.rows.get(&past_the_list)?.is_some() {
+            return Ok(Outcome::NoSuchUpload);
+        }
+        let version = read::with_blobs(&self.rows, name, row)?;
+        Ok(command.repeated(version))
+    }
+
+    /// Returns the stored parts that the client listed, or a refusal at the first that is wrong.
+    fn listed_parts(
+        &self,
+        name: Name<'_>,
+        command: &CompleteUpload,
+    ) -> Result<Result<Vec<PartRecord>, Refused>> {
+        let listed = &command.parts;
+        if listed.is_empty() {
+            return Ok(Err(Outcome::InvalidPart { number: 0 }));
+        }
+        if !listed.is_sorted_by(|a, b| a.number < b.number) {
+            return Ok(Err(Outcome::InvalidPartOrder));
+        }
+        let mut chosen = Vec::new();
+        for (index, part) in listed.iter().enumerate() {
+            let number = part.number;
+            let found = match u16::try_from(number) {
+                Ok(number) => self.record::<PartRecord>(&name.part(command.upload_id, number))?,
+                Err(_) => None,
+            };
+            let Some(found) = found else { return Ok(Err(Outcome::InvalidPart { number })) };
+            let same_checksum = part.checksum.is_empty() || part.checksum == found.checksum;
+            let same_md5 = part.md5 == found.md5;
+            if !same_md5 || !same_checksum {
+                return Ok(Err(Outcome::InvalidPart { number }));
             }
-            None => Outcome::NoSuchUpload,
-        })
+            if found.size < MIN_PART_BYTES && index + 1 < listed.len() {
+                return Ok(Err(Outcome::EntityTooSmall { number, size: found.size }));
+            }
+            chosen.push(found);
+        }
+        Ok(Ok(chosen))
     }
 
     /// An upload's parts, by ascending number.
@@ -194,33 +233,16 @@ impl<R: Reader> Session<'_, R> {
     }
 }
 
-/// Returns the stored parts that the client listed, or a refusal if the list is invalid.
-fn select_parts<'a>(
-    listed: &[CompletedPart],
-    stored: &'a [PartRecord],
-) -> Result<Vec<&'a PartRecord>, Refused> {
-    if listed.is_empty() {
-        return Err(Outcome::InvalidPart { number: 0 });
-    }
-    if !listed.is_sorted_by(|a, b| a.number < b.number) {
-        return Err(Outcome::InvalidPartOrder);
-    }
-    let mut chosen = Vec::with_capacity(listed.len());
-    for (index, part) in listed.iter().enumerate() {
-        let number = part.number;
-        let found = stored.binary_search_by_key(&number, |part| part.number).map(|at| &stored[at]);
-        let found = found.map_err(|_| Outcome::InvalidPart { number })?;
-        let same_checksum = part.checksum.is_empty() || part.checksum == found.checksum;
-        let same_md5 = part.md5 == found.md5;
-        if !same_md5 || !same_checksum {
-            return Err(Outcome::InvalidPart { number });
+impl CompleteUpload {
+    /// Returns the outcome of this command if its upload has already become `version`, which must have its blobs. Such a
+    /// command changes nothing, so a caller that has read the version need not propose it.
+    pub fn repeated(&self, version: VersionRecord) -> Outcome {
+        if !matches_version(self, &version) {
+            return Outcome::NoSuchUpload;
         }
-        if found.size < MIN_PART_BYTES && index + 1 < listed.len() {
-            return Err(Outcome::EntityTooSmall { number, size: found.size });
-        }
-        chosen.push(found);
+        engine::reach!("complete-repeated");
+        Outcome::Written { version: version.into() }
     }
-    Ok(chosen)
 }
 
 /// Whether a Complete of the version's upload describes exactly this version.
@@ -240,7 +262,7 @@ fn matches_version(command: &CompleteUpload, version: &VersionRecord) -> bool {
 fn assemble(
     command: &CompleteUpload,
     upload: UploadRecord,
-    chosen: &[&PartRecord],
+    chosen: &[PartRecord],
 ) -> Result<VersionRecord, Refused> {
     let size = chosen.iter().try_fold(0u64, |sum, part| sum.checked_add(part.size));
     let size = size.filter(|&size| size <= MAX_OBJECT_BYTES).ok_or(Outcome::EntityTooLarge)?;
@@ -265,7 +287,7 @@ fn assemble(
         part_count: u32::try_from(chosen.len()).expect("part numbers are 10,000 at most"),
         headers: upload.headers,
         checksum,
-        blobs: chosen.iter().map(|part| blob_of(part)).collect(),
+        blobs: chosen.iter().map(blob_of).collect(),
         storage_class: upload.storage_class,
         lock: upload.lock,
         tags: upload.tags,
@@ -276,7 +298,7 @@ fn assemble(
 
 /// Combines the checksums of the chosen parts. An upload that requested no checksum gets the default algorithm if every
 /// part has such a checksum; parts stored by earlier releases may not.
-fn checksum_of(requested: Option<ChecksumSpec>, chosen: &[&PartRecord]) -> Result<Option<Checksum>, Refused> {
+fn checksum_of(requested: Option<ChecksumSpec>, chosen: &[PartRecord]) -> Result<Option<Checksum>, Refused> {
     let spec = requested.unwrap_or(ChecksumSpec::DEFAULT);
     let len = spec.algorithm().map_or(0, ChecksumAlgorithm::value_len);
     let lacking = chosen.iter().find(|part| part.checksum.len() != len);

@@ -22,7 +22,8 @@ impl<R: Reader> Reader for Counting<R> {
     }
 }
 
-fn run_bounded(world: &mut World, kind: CommandKind) -> Outcome {
+/// Executes a command, which may read only a few rows.
+pub(super) fn run_bounded(world: &mut World, kind: CommandKind) -> Outcome {
     let reader = Counting(world.kv.snapshot(), Cell::new(0));
     let mut session = world.applier.begin(&reader);
     let outcome = session.apply(Command::new([0; 16], kind), &mut Vec::new()).unwrap().unwrap();

@@ -1,6 +1,7 @@
 use engine::hash::ChecksumAlgorithm;
 use md5::{Digest, Md5};
 
+use super::history::run_bounded;
 use super::*;
 use crate::limits::MIN_PART_BYTES;
 use crate::state::apply::multipart::MAX_OBJECT_BYTES;
@@ -315,4 +316,35 @@ fn the_parts_checksums_make_up_that_of_the_object() {
         assert_eq!(version.checksum, Some(expected));
         assert_eq!(version.blobs[1].checksum, sums[1]);
     }
+}
+
+fn with_parts(count: u32) -> World {
+    let mut world = World::with_bucket(Versioning::Enabled);
+    let parts = (1..=count).map(|number| put_part(part(number, 1000 + u64::from(number), MIN)));
+    world.run_all([create(None)].into_iter().chain(parts).collect());
+    world
+}
+
+/// Completes the upload of [`with_parts`].
+fn complete_all(world: &mut World, count: u32) {
+    let listed: Vec<_> = (1..=count).map(|number| (number, 1000 + u64::from(number))).collect();
+    written(&world.run(CommandKind::CompleteUpload(Box::new(complete(&listed)))));
+}
+
+/// Regression: every refusal read all parts of the upload on every node, so a flood of them stalled the cluster.
+#[test]
+fn a_refused_complete_reads_only_what_it_lists() {
+    let mut world = with_parts(100);
+    let too_large = CompleteUpload { expected_size: Some(1), ..complete(&[(1, 1001)]) };
+    for (command, refusal) in [
+        (complete(&[(1, 7)]), Outcome::InvalidPart { number: 1 }),
+        (complete(&[(1, 1001), (101, 1101)]), Outcome::InvalidPart { number: 101 }),
+        (complete(&[(65_537, 1001)]), Outcome::InvalidPart { number: 65_537 }),
+        (too_large, Outcome::SizeMismatch),
+    ] {
+        assert_eq!(run_bounded(&mut world, CommandKind::CompleteUpload(Box::new(command))), refusal);
+    }
+    complete_all(&mut world, 100);
+    let repeated = CommandKind::CompleteUpload(Box::new(complete(&[(1, 1001)])));
+    assert_eq!(run_bounded(&mut world, repeated), Outcome::NoSuchUpload);
 }
