@@ -94,8 +94,8 @@ impl<V> Cache<V> {
         self.store(key, value, index, true);
     }
 
-    /// Forgets a key's value, because it changed at log index `index` in a way that no client can see. A read in flight may
-    /// still return the old value, but does not cache it.
+    /// Forgets a key's value, because it changed at log index `index`. A read in flight may still return the old value, since
+    /// it began before the change was acknowledged, but does not cache it.
     pub fn invalidate(&mut self, key: &[u8], index: u64) {
         if let Some(reading) = self.in_flight.get_mut(key) {
             reading.invalid_before = index;

@@ -81,7 +81,7 @@ pub enum Change {
         /// Its current object; `None` if it has none (no version, or a delete marker is the newest).
         current: Option<Arc<VersionRecord>>,
     },
-    /// A blob record of a key changed, while its versions and their contents stayed the same.
+    /// A key's current object must be read again: one of its blob records changed, or it has too many blobs to be sent along.
     Blobs {
         /// The bucket.
         bucket: String,

@@ -140,7 +140,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(version)
     }
 
-    /// Overwrites the row of an existing version.
+    /// Overwrites the row of an existing version. The outcome has that row, without a separate blob list.
     pub(super) fn rewrite(
         &mut self,
         name: Name<'_>,
@@ -151,7 +151,7 @@ impl<R: Reader> Session<'_, R> {
         let is_newest = newest.is_some_and(|newest| newest.version_id == version.version_id);
         let row = if is_newest { name.newest() } else { name.version(version.version_id) };
         self.rows.put(row, version.to_row());
-        let version = Arc::new(read::with_blobs(&self.rows, name, version)?);
+        let version = Arc::new(version);
         if is_newest {
             announce(name, Some(version.clone()), changes);
         }
@@ -214,7 +214,6 @@ impl<R: Reader> Session<'_, R> {
             self.drop_older(name, version, changes)?;
             newest = read::newest_row(&self.rows, name)?;
         }
-        let newest = newest.map(|newest| read::with_blobs(&self.rows, name, newest)).transpose()?;
         announce(name, newest.map(Arc::new), changes);
         Ok(())
     }
@@ -319,8 +318,15 @@ fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
     newest.next().max(later.to_be_bytes().into())
 }
 
-/// Adds a key's new current object to the change feed.
+/// Adds a key's new current object to the change feed. If its blob list is not loaded, the key is only invalidated: loading
+/// up to 10,000 rows would let a small command cost every node that much, again and again.
 pub(super) fn announce(name: Name<'_>, newest: Option<Arc<VersionRecord>>, changes: &mut Vec<Change>) {
     let current = newest.filter(|version| !version.is_delete_marker());
-    changes.push(Change::Key { bucket: name.bucket().to_owned(), key: name.key().to_owned(), current });
+    let bucket = name.bucket().to_owned();
+    let key = name.key().to_owned();
+    if current.as_ref().is_some_and(|version| version.has_blob_list) {
+        changes.push(Change::Blobs { bucket, key });
+    } else {
+        changes.push(Change::Key { bucket, key, current });
+    }
 }

@@ -26,7 +26,8 @@ impl<R: Reader> Reader for Counting<R> {
 pub(super) fn run_bounded(world: &mut World, kind: CommandKind) -> Outcome {
     let reader = Counting(world.kv.snapshot(), Cell::new(0));
     let mut session = world.applier.begin(&reader);
-    let outcome = session.apply(Command::new([0; 16], kind), &mut Vec::new()).unwrap().unwrap();
+    world.changes.clear();
+    let outcome = session.apply(Command::new([0; 16], kind), &mut world.changes).unwrap().unwrap();
     world.kv.write(session.finish()).unwrap();
     assert!(reader.1.get() <= 12, "{} rows read for {outcome:?}", reader.1.get());
     outcome

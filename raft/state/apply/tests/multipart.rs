@@ -348,3 +348,23 @@ fn a_refused_complete_reads_only_what_it_lists() {
     let repeated = CommandKind::CompleteUpload(Box::new(complete(&[(1, 1001)])));
     assert_eq!(run_bounded(&mut world, repeated), Outcome::NoSuchUpload);
 }
+
+/// Regression: each of these commands loaded the object's whole blob list for the change feed.
+#[test]
+fn small_commands_on_an_object_of_many_parts_invalidate_it_without_reading_them() {
+    let mut world = with_parts(100);
+    complete_all(&mut world, 100);
+    let untag = CommandKind::ChangeVersion(ChangeVersion {
+        bucket: "b".into(),
+        key: "k".into(),
+        selector: Some(Selector::Current(true)),
+        change: Some(VersionChange::Tags(Default::default())),
+        expected: None,
+    });
+    let invalidated = [Change::Blobs { bucket: "b".into(), key: "k".into() }];
+    written(&run_bounded(&mut world, untag));
+    assert_eq!(world.changes, invalidated);
+    world.run(delete("k", Selector::Current(true), 600));
+    run_bounded(&mut world, delete("k", Selector::Id(id(600)), 0));
+    assert_eq!(world.changes, invalidated);
+}
