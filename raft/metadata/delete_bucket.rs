@@ -52,17 +52,23 @@ impl Metadata {
                 }
                 Listed::CommonPrefix(_) => None,
             });
-            let Some(next) = page.next else {
-                let delete = DeleteBucket { name: name.to_owned(), fence, uploads: uploads.collect() };
-                return self.commit(CommandKind::DeleteBucket(delete)).await;
-            };
+            let uploads: Vec<AbortUpload> = uploads.collect();
+            if page.next.is_none() {
+                let delete = DeleteBucket { name: name.to_owned(), fence, uploads: uploads.clone() };
+                match self.commit(CommandKind::DeleteBucket(delete)).await? {
+                    // The uploads have more parts than one command deletes. Apply has read 20,000 rows to find that out, so
+                    // the refusal must not be repeatable: abort them one by one, and try again.
+                    Outcome::BucketNotEmpty => {}
+                    outcome => return Ok(outcome),
+                }
+            }
             for upload in uploads {
                 if self.known_bucket(name).await?.is_none_or(|bucket| bucket.delete_fence != fence) {
                     return Ok(Outcome::Superseded);
                 }
                 self.commit(CommandKind::AbortUpload(upload)).await?;
             }
-            (marker, after) = next;
+            (marker, after) = page.next.unwrap_or_default();
         }
     }
 }

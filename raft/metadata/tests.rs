@@ -563,3 +563,44 @@ fn updates_go_to_the_home_core_and_buckets_to_all() {
         assert_eq!(updates.changes.len(), if core == home { 2 } else { 1 });
     }
 }
+
+/// Regression: apply refused such a bucket after reading 20,000 rows, as often as a client asked.
+#[test]
+fn a_bucket_is_deleted_although_its_uploads_have_more_parts_than_one_command_deletes() {
+    use crate::state::command::{CreateUpload, PutPart};
+    use crate::state::record::{PartRecord, UploadRecord};
+
+    async fn fill_upload(metadata: &Metadata, upload_id: Bytes16) {
+        let upload = UploadRecord { upload_id, bucket: "b".into(), key: "k".into(), ..Default::default() };
+        metadata.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))).await.expect("commits");
+        let mut commits = Vec::new();
+        for number in 1..=10_000 {
+            let blob = crate::state::record::tests::blob(0, 0);
+            let part = PartRecord { number, blob, ..Default::default() };
+            let put = PutPart { bucket: "b".into(), key: "k".into(), upload_id, part };
+            let metadata = metadata.clone();
+            commits.push(spawn(async move { metadata.commit(CommandKind::PutPart(Box::new(put))).await }));
+            if commits.len() == 500 {
+                for commit in commits.drain(..) {
+                    assert_eq!(commit.await, Some(Ok(Outcome::Done)));
+                }
+            }
+        }
+    }
+
+    let directory = temporary();
+    let finished = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    on_a_node(directory.path(), Arc::new(MemoryKv::new()), move |core, node, metadata| {
+        let finished = finished.clone();
+        async move {
+            if core == 0 {
+                metadata.commit(create_bucket()).await.expect("commits");
+                fill_upload(&metadata, id(1)).await;
+                fill_upload(&metadata, id(2)).await;
+                assert_eq!(metadata.delete_bucket("b").await, Ok(Outcome::Done));
+            }
+            barrier(&finished, 2).await;
+            drop(node);
+        }
+    });
+}
