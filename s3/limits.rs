@@ -83,3 +83,11 @@ pub const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };
 pub const WORKING_REQUESTS: usize = if cfg!(sim) { 16 } else { 256 };
 /// A request that has waited this long for its turn is refused.
 pub const QUEUE_DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
+/// A request that has waited this long for its first turn on the core is refused.
+pub const TURN_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The bytes of the commands that the requests of one core have in flight. It bounds the backlog that one key can put in front of
+/// the others, in the Raft log and in apply.
+pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
+/// Every command counts as at least this many bytes, so at most 1,024 are in flight. That is more than the small commands of all
+/// requests at work, so only large commands and DeleteObjects wait.
+pub const COMMAND_BYTES_MIN: usize = 2 << 10;

@@ -125,6 +125,7 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles DeleteBucket (AWS, "DeleteBucket").
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
+    let _in_flight = ex.service.admission.admit_command_bytes(ex.share(), ex.bucket_bytes()).await?;
     match outcome::to_result(ex.service.metadata.delete_bucket(&name).await?) {
         Ok(_) => Ok(Reply::empty(204)),
         Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),

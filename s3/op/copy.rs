@@ -30,6 +30,8 @@ use crate::request::encryption::{self, CustomerKey, KeyResolver};
 use crate::request::object_headers::{self, MetadataDirective};
 use crate::request::range::ByteRange;
 use crate::request::{checksum, tags};
+use crate::service::Service;
+use crate::service::fair_semaphore::{FairPermit, Share};
 use crate::{limits, xml};
 
 /// How far in the future the timestamp of a reserved version id lies, so that writes during the copy get lower ids.
@@ -237,7 +239,17 @@ struct Source {
     stream: ObjectStream,
     size: u64,
     /// Limits concurrent copies: each holds read buffers while it waits for write buffers, so too many could deadlock.
-    _permit: Permit,
+    _permit: (FairPermit, Permit),
+}
+
+/// Waits for a permit to copy `size` bytes. Keys take turns, so the long copies of one do not keep the others waiting.
+async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(FairPermit, Permit)> {
+    let both = async {
+        let place = service.admission.admit_copy(share, size <= SMALL_BLOB_BYTES as u64).await?;
+        Some((place, service.bytes.copy_permit(size).await))
+    };
+    let permits = engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, both).await.ok().flatten();
+    permits.ok_or_else(|| Code::SlowDown.with("Too many copies are in progress."))
 }
 
 impl Source {
@@ -269,13 +281,8 @@ impl Source {
             let size = range.end - range.start;
             let small = size <= SMALL_BLOB_BYTES as u64;
             let Some((_, permit)) = acquired.take().filter(|(for_small, _)| *for_small == small) else {
-                let permit =
-                    pin!(engine::io::timeout(crate::limits::COPY_QUEUE_TIMEOUT, bytes.copy_permit(size)));
-                let permit = ex.with_keepalive(permit).await;
-                acquired = Some((
-                    small,
-                    permit.map_err(|_| Code::SlowDown.with("Too many copies are in progress."))?,
-                ));
+                let permit = pin!(copy_permit(ex.service, ex.share(), size));
+                acquired = Some((small, ex.with_keepalive(permit).await?));
                 // An early reply has already sent the source's version id, so keep that version.
                 chosen = (ex.early_reply.has_begun() && !version.null_version).then_some(version);
                 continue;

@@ -19,6 +19,7 @@ use crate::limits::DELETE_CONCURRENCY;
 use crate::request::checksum::DeclaredDigests;
 use crate::request::name::BucketName;
 use crate::service::Service;
+use crate::service::fair_semaphore::Share;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
 
@@ -45,9 +46,7 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         bypasses_governance,
     });
     let mut reply = Reply::empty(204);
-    if let Outcome::Deleted { version_id, null_version, delete_marker, .. } =
-        outcome::to_result(ex.service.metadata.commit(delete).await?)?
-    {
+    if let Outcome::Deleted { version_id, null_version, delete_marker, .. } = ex.commit(delete).await? {
         if delete_marker {
             reply.lines().header("x-amz-delete-marker", "true");
         }
@@ -94,6 +93,7 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let request = request::delete(&document).await?;
     ex.bucket_for_write().await?;
     let bucket = ex.route.bucket.clone().ok_or(Code::InvalidBucketName)?;
+    let share = ex.share();
     let permits = Semaphore::new(DELETE_CONCURRENCY);
     let mut tasks = Vec::with_capacity(request.objects.len());
     for object in request.objects {
@@ -105,7 +105,7 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         tasks.push(io::spawn(async move {
             let delete = DeleteVersion { marker_version_id, bypasses_governance, ..DeleteVersion::default() };
             let result = match allowed {
-                Ok(()) => delete_listed(&service, bucket, &object, delete).await,
+                Ok(()) => delete_listed(&service, share, bucket, &object, delete).await,
                 Err(denied) => Err(denied),
             };
             if let Err(error) = &result
@@ -153,6 +153,7 @@ fn authorise_listed(ex: &Exchange<'_, '_>, object: &DeleteObject, bypasses_gover
 /// Returns the id of the delete marker, if any.
 async fn delete_listed(
     service: &Service,
+    share: Share,
     bucket: BucketName,
     object: &DeleteObject,
     delete: DeleteVersion,
@@ -176,6 +177,7 @@ async fn delete_listed(
     let delete =
         DeleteVersion { bucket: name.clone(), key, selector: Some(selector), precondition, ..delete };
     let delete = CommandKind::DeleteVersion(delete);
+    let _in_flight = service.admission.admit_command(share, &delete).await?;
     match outcome::to_result(service.metadata.commit(delete).await.map_err(S3Error::from)?) {
         Ok(Outcome::Deleted { version_id: Some(id), delete_marker: true, null_version, .. }) => {
             Ok(Some(public_id(id, null_version)))

@@ -66,6 +66,7 @@ use crate::request::encryption::{CustomerKey, KeyHeaders};
 use crate::request::{encryption as sse, object_headers, object_lock};
 use crate::route::Route;
 use crate::service::Service;
+use crate::service::fair_semaphore::Share;
 use crate::xml::Owner;
 
 /// The context of one request, passed to its handler.
@@ -197,7 +198,27 @@ impl Exchange<'_, '_> {
 
     /// Commits a command and returns its outcome, or an error if it was refused.
     async fn commit(&self, kind: CommandKind) -> S3Result<Outcome> {
+        let _in_flight =
+            self.service.admission.admit_command_bytes(self.share(), self.cost_bytes(&kind)).await?;
         outcome::to_result(self.service.metadata.commit(kind).await?)
+    }
+
+    /// The caller's share of the core's resources.
+    fn share(&self) -> Share {
+        Share::of(&self.access.principal)
+    }
+
+    /// Returns about how many bytes a command makes every node write.
+    fn cost_bytes(&self, kind: &CommandKind) -> usize {
+        match kind {
+            CommandKind::ChangeBucket(_) => kind.encoded_len() + self.bucket_bytes(),
+            _ => kind.encoded_len(),
+        }
+    }
+
+    /// The size of the record of the request's bucket, bytes. Each change of a bucket rewrites all its settings.
+    fn bucket_bytes(&self) -> usize {
+        self.access.bucket.as_ref().map_or(0, |bucket| prost::Message::encoded_len(&*bucket.record))
     }
 
     /// Waits for work that may take a long time. Meanwhile the client of a copy is sent keepalives.

@@ -325,15 +325,19 @@ impl Received {
 /// Returns the outcome, or an error if the command was refused.
 async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: CommandKind) -> S3Result<Outcome> {
     let metadata = &ex.service.metadata;
+    let admission = &ex.service.admission;
+    let share = ex.share();
     let mut work = Box::pin(async {
-        match finished {
+        let _in_flight = admission.admit_command(share, &kind).await?;
+        let outcome = match finished {
             // An empty object has a record but no bytes.
             Finished::Small { blob, placement, held: _held } if !blob.framed.is_empty() => {
                 metadata.store_and_commit(placement, blob, kind).await
             }
             Finished::Small { .. } => metadata.commit(kind).await,
             Finished::Stored(durable) => metadata.commit_durable(durable, kind).await,
-        }
+        };
+        outcome.map_err(S3Error::from)
     });
     ex.access.stopwatch.lap(Stage::Receive);
     let outcome = ex.with_keepalive(work.as_mut()).await;

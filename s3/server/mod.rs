@@ -8,7 +8,6 @@
 mod accept;
 mod probe;
 
-use std::hash::BuildHasher;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -17,11 +16,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub use accept::{Forwarded, serve, serve_forwarded};
-use engine::FixedState;
 use engine::budget::Account;
 use engine::io::{self, Stream};
 
-use crate::auth::sigv4::PayloadMode;
+use crate::auth::sigv4::{PayloadMode, Verified};
 use crate::conn::body::{Body, UnreadBody, abort_code};
 use crate::conn::early_reply::{Completion, EarlyReply};
 use crate::conn::reply::{Reply, ReplyBody, Sent};
@@ -31,10 +29,12 @@ use crate::http::head::{Method, RequestHead};
 use crate::iam::principal::Principal;
 use crate::limits;
 use crate::op::{self, Access, Exchange, HeadValues};
-use crate::operation::Operation;
+use crate::operation::{Class, Operation};
 use crate::request::condition;
 use crate::request::name::{BucketName, ObjectKey};
 use crate::service::deadline::Deadline;
+use crate::service::fair_semaphore::Share;
+use crate::service::scheduler::Turns;
 use crate::service::stages::{Stage, Stopwatch};
 use crate::service::{Peer, RequestId, RequestRecord, Service};
 
@@ -191,7 +191,7 @@ async fn refuse_head(
     }
 }
 
-/// Serves one request.
+/// Serves one request, in its caller's turns on the core.
 async fn serve_request(
     service: &Rc<Service>,
     wire: &mut Wire,
@@ -202,6 +202,19 @@ async fn serve_request(
     if let Some(probe) = service.probe(head) {
         return probe::respond(service, wire, head, probe, out).await;
     }
+    let turns = service.admission.scheduler.begin();
+    turns.run(pin!(answer(service, wire, head, peer, out, &turns))).await
+}
+
+/// Handles an S3 request, sends its reply and records it.
+async fn answer(
+    service: &Rc<Service>,
+    wire: &mut Wire,
+    head: &RequestHead,
+    peer: Peer,
+    out: &mut Vec<u8>,
+    turns: &Turns<'_>,
+) -> Next {
     let client = peer.address.map(|peer| service.client(peer, head));
     let started = io::now();
     let mut access =
@@ -212,7 +225,8 @@ async fn serve_request(
     let mut record = RequestRecord::begin(head, client, &request_id);
     let mut rest = UnreadBody::from_head(head);
     let mut early_reply = EarlyReply::new(service, head, &request_id);
-    let result = handle(service, wire, head, &mut access, &mut record, &mut rest, &mut early_reply).await;
+    let result =
+        handle(service, wire, head, &mut access, &mut record, &mut rest, &mut early_reply, turns).await;
     access.stopwatch.lap(Stage::Metadata);
     let denied = result.as_ref().err().filter(|error| error.code().fault() == Fault::Identity);
     record.denial = access.denial.take().or_else(|| denied.map(|error| error.message().to_owned()));
@@ -270,35 +284,37 @@ async fn handle(
     record: &mut RequestRecord<'_>,
     rest: &mut UnreadBody,
     early_reply: &mut EarlyReply,
+    turns: &Turns<'_>,
 ) -> S3Result<Reply> {
     let route = service.route(head);
     record.operation = route.as_ref().ok().map(|route| route.operation);
-    if let Some(reason) = service.refusal() {
-        return Err(Code::ServiceUnavailable.with(reason));
-    }
-    if head.header("origin").is_some()
-        && head.method() != Method::Options
-        && let Some(name) = route.as_ref().ok().and_then(|route| route.bucket.as_ref())
-    {
-        let bucket = Box::pin(service.metadata.bucket(name.as_str())).await?;
-        early_reply.cors =
-            bucket.and_then(|bucket| op::cors::headers(bucket.cors.as_ref()?, head)).unwrap_or_default();
-    }
-    let (now_ms, is_checked_here) =
-        (io::unix_ms(), record.operation.is_none_or(|it| it.row().action.is_some()));
-    let mut payload = PayloadMode::Unsigned;
-    if is_checked_here {
-        let verified = service.verify(head, now_ms / 1000).await;
-        access.stopwatch.lap(Stage::Auth);
-        if verified.is_err()
-            && let Ok(route) = &route
-        {
-            record.bucket = route.bucket.clone().map(BucketName::into_string);
+    let now_ms = io::unix_ms();
+    let is_checked_here = record.operation.is_none_or(|it| it.row().action.is_some());
+    let verified = match service.refusal() {
+        Some(reason) => Err(Code::ServiceUnavailable.with(reason)),
+        None if is_checked_here => {
+            service.verify(head, now_ms / 1000).await.inspect(|verified| access.adopt(verified))
         }
-        let verified = verified?;
-        access.adopt(&verified);
-        payload = verified.payload;
+        None => Ok(Verified::anonymous(PayloadMode::Unsigned)),
+    };
+    access.stopwatch.lap(Stage::Auth);
+    // All further work is done in the caller's turns. A request that has failed to authenticate counts as anonymous.
+    let class = record.operation.map_or(Class::Other, |operation| operation.row().class);
+    let turn = service.admission.first_turn(turns, &access.principal, class).await;
+    access.stopwatch.lap(Stage::Queue);
+    let bucket = route.as_ref().ok().and_then(|route| route.bucket.as_ref());
+    if let Some(bucket) = bucket
+        && service.refusal().is_none()
+    {
+        early_reply.cors = cors_headers(service, head, bucket).await?;
     }
+    let payload = match turn.and(verified) {
+        Ok(verified) => verified.payload,
+        Err(error) => {
+            record.bucket = bucket.cloned().map(BucketName::into_string);
+            return Err(error);
+        }
+    };
     // Routing errors are hidden from strangers.
     let route = route.map_err(|error| {
         if access.principal == Principal::Anonymous { Code::AccessDenied.into() } else { error }
@@ -318,7 +334,7 @@ async fn handle(
             authorised?;
         }
         let operation = exchange.route.operation;
-        let admitted = service.admission.admit(operation.row().class).await;
+        let admitted = service.admission.admit(&exchange.access.principal, class).await;
         exchange.access.stopwatch.lap(Stage::Queue);
         let mut admitted = admitted?;
         if matches!(operation, Operation::CopyObject | Operation::UploadPartCopy) {
@@ -339,6 +355,15 @@ async fn handle(
     result
 }
 
+/// Returns the CORS header lines of the reply to a request. An error needs them too, or a browser would hide it.
+async fn cors_headers(service: &Service, head: &RequestHead, bucket: &BucketName) -> S3Result<Vec<u8>> {
+    if head.header("origin").is_none() || head.method() == Method::Options {
+        return Ok(Vec::new());
+    }
+    let bucket = Box::pin(service.metadata.bucket(bucket.as_str())).await?;
+    Ok(bucket.and_then(|bucket| op::cors::headers(bucket.cors.as_ref()?, head)).unwrap_or_default())
+}
+
 /// Returns the account to which a request's memory is charged. IPv6 addresses are grouped by their /64 prefix.
 fn account(principal: &Principal, peer: Option<SocketAddr>) -> Account {
     let address = match peer.map(|peer| peer.ip().to_canonical()) {
@@ -346,7 +371,7 @@ fn account(principal: &Principal, peer: Option<SocketAddr>) -> Account {
         Some(IpAddr::V4(address)) => u64::from(address.to_bits()),
         Some(IpAddr::V6(address)) => (address.to_bits() >> 64) as u64,
     };
-    Account { credential: FixedState.hash_one(principal.name()), address }
+    Account { credential: Share::of(principal).0, address }
 }
 
 /// Sends the reply to one request.

@@ -1,55 +1,133 @@
-//! Sheds load by queueing delay, per core and class of request.
+//! Sheds load by queueing delay, per core and class of request, and divides a core's resources fairly between keys.
 //!
-//! A core works on at most [`WORKING_REQUESTS`] requests of a class. Further ones queue, and a request that has queued for
+//! A core works on [`WORKING_REQUESTS`] requests of a class. Further ones queue, and a request that has queued for
 //! [`QUEUE_DELAY_MAX`] gets 503 `SlowDown` before any work was done for it. The wait also slows down a client that retries at
 //! once, so refusals take little of the core's time.
 //!
 //! A request does not count while it waits for its client or sends its reply, so slow clients take no room. The size of an
 //! object and its service time do not matter either: only a queue that does not move causes a refusal.
+//!
+//! The places for requests, the commands in flight and the copy permits are each a `FairSemaphore`, and the core's time is
+//! divided by the `Scheduler`. So only a key that wants more than its part queues, and only its requests are shed.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::Pin;
 
 use engine::budget::BudgetHolder;
-use engine::io::{Permit, Semaphore};
+use engine::limits::{COPY_CONCURRENCY, QUEUE_TIMEOUT, SMALL_COPY_CONCURRENCY};
+use raft::state::command::CommandKind;
 
-use crate::error::{Code, S3Result};
-use crate::limits::{QUEUE_DELAY_MAX, WORKING_REQUESTS};
+use super::fair_semaphore::{FairPermit, FairSemaphore, Share};
+use super::scheduler::{Scheduler, Turns};
+use crate::error::{Code, S3Error, S3Result};
+use crate::iam::principal::Principal;
+use crate::limits::{
+    COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT, QUEUE_DELAY_MAX, TURN_DELAY_MAX,
+    WORKING_REQUESTS,
+};
 use crate::operation::Class;
 
-/// The queues of one core, indexed by [`Class`].
+/// The queues of one core.
 pub struct Admission {
-    permits: [Semaphore; 5],
-    /// The requests that were refused.
+    pub(crate) scheduler: Scheduler,
+    /// The places for requests at work, indexed by [`Class`].
+    places: [FairSemaphore; 5],
+    /// The bytes of the commands that this core's requests have in flight.
+    commands: FairSemaphore,
+    /// The copies that hold a copy permit or are next in line for one. The permits themselves are shared with repair.
+    large_copies: FairSemaphore,
+    small_copies: FairSemaphore,
+    /// The requests that were refused, indexed by [`Class`].
     pub shed: [Cell<u64>; 5],
+    /// The commands that were refused.
+    pub shed_commands: Cell<u64>,
 }
 
 /// A request that was admitted.
 pub(crate) struct Admitted<'a> {
-    permits: &'a Semaphore,
-    permit: Option<Permit>,
+    places: &'a FairSemaphore,
+    share: Share,
+    permit: Option<FairPermit>,
 }
 
 impl Default for Admission {
     fn default() -> Admission {
-        Admission { permits: Class::ALL.map(|_| Semaphore::new(WORKING_REQUESTS)), shed: Default::default() }
+        Admission {
+            scheduler: Scheduler::default(),
+            places: Class::ALL.map(|_| FairSemaphore::new(WORKING_REQUESTS)),
+            commands: FairSemaphore::new(COMMAND_BYTES_IN_FLIGHT),
+            large_copies: FairSemaphore::new(2 * COPY_CONCURRENCY),
+            small_copies: FairSemaphore::new(2 * SMALL_COPY_CONCURRENCY),
+            shed: Default::default(),
+            shed_commands: Cell::new(0),
+        }
     }
 }
 
 impl Admission {
-    /// Waits for the request's turn.
+    /// Assigns a request to its caller's share of the core's time, and waits for its first turn.
+    ///
+    /// # Errors
+    /// `SlowDown` if that has taken longer than [`TURN_DELAY_MAX`].
+    pub(crate) async fn first_turn(
+        &self,
+        turns: &Turns<'_>,
+        caller: &Principal,
+        class: Class,
+    ) -> S3Result<()> {
+        if turns.join(Share::of(caller)).await > TURN_DELAY_MAX {
+            return Err(self.shed(caller, class));
+        }
+        Ok(())
+    }
+
+    /// Waits for a place among the requests at work.
     ///
     /// # Errors
     /// `SlowDown` after [`QUEUE_DELAY_MAX`].
-    pub(crate) async fn admit(&self, class: Class) -> S3Result<Admitted<'_>> {
-        let permits = &self.permits[class as usize];
-        let Some(permit) = permits.acquire_within(1, QUEUE_DELAY_MAX).await else {
-            engine::reach!("request-shed");
-            self.shed[class as usize].update(|count| count + 1);
-            return Err(Code::SlowDown.into());
-        };
-        Ok(Admitted { permits, permit: Some(permit) })
+    pub(crate) async fn admit(&self, caller: &Principal, class: Class) -> S3Result<Admitted<'_>> {
+        let places = &self.places[class as usize];
+        let share = Share::of(caller);
+        match places.acquire_within(share, 1, QUEUE_DELAY_MAX).await {
+            None => Err(self.shed(caller, class)),
+            permit => Ok(Admitted { places, share, permit }),
+        }
+    }
+
+    /// Waits until a request may propose a command. Hold the permit until the outcome is known.
+    ///
+    /// # Errors
+    /// `SlowDown` after [`QUEUE_TIMEOUT`]. The wait is long because the request's work is done. Meanwhile the request keeps its
+    /// place, so newer requests of its key are shed before they have cost anything.
+    pub(crate) async fn admit_command(&self, share: Share, command: &CommandKind) -> S3Result<FairPermit> {
+        self.admit_command_bytes(share, command.encoded_len()).await
+    }
+
+    /// Like [`Admission::admit_command`], for work that costs the log and apply as much as a command of `bytes`.
+    pub(crate) async fn admit_command_bytes(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
+        let permit = self.commands.acquire_within(share, bytes.max(COMMAND_BYTES_MIN), QUEUE_TIMEOUT).await;
+        permit.ok_or_else(|| {
+            self.shed_commands.update(|count| count + 1);
+            Code::SlowDown.with("too many commands are pending")
+        })
+    }
+
+    /// Waits until a copy may queue for a copy permit. Returns `None` after [`COPY_QUEUE_TIMEOUT`].
+    pub(crate) async fn admit_copy(&self, share: Share, is_small: bool) -> Option<FairPermit> {
+        let copies = if is_small { &self.small_copies } else { &self.large_copies };
+        copies.acquire_within(share, 1, COPY_QUEUE_TIMEOUT).await
+    }
+
+    fn shed(&self, caller: &Principal, class: Class) -> S3Error {
+        engine::reach!("request-shed");
+        self.shed[class as usize].update(|count| count + 1);
+        tracing::warn!(
+            key = caller.name().unwrap_or("(anonymous)"),
+            class = class.name(),
+            "a key sends more requests than its share of a core can serve; they get 503 SlowDown"
+        );
+        Code::SlowDown.into()
     }
 }
 
@@ -71,7 +149,7 @@ impl Admitted<'_> {
             if client.is_waiting() {
                 self.permit = None;
             } else if is_counted && polled.is_pending() && self.permit.is_none() {
-                self.permit = Some(self.permits.overdraw());
+                self.permit = Some(self.places.overdraw(self.share, 1));
             }
             polled
         })
@@ -85,7 +163,8 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
-    use crate::test_support::on_a_node;
+    use crate::iam::principal::Identity;
+    use crate::test_support::{Client, on_a_node};
 
     #[test]
     fn a_full_class_sheds_alone_and_a_request_that_waits_for_its_client_makes_room() {
@@ -93,20 +172,80 @@ mod tests {
             let (admission, client) = (&service.admission, service.bytes.budget().holder());
             let mut working = Vec::new();
             for _ in 0..WORKING_REQUESTS {
-                working.push(admission.admit(Class::Put).await.unwrap());
+                working.push(admission.admit(&Principal::Anonymous, Class::Put).await.unwrap());
             }
-            assert!(admission.admit(Class::Put).await.is_err_and(|error| error.code() == Code::SlowDown));
-            assert!(admission.admit(Class::Get).await.is_ok());
+            assert!(
+                admission
+                    .admit(&Principal::Anonymous, Class::Put)
+                    .await
+                    .is_err_and(|error| error.code() == Code::SlowDown)
+            );
+            assert!(admission.admit(&Principal::Anonymous, Class::Get).await.is_ok());
             assert_eq!(admission.shed.each_ref().map(Cell::get), [0, 1, 0, 0, 0]);
 
             let (handler, cx) = (pin!(std::future::pending::<()>()), &mut Context::from_waker(Waker::noop()));
             let mut upload = pin!(working.pop().unwrap().run(&client, handler));
             assert!(client.poll_demand(cx).is_pending() && upload.as_mut().poll(cx).is_pending());
-            working.push(admission.admit(Class::Put).await.unwrap());
+            working.push(admission.admit(&Principal::Anonymous, Class::Put).await.unwrap());
             client.reset_stall();
             assert!(upload.as_mut().poll(cx).is_pending());
             working.pop();
-            assert!(admission.admit(Class::Put).await.is_err(), "the upload counts again");
+            assert!(
+                admission.admit(&Principal::Anonymous, Class::Put).await.is_err(),
+                "the upload counts again"
+            );
+        });
+    }
+
+    /// Regression: the places were shared in the order of arrival, so one key could have everyone's requests shed.
+    #[test]
+    fn a_key_that_holds_every_place_and_every_command_does_not_delay_another() {
+        on_a_node(async |service, address| {
+            let admission = &service.admission;
+            let flood =
+                Principal::Key(Identity { name: "flood".into(), ..Identity::of_root("id".into()) }.into());
+            let mut working = Vec::new();
+            for _ in 0..WORKING_REQUESTS {
+                working.push(admission.admit(&flood, Class::Put).await.unwrap());
+            }
+            assert!(admission.admit(&flood, Class::Put).await.is_err());
+            let _commands =
+                admission.admit_command_bytes(Share::of(&flood), COMMAND_BYTES_IN_FLIGHT).await.unwrap();
+            let (head, _) = Client::connect(address).await.request("PUT /bucket/k", &[], "content").await;
+            assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
+        });
+    }
+
+    #[test]
+    fn every_write_waits_while_its_own_key_has_too_many_commands_in_flight() {
+        on_a_node(async |service, address| {
+            let commands = &service.admission.commands;
+            let root = Share::of(&Principal::Root("id".into()));
+            let list = "<Delete><Object><Key>k</Key></Object></Delete>";
+            let md5 = crate::request::checksum::base64_encode(&<md5::Md5 as md5::Digest>::digest(list));
+            for line in [
+                "PUT /bucket/k",
+                "DELETE /bucket/k?tagging=",
+                "DELETE /bucket/k",
+                "POST /bucket?delete=",
+                "DELETE /bucket?cors=",
+                "DELETE /bucket",
+            ] {
+                let all = commands.overdraw(root, COMMAND_BYTES_IN_FLIGHT);
+                let mut client = Client::connect(address).await;
+                let headers = [("content-md5", md5.as_str())];
+                let mut reply = pin!(client.request(line, &headers, list));
+                while !commands.has_waiters() {
+                    assert!(
+                        futures_lite::future::poll_once(&mut reply).await.is_none(),
+                        "{line} did not wait"
+                    );
+                    engine::io::yield_now().await;
+                }
+                drop(all);
+                let (head, _) = reply.await;
+                assert!(head.starts_with("HTTP/1.1 20"), "{line}: {head}");
+            }
         });
     }
 }

@@ -6,7 +6,9 @@ pub mod admission;
 pub(crate) mod balancer;
 pub mod counters;
 pub(crate) mod deadline;
+pub(crate) mod fair_semaphore;
 pub mod health;
+pub(crate) mod scheduler;
 pub mod stages;
 
 use std::cell::{Cell, RefCell};

@@ -91,6 +91,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         stats.bytes_out = counters.bytes_out.get();
         stats.connections_open = counters.connections.get() as u64;
         stats.connections_refused = counters.connections_refused.get();
+        stats.commands_shed = service.admission.shed_commands.get();
         stats.requests_shed = service.admission.shed.each_ref().map(std::cell::Cell::get);
         stats.requests = counters
             .requests

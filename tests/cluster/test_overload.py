@@ -1,9 +1,11 @@
 """More requests than the nodes can serve, and a drive that is slow."""
 
 import asyncio
+import base64
 import collections
 import concurrent.futures
 import contextlib
+import hashlib
 import resource
 import signal
 import threading
@@ -13,7 +15,9 @@ import urllib.parse
 import pytest
 
 from support import disk
+from support.access import new_key
 from support.lab import BUCKET, MIB, until
+from support.wire import RawClient
 
 # The number of requests of one class that a core works on.
 WORKING = 256
@@ -93,6 +97,21 @@ def test_requests_that_queue_for_a_second_are_shed_by_class_and_retried_by_the_s
         follower.process.send_signal(signal.SIGCONT)
         assert all(reply.result()["ResponseMetadata"]["RetryAttempts"] for reply in replies)
     assert shed(leader) == shed(leader, **{"class": "delete"})
+
+
+def test_a_flood_from_one_key_is_shed_and_another_key_is_served(lab):
+    lab.cluster(3)
+    node = lab.follower()
+    flooder, other = new_key(node, "--write", BUCKET), new_key(node, "--write", BUCKET)
+    body = b"<Delete><Quiet>true</Quiet>" + b"<Object><Key>absent</Key></Object>" * 100 + b"</Delete>"
+    headers = {"content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()}
+    message = RawClient(flooder).prepare("POST", f"/{BUCKET}", [("delete", "")], headers, body)
+    with flood([(node, message)] * 8 * WORKING) as statuses:
+        until(lambda: statuses[503], 60)
+        # These are of the same class as the flood, and are not retried.
+        replies = [RawClient(other).request("DELETE", f"/{BUCKET}/k{number}") for number in range(5)]
+    assert [reply.status for reply in replies] == [204] * 5
+    assert set(statuses) == {200, 503} and flooder.key_name in node.log()
 
 
 def read_from(point):

@@ -53,6 +53,8 @@ pub struct CoreStats {
     pub connections_refused: u64,
     /// Requests that were refused because they had queued for too long, by class.
     pub requests_shed: [u64; 5],
+    /// Commands that were refused because their key had too many in flight for too long.
+    pub commands_shed: u64,
     /// How often requests ran short of memory or disk space.
     pub shortages: Shortages,
     /// Bytes of incomplete request heads and pipelined requests that are charged to the memory budget.

@@ -96,6 +96,9 @@ fn requests(out: &mut Families, cores: &Cores) {
             family.sample(&[core, class.name()], count as f64);
         }
     }
+    let help = "Writes refused with SlowDown because their key had too many commands in flight for 20 s";
+    let family = out.counter("hamster_commands_shed_total", help, &["core"]);
+    each(family, cores, |stats| stats.commands_shed as f64);
     let help = "Requests refused for lack of memory, or of disk space to reserve";
     let family = out.counter("hamster_memory_refused_total", help, &["core"]);
     each(family, cores, |stats| stats.shortages.refused as f64);

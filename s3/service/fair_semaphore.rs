@@ -1,0 +1,282 @@
+//! A semaphore of one core that divides its units fairly between callers (max-min fairness).
+//!
+//! A share that is alone may take all units. When several compete:
+//! - A share that stays within an equal part of the limit never waits, even if others hold everything and never release it. The
+//!   limit is then exceeded until they do, by at most such a part, or one acquisition, for each share.
+//! - Released units go to the waiting share that holds the fewest, and within a share to its oldest waiter.
+//!
+//! So only a share that wants more than its part waits, and times out.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::BuildHasher;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::FixedState;
+use engine::io::{self, OneshotSender, oneshot};
+use hashbrown::HashMap;
+
+use crate::iam::principal::Principal;
+
+/// The callers that count as one when a resource is divided: a key or a role with all its sessions, the root credential with
+/// its sessions, or all anonymous callers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Share(pub(crate) u64);
+
+impl Share {
+    pub(crate) fn of(principal: &Principal) -> Share {
+        Share(FixedState.hash_one(principal.name()))
+    }
+}
+
+/// See the module's description. Clones share the units.
+#[derive(Clone)]
+pub(crate) struct FairSemaphore(Rc<RefCell<State>>);
+
+/// Units of a [`FairSemaphore`]. They are released on drop.
+pub(crate) struct FairPermit {
+    semaphore: FairSemaphore,
+    share: Share,
+    units: usize,
+}
+
+struct State {
+    limit: usize,
+    held: usize,
+    /// The shares that hold units or wait for some.
+    accounts: HashMap<Share, Account, FixedState>,
+    /// The shares that wait, in the order in which they are served.
+    order: BTreeSet<Rank>,
+    next_ticket: u64,
+}
+
+#[derive(Default)]
+struct Account {
+    held: usize,
+    /// By ticket, which is the order of arrival.
+    waiters: BTreeMap<u64, Waiter>,
+}
+
+struct Waiter {
+    units: usize,
+    sender: OneshotSender<FairPermit>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    held: usize,
+    first_ticket: u64,
+    share: Share,
+}
+
+impl Account {
+    fn rank(&self, share: Share) -> Option<Rank> {
+        let (&first_ticket, _) = self.waiters.first_key_value()?;
+        Some(Rank { held: self.held, first_ticket, share })
+    }
+}
+
+impl State {
+    /// Changes an account, and keeps the total and the order in step with it.
+    fn change<T>(&mut self, share: Share, change: impl FnOnce(&mut Account) -> T) -> T {
+        let account = self.accounts.entry(share).or_default();
+        if let Some(rank) = account.rank(share) {
+            self.order.remove(&rank);
+        }
+        self.held -= account.held;
+        let result = change(account);
+        self.held += account.held;
+        match account.rank(share) {
+            Some(rank) => drop(self.order.insert(rank)),
+            None if account.held == 0 => drop(self.accounts.remove(&share)),
+            None => {}
+        }
+        result
+    }
+
+    /// Whether a share that holds `held` units may have `units` more, whatever the others hold.
+    fn is_within_equal_part(&self, held: usize, units: usize) -> bool {
+        held == 0 || held + units <= self.limit / self.accounts.len()
+    }
+
+    fn is_free(&self, units: usize) -> bool {
+        self.held + units <= self.limit
+    }
+
+    /// Whether a newcomer may have `units` without queueing.
+    fn may_skip_queue(&self, share: Share, units: usize) -> bool {
+        if self.order.is_empty() && self.is_free(units) {
+            return true;
+        }
+        let account = self.accounts.get(&share);
+        account.is_none_or(|account| {
+            account.waiters.is_empty() && self.is_within_equal_part(account.held, units)
+        })
+    }
+
+    /// Removes the next waiter and books its units, if it may have them.
+    fn next_to_serve(&mut self) -> Option<(Share, Waiter)> {
+        let Rank { held, first_ticket, share } = *self.order.first()?;
+        let units = self.accounts[&share].waiters[&first_ticket].units;
+        if !self.is_free(units) && !self.is_within_equal_part(held, units) {
+            return None;
+        }
+        let waiter = self.change(share, |account| {
+            account.held += units;
+            account.waiters.remove(&first_ticket)
+        });
+        Some((share, waiter?))
+    }
+}
+
+impl FairSemaphore {
+    /// Creates a semaphore with `limit` units.
+    pub(crate) fn new(limit: usize) -> FairSemaphore {
+        let state =
+            State { limit, held: 0, accounts: HashMap::default(), order: BTreeSet::new(), next_ticket: 0 };
+        FairSemaphore(Rc::new(RefCell::new(state)))
+    }
+
+    /// Takes `units` at once, ahead of the waiters and beyond any limit. They count against the share like any others.
+    pub(crate) fn overdraw(&self, share: Share, units: usize) -> FairPermit {
+        self.0.borrow_mut().change(share, |account| account.held += units);
+        FairPermit { semaphore: self.clone(), share, units }
+    }
+
+    /// Takes `units`, waiting for at most `limit`. Returns `None` on timeout.
+    pub(crate) async fn acquire_within(
+        &self,
+        share: Share,
+        units: usize,
+        limit: Duration,
+    ) -> Option<FairPermit> {
+        if self.0.borrow().may_skip_queue(share, units) {
+            return Some(self.overdraw(share, units));
+        }
+        // Boxed, so that the state of this rare wait does not enlarge every caller.
+        Box::pin(self.wait(share, units, limit)).await
+    }
+
+    #[cfg(test)]
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.0.borrow().order.is_empty()
+    }
+
+    async fn wait(&self, share: Share, units: usize, limit: Duration) -> Option<FairPermit> {
+        let (sender, permit) = oneshot();
+        let _queued = self.enqueue(share, Waiter { units, sender });
+        // This share may hold less than the others that wait.
+        self.serve();
+        io::timeout(limit, permit).await.ok()?.ok()
+    }
+
+    fn enqueue(&self, share: Share, waiter: Waiter) -> Queued<'_> {
+        let mut state = self.0.borrow_mut();
+        let ticket = state.next_ticket;
+        state.next_ticket += 1;
+        state.change(share, |account| account.waiters.insert(ticket, waiter));
+        Queued { semaphore: self, share, ticket }
+    }
+
+    fn serve(&self) {
+        loop {
+            let Some((share, Waiter { units, sender })) = self.0.borrow_mut().next_to_serve() else { return };
+            sender.send(FairPermit { semaphore: self.clone(), share, units });
+        }
+    }
+}
+
+/// A waiter's place in the queue. Dropping it ends the wait.
+struct Queued<'a> {
+    semaphore: &'a FairSemaphore,
+    share: Share,
+    ticket: u64,
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.semaphore.0.borrow_mut().change(self.share, |account| account.waiters.remove(&self.ticket));
+        // The next waiter may want fewer units.
+        self.semaphore.serve();
+    }
+}
+
+impl Drop for FairPermit {
+    fn drop(&mut self) {
+        self.semaphore.0.borrow_mut().change(self.share, |account| account.held -= self.units);
+        self.semaphore.serve();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_lite::future::poll_once;
+
+    use super::*;
+
+    const FLOOD: Share = Share(1);
+    const OTHER: Share = Share(2);
+    const LONG: Duration = Duration::from_secs(600);
+
+    async fn at_once(semaphore: &FairSemaphore, share: Share, units: usize) -> Option<FairPermit> {
+        poll_once(semaphore.acquire_within(share, units, LONG)).await.flatten()
+    }
+
+    #[test]
+    fn a_share_alone_takes_everything_and_another_still_gets_its_part_at_once() {
+        io::block_on(async {
+            let semaphore = FairSemaphore::new(8);
+            let all = at_once(&semaphore, FLOOD, 8).await.unwrap();
+            let overdrawn = semaphore.overdraw(FLOOD, 100);
+            assert!(at_once(&semaphore, FLOOD, 1).await.is_none());
+            let first = at_once(&semaphore, OTHER, 1).await.unwrap();
+            let rest = at_once(&semaphore, OTHER, 3).await.unwrap();
+            assert!(at_once(&semaphore, OTHER, 1).await.is_none());
+            drop((all, overdrawn, first, rest));
+            let state = semaphore.0.borrow();
+            assert!(state.held == 0 && state.accounts.is_empty() && state.order.is_empty());
+        })
+        .unwrap();
+    }
+
+    #[test]
+    fn released_units_go_to_the_share_that_holds_the_fewest() {
+        io::block_on(async {
+            let semaphore = FairSemaphore::new(8);
+            let _flood = at_once(&semaphore, FLOOD, 4).await.unwrap();
+            let _other = at_once(&semaphore, OTHER, 3).await.unwrap();
+            let third = at_once(&semaphore, Share(3), 1).await.unwrap();
+            let mut older = pin!(semaphore.acquire_within(FLOOD, 1, LONG));
+            let mut newer = pin!(semaphore.acquire_within(OTHER, 1, LONG));
+            assert!(poll_once(&mut older).await.is_none() && poll_once(&mut newer).await.is_none());
+            drop(third);
+            let served = poll_once(&mut newer).await.flatten().unwrap();
+            assert!(poll_once(&mut older).await.is_none());
+            drop(served);
+            assert!(poll_once(&mut older).await.flatten().is_some());
+        })
+        .unwrap();
+    }
+
+    #[test]
+    fn a_waiter_that_gives_up_blocks_nobody_and_keeps_nothing() {
+        io::block_on(async {
+            let semaphore = FairSemaphore::new(8);
+            let held = at_once(&semaphore, FLOOD, 6).await.unwrap();
+            let mut large = Box::pin(semaphore.acquire_within(FLOOD, 5, LONG));
+            let mut small = Box::pin(semaphore.acquire_within(FLOOD, 1, LONG));
+            assert!(poll_once(&mut large).await.is_none() && poll_once(&mut small).await.is_none());
+            drop(large);
+            assert_eq!(semaphore.0.borrow().held, 7);
+            // It was served, and is dropped before it has noticed.
+            drop(small);
+            assert!(semaphore.acquire_within(FLOOD, 3, Duration::ZERO).await.is_none());
+            drop(held);
+            assert!(semaphore.0.borrow().accounts.is_empty());
+        })
+        .unwrap();
+    }
+}

@@ -1,0 +1,275 @@
+//! Divides the time of a core between shares, by deficit round robin (Shreedhar and Varghese, SIGCOMM '95).
+//!
+//! The executor runs ready tasks in order, so a caller with 10,000 busy connections would get 10,000 turns for each turn of
+//! another. Here every poll of a request is timed and charged to its share. A share that has used up its credit waits, outside the
+//! executor's queue, for the next round. A round ends as soon as the executor has been through its queue, so the core never idles
+//! while a request waits, and a share that is alone gets all of it.
+//!
+//! A request runs freely until its caller is known, and that time is charged afterwards. Tasks that a request spawns, and its
+//! work on other cores, are not charged.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use engine::io;
+
+use super::fair_semaphore::Share;
+
+/// The credit of all busy shares in one round. A request waits for about this long each time that it becomes ready.
+const ROUND: Duration = Duration::from_millis(10);
+/// The least credit of one share in one round.
+const QUANTUM_MIN: Duration = Duration::from_micros(100);
+/// No poll is charged more. A longer one was interrupted, since requests yield much sooner.
+const CHARGE_MAX: Duration = Duration::from_millis(50);
+/// A round wakes this many waiting requests of a share, and two more for each that ran in the last round.
+const WAKE_MIN: usize = 8;
+
+/// The scheduler of one core.
+#[derive(Default)]
+pub(crate) struct Scheduler(Rc<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    /// The shares that have requests, or a debt, or have run in this round.
+    accounts: RefCell<BTreeMap<Share, Rc<Account>>>,
+    /// The task that starts new rounds is running. It is needed only while requests wait.
+    has_rounds: Cell<bool>,
+}
+
+#[derive(Default)]
+struct Account {
+    /// The time that the share may still use in this round. It is negative after a poll that took more than was left.
+    credit_ns: Cell<i64>,
+    /// The number of its polls in this round.
+    polls: Cell<usize>,
+    /// Its requests that wait, by ticket, which is the order of their arrival.
+    waiting: RefCell<BTreeMap<u64, Waker>>,
+    next_ticket: Cell<u64>,
+    /// Requests with a lower ticket have been woken, and may run while credit is left.
+    woken_below: Cell<u64>,
+}
+
+/// One request's standing with the scheduler.
+pub(crate) struct Turns<'a> {
+    scheduler: &'a Scheduler,
+    /// Set once the caller is known.
+    account: OnceCell<Rc<Account>>,
+    /// Set while the request waits.
+    ticket: Cell<Option<u64>>,
+    /// The time that it has used and that is not yet charged.
+    uncharged: Cell<Duration>,
+}
+
+fn nanoseconds(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
+}
+
+impl Scheduler {
+    /// Begins a request.
+    pub(crate) fn begin(&self) -> Turns<'_> {
+        Turns {
+            scheduler: self,
+            account: OnceCell::new(),
+            ticket: Cell::new(None),
+            uncharged: Cell::default(),
+        }
+    }
+
+    fn account(&self, share: Share) -> Rc<Account> {
+        let mut accounts = self.0.accounts.borrow_mut();
+        let credit_ns = Cell::new(nanoseconds(QUANTUM_MIN));
+        accounts.entry(share).or_insert_with(|| Rc::new(Account { credit_ns, ..Account::default() })).clone()
+    }
+
+    fn start_rounds(&self) {
+        if self.0.has_rounds.replace(true) {
+            return;
+        }
+        let inner = self.0.clone();
+        io::spawn(async move {
+            while inner.next_round() {
+                io::yield_now().await;
+            }
+            inner.has_rounds.set(false);
+        });
+    }
+}
+
+impl Inner {
+    /// Gives each share new credit, and wakes requests to use it. Returns whether any request was waiting.
+    fn next_round(&self) -> bool {
+        let mut accounts = self.accounts.borrow_mut();
+        if accounts.values().all(|account| account.waiting.borrow().is_empty()) {
+            return false;
+        }
+        accounts.retain(|_, account| Rc::strong_count(account) > 1 || account.is_busy());
+        let busy = accounts.values().filter(|account| account.is_busy()).count();
+        let quantum_ns = (nanoseconds(ROUND) / busy as i64).max(nanoseconds(QUANTUM_MIN));
+        for account in accounts.values() {
+            account.next_round(quantum_ns);
+        }
+        true
+    }
+}
+
+impl Account {
+    fn is_busy(&self) -> bool {
+        self.polls.get() > 0 || self.credit_ns.get() < 0 || !self.waiting.borrow().is_empty()
+    }
+
+    fn next_round(&self, quantum_ns: i64) {
+        // Unused credit expires, so that no share can save up for a burst.
+        self.credit_ns.update(|credit| credit.min(0) + quantum_ns);
+        let polls = self.polls.take();
+        if self.credit_ns.get() <= 0 {
+            return;
+        }
+        // Nobody knows how many requests the credit will pay for. Those that find none left keep their places.
+        for (ticket, waker) in self.waiting.borrow().iter().take(WAKE_MIN + 2 * polls) {
+            self.woken_below.set(ticket + 1);
+            waker.wake_by_ref();
+        }
+    }
+}
+
+impl Turns<'_> {
+    /// Runs a request. Once it has called [`Turns::join`], it is polled only in the turns of its share.
+    pub(crate) async fn run<F: Future>(&self, mut request: Pin<&mut F>) -> F::Output {
+        poll_fn(|cx| {
+            if !self.has_turn(cx.waker()) {
+                return Poll::Pending;
+            }
+            let began = io::now();
+            let polled = request.as_mut().poll(cx);
+            self.charge(began.elapsed());
+            polled
+        })
+        .await
+    }
+
+    /// Assigns the request to a share, and waits for its turn. Returns how long that took. Only the first call assigns it.
+    pub(crate) async fn join(&self, share: Share) -> Duration {
+        self.account.get_or_init(|| self.scheduler.account(share));
+        let mut waits_since = None;
+        poll_fn(|cx| match waits_since {
+            None if self.has_turn(cx.waker()) => Poll::Ready(Duration::ZERO),
+            None => {
+                waits_since = Some(io::now());
+                Poll::Pending
+            }
+            // `run` polls the request again only in its turn.
+            Some(since) => Poll::Ready(since.elapsed()),
+        })
+        .await
+    }
+
+    /// Returns whether the request may run now. If not, it is queued, and `waker` is woken in a later round.
+    fn has_turn(&self, waker: &Waker) -> bool {
+        let Some(account) = self.account.get() else { return true };
+        let mut waiting = account.waiting.borrow_mut();
+        let is_next =
+            self.ticket.get().map_or(waiting.is_empty(), |ticket| ticket < account.woken_below.get());
+        if is_next && account.credit_ns.get() > 0 {
+            if let Some(ticket) = self.ticket.take() {
+                waiting.remove(&ticket);
+            }
+            return true;
+        }
+        let ticket =
+            self.ticket.get().unwrap_or_else(|| account.next_ticket.replace(account.next_ticket.get() + 1));
+        self.ticket.set(Some(ticket));
+        waiting.insert(ticket, waker.clone());
+        self.scheduler.start_rounds();
+        false
+    }
+
+    fn charge(&self, time: Duration) {
+        self.uncharged.update(|earlier| earlier + time.min(CHARGE_MAX));
+        if let Some(account) = self.account.get() {
+            let time_ns = nanoseconds(self.uncharged.take());
+            account.credit_ns.update(|credit| credit - time_ns);
+            account.polls.update(|polls| polls + 1);
+        }
+    }
+}
+
+impl Drop for Turns<'_> {
+    fn drop(&mut self) {
+        if let (Some(account), Some(ticket)) = (self.account.get(), self.ticket.get()) {
+            account.waiting.borrow_mut().remove(&ticket);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_lite::future::poll_once;
+
+    use super::*;
+
+    /// A request of `steps` polls, each of which costs a millisecond more than it takes.
+    async fn request(scheduler: &Scheduler, share: Share, steps: usize, polls: &Cell<usize>) {
+        let turns = scheduler.begin();
+        let work = async {
+            turns.join(share).await;
+            for _ in 0..steps {
+                turns.charge(Duration::from_millis(1));
+                polls.update(|polls| polls + 1);
+                io::yield_now().await;
+            }
+        };
+        turns.run(pin!(work)).await;
+    }
+
+    #[test]
+    fn a_share_with_a_thousand_requests_delays_another_by_one_round_for_each_step() {
+        io::block_on(async {
+            let scheduler = Rc::new(Scheduler::default());
+            let flood_polls = Rc::new(Cell::new(0));
+            let mut flood = Vec::new();
+            for _ in 0..1000 {
+                let scheduler = scheduler.clone();
+                let polls = flood_polls.clone();
+                flood.push(io::spawn(async move { request(&scheduler, Share(1), 3, &polls).await }));
+            }
+            let other = {
+                let scheduler = scheduler.clone();
+                let flood_polls = flood_polls.clone();
+                io::spawn(async move {
+                    request(&scheduler, Share(2), 5, &Cell::new(0)).await;
+                    flood_polls.get()
+                })
+            };
+            // In the executor's own order, the flood would have finished first.
+            let overtaken_by = other.await.unwrap();
+            assert!(overtaken_by < 500, "{overtaken_by}");
+            for task in flood {
+                task.await.unwrap();
+            }
+            assert_eq!(flood_polls.get(), 3000);
+        })
+        .unwrap();
+    }
+
+    #[test]
+    fn a_request_that_is_dropped_while_it_waits_leaves_the_queue() {
+        io::block_on(async {
+            let scheduler = Scheduler::default();
+            let polls = Cell::new(0);
+            let mut first = Box::pin(request(&scheduler, Share(1), 1, &polls));
+            let mut second = Box::pin(request(&scheduler, Share(1), 1, &polls));
+            assert!(poll_once(&mut first).await.is_none() && poll_once(&mut second).await.is_none());
+            assert_eq!(polls.get(), 1, "the first request has used up the credit");
+            drop(second);
+            assert!(!scheduler.0.next_round());
+        })
+        .unwrap();
+    }
+}
