@@ -24,7 +24,6 @@ mod listener;
 mod objects;
 mod openapi;
 mod sessions;
-mod throttle;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -69,7 +68,7 @@ pub(crate) struct Port {
 struct App {
     port: Port,
     sessions: Mutex<sessions::Sessions>,
-    throttle: Mutex<throttle::Throttle>,
+    throttle: Mutex<s3::auth::throttle::Throttle>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -17,7 +17,7 @@ const ADDRESSES_MAX: usize = 16_384;
 
 /// For each address, when all of its failures are forgotten.
 #[derive(Default)]
-pub(super) struct Throttle(BTreeMap<IpAddr, Instant>);
+pub struct Throttle(BTreeMap<IpAddr, Instant>);
 
 /// One IPv6 client can use any address of its /64.
 fn network(address: IpAddr) -> IpAddr {
@@ -29,13 +29,13 @@ fn network(address: IpAddr) -> IpAddr {
 
 impl Throttle {
     /// Returns how long an address must wait before its next attempt.
-    pub(super) fn delay(&self, address: IpAddr, now: Instant) -> Duration {
+    pub fn delay(&self, address: IpAddr, now: Instant) -> Duration {
         let debt = self.0.get(&network(address)).map_or(Duration::ZERO, |until| *until.max(&now) - now);
         debt.saturating_sub(FAILURE_COST * (FAILURES_MAX - 1))
     }
 
     /// Counts a failure.
-    pub(super) fn fail(&mut self, address: IpAddr, now: Instant) {
+    pub fn fail(&mut self, address: IpAddr, now: Instant) {
         if self.0.len() >= ADDRESSES_MAX {
             let mut ends: Vec<Instant> = self.0.values().copied().collect();
             let median = *ends.select_nth_unstable(ADDRESSES_MAX / 2).1;
