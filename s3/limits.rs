@@ -91,3 +91,11 @@ pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// Every command counts as at least this many bytes, so at most 1,024 are in flight. That is more than the small commands of all
 /// requests at work, so only large commands and DeleteObjects wait.
 pub const COMMAND_BYTES_MIN: usize = 2 << 10;
+
+/// The number of failed authentications that one address may have at once. The simulator's clients share an address and a short
+/// secret, and expect the error of each wrong signature.
+pub const AUTH_FAILURE_BURST: u32 = if cfg!(sim) { 1_000_000 } else { 100 };
+/// After those, it may have one in each such interval.
+pub const AUTH_FAILURE_INTERVAL: Duration = Duration::from_millis(200);
+/// Further attempts are answered after this long, which slows down a client that retries at once.
+pub const THROTTLED_DELAY: Duration = Duration::from_secs(1);

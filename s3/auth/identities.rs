@@ -4,10 +4,13 @@
 //! from the secret of its key and from a salt that only the cluster knows. So only the cluster makes tokens, and a session ends with
 //! its key.
 
+use std::cell::Cell;
+use std::hash::BuildHasher;
 use std::rc::Rc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use engine::FixedState;
 use engine::lru::LruCache;
 use prost::Message;
 use raft::metadata::KeyTable;
@@ -28,6 +31,8 @@ const TOKEN_BYTES_MAX: usize = 8 << 10;
 const MAC_BYTES: usize = 16;
 /// The first byte of a decoded session token.
 const TOKEN_VERSION: u8 = 1;
+/// A shorter secret may have been chosen by a person, and so could be guessed. Generated secrets have 40 bytes.
+const STRONG_SECRET_BYTES: usize = 32;
 
 /// The contents of a session token. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -73,8 +78,17 @@ pub struct Identities {
     snapshot: Snapshot,
     keys: KeyTable,
     /// By access key id or session token, as of the version `cached_at` of `keys`.
-    cache: LruCache<(Secret, Rc<Identity>)>,
+    cache: LruCache<Cached>,
     cached_at: u64,
+    /// See [`Identities::take_guessable`].
+    guessable: Cell<Option<u64>>,
+}
+
+#[derive(Clone)]
+struct Cached {
+    secret: Secret,
+    identity: Rc<Identity>,
+    guessable: Option<u64>,
 }
 
 fn unknown(access_key: &str) -> S3Error {
@@ -90,6 +104,7 @@ impl Identities {
             keys,
             cache: LruCache::new(CACHE_BYTES),
             cached_at: 0,
+            guessable: Cell::new(None),
         }
     }
 
@@ -108,21 +123,24 @@ impl Identities {
     /// The id is unknown, revoked or expired, or the token does not belong to it.
     pub fn find(&mut self, access_key: &str, token: Option<&[u8]>, now_s: u64) -> S3Result<Signer> {
         self.refresh();
+        self.guessable.set(None);
         let token = token.filter(|token| !token.is_empty());
         if let Some((access_key, secret)) = self.snapshot.table.get(access_key).filter(|_| token.is_none()) {
+            self.note_use(&access_key, secret);
             return Ok(Signer { secret: secret.clone(), principal: Principal::Root(access_key) });
         }
         let name = token.unwrap_or(access_key.as_bytes());
-        let (secret, identity) = match self.cache.get(name) {
+        let Cached { secret, identity, guessable } = match self.cache.get(name) {
             Some(known) => known,
             None => {
                 let (secret, identity, bytes) =
                     token.map_or_else(|| self.key(access_key), |token| self.session(token))?;
-                let found = (secret, Rc::new(identity));
+                let found = Cached { secret, identity: Rc::new(identity), guessable: self.guessable.get() };
                 self.cache.insert(name, found.clone(), 1024 + 16 * bytes, |_| true);
                 found
             }
         };
+        self.guessable.set(guessable);
         let is_expired = identity.expires_ms.is_some_and(|ms| ms <= now_s * 1000);
         match token {
             Some(_) if identity.session.is_none() || *identity.access_key != *access_key => {
@@ -134,6 +152,18 @@ impl Identities {
                 .with("The access key has expired.")
                 .field("AWSAccessKeyId", access_key)),
             _ => Ok(Signer { secret, principal: Principal::Key(identity) }),
+        }
+    }
+
+    /// If the last [`Identities::find`] has used a secret that could be guessed, returns the hash of its access key id, once. The
+    /// answer to that request tests a guess of the secret, even if it only says whether a session token is valid.
+    pub fn take_guessable(&self) -> Option<u64> {
+        self.guessable.take()
+    }
+
+    fn note_use(&self, access_key: &str, secret: &Secret) {
+        if secret.expose().len() < STRONG_SECRET_BYTES {
+            self.guessable.set(Some(FixedState.hash_one(access_key)));
         }
     }
 
@@ -150,6 +180,7 @@ impl Identities {
     /// Returns the secret of a root credential or a key, and the salt of its sessions.
     fn secret(&self, access_key: &str) -> S3Result<(Secret, Vec<u8>)> {
         if let Some((_, secret)) = self.snapshot.table.get(access_key) {
+            self.note_use(access_key, secret);
             return Ok((secret.clone(), Vec::new()));
         }
         let key = self.keys.with_id(access_key).ok_or_else(|| unknown(access_key))?;
@@ -166,6 +197,7 @@ impl Identities {
                 )
                 },
             )?;
+        self.note_use(access_key, &secret);
         Ok((secret, pair.session_salt.clone()))
     }
 

@@ -1,6 +1,6 @@
-//! Limits the rate at which one address can try wrong credentials: 10 at once, then 10 a minute.
+//! Limits the rate at which one address can try wrong credentials. The admin port and the S3 port each have a [`Throttle`].
 //!
-//! The limit is per address and not per key, so that a stranger cannot lock the owner of a key out.
+//! The limit is never on a key alone, so that a stranger elsewhere cannot lock the owner of a key out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -8,41 +8,61 @@ use std::time::Duration;
 
 use engine::io::Instant;
 
-/// The time after which one failure is forgotten.
-const FAILURE_COST: Duration = Duration::from_secs(6);
-/// The number of failures that blocks an address.
-const FAILURES_MAX: u32 = 10;
-/// The maximum number of addresses that are remembered.
-const ADDRESSES_MAX: usize = 16_384;
+/// The maximum number of sources that are remembered. Beyond it, the half with the fewest recent failures is forgotten.
+const SOURCES_MAX: usize = 16_384;
 
-/// For each address, when all of its failures are forgotten.
-#[derive(Default)]
-pub struct Throttle(BTreeMap<IpAddr, Instant>);
+/// The attempts that are counted together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Source {
+    network: IpAddr,
+    credential: Option<u64>,
+}
 
-/// One IPv6 client can use any address of its /64.
-fn network(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
+impl Source {
+    /// The attempts of an address. One IPv6 client can use any address of its /64.
+    pub fn of(address: IpAddr) -> Source {
+        let network = match address.to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address => address,
+        };
+        Source { network, credential: None }
+    }
+
+    /// Counts the attempts on the credential with this hash apart from the address's other attempts.
+    pub fn on(self, credential: Option<u64>) -> Source {
+        Source { credential, ..self }
     }
 }
 
+/// A leaky bucket of failures for each source.
+pub struct Throttle {
+    burst: u32,
+    interval: Duration,
+    /// For each source, when all of its failures are forgotten.
+    sources: BTreeMap<Source, Instant>,
+}
+
 impl Throttle {
-    /// Returns how long an address must wait before its next attempt.
-    pub fn delay(&self, address: IpAddr, now: Instant) -> Duration {
-        let debt = self.0.get(&network(address)).map_or(Duration::ZERO, |until| *until.max(&now) - now);
-        debt.saturating_sub(FAILURE_COST * (FAILURES_MAX - 1))
+    /// Allows each source `burst` failures at once, and then one in each `interval`.
+    pub fn new(burst: u32, interval: Duration) -> Throttle {
+        Throttle { burst, interval, sources: BTreeMap::new() }
+    }
+
+    /// Returns how long a source must wait before its next attempt.
+    pub fn delay(&self, source: Source, now: Instant) -> Duration {
+        let debt = self.sources.get(&source).map_or(Duration::ZERO, |until| *until - now);
+        debt.saturating_sub(self.interval * (self.burst - 1))
     }
 
     /// Counts a failure.
-    pub fn fail(&mut self, address: IpAddr, now: Instant) {
-        if self.0.len() >= ADDRESSES_MAX {
-            let mut ends: Vec<Instant> = self.0.values().copied().collect();
-            let median = *ends.select_nth_unstable(ADDRESSES_MAX / 2).1;
-            self.0.retain(|_, until| *until > median);
+    pub fn fail(&mut self, source: Source, now: Instant) {
+        if self.sources.len() >= SOURCES_MAX {
+            let mut ends: Vec<Instant> = self.sources.values().copied().collect();
+            let median = *ends.select_nth_unstable(SOURCES_MAX / 2).1;
+            self.sources.retain(|_, until| *until > median);
         }
-        let until = self.0.entry(network(address)).or_insert(now);
-        *until = now.max(*until) + FAILURE_COST;
+        let until = self.sources.entry(source).or_insert(now);
+        *until = now.max(*until) + self.interval;
     }
 }
 
@@ -50,18 +70,27 @@ impl Throttle {
 mod tests {
     use super::*;
 
+    const INTERVAL: Duration = Duration::from_secs(6);
+
+    fn source(address: &str) -> Source {
+        Source::of(address.parse().unwrap())
+    }
+
     #[test]
     fn ten_failures_block_a_network_for_a_while_whatever_other_addresses_do() {
-        let (mut throttle, now, ip) =
-            (Throttle::default(), engine::io::now(), |text: &str| text.parse().unwrap());
+        let mut throttle = Throttle::new(10, INTERVAL);
+        let now = engine::io::now();
         for host in 0..10 {
-            assert_eq!(throttle.delay(ip("2001:db8::ffff"), now), Duration::ZERO);
-            throttle.fail(ip(&format!("2001:db8::{host}")), now);
+            assert_eq!(throttle.delay(source("2001:db8::ffff"), now), Duration::ZERO);
+            throttle.fail(source(&format!("2001:db8::{host}")), now);
         }
-        (0..3 * ADDRESSES_MAX as u32).for_each(|other| throttle.fail(IpAddr::V4(other.into()), now));
-        assert!(throttle.0.len() <= ADDRESSES_MAX);
-        assert_eq!(throttle.delay(ip("2001:db8::ffff"), now), FAILURE_COST);
-        assert_eq!(throttle.delay(ip("2001:db8:0:1::1"), now), Duration::ZERO);
-        assert_eq!(throttle.delay(ip("2001:db8::ffff"), now + FAILURE_COST), Duration::ZERO);
+        for other in 0..3 * SOURCES_MAX as u32 {
+            throttle.fail(Source::of(IpAddr::V4(other.into())), now);
+        }
+        assert!(throttle.sources.len() <= SOURCES_MAX);
+        assert_eq!(throttle.delay(source("2001:db8::ffff"), now), INTERVAL);
+        assert_eq!(throttle.delay(source("2001:db8::ffff").on(Some(1)), now), Duration::ZERO);
+        assert_eq!(throttle.delay(source("2001:db8:0:1::1"), now), Duration::ZERO);
+        assert_eq!(throttle.delay(source("2001:db8::ffff"), now + INTERVAL), Duration::ZERO);
     }
 }

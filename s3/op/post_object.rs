@@ -109,8 +109,10 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.route.key = Some(ObjectKey::parse(key.clone())?);
     let named = form.fields.insert("bucket".to_owned(), ex.bucket()?.to_owned());
     form.fields.insert("key".to_owned(), key);
-    let verified =
-        ex.service.authenticate(|verifier| verifier.verify_form(&form.fields, ex.now_ms / 1000)).await?;
+    let verified = ex
+        .service
+        .authenticate(ex.access.client, |verifier| verifier.verify_form(&form.fields, ex.now_ms / 1000))
+        .await?;
     ex.access.adopt(&verified);
     let policy = form.fields.get("policy").map(|text| PostPolicy::parse(text)).transpose()?;
     policy.iter().try_for_each(|policy| policy.check(&form.fields, engine::io::unix_ms()))?;

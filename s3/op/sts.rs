@@ -63,7 +63,9 @@ pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let verified = ex
         .service
-        .authenticate(|verifier| verifier.verify_service("sts", ex.head, &body, ex.now_ms / 1000))
+        .authenticate(ex.access.client, |verifier| {
+            verifier.verify_service("sts", ex.head, &body, ex.now_ms / 1000)
+        })
         .await?;
     ex.access.adopt(&verified);
     if action != "GetCallerIdentity" {
@@ -163,7 +165,8 @@ async fn with_web_identity(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Re
     ex.read_barrier().await?;
     let key = ex.service.metadata.keys().named(&name).ok_or_else(|| no_such_role(&name))?;
     let trust = key.web_identity.as_ref().ok_or_else(|| no_such_role(&name))?;
-    let subject = Some(web_identity::verify(trust, token.trim(), ex.now_ms)?);
+    let verified = web_identity::verify(trust, token.trim(), ex.now_ms);
+    let subject = Some(ex.service.throttled(ex.access.client, None, engine::io::now(), verified).await?);
     Ok(SessionToken { subject, ..new_session(ex, parameters, &key.pairs[0].access_key_id)? })
 }
 

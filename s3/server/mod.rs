@@ -293,7 +293,7 @@ async fn handle(
     let verified = match service.refusal() {
         Some(reason) => Err(Code::ServiceUnavailable.with(reason)),
         None if is_checked_here => {
-            service.verify(head, now_ms / 1000).await.inspect(|verified| access.adopt(verified))
+            service.verify(head, record.peer, now_ms / 1000).await.inspect(|verified| access.adopt(verified))
         }
         None => Ok(Verified::anonymous(PayloadMode::Unsigned)),
     };

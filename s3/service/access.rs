@@ -1,6 +1,7 @@
 //! Authenticates requests against current keys, and caches the parsed policies of buckets.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -48,12 +49,23 @@ pub async fn authenticate(
 }
 
 impl Service {
-    /// Calls [`authenticate`] with this core's verifier.
+    /// Calls [`authenticate`] with this core's verifier, and throttles a client that fails too often.
     pub(crate) async fn authenticate(
         &self,
+        client: Option<SocketAddr>,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> S3Result<Verified> {
-        authenticate(&self.metadata, &self.verifier, verify).await
+        let began = engine::io::now();
+        let guessable = Cell::new(None);
+        let verified = authenticate(&self.metadata, &self.verifier, |verifier| {
+            // The verifier may still have the note of an earlier use.
+            verifier.identities.take_guessable();
+            let verified = verify(verifier);
+            guessable.set(verifier.identities.take_guessable());
+            verified
+        });
+        let verified = verified.await;
+        self.throttled(client, guessable.get(), began, verified).await
     }
 
     /// Returns a bucket from this node's applied state.

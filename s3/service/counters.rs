@@ -17,6 +17,10 @@ pub struct Counters {
     pub connections: Cell<usize>,
     /// Connections closed on accept because every core was full.
     pub connections_refused: Cell<u64>,
+    /// Requests with wrong credentials.
+    pub auth_failures: Cell<u64>,
+    /// Requests that were refused because their address had sent too many wrong credentials.
+    pub auth_throttled: Cell<u64>,
     /// Bytes received and sent on S3 connections.
     pub bytes_in: Cell<u64>,
     /// See `bytes_in`.
@@ -35,6 +39,8 @@ impl Default for Counters {
         Counters {
             connections: Cell::new(0),
             connections_refused: Cell::new(0),
+            auth_failures: Cell::new(0),
+            auth_throttled: Cell::new(0),
             bytes_in: Cell::new(0),
             bytes_out: Cell::new(0),
             requests: RefCell::default(),

@@ -6,6 +6,7 @@ pub mod admission;
 pub(crate) mod balancer;
 pub mod counters;
 pub(crate) mod deadline;
+mod failures;
 pub(crate) mod fair_semaphore;
 pub mod health;
 pub(crate) mod scheduler;
@@ -29,6 +30,7 @@ use engine::ids::IdGenerator;
 use engine::io::{self, Event};
 use engine::lru::LruCache;
 use engine::shard::{ByteStore, ClusterView};
+pub use failures::AuthFailures;
 use health::{HealthPath, Probe};
 use raft::Metadata;
 use stages::StageTimes;
@@ -78,6 +80,8 @@ pub struct ServiceConfig {
     pub balancer: Balancer,
     /// The credentials that may sign requests.
     pub credentials: Credentials,
+    /// The node's record of failed authentication.
+    pub auth_failures: Arc<AuthFailures>,
     /// The master keys that this node has.
     pub keys: Arc<KeyRing>,
     /// See [`TlsSource`].
@@ -108,6 +112,7 @@ pub struct Service {
     pub admission: Admission,
     ids: RefCell<IdGenerator>,
     pub(crate) verifier: RefCell<Verifier>,
+    auth_failures: Arc<AuthFailures>,
     policies: RefCell<LruCache<LoadedBucket>>,
     settings: Arc<Settings>,
     pub(crate) balancer: Balancer,
@@ -155,6 +160,7 @@ impl Service {
             admission: Admission::default(),
             ids: RefCell::new(ids),
             verifier: RefCell::new(verifier),
+            auth_failures: config.auth_failures,
             policies: RefCell::new(LruCache::new(POLICY_CACHE_BYTES)),
             settings: config.settings,
             balancer: config.balancer,
@@ -262,9 +268,14 @@ impl Service {
         Route::of(head, &self.settings.domains)
     }
 
-    pub(crate) async fn verify(&self, head: &RequestHead, now_s: u64) -> S3Result<Verified> {
+    pub(crate) async fn verify(
+        &self,
+        head: &RequestHead,
+        client: Option<SocketAddr>,
+        now_s: u64,
+    ) -> S3Result<Verified> {
         let host_bucket = bucket_of_host(head.host(), &self.settings.domains);
-        self.authenticate(|verifier| verifier.verify(head, host_bucket, now_s)).await
+        self.authenticate(client, |verifier| verifier.verify(head, host_bucket, now_s)).await
     }
 
     pub(crate) fn region(&self) -> String {

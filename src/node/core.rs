@@ -333,6 +333,7 @@ fn open_s3(
         started_ms: shared.started_ms,
         balancer,
         credentials,
+        auth_failures: shared.auth_failures.clone(),
         keys: plan.keys.clone(),
         tls: Box::new(move || tls.as_ref().map(|tls| tls.current())),
         log: Box::new(log),

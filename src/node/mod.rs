@@ -117,6 +117,8 @@ pub struct NodeContext {
     pub start_cancelled: Arc<AtomicBool>,
     /// Set while the cluster's root credential is not among those that this node accepts.
     pub has_wrong_credential: Arc<AtomicBool>,
+    /// The failed authentications of the S3 port.
+    pub auth_failures: Arc<s3::service::AuthFailures>,
     /// Collects requests for traces.
     pub tracer: Arc<Tracer>,
     /// The number of cores that have opened their segments, and of the index entries that they found.
@@ -179,6 +181,7 @@ impl NodeContext {
             group_started,
             start_cancelled: Arc::default(),
             has_wrong_credential: Arc::default(),
+            auth_failures: Arc::default(),
             tracer: Arc::default(),
             opened: AtomicUsize::new(0),
             index_entries: AtomicUsize::new(0),

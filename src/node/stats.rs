@@ -91,6 +91,8 @@ fn core_stats(sources: &Sources) -> CoreStats {
         stats.bytes_out = counters.bytes_out.get();
         stats.connections_open = counters.connections.get() as u64;
         stats.connections_refused = counters.connections_refused.get();
+        stats.auth_failures = counters.auth_failures.get();
+        stats.auth_throttled = counters.auth_throttled.get();
         stats.commands_shed = service.admission.shed_commands.get();
         stats.requests_shed = service.admission.shed.each_ref().map(std::cell::Cell::get);
         stats.requests = counters

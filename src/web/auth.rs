@@ -15,6 +15,7 @@ use engine::io::{now, unix_ms};
 use raft::state::record::KeyRecord;
 use s3::auth::sigv4::keys::Secret;
 use s3::auth::sigv4::{Verified, Verifier};
+use s3::auth::throttle::{Source, Throttle};
 use s3::error::S3Result;
 use s3::http::head::RequestHead;
 use s3::iam::policy::S3_ARN;
@@ -42,6 +43,11 @@ pub(super) struct Caller {
     pub(super) level: Option<Level>,
     /// The buckets that its key's permissions name. It may be unable to list all buckets.
     pub(super) buckets: BTreeSet<String>,
+}
+
+/// Returns the admin port's throttle: an address may fail 10 times at once, and then 10 times a minute.
+pub(super) fn new_throttle() -> Throttle {
+    Throttle::new(10, Duration::from_secs(6))
 }
 
 /// Receives a small body.
@@ -106,7 +112,7 @@ impl App {
         attempt: impl Future<Output = ApiResult<Caller>>,
     ) -> ApiResult<Caller> {
         let address = self.address_of(request);
-        let check = || match lock(&self.throttle).delay(address, now()) {
+        let check = || match lock(&self.throttle).delay(Source::of(address), now()) {
             Duration::ZERO => Ok(()),
             delay => {
                 let message = format!(
@@ -121,7 +127,7 @@ impl App {
         // Of many attempts at once, the later ones must not reveal their results either.
         check()?;
         if let Some(error) = result.as_ref().err().filter(|error| error.status == StatusCode::UNAUTHORIZED) {
-            lock(&self.throttle).fail(address, now());
+            lock(&self.throttle).fail(Source::of(address), now());
             tracing::warn!(target: AUDIT, %address, reason = error.body.message, "the admin port refused a credential");
         }
         result

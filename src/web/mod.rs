@@ -37,6 +37,7 @@ use axum::routing::{any, get, post};
 use error::ApiError;
 pub use gateway::Gateway;
 use listener::Client;
+use s3::auth::throttle::Throttle;
 use s3::service::Settings;
 
 use crate::data_dir::Addresses;
@@ -68,7 +69,7 @@ pub(crate) struct Port {
 struct App {
     port: Port,
     sessions: Mutex<sessions::Sessions>,
-    throttle: Mutex<s3::auth::throttle::Throttle>,
+    throttle: Mutex<Throttle>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -91,7 +92,7 @@ pub(crate) fn start(port: Port) -> Result<()> {
     }
     let address = port.addresses.admin;
     let tls = port.tls.clone();
-    let app = Arc::new(App { port, sessions: Mutex::default(), throttle: Mutex::default() });
+    let app = Arc::new(App { port, sessions: Mutex::default(), throttle: Mutex::new(auth::new_throttle()) });
     listen("admin", address, tls, router(app))
 }
 

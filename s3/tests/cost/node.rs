@@ -100,6 +100,7 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
         started_ms: io::unix_ms(),
         balancer,
         credentials: credentials(),
+        auth_failures: Arc::default(),
         keys: Arc::default(),
         tls: Box::new(|| None),
         log: Box::new(|_| {}),

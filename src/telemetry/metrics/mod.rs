@@ -55,6 +55,10 @@ pub struct CoreStats {
     pub requests_shed: [u64; 5],
     /// Commands that were refused because their key had too many in flight for too long.
     pub commands_shed: u64,
+    /// S3 requests with wrong credentials.
+    pub auth_failures: u64,
+    /// S3 requests that were refused because their address had sent too many wrong credentials.
+    pub auth_throttled: u64,
     /// How often requests ran short of memory or disk space.
     pub shortages: Shortages,
     /// Bytes of incomplete request heads and pipelined requests that are charged to the memory budget.

@@ -10,11 +10,13 @@ use super::families::Family;
 use super::prometheus::gather;
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
-const NOT_SHOWN: [(&str, &str); 9] = [
+const NOT_SHOWN: [(&str, &str); 11] = [
     ("hamster_cluster_generation", "only relevant during an upgrade; `hamster status` shows it"),
     ("hamster_members", "`hamster status` lists the members; for comparing with the number of targets"),
     ("hamster_requests_shed_total", "explains the alert HamsterSlowDown, which counts all refusals"),
     ("hamster_commands_shed_total", "explains the alert HamsterSlowDown, which counts all refusals"),
+    ("hamster_auth_failures_total", "a public port always has some; the access log names the clients"),
+    ("hamster_auth_throttled_total", "explains the alert HamsterSlowDown, which counts all refusals"),
     ("hamster_log_dropped_total", "explains a gap in the event log; for reading by hand"),
     ("hamster_key_rotation_pending_blobs", "only relevant during a rotation; `hamster status` shows it"),
     ("hamster_peer_disk_fault", "the alert comes from the node that has the disk"),

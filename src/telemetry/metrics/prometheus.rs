@@ -99,6 +99,12 @@ fn requests(out: &mut Families, cores: &Cores) {
     let help = "Writes refused with SlowDown because their key had too many commands in flight for 20 s";
     let family = out.counter("hamster_commands_shed_total", help, &["core"]);
     each(family, cores, |stats| stats.commands_shed as f64);
+    let help = "S3 requests with a wrong signature, access key id or token";
+    let family = out.counter("hamster_auth_failures_total", help, &["core"]);
+    each(family, cores, |stats| stats.auth_failures as f64);
+    let help = "S3 requests refused with SlowDown because their address had sent too many wrong credentials";
+    let family = out.counter("hamster_auth_throttled_total", help, &["core"]);
+    each(family, cores, |stats| stats.auth_throttled as f64);
     let help = "Requests refused for lack of memory, or of disk space to reserve";
     let family = out.counter("hamster_memory_refused_total", help, &["core"]);
     each(family, cores, |stats| stats.shortages.refused as f64);
