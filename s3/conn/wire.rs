@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use engine::budget::{BudgetHolder, BudgetPermit, Class, Demand};
-use engine::io::{Stream, now, yield_now};
+use engine::io::{Stream, now, yield_if_needed, yield_now};
 use engine::limits::FREE_INPUT_BYTES;
 
 use crate::http::head::HEAD_BYTES_MAX;
@@ -217,6 +217,8 @@ impl Wire {
     /// Like [`Wire::fill`], but within a body: times out if the client is too slow. With `only_header`, reads little
     /// more than a chunk header.
     pub(crate) async fn fill_body(&mut self, only_header: bool) -> io::Result<Transfer> {
+        // Tiny chunks cost far more than their bytes, so counting bytes does not yield soon enough.
+        yield_if_needed().await;
         self.set_body_deadline(&self.rate_in);
         self.fill_once(if only_header { CHUNK_HEADER_BYTES } else { SCRATCH_BYTES }, true).await
     }

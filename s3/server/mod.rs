@@ -102,6 +102,10 @@ async fn serve_requests(
             Next::Request if !service.draining() => {}
             next => return next,
         }
+        if !wire.buffered().is_empty() {
+            // Pipelined requests may never have to wait for anything.
+            io::yield_if_needed().await;
+        }
         match receive_head(wire, head, limits::KEEP_STATE).await {
             HeadResult::Head => {}
             HeadResult::Idle if !service.draining() => return Next::Request,

@@ -231,3 +231,23 @@ fn a_client_that_takes_a_download_too_slowly_is_cut_off() {
         assert!(wire.bytes_out < body.len() as u64 / 2, "{}", wire.bytes_out);
     });
 }
+
+/// Regression: a connection yielded only after 32 reads and writes, however long its requests had taken.
+#[test]
+fn a_connection_yields_between_pipelined_requests_once_its_time_slice_is_over() {
+    on_a_node(async |service, _| {
+        let (mut wire, mut client) = connected(&service, limits::STALL_TIMEOUT).await;
+        let request = "GET / HTTP/1.1\r\nHost: h\r\nAuthorization: x\r\n\r\n";
+        client.send_text(&request.repeat(10)).await;
+        let mut head = RequestHead::new();
+        assert!(matches!(receive_head(&mut wire, &mut head, limits::IDLE_TIMEOUT).await, HeadResult::Head));
+        // Use up the time slice.
+        while future::poll_once(io::yield_if_needed()).await.is_some() {}
+        let mut out = Vec::new();
+        assert!(
+            future::poll_once(serve_requests(&service, &mut wire, &mut head, PEER, &mut out)).await.is_none()
+        );
+        assert!(wire.bytes_out > 0, "the first request was not answered");
+        assert_eq!(wire.bytes_in, request.len() as u64, "the next request was begun");
+    });
+}
