@@ -3,8 +3,6 @@
 use std::fmt;
 use std::sync::LazyLock;
 
-use super::pattern::Pattern;
-
 /// All actions. Some belong to features that Hamster lacks, so that policies written for AWS are accepted.
 const NAMES: &[&str] = &[
     "s3-object-lambda:WriteGetObjectResponse",
@@ -113,9 +111,28 @@ const NAMES: &[&str] = &[
     "sts:AssumeRole",
 ];
 
-/// [`NAMES`] in lower case, on which patterns are tried.
-static LOWER_CASE_NAMES: LazyLock<Vec<String>> =
-    LazyLock::new(|| NAMES.iter().map(|name| name.to_ascii_lowercase()).collect());
+/// One more than the length of the longest name.
+const POSITIONS: usize = 56;
+
+/// The names by their letters, as sets of actions. With it a pattern is tried on all names at once: a policy can have thousands of
+/// patterns, and trying each on each name would stall a core.
+struct Spelling {
+    /// For each ASCII character and position, the names that have it there, in lower case.
+    with_letter: Vec<[u128; POSITIONS]>,
+    /// For each length, the names that have it.
+    with_length: [u128; POSITIONS],
+}
+
+static SPELLING: LazyLock<Spelling> = LazyLock::new(|| {
+    let mut spelling = Spelling { with_letter: vec![[0; POSITIONS]; 128], with_length: [0; POSITIONS] };
+    for (number, name) in NAMES.iter().enumerate() {
+        spelling.with_length[name.len()] |= 1 << number;
+        for (position, letter) in name.bytes().enumerate() {
+            spelling.with_letter[usize::from(letter.to_ascii_lowercase())][position] |= 1 << number;
+        }
+    }
+    spelling
+});
 
 /// An action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -222,10 +239,34 @@ impl ActionSet {
         if let Some(action) = Action::named(pattern) {
             return ActionSet(1 << action.0);
         }
-        let pattern = Pattern::parse(&pattern.to_ascii_lowercase(), true, false).unwrap_or_default();
-        let matching =
-            LOWER_CASE_NAMES.iter().enumerate().filter(|(_, name)| pattern.matches(name, &Vec::new()));
-        ActionSet(matching.map(|(at, _)| 1 << at).sum())
+        // For each length, the names whose prefix of that length matches the pattern so far.
+        let mut matched = [0; POSITIONS];
+        matched[0] = u128::MAX;
+        for letter in pattern.bytes() {
+            if letter == b'*' {
+                for length in 1..POSITIONS {
+                    matched[length] |= matched[length - 1];
+                }
+                continue;
+            }
+            if letter != b'?' {
+                let Some(with_letter) = SPELLING.with_letter.get(usize::from(letter.to_ascii_lowercase()))
+                else {
+                    return ActionSet(0);
+                };
+                for position in 0..POSITIONS {
+                    matched[position] &= with_letter[position];
+                }
+            }
+            matched.copy_within(..POSITIONS - 1, 1);
+            matched[0] = 0;
+        }
+        ActionSet(
+            matched
+                .iter()
+                .zip(&SPELLING.with_length)
+                .fold(0, |all, (names, complete)| all | names & complete),
+        )
     }
 
     pub(super) fn without(self, action: Action) -> ActionSet {
@@ -238,5 +279,22 @@ impl ActionSet {
 
     pub(super) fn iter(self) -> impl Iterator<Item = Action> {
         (0..NAMES.len() as u8).map(Action).filter(move |action| self.contains(*action))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::iam::pattern::matches_wildcard;
+
+    proptest::proptest! {
+        #[test]
+        fn all_names_at_once_match_as_each_does_alone(pattern in "(s3:|\\*|\\*|\\?|Get|OBJECT|e|t|acl|ü){1,5}") {
+            let set = ActionSet::matching(&pattern);
+            for (number, name) in (0..).zip(NAMES) {
+                let expected = matches_wildcard(&pattern.to_ascii_lowercase(), &name.to_ascii_lowercase());
+                proptest::prop_assert_eq!(set.contains(Action(number)), expected, "{}", name);
+            }
+        }
     }
 }
