@@ -5,6 +5,10 @@
 //!
 //! The signature covers the method, the path, `x-amz-*` headers and a fixed list of parameters. An unlisted parameter
 //! that would select another operation is rejected, so that the holder of a URL cannot add it.
+//!
+//! The string to sign does not escape its separators. A value that contains one could therefore swallow the fields after it, which
+//! would then be signed but have no effect. [`RequestHead`] refuses line feeds in headers, and this module refuses their
+//! counterpart in parameters.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha1::Sha1;
@@ -148,12 +152,26 @@ fn string_to_sign(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8])
         out.push(separator);
         separator = b'&';
         out.extend_from_slice(name.as_bytes());
+        let value = uri::decode(value, true)?;
+        if contains_signed_parameter(&value) {
+            return Err(Code::AccessDenied.with(format!(
+                "The value of {name} contains another parameter, which version 2 cannot sign unambiguously: use a version 4 URL."
+            )));
+        }
         if !value.is_empty() {
             out.push(b'=');
-            out.extend_from_slice(&uri::decode(value, true)?);
+            out.extend_from_slice(&value);
         }
     }
     Ok(out)
+}
+
+/// Whether a decoded value has text such as `&versionId=1`, which reads like a further parameter in the string to sign.
+fn contains_signed_parameter(value: &[u8]) -> bool {
+    value.split(|byte| *byte == b'&').skip(1).any(|pair| {
+        let name = pair.split(|byte| *byte == b'=').next().unwrap_or_default();
+        SIGNED_PARAMETERS.binary_search_by(|signed| signed.as_bytes().cmp(name)).is_ok()
+    })
 }
 
 #[cfg(test)]

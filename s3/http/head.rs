@@ -23,6 +23,8 @@ pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 const KEEP_BYTES: usize = 8 * 1024;
 /// The maximum number of headers.
 pub const HEADERS_MAX: usize = 100;
+/// The headers that make a request conditional (RFC 9110, 13.1).
+pub const CONDITIONS: [&str; 4] = ["if-match", "if-none-match", "if-modified-since", "if-unmodified-since"];
 
 /// The request's method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -228,14 +230,21 @@ impl RequestHead {
                 return Err(Code::InvalidArgument.with("A header in the query has an invalid name."));
             }
             let text = String::from_utf8_lossy(&name);
-            match self.header(&text) {
-                Some(sent) if sent == value.trim_ascii() => continue,
-                Some(_) => {
-                    return Err(Code::InvalidArgument
-                        .with("A header has different values in the query and in the request headers.")
-                        .field("ArgumentName", text));
-                }
-                None => {}
+            // Version 2 signs headers as lines, so a value with a line feed could swallow the headers after it.
+            if value.iter().any(|byte| byte.is_ascii_control() && *byte != b'\t') {
+                return Err(Code::InvalidArgument
+                    .with("A header in the query has a control character, such as a line feed, in its value.")
+                    .field("ArgumentName", text));
+            }
+            // Every line counts: a second line of If-Match would add to the ETags that the signer has allowed.
+            if self.header_all(&text).any(|sent| sent != value.trim_ascii()) {
+                return Err(scheme
+                    .conflict()
+                    .with("A header has different values in the query and in the request headers.")
+                    .field("ArgumentName", text));
+            }
+            if self.header(&text).is_some() {
+                continue;
             }
             if self.headers.len() == HEADERS_MAX {
                 return Err(
@@ -422,9 +431,20 @@ impl Presigned {
             b"x-amz-signature",
             b"x-amz-signedheaders",
         ];
+        if name == b"content-md5" || CONDITIONS.iter().any(|condition| condition.as_bytes() == name) {
+            return true;
+        }
         match self {
             Presigned::V4 => name.starts_with(b"x-amz-") && !SIGNATURE_PARAMETERS.contains(&name),
-            Presigned::V2 => name.starts_with(b"x-amz-") || name == b"content-type" || name == b"content-md5",
+            Presigned::V2 => name.starts_with(b"x-amz-") || name == b"content-type",
+        }
+    }
+
+    /// The error for a header that contradicts the query. With version 2, AWS would compute another signature.
+    fn conflict(self) -> Code {
+        match self {
+            Presigned::V4 => Code::InvalidArgument,
+            Presigned::V2 => Code::SignatureDoesNotMatch,
         }
     }
 }

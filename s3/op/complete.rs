@@ -156,12 +156,12 @@ fn object_size(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
 fn object_checksum(ex: &Exchange<'_, '_>) -> S3Result<Option<(hash::Checksum, Option<ChecksumType>)>> {
     let mut found = None;
     for algorithm in ChecksumAlgorithm::ALL {
-        // As everywhere, one in the query of a presigned URL does not count.
-        let sent = ex.head.sent_header_all(checksum::header(algorithm)).next();
-        let Some(text) = sent.and_then(|text| std::str::from_utf8(text).ok()) else { continue };
-        let (value, parts) = checksum::split_composite(text);
+        let Some(text) = ex.head.header(checksum::header(algorithm)) else { continue };
+        let text = String::from_utf8_lossy(text);
+        let (value, parts) = checksum::split_composite(&text);
+        let value = checksum::parse(algorithm, value.as_bytes())?;
         let kind = parts.map(|_| ChecksumType::Composite);
-        if found.replace((checksum::parse(algorithm, value.as_bytes())?, kind)).is_some() {
+        if !checksum::is_placeholder(ex.head, &value) && found.replace((value, kind)).is_some() {
             return Err(checksum::multiple_checksums_error());
         }
     }

@@ -105,12 +105,11 @@ pub struct DeclaredDigests {
 
 impl DeclaredDigests {
     /// Reads Content-MD5, the one `x-amz-checksum-*` that is allowed, `x-amz-trailer` and
-    /// `x-amz-sdk-checksum-algorithm`, and refuses contradictions. A checksum in a presigned query is ignored: SDKs
-    /// compute it before there is a body.
+    /// `x-amz-sdk-checksum-algorithm`, and refuses contradictions.
     pub fn from_head(head: &RequestHead) -> Result<DeclaredDigests, S3Error> {
         let content_md5 = head.header("content-md5").map(parse_content_md5).transpose()?;
         let mut value = None;
-        for (name, text) in head.sent_headers() {
+        for (name, text) in head.headers() {
             let Some(kind) = checksum_suffix(name) else { continue };
             if kind.eq_ignore_ascii_case("algorithm")
                 || kind.eq_ignore_ascii_case("type")
@@ -118,7 +117,8 @@ impl DeclaredDigests {
             {
                 continue;
             }
-            if value.replace(parse(algorithm_of_suffix(kind)?, text)?).is_some() {
+            let checksum = parse(algorithm_of_suffix(kind)?, text)?;
+            if !is_placeholder(head, &checksum) && value.replace(checksum).is_some() {
                 return Err(multiple_checksums_error());
             }
         }
@@ -155,6 +155,13 @@ impl DeclaredDigests {
     pub fn algorithm(&self) -> Option<ChecksumAlgorithm> {
         self.value.as_ref().map(Checksum::algorithm).or(self.trailer)
     }
+}
+
+/// Whether a checksum is that of an empty body, and comes from a presigned query. SDKs add such a checksum to every URL, because
+/// they compute it before there is a body, so it says nothing about the upload.
+pub fn is_placeholder(head: &RequestHead, checksum: &Checksum) -> bool {
+    let algorithm = checksum.algorithm();
+    head.sent_header_all(header(algorithm)).next().is_none() && *checksum == Checksum::of(algorithm, &[])
 }
 
 /// Returns the error for a request with more than one checksum.

@@ -27,15 +27,16 @@ const USER_PREFIX: &str = "x-amz-meta-";
 
 /// Extracts the headers to store with an object. Fails with MetadataTooLarge above the limits.
 pub fn stored_headers(head: &RequestHead) -> Result<ObjectHeaders, S3Error> {
-    let text =
-        |name| head.header(name).filter(|value| !value.is_empty()).map(|value| to_text(value).into_owned());
     let stored = ObjectHeaders {
-        content_type: text("content-type"),
-        cache_control: text("cache-control"),
-        content_disposition: text("content-disposition"),
+        content_type: head
+            .header("content-type")
+            .filter(|value| !value.is_empty())
+            .map(|value| to_text(value).into_owned()),
+        cache_control: joined(head, "cache-control"),
+        content_disposition: joined(head, "content-disposition"),
         content_encoding: content_encoding(head),
-        content_language: text("content-language"),
-        expires: text("expires"),
+        content_language: joined(head, "content-language"),
+        expires: joined(head, "expires"),
         user_metadata: user_metadata(head)?,
     };
     let system = [
@@ -123,6 +124,17 @@ fn to_text(value: &[u8]) -> Cow<'_, str> {
         Ok(text) => Cow::Borrowed(text),
         Err(_) => Cow::Owned(value.iter().map(|b| *b as char).collect()),
     }
+}
+
+/// Returns the lines of a header joined by commas, which is the value that a signature covers; `None` if that is empty.
+fn joined(head: &RequestHead, name: &str) -> Option<String> {
+    let mut lines = head.header_all(name).map(to_text);
+    let mut value = lines.next()?.into_owned();
+    for line in lines {
+        value.push(',');
+        value.push_str(&line);
+    }
+    Some(value).filter(|value| !value.is_empty())
 }
 
 /// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and not the object.

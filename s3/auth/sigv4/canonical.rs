@@ -9,7 +9,7 @@ use crate::http::head::{HEADERS_MAX, RequestHead};
 use crate::http::uri::{self, EncodeSet};
 
 /// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature always covers
-/// `x-amz-date` and, in header authentication, `x-amz-content-sha256`.)
+/// `x-amz-date` and `x-amz-content-sha256`.)
 ///
 /// The signed names must be distinct and limited in number, so that the canonical request is about as long as the head.
 /// Otherwise a 64 KiB head could list one long header repeatedly and expand to 500 MiB.
@@ -37,13 +37,26 @@ pub(crate) fn check_signed_headers(
     }
     for (name, _) in head.sent_headers() {
         let is_amz = name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
-        let always_signed = name.eq_ignore_ascii_case(b"x-amz-date")
-            || (!presigned && name.eq_ignore_ascii_case(b"x-amz-content-sha256"));
+        let always_signed =
+            name.eq_ignore_ascii_case(b"x-amz-date") || name.eq_ignore_ascii_case(b"x-amz-content-sha256");
         if is_amz && !always_signed && !listed(name) {
             return refuse(String::from_utf8_lossy(name).to_ascii_lowercase());
         }
     }
+    // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use it to lift that condition.
+    let adds_if_match =
+        presigned && head.sent_header_all("if-match").next().is_some() && !listed(b"if-match");
+    if adds_if_match && head.header("if-unmodified-since").is_some() {
+        let is_in_query = head.query().pairs().any(|(name, _)| is_unmodified_since(name));
+        if is_in_query || listed(b"if-unmodified-since") {
+            return refuse("if-match".into());
+        }
+    }
     Ok(())
+}
+
+fn is_unmodified_since(raw_name: &[u8]) -> bool {
+    uri::decode(raw_name, true).is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
 }
 
 /// Appends the canonical request to `out`. For a presigned request, the signature query parameter is omitted.

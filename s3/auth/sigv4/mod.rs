@@ -187,18 +187,9 @@ impl Verifier {
             (None, true) => {
                 let principal = super::sigv2::verify(head, host_bucket, &mut self.identities, now_s)?;
                 let signature = Some(Signature { place: "REST-QUERY-STRING", signed_s: None });
-                Ok(Verified { principal, payload: PayloadMode::Unsigned, signature })
+                Ok(Verified { principal, payload: payload_without_version_4(head)?, signature })
             }
-            (None, false) => Ok(Verified::anonymous(
-                match head.header("x-amz-content-sha256").map(ContentSha256::parse).transpose()? {
-                    None | Some(ContentSha256::Unsigned) => PayloadMode::Unsigned,
-                    Some(ContentSha256::Hash(hash)) => PayloadMode::Signed(hash),
-                    Some(ContentSha256::UnsignedTrailer) => PayloadMode::UnsignedTrailer,
-                    Some(ContentSha256::Chunks { .. }) => {
-                        return Err(Code::AccessDenied.with("Signed chunks need a signed request."));
-                    }
-                },
-            )),
+            (None, false) => Ok(Verified::anonymous(payload_without_version_4(head)?)),
         }
     }
 
@@ -310,6 +301,18 @@ impl Verifier {
                 let chain = chunks::ChunkVerifier::new(key, claim.timestamp, &self.region, claim.signature);
                 PayloadMode::SignedChunks { chain: Box::new(chain), trailer }
             }
+        }
+    }
+}
+
+/// Returns the payload mode of a request that is anonymous or signed with version 2. The hash of its body is checked all the same.
+fn payload_without_version_4(head: &RequestHead) -> Result<PayloadMode, S3Error> {
+    match head.header("x-amz-content-sha256").map(ContentSha256::parse).transpose()? {
+        None | Some(ContentSha256::Unsigned) => Ok(PayloadMode::Unsigned),
+        Some(ContentSha256::Hash(hash)) => Ok(PayloadMode::Signed(hash)),
+        Some(ContentSha256::UnsignedTrailer) => Ok(PayloadMode::UnsignedTrailer),
+        Some(ContentSha256::Chunks { .. }) => {
+            Err(Code::AccessDenied.with("Signed chunks need a request that is signed with version 4."))
         }
     }
 }

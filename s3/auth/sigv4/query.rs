@@ -29,8 +29,13 @@ impl Verifier {
             malformed("X-Amz-Date must be in the ISO8601 Long Format \"yyyyMMdd'T'HHmmss'Z'\"")
         })?;
         check_expiry(signed_s, &expires, now_s)?;
-        let payload_value = query.get("X-Amz-Content-Sha256")?;
+        let payload_value = query.get("X-Amz-Content-Sha256")?.or(query.get("x-amz-content-sha256")?);
         let payload_text = match (&payload_value, head.header("x-amz-content-sha256")) {
+            (Some(value), Some(sent)) if value.as_bytes() != sent => {
+                return Err(Code::InvalidArgument.with(
+                    "x-amz-content-sha256 has different values in the query and in the request headers.",
+                ));
+            }
             (Some(value), _) => value.as_bytes(),
             (None, Some(value)) => value,
             (None, None) => b"UNSIGNED-PAYLOAD",

@@ -104,6 +104,14 @@ fn has_unsigned_selector(head: &RequestHead) -> bool {
     selecting_parameters().any(|name| !SIGNED.contains(&name) && parameter(head, name).is_some())
 }
 
+/// Whether the value of a signed parameter reads like several parameters in the string to sign.
+fn has_ambiguous_value(head: &RequestHead) -> bool {
+    SIGNED.iter().filter_map(|name| parameter(head, name)).any(|value| {
+        let text = String::from_utf8_lossy(&value).into_owned() + "&";
+        SIGNED.iter().any(|name| text.contains(&format!("&{name}=")) || text.contains(&format!("&{name}&")))
+    })
+}
+
 /// Whether the signature is correct, unexpired, and covers the parameters that select the operation.
 fn is_valid(head: &RequestHead, host_bucket: Option<&str>) -> bool {
     let get = |name: &str| parameter(head, name);
@@ -111,7 +119,13 @@ fn is_valid(head: &RequestHead, host_bucket: Option<&str>) -> bool {
         let (key, expires, given) = (get("AWSAccessKeyId")?, get("Expires")?, get("Signature")?);
         let until: u64 = std::str::from_utf8(&expires).ok()?.parse().ok()?;
         let right = signature(head, host_bucket, &expires).into_bytes();
-        Some(key == ACCESS_KEY.as_bytes() && until >= NOW_S && given == right && !has_unsigned_selector(head))
+        Some(
+            key == ACCESS_KEY.as_bytes()
+                && until >= NOW_S
+                && given == right
+                && !has_unsigned_selector(head)
+                && !has_ambiguous_value(head),
+        )
     };
     check().unwrap_or(false)
 }
@@ -174,7 +188,7 @@ fuzz_target!(|data: &[u8]| {
     let Some(made) = made(&mut plan, host_bucket) else { return };
     let mut head = made.head();
     let Some(right) = validate(&head, host_bucket) else { return };
-    let astray = parse(&head).is_none_or(|head| has_unsigned_selector(&head));
+    let astray = parse(&head).is_none_or(|head| has_unsigned_selector(&head) || has_ambiguous_value(&head));
     assert_eq!(right, !astray, "wrong result for a correct signature: {}", head.escape_ascii());
 
     let more = [&head[..head.len() - 2], b"X-Amz-Not-Signed: 1\r\n\r\n"].concat();
