@@ -32,6 +32,7 @@ pub enum Target {
 pub enum Feature {
     Acl,
     Append,
+    BucketLock,
     CustomerKey,
     ConditionOnSizeOrTime,
     Encryption,
@@ -188,7 +189,7 @@ macro_rules! operations {
             ListObjects Bucket Get [] "s3:ListBucket" List [] list_objects::v1;
             DeleteObjects Bucket Post ["delete"] "s3:DeleteObject" Delete [] delete::many;
             PostObject Bucket Post [] "in the handler" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] post_object::post;
-            CreateBucket Bucket Put [] "s3:CreateBucket" Other [Acl, ObjectLock, ObjectOwnership] buckets::create;
+            CreateBucket Bucket Put [] "s3:CreateBucket" Other [Acl, BucketLock, ObjectOwnership] buckets::create;
             HeadBucket Bucket Head [] "s3:ListBucket" Other [] buckets::head;
             DeleteBucket Bucket Delete [] "s3:DeleteBucket" Delete [] buckets::delete;
 

@@ -38,8 +38,8 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             if let Some((algorithm, kind)) = upload.checksum.and_then(ChecksumSpec::known) {
                 check_parts(&parts, algorithm, kind)?;
             }
-            if let Some(precondition) = &mut precondition {
-                precondition.base_version = upload.base_version;
+            if precondition.is_some() || upload.is_conditional {
+                precondition.get_or_insert_default().base_version = upload.base_version;
             }
             upload.checksum
         }

@@ -49,9 +49,10 @@ impl Context for RequestContext<'_, '_, '_> {
         let header = |name| head.header(name).map(String::from_utf8_lossy);
         let continues_upload = matches!(operation, UploadPart | UploadPartCopy | CompleteMultipartUpload);
         let is_copy = matches!(operation, CopyObject | UploadPartCopy);
-        let takes_conditions =
-            matches!(operation, CopyObject | CompleteMultipartUpload | Operation::PutObject)
-                || *key == Key::IfMatch && operation == Operation::DeleteObject;
+        let takes_conditions = matches!(
+            operation,
+            CopyObject | CompleteMultipartUpload | Operation::PutObject | Operation::PostObject
+        ) || *key == Key::IfMatch && operation == Operation::DeleteObject;
         match key {
             Key::CurrentTime => Some(iso8601_string(*now_ms)).into(),
             Key::EpochTime => Some((now_ms / 1000).to_string()).into(),

@@ -43,10 +43,19 @@ pub(super) fn write_version_id(lines: &mut ResponseHead<'_>, version: &VersionRe
 pub(super) async fn write_precondition(ex: &Exchange<'_, '_>) -> S3Result<Option<Precondition>> {
     let Some(precondition) = parse_precondition(ex) else { return Ok(None) };
     let current = ex.current_object().await?;
-    authorise_precondition(ex, &precondition, current.as_deref())?;
-    Conditions::from_head(ex.head).check_write(current.as_deref().map(VersionRecord::etag).as_deref())?;
+    check_precondition(ex, &precondition, current.as_deref())?;
     let base_version = Some(Precondition::base_version_of(current.as_deref()));
     Ok(Some(Precondition { base_version, ..precondition }))
+}
+
+/// Authorises the request's precondition, and checks it against the current object.
+pub(super) fn check_precondition(
+    ex: &Exchange<'_, '_>,
+    precondition: &Precondition,
+    current: Option<&VersionRecord>,
+) -> S3Result<()> {
+    authorise_precondition(ex, precondition, current)?;
+    Conditions::from_head(ex.head).check_write(current.map(VersionRecord::etag).as_deref())
 }
 
 /// A condition on the ETag reveals the ETag, so it needs the permission to read the object (AWS, "Conditional writes").

@@ -62,7 +62,7 @@ use crate::iam::action::Action;
 use crate::iam::{ACCOUNT_ID, OWNER_ID};
 use crate::operation::{Operation, operations};
 use crate::request::encryption::{CustomerKey, KeyHeaders};
-use crate::request::{encryption as sse, object_headers, object_lock};
+use crate::request::{encryption as sse, ineffective, object_headers, object_lock};
 use crate::route::Route;
 use crate::service::Service;
 use crate::xml::Owner;
@@ -258,9 +258,16 @@ macro_rules! dispatch {
 }
 operations!(dispatch);
 
-/// Rejects headers of unsupported features, then runs the request's handler.
+/// Rejects input that the operation would ignore, then runs the request's handler.
 pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    object_headers::refuse_unsupported(ex.head, ex.route.operation.row().features, OWNER)?;
+    let operation = ex.route.operation;
+    // A preflight has the query of the request that it announces.
+    if operation != Operation::PreflightRequest {
+        // A form describes its object in its fields, so its own headers can ask for no feature.
+        let features = if operation == Operation::PostObject { &[] } else { operation.row().features };
+        object_headers::refuse_unsupported(ex.head, features, OWNER)?;
+        ineffective::refuse(ex.head, operation)?;
+    }
     import::fields(ex)?;
     handle(ex).await
 }

@@ -23,6 +23,10 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let tags = tags::from_head(ex.head)?;
     let customer_key = ex.customer_key_for_write()?;
     let current = ex.current_object().await?;
+    let precondition = headers::parse_precondition(ex);
+    if let Some(precondition) = &precondition {
+        headers::check_precondition(ex, precondition, current.as_deref())?;
+    }
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
@@ -40,6 +44,7 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         grants,
         customer_key: customer_key.as_ref().map(CustomerKey::fingerprint),
         base_version: Some(Precondition::base_version_of(current.as_deref())),
+        is_conditional: precondition.is_some(),
     };
     ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))).await?;
     let mut reply = Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));

@@ -21,14 +21,15 @@ use crate::http::form::{self, FIELDS_BYTES_MAX, Fields, Form};
 use crate::http::head::RequestHead;
 use crate::http::uri::{self, EncodeSet};
 use crate::limits::OBJECT_PUT_BYTES_MAX;
+use crate::operation::Operation;
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::name::ObjectKey;
-use crate::request::{object_headers, tags};
+use crate::request::{ineffective, object_headers, tags};
 use crate::xml;
 use crate::xml::write::Xml;
 
 /// The fields without the prefix `x-amz-` that stand for the header of the same name.
-const HEADER_FIELDS: [&str; 7] = [
+const HEADER_FIELDS: [&str; 11] = [
     "cache-control",
     "content-disposition",
     "content-encoding",
@@ -36,6 +37,10 @@ const HEADER_FIELDS: [&str; 7] = [
     "content-md5",
     "content-type",
     "expires",
+    "if-match",
+    "if-modified-since",
+    "if-none-match",
+    "if-unmodified-since",
 ];
 const SIGNATURE_FIELDS: [&str; 5] =
     ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-security-token", "x-amz-signature"];
@@ -183,6 +188,7 @@ async fn store(
 ) -> S3Result<(std::sync::Arc<VersionRecord>, Reply)> {
     ex.authorise().await?;
     object_headers::refuse_unsupported(ex.head, ex.route.operation.row().features, OWNER)?;
+    ineffective::refuse(ex.head, Operation::PutObject)?;
     let (new, customer_key) = put_object::describe(ex).await?;
     let declared = DeclaredDigests::from_head(ex.head)?;
     let plan = Plan {

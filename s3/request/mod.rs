@@ -4,6 +4,7 @@ pub mod checksum;
 pub mod condition;
 pub mod copy_source;
 pub mod encryption;
+pub mod ineffective;
 pub mod name;
 pub mod object_headers;
 pub mod object_lock;

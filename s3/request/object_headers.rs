@@ -261,7 +261,7 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         b"object-ownership" => require(Feature::ObjectOwnership, "Object ownership in this operation is"),
         b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"false") => Ok(()),
         b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"true") => {
-            require(Feature::ObjectLock, "Object lock is")
+            require(Feature::BucketLock, "Enabling Object Lock in this operation is")
         }
         b"bucket-object-lock-enabled" => {
             Err(Code::InvalidArgument.field("ArgumentName", "x-amz-bucket-object-lock-enabled"))
@@ -276,7 +276,11 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         b"expected-bucket-owner" | b"source-expected-bucket-owner" => expected_owner(value, owner),
         _ if name.starts_with(b"grant-") => Err(Code::AccessControlListNotSupported.into()),
         _ if name.starts_with(b"object-lock-event-hold") => require(Feature::EventHold, "Event holds are"),
-        _ if name.starts_with(b"object-lock-") => require(Feature::ObjectLock, "Object lock is"),
+        b"object-lock-mode" | b"object-lock-retain-until-date" | b"object-lock-legal-hold" => {
+            require(Feature::ObjectLock, "Object lock is")
+        }
+        _ if name.starts_with(b"object-lock-") => Err(Code::InvalidArgument
+            .with(format!("x-amz-{} is not a header of Object Lock.", String::from_utf8_lossy(name)))),
         _ if name.starts_with(b"server-side-encryption-customer-")
             || name.starts_with(b"copy-source-server-side-encryption-") =>
         {

@@ -169,7 +169,8 @@ def test_a_header_without_effect_meets_no_condition(server, s3, bucket):
     blind = statement("DeleteObject", f"{bucket}/*", effect="Deny", Condition={"Null": {"s3:if-match": "true"}})
     user = new_key(server, "--read", bucket, "--write", bucket, blind)
     method, path, query, headers, body = request_of(("DeleteObjects", "Bucket", "Post", '"delete"', ""), bucket)
-    assert RawClient(user).request(method, path, query, {**headers, "if-match": '"other"'}, body).code == DENIED
+    assert RawClient(user).request(method, path, query, {**headers, "if-match": '"other"'}, body).code == "NotImplemented"
+    assert RawClient(user).request(method, path, query, headers, body).code == DENIED
     assert "Deleted" in user.boto3().delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "k", "ETag": etag}]})
 
 

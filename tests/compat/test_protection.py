@@ -6,6 +6,7 @@ import urllib.parse
 
 import pytest
 
+from support.access import outcome
 from support.sigv4 import checksum
 
 LONG_AGO = "Sun, 06 Nov 1994 08:49:37 GMT"
@@ -86,3 +87,44 @@ def test_a_signed_header_cannot_be_cut_at_a_comma(s3, raw, bucket):
     url = raw.signer.presign("PUT", raw.host, f"/{bucket}/k", headers={"content-disposition": disposition})
     assert raw.plain("PUT", url, dict(zip(("content-disposition", "Content-Disposition"), disposition.split(",")))).status == 200
     assert s3.head_object(Bucket=bucket, Key="k")["ContentDisposition"] == disposition
+
+    for key in ("private", "private,shared"):
+        s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
+    url = raw.signer.presign("PUT", raw.host, f"/{bucket}/k", headers={"x-amz-copy-source": f"{bucket}/private,shared"})
+    assert raw.plain("PUT", url, {"x-amz-copy-source": f"{bucket}/private", "X-Amz-Copy-Source": "shared"}).code == "InvalidArgument"
+
+
+@pytest.mark.parametrize("method, key, query, headers, status", [
+    ("PUT", "/k", [], {"if-unmodified-since": LONG_AGO}, 501),
+    ("DELETE", "/k", [], {"if-unmodified-since": LONG_AGO}, 501),
+    ("DELETE", "/k", [("tagging", "")], {"if-match": "other"}, 501),
+    ("DELETE", "", [("policy", "")], {"if-match": "other"}, 501),
+    ("PUT", "/k", [], {"x-amz-copy-source-if-match": "other"}, 501),
+    ("PUT", "/c", [], {"x-amz-copy-source": "BUCKET/k", "x-amz-copy-source-range": "bytes=0-1"}, 501),
+    ("PUT", "/c", [], {"x-amz-copy-source": "BUCKET/k", "x-amz-copy-source-if-unmodified-since": "1994-11-06"}, 400),
+    ("GET", "/k", [("attributes", "")], {"x-amz-object-attributes": "ETag", "if-match": "other"}, 412),
+    ("POST", "/k", [("uploads", "")], {"if-none-match": "*"}, 412),
+    ("PUT", "/k", [], {"x-amz-bucket-object-lock-enabled": "true"}, 501),
+    ("PUT", "", [], {"x-amz-object-lock-mode": "COMPLIANCE"}, 501),
+    ("PUT", "/k", [], {"x-amz-object-lock-legalhold": "ON"}, 400),
+    ("PUT", "/k", [("If-None-Match", "*")], {}, 400),
+    ("PUT", "/k", [("x-amz-object-lock-legal-hold", "ON")], {}, 400),
+    ("PUT", "/k", [("versionId", "0" * 32)], {}, 400),
+])
+def test_protective_input_is_never_ignored(s3, raw, bucket, method, key, query, headers, status):
+    s3.put_object(Bucket=bucket, Key="k", Body=b"original")
+    headers = {name: value.replace("BUCKET", bucket) for name, value in headers.items()}
+    assert raw.request(method, f"/{bucket}{key}", query, headers).status == status
+    assert content(s3, bucket) == b"original"
+
+
+def test_a_condition_at_the_start_of_an_upload_holds_until_its_completion(server, s3, bucket):
+    client = server.boto3()
+    client.meta.events.register("before-sign.s3.CreateMultipartUpload", lambda request, **_: request.headers.add_header("If-None-Match", "*"))
+    uploads = []
+    for body in (b"first", b"second"):
+        where = {"Bucket": bucket, "Key": "k", "UploadId": client.create_multipart_upload(Bucket=bucket, Key="k")["UploadId"]}
+        etag = s3.upload_part(**where, PartNumber=1, Body=body)["ETag"]
+        uploads.append({**where, "MultipartUpload": {"Parts": [{"PartNumber": 1, "ETag": etag}]}})
+    assert [outcome(s3.complete_multipart_upload, **upload) for upload in uploads] == ["ok", "ConditionalRequestConflict"]
+    assert content(s3, bucket) == b"first"

@@ -86,11 +86,11 @@ def test_cors_rules_answer_preflights_and_mark_replies(s3, raw, bucket):
     assert preflight(ORIGIN, "PUT", "x-amz-date").status == 403
 
 
-def post(raw, form, content, **changes):
+def post(raw, form, content, headers=None, **changes):
     part = '--edge\r\nContent-Disposition: form-data; name="{}"\r\n\r\n{}\r\n'
     head = "".join(part.format(*field) for field in {**form["fields"], **changes}.items())
     head += '--edge\r\nContent-Disposition: form-data; name="file"; filename="a.bin"\r\n\r\n'
-    headers = {"content-type": "multipart/form-data; boundary=edge"}
+    headers = {"content-type": "multipart/form-data; boundary=edge", **(headers or {})}
     return raw.plain("POST", urllib.parse.urlsplit(form["url"]).path, headers, head.encode() + content + b"\r\n--edge--\r\n")
 
 
@@ -128,3 +128,17 @@ def test_the_file_of_a_form_is_streamed_and_its_fields_are_bounded(s3, raw, buck
     assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
     content = os.urandom(9 << 20)
     assert post(raw, form, content).status == 204 and s3.get_object(Bucket=bucket, Key="k")["Body"].read() == content
+
+
+def test_a_form_ignores_no_condition_and_no_lock(s3, raw, bucket):
+    form = s3.generate_presigned_post(bucket, "k", {"If-None-Match": "*"}, [{"If-None-Match": "*"}])
+    assert [post(raw, form, content).status for content in (b"first", b"second")] == [204, 412]
+    for header in ({"if-none-match": "*"}, {"x-amz-object-lock-legal-hold": "ON"}):
+        assert post(raw, s3.generate_presigned_post(bucket, "k"), b"third", header).status == 501
+    assert s3.get_object(Bucket=bucket, Key="k")["Body"].read() == b"first"
+
+
+def test_a_preflight_is_not_refused_for_the_query_that_it_announces(s3, raw, bucket):
+    s3.put_bucket_cors(Bucket=bucket, CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*"], "AllowedMethods": ["PUT"]}]})
+    url = raw.signer.presign("PUT", raw.host, f"/{bucket}/k", [("x-amz-tagging", "a=b"), ("If-None-Match", "*")])
+    assert raw.plain("OPTIONS", url, {"origin": ORIGIN, "access-control-request-method": "PUT"}).status == 200

@@ -43,6 +43,9 @@ pub struct UploadRecord {
     /// The grants of the ACL that the object will have.
     #[prost(uint32, tag = "13")]
     pub grants: u32,
+    /// It was created with a condition that `base_version` met, so it may replace no other version.
+    #[prost(bool, tag = "14")]
+    pub is_conditional: bool,
 }
 
 impl Record for UploadRecord {

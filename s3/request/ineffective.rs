@@ -1,0 +1,129 @@
+//! Refuses protective input that would have no effect: a condition, a lock or a version id that the operation does not evaluate.
+//! Ignoring it would let a request succeed without the protection that its sender relies on.
+//!
+//! [`super::object_headers::refuse_unsupported`] does the same for the `x-amz-*` headers of features.
+
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::head::{CONDITIONS, Method, RequestHead};
+use crate::http::{time, uri};
+use crate::operation::Operation;
+
+/// The starts of the names of the `x-amz-*` headers whose lines form one list. Of any other, only the first line is read.
+const LISTS: [&str; 7] = [
+    "x-amz-copy-source-if-match",
+    "x-amz-copy-source-if-none-match",
+    "x-amz-grant-",
+    "x-amz-meta-",
+    "x-amz-object-attributes",
+    "x-amz-optional-object-attributes",
+    "x-amz-trailer",
+];
+
+/// The starts of the names of the `x-amz-*` headers that protect an object.
+const PROTECTIVE: [&str; 6] = [
+    "x-amz-bucket-object-lock-",
+    "x-amz-copy-source-if-",
+    "x-amz-expected-bucket-owner",
+    "x-amz-if-match-",
+    "x-amz-object-lock-",
+    "x-amz-server-side-encryption",
+];
+
+/// Fails if the request has protective input that `operation` would ignore.
+///
+/// # Errors
+/// NotImplemented for a condition that the operation does not have, and InvalidArgument for input in the wrong form or place.
+pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
+    for (name, value) in head.headers() {
+        if has_one_value(name) && head.header(&String::from_utf8_lossy(name)) != Some(value) {
+            // Signatures join the lines with commas, so the holder of a URL could cut a signed value at a comma.
+            return Err(invalid(name, "is sent twice with different values: send it once"));
+        }
+        if !is_evaluated(name, operation) {
+            let name = String::from_utf8_lossy(name);
+            return Err(Code::NotImplemented
+                .with(format!("{} does not evaluate the header {name}: remove it.", operation.name()))
+                .field("Header", name));
+        }
+        if is_protective_date(name) && time::parse_http_date(value).is_none() {
+            return Err(invalid(name, "is not an HTTP date, such as Sun, 06 Nov 1994 08:49:37 GMT"));
+        }
+    }
+    for (name, value) in head.query().pairs() {
+        // A name with a broken escape is no parameter of S3.
+        let Ok(name) = uri::decode(name, true) else { continue };
+        // The parameters of a presigned URL have become headers.
+        if is_protective(&name) && head.header(&String::from_utf8_lossy(&name)).is_none() {
+            return Err(invalid(&name, "is a parameter only in a presigned URL: send it as a header"));
+        }
+        if *name == *b"versionId" && !value.is_empty() && !is_read(operation) && !operation.takes_version() {
+            return Err(invalid(&name, &format!("is not a parameter of {}: remove it", operation.name())));
+        }
+    }
+    Ok(())
+}
+
+fn invalid(name: &[u8], why: &str) -> S3Error {
+    let name = String::from_utf8_lossy(name);
+    Code::InvalidArgument.with(format!("{name} {why}.")).field("ArgumentName", name)
+}
+
+fn is(name: &[u8], other: &str) -> bool {
+    name.eq_ignore_ascii_case(other.as_bytes())
+}
+
+fn starts_with(name: &[u8], start: &str) -> bool {
+    name.get(..start.len()).is_some_and(|own| is(own, start))
+}
+
+fn is_read(operation: Operation) -> bool {
+    matches!(operation.row().method, Method::Get | Method::Head)
+}
+
+fn has_one_value(name: &[u8]) -> bool {
+    if starts_with(name, "x-amz-") {
+        return !LISTS.iter().any(|start| starts_with(name, start));
+    }
+    is(name, "content-type") || is(name, "content-md5") || is(name, "if-unmodified-since")
+}
+
+fn is_protective(name: &[u8]) -> bool {
+    CONDITIONS.iter().any(|condition| is(name, condition))
+        || PROTECTIVE.iter().any(|start| starts_with(name, start))
+}
+
+/// If-Modified-Since on a read only saves a download, so an invalid one is ignored (RFC 9110, 13.1.3).
+fn is_protective_date(name: &[u8]) -> bool {
+    is(name, "if-unmodified-since")
+        || is(name, "x-amz-copy-source-if-unmodified-since")
+        || is(name, "x-amz-copy-source-if-modified-since")
+}
+
+/// Whether a header is either no condition, or one that the operation evaluates.
+fn is_evaluated(name: &[u8], operation: Operation) -> bool {
+    use Operation::{
+        CompleteMultipartUpload, CopyObject, CreateMultipartUpload, DeleteObject, GetObject,
+        GetObjectAttributes, HeadObject, PutObject, UploadPartCopy,
+    };
+    let reads_object = matches!(operation, GetObject | HeadObject | GetObjectAttributes);
+    let writes_object = matches!(
+        operation,
+        PutObject | CopyObject | CreateMultipartUpload | CompleteMultipartUpload | DeleteObject
+    );
+    // Caches add If-None-Match and If-Modified-Since to any read. A full response to them does no harm.
+    if is(name, "if-match") {
+        reads_object || writes_object
+    } else if is(name, "if-none-match") {
+        is_read(operation) || writes_object
+    } else if is(name, "if-modified-since") {
+        is_read(operation)
+    } else if is(name, "if-unmodified-since") {
+        reads_object
+    } else if starts_with(name, "x-amz-copy-source-if-") {
+        matches!(operation, CopyObject | UploadPartCopy)
+    } else if is(name, "x-amz-copy-source-range") {
+        operation == UploadPartCopy
+    } else {
+        true
+    }
+}
