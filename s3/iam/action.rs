@@ -129,6 +129,7 @@ impl Action {
     pub const GET_BUCKET_POLICY: Action = Action::of("s3:GetBucketPolicy");
     pub const GET_OBJECT: Action = Action::of("s3:GetObject");
     pub const GET_OBJECT_ACL: Action = Action::of("s3:GetObjectAcl");
+    pub const GET_OBJECT_ATTRIBUTES: Action = Action::of("s3:GetObjectAttributes");
     pub const GET_OBJECT_LEGAL_HOLD: Action = Action::of("s3:GetObjectLegalHold");
     pub const GET_OBJECT_RETENTION: Action = Action::of("s3:GetObjectRetention");
     pub const GET_OBJECT_TAGGING: Action = Action::of("s3:GetObjectTagging");
@@ -178,7 +179,8 @@ impl Action {
 
     /// The action that takes its place in a request with a version id.
     pub fn of_version(self) -> Action {
-        const PAIRS: [(Action, Action); 7] = [
+        const PAIRS: [(Action, Action); 8] = [
+            (Action::GET_OBJECT_ATTRIBUTES, Action::of("s3:GetObjectVersionAttributes")),
             (Action::GET_OBJECT, Action::GET_OBJECT_VERSION),
             (Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION),
             (Action::GET_OBJECT_ACL, Action::GET_OBJECT_VERSION_ACL),

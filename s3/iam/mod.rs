@@ -5,6 +5,7 @@ pub mod acl;
 pub mod action;
 mod condition;
 pub mod context;
+mod fit;
 pub(crate) mod json;
 pub mod pattern;
 pub mod policy;

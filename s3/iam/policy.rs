@@ -69,11 +69,18 @@ enum Grantee {
 }
 
 impl Policy {
-    /// Parses a policy.
+    /// Parses a new policy.
     ///
     /// # Errors
-    /// A sentence that names the statement and the element that is not understood.
+    /// A sentence that names the statement, and the element that is not understood or can never take effect.
     pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, String> {
+        let policy = Policy::read(text, holder)?;
+        super::fit::check(text, holder)?;
+        Ok(policy)
+    }
+
+    /// Parses a policy, and accepts statements without effect, which earlier versions have stored.
+    fn read(text: &str, holder: Holder<'_>) -> Result<Policy, String> {
         if text.len() > POLICY_BYTES_MAX {
             return Err(format!("the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}", text.len()));
         }
@@ -110,7 +117,7 @@ impl Policy {
 
     /// Parses a stored policy. One that this version does not understand denies everything.
     pub fn stored(text: &str, holder: Holder<'_>) -> Policy {
-        Policy::parse(text, holder).unwrap_or_else(|why| {
+        Policy::read(text, holder).unwrap_or_else(|why| {
             tracing::error!(
                 ?holder,
                 "cannot parse a stored policy, which therefore denies everything: {why}; replace it"

@@ -275,3 +275,52 @@ proptest! {
         prop_assert_eq!(ours, theirs.unwrap());
     }
 }
+
+#[test]
+fn every_operation_is_authorised_on_the_kind_of_resource_that_its_action_needs() {
+    use super::fit::ResourceKind;
+    use crate::operation::{Operation, ROWS, Target};
+    for row in ROWS {
+        let Some(action) = row.action else { continue };
+        let expected = match (row.operation, row.target) {
+            (Operation::RenameObject, _) => ResourceKind::Bucket,
+            (Operation::DeleteObjects, _) | (_, Target::Object) => ResourceKind::Object,
+            (_, Target::Bucket) => ResourceKind::Bucket,
+            (_, Target::Service | Target::Any) => ResourceKind::Service,
+        };
+        assert_eq!(ResourceKind::of(action), expected, "{}", row.name);
+    }
+}
+
+/// Regression: a Deny of `s3:DeleteObject` on the bucket's ARN, without `/*`, was stored and protected nothing.
+#[test]
+fn a_statement_that_can_never_take_effect_is_refused_but_still_loads() {
+    for (actions, path, fits) in [
+        (json!("s3:DeleteObject"), "b", false),
+        (json!("s3:DeleteObject"), "b/", false),
+        (json!("s3:ListBucket"), "b/*", false),
+        (json!(["s3:DeleteObject", "s3:DeleteBucket"]), "b/*", false),
+        (json!("s3:PutObject*"), "b", false),
+        (json!("s3:ListAllMyBuckets"), "b", false),
+        (json!("s3:Delete*"), "b", true),
+        (json!(["s3:DeleteObject", "s3:DeleteBucket"]), "b*", true),
+        (json!("s3:GetObject"), "b/${aws:username}", true),
+    ] {
+        let resource = format!("{S3_ARN}{path}");
+        for effect in ["Allow", "Deny"] {
+            let mut one = json!({"Effect": effect, "Action": actions, "Resource": resource});
+            assert_eq!(
+                Policy::parse(&document(&one), Holder::Key).is_ok(),
+                fits || effect == "Allow",
+                "{one}"
+            );
+            one["Principal"] = json!("*");
+            assert_eq!(Policy::parse(&document(&one), Holder::Bucket("b")).is_ok(), fits, "{one}");
+        }
+    }
+    let condition = json!({"StringLike": {"s3:prefix": "secret/*"}});
+    let idle = statement(json!({"Effect": "Deny", "Action": "s3:GetObject", "Condition": condition}));
+    assert!(Policy::parse(&document(&idle), Holder::Key).unwrap_err().contains("s3:prefix"));
+    let stored = key("old", Some(json!([idle, statement(json!({}))])));
+    assert!(decide(&stored, None, GET, &[]).0);
+}

@@ -5,6 +5,7 @@ use super::{Exchange, headers};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
+use crate::iam::action::Action;
 use crate::limits::LIST_KEYS_MAX;
 use crate::request::checksum::split_composite;
 use crate::request::condition::Conditions;
@@ -20,6 +21,7 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let FoundObject { version, version_id, .. } = existing_object(ex).await?;
+    ex.require_not_denied(Action::GET_OBJECT_ATTRIBUTES, &version)?;
     encryption::check_customer_key(&version, customer_key.as_ref())?;
     Conditions::from_head(ex.head).check_read(&version.etag(), version.modified_ms)?;
     let mut checksum = headers::checksum_of(&version);

@@ -262,6 +262,20 @@ impl Exchange<'_, '_> {
         })
     }
 
+    /// Fails if a policy denies a further action on the version that the caller reads. That action needs no Allow.
+    pub(super) fn require_not_denied(&self, action: Action, version: &VersionRecord) -> S3Result<()> {
+        self.with_own_check(Object::Found(version), |own| {
+            let action = if own.details.version_id.is_some() { action.of_version() } else { action };
+            let check = Check { action, ..own };
+            match self.decide(&check) {
+                Decision { is_allowed: false, reason: reason @ Reason::Statement(..), .. } => {
+                    Err(self.refusal(&check, &reason))
+                }
+                _ => Ok(()),
+            }
+        })
+    }
+
     /// Returns the grants of an ACL for the request's bucket or one of its objects, if the bucket accepts them.
     pub(super) async fn accepted_grants(&self, acl: Acl) -> S3Result<u32> {
         if acl.needs_acls {

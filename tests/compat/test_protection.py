@@ -6,7 +6,7 @@ import urllib.parse
 
 import pytest
 
-from support.access import outcome
+from support.access import ACCOUNT, new_key, outcome, policy, statement
 from support.sigv4 import checksum
 
 LONG_AGO = "Sun, 06 Nov 1994 08:49:37 GMT"
@@ -128,3 +128,19 @@ def test_a_condition_at_the_start_of_an_upload_holds_until_its_completion(server
         uploads.append({**where, "MultipartUpload": {"Parts": [{"PartNumber": 1, "ETag": etag}]}})
     assert [outcome(s3.complete_multipart_upload, **upload) for upload in uploads] == ["ok", "ConditionalRequestConflict"]
     assert content(s3, bucket) == b"first"
+
+
+def test_a_deny_that_fits_no_resource_is_refused_in_every_kind_of_policy(server, s3, bucket, refused):
+    slip = statement("DeleteObject", bucket, effect="Deny")
+    with refused(400, "MalformedPolicy", message="BUCKET/*"):
+        s3.put_bucket_policy(Bucket=bucket, Policy=policy({**slip, "Principal": "*"}))
+    with refused(400, "MalformedPolicyDocument", message="BUCKET/*"):
+        server.boto3("sts").assume_role(RoleArn=f"{ACCOUNT}:root", RoleSessionName="test", Policy=policy(slip))
+    with pytest.raises(Exception, match="does not apply to any resource"):
+        new_key(server, slip)
+
+
+def test_a_deny_of_the_attributes_is_enforced(server, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="k")
+    user = new_key(server, "--read", bucket, statement("GetObjectAttributes", f"{bucket}/*", effect="Deny")).boto3()
+    assert outcome(user.get_object_attributes, Bucket=bucket, Key="k", ObjectAttributes=["ETag"]) == "AccessDenied"
