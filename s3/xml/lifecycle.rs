@@ -77,7 +77,16 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
     match (element.text_of("Prefix")?, element.child("Filter")?) {
         (Some(_), Some(_)) => return Err(malformed()),
         (None, Some(filter)) => parse_filter(filter, &mut rule)?,
-        (prefix, None) => (rule.is_legacy, rule.prefix) = (prefix.is_some(), prefix),
+        (Some(prefix), None) => {
+            rule.is_legacy = true;
+            rule.prefix = Some(prefix);
+        }
+        // A forgotten filter must not expire every object.
+        (None, None) => {
+            return Err(Code::MalformedXML.with(
+                "A lifecycle rule needs a Filter. To apply it to the whole bucket, give an empty Filter.",
+            ));
+        }
     }
     if let Some(expiration) = element.child("Expiration")? {
         if expiration.only(&["Days", "Date", "ExpiredObjectDeleteMarker"])?.len() != 1 {
@@ -110,6 +119,10 @@ fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
     let has_empty_prefix = filter.text_of("Prefix")?.is_some_and(|prefix| prefix.is_empty());
     if filter.len() > 1 + usize::from(has_empty_prefix) {
         return Err(Code::MalformedXML.with("A Filter with several predicates must put them into And."));
+    }
+    if filter.child("And")?.is_some_and(|and| and.len() == 0) {
+        return Err(Code::MalformedXML
+            .with("And needs predicates. To apply a rule to the whole bucket, give an empty Filter."));
     }
     let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
     let tag = |tag: &Element| {

@@ -144,3 +144,12 @@ def test_a_deny_of_the_attributes_is_enforced(server, s3, bucket):
     s3.put_object(Bucket=bucket, Key="k")
     user = new_key(server, "--read", bucket, statement("GetObjectAttributes", f"{bucket}/*", effect="Deny")).boto3()
     assert outcome(user.get_object_attributes, Bucket=bucket, Key="k", ObjectAttributes=["ETag"]) == "AccessDenied"
+
+
+def test_a_lifecycle_rule_for_the_whole_bucket_must_say_so(s3, bucket):
+    def put(**scope):
+        rule = {"Status": "Enabled", "Expiration": {"Days": 1}, **scope}
+        return outcome(s3.put_bucket_lifecycle_configuration, Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
+
+    assert [put(), put(Filter={"And": {}})] == ["MalformedXML"] * 2
+    assert [put(Filter={}), put(Prefix="")] == ["ok"] * 2
