@@ -153,3 +153,13 @@ def test_a_lifecycle_rule_for_the_whole_bucket_must_say_so(s3, bucket):
 
     assert [put(), put(Filter={"And": {}})] == ["MalformedXML"] * 2
     assert [put(Filter={}), put(Prefix="")] == ["ok"] * 2
+
+
+def test_a_tenant_cannot_shed_its_quota_with_its_bucket(server, bucket):
+    tenant = new_key(server, statement("*", bucket, f"{bucket}/*")).boto3()
+    server.cli("quota", bucket, "--bytes", "1KiB", "--data-dir", server.data_dir)
+    tenant.delete_bucket(Bucket=bucket)
+    tenant.create_bucket(Bucket=bucket)
+    assert outcome(tenant.put_object, Bucket=bucket, Key="k", Body=bytes(1025)) == "QuotaExceeded"
+    server.cli("quota", bucket, "--bytes", "none", "--data-dir", server.data_dir)
+    tenant.put_object(Bucket=bucket, Key="k", Body=bytes(1025))

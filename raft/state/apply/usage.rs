@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::{CACHED_BUCKETS, Session};
 use crate::Result;
 use crate::state::command::{ChangeUsage, Outcome};
-use crate::state::generation::TENANCY_GENERATION;
+use crate::state::generation::{SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::key;
 use crate::state::kv::Reader;
-use crate::state::record::{Record, Usage, UsageRecord, VersionRecord};
+use crate::state::record::{Quota, Record, Usage, UsageRecord, VersionRecord};
 
 /// The usage records of the buckets that commands have named. It is empty until the cluster tracks usage.
 #[derive(Default)]
@@ -48,11 +48,15 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Deletes the record of a deleted bucket, and its lifecycle progress.
+    /// Deletes the usage of a deleted bucket, and its lifecycle progress. The quota stays for the next bucket of that name:
+    /// otherwise a tenant could shed it by deleting and creating its bucket.
     pub(super) fn end_usage(&mut self, bucket: &str) {
-        if self.applier.usages.known.remove(bucket).is_some() {
+        let Some((UsageRecord { quota, .. }, _)) = self.applier.usages.known.remove(bucket) else { return };
+        self.rows.delete(key::lifecycle(bucket));
+        if quota != Quota::default() && self.applier.derived.generation >= SAFEGUARD_GENERATION {
+            self.rows.put(key::usage(bucket), UsageRecord { quota, ..UsageRecord::default() }.to_row());
+        } else {
             self.rows.delete(key::usage(bucket));
-            self.rows.delete(key::lifecycle(bucket));
         }
     }
 

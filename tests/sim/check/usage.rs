@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raft::state::key::{self, RowKey, decode};
 use raft::state::kv::MemoryKv;
-use raft::state::record::{PartRecord, Record, Usage, UsageRecord, VersionRecord};
+use raft::state::record::{PartRecord, Quota, Record, Usage, UsageRecord, VersionRecord};
 
 use super::each_row;
 
@@ -36,6 +36,10 @@ pub fn check(kv: &MemoryKv) -> Result<usize, String> {
     })?;
     let mut uncounted = scanned.len();
     for (bucket, UsageRecord { usage, is_counted, quota }) in stored {
+        // A quota outlives its bucket.
+        if !scanned.contains_key(&bucket) && usage == Usage::default() && quota != Quota::default() {
+            continue;
+        }
         let found = scanned.get(&bucket).ok_or(format!("the deleted bucket {bucket} has a usage"))?;
         let exceeds = |used, limit| limit > 0 && used > limit;
         if is_counted && usage != *found {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::limits::LIFECYCLE_DAY_MS as DAY_MS;
-use crate::state::generation::TENANCY_GENERATION;
+use crate::state::generation::{SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::read;
 use crate::state::record::{KeyPair, Lifecycle, LifecycleRule, ObjectLock, Tag, Tags, Usage, UsageRecord};
 
@@ -165,4 +165,19 @@ fn keys_have_unique_ids_and_an_update_cannot_undo_a_revocation() {
     assert_eq!(change("a", None, None), None);
     assert_eq!(change("a", record("a", "1"), record("a", "2")), Some(KeyRefusal::NotFound));
     assert_eq!(change("b", None, record("b", "1")), None);
+}
+
+/// Regression: a tenant shed its quota by deleting its bucket and creating it again.
+#[test]
+fn a_quota_outlives_its_bucket_once_every_member_keeps_it() {
+    for (generation, is_kept) in [(SAFEGUARD_GENERATION - 1, false), (SAFEGUARD_GENERATION, true)] {
+        let mut world = World::new();
+        world.start(1, MemberRecord { generation, ..MemberRecord::default() });
+        let create = CommandKind::CreateBucket(CreateBucket { name: "b".into(), ..CreateBucket::default() });
+        let delete = CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), ..DeleteBucket::default() });
+        let limit = change_usage(ChangeUsage { quota_bytes: Some(9), ..ChangeUsage::default() });
+        world.run_all(vec![create.clone(), limit, delete.clone(), create.clone(), delete]);
+        world.run(create);
+        assert_eq!(world.put("k", 1) == Outcome::QuotaExceeded, is_kept);
+    }
 }
