@@ -25,7 +25,7 @@ use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
 use crate::limits::APPLY_QUEUE;
 use crate::metadata::feed::{Applied, Feed, Progress, distribute, partition_of};
 use crate::state::apply::{self, Change};
-use crate::state::command::CommandKind;
+use crate::state::command::{CommandKind, Outcome};
 use crate::state::key::{APPLIED, DIGEST};
 use crate::state::kv::{Batch, Kv, Reader};
 use crate::state::record::{BackupRecord, Record, SettingsRecord};
@@ -405,7 +405,12 @@ impl<K: Kv> ApplyThread<K> {
                         self.generation.enter(settings)?;
                     }
                 }
-                arrived.iter().for_each(|shard| self.drives.arrivals.remove(shard.drive, shard.stored_as));
+                // The shards of a stale command are neither referenced nor released, so they may still become orphans.
+                if !matches!(outcome, Outcome::Stale(_)) {
+                    arrived
+                        .iter()
+                        .for_each(|shard| self.drives.arrivals.remove(shard.drive, shard.stored_as));
+                }
                 changes.retain(|change| !matches!(change, Change::Reclaim(released) if !released.blob.is_held_by(self.drives.node)));
                 distribute(updates, home_core(partition, updates.len()), &mut changes);
                 if let Some((origin, _)) =

@@ -7,7 +7,9 @@
 
 use super::{ListQuery, Metadata};
 use crate::Result;
-use crate::state::command::{AbortUpload, ChangeBucket, CommandKind, DeleteBucket, Outcome, Setting};
+use crate::state::command::{
+    AbortUpload, Authority, ChangeBucket, CommandKind, DeleteBucket, Outcome, Setting,
+};
 use crate::state::list::Listed;
 
 /// Maximum number of attempts when concurrent writes clear the fence.
@@ -16,13 +18,13 @@ const ATTEMPTS: usize = 4;
 const MAX_UPLOADS: usize = 256;
 
 impl Metadata {
-    /// Deletes a bucket that has no versions, with its open uploads.
+    /// Deletes a bucket that has no versions, with its open uploads. Each of the commands is made under `authority`.
     ///
     /// # Errors
     /// As for [`Metadata::commit`], or the store can't be read.
-    pub async fn delete_bucket(&self, name: &str) -> Result<Outcome> {
+    pub async fn delete_bucket(&self, name: &str, authority: Option<&Authority>) -> Result<Outcome> {
         for _ in 0..ATTEMPTS {
-            match self.try_delete_bucket(name).await? {
+            match self.try_delete_bucket(name, authority).await? {
                 Outcome::Superseded => {}
                 outcome => return Ok(outcome),
             }
@@ -30,9 +32,10 @@ impl Metadata {
         Ok(Outcome::Superseded)
     }
 
-    async fn try_delete_bucket(&self, name: &str) -> Result<Outcome> {
+    async fn try_delete_bucket(&self, name: &str, authority: Option<&Authority>) -> Result<Outcome> {
         let setting = Some(Setting::DeleteFence(self.new_data_id().0.into()));
-        match self.commit(CommandKind::ChangeBucket(ChangeBucket { name: name.to_owned(), setting })).await? {
+        let set_fence = CommandKind::ChangeBucket(ChangeBucket { name: name.to_owned(), setting });
+        match self.commit(set_fence.under(authority.cloned())).await? {
             Outcome::Done => {}
             refused => return Ok(refused),
         }
@@ -54,13 +57,16 @@ impl Metadata {
             });
             let Some(next) = page.next else {
                 let delete = DeleteBucket { name: name.to_owned(), fence, uploads: uploads.collect() };
-                return self.commit(CommandKind::DeleteBucket(delete)).await;
+                return self.commit(CommandKind::DeleteBucket(delete).under(authority.cloned())).await;
             };
             for upload in uploads {
                 if self.known_bucket(name).await?.is_none_or(|bucket| bucket.delete_fence != fence) {
                     return Ok(Outcome::Superseded);
                 }
-                self.commit(CommandKind::AbortUpload(upload)).await?;
+                let aborted = self.commit(CommandKind::AbortUpload(upload).under(authority.cloned())).await?;
+                if matches!(aborted, Outcome::Stale(_) | Outcome::CredentialsExpired) {
+                    return Ok(aborted);
+                }
             }
             (marker, after) = next;
         }

@@ -144,6 +144,7 @@ impl Progress {
 pub fn partition_of(kind: &CommandKind) -> Option<Partition> {
     let of = |bucket: &str, key: &str| Some(partition_of_key(bucket, key.as_bytes()));
     match kind {
+        CommandKind::Authorised(command) => command.kind.as_ref().and_then(partition_of),
         CommandKind::CreateBucket(command) => of(&command.name, ""),
         CommandKind::DeleteBucket(command) => of(&command.name, ""),
         CommandKind::ChangeBucket(command) => of(&command.name, ""),

@@ -71,7 +71,7 @@ impl Metadata {
             return Err(Error::UpgradeIncomplete(kind.generation()));
         }
         let affects_all_cores = matches!(
-            kind,
+            kind.operation(),
             CommandKind::CreateBucket(_)
                 | CommandKind::DeleteBucket(_)
                 | CommandKind::ChangeBucket(_)

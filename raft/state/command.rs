@@ -8,6 +8,7 @@
 //! A command may be proposed several times, for example if the leader failed before it responded. Apply executes it
 //! once.
 
+mod authority;
 mod import;
 mod member;
 mod tenancy;
@@ -15,6 +16,7 @@ mod topology;
 
 use engine::placement::DriveId;
 
+pub use self::authority::{AccessVersion, Authorised, Authority};
 pub use self::import::Import;
 pub use self::member::{CaStep, ChangeCa, Join, StartIncarnation};
 pub use self::tenancy::{ChangeKey, ChangeUsage, Expire, SaveLifecycle};
@@ -43,7 +45,7 @@ pub struct Command {
     /// The operation; `None` if the decoder does not know the kind.
     #[prost(
         oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43"
     )]
     pub kind: Option<CommandKind>,
 }
@@ -132,6 +134,9 @@ pub enum CommandKind {
     /// Saves the state of the lifecycle job: [`Outcome::Done`].
     #[prost(message, tag = "42")]
     SaveLifecycle(SaveLifecycle),
+    /// Executes a client's write if the records that allowed it are unchanged: the outcome of that write.
+    #[prost(message, boxed, tag = "43")]
+    Authorised(Box<Authorised>),
 }
 
 /// Creates a bucket.
@@ -549,14 +554,19 @@ impl CommandKind {
         let blob = match self {
             CommandKind::PutVersion(put) => put.version.blobs.first_mut(),
             CommandKind::PutPart(put) => Some(&mut put.part.blob),
+            CommandKind::Authorised(authorised) => {
+                authorised.kind.iter_mut().for_each(|kind| kind.set_drives(drives));
+                None
+            }
             _ => None,
         };
         blob.into_iter().for_each(|blob| blob.set_drives(drives));
     }
 
-    /// The blob that was written for this command. Once the command is executed, the blob is referenced or released.
+    /// The blob that was written for this command. Once the command is executed, the blob is referenced or released,
+    /// unless the outcome is [`Outcome::Stale`].
     pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
-        match self {
+        match self.operation() {
             CommandKind::PutVersion(put) => put.version.blobs.first(),
             CommandKind::PutPart(put) => Some(&put.part.blob),
             CommandKind::ChangeBlob(change) if change.old.data_id != change.new.data_id => Some(&change.new),
@@ -568,7 +578,9 @@ impl CommandKind {
 impl Command {
     /// Whether this release can execute the command. A command that it cannot execute stops apply.
     pub fn is_known(&self) -> bool {
-        match &self.kind {
+        match self.kind.as_ref().map(CommandKind::operation) {
+            // The write inside is of an unknown kind.
+            Some(CommandKind::Authorised(_)) => false,
             Some(CommandKind::DeleteVersion(delete)) => delete.selector.is_some(),
             Some(CommandKind::ChangeBucket(change)) => change.setting.is_some(),
             Some(CommandKind::ChangeVersion(change)) => change.selector.is_some() && change.change.is_some(),

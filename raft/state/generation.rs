@@ -30,6 +30,9 @@ impl CommandKind {
         let imports =
             |precondition: &Option<Precondition>| Precondition::import_of(precondition.as_ref()).is_some();
         match self {
+            Self::Authorised(authorised) => {
+                authorised.kind.iter().map(Self::generation).fold(SAFEGUARD_GENERATION, u32::max)
+            }
             Self::CreateUpload(create) if create.upload.is_conditional => SAFEGUARD_GENERATION,
             Self::PutVersion(put) if imports(&put.precondition) => IMPORT_GENERATION,
             Self::DeleteVersion(delete) if imports(&delete.precondition) => IMPORT_GENERATION,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use engine::placement::Profile;
 use engine::placement::group::BlobCount;
 
+use super::command::CommandKind;
 use super::record::{Bytes16, VersionRecord};
 
 /// The result of a command. It goes to the proposer and is not stored.
@@ -28,6 +29,11 @@ pub enum Outcome {
         /// An object or version existed, and was deleted or hidden by a delete marker.
         existed: bool,
     },
+    /// Not executed: a key or a bucket has changed since the write, which is handed back, was authorised. Unlike after a refusal,
+    /// its new blob is not released: the proposer authorises and proposes the write again, or deletes the blob.
+    Stale(Box<CommandKind>),
+    /// Refused: the caller's credentials have expired since the write was authorised.
+    CredentialsExpired,
     /// Refused: the bucket does not exist.
     NoSuchBucket,
     /// Refused: the bucket exists.

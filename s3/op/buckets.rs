@@ -125,7 +125,7 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles DeleteBucket (AWS, "DeleteBucket").
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
-    match outcome::to_result(ex.service.metadata.delete_bucket(&name).await?) {
+    match outcome::to_result(ex.service.metadata.delete_bucket(&name, None).await?) {
         Ok(_) => Ok(Reply::empty(204)),
         Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
         Err(error) => Err(error),

@@ -9,6 +9,10 @@ use crate::request::object_lock;
 pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
     let refusal = match outcome {
         Outcome::Done | Outcome::Written { .. } | Outcome::Deleted { .. } => return Ok(outcome),
+        Outcome::Stale(_) => Code::SlowDown
+            .with("The permissions of the key or the bucket kept changing during this request. Try again."),
+        Outcome::CredentialsExpired => Code::ExpiredToken
+            .with("The credentials expired before the write took effect. Renew them, and try again."),
         Outcome::NoSuchBucket => Code::NoSuchBucket.into(),
         Outcome::BucketAlreadyExists { same_owner: true } => Code::BucketAlreadyOwnedByYou.into(),
         Outcome::BucketAlreadyExists { same_owner: false } => Code::BucketAlreadyExists.into(),

@@ -136,7 +136,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
 /// Describes a command of a client or an operator; `None` for the cluster's own housekeeping.
 fn describe(kind: &CommandKind) -> Option<String> {
     let object = |action: &str, bucket: &str, key: &str| Some(format!("{action} {bucket}/{key}"));
-    match kind {
+    match kind.operation() {
         CommandKind::PutVersion(it) => object("put", &it.bucket, &it.key),
         CommandKind::DeleteVersion(it) => object("delete", &it.bucket, &it.key),
         CommandKind::ChangeVersion(it) => object("change the lock or tags of", &it.bucket, &it.key),

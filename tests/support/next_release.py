@@ -19,7 +19,7 @@ EDITS = [
     ("raft/state/command.rs", r"(pub enum CommandKind \{)", r'\1\n/// New.\n#[prost(bool, tag = "999")] Next(bool),'),
     ("raft/state/generation.rs", r"(match self \{)", r"\1 Self::Next(_) => GENERATION,"),
     ("raft/metadata/feed.rs", r"(CommandKind::CreateBucket\(command\) => of)", r"CommandKind::Next(_) => None, \1"),
-    ("raft/state/apply/mod.rs", r"(let outcome = match command.kind \{)", r"\1 Some(CommandKind::Next(_)) => Ok(Outcome::Done),"),
+    ("raft/state/apply/mod.rs", r"(CommandKind::Noop\(_\) => Ok)", r"CommandKind::Next(_) => Ok(Outcome::Done), \1"),
     ("src/jobs/topology.rs", r"(let members = metadata.members\(\);)",
      rf'if metadata.commit(CommandKind::Next(true)).await.is_ok() {{ tracing::info!("{EXECUTED}"); }} \1'),
 ]

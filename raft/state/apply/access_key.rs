@@ -1,20 +1,29 @@
 //! Applies the command that creates, replaces or deletes an access key.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{Change, Session};
 use crate::Result;
 use crate::limits::KEYS_MAX;
-use crate::state::command::{ChangeKey, KeyRefusal, Outcome};
+use crate::state::command::{AccessVersion, ChangeKey, KeyRefusal, Outcome};
 use crate::state::kv::Reader;
-use crate::state::record::{KeyRecord, Record};
+use crate::state::record::{Bytes16, KeyRecord, Record};
 use crate::state::{key, read};
 
-/// The access key ids in use, and the number of keys.
+/// What apply needs to know of all keys.
 pub(super) struct KeyIndex {
+    /// The access key ids in use.
     ids: BTreeSet<String>,
-    keys: usize,
+    /// The access version of each key, by its name.
+    versions: BTreeMap<String, Option<Bytes16>>,
+}
+
+impl KeyIndex {
+    /// Whether the key exists and has this version.
+    pub(super) fn has(&self, key: &AccessVersion) -> bool {
+        self.versions.get(&key.name) == Some(&key.version)
+    }
 }
 
 fn ids<'a>(keys: impl IntoIterator<Item = &'a KeyRecord>) -> BTreeSet<String> {
@@ -22,25 +31,34 @@ fn ids<'a>(keys: impl IntoIterator<Item = &'a KeyRecord>) -> BTreeSet<String> {
 }
 
 impl<R: Reader> Session<'_, R> {
+    /// Returns the index, and loads it on first use.
+    pub(super) fn key_index(&mut self) -> Result<&mut KeyIndex> {
+        match &mut self.applier.keys {
+            Some(index) => Ok(index),
+            empty => {
+                let all = read::keys(&self.rows)?;
+                let versions = all.iter().map(|key| (key.name.clone(), key.access_version)).collect();
+                Ok(empty.insert(KeyIndex { ids: ids(&all), versions }))
+            }
+        }
+    }
+
     pub(super) fn change_key(&mut self, command: ChangeKey, changes: &mut Vec<Change>) -> Result<Outcome> {
-        let ChangeKey { name, old, new } = command;
+        let ChangeKey { name, old, mut new } = command;
         if name.len() > 128 || new.as_ref().is_some_and(|new| new.name != name || new.check().is_err()) {
             return Ok(Outcome::InvalidRecord);
         }
         let row = key::credential(&name);
         let stored = self.record::<KeyRecord>(&row)?;
-        let index = match &mut self.applier.keys {
-            Some(index) => index,
-            empty => {
-                let all = read::keys(&self.rows)?;
-                empty.insert(KeyIndex { ids: ids(&all), keys: all.len() })
-            }
-        };
+        if let Some(new) = &mut new {
+            new.access_version = self.new_access_version();
+        }
+        let index = self.key_index()?;
         let (old_ids, new_ids) = (ids(&stored), ids(&new));
         let refusal = match (&stored, &new) {
             (None, _) if old.is_some() || new.is_none() => Some(KeyRefusal::NotFound),
             (Some(_), Some(_)) if stored != old => Some(KeyRefusal::Changed),
-            (None, _) if index.keys >= KEYS_MAX => Some(KeyRefusal::TooMany),
+            (None, _) if index.versions.len() >= KEYS_MAX => Some(KeyRefusal::TooMany),
             _ => new_ids.difference(&old_ids).any(|id| index.ids.contains(id)).then_some(KeyRefusal::IdTaken),
         };
         if let Some(refusal) = refusal {
@@ -50,10 +68,12 @@ impl<R: Reader> Session<'_, R> {
             index.ids.remove(id);
         }
         index.ids.extend(new_ids);
-        index.keys = index.keys + usize::from(new.is_some()) - usize::from(stored.is_some());
-        match &new {
-            Some(new) => self.rows.put(row, new.to_row()),
-            None => self.rows.delete(row),
+        if let Some(new) = &new {
+            index.versions.insert(name.clone(), new.access_version);
+            self.rows.put(row, new.to_row());
+        } else {
+            index.versions.remove(&name);
+            self.rows.delete(row);
         }
         changes.push(Change::AccessKey { name, record: new.map(Arc::new) });
         Ok(Outcome::Done)

@@ -43,6 +43,7 @@ impl<R: Reader> Session<'_, R> {
             tags,
             ownership,
             grants,
+            access_version: self.new_access_version(),
             ..Default::default()
         };
         let outcome = self.put_bucket(record, changes)?;
@@ -59,8 +60,8 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let Some(setting) = command.setting else { return Err(Error::later_version()) };
-        let Some(bucket) = self.bucket(&command.name)? else { return Ok(Outcome::NoSuchBucket) };
-        let mut bucket = BucketRecord::clone(&bucket);
+        let Some(old) = self.bucket(&command.name)? else { return Ok(Outcome::NoSuchBucket) };
+        let mut bucket = BucketRecord::clone(&old);
         match setting {
             Setting::Versioning(state) => match Versioning::try_from(state) {
                 Ok(Versioning::Suspended) if bucket.object_lock.is_some() => {
@@ -84,6 +85,9 @@ impl<R: Reader> Session<'_, R> {
             Setting::NoPublicAccessBlock(_) => bucket.public_access_block = None,
             Setting::Ownership(ownership) => bucket.ownership = ownership,
             Setting::Grants(grants) => bucket.grants = grants,
+        }
+        if !bucket.has_same_access(&old) {
+            bucket.access_version = self.new_access_version();
         }
         self.put_bucket(bucket, changes)
     }

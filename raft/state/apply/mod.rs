@@ -11,7 +11,8 @@
 //! - Each non-empty blob that is referenced has one `p/` row, and the census counts these rows by group.
 //! - In a bucket that never had versioning, a key has at most one version: the null version, an object.
 //! - Each blob (the bytes of one PUT or part) is referenced by exactly one version or part, is queued for reclaim in a
-//!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim.
+//!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim. Those of a stale
+//!   command stay with its proposer.
 //! - The version ids of a key increase in log order. If clock skew between nodes would break this, apply replaces the
 //!   proposed id with one after the newest. No id is used twice.
 //! - A command is executed at most once, and only while its proposer is the latest incarnation of its node.
@@ -20,6 +21,7 @@
 //! This module only builds a batch. The state machine adds the applied state to the batch and writes it.
 
 mod access_key;
+mod authority;
 mod blob;
 mod bucket;
 mod ca;
@@ -147,6 +149,7 @@ impl Applier {
         Session {
             applier: self,
             rows,
+            command_id: Bytes16::default(),
             now_ms: 0,
             passed_ms: 0,
             is_from_member: true,
@@ -160,6 +163,8 @@ impl Applier {
 pub struct Session<'a, R> {
     applier: &'a mut Applier,
     rows: Overlay<'a, R>,
+    /// The id of the command that is executed.
+    command_id: Bytes16,
     /// The time of the entry whose commands are executed, milliseconds since 1970.
     now_ms: u64,
     /// A time that a quorum of clocks had passed when the entry was proposed, milliseconds since 1970.
@@ -181,37 +186,42 @@ impl<R: Reader> Session<'_, R> {
             return Ok(None);
         }
         self.load_derived()?;
-        let outcome = match command.kind {
-            Some(CommandKind::CreateBucket(command)) => self.create_bucket(command, changes),
-            Some(CommandKind::DeleteBucket(command)) => self.delete_bucket(&command, changes),
-            Some(CommandKind::ChangeBucket(command)) => self.change_bucket(command, changes),
-            Some(CommandKind::PutVersion(command)) => self.put_version(*command, changes),
-            Some(CommandKind::DeleteVersion(command)) => self.delete_version(&command, changes),
-            Some(CommandKind::CreateUpload(command)) => self.create_upload(&command, changes),
-            Some(CommandKind::PutPart(command)) => self.put_part(*command, changes),
-            Some(CommandKind::AbortUpload(command)) => self.abort_upload(&command, changes),
-            Some(CommandKind::CompleteUpload(command)) => self.complete_upload(&command, changes),
-            Some(CommandKind::Reclaimed(command)) => self.reclaimed(command),
-            Some(CommandKind::StartIncarnation(command)) => self.start_incarnation(command, changes),
-            Some(CommandKind::Join(command)) => self.join(command, changes),
-            Some(CommandKind::ChangeBlob(command)) => self.change_blob(*command, changes),
-            Some(CommandKind::ChangeVersion(command)) => self.change_version(command, changes),
-            Some(CommandKind::Noop(_)) => Ok(Outcome::Done),
-            Some(CommandKind::RewrapKeys(command)) => self.rewrap_keys(*command, changes),
-            Some(CommandKind::ChangeEncryption(command)) => self.change_encryption(command, changes),
-            Some(CommandKind::ChangeMember(command)) => self.change_member(command, changes),
-            Some(CommandKind::ChangeTopology(command)) => self.change_topology(command, changes),
-            Some(CommandKind::ChangeLabels(command)) => self.change_labels(command, changes),
-            Some(CommandKind::ChangeSettings(command)) => self.change_settings(command, changes),
-            Some(CommandKind::SaveScrub(command)) => Ok(self.save_scrub(&command)),
-            Some(CommandKind::ChangeCa(command)) => self.change_ca(command),
-            Some(CommandKind::ChangeKey(command)) => self.change_key(*command, changes),
-            Some(CommandKind::ChangeUsage(command)) => self.change_usage(&command),
-            Some(CommandKind::Expire(command)) => self.expire(*command, changes),
-            Some(CommandKind::SaveLifecycle(command)) => self.save_lifecycle(&command),
-            None => Err(Error::later_version()),
-        };
-        outcome.map(Some)
+        self.command_id = command.command_id;
+        let kind = command.kind.ok_or_else(Error::later_version)?;
+        self.execute(kind, changes).map(Some)
+    }
+
+    fn execute(&mut self, kind: CommandKind, changes: &mut Vec<Change>) -> Result<Outcome> {
+        match kind {
+            CommandKind::Authorised(command) => self.execute_authorised(*command, changes),
+            CommandKind::CreateBucket(command) => self.create_bucket(command, changes),
+            CommandKind::DeleteBucket(command) => self.delete_bucket(&command, changes),
+            CommandKind::ChangeBucket(command) => self.change_bucket(command, changes),
+            CommandKind::PutVersion(command) => self.put_version(*command, changes),
+            CommandKind::DeleteVersion(command) => self.delete_version(&command, changes),
+            CommandKind::CreateUpload(command) => self.create_upload(&command, changes),
+            CommandKind::PutPart(command) => self.put_part(*command, changes),
+            CommandKind::AbortUpload(command) => self.abort_upload(&command, changes),
+            CommandKind::CompleteUpload(command) => self.complete_upload(&command, changes),
+            CommandKind::Reclaimed(command) => self.reclaimed(command),
+            CommandKind::StartIncarnation(command) => self.start_incarnation(command, changes),
+            CommandKind::Join(command) => self.join(command, changes),
+            CommandKind::ChangeBlob(command) => self.change_blob(*command, changes),
+            CommandKind::ChangeVersion(command) => self.change_version(command, changes),
+            CommandKind::Noop(_) => Ok(Outcome::Done),
+            CommandKind::RewrapKeys(command) => self.rewrap_keys(*command, changes),
+            CommandKind::ChangeEncryption(command) => self.change_encryption(command, changes),
+            CommandKind::ChangeMember(command) => self.change_member(command, changes),
+            CommandKind::ChangeTopology(command) => self.change_topology(command, changes),
+            CommandKind::ChangeLabels(command) => self.change_labels(command, changes),
+            CommandKind::ChangeSettings(command) => self.change_settings(command, changes),
+            CommandKind::SaveScrub(command) => Ok(self.save_scrub(&command)),
+            CommandKind::ChangeCa(command) => self.change_ca(command),
+            CommandKind::ChangeKey(command) => self.change_key(*command, changes),
+            CommandKind::ChangeUsage(command) => self.change_usage(&command),
+            CommandKind::Expire(command) => self.expire(*command, changes),
+            CommandKind::SaveLifecycle(command) => self.save_lifecycle(&command),
+        }
     }
 
     /// Returns a view of the rows that includes this session's changes.

@@ -335,3 +335,20 @@ const GOLDEN: &[&str] = &[
      014001",
     "010a1209070707070707070711070707070707070710ac02aa0208080312042a003200",
 ];
+
+#[test]
+fn the_bytes_of_an_authorised_write_are_frozen() {
+    let named = AccessVersion { name: "n".into(), version: None };
+    let authority = Authority {
+        keys: vec![named.clone()],
+        bucket: Some(Bytes16::default()),
+        source: Some(named),
+        expires_ms: Some(7),
+    };
+    let write = CommandKind::DeleteBucket(DeleteBucket { name: "b".into(), ..Default::default() });
+    let authorised = command(write.under(Some(authority)));
+    let bytes = authorised.encode_to_vec();
+    assert!(hex::encode(&bytes).ends_with("da02160a0e0a030a016e12001a030a016e20078a01030a0162"));
+    assert_eq!(Command::decode(&bytes[..]).unwrap(), authorised);
+    assert!(!command(CommandKind::Authorised(Box::default())).is_known());
+}

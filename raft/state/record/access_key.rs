@@ -1,6 +1,6 @@
 //! The record of an access key or a role (`k/` row).
 
-use super::Record;
+use super::{Bytes16, Record};
 
 /// A named identity with its permissions.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -32,6 +32,9 @@ pub struct KeyRecord {
     /// Set for a role: its secret is never shown, and only derives the secrets of sessions.
     #[prost(message, optional, tag = "9")]
     pub web_identity: Option<WebIdentity>,
+    /// The id of the command that last changed it, which apply sets. See [`Authority`](crate::state::command::Authority).
+    #[prost(message, optional, tag = "10")]
+    pub access_version: Option<Bytes16>,
 }
 
 /// An access key id and its secret.

@@ -59,12 +59,24 @@ pub struct BucketRecord {
     /// The grants of its ACL to groups, as a bit set that the S3 front end defines; 0 if it is private.
     #[prost(uint32, tag = "14")]
     pub grants: u32,
+    /// The id of the command that created it, or last changed its policy, public access block, ownership or ACL. See
+    /// [`Authority`](crate::state::command::Authority).
+    #[prost(message, optional, tag = "15")]
+    pub access_version: Option<Bytes16>,
 }
 
 impl BucketRecord {
     /// Whether ACLs apply to the bucket and its objects.
     pub fn has_acls(&self) -> bool {
         self.ownership() != Ownership::BucketOwnerEnforced
+    }
+
+    /// Whether it allows exactly the same requests as `other`.
+    pub(crate) fn has_same_access(&self, other: &BucketRecord) -> bool {
+        self.policy == other.policy
+            && self.public_access_block == other.public_access_block
+            && self.ownership == other.ownership
+            && self.grants == other.grants
     }
 }
 

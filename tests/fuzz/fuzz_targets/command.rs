@@ -46,6 +46,11 @@ fn squeeze(command: &mut Command) {
     };
     let id = |id: &mut Bytes16| *id = Bytes16::from([id.to_bytes()[7] % 4; 16]);
     match &mut command.kind {
+        // A stale command leaves its blob with the proposer, which this target does not model.
+        Some(CommandKind::Authorised(c)) => {
+            command.kind = c.kind.take();
+            squeeze(command);
+        }
         Some(CommandKind::CreateBucket(c)) => name(&mut c.name),
         Some(CommandKind::DeleteBucket(c)) => name(&mut c.name),
         Some(CommandKind::ChangeBucket(c)) => name(&mut c.name),

@@ -1,5 +1,6 @@
 //! Tests of apply: the outcomes of each command, and random histories checked against the invariants.
 
+mod authority;
 mod blobs;
 mod buckets;
 mod encryption;
