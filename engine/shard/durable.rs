@@ -22,6 +22,26 @@ pub struct Durable {
     in_flight: Option<InFlightGuard>,
 }
 
+/// Keeps a blob in flight beyond one attempt to commit it, so that its writer can take it back if the command was not executed.
+/// Dropping a claim deletes nothing.
+pub struct Claim {
+    placement: Placement,
+    blob: BlobRef,
+    in_flight: Option<InFlightGuard>,
+}
+
+impl Claim {
+    /// Claims a blob that is stored on these drives, or is about to be.
+    pub(crate) fn new(placement: &Placement, blob: BlobRef) -> Claim {
+        Claim { placement: placement.clone(), blob, in_flight: placement.track_in_flight(blob.data_id) }
+    }
+
+    /// Takes back a stored blob that no command has referenced or released. Only that command knows which shards are missing.
+    pub fn take_back(self) -> Durable {
+        Durable::new(self.placement, self.blob, self.in_flight)
+    }
+}
+
 impl Durable {
     /// Creates the guard for a blob whose shards are stored or about to be.
     pub(crate) fn new(placement: Placement, blob: BlobRef, in_flight: Option<InFlightGuard>) -> Durable {
@@ -41,6 +61,11 @@ impl Durable {
     /// Whether the blob counts as in flight only until this is dropped, so that its commit must be awaited to the end.
     pub fn is_tracked(&self) -> bool {
         self.in_flight.is_some()
+    }
+
+    /// Returns a claim on the blob.
+    pub(crate) fn claim(&self) -> Claim {
+        Claim::new(&self.placement, self.blob)
     }
 
     /// Records which shards are missing: bit i is shard i.

@@ -4,7 +4,8 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use hashbrown::HashSet;
+use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
 
 use crate::FixedState;
 use crate::ids::{DataId, Origin};
@@ -15,15 +16,16 @@ pub(crate) struct InFlightWrites(Rc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    held: RefCell<HashSet<DataId, FixedState>>,
+    /// The number of guards of each blob.
+    held: RefCell<HashMap<DataId, u32, FixedState>>,
     /// Blobs of this core with a lower sequence number count as in flight, without an entry in `held`.
     watermark: Cell<u64>,
 }
 
 impl InFlightWrites {
-    /// Marks a blob as in flight until the guard is dropped.
+    /// Marks a blob as in flight until this guard and any others are dropped.
     pub(crate) fn track(&self, blob: DataId) -> InFlightGuard {
-        self.0.held.borrow_mut().insert(blob);
+        *self.0.held.borrow_mut().entry(blob).or_default() += 1;
         InFlightGuard { writes: Some(self.clone()), blob }
     }
 
@@ -36,7 +38,7 @@ impl InFlightWrites {
     /// Returns the subset of `blobs` that is in flight. This core must have created them.
     pub(crate) fn filter(&self, mut blobs: Vec<DataId>) -> Vec<DataId> {
         let held = self.0.held.borrow();
-        blobs.retain(|blob| held.contains(blob) || number(blob) < self.0.watermark.get());
+        blobs.retain(|blob| held.contains_key(blob) || number(blob) < self.0.watermark.get());
         blobs
     }
 }
@@ -61,8 +63,12 @@ impl InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        if let Some(writes) = &self.writes {
-            writes.0.held.borrow_mut().remove(&self.blob);
+        let Some(writes) = &self.writes else { return };
+        if let Entry::Occupied(mut guards) = writes.0.held.borrow_mut().entry(self.blob) {
+            *guards.get_mut() -= 1;
+            if *guards.get() == 0 {
+                guards.remove();
+            }
         }
     }
 }
@@ -75,6 +81,7 @@ mod tests {
     fn a_blob_is_in_flight_until_released_and_permanently_if_kept() {
         let (writes, [one, two]) = (InFlightWrites::default(), [1, 2].map(|first| DataId([first; 16])));
         let held = writes.track(one);
+        drop(writes.track(one));
         writes.track(two).keep();
         assert_eq!(writes.filter(vec![two, one]), [two, one]);
         drop(held);

@@ -38,7 +38,7 @@ pub use client::RemoteDrive;
 pub use cluster_view::ClusterView;
 pub use drive::{Drive, Holder};
 pub(crate) use drive::{ShardReader, ShardWriter};
-pub use durable::Durable;
+pub use durable::{Claim, Durable};
 pub(crate) use durable::{all_durable, failure_of_shard, log_failed_shard};
 pub use home::Home;
 pub use in_flight::InFlightGuard;

@@ -224,6 +224,7 @@ impl Identities {
             policy: token.policy.map(|text| Policy::stored(&text, Holder::Key)),
             web_identity: trust.map(|trust| (trust.issuer, trust.audience)),
         });
+        identity.records.extend(other.into_iter().flat_map(|caller| caller.records));
         (identity.access_key, identity.expires_ms) = (token.access_key_id.into(), expires_ms);
         let secret = Zeroizing::new(hex::encode(&sign(&key[..], b"secret")[..20]));
         Ok((Secret::new(secret.as_str()), identity, bytes + text.len()))

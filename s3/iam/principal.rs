@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use raft::state::command::AccessVersion;
 use raft::state::record::KeyRecord;
 use serde_json::json;
 
@@ -72,6 +73,10 @@ pub struct Identity {
     pub policies: Vec<(&'static str, Policy)>,
     /// When it stops working, milliseconds since 1970.
     pub expires_ms: Option<u64>,
+    /// When the key was created, milliseconds since 1970. A revoked key may be imported again with its name and its id.
+    pub created_ms: u64,
+    /// The records from which it was made: that of the key and, for a session, that of the key that assumed it.
+    pub records: Vec<AccessVersion>,
     /// Set for temporary credentials.
     pub session: Option<Session>,
 }
@@ -141,6 +146,8 @@ impl Identity {
             is_admin: key.is_admin,
             policies: policies.into_iter().filter_map(parse).collect(),
             expires_ms: key.expires_ms.into_iter().chain(grace_ms).min(),
+            created_ms: key.created_ms,
+            records: vec![AccessVersion { name: key.name.clone(), version: key.access_version }],
             session: None,
             access_key,
         }
@@ -148,10 +155,8 @@ impl Identity {
 
     /// Returns the identity of a root credential, as the base of a session.
     pub fn of_root(access_key: Arc<str>) -> Identity {
-        Identity::of_key(
-            &KeyRecord { name: ROOT_NAME.to_owned(), is_admin: true, ..KeyRecord::default() },
-            access_key,
-        )
+        let key = KeyRecord { name: ROOT_NAME.to_owned(), is_admin: true, ..KeyRecord::default() };
+        Identity { records: Vec::new(), ..Identity::of_key(&key, access_key) }
     }
 }
 

@@ -3,7 +3,6 @@
 use raft::state::command::{Setting, VersionChange};
 use raft::state::record::Ownership;
 
-use super::context::Details;
 use super::get_object::existing_object;
 use super::{Exchange, OWNER, xml_body};
 use crate::conn::Reply;
@@ -31,16 +30,22 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let grants = ex.accepted_grants(acl).await?;
     if ex.route.key.is_none() {
         return if grants == bucket.grants {
-            Ok(Reply::empty(200))
+            unchanged(ex).await
         } else {
             ex.change_bucket(Setting::Grants(grants), 200).await
         };
     }
     // A cluster that is being upgraded accepts a private ACL too, although it cannot store ACLs yet.
     if !bucket.has_acls() && existing_object(ex).await?.version.grants == 0 {
-        return Ok(Reply::empty(200));
+        return unchanged(ex).await;
     }
-    ex.change_version(VersionChange::Grants(grants), Details::default(), 200).await
+    ex.change_version(VersionChange::Grants(grants), 200).await
+}
+
+/// Replies to a request that asks for the present state.
+async fn unchanged(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    ex.authorise_without_commit().await?;
+    Ok(Reply::empty(200))
 }
 
 /// Handles GetBucketOwnershipControls.
@@ -55,7 +60,7 @@ pub(super) async fn get_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
 pub(super) async fn put_ownership(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let ownership = xml::parse_ownership(&xml_body::read(ex).await?).await?;
     if ownership == ex.bucket_record().await?.ownership() {
-        return Ok(Reply::empty(200));
+        return unchanged(ex).await;
     }
     ex.change_bucket(Setting::Ownership(ownership.into()), 200).await.map_err(|error| match error.code() {
         Code::AccessControlListNotSupported => Code::InvalidBucketAclWithObjectOwnership.into(),

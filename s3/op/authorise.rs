@@ -1,17 +1,18 @@
 //! Authorises requests: the action of the operation's row before its handler runs, and each further action when the handler meets it.
 //!
 //! A decision that depends on an object's tags or ACL is made again for the very version that the handler then uses, so that a
-//! concurrent write cannot put another object behind it.
+//! concurrent write cannot put another object behind it. [`super::commit`] keeps a write authorised until it takes effect.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use engine::io::{self, Instant};
 use raft::state::command::Selector;
+use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{ObjectLock, Tags, VersionRecord};
 
 use super::context::{Details, RequestContext};
+use super::copy::AuthorisedSource;
 use super::get_object::version_selector;
 use super::{Exchange, no_such_bucket};
 use crate::auth::sigv4::{Signature, Verified};
@@ -24,9 +25,6 @@ use crate::operation::Operation;
 use crate::service::Peer;
 use crate::service::access::LoadedBucket;
 use crate::service::stages::Stopwatch;
-
-/// A write that has taken longer is authorised again. That costs a read barrier, which quick writes are spared.
-const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
 
 /// The caller of a request, and the state of its authorisation.
 pub(crate) struct Access {
@@ -41,7 +39,14 @@ pub(crate) struct Access {
     pub(super) is_fresh: Cell<bool>,
     /// The permission for the operation depends on the object's tags or ACL.
     pub(super) depends_on_object: bool,
-    authorised_at: Option<Instant>,
+    /// The object that a copy reads.
+    pub(super) source: Option<Box<AuthorisedSource>>,
+    /// When the request was last authorised.
+    pub(super) authorised_at: Option<Instant>,
+    /// The same time in milliseconds since 1970, if it was authorised more than once.
+    pub(super) reauthorised_ms: Option<u64>,
+    /// At that time every member stored access versions, so apply can tell whether the authorisation still holds.
+    pub(super) is_checked_in_apply: bool,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
     pub(crate) stopwatch: Stopwatch,
@@ -59,7 +64,10 @@ impl Access {
             bucket,
             is_fresh,
             depends_on_object: false,
+            source: None,
             authorised_at: None,
+            reauthorised_ms: None,
+            is_checked_in_apply: false,
             denial,
             stopwatch,
         }
@@ -185,6 +193,7 @@ impl Exchange<'_, '_> {
     /// Authorises the request's operation. The root credential has passed no read barrier, so it is denied only after one.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
         self.access.authorised_at = Some(io::now());
+        self.access.is_checked_in_apply = self.service.metadata.generation() >= SAFEGUARD_GENERATION;
         loop {
             if let Some(name) = &self.route.bucket {
                 self.access.bucket = self.service.load_bucket(name.as_str()).await?;
@@ -321,30 +330,5 @@ impl Exchange<'_, '_> {
             }
         }
         Ok(grants)
-    }
-
-    /// Authorises a slow request again before it takes effect, so that a client cannot keep its rights by withholding its body.
-    pub(super) async fn reauthorise(&mut self) -> S3Result<()> {
-        let is_stale = self.access.authorised_at.is_some_and(|at| at.elapsed() > AUTHORISATION_TTL);
-        if is_stale && !self.access.principal.is_root() {
-            Box::pin(self.authorise_afresh()).await?;
-        }
-        Ok(())
-    }
-
-    async fn authorise_afresh(&mut self) -> S3Result<()> {
-        self.service.metadata.read_barrier().await?;
-        self.access.is_fresh.set(true);
-        if let Some(identity) = self.access.principal.identity() {
-            let token = identity.session.as_ref().map(|session| &session.token[..]);
-            // As at AWS, a key or a session may expire during a request.
-            let signer = self.service.verifier.borrow_mut().identities.find(
-                &identity.access_key,
-                token,
-                self.now_ms / 1000,
-            )?;
-            self.access.principal = signer.principal;
-        }
-        self.authorise().await
     }
 }

@@ -1,9 +1,10 @@
 //! ListBuckets, CreateBucket, HeadBucket, DeleteBucket and GetBucketLocation.
 
-use raft::state::command::{CommandKind, CreateBucket};
+use raft::state::command::{CommandKind, CreateBucket, Outcome};
 use raft::state::generation::TENANCY_GENERATION;
 use raft::state::record::Ownership;
 
+use super::commit::ATTEMPTS_MAX;
 use super::list_params::{limit, read_token, write_token};
 use super::{Exchange, OWNER, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
@@ -67,31 +68,14 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .map(|name| xml::acl::ownership_named(name).ok_or_else(unknown));
     let (ownership, Acl { grants, .. }) =
         (ownership.transpose()?, Acl::from_head(ex.head)?.unwrap_or_default());
-    let mut has_settings = false;
-    for (action, is_needed) in [
-        (Action::PUT_BUCKET_OBJECT_LOCK_CONFIGURATION, object_lock),
-        (Action::PUT_BUCKET_VERSIONING, object_lock),
-        (Action::TAG_RESOURCE, tags.is_some()),
-        (
-            Action::PUT_BUCKET_OWNERSHIP_CONTROLS,
-            ownership.is_some_and(|it| it != Ownership::BucketOwnerEnforced),
-        ),
-        (Action::PUT_BUCKET_ACL, grants != 0),
-    ] {
-        if is_needed {
-            ex.require(&ex.check(action))?;
-            has_settings = true;
-        }
-    }
     // A cluster that is being upgraded has no other ownership, and cannot store the choice.
     let is_implied = |it: &Ownership| {
         *it == Ownership::BucketOwnerEnforced && ex.service.metadata.generation() < TENANCY_GENERATION
     };
     let (owner, ownership) = (OWNER.id.to_owned(), ownership.filter(|it| !is_implied(it)).map(Into::into));
-    match ex
-        .commit(CommandKind::CreateBucket(CreateBucket { name, owner, object_lock, tags, ownership, grants }))
-        .await
-    {
+    let create = CreateBucket { name, owner, object_lock, tags, ownership, grants };
+    let has_settings = authorise_settings(ex, &create)?;
+    match ex.commit(CommandKind::CreateBucket(create)).await {
         Err(error) if error.code() == Code::AccessControlListNotSupported => {
             return Err(Code::InvalidBucketAclWithObjectOwnership.into());
         }
@@ -106,6 +90,25 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut reply = Reply::empty(200);
     reply.lines().header("Location", location);
     Ok(reply)
+}
+
+/// Authorises each setting of a new bucket that needs an action of its own. Returns whether there is one.
+pub(super) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -> S3Result<bool> {
+    let has_acls = create.ownership.is_some_and(|it| it != i32::from(Ownership::BucketOwnerEnforced));
+    let mut has_settings = false;
+    for (action, is_needed) in [
+        (Action::PUT_BUCKET_OBJECT_LOCK_CONFIGURATION, create.object_lock),
+        (Action::PUT_BUCKET_VERSIONING, create.object_lock),
+        (Action::TAG_RESOURCE, create.tags.is_some()),
+        (Action::PUT_BUCKET_OWNERSHIP_CONTROLS, has_acls),
+        (Action::PUT_BUCKET_ACL, create.grants != 0),
+    ] {
+        if is_needed {
+            ex.require(&ex.check(action))?;
+            has_settings = true;
+        }
+    }
+    Ok(has_settings)
 }
 
 /// Handles HeadBucket (AWS, "HeadBucket").
@@ -125,11 +128,17 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles DeleteBucket (AWS, "DeleteBucket").
 pub(super) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let name = ex.bucket()?.to_owned();
-    match outcome::to_result(ex.service.metadata.delete_bucket(&name, None).await?) {
-        Ok(_) => Ok(Reply::empty(204)),
-        Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
-        Err(error) => Err(error),
+    if ex.is_authorisation_due() {
+        ex.renew_authorisation().await?;
     }
+    for _ in 0..ATTEMPTS_MAX {
+        match ex.service.metadata.delete_bucket(&name, ex.authority().as_ref()).await? {
+            Outcome::Stale(_) => ex.authorise_after_change().await?,
+            Outcome::NoSuchBucket => return Err(no_such_bucket(&name)),
+            other => return outcome::to_result(other).map(|_| Reply::empty(204)),
+        }
+    }
+    Err(outcome::permissions_keep_changing())
 }
 
 /// Handles GetBucketLocation (AWS, "GetBucketLocation").

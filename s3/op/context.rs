@@ -53,9 +53,10 @@ impl Context for RequestContext<'_, '_, '_> {
             operation,
             CopyObject | CompleteMultipartUpload | Operation::PutObject | Operation::PostObject
         ) || *key == Key::IfMatch && operation == Operation::DeleteObject;
+        let current_ms = access.reauthorised_ms.unwrap_or(*now_ms);
         match key {
-            Key::CurrentTime => Some(iso8601_string(*now_ms)).into(),
-            Key::EpochTime => Some((now_ms / 1000).to_string()).into(),
+            Key::CurrentTime => Some(iso8601_string(current_ms)).into(),
+            Key::EpochTime => Some((current_ms / 1000).to_string()).into(),
             Key::SecureTransport => Some(service.is_secure(access.peer, head).to_string()).into(),
             Key::SourceIp => access.client.map(|client| client.ip().to_canonical().to_string()).into(),
             Key::Region => Some(service.region()).into(),

@@ -9,7 +9,7 @@ use engine::hash::{ChecksumAlgorithm, Plan};
 use engine::io::Permit;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::Partition;
-use raft::state::command::Selector;
+use raft::state::command::{AccessVersion, Selector};
 use raft::state::record::{Bytes16, VersionRecord, Versioning};
 
 use super::authorise::Check;
@@ -30,6 +30,7 @@ use crate::request::encryption::{self, CustomerKey, KeyResolver};
 use crate::request::object_headers::{self, MetadataDirective};
 use crate::request::range::ByteRange;
 use crate::request::{checksum, tags};
+use crate::service::access::LoadedBucket;
 use crate::{limits, xml};
 
 /// How far in the future the timestamp of a reserved version id lies, so that writes during the copy get lower ids.
@@ -175,45 +176,71 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(reply)
 }
 
+/// The object that a copy reads, with the bucket that has allowed it.
+pub(super) struct AuthorisedSource {
+    name: CopySource,
+    bucket: LoadedBucket,
+    version: Arc<VersionRecord>,
+}
+
+impl AuthorisedSource {
+    pub(super) fn access_version(&self) -> AccessVersion {
+        AccessVersion { name: self.bucket.record.name.clone(), version: self.bucket.record.access_version }
+    }
+}
+
+/// Authorises the reading of a copy's source; `found` is `None` if it has no such object.
+fn authorise_source(
+    ex: &Exchange<'_, '_>,
+    name: &CopySource,
+    bucket: &LoadedBucket,
+    found: Option<&VersionRecord>,
+) -> S3Result<()> {
+    let [read, read_tags] = [Action::GET_OBJECT, Action::GET_OBJECT_TAGGING]
+        .map(|action| if name.version_id.is_some() { action.of_version() } else { action });
+    let check = Check {
+        action: read,
+        bucket_name: name.bucket.as_str(),
+        bucket: Some(bucket),
+        key: Some(name.key.as_str()),
+        object: found.map_or(Object::Missing, Object::Found),
+        details: Details { version_id: name.version_id.as_deref(), ..Details::default() },
+    };
+    let Some(version) = found else { return ex.require_listing(&check) };
+    ex.require(&check)?;
+    if version.tags.is_some()
+        && ex.route.operation == Operation::CopyObject
+        && tags::for_copy(ex.head)?.is_none()
+    {
+        ex.require(&Check { action: read_tags, ..check })?;
+    }
+    Ok(())
+}
+
+/// Authorises the request's source again, if it is a copy, with the current settings of the source's bucket.
+pub(super) async fn authorise_source_again(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
+    let Some(source) = &mut ex.access.source else { return Ok(()) };
+    // If the bucket was deleted after the read, its last settings decide.
+    if let Some(bucket) = ex.service.load_bucket(source.name.bucket.as_str()).await? {
+        source.bucket = bucket;
+    }
+    ex.access
+        .source
+        .iter()
+        .try_for_each(|source| authorise_source(ex, &source.name, &source.bucket, Some(&source.version)))
+}
+
 /// Resolves and authorises the source version, and checks its SSE-C key and the `x-amz-copy-source-if-*` conditions.
 async fn find_source(
-    ex: &Exchange<'_, '_>,
+    ex: &mut Exchange<'_, '_>,
     name: &CopySource,
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<Arc<VersionRecord>> {
     let (bucket, key) = (name.bucket.as_str(), name.key.as_str());
-    let (action, selector) = match &name.version_id {
-        None => (Action::GET_OBJECT, Selector::Current(true)),
-        Some(text) => (Action::GET_OBJECT_VERSION, parse_version_id(text)?),
-    };
+    let selector = name.version_id.as_deref().map_or(Ok(Selector::Current(true)), parse_version_id)?;
     let found = ex.service.metadata.resolve(bucket, key, selector).await?;
     let loaded = ex.service.load_bucket(bucket).await?.ok_or_else(|| no_such_bucket(bucket))?;
-    let details = Details { version_id: name.version_id.as_deref(), ..Details::default() };
-    let check = Check {
-        action,
-        bucket_name: bucket,
-        bucket: Some(&loaded),
-        key: Some(key),
-        object: Object::Missing,
-        details,
-    };
-    match found.as_deref().filter(|version| !version.is_delete_marker()) {
-        Some(version) => {
-            let check = Check { object: Object::Found(version), ..check };
-            ex.require(&check)?;
-            if version.tags.is_some()
-                && ex.route.operation == Operation::CopyObject
-                && tags::for_copy(ex.head)?.is_none()
-            {
-                let tagging = Action::GET_OBJECT_TAGGING;
-                ex.require(&Check {
-                    action: if name.version_id.is_some() { tagging.of_version() } else { tagging },
-                    ..check
-                })?;
-            }
-        }
-        None => ex.require_listing(&check)?,
-    }
+    authorise_source(ex, name, &loaded, found.as_deref().filter(|version| !version.is_delete_marker()))?;
     let version = match found {
         Some(version) if !version.is_delete_marker() => version,
         Some(_) if name.version_id.is_some() => {
@@ -226,6 +253,8 @@ async fn find_source(
     };
     encryption::check_customer_key(&version, customer_key)?;
     Conditions::from_copy_source(ex.head).check_copy_source(&version.etag(), version.modified_ms)?;
+    ex.access.source =
+        Some(Box::new(AuthorisedSource { name: name.clone(), bucket: loaded, version: version.clone() }));
     Ok(version)
 }
 
@@ -319,6 +348,6 @@ impl Source {
         };
         let mut copied = ex.with_keepalive(pin!(copy)).await?;
         copied.hide_md5(ex, customer_key)?;
-        copied.keep_if(ex.reauthorise().await).await
+        Ok(copied)
     }
 }

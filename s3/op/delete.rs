@@ -1,12 +1,11 @@
 //! DeleteObject and DeleteObjects (AWS, "DeleteObject", "DeleteObjects").
 
-use std::rc::Rc;
-
 use engine::io::{self, Semaphore};
 use raft::state::command::{CommandKind, DeleteVersion, Outcome, Precondition, Selector};
 use raft::state::record::public_id;
 
 use super::authorise::Check;
+use super::commit::ATTEMPTS_MAX;
 use super::context::Details;
 use super::get_object::{parse_version_id, version_selector};
 use super::locking::{self, BYPASS};
@@ -17,19 +16,13 @@ use crate::iam::access::Object;
 use crate::iam::action::Action;
 use crate::limits::DELETE_CONCURRENCY;
 use crate::request::checksum::DeclaredDigests;
-use crate::request::name::BucketName;
-use crate::service::Service;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
 
 /// Handles DeleteObject.
 pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bypasses_governance = bypasses_governance(ex).await?;
-    if bypasses_governance {
-        ex.with_own_check(Object::Missing, |own| {
-            ex.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..own })
-        })?;
-    }
+    authorise_bypass(ex, bypasses_governance)?;
     let selector = version_selector(ex.head.query())?;
     let names_version = selector.is_some();
     if names_version && headers::parse_precondition(ex).is_some() {
@@ -45,9 +38,7 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         bypasses_governance,
     });
     let mut reply = Reply::empty(204);
-    if let Outcome::Deleted { version_id, null_version, delete_marker, .. } =
-        outcome::to_result(ex.service.metadata.commit(delete).await?)?
-    {
+    if let Outcome::Deleted { version_id, null_version, delete_marker, .. } = ex.commit(delete).await? {
         if delete_marker {
             reply.lines().header("x-amz-delete-marker", "true");
         }
@@ -57,6 +48,16 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
     }
     Ok(reply)
+}
+
+/// Authorises the governance bypass of a DeleteObject, if it asks for one.
+pub(super) fn authorise_bypass(ex: &Exchange<'_, '_>, bypasses_governance: bool) -> S3Result<()> {
+    if !bypasses_governance {
+        return Ok(());
+    }
+    ex.with_own_check(Object::Missing, |own| {
+        ex.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..own })
+    })
 }
 
 /// Returns the error for a conditional delete with a version id. AWS rejects it too: it evaluates conditions only on
@@ -76,11 +77,8 @@ async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
         .field("ArgumentName", BYPASS))
 }
 
-/// One object of a DeleteObjects request, and its result.
-struct KeyResult {
-    object: DeleteObject,
-    result: S3Result<Option<String>>,
-}
+/// The result for one object of a DeleteObjects request: the id of the delete marker that was added or removed, if any.
+type KeyResult = S3Result<Option<String>>;
 
 /// Handles DeleteObjects.
 pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -93,35 +91,8 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read_with_digests(ex, &declared).await?;
     let request = request::delete(&document).await?;
     ex.bucket_for_write().await?;
-    let bucket = ex.route.bucket.clone().ok_or(Code::InvalidBucketName)?;
-    let permits = Semaphore::new(DELETE_CONCURRENCY);
-    let mut tasks = Vec::with_capacity(request.objects.len());
-    for object in request.objects {
-        let permit = permits.acquire(1).await;
-        let (service, allowed) = (Rc::clone(ex.service), authorise_listed(ex, &object, bypasses_governance));
-        io::yield_if_needed().await;
-        let bucket = bucket.clone();
-        let marker_version_id = service.new_id(ex.now_ms).into();
-        tasks.push(io::spawn(async move {
-            let delete = DeleteVersion { marker_version_id, bypasses_governance, ..DeleteVersion::default() };
-            let result = match allowed {
-                Ok(()) => delete_listed(&service, bucket, &object, delete).await,
-                Err(denied) => Err(denied),
-            };
-            if let Err(error) = &result
-                && error.code() == Code::InternalError
-            {
-                tracing::error!(%error, "DeleteObjects cannot delete a key");
-            }
-            drop(permit);
-            KeyResult { object, result }
-        }));
-    }
-    let mut results = Vec::with_capacity(tasks.len());
-    for task in tasks {
-        results.push(task.await.ok_or(Code::InternalError)?);
-    }
-    let entries = results.iter().map(|KeyResult { object, result }| match result {
+    let results = delete_all(ex, &request.objects, bypasses_governance).await?;
+    let entries = request.objects.iter().zip(&results).map(|(object, result)| match result {
         Ok(marker) => Deleted::Done {
             key: &object.key,
             version_id: object.version_id.as_deref(),
@@ -132,10 +103,79 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     Ok(Reply::xml(|out| deleted(request.quiet, entries, out)))
 }
 
+/// Deletes the objects of a DeleteObjects request. Those whose commands apply hands back are authorised and proposed again.
+async fn delete_all(
+    ex: &mut Exchange<'_, '_>,
+    objects: &[DeleteObject],
+    bypasses_governance: bool,
+) -> S3Result<Vec<KeyResult>> {
+    if ex.is_authorisation_due() {
+        ex.renew_authorisation().await?;
+    }
+    let mut results = vec![None; objects.len()];
+    let mut failure = outcome::permissions_keep_changing();
+    for _ in 0..ATTEMPTS_MAX {
+        delete_remaining(ex, objects, bypasses_governance, &mut results).await?;
+        if results.iter().all(Option::is_some) {
+            break;
+        }
+        if let Err(error) = ex.authorise_after_change().await {
+            failure = error;
+            break;
+        }
+    }
+    if results.iter().all(Option::is_none) {
+        return Err(failure);
+    }
+    Ok(results.into_iter().map(|result| result.unwrap_or_else(|| Err(failure.clone()))).collect())
+}
+
+/// Makes one attempt at each object that has no result yet.
+async fn delete_remaining(
+    ex: &Exchange<'_, '_>,
+    objects: &[DeleteObject],
+    bypasses_governance: bool,
+    results: &mut [Option<KeyResult>],
+) -> S3Result<()> {
+    let permits = Semaphore::new(DELETE_CONCURRENCY);
+    let mut tasks = Vec::with_capacity(objects.len());
+    for (object, result) in objects.iter().zip(results).filter(|(_, result)| result.is_none()) {
+        let permit = permits.acquire(1).await;
+        match listed_command(ex, object, bypasses_governance) {
+            Ok(command) => {
+                let metadata = ex.service.metadata.clone();
+                let task = io::spawn(async move {
+                    let outcome = metadata.commit(command).await;
+                    drop(permit);
+                    outcome
+                });
+                tasks.push((result, task));
+            }
+            Err(error) => *result = Some(Err(error)),
+        }
+        io::yield_if_needed().await;
+    }
+    for (result, task) in tasks {
+        *result = match task.await.ok_or(Code::InternalError)? {
+            Ok(Outcome::Stale(_)) => None,
+            Ok(Outcome::NoSuchBucket) => Some(Err(no_such_bucket(ex.bucket()?))),
+            Ok(Outcome::Deleted { version_id: Some(id), delete_marker: true, null_version, .. }) => {
+                Some(Ok(Some(public_id(id, null_version))))
+            }
+            Ok(other) => Some(outcome::to_result(other).map(|_| None)),
+            Err(error) => Some(Err(error.into())),
+        };
+        if let Some(Err(error)) = result
+            && error.code() == Code::InternalError
+        {
+            tracing::error!(%error, "DeleteObjects cannot delete a key");
+        }
+    }
+    Ok(())
+}
+
 /// Authorises the delete of one object of a DeleteObjects request.
 fn authorise_listed(ex: &Exchange<'_, '_>, object: &DeleteObject, bypasses_governance: bool) -> S3Result<()> {
-    // The time of an evaluation grows with the length of the key.
-    object.checked_key()?;
     let details = Details {
         version_id: object.version_id.as_deref(),
         etag: object.etag.as_deref(),
@@ -149,15 +189,15 @@ fn authorise_listed(ex: &Exchange<'_, '_>, object: &DeleteObject, bypasses_gover
     if bypasses_governance { require(Action::BYPASS_GOVERNANCE_RETENTION) } else { Ok(()) }
 }
 
-/// Deletes one object of a DeleteObjects request. `delete` is a template without bucket, key, selector or precondition.
-/// Returns the id of the delete marker, if any.
-async fn delete_listed(
-    service: &Service,
-    bucket: BucketName,
+/// Validates and authorises the delete of one object of a DeleteObjects request, and returns its command.
+fn listed_command(
+    ex: &Exchange<'_, '_>,
     object: &DeleteObject,
-    delete: DeleteVersion,
-) -> S3Result<Option<String>> {
+    bypasses_governance: bool,
+) -> S3Result<CommandKind> {
+    // The time of an evaluation grows with the length of the key, so this comes first.
     let key = object.checked_key()?;
+    authorise_listed(ex, object, bypasses_governance)?;
     if object.size.is_some() || object.modified_s.is_some() {
         return Err(Code::NotImplemented.with("Deletes conditional on size or time are not implemented."));
     }
@@ -172,16 +212,13 @@ async fn delete_listed(
         "*" => Precondition { if_match_any: true, ..Precondition::default() },
         etag => Precondition { if_match: vec![etag.to_owned()], ..Precondition::default() },
     });
-    let (name, key) = (bucket.into_string(), key.into_string());
-    let delete =
-        DeleteVersion { bucket: name.clone(), key, selector: Some(selector), precondition, ..delete };
-    let delete = CommandKind::DeleteVersion(delete);
-    match outcome::to_result(service.metadata.commit(delete).await.map_err(S3Error::from)?) {
-        Ok(Outcome::Deleted { version_id: Some(id), delete_marker: true, null_version, .. }) => {
-            Ok(Some(public_id(id, null_version)))
-        }
-        Ok(_) => Ok(None),
-        Err(error) if error.code() == Code::NoSuchBucket => Err(no_such_bucket(&name)),
-        Err(error) => Err(error),
-    }
+    let delete = CommandKind::DeleteVersion(DeleteVersion {
+        bucket: ex.bucket()?.to_owned(),
+        key: key.into_string(),
+        selector: Some(selector),
+        marker_version_id: ex.service.new_id(ex.now_ms).into(),
+        precondition,
+        bypasses_governance,
+    });
+    Ok(delete.under(ex.authority()))
 }

@@ -64,13 +64,18 @@ pub(super) fn authorise_precondition(
     precondition: &Precondition,
     current: Option<&VersionRecord>,
 ) -> S3Result<()> {
-    if precondition.if_match.is_empty() && precondition.if_none_match.is_empty() {
+    if !reveals_etag(precondition) {
         return Ok(());
     }
     ex.require(&Check {
         object: current.map_or(Object::Missing, Object::Found),
         ..ex.check(Action::GET_OBJECT)
     })
+}
+
+/// Whether a precondition names ETags, and not only `*`.
+pub(super) fn reveals_etag(precondition: &Precondition) -> bool {
+    !precondition.if_match.is_empty() || !precondition.if_none_match.is_empty()
 }
 
 /// Parses the precondition of a write without checking it; the state machine checks it.

@@ -4,7 +4,6 @@
 use raft::state::command::{ChangeRetention, Setting, VersionChange};
 use raft::state::record::ObjectLock;
 
-use super::context::Details;
 use super::get_object::existing_object;
 use super::{Exchange, xml_body};
 use crate::conn::Reply;
@@ -50,8 +49,7 @@ pub(super) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
         check_until(retention.until_ms, ex.now_ms)?;
     }
     let change = ChangeRetention { retention, bypasses_governance: asks_to_bypass(ex) };
-    let details = Details { lock: Some(ObjectLock { retention, legal_hold: None }), ..Details::default() };
-    ex.change_version(VersionChange::Retention(change), details, 200).await
+    ex.change_version(VersionChange::Retention(change), 200).await
 }
 
 /// Handles GetObjectLegalHold.
@@ -64,9 +62,7 @@ pub(super) async fn get_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply>
 pub(super) async fn put_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let on = xml::parse_legal_hold(&document).await?;
-    let details =
-        Details { lock: Some(ObjectLock { retention: None, legal_hold: Some(on) }), ..Details::default() };
-    ex.change_version(VersionChange::LegalHold(on), details, 200).await
+    ex.change_version(VersionChange::LegalHold(on), 200).await
 }
 
 /// The header by which a sender bypasses retentions in governance mode.

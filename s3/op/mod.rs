@@ -7,6 +7,7 @@ mod acl;
 mod attributes;
 mod authorise;
 mod buckets;
+mod commit;
 mod complete;
 mod context;
 mod copy;
@@ -149,7 +150,7 @@ impl Exchange<'_, '_> {
     }
 
     /// Changes a setting of the request's bucket, and replies with `status`.
-    async fn change_bucket(&self, setting: Setting, status: u16) -> S3Result<Reply> {
+    async fn change_bucket(&mut self, setting: Setting, status: u16) -> S3Result<Reply> {
         let name = self.bucket()?.to_owned();
         match self
             .commit(CommandKind::ChangeBucket(ChangeBucket { name: name.clone(), setting: Some(setting) }))
@@ -160,27 +161,18 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Changes the version that the request names, and replies with `status`. `details` describes the change to policies.
-    async fn change_version(
-        &self,
-        change: VersionChange,
-        details: Details<'_>,
-        status: u16,
-    ) -> S3Result<Reply> {
-        // This lookup gives a more specific not-found error than the state machine does.
-        let found = get_object::existing_object(self).await?.version;
-        let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
-            let check = Check { details: Details { version_id: own.details.version_id, ..details }, ..own };
-            self.require(&check)?;
-            if matches!(change, VersionChange::Retention(ChangeRetention { bypasses_governance: true, .. })) {
-                self.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..check })?;
-            }
-            Ok::<_, S3Error>(self.decide(&check).depends_on_object)
-        })?;
-        let expected = depends_on_object.then_some(found.version_id);
-        let selector = get_object::version_selector(self.head.query())?.unwrap_or(Selector::Current(true));
-        let (bucket, key) = (self.bucket()?.to_owned(), self.key()?.to_owned());
-        let change = ChangeVersion { bucket, key, selector: Some(selector), change: Some(change), expected };
+    /// Changes the version that the request names, and replies with `status`.
+    async fn change_version(&mut self, change: VersionChange, status: u16) -> S3Result<Reply> {
+        let mut change = ChangeVersion {
+            bucket: self.bucket()?.to_owned(),
+            key: self.key()?.to_owned(),
+            selector: Some(
+                get_object::version_selector(self.head.query())?.unwrap_or(Selector::Current(true)),
+            ),
+            change: Some(change),
+            expected: None,
+        };
+        self.authorise_change(&mut change).await?;
         // Another version may have become current by the time of the commit.
         let Outcome::Written { version } = self.commit(CommandKind::ChangeVersion(change)).await? else {
             return Err(Code::InternalError.into());
@@ -192,9 +184,38 @@ impl Exchange<'_, '_> {
         Ok(reply)
     }
 
-    /// Commits a command and returns its outcome, or an error if it was refused.
-    async fn commit(&self, kind: CommandKind) -> S3Result<Outcome> {
-        outcome::to_result(self.service.metadata.commit(kind).await?)
+    /// Authorises a change of the version that the request names. If the decision depends on that version, the command is bound
+    /// to it.
+    async fn authorise_change(&self, command: &mut ChangeVersion) -> S3Result<()> {
+        // This lookup gives a more specific not-found error than the state machine does.
+        let found = get_object::existing_object(self).await?.version;
+        let mut details = Details::default();
+        let mut bypasses = false;
+        match &command.change {
+            // DeleteObjectTagging sets no tags.
+            Some(VersionChange::Tags(tags)) if self.route.operation == Operation::PutObjectTagging => {
+                details.tags = Some(tags);
+            }
+            Some(VersionChange::Retention(ChangeRetention { retention, bypasses_governance })) => {
+                details.lock = Some(ObjectLock { retention: *retention, legal_hold: None });
+                bypasses = *bypasses_governance;
+            }
+            Some(VersionChange::LegalHold(on)) => {
+                details.lock = Some(ObjectLock { retention: None, legal_hold: Some(*on) });
+            }
+            Some(VersionChange::Grants(grants)) => self.authorise_grants(*grants).await?,
+            Some(VersionChange::Tags(_)) | None => {}
+        }
+        let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
+            let check = Check { details: Details { version_id: own.details.version_id, ..details }, ..own };
+            self.require(&check)?;
+            if bypasses {
+                self.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..check })?;
+            }
+            Ok::<_, S3Error>(self.decide(&check).depends_on_object)
+        })?;
+        command.expected = depends_on_object.then_some(found.version_id);
+        Ok(())
     }
 
     /// Waits for work that may take a long time. Meanwhile the client of a copy is sent keepalives.

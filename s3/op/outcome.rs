@@ -9,8 +9,7 @@ use crate::request::object_lock;
 pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
     let refusal = match outcome {
         Outcome::Done | Outcome::Written { .. } | Outcome::Deleted { .. } => return Ok(outcome),
-        Outcome::Stale(_) => Code::SlowDown
-            .with("The permissions of the key or the bucket kept changing during this request. Try again."),
+        Outcome::Stale(_) => permissions_keep_changing(),
         Outcome::CredentialsExpired => Code::ExpiredToken
             .with("The credentials expired before the write took effect. Renew them, and try again."),
         Outcome::NoSuchBucket => Code::NoSuchBucket.into(),
@@ -58,6 +57,12 @@ pub(super) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         | Outcome::TopologyRefused(_) => Code::InternalError.into(),
     };
     Err(refusal)
+}
+
+/// The error for a write that apply has handed back too often.
+pub(super) fn permissions_keep_changing() -> S3Error {
+    Code::SlowDown
+        .with("The permissions of the key or the bucket kept changing during this request. Try again.")
 }
 
 impl From<raft::Error> for S3Error {

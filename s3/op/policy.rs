@@ -5,7 +5,7 @@ use raft::state::command::Setting;
 
 use super::{Exchange, xml_body};
 use crate::conn::{Reply, ReplyBody};
-use crate::error::{Code, S3Result};
+use crate::error::{Code, S3Error, S3Result};
 use crate::iam::policy::{Holder, Policy};
 use crate::xml::acl as xml;
 
@@ -24,9 +24,18 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Handles PutBucketPolicy.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
-    let bucket = ex.bucket_record().await?;
-    let malformed = |why: &str| Code::MalformedPolicy.with(format!("The policy is not valid: {why}."));
     let text = std::str::from_utf8(&document).map_err(|_| malformed("it is not UTF-8"))?;
+    check(ex, text).await?;
+    ex.change_bucket(Setting::Policy(text.to_owned()), 204).await
+}
+
+fn malformed(why: &str) -> S3Error {
+    Code::MalformedPolicy.with(format!("The policy is not valid: {why}."))
+}
+
+/// Fails unless the request's bucket accepts this policy.
+pub(super) async fn check(ex: &Exchange<'_, '_>, text: &str) -> S3Result<()> {
+    let bucket = ex.bucket_record().await?;
     let policy = Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(|why| malformed(&why))?;
     if let Some(name) = policy.key_names().find(|name| ex.service.metadata.keys().named(name).is_none()) {
         return Err(malformed(&format!("no access key has the name {name:?} of a principal")));
@@ -35,7 +44,7 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::AccessDenied
             .with("The bucket's public access block refuses public policies (BlockPublicPolicy)."));
     }
-    ex.change_bucket(Setting::Policy(text.to_owned()), 204).await
+    Ok(())
 }
 
 /// Handles DeleteBucketPolicy.

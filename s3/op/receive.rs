@@ -220,13 +220,7 @@ impl Received {
         ex: &mut Exchange<'_, '_>,
         declared: &DeclaredDigests,
     ) -> S3Result<Received> {
-        let verified = verify_body(ex, declared, &self.digests).and(ex.reauthorise().await);
-        self.keep_if(verified).await
-    }
-
-    /// Discards the blob if `check` has failed.
-    pub(super) async fn keep_if(self, check: S3Result<()>) -> S3Result<Received> {
-        if let Err(error) = check {
+        if let Err(error) = verify_body(ex, declared, &self.digests) {
             if let Finished::Stored(durable) = self.finished {
                 durable.discard().await;
             }
@@ -321,24 +315,12 @@ impl Received {
     }
 }
 
-/// Commits a finished blob with the command that refers to it; the bytes of a small blob travel with the command.
-/// Returns the outcome, or an error if the command was refused.
+/// Commits a finished blob with the command that refers to it. Returns the outcome, or an error if the command was refused.
 async fn commit(ex: &mut Exchange<'_, '_>, finished: Finished, kind: CommandKind) -> S3Result<Outcome> {
-    let metadata = &ex.service.metadata;
-    let mut work = Box::pin(async {
-        match finished {
-            // An empty object has a record but no bytes.
-            Finished::Small { blob, placement, held: _held } if !blob.framed.is_empty() => {
-                metadata.store_and_commit(placement, blob, kind).await
-            }
-            Finished::Small { .. } => metadata.commit(kind).await,
-            Finished::Stored(durable) => metadata.commit_durable(durable, kind).await,
-        }
-    });
     ex.access.stopwatch.lap(Stage::Receive);
-    let outcome = ex.with_keepalive(work.as_mut()).await;
+    let outcome = Box::pin(ex.commit_with_blob(kind, Some(finished))).await;
     ex.access.stopwatch.lap(Stage::Commit);
-    super::outcome::to_result(outcome?)
+    outcome
 }
 
 #[cfg(test)]

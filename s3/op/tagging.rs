@@ -4,7 +4,6 @@
 use raft::state::command::{Setting, VersionChange};
 use raft::state::record::{Tag, Tags};
 
-use super::context::Details;
 use super::get_object::{FoundObject, existing_object};
 use super::{Exchange, xml_body};
 use crate::conn::Reply;
@@ -30,17 +29,12 @@ pub(super) async fn get_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
 pub(super) async fn put_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let tags = xml::tags::parse(&document, OBJECT_TAGS_MAX).await?;
-    ex.change_version(
-        VersionChange::Tags(tags.clone()),
-        Details { tags: Some(&tags), ..Details::default() },
-        200,
-    )
-    .await
+    ex.change_version(VersionChange::Tags(tags), 200).await
 }
 
 /// Handles DeleteObjectTagging.
 pub(super) async fn delete_of_object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.change_version(VersionChange::Tags(Tags::default()), Details::default(), 204).await
+    ex.change_version(VersionChange::Tags(Tags::default()), 204).await
 }
 
 /// Handles GetBucketTagging.

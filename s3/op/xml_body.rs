@@ -105,7 +105,6 @@ pub(super) async fn read_with_digests(
         io::yield_if_needed().await;
     }
     verify_body(ex, declared, &hash.finish())?;
-    ex.reauthorise().await?;
     Ok(document)
 }
 

@@ -46,8 +46,8 @@ use crate::limits::{
 use crate::placement::ack::write_quorum;
 use crate::placement::{DriveIds, Partition, Profile};
 use crate::shard::{
-    BlobRef, Blocks, ByteStore, Durable, InFlightGuard, Placement, ShardWriter, SmallBlob, all_durable,
-    failure_of_shard, log_failed_shard,
+    BlobRef, Blocks, ByteStore, Claim, Durable, InFlightGuard, Placement, ShardWriter, SmallBlob,
+    all_durable, failure_of_shard, log_failed_shard,
 };
 
 /// Writes one blob as its bytes arrive.
@@ -126,6 +126,15 @@ impl Finished {
         match self {
             Finished::Small { placement, .. } => placement.drive_ids(self.blob_ref().profile),
             Finished::Stored(durable) => durable.drives().into(),
+        }
+    }
+
+    /// Returns a claim on the blob; `None` if it has no bytes to store.
+    pub fn claim(&self) -> Option<Claim> {
+        match self {
+            Finished::Small { blob, .. } if blob.framed.is_empty() => None,
+            Finished::Small { blob, placement, .. } => Some(Claim::new(placement, blob.blob_ref())),
+            Finished::Stored(durable) => Some(durable.claim()),
         }
     }
 

@@ -1,0 +1,182 @@
+//! Commits the write of a request, under the authority that allowed it.
+//!
+//! A client can hold back its body for as long as it likes, and a copy can take hours. So the command names the versions of the
+//! key and the buckets that allowed it ([`Authority`]), and apply hands it back if one has changed. Every check that the write
+//! needs is then repeated. If it is still allowed, it is proposed again with the same blob; if not, the blob is deleted.
+//!
+//! While an upgrade is in progress, apply cannot make that comparison. The checks are then repeated before every commit, after a
+//! read barrier.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use engine::blob::write::Finished;
+use engine::io;
+use raft::state::command::{Authority, CommandKind, Outcome, Precondition, Setting};
+
+use super::{Exchange, buckets, copy, delete, headers, import, outcome, policy};
+use crate::error::{Code, S3Result};
+use crate::iam::acl::Acl;
+
+/// An older authorisation is repeated before the commit, because a policy may depend on the time.
+const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
+/// How often a write is proposed while its permissions keep changing. After that the client gets SlowDown.
+pub(super) const ATTEMPTS_MAX: usize = 20;
+
+impl Exchange<'_, '_> {
+    /// Commits a write that the handler has authorised. Returns its outcome, or an error if it was refused.
+    pub(super) async fn commit(&mut self, write: CommandKind) -> S3Result<Outcome> {
+        self.commit_with_blob(write, None).await
+    }
+
+    /// Like [`Exchange::commit`], for a write that may refer to a new blob. The blob is deleted if the write is not allowed.
+    pub(super) async fn commit_with_blob(
+        &mut self,
+        mut write: CommandKind,
+        mut blob: Option<Finished>,
+    ) -> S3Result<Outcome> {
+        if self.is_authorisation_due() {
+            Box::pin(self.renew_authorisation()).await?;
+            Box::pin(self.authorise_write(&mut write)).await?;
+        }
+        let mut attempts = 1;
+        loop {
+            let claim = blob.as_ref().and_then(Finished::claim);
+            let outcome = self.propose(write.under(self.authority()), blob).await?;
+            let Outcome::Stale(returned) = outcome else { return outcome::to_result(outcome) };
+            blob = claim.map(|claim| Finished::Stored(claim.take_back()));
+            if attempts == ATTEMPTS_MAX {
+                return Err(outcome::permissions_keep_changing());
+            }
+            attempts += 1;
+            write = *returned;
+            Box::pin(self.authorise_after_change()).await?;
+            Box::pin(self.authorise_write(&mut write)).await?;
+        }
+    }
+
+    /// Proposes a command once. The bytes of a small blob travel with it.
+    async fn propose(&mut self, command: CommandKind, blob: Option<Finished>) -> raft::Result<Outcome> {
+        let metadata = &self.service.metadata;
+        let work = pin!(async {
+            match blob {
+                // An empty object has a record but no bytes.
+                Some(Finished::Small { blob, placement, held: _held }) if !blob.framed.is_empty() => {
+                    metadata.store_and_commit(placement, blob, command).await
+                }
+                Some(Finished::Stored(durable)) => metadata.commit_durable(durable, command).await,
+                Some(Finished::Small { .. }) | None => metadata.commit(command).await,
+            }
+        });
+        self.with_keepalive(work).await
+    }
+
+    /// Returns the versions of the records that have allowed the request; `None` while apply cannot check them.
+    pub(super) fn authority(&self) -> Option<Authority> {
+        if !self.access.is_checked_in_apply {
+            return None;
+        }
+        let identity = self.access.principal.identity();
+        Some(Authority {
+            keys: identity.map(|identity| identity.records.clone()).unwrap_or_default(),
+            bucket: self.access.bucket.as_ref().and_then(|bucket| bucket.record.access_version),
+            source: self.access.source.as_ref().map(|source| source.access_version()),
+            expires_ms: identity.and_then(|identity| identity.expires_ms),
+        })
+    }
+
+    /// Whether the request must be authorised again before its first commit.
+    pub(super) fn is_authorisation_due(&self) -> bool {
+        self.needs_barrier() || self.access.authorised_at.is_some_and(|at| at.elapsed() > AUTHORISATION_TTL)
+    }
+
+    /// Whether only a read barrier can reveal that the caller has lost its rights. The root credential never passes one.
+    fn needs_barrier(&self) -> bool {
+        !self.access.is_checked_in_apply && !self.access.principal.is_root()
+    }
+
+    /// Authorises the request's operation again, by this node's state.
+    pub(super) async fn renew_authorisation(&mut self) -> S3Result<()> {
+        let needs_barrier = self.needs_barrier();
+        if needs_barrier {
+            self.service.metadata.read_barrier().await?;
+        }
+        self.authorise_again(needs_barrier).await
+    }
+
+    /// Authorises the request's operation again, after apply has handed back its command.
+    pub(super) async fn authorise_after_change(&mut self) -> S3Result<()> {
+        // The change precedes the command in the log, so this node has applied it, but this core may not have seen it yet.
+        self.service.metadata.wait_for_cores().await?;
+        self.authorise_again(true).await
+    }
+
+    /// Authorises the operation of a request that succeeds without a command, because it would change nothing.
+    pub(super) async fn authorise_without_commit(&mut self) -> S3Result<()> {
+        self.service.metadata.read_barrier().await?;
+        self.authorise_again(true).await
+    }
+
+    /// `is_fresh` says whether this core has seen every change that was acknowledged before the request began.
+    async fn authorise_again(&mut self, is_fresh: bool) -> S3Result<()> {
+        let now_ms = io::unix_ms();
+        self.access.is_fresh.set(is_fresh);
+        self.access.reauthorised_ms = Some(now_ms);
+        if let Some(old) = self.access.principal.identity() {
+            let token = old.session.as_ref().map(|session| &session.token[..]);
+            let signer =
+                self.service.verifier.borrow_mut().identities.find(&old.access_key, token, now_ms / 1000)?;
+            // The signature has proved nothing about a key that has taken over the id.
+            if signer.principal.identity().is_none_or(|new| new.created_ms != old.created_ms) {
+                return Err(Code::InvalidAccessKeyId.field("AWSAccessKeyId", &*old.access_key));
+            }
+            self.access.principal = signer.principal;
+        }
+        self.authorise().await
+    }
+
+    /// Repeats the checks that a write needs besides the action of its operation.
+    async fn authorise_write(&mut self, write: &mut CommandKind) -> S3Result<()> {
+        import::fields(self)?;
+        copy::authorise_source_again(self).await?;
+        match write {
+            CommandKind::PutVersion(put) => {
+                self.authorise_new_object(put.version.tags.as_ref(), put.version.lock).await?;
+                self.authorise_condition(put.precondition.as_ref()).await
+            }
+            CommandKind::CreateUpload(create) => {
+                self.authorise_new_object(create.upload.tags.as_ref(), create.upload.lock).await?;
+                self.authorise_condition(headers::parse_precondition(self).as_ref()).await
+            }
+            CommandKind::CompleteUpload(complete) => {
+                self.authorise_condition(complete.precondition.as_ref()).await
+            }
+            CommandKind::DeleteVersion(delete) => {
+                delete::authorise_bypass(self, delete.bypasses_governance)?;
+                self.authorise_condition(delete.precondition.as_ref()).await
+            }
+            CommandKind::ChangeVersion(change) => self.authorise_change(change).await,
+            CommandKind::CreateBucket(create) => buckets::authorise_settings(self, create).map(drop),
+            CommandKind::ChangeBucket(change) => match &change.setting {
+                Some(Setting::Policy(text)) if !text.is_empty() => policy::check(self, text).await,
+                Some(Setting::Grants(grants)) => self.authorise_grants(*grants).await,
+                _ => Ok(()),
+            },
+            _ => Ok(()),
+        }
+    }
+
+    async fn authorise_condition(&self, precondition: Option<&Precondition>) -> S3Result<()> {
+        match precondition {
+            Some(precondition) if headers::reveals_etag(precondition) => {
+                headers::authorise_precondition(self, precondition, self.current_object().await?.as_deref())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the request's bucket accepts an ACL with these grants.
+    pub(super) async fn authorise_grants(&self, grants: u32) -> S3Result<()> {
+        self.accepted_grants(Acl { grants, needs_acls: grants != 0 }).await.map(drop)
+    }
+}
