@@ -24,6 +24,7 @@ use crate::iam::principal::Principal;
 use crate::operation::Operation;
 use crate::service::Peer;
 use crate::service::access::LoadedBucket;
+use crate::service::audit::Audit;
 use crate::service::stages::Stopwatch;
 
 /// The caller of a request, and the state of its authorisation.
@@ -49,6 +50,8 @@ pub(crate) struct Access {
     pub(super) is_checked_in_apply: bool,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
+    /// Notes for the access log.
+    pub(crate) audit: RefCell<Audit>,
     pub(crate) stopwatch: Stopwatch,
 }
 
@@ -69,6 +72,7 @@ impl Access {
             reauthorised_ms: None,
             is_checked_in_apply: false,
             denial,
+            audit: RefCell::default(),
             stopwatch,
         }
     }

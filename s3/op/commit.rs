@@ -17,6 +17,7 @@ use raft::state::command::{Authority, CommandKind, Outcome, Precondition, Settin
 use super::{Exchange, buckets, copy, delete, headers, import, outcome, policy};
 use crate::error::{Code, S3Result};
 use crate::iam::acl::Acl;
+use crate::service::audit;
 
 /// An older authorisation is repeated before the commit, because a policy may depend on the time.
 const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
@@ -43,6 +44,9 @@ impl Exchange<'_, '_> {
         loop {
             let claim = blob.as_ref().and_then(Finished::claim);
             let outcome = self.propose(write.under(self.authority()), blob).await?;
+            if let Outcome::Written { version } = &outcome {
+                self.access.audit.get_mut().version = audit::id_of(version);
+            }
             let Outcome::Stale(returned) = outcome else { return outcome::to_result(outcome) };
             blob = claim.map(|claim| Finished::Stored(claim.take_back()));
             if attempts == ATTEMPTS_MAX {

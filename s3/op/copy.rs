@@ -31,6 +31,7 @@ use crate::request::object_headers::{self, MetadataDirective};
 use crate::request::range::ByteRange;
 use crate::request::{checksum, tags};
 use crate::service::access::LoadedBucket;
+use crate::service::audit;
 use crate::{limits, xml};
 
 /// How far in the future the timestamp of a reserved version id lies, so that writes during the copy get lower ids.
@@ -253,6 +254,7 @@ async fn find_source(
     };
     encryption::check_customer_key(&version, customer_key)?;
     Conditions::from_copy_source(ex.head).check_copy_source(&version.etag(), version.modified_ms)?;
+    ex.access.audit.get_mut().source_version = audit::id_of(&version);
     ex.access.source =
         Some(Box::new(AuthorisedSource { name: name.clone(), bucket: loaded, version: version.clone() }));
     Ok(version)

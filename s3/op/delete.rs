@@ -8,7 +8,6 @@ use super::authorise::Check;
 use super::commit::ATTEMPTS_MAX;
 use super::context::Details;
 use super::get_object::{parse_version_id, version_selector};
-use super::locking::{self, BYPASS};
 use super::{Exchange, headers, import, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
@@ -16,6 +15,8 @@ use crate::iam::access::Object;
 use crate::iam::action::Action;
 use crate::limits::DELETE_CONCURRENCY;
 use crate::request::checksum::DeclaredDigests;
+use crate::request::object_lock::{BYPASS, asks_to_bypass};
+use crate::service::audit::ListedDelete;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
 
@@ -39,6 +40,9 @@ pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     });
     let mut reply = Reply::empty(204);
     if let Outcome::Deleted { version_id, null_version, delete_marker, .. } = ex.commit(delete).await? {
+        if !null_version {
+            ex.access.audit.get_mut().version = version_id;
+        }
         if delete_marker {
             reply.lines().header("x-amz-delete-marker", "true");
         }
@@ -68,7 +72,7 @@ fn conditional_delete_of_version() -> S3Error {
 
 /// Whether the request asks to bypass retentions in governance mode. Only buckets with Object Lock have them.
 async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
-    let bypasses = locking::asks_to_bypass(ex);
+    let bypasses = asks_to_bypass(ex.head);
     if !bypasses || ex.bucket_record().await?.object_lock.is_some() {
         return Ok(bypasses);
     }
@@ -100,7 +104,14 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         },
         Err(error) => Deleted::Failed { key: &object.key, version_id: object.version_id.as_deref(), error },
     });
-    Ok(Reply::xml(|out| deleted(request.quiet, entries, out)))
+    let reply = Reply::xml(|out| deleted(request.quiet, entries, out));
+    let listed = request.objects.into_iter().zip(results).map(|(object, result)| ListedDelete {
+        key: object.key,
+        error: result.as_ref().err().map(S3Error::code),
+        version_id: object.version_id.or(result.unwrap_or_default()),
+    });
+    ex.access.audit.get_mut().listed = listed.collect();
+    Ok(reply)
 }
 
 /// Deletes the objects of a DeleteObjects request. Those whose commands apply hands back are authorised and proposed again.

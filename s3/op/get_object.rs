@@ -24,6 +24,7 @@ use crate::request::object_headers::{self, Overrides};
 use crate::request::part_number::PartNumber;
 use crate::request::range::{ByteRange, ResolvedRange};
 use crate::request::{checksum, object_lock};
+use crate::service::audit;
 
 /// Handles GetObject.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -118,6 +119,7 @@ async fn find(
             Err(delete_marker_error(key, &marker, version.is_some() || is_tagging))
         }
         Some(version) => {
+            ex.access.audit.borrow_mut().version = audit::id_of(&version);
             let version_id = headers::reported_version_id(ex, bucket, &version).await?;
             Ok(FoundObject { version, version_id, located })
         }

@@ -8,7 +8,7 @@ use super::get_object::existing_object;
 use super::{Exchange, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
-use crate::request::object_lock::{check_until, not_enabled};
+use crate::request::object_lock::{asks_to_bypass, check_until, not_enabled};
 use crate::xml::object_lock as xml;
 
 /// Handles GetObjectLockConfiguration.
@@ -48,7 +48,7 @@ pub(super) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
     if let Some(retention) = &retention {
         check_until(retention.until_ms, ex.now_ms)?;
     }
-    let change = ChangeRetention { retention, bypasses_governance: asks_to_bypass(ex) };
+    let change = ChangeRetention { retention, bypasses_governance: asks_to_bypass(ex.head) };
     ex.change_version(VersionChange::Retention(change), 200).await
 }
 
@@ -63,12 +63,4 @@ pub(super) async fn put_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply>
     let document = xml_body::read(ex).await?;
     let on = xml::parse_legal_hold(&document).await?;
     ex.change_version(VersionChange::LegalHold(on), 200).await
-}
-
-/// The header by which a sender bypasses retentions in governance mode.
-pub(super) const BYPASS: &str = "x-amz-bypass-governance-retention";
-
-/// Whether the sender wants to bypass retentions in governance mode, which needs a permission of its own.
-pub(super) fn asks_to_bypass(ex: &Exchange<'_, '_>) -> bool {
-    ex.head.header(BYPASS).is_some_and(|value| value.eq_ignore_ascii_case(b"true"))
 }

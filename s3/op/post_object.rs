@@ -25,6 +25,7 @@ use crate::operation::Operation;
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::name::ObjectKey;
 use crate::request::{ineffective, object_headers, tags};
+use crate::service::audit;
 use crate::xml;
 use crate::xml::write::Xml;
 
@@ -113,6 +114,11 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.route.key = Some(ObjectKey::parse(key.clone())?);
     let named = form.fields.insert("bucket".to_owned(), ex.bucket()?.to_owned());
     form.fields.insert("key".to_owned(), key);
+    let claimed = match form.fields.get("x-amz-credential") {
+        Some(credential) => audit::access_key_of(credential),
+        None => form.fields.get("awsaccesskeyid").map(String::as_str),
+    };
+    ex.access.audit.get_mut().form_access_key = claimed.map(str::to_owned);
     let verified =
         ex.service.authenticate(|verifier| verifier.verify_form(&form.fields, ex.now_ms / 1000)).await?;
     ex.access.adopt(&verified);

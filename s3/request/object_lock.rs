@@ -10,6 +10,13 @@ use crate::http::time::{iso8601_string, parse_iso8601_ms};
 const MODE: &str = "x-amz-object-lock-mode";
 const UNTIL: &str = "x-amz-object-lock-retain-until-date";
 const LEGAL_HOLD: &str = "x-amz-object-lock-legal-hold";
+/// The header by which a sender bypasses retentions in governance mode.
+pub const BYPASS: &str = "x-amz-bypass-governance-retention";
+
+/// Whether the sender wants to bypass retentions in governance mode, which needs a permission of its own.
+pub fn asks_to_bypass(head: &RequestHead) -> bool {
+    head.header(BYPASS).is_some_and(|value| value.eq_ignore_ascii_case(b"true"))
+}
 
 /// A mode's name in S3.
 pub fn mode_name(mode: LockMode) -> &'static str {

@@ -216,6 +216,7 @@ async fn serve_request(
     let denied = result.as_ref().err().filter(|error| error.code().fault() == Fault::Identity);
     record.denial = access.denial.take().or_else(|| denied.map(|error| error.message().to_owned()));
     record.principal = access.principal;
+    record.audit = access.audit.into_inner();
     // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is done, so its reply
     // must be sent.
     wire.holder().reset_stall();

@@ -3,6 +3,7 @@
 
 pub(crate) mod access;
 pub mod admission;
+pub mod audit;
 pub(crate) mod balancer;
 pub mod counters;
 pub(crate) mod deadline;
@@ -19,6 +20,7 @@ use std::time::Duration;
 pub use access::authenticate;
 use access::{LoadedBucket, POLICY_CACHE_BYTES};
 use admission::Admission;
+use audit::Audit;
 pub use balancer::{Balancer, Inbox};
 use counters::Counters;
 use deadline::Deadlines;
@@ -322,6 +324,8 @@ pub struct RequestRecord<'a> {
     pub principal: Principal,
     /// Why the request, or an object that it lists, was denied.
     pub denial: Option<String>,
+    /// The notes of its handler.
+    pub audit: Audit,
     /// The operation; `None` if the request maps to none.
     pub operation: Option<Operation>,
     /// The bucket, if the request names one.
@@ -358,6 +362,7 @@ impl<'a> RequestRecord<'a> {
             peer: None,
             principal: Principal::Anonymous,
             denial: None,
+            audit: Audit::default(),
             operation: None,
             bucket: None,
             key: None,

@@ -140,13 +140,16 @@ pub fn log_damage(store: &Store) {
     }
 }
 
-/// Writes the access log line for a finished request.
+/// Writes the access log line for a finished request, and one for each object that a DeleteObjects lists.
 pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
     let Some(logger) = logger else { return };
     let (head, name) = (request.head, request.principal.name());
     let session =
         name.zip(request.principal.session()).map(|(name, it)| format!("{name}/{}/{}", it.name, it.caller));
-    logger.log(&Entry {
+    let version_id = request.version_id();
+    let source = request.copy_source();
+    let claimed_access_key = request.claimed_access_key();
+    let entry = Entry {
         unix_ms: io::unix_ms(),
         request_id: request.request_id.as_str(),
         remote: request.peer,
@@ -165,5 +168,27 @@ pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
         access_key_id: request.principal.access_key().map(|id| &**id),
         key_name: session.as_deref().or(name),
         denial: request.denial.as_deref(),
-    });
+        version_id: version_id.as_deref(),
+        copy_source: source.as_ref().map(|(name, _)| name.as_str()),
+        copy_source_version_id: source.as_ref().and_then(|(_, id)| id.as_deref()),
+        bypasses_governance: request.bypasses_governance(),
+        claimed_access_key_id: claimed_access_key.as_deref(),
+    };
+    for listed in &request.audit.listed {
+        logger.log(&Entry {
+            operation: Some("DeleteObjects.Object"),
+            key: Some(&listed.key),
+            version_id: listed.version_id.as_deref(),
+            status: listed.error.map_or(204, |code| code.status()),
+            error: listed.error.map(|code| code.name()),
+            // The request's own line has these, so that a thousand lines do not repeat them.
+            path: &[],
+            user_agent: None,
+            denial: None,
+            bytes_in: 0,
+            bytes_out: 0,
+            ..entry.clone()
+        });
+    }
+    logger.log(&entry);
 }

@@ -2,8 +2,8 @@
 //!
 //! A core formats its line and queues it for that thread. If the disk cannot keep up, lines are dropped and counted, so
 //! requests are never delayed. Client input is escaped, so that it cannot forge a line, and truncated to stated
-//! lengths. Signatures, session tokens and SSE-C keys in queries are masked. The only header that is logged is the user
-//! agent.
+//! lengths. Signatures, session tokens and SSE-C keys in queries are masked. Of the headers, only the user agent, the
+//! source of a copy and the access key id are logged.
 //!
 //! The file may be renamed at any time, as by log rotation: a new file is then created at the original path.
 
@@ -47,6 +47,8 @@ const LINES_MAX: usize = 8192;
 /// Maximum length of the user agent, and of the path and the query, in a line: bytes before escaping.
 const USER_AGENT_BYTES_MAX: usize = 256;
 const TARGET_BYTES_MAX: usize = 2048;
+/// Maximum length of a version id or a claimed access key id in a line: bytes before escaping.
+const ID_BYTES_MAX: usize = 128;
 
 /// One finished request.
 #[derive(Clone, Debug)]
@@ -87,6 +89,16 @@ pub struct Entry<'a> {
     pub key_name: Option<&'a str>,
     /// Why the request, or an object that it lists, was denied.
     pub denial: Option<&'a str>,
+    /// The version that was read, written, deleted or asked for.
+    pub version_id: Option<&'a str>,
+    /// The source of a copy, as `bucket/key`.
+    pub copy_source: Option<&'a str>,
+    /// The version of that source.
+    pub copy_source_version_id: Option<&'a str>,
+    /// Whether the request asked to bypass retentions in governance mode.
+    pub bypasses_governance: bool,
+    /// The access key id of a signature that was not accepted.
+    pub claimed_access_key_id: Option<&'a str>,
 }
 
 /// A core's handle to the log; cheap to clone.
@@ -161,7 +173,8 @@ impl Writer {
 }
 
 /// Formats a text line, with `-` for missing values:
-/// `time request-id remote method operation bucket "key" status error in out µs access-key "user agent" "target" key-name "denial"`.
+/// `time request-id remote method operation bucket "key" status error in out µs access-key "user agent" "target" key-name "denial"
+/// version "copy source" source-version bypass claimed-access-key`.
 fn text(entry: &Entry<'_>) -> String {
     let mut line = String::with_capacity(320);
     // Writing to a String can't fail.
@@ -174,7 +187,7 @@ fn text(entry: &Entry<'_>) -> String {
         push_word(&mut line, word);
         line.push(' ');
     }
-    push_quoted(&mut line, entry.key);
+    push_quoted(&mut line, entry.key.map(|key| truncate(key, TARGET_BYTES_MAX)));
     let micros = entry.duration.as_micros();
     let _ = write!(line, " {} {} ", entry.status, entry.error.unwrap_or("-"));
     let _ = write!(line, "{} {} {micros} ", entry.bytes_in, entry.bytes_out);
@@ -187,6 +200,15 @@ fn text(entry: &Entry<'_>) -> String {
     push_word(&mut line, entry.key_name.map(|name| truncate(name, TARGET_BYTES_MAX)));
     line.push(' ');
     push_quoted(&mut line, entry.denial.map(|denial| truncate(denial, TARGET_BYTES_MAX)));
+    line.push(' ');
+    push_word(&mut line, entry.version_id.map(truncate_id));
+    line.push(' ');
+    push_quoted(&mut line, entry.copy_source);
+    let bypass = entry.bypasses_governance.then_some("bypass-governance");
+    for word in [entry.copy_source_version_id, bypass, entry.claimed_access_key_id] {
+        line.push(' ');
+        push_word(&mut line, word.map(truncate_id));
+    }
     line.push('\n');
     line
 }
@@ -211,6 +233,11 @@ fn json(entry: &Entry<'_>) -> String {
         target: Option<String>,
         key_name: Option<&'a str>,
         denial: Option<&'a str>,
+        version_id: Option<&'a str>,
+        copy_source: Option<&'a str>,
+        copy_source_version_id: Option<&'a str>,
+        bypass_governance: bool,
+        claimed_access_key_id: Option<&'a str>,
     }
     let line = Line {
         time: time(entry.unix_ms),
@@ -219,7 +246,7 @@ fn json(entry: &Entry<'_>) -> String {
         method: entry.method,
         operation: entry.operation,
         bucket: entry.bucket,
-        key: entry.key,
+        key: entry.key.map(|key| truncate(key, TARGET_BYTES_MAX)),
         status: entry.status,
         error: entry.error,
         bytes_in: entry.bytes_in,
@@ -230,6 +257,11 @@ fn json(entry: &Entry<'_>) -> String {
         target: target(entry),
         key_name: entry.key_name.map(|name| truncate(name, TARGET_BYTES_MAX)),
         denial: entry.denial.map(|denial| truncate(denial, TARGET_BYTES_MAX)),
+        version_id: entry.version_id.map(truncate_id),
+        copy_source: entry.copy_source,
+        copy_source_version_id: entry.copy_source_version_id.map(truncate_id),
+        bypass_governance: entry.bypasses_governance,
+        claimed_access_key_id: entry.claimed_access_key_id.map(truncate_id),
     };
     let json = serde_json::to_string(&line).unwrap_or_default();
     let mut text = String::with_capacity(json.len() + 1);
@@ -274,6 +306,10 @@ fn time(unix_ms: u64) -> String {
 /// Truncates a text to at most `bytes_max` bytes, at a character boundary.
 fn truncate(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
+}
+
+fn truncate_id(id: &str) -> &str {
+    truncate(id, ID_BYTES_MAX)
 }
 
 /// Appends a field, quoted only if it is not a plain word: bucket names are logged before they are validated.
@@ -431,6 +467,11 @@ mod tests {
             access_key_id: None,
             key_name: None,
             denial: None,
+            version_id: None,
+            copy_source: None,
+            copy_source_version_id: None,
+            bypasses_governance: false,
+            claimed_access_key_id: None,
         }
     }
 
@@ -439,7 +480,7 @@ mod tests {
         assert_eq!(
             text(&entry("/b/k")),
             "2023-11-14T22:13:20.123Z RID 127.0.0.1:5 GET GetObject b \"a \\\"key\\\"\\u{a}\\u{202e}é\" 200 - 0 5 120 - \
-             \"curl\" \"/b/k\" - -\n"
+             \"curl\" \"/b/k\" - - - - - - -\n"
         );
     }
 
@@ -465,7 +506,7 @@ mod tests {
         };
         assert_eq!(
             text(&unread),
-            "2023-11-14T22:13:20.123Z RID - - - - - 400 BadRequest 0 5 120 - - - - -\n"
+            "2023-11-14T22:13:20.123Z RID - - - - - 400 BadRequest 0 5 120 - - - - - - - - - -\n"
         );
     }
 
@@ -490,6 +531,10 @@ mod tests {
             user_agent: Some(bad),
             method: Some(bad),
             denial: Some(bad),
+            version_id: Some(bad),
+            copy_source: Some(bad),
+            copy_source_version_id: Some(bad),
+            claimed_access_key_id: Some(bad),
             operation: None,
             ..entry(&target)
         };
@@ -505,7 +550,7 @@ mod tests {
             quoted ^= character == '"' && !escaped;
             escaped = character == '\\' && !escaped;
         }
-        assert_eq!((words, quoted), (17, false), "{line}");
+        assert_eq!((words, quoted), (22, false), "{line}");
         let value: serde_json::Value = serde_json::from_str(&json(&entry)).unwrap();
         assert_eq!((&value["key"], &value["user_agent"]), (&bad.into(), &bad.into()));
     }
