@@ -24,3 +24,6 @@ pub use service::{Balancer, Inbox};
 
 /// The header with which an administrator imports a version from another server; see `op/import.rs`.
 pub const IMPORT_HEADER: &str = "x-amz-hamster-import";
+
+/// The parameter that makes ListObjectVersions give times in milliseconds. `hamster import` recognises its copies by them.
+pub const MILLISECONDS_PARAMETER: &str = "hamster-milliseconds";

@@ -9,7 +9,7 @@
 //!    until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
 
-use super::command::{CommandKind, Precondition, Setting, VersionChange};
+use super::command::{ChangeBucket, CommandKind, Precondition, Setting, VersionChange};
 use super::record::SettingsRecord;
 pub use crate::limits::GENERATION;
 use crate::{Error, Result};
@@ -32,6 +32,11 @@ impl CommandKind {
         match self {
             Self::Authorised(authorised) => {
                 authorised.kind.iter().map(Self::generation).fold(SAFEGUARD_GENERATION, u32::max)
+            }
+            Self::ChangeBucket(ChangeBucket { setting: Some(Setting::Lifecycle(lifecycle)), .. })
+                if lifecycle.minimum_size_varies =>
+            {
+                SAFEGUARD_GENERATION
             }
             Self::CreateUpload(create) if create.upload.is_conditional => SAFEGUARD_GENERATION,
             Self::PutVersion(put) if imports(&put.precondition) => IMPORT_GENERATION,

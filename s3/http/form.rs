@@ -126,6 +126,27 @@ impl Form {
         Ok(None)
     }
 
+    /// Replaces `${filename}` in every field by the name of the file (AWS, "POST Object").
+    ///
+    /// # Errors
+    /// The fields would grow beyond [`FIELDS_BYTES_MAX`].
+    pub fn expand_filename(&mut self) -> S3Result<()> {
+        const VARIABLE: &str = "${filename}";
+        let mut bytes = 0;
+        for value in self.fields.values_mut() {
+            let count = value.matches(VARIABLE).count();
+            bytes += value.len() - count * VARIABLE.len() + count * self.filename.len();
+            if bytes > FIELDS_BYTES_MAX {
+                return Err(Code::MaxPostPreDataLengthExceededError
+                    .field("MaxPostPreDataLengthBytes", FIELDS_BYTES_MAX.to_string()));
+            }
+            if count > 0 {
+                *value = value.replace(VARIABLE, &self.filename);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns how many bytes at the start of `rest` are certainly content of the file, and whether the file ends there.
     pub fn file_content(&self, rest: &[u8]) -> (usize, bool) {
         match self.delimiter.find(rest) {
@@ -173,6 +194,14 @@ mod tests {
             form.check_end(&BODY[start + 8..BODY.len() - 3]).is_err()
                 && form.check_end(b"\r\n--Bx\r\n--B--").is_err()
         );
+    }
+
+    #[test]
+    fn the_name_of_the_file_cannot_blow_up_the_fields() {
+        let mut form = form();
+        form.filename = "a".repeat(10_000);
+        form.fields.insert("key".to_owned(), "${filename}".repeat(1000));
+        assert_eq!(form.expand_filename().unwrap_err().code(), Code::MaxPostPreDataLengthExceededError);
     }
 
     #[test]

@@ -24,6 +24,10 @@ pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let bucket = ex.bucket_record().await?;
     let acl = match Acl::from_head(ex.head)? {
+        Some(_) if !document.is_empty() => {
+            return Err(Code::UnexpectedContent
+                .with("The request has an ACL in its headers and in its body: send one of them."));
+        }
         Some(acl) => acl,
         None => xml::parse(&document).await?,
     };

@@ -23,7 +23,9 @@ pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let FoundObject { version, version_id, .. } = existing_object(ex).await?;
     ex.require_not_denied(Action::GET_OBJECT_ATTRIBUTES, &version)?;
     encryption::check_customer_key(&version, customer_key.as_ref())?;
-    Conditions::from_head(ex.head).check_read(&version.etag(), version.modified_ms)?;
+    Conditions::from_head(ex.head)
+        .without_future_date(ex.now_ms)
+        .check_read(&version.etag(), version.modified_ms)?;
     let mut checksum = headers::checksum_of(&version);
     if let Some(checksum) = &mut checksum {
         // Only here, AWS shows a composite checksum without its number of parts.

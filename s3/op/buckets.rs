@@ -9,6 +9,7 @@ use super::list_params::{limit, read_token, write_token};
 use super::{Exchange, OWNER, no_such_bucket, outcome, xml_body};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
+use crate::iam::access::arn;
 use crate::iam::acl::Acl;
 use crate::iam::action::Action;
 use crate::xml;
@@ -88,7 +89,7 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         created => drop(created?),
     }
     let mut reply = Reply::empty(200);
-    reply.lines().header("Location", location);
+    reply.lines().header("Location", location).header("x-amz-bucket-arn", arn(ex.bucket()?, None));
     Ok(reply)
 }
 
@@ -118,6 +119,7 @@ pub(super) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     reply
         .lines()
         .header("x-amz-bucket-region", ex.service.region())
+        .header("x-amz-bucket-arn", arn(ex.bucket()?, None))
         .header("x-amz-access-point-alias", "false");
     if super::import::fields(ex)?.is_some() {
         reply.lines().header(crate::IMPORT_HEADER, "supported");

@@ -27,7 +27,7 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         headers::authorise_precondition(ex, precondition, ex.current_object().await?.as_deref())?;
     }
     let kind = checksum::checksum_type_from_head(ex.head)?;
-    let value = object_checksum(ex)?;
+    let mut value = object_checksum(ex)?;
     let expected_size = object_size(ex)?;
     // Some clients repeat the encryption headers here.
     let customer_key = ex.customer_key_for_write()?;
@@ -48,17 +48,24 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             if customer_key.is_some() {
                 encryption::check_customer_key(&version, customer_key.as_ref())?;
             }
-            version.checksum.map(|checksum| checksum.spec())
+            // The version does not tell whether the default was asked for.
+            version.checksum.map(|checksum| checksum.spec()).filter(|spec| *spec != ChecksumSpec::DEFAULT)
         }
         None => return Err(missing_upload(ex).await),
     };
+    let has_no_algorithm = spec.is_none();
     let spec = spec.unwrap_or(ChecksumSpec::DEFAULT);
     if let Some(kind) = kind.filter(|kind| *kind != spec.kind()) {
-        return Err(Code::BadDigest.with(format!(
+        return Err(Code::InvalidRequest.with(format!(
             "The checksum type {} is not that of the upload, {}.",
             checksum::type_name(kind),
             checksum::type_name(spec.kind())
         )));
+    }
+    // The parts of an upload without an algorithm have only the default checksum, from which no other can be computed. AWS
+    // ignores another one too. BadDigest would report intact data as damaged.
+    if has_no_algorithm {
+        value.take_if(|(value, _)| Some(value.algorithm()) != spec.algorithm());
     }
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
     let command = CompleteUpload {

@@ -103,7 +103,10 @@ pub(super) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut reply =
         Reply::xml(|out| xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out));
     let mut lines = reply.lines();
-    headers::write_version_id(&mut lines, &version);
+    // Unlike PutObject, a copy reports the id `null` while versioning is suspended.
+    if !version.null_version || bucket.versioning() != Versioning::Unversioned {
+        lines.header("x-amz-version-id", version.public_id());
+    }
     lifecycle::write_expiration(ex, &version, &mut lines);
     encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
     write_source_id(&mut lines, source_id.as_deref());
@@ -166,7 +169,8 @@ pub(super) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let source_id = source.id.clone();
     let algorithm = upload.checksum.and_then(|spec| spec.algorithm()).unwrap_or(checksum::DEFAULT);
     let copied = source.copy(ex, part_partition(ex, number)?, algorithm, customer_key.as_ref()).await?;
-    let checksum = copied.checksum();
+    // As at AWS, the reply has a checksum only if the upload has asked for one.
+    let checksum = upload.checksum.and(copied.checksum());
     let part = copied.put_part(ex, id, number).await?;
     let mut reply = Reply::xml(|out| {
         xml::multipart::part_copied(&part.md5.to_hex(), part.modified_ms, checksum.as_ref(), out);
@@ -253,7 +257,8 @@ async fn find_source(
         _ => return Err(Code::NoSuchKey.field("Key", key)),
     };
     encryption::check_customer_key(&version, customer_key)?;
-    Conditions::from_copy_source(ex.head).check_copy_source(&version.etag(), version.modified_ms)?;
+    let conditions = Conditions::from_copy_source(ex.head).without_future_date(ex.now_ms);
+    conditions.check_copy_source(&version.etag(), version.modified_ms)?;
     ex.access.audit.get_mut().source_version = audit::id_of(&version);
     ex.access.source =
         Some(Box::new(AuthorisedSource { name: name.clone(), bucket: loaded, version: version.clone() }));

@@ -40,14 +40,13 @@ pub(super) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if head.header("origin").is_none() {
         return Err(Code::BadRequest.with("Insufficient information. Origin request header needed."));
     }
-    let Some(method) = head.header(REQUEST_METHOD) else {
-        return Err(Code::BadRequest.with("Invalid Access-Control-Request-Method: null"));
-    };
     let bucket = match &ex.route.bucket {
         Some(name) => ex.service.metadata.bucket(name.as_str()).await?,
         None => None,
     };
-    let why = match bucket.as_ref().and_then(|bucket| bucket.cors.as_ref()).map(|cors| headers(cors, head)) {
+    let cors = bucket.as_ref().and_then(|bucket| bucket.cors.as_ref());
+    let method = head.header(REQUEST_METHOD).unwrap_or(head.method_text());
+    let why = match cors.map(|cors| headers(cors, head)) {
         Some(Some(headers)) => return Ok(Reply { headers, ..Reply::empty(200) }),
         Some(None) => {
             "CORSResponse: This CORS request is not allowed. No rule has its origin, its method and its headers."

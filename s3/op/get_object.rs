@@ -8,7 +8,7 @@ use engine::limits::HOT_BLOB_BYTES;
 use engine::shard::{ByteStore, LocatedShard};
 use raft::metadata::Resolved;
 use raft::state::command::Selector;
-use raft::state::record::{Bytes16, ObjectHeaders, ObjectLock, VersionRecord};
+use raft::state::record::{Bytes16, ChecksumType, ObjectHeaders, ObjectLock, VersionRecord};
 
 use super::{Exchange, Reclaimed, headers, lifecycle, no_such_bucket};
 use crate::conn::{ObjectStream, Reply, ReplyBody};
@@ -202,7 +202,7 @@ impl<'h> ReadRequest<'h> {
             part,
             // Several ranges are ignored even if they are on separate lines.
             range: range.filter(|_| ranges.next().is_none()).and_then(ByteRange::parse),
-            conditions: Conditions::from_head(head),
+            conditions: Conditions::from_head(head).without_future_date(ex.now_ms),
             overrides,
             customer_key: ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?,
         })
@@ -325,10 +325,14 @@ fn write_checksum(
         return;
     }
     let Some(whole) = headers::checksum_of(version) else { return };
-    let part = selection
-        .part
-        .and_then(|number| version.blobs.iter().find(|blob| blob.part_number == number))
-        .map(|blob| &blob.checksum);
+    // As at AWS, the parts of an object with a full-object checksum have none of their own.
+    let part = match whole.kind {
+        ChecksumType::Composite => selection
+            .part
+            .and_then(|number| version.blobs.iter().find(|blob| blob.part_number == number))
+            .map(|blob| &blob.checksum),
+        ChecksumType::FullObject => None,
+    };
     let text = match part {
         Some(value) if value.is_empty() => return,
         Some(value) => checksum::base64_encode(value),

@@ -13,24 +13,42 @@ use crate::http::time::{LAST_SECOND, http_date};
 use crate::http::uri::{self, EncodeSet};
 use crate::xml::lifecycle as xml;
 
+/// A setting for transitions, which Hamster lacks. It is stored all the same, because Terraform waits until it reads it back.
+const MINIMUM_SIZE: &str = "x-amz-transition-default-minimum-object-size";
+const SAME_FOR_ALL_CLASSES: &str = "all_storage_classes_128K";
+const VARIES_BY_CLASS: &str = "varies_by_storage_class";
+
+fn with_minimum_size(mut reply: Reply, varies: bool) -> Reply {
+    reply.lines().header(MINIMUM_SIZE, if varies { VARIES_BY_CLASS } else { SAME_FOR_ALL_CLASSES });
+    reply
+}
+
 /// Handles GetBucketLifecycleConfiguration.
 pub(super) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let Some(lifecycle) = &ex.bucket_record().await?.lifecycle else {
         return Err(Code::NoSuchLifecycleConfiguration.field("BucketName", ex.bucket()?));
     };
-    let mut reply = Reply::xml(|out| xml::write(&lifecycle.rules, out));
-    // Terraform waits until it reads back this header.
-    reply.lines().header("x-amz-transition-default-minimum-object-size", "all_storage_classes_128K");
-    Ok(reply)
+    Ok(with_minimum_size(Reply::xml(|out| xml::write(&lifecycle.rules, out)), lifecycle.minimum_size_varies))
 }
 
 /// Handles PutBucketLifecycleConfiguration.
 pub(super) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    let minimum_size_varies = match ex.head.header_str(MINIMUM_SIZE) {
+        None | Some(SAME_FOR_ALL_CLASSES) => false,
+        Some(VARIES_BY_CLASS) => true,
+        Some(other) => {
+            return Err(Code::InvalidRequest.with(format!(
+                "{MINIMUM_SIZE} must be {SAME_FOR_ALL_CLASSES} or {VARIES_BY_CLASS}, not {other:?}."
+            )));
+        }
+    };
     let mut rules = xml::parse(&xml_body::read(ex).await?).await?;
     for rule in rules.iter_mut().filter(|rule| rule.id.is_empty()) {
         rule.id = format!("{:016x}", random_u64());
     }
-    ex.change_bucket(Setting::Lifecycle(Lifecycle { rules, revision: random_u64() }), 200).await
+    let lifecycle = Lifecycle { rules, revision: random_u64(), minimum_size_varies };
+    let reply = ex.change_bucket(Setting::Lifecycle(lifecycle), 200).await?;
+    Ok(with_minimum_size(reply, minimum_size_varies))
 }
 
 /// Handles DeleteBucketLifecycle.

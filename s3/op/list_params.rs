@@ -58,6 +58,7 @@ impl<'a> ListRequest<'a> {
             delimiter: self.delimiter.as_deref(),
             max: self.max,
             url: self.url,
+            has_milliseconds: false,
         }
     }
 }

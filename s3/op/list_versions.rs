@@ -27,7 +27,9 @@ pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let page = ex.service.metadata.list_versions(request.query(bucket, &key_marker), after).await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (key_marker.as_ref(), version_marker.as_deref().unwrap_or_default());
-    Ok(Reply::xml(|out| list::versions(request.echo(bucket), markers, &page, OWNER, out)))
+    let echo =
+        list::ListEcho { has_milliseconds: query.has(crate::MILLISECONDS_PARAMETER), ..request.echo(bucket) };
+    Ok(Reply::xml(|out| list::versions(echo, markers, &page, OWNER, out)))
 }
 
 fn marker(text: &str) -> S3Result<VersionMarker> {

@@ -110,10 +110,9 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             return Err(form::malformed());
         }
     }
-    let key = form::required(&form.fields, "key")?.replace("${filename}", &form.filename);
-    ex.route.key = Some(ObjectKey::parse(key.clone())?);
+    form.expand_filename()?;
+    ex.route.key = Some(ObjectKey::parse(form::required(&form.fields, "key")?)?);
     let named = form.fields.insert("bucket".to_owned(), ex.bucket()?.to_owned());
-    form.fields.insert("key".to_owned(), key);
     let claimed = match form.fields.get("x-amz-credential") {
         Some(credential) => audit::access_key_of(credential),
         None => form.fields.get("awsaccesskeyid").map(String::as_str),

@@ -130,6 +130,13 @@ impl Conditions {
         }
     }
 
+    /// Drops an If-Modified-Since that lies in the future, as AWS does (RFC 2616, 14.25). A date that is less than a minute ahead
+    /// stays, because it may be a Last-Modified from another node's clock.
+    pub fn without_future_date(mut self, now_ms: u64) -> Conditions {
+        self.if_modified_since.take_if(|since| *since > now_ms / 1000 + 60);
+        self
+    }
+
     /// Checks a GET or HEAD of an object with this tag (without quotes) and time of last modification: NotModified or
     /// PreconditionFailed if a condition does not hold.
     pub fn check_read(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {

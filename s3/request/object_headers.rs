@@ -255,7 +255,8 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
             _ => Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
         },
         b"storage-class" => storage_class_named(value).map(drop),
-        b"tagging-directive" if value == b"COPY" => Ok(()),
+        // Only a copy has a tagging directive, but `mc cp --preserve` sends the value ACCESS with every download.
+        b"tagging-directive" if value != b"REPLACE" => Ok(()),
         b"tagging" | b"tagging-directive" => require(Feature::Tags, "Tags are"),
         b"object-ownership" if value == b"BucketOwnerEnforced" => Ok(()),
         b"object-ownership" => require(Feature::ObjectOwnership, "Object ownership in this operation is"),

@@ -24,7 +24,7 @@ pub fn buckets(
     for bucket in buckets {
         xml.open("Bucket");
         xml.text("Name", &bucket.name);
-        xml.time("CreationDate", bucket.created_ms);
+        xml.second("CreationDate", bucket.created_ms);
         xml.text("BucketRegion", region);
         xml.close("Bucket");
     }
@@ -53,6 +53,8 @@ pub struct ListEcho<'a> {
     pub max: u32,
     /// `encoding-type=url` was requested.
     pub url: bool,
+    /// [`crate::MILLISECONDS_PARAMETER`] was given.
+    pub has_milliseconds: bool,
 }
 
 impl ListEcho<'_> {
@@ -98,7 +100,7 @@ fn objects(xml: &mut Xml<'_>, url: bool, owner: Option<Owner<'_>>, found: &[List
     entries(xml, url, found, |xml, ListedObject { key, version }| {
         xml.open("Contents");
         xml.key("Key", key, url);
-        xml.time("LastModified", version.modified_ms);
+        xml.second("LastModified", version.modified_ms);
         xml.etag(&version.etag());
         write_spec(version.checksum.as_ref().map(raft::state::record::Checksum::spec), xml);
         xml.number("Size", version.size);
@@ -186,7 +188,11 @@ pub fn versions(
         xml.key("Key", key, echo.url);
         xml.text("VersionId", &version.public_id());
         xml.boolean("IsLatest", *is_latest);
-        xml.time("LastModified", version.modified_ms);
+        if echo.has_milliseconds {
+            xml.time("LastModified", version.modified_ms);
+        } else {
+            xml.second("LastModified", version.modified_ms);
+        }
         if !version.is_delete_marker() {
             write_content_fields(version, xml);
         }

@@ -44,7 +44,7 @@ pub fn completed(
 pub fn part_copied(etag: &str, modified_ms: u64, checksum: Option<&hash::Checksum>, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("CopyPartResult");
-    xml.time("LastModified", modified_ms);
+    xml.second("LastModified", modified_ms);
     xml.etag(etag);
     if let Some(checksum) = checksum {
         part_checksum(&mut xml, checksum.algorithm(), checksum.as_bytes());
@@ -90,7 +90,7 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
     for part in &page.parts {
         xml.open("Part");
         xml.number("PartNumber", part.number.into());
-        xml.time("LastModified", part.modified_ms);
+        xml.second("LastModified", part.modified_ms);
         xml.etag(&part.md5.to_hex());
         xml.number("Size", part.size);
         if let Some(algorithm) = algorithm.filter(|_| !part.checksum.is_empty()) {
@@ -134,7 +134,7 @@ pub fn uploads(
         owner.write("Initiator", xml);
         owner.write("Owner", xml);
         write_storage_class(upload.storage_class.as_deref(), xml);
-        xml.time("Initiated", upload.created_ms);
+        xml.second("Initiated", upload.created_ms);
         write_spec(upload.checksum, xml);
         xml.close("Upload");
     });

@@ -21,7 +21,7 @@ pub async fn parse(document: &[u8], max: usize) -> Result<Tags, S3Error> {
         }
     }
     elements.end().await?;
-    tags::check(set.ok_or_else(malformed)?, max)
+    tags::check(set.unwrap_or_default(), max)
 }
 
 /// Parses the `Tag` children of the open element.

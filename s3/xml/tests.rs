@@ -58,7 +58,7 @@ fn buckets_are_listed_and_located() {
             out
         )),
         "<Owner><ID>o</ID><DisplayName>n</DisplayName></Owner><Buckets><Bucket><Name>b</Name>\
-         <CreationDate>1970-01-01T00:00:00.001Z</CreationDate><BucketRegion>r</BucketRegion></Bucket></Buckets>\
+         <CreationDate>1970-01-01T00:00:00.000Z</CreationDate><BucketRegion>r</BucketRegion></Bucket></Buckets>\
          <Prefix>p</Prefix><ContinuationToken>t</ContinuationToken>"
     );
     assert_eq!(inner("LocationConstraint", |out| list::location("us-east-1", out)), "");
@@ -67,7 +67,14 @@ fn buckets_are_listed_and_located() {
 
 #[test]
 fn objects_are_listed_before_prefixes() {
-    let echo = ListEcho { bucket: "b", prefix: "a ", delimiter: Some("/"), max: 2, url: true };
+    let echo = ListEcho {
+        bucket: "b",
+        prefix: "a ",
+        delimiter: Some("/"),
+        max: 2,
+        url: true,
+        has_milliseconds: false,
+    };
     let found = [Listed::CommonPrefix("a /".into()), object("a k&", None)];
     let continuation = Continuation { start_after: Some("a"), token: Some("t"), next_token: Some("n") };
     let etag = e().1;

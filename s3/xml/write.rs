@@ -75,6 +75,11 @@ impl<'a> Xml<'a> {
         self.close(name);
     }
 
+    /// Writes a time without its fraction of a second, as AWS does, so that it agrees with the Last-Modified header.
+    pub fn second(&mut self, name: &str, unix_ms: u64) {
+        self.time(name, unix_ms - unix_ms % 1000);
+    }
+
     /// Writes an ETag element; `etag` comes without quotes and is written with them.
     pub fn etag(&mut self, etag: &str) {
         self.raw(&["<ETag>&quot;"]);

@@ -128,7 +128,7 @@ impl Bucket<'_> {
             attempt.findings.push((Severity::Differs, String::new(), reason.to_owned()));
             return Ok(());
         }
-        let list_target = || Lister::new(&self.importer.target, self.name, true).versions_of(key);
+        let list_target = || Lister::of_target(&self.importer.target, self.name).versions_of(key);
         let mut target = list_target()?;
         if self.importer.deletes && self.delete_extra(key, compare(source, &target), attempt)? {
             target = list_target()?;

@@ -74,6 +74,8 @@ pub struct Lister<'a> {
     bucket: &'a str,
     /// Whether to list versions. Some servers cannot.
     lists_versions: bool,
+    /// Whether the server is the Hamster that is written to. Other servers may refuse its parameter for exact times.
+    is_target: bool,
     /// Lists only this key, if it is not empty.
     only: &'a str,
     /// The parameters for the next page; `None` after the last.
@@ -85,7 +87,20 @@ pub struct Lister<'a> {
 impl<'a> Lister<'a> {
     /// Begins a listing.
     pub fn new(client: &'a Client, bucket: &'a str, lists_versions: bool) -> Lister<'a> {
-        Lister { client, bucket, lists_versions, only: "", next: Some(Vec::new()), listed: VecDeque::new() }
+        Lister {
+            client,
+            bucket,
+            lists_versions,
+            is_target: false,
+            only: "",
+            next: Some(Vec::new()),
+            listed: VecDeque::new(),
+        }
+    }
+
+    /// Begins a listing of the copies in Hamster, with their exact times.
+    pub fn of_target(client: &'a Client, bucket: &'a str) -> Lister<'a> {
+        Lister { is_target: true, ..Lister::new(client, bucket, true) }
     }
 
     /// Returns the versions of one key, oldest first.
@@ -99,6 +114,9 @@ impl<'a> Lister<'a> {
         // Most keys have few versions, and many other keys may begin with the same text.
         let count = if self.only.is_empty() || !markers.is_empty() { "1000" } else { "10" };
         let mut query = vec![kind, ("encoding-type", "url"), ("max-keys", count), ("prefix", self.only)];
+        if self.is_target {
+            query.push((s3::MILLISECONDS_PARAMETER, ""));
+        }
         query.extend(markers.iter().map(|(name, value)| (*name, value.as_str())));
         self.add_page(&self.client.call("GET", self.bucket, "", &query).fetch()?.1)?;
         match &self.next {

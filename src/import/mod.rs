@@ -105,7 +105,7 @@ impl Bucket<'_> {
         });
         self.for_each(keys, |history| self.import_key(&history.key, Some(history.versions)))?;
         // The source is asked again about each of these keys before anything is reported or deleted.
-        let others = Lister::new(target, self.name, true).filter(|listed| {
+        let others = Lister::of_target(target, self.name).filter(|listed| {
             !listed.as_ref().is_ok_and(|history| seen.contains(&FixedState.hash_one(&history.key)))
         });
         self.for_each(others, |history| self.import_key(&history.key, None))?;

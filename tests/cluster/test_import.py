@@ -149,7 +149,7 @@ def contents(server):
                     got = s3.get_object(**name)
                     facts = {"md5": hashlib.md5(got["Body"].read()).hexdigest(), "held": got.get("ObjectLockLegalHoldStatus") == "ON",
                              "tags": sorted(map(str, s3.get_object_tagging(**name)["TagSet"])), **{field: got.get(field) for field in FIELDS}}
-                found.setdefault((bucket, version["Key"], kind), []).append((version["LastModified"], version["IsLatest"], version["VersionId"] == "null", facts))
+                found.setdefault((bucket, version["Key"], kind), []).append((version["LastModified"].replace(microsecond=0), version["IsLatest"], version["VersionId"] == "null", facts))
         for read, field in [(s3.get_bucket_versioning, "Status"), (s3.get_object_lock_configuration, "ObjectLockConfiguration"),
                             (s3.get_bucket_tagging, "TagSet"), (s3.get_bucket_lifecycle_configuration, "Rules")]:
             found[bucket, field] = read(Bucket=bucket).get(field) if outcome(read, Bucket=bucket) == "ok" else None

@@ -180,7 +180,7 @@ def test_a_complete_must_fit_the_checksum_of_its_upload(s3, bucket, algorithm, k
     upload_id, parts = upload(s3, bucket, algorithm, kind, [value(1, PART), value(2, 1000)])
     where = {"Bucket": bucket, "Key": "k", "UploadId": upload_id}
     other = "COMPOSITE" if kind else "FULL_OBJECT"
-    with refused(400, "BadDigest"):
+    with refused(400, "InvalidRequest"):
         s3.complete_multipart_upload(**where, MultipartUpload={"Parts": parts}, ChecksumType=other)
     with refused(400, "InvalidPartOrder"):
         s3.complete_multipart_upload(**where, MultipartUpload={"Parts": parts[1:]})

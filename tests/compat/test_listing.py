@@ -32,8 +32,7 @@ def test_an_entry_shows_size_etag_class_and_time(s3, bucket):
     put = s3.put_object(Bucket=bucket, Key="k", Body=b"12345")
     entry = s3.list_objects_v2(Bucket=bucket)["Contents"][0]
     assert (entry["Size"], entry["ETag"], entry["StorageClass"]) == (5, put["ETag"], "STANDARD")
-    assert entry["LastModified"] == s3.head_object(Bucket=bucket, Key="k")["LastModified"].replace(
-        microsecond=entry["LastModified"].microsecond)
+    assert entry["LastModified"] == s3.head_object(Bucket=bucket, Key="k")["LastModified"]
     assert "Owner" not in entry
     assert s3.list_objects_v2(Bucket=bucket, FetchOwner=True)["Contents"][0]["Owner"]["ID"]
 

@@ -82,7 +82,7 @@ def test_a_preflight_is_refused_as_without_cors(raw, bucket):
         assert f"<Method>PUT</Method><ResourceType>{kind}</ResourceType>".encode() in reply.body
         assert not [name for name in reply.headers if name.startswith("access-control-")]
     assert (raw.plain("OPTIONS", f"/{bucket}").status, raw.plain("OPTIONS", f"/{bucket}").code) == (400, "BadRequest")
-    assert raw.plain("OPTIONS", f"/{bucket}", {"origin": "https://example.com"}).code == "BadRequest"
+    assert raw.plain("OPTIONS", f"/{bucket}", {"origin": "https://example.com"}).code == "AccessForbidden"
 
 
 FORM = b'--b\r\ncontent-disposition: form-data; name="key"\r\n\r\nk\r\n--b\r\ncontent-disposition: form-data; name="file"\r\n\r\nx\r\n--b--\r\n'

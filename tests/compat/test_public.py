@@ -142,3 +142,11 @@ def test_a_preflight_is_not_refused_for_the_query_that_it_announces(s3, raw, buc
     s3.put_bucket_cors(Bucket=bucket, CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*"], "AllowedMethods": ["PUT"]}]})
     url = raw.signer.presign("PUT", raw.host, f"/{bucket}/k", [("x-amz-tagging", "a=b"), ("If-None-Match", "*")])
     assert raw.plain("OPTIONS", url, {"origin": ORIGIN, "access-control-request-method": "PUT"}).status == 200
+
+
+def test_the_name_of_the_file_is_expanded_in_every_field_before_the_policy_is_checked(s3, raw, bucket):
+    fields = {"Content-Disposition": "attachment; filename=${filename}", "x-amz-meta-name": "${filename}"}
+    form = s3.generate_presigned_post(bucket, "k", fields, [["starts-with", "$Content-Disposition", ""], {"x-amz-meta-name": "a.bin"}])
+    assert post(raw, form, b"1").status == 204
+    stored = s3.head_object(Bucket=bucket, Key="k")
+    assert (stored["ContentDisposition"], stored["Metadata"]) == ("attachment; filename=a.bin", {"name": "a.bin"})

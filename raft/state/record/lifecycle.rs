@@ -12,6 +12,9 @@ pub struct Lifecycle {
     /// A random number that tells it from the bucket's earlier configurations.
     #[prost(fixed64, tag = "2")]
     pub revision: u64,
+    /// The client chose `varies_by_storage_class` as the default minimum size for transitions. Only reported back.
+    #[prost(bool, tag = "3")]
+    pub minimum_size_varies: bool,
 }
 
 /// A filter, and the actions for the versions and uploads that match it.

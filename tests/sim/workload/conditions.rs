@@ -70,7 +70,11 @@ impl Condition {
         match self {
             Condition::Is(known) => is(known),
             Condition::IsNot(known, _) => !is(known),
-            Condition::ModifiedSince(time) => modified_s > Some(time),
+            // A node ignores a date that is over a minute ahead of its clock.
+            Condition::ModifiedSince(time) => {
+                modified_s > Some(time)
+                    || engine::io::sim::control::clock_spread() >= crate::check::modified::ORDINARY_SKEW
+            }
             Condition::UnmodifiedSince(time) => modified_s <= Some(time),
         }
     }

@@ -388,7 +388,12 @@ impl Worker {
         // A long copy may fail after its response has begun, and that response cannot report the new version id.
         let is_done = response.header("transfer-encoding").is_none();
         if is_done {
-            self.add_version(bucket, key, &response, value);
+            // Unlike a PUT, a copy reports the id `null` while versioning is suspended.
+            let is_suspended = bucket.state == Versioning::Suspended;
+            let id = response.header("x-amz-version-id").filter(|id| !is_suspended || *id != "null");
+            if let Err(what) = bucket.add(key, id, value) {
+                self.mismatch(what);
+            }
             bucket.keys.entry(key).or_default()[0].tags = tags;
         }
         is_done

@@ -16,7 +16,7 @@ fn with_rule(versioning: Versioning, rule: LifecycleRule) -> World {
 }
 
 fn set_rule(world: &mut World, rule: LifecycleRule) {
-    let setting = Some(Setting::Lifecycle(Lifecycle { rules: vec![rule], revision: 0 }));
+    let setting = Some(Setting::Lifecycle(Lifecycle { rules: vec![rule], ..Lifecycle::default() }));
     assert_eq!(
         world.run(CommandKind::ChangeBucket(ChangeBucket { name: "b".into(), setting })),
         Outcome::Done
