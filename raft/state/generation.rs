@@ -9,7 +9,7 @@
 //!    until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
 
-use super::command::{CommandKind, Precondition, Setting, VersionChange};
+use super::command::{ChangeBucket, CommandKind, Precondition, Setting, VersionChange};
 use super::record::SettingsRecord;
 pub use crate::limits::GENERATION;
 use crate::{Error, Result};
@@ -30,6 +30,15 @@ impl CommandKind {
         let imports =
             |precondition: &Option<Precondition>| Precondition::import_of(precondition.as_ref()).is_some();
         match self {
+            Self::Authorised(authorised) => {
+                authorised.kind.iter().map(Self::generation).fold(SAFEGUARD_GENERATION, u32::max)
+            }
+            Self::ChangeBucket(ChangeBucket { setting: Some(Setting::Lifecycle(lifecycle)), .. })
+                if lifecycle.minimum_size_varies =>
+            {
+                SAFEGUARD_GENERATION
+            }
+            Self::CreateUpload(create) if create.upload.is_conditional => SAFEGUARD_GENERATION,
             Self::PutVersion(put) if imports(&put.precondition) => IMPORT_GENERATION,
             Self::DeleteVersion(delete) if imports(&delete.precondition) => IMPORT_GENERATION,
             Self::CompleteUpload(complete) if imports(&complete.precondition) => IMPORT_GENERATION,

@@ -179,14 +179,22 @@ impl Form {
         }
     }
 
-    /// Checks that replacing `${filename}` in all fields adds at most [`FIELDS_BYTES_MAX`] to them. Call it before any is
-    /// replaced: a form could otherwise grow to the product of a field and the name of its file.
-    pub fn check_variables(&self) -> S3Result<()> {
-        let uses: usize = self.fields.values().map(|value| value.matches(FILENAME).count()).sum();
-        if uses * self.filename.len() > FIELDS_BYTES_MAX {
-            return Err(Code::MaxPostPreDataLengthExceededError
-                .with(format!("The form uses {FILENAME} {uses} times, which makes its fields too long."))
-                .field("MaxPostPreDataLengthBytes", FIELDS_BYTES_MAX.to_string()));
+    /// Replaces `${filename}` in every field by the name of the file (AWS, "POST Object").
+    ///
+    /// # Errors
+    /// The fields would grow beyond [`FIELDS_BYTES_MAX`].
+    pub fn expand_filename(&mut self) -> S3Result<()> {
+        let mut bytes = 0;
+        for value in self.fields.values_mut() {
+            let count = value.matches(FILENAME).count();
+            bytes += value.len() - count * FILENAME.len() + count * self.filename.len();
+            if bytes > FIELDS_BYTES_MAX {
+                return Err(Code::MaxPostPreDataLengthExceededError
+                    .field("MaxPostPreDataLengthBytes", FIELDS_BYTES_MAX.to_string()));
+            }
+            if count > 0 {
+                *value = value.replace(FILENAME, &self.filename);
+            }
         }
         Ok(())
     }
@@ -238,6 +246,14 @@ mod tests {
             form.check_end(&BODY[start + 8..BODY.len() - 3]).is_err()
                 && form.check_end(b"\r\n--Bx\r\n--B--").is_err()
         );
+    }
+
+    #[test]
+    fn the_name_of_the_file_cannot_blow_up_the_fields() {
+        let mut form = form();
+        form.filename = "a".repeat(10_000);
+        form.fields.insert("key".to_owned(), "${filename}".repeat(1000));
+        assert_eq!(form.expand_filename().unwrap_err().code(), Code::MaxPostPreDataLengthExceededError);
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         headers::authorise_precondition(ex, precondition, ex.current_object().await?.as_deref())?;
     }
     let kind = checksum::checksum_type_from_head(ex.head)?;
-    let value = object_checksum(ex)?;
+    let mut value = object_checksum(ex)?;
     let expected_size = object_size(ex)?;
     // Some clients repeat the encryption headers here.
     let customer_key = ex.customer_key_for_write()?;
@@ -41,8 +41,8 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             if let Some((algorithm, kind)) = upload.checksum.and_then(ChecksumSpec::known) {
                 check_parts(&parts, algorithm, kind)?;
             }
-            if let Some(precondition) = &mut precondition {
-                precondition.base_version = upload.base_version;
+            if precondition.is_some() || upload.is_conditional {
+                precondition.get_or_insert_default().base_version = upload.base_version;
             }
             upload.checksum
         }
@@ -51,17 +51,28 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             if customer_key.is_some() {
                 encryption::check_customer_key(version, customer_key.as_ref())?;
             }
-            version.checksum.as_ref().map(|checksum| checksum.spec())
+            // The version does not tell whether the default was asked for.
+            version
+                .checksum
+                .as_ref()
+                .map(|checksum| checksum.spec())
+                .filter(|spec| *spec != ChecksumSpec::DEFAULT)
         }
         None => return Err(missing_upload(ex).await),
     };
+    let has_no_algorithm = spec.is_none();
     let spec = spec.unwrap_or(ChecksumSpec::DEFAULT);
     if let Some(kind) = kind.filter(|kind| *kind != spec.kind()) {
-        return Err(Code::BadDigest.with(format!(
+        return Err(Code::InvalidRequest.with(format!(
             "The checksum type {} is not that of the upload, {}.",
             checksum::type_name(kind),
             checksum::type_name(spec.kind())
         )));
+    }
+    // The parts of an upload without an algorithm have only the default checksum, from which no other can be computed. AWS
+    // ignores another one too. BadDigest would report intact data as damaged.
+    if has_no_algorithm {
+        value.take_if(|(value, _)| Some(value.algorithm()) != spec.algorithm());
     }
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
     let command = CompleteUpload {
@@ -165,12 +176,12 @@ fn object_size(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
 fn object_checksum(ex: &Exchange<'_, '_>) -> S3Result<Option<(hash::Checksum, Option<ChecksumType>)>> {
     let mut found = None;
     for algorithm in ChecksumAlgorithm::ALL {
-        // As everywhere, one in the query of a presigned URL does not count.
-        let sent = ex.head.sent_header_all(checksum::header(algorithm)).next();
-        let Some(text) = sent.and_then(|text| std::str::from_utf8(text).ok()) else { continue };
-        let (value, parts) = checksum::split_composite(text);
+        let Some(text) = ex.head.header(checksum::header(algorithm)) else { continue };
+        let text = String::from_utf8_lossy(text);
+        let (value, parts) = checksum::split_composite(&text);
+        let value = checksum::parse(algorithm, value.as_bytes())?;
         let kind = parts.map(|_| ChecksumType::Composite);
-        if found.replace((checksum::parse(algorithm, value.as_bytes())?, kind)).is_some() {
+        if !checksum::is_placeholder(ex.head, &value) && found.replace((value, kind)).is_some() {
             return Err(checksum::multiple_checksums_error());
         }
     }

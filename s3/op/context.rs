@@ -83,12 +83,14 @@ impl Context for RequestContext<'_, '_, '_> {
         let header = |name| head.header(name).map(String::from_utf8_lossy);
         let continues_upload = matches!(operation, UploadPart | UploadPartCopy | CompleteMultipartUpload);
         let is_copy = matches!(operation, CopyObject | UploadPartCopy);
-        let takes_conditions =
-            matches!(operation, CopyObject | CompleteMultipartUpload | Operation::PutObject)
-                || *key == Key::IfMatch && operation == Operation::DeleteObject;
+        let takes_conditions = matches!(
+            operation,
+            CopyObject | CompleteMultipartUpload | Operation::PutObject | Operation::PostObject
+        ) || *key == Key::IfMatch && operation == Operation::DeleteObject;
+        let current_ms = access.reauthorised_ms.unwrap_or(*now_ms);
         match key {
-            Key::CurrentTime => Some(iso8601_string(*now_ms)).into(),
-            Key::EpochTime => Some((now_ms / 1000).to_string()).into(),
+            Key::CurrentTime => Some(iso8601_string(current_ms)).into(),
+            Key::EpochTime => Some((current_ms / 1000).to_string()).into(),
             Key::SecureTransport => {
                 head_values.text(key, || Some(service.is_secure(access.peer, head).to_string()))
             }

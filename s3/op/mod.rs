@@ -7,6 +7,7 @@ mod acl;
 mod attributes;
 mod authorise;
 mod buckets;
+mod commit;
 mod complete;
 mod context;
 mod copy;
@@ -63,7 +64,7 @@ use crate::iam::action::Action;
 use crate::iam::{ACCOUNT_ID, OWNER_ID};
 use crate::operation::{Operation, operations};
 use crate::request::encryption::{CustomerKey, KeyHeaders};
-use crate::request::{encryption as sse, object_headers, object_lock};
+use crate::request::{encryption as sse, ineffective, object_headers, object_lock};
 use crate::route::Route;
 use crate::service::Service;
 use crate::service::fair_semaphore::Share;
@@ -153,7 +154,7 @@ impl Exchange<'_, '_> {
     }
 
     /// Changes a setting of the request's bucket, and replies with `status`.
-    async fn change_bucket(&self, setting: Setting, status: u16) -> S3Result<Reply> {
+    async fn change_bucket(&mut self, setting: Setting, status: u16) -> S3Result<Reply> {
         let name = self.bucket()?.to_owned();
         match self
             .commit(CommandKind::ChangeBucket(ChangeBucket { name: name.clone(), setting: Some(setting) }))
@@ -164,27 +165,18 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Changes the version that the request names, and replies with `status`. `details` describes the change to policies.
-    async fn change_version(
-        &self,
-        change: VersionChange,
-        details: Details<'_>,
-        status: u16,
-    ) -> S3Result<Reply> {
-        // This lookup gives a more specific not-found error than the state machine does.
-        let found = get_object::existing_object(self).await?.version;
-        let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
-            let check = Check { details: Details { version_id: own.details.version_id, ..details }, ..own };
-            self.require(&check)?;
-            if matches!(change, VersionChange::Retention(ChangeRetention { bypasses_governance: true, .. })) {
-                self.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..check })?;
-            }
-            Ok::<_, S3Error>(self.decide(&check).depends_on_object)
-        })?;
-        let expected = depends_on_object.then_some(found.version_id);
-        let selector = get_object::version_selector(self.head.query())?.unwrap_or(Selector::Current(true));
-        let (bucket, key) = (self.bucket()?.to_owned(), self.key()?.to_owned());
-        let change = ChangeVersion { bucket, key, selector: Some(selector), change: Some(change), expected };
+    /// Changes the version that the request names, and replies with `status`.
+    async fn change_version(&mut self, change: VersionChange, status: u16) -> S3Result<Reply> {
+        let mut change = ChangeVersion {
+            bucket: self.bucket()?.to_owned(),
+            key: self.key()?.to_owned(),
+            selector: Some(
+                get_object::version_selector(self.head.query())?.unwrap_or(Selector::Current(true)),
+            ),
+            change: Some(change),
+            expected: None,
+        };
+        self.authorise_change(&mut change).await?;
         // Another version may have become current by the time of the commit.
         let Outcome::Written { version } = self.commit(CommandKind::ChangeVersion(change)).await? else {
             return Err(Code::InternalError.into());
@@ -196,11 +188,38 @@ impl Exchange<'_, '_> {
         Ok(reply)
     }
 
-    /// Commits a command and returns its outcome, or an error if it was refused.
-    async fn commit(&self, kind: CommandKind) -> S3Result<Outcome> {
-        let _in_flight =
-            self.service.admission.admit_command_bytes(self.share(), self.cost_bytes(&kind)).await?;
-        outcome::to_result(self.service.metadata.commit(kind).await?)
+    /// Authorises a change of the version that the request names. If the decision depends on that version, the command is bound
+    /// to it.
+    async fn authorise_change(&self, command: &mut ChangeVersion) -> S3Result<()> {
+        // This lookup gives a more specific not-found error than the state machine does.
+        let found = get_object::existing_object(self).await?.version;
+        let mut details = Details::default();
+        let mut bypasses = false;
+        match &command.change {
+            // DeleteObjectTagging sets no tags.
+            Some(VersionChange::Tags(tags)) if self.route.operation == Operation::PutObjectTagging => {
+                details.tags = Some(tags);
+            }
+            Some(VersionChange::Retention(ChangeRetention { retention, bypasses_governance })) => {
+                details.lock = Some(ObjectLock { retention: *retention, legal_hold: None });
+                bypasses = *bypasses_governance;
+            }
+            Some(VersionChange::LegalHold(on)) => {
+                details.lock = Some(ObjectLock { retention: None, legal_hold: Some(*on) });
+            }
+            Some(VersionChange::Grants(grants)) => self.authorise_grants(*grants).await?,
+            Some(VersionChange::Tags(_)) | None => {}
+        }
+        let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
+            let check = Check { details: Details { version_id: own.details.version_id, ..details }, ..own };
+            self.require(&check)?;
+            if bypasses {
+                self.require(&Check { action: Action::BYPASS_GOVERNANCE_RETENTION, ..check })?;
+            }
+            Ok::<_, S3Error>(self.decide(&check).depends_on_object)
+        })?;
+        command.expected = depends_on_object.then_some(found.version_id);
+        Ok(())
     }
 
     /// The caller's share of the core's resources.
@@ -210,7 +229,7 @@ impl Exchange<'_, '_> {
 
     /// Returns about how many bytes a command makes every node write.
     fn cost_bytes(&self, kind: &CommandKind) -> usize {
-        match kind {
+        match kind.operation() {
             CommandKind::ChangeBucket(_) => kind.encoded_len() + self.bucket_bytes(),
             _ => kind.encoded_len(),
         }
@@ -282,9 +301,16 @@ macro_rules! dispatch {
 }
 operations!(dispatch);
 
-/// Rejects headers of unsupported features, then runs the request's handler.
+/// Rejects input that the operation would ignore, then runs the request's handler.
 pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    object_headers::refuse_unsupported(ex.head, ex.route.operation.row().features, OWNER)?;
+    let operation = ex.route.operation;
+    // A preflight has the query of the request that it announces.
+    if operation != Operation::PreflightRequest {
+        // A form describes its object in its fields, so its own headers can ask for no feature.
+        let features = if operation == Operation::PostObject { &[] } else { operation.row().features };
+        object_headers::refuse_unsupported(ex.head, features, OWNER)?;
+        ineffective::refuse(ex.head, operation)?;
+    }
     import::fields(ex)?;
     handle(ex).await
 }

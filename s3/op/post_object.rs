@@ -21,14 +21,16 @@ use crate::http::form::{self, FIELDS_BYTES_MAX, Fields, Form};
 use crate::http::head::RequestHead;
 use crate::http::uri::{self, EncodeSet};
 use crate::limits::OBJECT_PUT_BYTES_MAX;
+use crate::operation::Operation;
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::name::ObjectKey;
-use crate::request::{object_headers, tags};
+use crate::request::{ineffective, object_headers, tags};
+use crate::service::audit;
 use crate::xml;
 use crate::xml::write::Xml;
 
 /// The fields without the prefix `x-amz-` that stand for the header of the same name.
-const HEADER_FIELDS: [&str; 7] = [
+const HEADER_FIELDS: [&str; 11] = [
     "cache-control",
     "content-disposition",
     "content-encoding",
@@ -36,6 +38,10 @@ const HEADER_FIELDS: [&str; 7] = [
     "content-md5",
     "content-type",
     "expires",
+    "if-match",
+    "if-modified-since",
+    "if-none-match",
+    "if-unmodified-since",
 ];
 const SIGNATURE_FIELDS: [&str; 5] =
     ["x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-security-token", "x-amz-signature"];
@@ -104,11 +110,14 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             return Err(form::malformed());
         }
     }
-    form.check_variables()?;
-    let key = form::required(&form.fields, "key")?.replace("${filename}", &form.filename);
-    ex.route.key = Some(ObjectKey::parse(key.clone())?);
+    form.expand_filename()?;
+    ex.route.key = Some(ObjectKey::parse(form::required(&form.fields, "key")?)?);
     let named = form.fields.insert("bucket".to_owned(), ex.bucket()?.to_owned());
-    form.fields.insert("key".to_owned(), key);
+    let claimed = match form.fields.get("x-amz-credential") {
+        Some(credential) => audit::access_key_of(credential),
+        None => form.fields.get("awsaccesskeyid").map(String::as_str),
+    };
+    ex.access.audit.get_mut().form_access_key = claimed.map(str::to_owned);
     let verified = ex
         .service
         .authenticate(ex.access.client, |verifier| verifier.verify_form(&form.fields, ex.now_ms / 1000))
@@ -187,6 +196,7 @@ async fn store(
 ) -> S3Result<(std::sync::Arc<VersionRecord>, Reply)> {
     ex.authorise().await?;
     object_headers::refuse_unsupported(ex.head, ex.route.operation.row().features, OWNER)?;
+    ineffective::refuse(ex.head, Operation::PutObject)?;
     let (new, customer_key) = put_object::describe(ex).await?;
     let declared = DeclaredDigests::from_head(ex.head)?;
     let plan = Plan {

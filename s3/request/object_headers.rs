@@ -27,15 +27,16 @@ const USER_PREFIX: &str = "x-amz-meta-";
 
 /// Extracts the headers to store with an object. Fails with MetadataTooLarge above the limits.
 pub fn stored_headers(head: &RequestHead) -> Result<ObjectHeaders, S3Error> {
-    let text =
-        |name| head.header(name).filter(|value| !value.is_empty()).map(|value| to_text(value).into_owned());
     let stored = ObjectHeaders {
-        content_type: text("content-type"),
-        cache_control: text("cache-control"),
-        content_disposition: text("content-disposition"),
+        content_type: head
+            .header("content-type")
+            .filter(|value| !value.is_empty())
+            .map(|value| to_text(value).into_owned()),
+        cache_control: joined(head, "cache-control"),
+        content_disposition: joined(head, "content-disposition"),
         content_encoding: content_encoding(head),
-        content_language: text("content-language"),
-        expires: text("expires"),
+        content_language: joined(head, "content-language"),
+        expires: joined(head, "expires"),
         user_metadata: user_metadata(head)?,
     };
     let system = [
@@ -123,6 +124,17 @@ fn to_text(value: &[u8]) -> Cow<'_, str> {
         Ok(text) => Cow::Borrowed(text),
         Err(_) => Cow::Owned(value.iter().map(|b| *b as char).collect()),
     }
+}
+
+/// Returns the lines of a header joined by commas, which is the value that a signature covers; `None` if that is empty.
+fn joined(head: &RequestHead, name: &str) -> Option<String> {
+    let mut lines = head.header_all(name).map(to_text);
+    let mut value = lines.next()?.into_owned();
+    for line in lines {
+        value.push(',');
+        value.push_str(&line);
+    }
+    Some(value).filter(|value| !value.is_empty())
 }
 
 /// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and not the object.
@@ -247,13 +259,14 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
             _ => Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
         },
         b"storage-class" => storage_class_named(value).map(drop),
-        b"tagging-directive" if value == b"COPY" => Ok(()),
+        // Only a copy has a tagging directive, but `mc cp --preserve` sends the value ACCESS with every download.
+        b"tagging-directive" if value != b"REPLACE" => Ok(()),
         b"tagging" | b"tagging-directive" => require(Feature::Tags, "Tags are"),
         b"object-ownership" if value == b"BucketOwnerEnforced" => Ok(()),
         b"object-ownership" => require(Feature::ObjectOwnership, "Object ownership in this operation is"),
         b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"false") => Ok(()),
         b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"true") => {
-            require(Feature::ObjectLock, "Object lock is")
+            require(Feature::BucketLock, "Enabling Object Lock in this operation is")
         }
         b"bucket-object-lock-enabled" => {
             Err(Code::InvalidArgument.field("ArgumentName", "x-amz-bucket-object-lock-enabled"))
@@ -268,7 +281,11 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         b"expected-bucket-owner" | b"source-expected-bucket-owner" => expected_owner(value, owner),
         _ if name.starts_with(b"grant-") => Err(Code::AccessControlListNotSupported.into()),
         _ if name.starts_with(b"object-lock-event-hold") => require(Feature::EventHold, "Event holds are"),
-        _ if name.starts_with(b"object-lock-") => require(Feature::ObjectLock, "Object lock is"),
+        b"object-lock-mode" | b"object-lock-retain-until-date" | b"object-lock-legal-hold" => {
+            require(Feature::ObjectLock, "Object lock is")
+        }
+        _ if name.starts_with(b"object-lock-") => Err(Code::InvalidArgument
+            .with(format!("x-amz-{} is not a header of Object Lock.", String::from_utf8_lossy(name)))),
         _ if name.starts_with(b"server-side-encryption-customer-")
             || name.starts_with(b"copy-source-server-side-encryption-") =>
         {

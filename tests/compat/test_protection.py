@@ -1,0 +1,165 @@
+"""Protective input is enforced, or its request is refused: signed fields, conditions, locks, denies, filters and quotas."""
+
+import datetime
+import hashlib
+import urllib.parse
+
+import pytest
+
+from support.access import ACCOUNT, new_key, outcome, policy, statement
+from support.sigv4 import checksum
+
+LONG_AGO = "Sun, 06 Nov 1994 08:49:37 GMT"
+
+
+def content(s3, bucket, key="k"):
+    return s3.get_object(Bucket=bucket, Key=key)["Body"].read()
+
+
+def version_2_url(server, operation, **parameters):
+    """Returns the path and the parameters of a URL that boto3 has signed with version 2."""
+    url = urllib.parse.urlsplit(server.boto3(signature_version="s3").generate_presigned_url(operation, parameters))
+    return url.path, dict(urllib.parse.parse_qsl(url.query, keep_blank_values=True))
+
+
+def target(path, query):
+    return f"{path}?{urllib.parse.urlencode(query, quote_via=urllib.parse.quote)}"
+
+
+def test_a_header_in_a_version_2_url_cannot_swallow_the_retention(server, s3, raw, bucket):
+    bucket = f"locked-{bucket}"
+    s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
+    until = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=1)
+    path, query = version_2_url(server, "put_object", Bucket=bucket, Key="k", Metadata={"a": "1"},
+                                ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until)
+    folded = dict(query)
+    for name in ("x-amz-object-lock-mode", "x-amz-object-lock-retain-until-date"):
+        folded["x-amz-meta-a"] += f"\n{name}:{folded.pop(name)}"
+    assert raw.plain("PUT", target(path, folded), body=b"1").code == "InvalidArgument"
+    assert raw.plain("PUT", target(path, query), body=b"1").status == 200
+    assert s3.head_object(Bucket=bucket, Key="k")["ObjectLockMode"] == "COMPLIANCE"
+
+
+def test_a_parameter_of_a_version_2_url_cannot_swallow_the_version_id(server, s3, raw, bucket):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    shared = s3.put_object(Bucket=bucket, Key="k", Body=b"shared")["VersionId"]
+    s3.put_object(Bucket=bucket, Key="k", Body=b"secret")
+    path, query = version_2_url(server, "get_object", Bucket=bucket, Key="k", VersionId=shared,
+                                ResponseContentDisposition="attachment; filename=Q&A.txt")
+    assert raw.plain("GET", target(path, query)).body == b"shared"
+    query["response-content-disposition"] += "&versionId=" + query.pop("versionId")
+    assert raw.plain("GET", target(path, query)).code == "AccessDenied"
+
+
+def test_a_checksum_in_a_url_binds_its_holder(server, raw, bucket):
+    digests = {"x-amz-checksum-sha256": checksum("sha256", b"right"), "Content-MD5": checksum("md5", b"right"),
+               "x-amz-content-sha256": hashlib.sha256(b"right").hexdigest()}
+    urls = [target(*version_2_url(server, "put_object", Bucket=bucket, Key="k", ChecksumSHA256=digests["x-amz-checksum-sha256"]))]
+    urls += [raw.signer.presign("PUT", raw.host, f"/{bucket}/k", [(name, digests[name])]) for name in list(digests)[:2]]
+    for url in urls:
+        assert [raw.plain("PUT", url, body=body).code for body in (b"wrong", b"right")] == ["BadDigest", None], url
+
+    client = server.boto3(signature_version="s3")
+    client.meta.events.register("before-sign.s3.PutObject", lambda request, **_: request.headers.add_header(*list(digests.items())[2]))
+    url = client.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "k"}).removeprefix(server.endpoint)
+    assert [raw.plain("PUT", url, body=body).code for body in (b"wrong", b"right")] == ["XAmzContentSHA256Mismatch", None]
+
+    # SDKs put the checksum of an empty body into every URL.
+    url = raw.signer.presign("PUT", raw.host, f"/{bucket}/k", [("x-amz-checksum-crc32", checksum("crc32", b""))])
+    assert raw.plain("PUT", url, body=b"any").status == 200
+
+
+@pytest.mark.parametrize("method, name, value", [
+    ("PUT", "If-None-Match", "*"), ("PUT", "If-Match", "0" * 32), ("DELETE", "if-match", "0" * 32),
+    ("GET", "If-Match", "0" * 32), ("GET", "If-Unmodified-Since", LONG_AGO),
+])
+def test_a_condition_in_a_url_binds_its_holder(s3, raw, bucket, method, name, value):
+    etag = s3.put_object(Bucket=bucket, Key="k", Body=b"original")["ETag"]
+    url = raw.signer.presign(method, raw.host, f"/{bucket}/k", [(name, value)])
+    assert raw.plain(method, url).status == 412
+    # The holder repeats the condition, and adds another that would widen or override it.
+    assert raw.plain(method, url, {name.lower(): value, "IF-MATCH": etag}).status in (400, 403, 412)
+    assert content(s3, bucket) == b"original"
+
+
+def test_a_signed_header_cannot_be_cut_at_a_comma(s3, raw, bucket):
+    disposition = "attachment; filename=a,b"
+    url = raw.signer.presign("PUT", raw.host, f"/{bucket}/k", headers={"content-disposition": disposition})
+    assert raw.plain("PUT", url, dict(zip(("content-disposition", "Content-Disposition"), disposition.split(",")))).status == 200
+    assert s3.head_object(Bucket=bucket, Key="k")["ContentDisposition"] == disposition
+
+    for key in ("private", "private,shared"):
+        s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
+    url = raw.signer.presign("PUT", raw.host, f"/{bucket}/k", headers={"x-amz-copy-source": f"{bucket}/private,shared"})
+    assert raw.plain("PUT", url, {"x-amz-copy-source": f"{bucket}/private", "X-Amz-Copy-Source": "shared"}).code == "InvalidArgument"
+
+
+@pytest.mark.parametrize("method, key, query, headers, status", [
+    ("PUT", "/k", [], {"if-unmodified-since": LONG_AGO}, 501),
+    ("DELETE", "/k", [], {"if-unmodified-since": LONG_AGO}, 501),
+    ("DELETE", "/k", [("tagging", "")], {"if-match": "other"}, 501),
+    ("DELETE", "", [("policy", "")], {"if-match": "other"}, 501),
+    ("PUT", "/k", [], {"x-amz-copy-source-if-match": "other"}, 501),
+    ("PUT", "/c", [], {"x-amz-copy-source": "BUCKET/k", "x-amz-copy-source-range": "bytes=0-1"}, 501),
+    ("PUT", "/c", [], {"x-amz-copy-source": "BUCKET/k", "x-amz-copy-source-if-unmodified-since": "1994-11-06"}, 400),
+    ("GET", "/k", [("attributes", "")], {"x-amz-object-attributes": "ETag", "if-match": "other"}, 412),
+    ("POST", "/k", [("uploads", "")], {"if-none-match": "*"}, 412),
+    ("PUT", "/k", [], {"x-amz-bucket-object-lock-enabled": "true"}, 501),
+    ("PUT", "", [], {"x-amz-object-lock-mode": "COMPLIANCE"}, 501),
+    ("PUT", "/k", [], {"x-amz-object-lock-legalhold": "ON"}, 400),
+    ("PUT", "/k", [("If-None-Match", "*")], {}, 400),
+    ("PUT", "/k", [("x-amz-object-lock-legal-hold", "ON")], {}, 400),
+    ("PUT", "/k", [("versionId", "0" * 32)], {}, 400),
+])
+def test_protective_input_is_never_ignored(s3, raw, bucket, method, key, query, headers, status):
+    s3.put_object(Bucket=bucket, Key="k", Body=b"original")
+    headers = {name: value.replace("BUCKET", bucket) for name, value in headers.items()}
+    assert raw.request(method, f"/{bucket}{key}", query, headers).status == status
+    assert content(s3, bucket) == b"original"
+
+
+def test_a_condition_at_the_start_of_an_upload_holds_until_its_completion(server, s3, bucket):
+    client = server.boto3()
+    client.meta.events.register("before-sign.s3.CreateMultipartUpload", lambda request, **_: request.headers.add_header("If-None-Match", "*"))
+    uploads = []
+    for body in (b"first", b"second"):
+        where = {"Bucket": bucket, "Key": "k", "UploadId": client.create_multipart_upload(Bucket=bucket, Key="k")["UploadId"]}
+        etag = s3.upload_part(**where, PartNumber=1, Body=body)["ETag"]
+        uploads.append({**where, "MultipartUpload": {"Parts": [{"PartNumber": 1, "ETag": etag}]}})
+    assert [outcome(s3.complete_multipart_upload, **upload) for upload in uploads] == ["ok", "ConditionalRequestConflict"]
+    assert content(s3, bucket) == b"first"
+
+
+def test_a_deny_that_fits_no_resource_is_refused_in_every_kind_of_policy(server, s3, bucket, refused):
+    slip = statement("DeleteObject", bucket, effect="Deny")
+    with refused(400, "MalformedPolicy", message="BUCKET/*"):
+        s3.put_bucket_policy(Bucket=bucket, Policy=policy({**slip, "Principal": "*"}))
+    with refused(400, "MalformedPolicyDocument", message="BUCKET/*"):
+        server.boto3("sts").assume_role(RoleArn=f"{ACCOUNT}:root", RoleSessionName="test", Policy=policy(slip))
+    with pytest.raises(Exception, match="does not apply to any resource"):
+        new_key(server, slip)
+
+
+def test_a_deny_of_the_attributes_is_enforced(server, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="k")
+    user = new_key(server, "--read", bucket, statement("GetObjectAttributes", f"{bucket}/*", effect="Deny")).boto3()
+    assert outcome(user.get_object_attributes, Bucket=bucket, Key="k", ObjectAttributes=["ETag"]) == "AccessDenied"
+
+
+def test_a_lifecycle_rule_for_the_whole_bucket_must_say_so(s3, bucket):
+    def put(**scope):
+        rule = {"Status": "Enabled", "Expiration": {"Days": 1}, **scope}
+        return outcome(s3.put_bucket_lifecycle_configuration, Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
+
+    assert [put(), put(Filter={"And": {}})] == ["MalformedXML"] * 2
+    assert [put(Filter={}), put(Prefix="")] == ["ok"] * 2
+
+
+def test_a_tenant_cannot_shed_its_quota_with_its_bucket(server, bucket):
+    tenant = new_key(server, statement("*", bucket, f"{bucket}/*")).boto3()
+    server.cli("quota", bucket, "--bytes", "1KiB", "--data-dir", server.data_dir)
+    tenant.delete_bucket(Bucket=bucket)
+    tenant.create_bucket(Bucket=bucket)
+    assert outcome(tenant.put_object, Bucket=bucket, Key="k", Body=bytes(1025)) == "QuotaExceeded"
+    server.cli("quota", bucket, "--bytes", "none", "--data-dir", server.data_dir)
+    tenant.put_object(Bucket=bucket, Key="k", Body=bytes(1025))
