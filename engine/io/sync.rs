@@ -121,8 +121,6 @@ impl Event {
 
 struct SemaphoreState {
     free: Cell<usize>,
-    /// The units that were taken beyond the limit. Released units repay them first.
-    overdrawn: Cell<usize>,
     waiters: RefCell<VecDeque<Rc<Waiter>>>,
 }
 
@@ -146,11 +144,7 @@ pub struct Permit {
 impl Semaphore {
     /// Creates a semaphore with `units` available.
     pub fn new(units: usize) -> Semaphore {
-        Semaphore(Rc::new(SemaphoreState {
-            free: Cell::new(units),
-            overdrawn: Cell::new(0),
-            waiters: RefCell::default(),
-        }))
+        Semaphore(Rc::new(SemaphoreState { free: Cell::new(units), waiters: RefCell::default() }))
     }
 
     /// Returns the number of available units.
@@ -165,15 +159,6 @@ impl Semaphore {
         }
         self.0.free.set(self.0.free.get() - units);
         Some(Permit { semaphore: self.clone(), units })
-    }
-
-    /// Acquires a unit at once, ahead of the waiters, and beyond the limit if none is available.
-    pub fn overdraw(&self) -> Permit {
-        match self.0.free.get() {
-            0 => self.0.overdrawn.update(|count| count + 1),
-            free => self.0.free.set(free - 1),
-        }
-        Permit { semaphore: self.clone(), units: 1 }
     }
 
     /// Acquires `units`, waiting for at most `limit`. Returns `None` on timeout.
@@ -211,9 +196,7 @@ impl Semaphore {
     }
 
     fn release(&self, units: usize) {
-        let repaid = units.min(self.0.overdrawn.get());
-        self.0.overdrawn.update(|count| count - repaid);
-        self.0.free.update(|free| free + units - repaid);
+        self.0.free.update(|free| free + units);
         self.grant();
     }
 
