@@ -1,6 +1,6 @@
 //! Batches the commands of all cores into Raft log entries, and proposes each entry until it is committed.
 //!
-//! A command is retried only until its deadline, and while somebody waits for it. If no leader can have accepted it by then,
+//! A command is retried only until its deadline. If no leader can have accepted it by then,
 //! it is refused. Otherwise a [`Noop`] with the same id takes its place. Apply executes an id once, so the log decides which
 //! of the two counts, and the command's core learns for certain whether it took effect.
 
@@ -108,7 +108,7 @@ impl Waiter {
         Waiter {
             core: submission.core,
             command_id: submission.command.command_id,
-            lifetime: Some(submission.lifetime.clone()),
+            lifetime: Some(submission.lifetime),
         }
     }
 
@@ -169,7 +169,6 @@ impl Proposer {
             let time_left = batch.iter().map(|submission| submission.lifetime.deadline).min()? - now;
             if let Some(commands) = self.commands_in_flight.acquire_within(batch.len(), time_left).await
                 && let Some(entry) = self.entries_in_flight.acquire_within(1, time_left).await
-                && !batch.iter().any(|submission| submission.lifetime.is_abandoned())
             {
                 return Some([commands, entry]);
             }

@@ -33,18 +33,25 @@ impl Metadata {
             return await_commit(blob, self.commit(kind)).await;
         }
         // Until the outcome is known, other nodes keep their shards, even if the caller stops waiting.
-        let lifetime = Lifetime::begin(None);
+        let lifetime = Lifetime::begin();
         let time_limit = lifetime.give_up_at() - now();
         let metadata = self.clone();
-        let (sender, outcome) = oneshot();
+        let (sender, mut outcome) = oneshot();
         spawn(async move {
             let outcome = metadata.propose_until_resolved(kind, lifetime);
             sender.send(await_commit(blob, outcome).await);
         });
-        match timeout(time_limit, outcome).await {
-            Ok(Ok(outcome)) => outcome,
-            _ => Err(self.give_up()),
+        if let Ok(outcome) = timeout(time_limit, &mut outcome).await {
+            return outcome.unwrap_or(Err(Error::OutcomeUnknown));
         }
+        let bytes = self.0.bytes.clone();
+        spawn(async move {
+            // Apply has handed the blob back, but its writer has given up.
+            if let Ok(Ok(Outcome::Stale(_))) = outcome.await {
+                bytes.drives().for_each(|drive| drive.disk().note_orphans());
+            }
+        });
+        Err(self.give_up())
     }
 
     /// Stores a small blob, then commits the command that references it. If the blob is placed entirely on this node,
@@ -86,7 +93,7 @@ impl Metadata {
         let _writers = (home.writer(), self.0.writers.enter());
         let stored = drive.wait_for_write(pin!(home.store(&blob))).await;
         stored.inspect_err(|_| drive.disk().note_orphans()).flatten().map_err(Error::Bytes)?;
-        let outcome = self.propose(kind, Lifetime::begin(None)).await;
+        let outcome = self.propose(kind, Lifetime::begin()).await;
         if is_not_proposed(&outcome) {
             let deleted = drive.wait_for_write(pin!(home.delete(&[data_id]))).await;
             if let Err(error) = deleted.flatten() {

@@ -48,7 +48,7 @@ impl Metadata {
     /// In debug builds, if this core is not the command's home: the outcome would go to another core.
     pub async fn commit_here(&self, kind: CommandKind) -> Result<Outcome> {
         let _writer = self.0.writers.enter();
-        self.propose(kind, Lifetime::begin(None)).await
+        self.propose(kind, Lifetime::begin()).await
     }
 
     /// Like [`Metadata::propose_until_resolved`], for a command whose home is this core.

@@ -47,7 +47,7 @@ use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
 pub use index::IndexCursor;
 pub use keys::KeyTable;
-pub use lifetime::{Abandonment, Lifetime};
+pub use lifetime::Lifetime;
 pub use listing::ListQuery;
 use reader_pool::Readers;
 pub use reclaim::Reclaimer;
