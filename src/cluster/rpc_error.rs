@@ -72,8 +72,10 @@ impl From<prost::DecodeError> for RpcError {
 impl From<raft::Error> for RpcError {
     fn from(error: raft::Error) -> Self {
         match error {
-            raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown => ErrorCode::Unavailable
-                .with(format!("{error}; `hamster status` shows whether the cluster has a quorum")),
+            raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown | raft::Error::OutcomeLost => {
+                ErrorCode::Unavailable
+                    .with(format!("{error}; `hamster status` shows whether the cluster has a quorum"))
+            }
             raft::Error::UpgradeIncomplete(_) => ErrorCode::FailedPrecondition.with(error.to_string()),
             _ => ErrorCode::Internal.with(format!("{error}; see the node's log")),
         }

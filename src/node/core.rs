@@ -383,7 +383,7 @@ async fn create_bucket(metadata: &Metadata, name: String, shutdown: &Latch) {
             CreateBucket { name: name.clone(), owner: s3::OWNER_ID.to_owned(), ..CreateBucket::default() };
         match metadata.commit(CommandKind::CreateBucket(create)).await {
             Ok(Outcome::Done | Outcome::BucketAlreadyExists { .. }) => return,
-            Err(raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown) => {
+            Err(raft::Error::Unavailable(_) | raft::Error::OutcomeUnknown | raft::Error::OutcomeLost) => {
                 engine::reach!("first-bucket-tried-again");
                 if timeout(RETRY_DELAY, shutdown.wait()).await.is_ok() {
                     return;
