@@ -14,6 +14,7 @@ use std::sync::Arc;
 use engine::ids::NodeId;
 use engine::io::random_u64;
 use raft::AppliedState;
+use raft::consensus::wal::WalConfig;
 use raft::offline::{self, Damage, Tail};
 use raft::state::census::Census;
 use raft::state::command::CommandKind;
@@ -185,8 +186,14 @@ impl<'a> Recovery<'a> {
         self.summary =
             store.as_ref().map_or_else(|_| Ok(Summary::default()), |kv| Summary::of(&kv.snapshot()))?;
         self.replaces_store = store.is_err();
-        let damage = store.err().or(tail.as_ref().err().cloned());
-        self.tail = tail.unwrap_or_default();
+        let damage = store.as_ref().err().or(tail.as_ref().err()).cloned();
+        let rest_of_log = WalConfig { accepts_lost_end: true, ..log };
+        self.tail = match (tail, &store) {
+            (Ok(tail), _) => tail,
+            // If only the end of the log is lost, the entries before it are still worth more than the store alone.
+            (Err(_), Ok(kv)) => offline_work(offline::read_tail(&rest_of_log, kv, id))?.unwrap_or_default(),
+            (Err(_), Err(_)) => Tail::default(),
+        };
         self.summary.end = self.tail.end().or(self.summary.end);
         if self.summary.end.is_none() {
             return Err(

@@ -14,9 +14,6 @@ use crate::consensus::types::LogId;
 
 /// Pause between attempts to create a segment on a full disk.
 const DISK_FULL_PAUSE: Duration = Duration::from_millis(500);
-/// While one batch follows another, each proves that its predecessor was synced. The sync marker then follows only once in this
-/// many batches.
-const BATCHES_PER_MARKER: u64 = 64;
 
 /// Records to be written together, and their waiters.
 struct Batch {
@@ -41,9 +38,7 @@ impl Wal {
                 if let Err(why) = &result {
                     self.fail(why);
                 }
-                if self.0.state.borrow().sequence.is_multiple_of(BATCHES_PER_MARKER) {
-                    self.0.synced.notify();
-                }
+                self.0.synced.notify();
                 for waiter in batch.waiters {
                     waiter.notify(&result);
                 }
@@ -51,7 +46,6 @@ impl Wal {
                     return;
                 }
             }
-            self.0.synced.notify();
         }
     }
 
