@@ -245,7 +245,7 @@ impl Links {
     /// Checks a link that works: records its congestion, and starts a probe if one is due.
     fn check(&self, link: &Link, health: &Arc<PeerHealth>) {
         // If all links are congested, the bottleneck is at this node, and skipping a peer would not help.
-        if link.is_congested() && self.has_uncongested_link() {
+        if link.is_congested() && self.has_prompt_link() {
             crate::reach!("link-slow");
             health.record_failure(LinkFault::Slow);
         }
@@ -256,8 +256,8 @@ impl Links {
         }
     }
 
-    fn has_uncongested_link(&self) -> bool {
-        self.0.nodes.borrow().values().any(|peer| peer.link().is_some_and(|link| !link.is_congested()))
+    fn has_prompt_link(&self) -> bool {
+        self.0.nodes.borrow().values().any(|peer| peer.link().is_some_and(|link| link.is_prompt()))
     }
 
     /// The nodes that this core knows.

@@ -221,6 +221,11 @@ impl Link {
         self.0.late_intervals.get() >= LINK_CONGESTED_INTERVALS
     }
 
+    /// Whether pings are answered without a wait in a queue.
+    pub fn is_prompt(&self) -> bool {
+        self.0.late_intervals.get() <= 1
+    }
+
     /// The bytes that must be in flight to use [`LINK_BYTES_PER_SECOND`]: the bandwidth-delay product.
     pub fn bandwidth_delay(&self) -> usize {
         self.0.bandwidth_delay()

@@ -16,6 +16,8 @@ use crate::limits::JOB_BACKOFF_MAX;
 
 /// A job's error counts for this long. A job that keeps failing fails again within it.
 pub const RECENT_ERROR: Duration = JOB_BACKOFF_MAX.saturating_mul(2);
+/// A node that could not be reached for longer than this is down, and no longer has a faulty link, milliseconds.
+const FLAPPING_GAP_MS: u64 = 10_000;
 /// A drive is almost full when less than this part of the space for its shards is free: one twentieth.
 const ALMOST_FULL_DIVISOR: u64 = 20;
 
@@ -248,6 +250,9 @@ fn links(health: &mut Health, status: &Status) {
     for from in &status.members {
         let Some(report) = status.of(from) else { continue };
         for to in report.members.iter().filter(|to| to.link_fault.is_some()) {
+            if to.last_contact_ms.is_none_or(|ms| ms > FLAPPING_GAP_MS) {
+                continue;
+            }
             let mut ends = [from.name.as_str(), to.name.as_str()];
             ends.sort_unstable();
             faulty.insert(ends, to.link_fault());
