@@ -7,17 +7,14 @@ import pytest
 from support import generator
 from support.generator import load, relay
 from support.lab import BUCKET
-from support.server import target_dir
 
 pytestmark = pytest.mark.short
 
 
 @pytest.fixture(autouse=True)
-def debug_build(monkeypatch):
-    path = target_dir() / "debug/examples/load"
-    if not path.exists():
+def needs_the_generator():
+    if not generator.program().exists():
         pytest.skip("no load generator: `cargo test` builds it")
-    monkeypatch.setattr(generator, "program", lambda: path)
 
 
 def test_it_writes_reads_and_lists_what_it_reports_and_counts_failures(lab):

@@ -1,20 +1,17 @@
-"""Builds and runs the load generator and the relay of perf/load."""
+"""Runs the load generator and the relay of perf/load."""
 
 import atexit
-import functools
 import json
 import os
+import pathlib
 import subprocess
 
-from .server import ROOT, free_port, target_dir
+from .server import free_port, target_dir
 
 
-@functools.cache
 def program():
-    """Returns HAMSTER_LOAD, or else builds the release binary."""
-    if "HAMSTER_LOAD" not in os.environ:
-        subprocess.run(["cargo", "build", "--quiet", "--release", "--example", "load"], cwd=ROOT, check=True)
-    return os.environ.get("HAMSTER_LOAD") or target_dir() / "release/examples/load"
+    """Returns HAMSTER_LOAD, or else the debug build, which `cargo test` makes."""
+    return pathlib.Path(os.environ.get("HAMSTER_LOAD") or target_dir() / "debug/examples/load")
 
 
 def load(server, operation, may_fail=False, port=None, **flags):

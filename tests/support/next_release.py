@@ -35,7 +35,7 @@ def edited():
 
 
 def build():
-    """Returns the path of the unoptimised binary. It shares the dependencies that are built already."""
+    """Returns the path of the binary. It shares the dependencies that are built already."""
     copy, changed = target_dir() / "next-release", edited()
     for source in (path for name in SOURCES for path in [ROOT / name, *(ROOT / name).rglob("*")] if path.is_file()):
         name = str(source.relative_to(ROOT))
