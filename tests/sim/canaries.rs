@@ -149,50 +149,91 @@ pub fn parse_canary(name: &str) -> Result<&'static str, String> {
     all().into_iter().find(|canary| *canary == name).ok_or_else(|| format!("one of {}", all().join(", ")))
 }
 
+/// Lines with the name of a planted bug, a space, and the seed that last found it or the unit test that finds it.
+const FINDERS: &str = include_str!("bugs/seeds.txt");
+
+/// Returns the seed or the unit test that `bugs/seeds.txt` lists for a planted bug.
+fn finder(canary: &str) -> Option<&'static str> {
+    for line in FINDERS.lines() {
+        let mut words = line.split_whitespace();
+        if words.next() == Some(canary) {
+            return words.next();
+        }
+    }
+    None
+}
+
 /// What became of a planted bug.
 enum Hunted {
-    /// So many seeds were needed to find it.
+    /// This seed fails with it.
     Found(u64),
     Missed,
     /// Its time was over before it was found.
     Unfinished,
 }
 
-/// Plants each bug and looks for the first seed that finds it.
+/// Plants each bug and looks for a seed that finds it. Fails unless every bug that is hunted is found.
 pub fn hunt_all(first: u64, flags: &Flags) -> ExitCode {
     let timer = Timer::start(flags);
-    let mut missed = 0;
+    let mut missed = Vec::new();
     let mut canaries = all();
     if flags.minutes.is_some() {
         let start = first % canaries.len() as u64;
         canaries.rotate_left(start as usize);
     }
     for canary in canaries.into_iter().filter(|canary| flags.canary.is_none_or(|only| only == *canary)) {
-        if timer.is_over() {
-            print_line(&format!("no time left for canary {canary} and those after it"));
-            break;
-        }
-        match hunt(canary, first, flags, &timer.for_job()) {
-            Hunted::Missed => {
-                missed += 1;
-                print_line(&format!("canary {canary}: missed"));
+        match find(canary, first, flags, &timer) {
+            Ok(how) => print_line(&format!("canary {canary}: {how}")),
+            Err(why) => {
+                print_line(&format!("canary {canary}: {why}"));
+                missed.push(canary);
             }
-            Hunted::Unfinished => print_line(&format!("canary {canary}: not found in its time")),
-            // A seed that fails without the bug has not found it.
-            Hunted::Found(count)
-                if first_failed(chunk(first.wrapping_add(count - 1), 1, flags, None).output()).is_some() =>
-            {
-                missed += 1;
-                print_line(&format!("canary {canary}: missed: seed {count} fails without it, too"));
-            }
-            Hunted::Found(count) => print_line(&format!("canary {canary}: found after {count} seeds")),
         }
     }
-    if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if missed.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    print_line(&format!("FAILED: these planted bugs were not found: {}", missed.join(", ")));
+    ExitCode::FAILURE
+}
+
+/// Tries the seed that last found a planted bug, and then the seeds from `first` on. Returns how the bug was found, or
+/// why it was not. `tests/sim/run --record` reads the words "found by seed".
+fn find(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Result<String, String> {
+    let mut last_seed = None;
+    if let Some(word) = finder(canary) {
+        match word.parse::<u64>() {
+            Ok(seed) => last_seed = Some(seed),
+            Err(_) => return Ok(format!("left to the unit test {word}")),
+        }
+    }
+    if timer.is_over() {
+        return Err("no time left".to_owned());
+    }
+    if let Some(seed) = last_seed {
+        let hunted = hunt(canary, seed, 1, flags, &timer.for_job());
+        if matches!(hunted, Hunted::Found(_)) && passes_without_bugs(seed, flags) {
+            return Ok(format!("found by seed {seed}, as before"));
+        }
+    }
+    match hunt(canary, first, flags.seeds, flags, &timer.for_job()) {
+        Hunted::Found(seed) if passes_without_bugs(seed, flags) => {
+            let count = seed.wrapping_sub(first) + 1;
+            Ok(format!("found by seed {seed}, after {count} seeds"))
+        }
+        Hunted::Found(seed) => Err(format!("missed: seed {seed} fails without it, too")),
+        Hunted::Missed => Err("missed".to_owned()),
+        Hunted::Unfinished => Err("not found in its time".to_owned()),
+    }
+}
+
+/// Whether a seed passes when no bug is planted. A seed that fails anyway has found nothing.
+fn passes_without_bugs(seed: u64, flags: &Flags) -> bool {
+    chunk(seed, 1, flags, None).output().is_ok_and(|output| output.status.success())
 }
 
 /// Looks for the first seed that finds a planted bug. Processes run few seeds at first, as most bugs are found soon.
-fn hunt(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Hunted {
+fn hunt(canary: &'static str, first: u64, seeds: u64, flags: &Flags, timer: &Timer) -> Hunted {
     let next = Mutex::new(0);
     let found = AtomicU64::new(u64::MAX);
     std::thread::scope(|scope| {
@@ -202,7 +243,7 @@ fn hunt(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Hunte
                     let (from, count) = {
                         let mut next = next.lock().unwrap_or_else(PoisonError::into_inner);
                         let from: u64 = *next;
-                        let count = (1 + from / 4).min(CHUNK).min(flags.seeds - from);
+                        let count = (1 + from / 4).min(CHUNK).min(seeds - from);
                         *next += count;
                         (from, count)
                     };
@@ -224,7 +265,7 @@ fn hunt(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Hunte
     match found.into_inner() {
         u64::MAX if timer.is_over() => Hunted::Unfinished,
         u64::MAX => Hunted::Missed,
-        count => Hunted::Found(count),
+        count => Hunted::Found(first.wrapping_add(count - 1)),
     }
 }
 
