@@ -86,5 +86,5 @@ def test_a_quota_is_exact_for_writers_at_all_nodes(servers, server, s3, bucket):
     assert outcome(s3.copy_object, Bucket=bucket, Key="copy", CopySource=f"{bucket}/{outcomes.index('ok')}") == "QuotaExceeded"
     s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
     assert quota() == (8, 950, 0)
-    until(lambda: server.metric("hamster_bucket_bytes", bucket=bucket) == 950)
+    server.wait_for_metric("hamster_bucket_bytes", 950, seconds=30, bucket=bucket)
     assert server.metric("hamster_bucket_quota_bytes", bucket=bucket) == 1000

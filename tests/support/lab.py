@@ -241,7 +241,8 @@ class Lab:
 
     def leader(self):
         def leads(node):
-            return node.alive() and node.metric("hamster_raft_state", state="leader")
+            # A node that is starting, frozen or exiting does not answer, and `metric` would fail.
+            return node.alive() and 'hamster_raft_state{state="leader"} 1' in node.admin("/metrics")[1]
 
         return until(lambda: next(filter(leads, self.nodes), None), what="a leader")
 

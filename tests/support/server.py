@@ -1,6 +1,8 @@
 """Starts, monitors and stops one `hamster serve` process. Processes are killed only by pid, never by name."""
 
 import atexit
+import fcntl
+import functools
 import http.client
 import json
 import os
@@ -18,6 +20,8 @@ ACCESS_KEY = "TESTKEYAAAAAAAAAAAAA"
 SECRET_KEY = "test-secret-key-that-is-forty-chars-long"
 REGION = "us-east-1"
 HOST = "127.0.0.1"
+# How long a metric may be absent. Cores publish theirs once a second, so a node that has just started lacks them.
+PUBLISH_SECONDS = 10
 
 
 def target_dir():
@@ -25,14 +29,13 @@ def target_dir():
 
 
 def binary():
-    """Returns the binary under test: HAMSTER_BINARY, else the release build, else the debug build."""
+    """Returns the binary under test: HAMSTER_BINARY, else the debug build."""
     if "HAMSTER_BINARY" in os.environ:
         return pathlib.Path(os.environ["HAMSTER_BINARY"])
-    for profile in ("release", "debug"):
-        path = target_dir() / profile / "hamster"
-        if path.exists():
-            return path
-    raise SystemExit("no hamster binary: run `cargo build --release`, or name one by HAMSTER_BINARY=")
+    path = target_dir() / "debug" / "hamster"
+    if not path.exists():
+        raise SystemExit("no hamster binary: run `cargo build`, or name one by HAMSTER_BINARY=")
+    return path
 
 
 def data_root():
@@ -57,14 +60,25 @@ def _remove(path):
 _given_ports = set()
 
 
+@functools.cache
+def _port_locks():
+    """Opens the file in which test processes reserve ports. Closing it would release this process's locks."""
+    return os.open(data_root() / "ports.lock", os.O_RDWR | os.O_CREAT, 0o666)
+
+
 def free_port():
-    """Returns a free port below the ephemeral range, so that no outgoing connection of a test can occupy it."""
+    """Returns a free port below the ephemeral range, so that no outgoing connection of a test can occupy it.
+
+    A lock on the byte at the port's offset reserves it until this process exits. Otherwise another worker could take it
+    before its server has started, or while that server is down."""
+    locks = _port_locks()
     for _ in range(1000):
         port = random.SystemRandom().randrange(15000, 32000)
         if port in _given_ports:
             continue
         with socket.socket() as probe:
             try:
+                fcntl.lockf(locks, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
                 probe.bind((HOST, port))
             except OSError:
                 continue
@@ -187,16 +201,30 @@ class Server:
         finally:
             connection.close()
 
-    def metric(self, name, **labels):
-        """Returns the sum of a metric's series that have the given labels."""
+    def find_metric(self, name, **labels):
+        """Returns the sum of a metric's series that have the given labels, or None if the node exports no series of that
+        name. Fails if the node does not answer."""
+        status, text = self.admin("/metrics")
+        assert status == 200, f"cannot read {name}: /metrics at port {self.admin_port} gave {status or 'no answer'}"
+        lines = [line for line in text.splitlines() if line.split("{")[0].split(" ")[0] == name]
+        if not lines:
+            return None
         wanted = [f'{label}="{value}"' for label, value in labels.items()]
-        lines = [line for line in self.admin("/metrics")[1].splitlines() if line.split("{")[0].split(" ")[0] == name]
         return sum(float(line.split()[-1]) for line in lines if all(label in line for label in wanted))
 
-    def wait_for_metric(self, name, wanted, seconds=60):
-        """Waits until a metric equals `wanted`. Cores publish their metrics once a second."""
+    def metric(self, name, **labels):
+        """Returns the sum of a metric's series that have the given labels. Fails if the node does not answer, or does not
+        export the metric."""
+        deadline = time.monotonic() + PUBLISH_SECONDS
+        while (found := self.find_metric(name, **labels)) is None:
+            assert time.monotonic() < deadline, f"the node at port {self.admin_port} does not export {name}"
+            time.sleep(0.1)
+        return found
+
+    def wait_for_metric(self, name, wanted, seconds=60, **labels):
+        """Waits until a metric is exported and equals `wanted`."""
         deadline = time.monotonic() + seconds
-        while (found := self.metric(name)) != wanted:
+        while (found := self.find_metric(name, **labels)) != wanted:
             assert time.monotonic() < deadline, f"{name} is {found}, not {wanted}"
             time.sleep(0.1)
 

@@ -21,6 +21,9 @@ def skip(name, reason):
 
 def pytest_sessionfinish(session):
     """Fails the pytest session in CI if a test was skipped for a reason that skips.txt does not list."""
+    # The controller of pytest-xdist gets the reports of all workers, and only its exit code counts.
+    if hasattr(session.config, "workerinput"):
+        return
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     # A skip is reported as file, line, and `Skipped: reason`.
     reasons = {report.longrepr[2].removeprefix("Skipped: ") for report in reporter.stats.get("skipped", [])}
