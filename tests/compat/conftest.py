@@ -1,6 +1,8 @@
-"""Fixtures of the S3 compatibility tests: one server per session and a new bucket per test. HAMSTER_TEST_CORES sets the
-server's core count. With HAMSTER_TEST_NODES=3 the server is the last node of a three-node cluster, so another node
-leads. HAMSTER_TEST_ENCRYPTS=1 enables encryption at rest."""
+"""Fixtures of the S3 compatibility tests: one cluster per session and a new bucket per test.
+
+The cluster has three nodes, each with two cores and two drives. `server` is the last node, so another one leads. `server`
+and `raw` have the root credentials; `user` and `s3` have a key that may only use S3. HAMSTER_TEST_NODES and
+HAMSTER_TEST_CORES change the numbers, and HAMSTER_TEST_ENCRYPTS=1 enables encryption at rest."""
 
 import contextlib
 import itertools
@@ -15,6 +17,8 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
 from botocore.exceptions import ClientError  # noqa: E402
 
+from support.access import new_key  # noqa: E402
+from support.lab import Member  # noqa: E402
 from support.server import Server, temp_dir  # noqa: E402
 from support.skips import pytest_sessionfinish  # noqa: E402, F401
 from support.wire import RawClient  # noqa: E402
@@ -31,8 +35,10 @@ def servers():
         key = temp_dir("keys") / "key"
         key.write_bytes(os.urandom(32))
         serve_args = ["--master-key-file", key]
-    for number in range(int(os.environ.get("HAMSTER_TEST_NODES", "1"))):
-        nodes.append(Server(name=f"node{number}", first=nodes[0] if nodes else None, serve_args=serve_args))
+    cores = int(os.environ.get("HAMSTER_TEST_CORES", "2"))
+    for number in range(int(os.environ.get("HAMSTER_TEST_NODES", "3"))):
+        first = nodes[0] if nodes else None
+        nodes.append(Member(name=f"node{number}", first=first, cores=cores, drives=2, serve_args=serve_args))
         nodes[-1].start()
     if encrypts:
         nodes[-1].cli("encrypt", "--data-dir", nodes[-1].data_dir)
@@ -48,8 +54,14 @@ def server(servers):
 
 
 @pytest.fixture(scope="session")
-def s3(server):
-    return server.boto3()
+def user(server):
+    """`server` with the credentials of a key that is no administrator, and whose policy allows the S3 actions."""
+    return new_key(server, {"Effect": "Allow", "Action": "s3:*", "Resource": "*"})
+
+
+@pytest.fixture(scope="session")
+def s3(user):
+    return user.boto3()
 
 
 @pytest.fixture

@@ -144,7 +144,8 @@ def test_a_change_of_a_policy_holds_at_every_node_at_once(servers, server, s3, b
     assert {outcome(client.list_objects_v2, Bucket=bucket) for client in clients} == {"ok"}
 
 
-def test_a_deny_binds_the_root_credential_but_cannot_lock_it_out(s3, bucket, refused):
+def test_a_deny_binds_the_root_credential_but_cannot_lock_it_out(server, bucket, refused):
+    s3 = server.boto3()
     with refused(400, "MalformedPolicy", message="aws:SourceVpc"):
         unknown = statement("*", bucket, Principal="*", Condition={"StringEquals": {"aws:SourceVpc": "a"}})
         s3.put_bucket_policy(Bucket=bucket, Policy=policy(unknown))

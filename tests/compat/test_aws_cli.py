@@ -17,9 +17,9 @@ MIB = 1 << 20
 
 
 @pytest.fixture
-def aws(server):
+def aws(user):
     def run(*args, ok=True, timeout=600):
-        done = subprocess.run(["aws", *map(str, args)], env=server.client_env(), capture_output=True, text=True, timeout=timeout)
+        done = subprocess.run(["aws", *map(str, args)], env=user.client_env(), capture_output=True, text=True, timeout=timeout)
         assert not ok or done.returncode == 0, f"aws {args}: {done.stdout}{done.stderr}"
         return done
 
@@ -65,8 +65,8 @@ def test_a_tree_of_two_thousand_files_is_synced_and_removed(aws, s3, bucket, tmp
     assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
 
 
-def test_ls_mv_mb_rb_and_streams(aws, bucket, server):
-    env = server.client_env()
+def test_ls_mv_mb_rb_and_streams(aws, bucket, user):
+    env = user.client_env()
     subprocess.run(["aws", "s3", "cp", "-", f"s3://{bucket}/from-stdin"], input=b"piped", env=env, check=True, capture_output=True)
     assert aws("s3", "cp", f"s3://{bucket}/from-stdin", "-").stdout == "piped"
     aws("s3", "mv", f"s3://{bucket}/from-stdin", f"s3://{bucket}/moved")
