@@ -3,6 +3,8 @@
 
 mod drives;
 mod faults;
+mod links;
+mod log_end;
 mod mistakes;
 mod monitor;
 mod promises;

@@ -82,8 +82,11 @@ pub struct Entry {
     pub action: Action,
     /// When it began.
     pub invoked: u64,
-    /// When its client got the response; `None` if the outcome is unknown, so that it may still take effect.
+    /// When its client got the response; `None` if the outcome is unknown.
     pub returned: Option<u64>,
+    /// When its client got an error that left the outcome unknown. It took effect before that, or never. Without any answer it may
+    /// take effect at any time.
+    pub failed: Option<u64>,
     /// The client.
     pub client: usize,
 }
@@ -106,6 +109,9 @@ pub struct History {
     /// The Last-Modified times that reads returned, by key.
     pub observations: BTreeMap<String, Vec<Observation>>,
     time: u64,
+    /// The number of machines whose monotonic clock stands still, and when the last one ran again.
+    frozen: u32,
+    thawed_at: u64,
     /// Response counts by status.
     pub responses: BTreeMap<u16, u64>,
     /// Counts of unexpected responses, by error code and message.
@@ -125,6 +131,22 @@ impl History {
     pub fn tick(&mut self) -> u64 {
         self.time += 1;
         self.time
+    }
+
+    /// Records that the monotonic clock of a machine stands still from now on.
+    pub fn begin_freeze(&mut self) {
+        self.frozen += 1;
+    }
+
+    /// Records that it runs again.
+    pub fn end_freeze(&mut self) {
+        self.frozen -= 1;
+        self.thawed_at = self.tick();
+    }
+
+    /// Whether a clock has stood still since this time. A leader cannot keep a deadline before it has noticed that.
+    pub fn was_frozen_since(&self, time: u64) -> bool {
+        self.frozen > 0 || self.thawed_at > time
     }
 
     /// Adds an operation.

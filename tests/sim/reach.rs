@@ -162,6 +162,14 @@ pub const REACHED: &[&str] = &[
 
 /// The states that such a run may miss, grouped by reason.
 pub const RARE: &[&str] = &[
+    // These need one particular fault of a cluster at the right moment.
+    "command-cancelled",
+    "entry-arrived-after-its-deadline",
+    "link-probe-failed",
+    "link-slow",
+    "read-waits-for-an-overdue-entry",
+    "wal-end-lost",
+    "written-to-a-skipped-node",
     // Only one seed in hundreds reaches these.
     "blob-on-a-removed-drive",
     "blob-on-one-of-several-nodes",

@@ -182,6 +182,8 @@ pub struct Worker {
     client: Client,
     /// Whether the client is never slow and sabotages no request.
     is_plain: bool,
+    /// When a request last ended without an answer, in logical time.
+    unanswered_at: u64,
 }
 
 fn object(key: &str) -> String {
@@ -196,14 +198,21 @@ impl Worker {
     /// Creates a client that uses any node.
     pub fn new(shared: Rc<Shared>, number: usize, random: Random) -> Worker {
         let client = Client::new(shared.addresses.borrow().clone(), control::random());
-        Worker { shared, number, random, client, is_plain: false }
+        Worker { shared, number, random, client, is_plain: false, unanswered_at: 0 }
     }
 
     /// Creates a client of one node that is never slow and sabotages no request.
     fn plain(shared: &Rc<Shared>, server: SocketAddr) -> Worker {
         let mut client = Client::new(vec![server], control::random());
         client.slow_one_in = 0;
-        Worker { shared: shared.clone(), number: 0, random: control::random(), client, is_plain: true }
+        Worker {
+            shared: shared.clone(),
+            number: 0,
+            random: control::random(),
+            client,
+            is_plain: true,
+            unanswered_at: 0,
+        }
     }
 
     /// Does a number of operations, or fewer if the run stops.
@@ -298,8 +307,15 @@ impl Worker {
             Outcome::Unknown => None,
             Outcome::NotDone => return,
         };
-        let entry = Entry { action, invoked, returned, client: self.number };
+        let failed = if returned.is_none() { self.over_at(invoked) } else { None };
+        let entry = Entry { action, invoked, returned, failed, client: self.number };
         self.shared.history.borrow_mut().add(key, entry);
+    }
+
+    /// Returns the present time if all requests since `invoked` have been answered, and so are over.
+    fn over_at(&self, invoked: u64) -> Option<u64> {
+        let is_over = self.unanswered_at < invoked && !self.shared.history.borrow().was_frozen_since(invoked);
+        is_over.then(|| self.shared.tick())
     }
 
     /// Creates a value with headers, and the request that writes it.

@@ -10,7 +10,7 @@ use crate::io::Instant;
 
 /// Returns the monotonic time.
 pub fn now() -> Instant {
-    Instant(try_with(|world| world.now).unwrap_or_default())
+    Instant(try_with(|world| world.monotonic()).unwrap_or_default())
 }
 
 /// Returns the Unix time in milliseconds by this machine's wall clock.
@@ -51,10 +51,12 @@ impl Future for Sleep {
             if let Some(event) = self.event.take() {
                 world.events.remove(&event);
             }
-            if world.now >= self.at.0 {
+            let now = world.monotonic();
+            if now >= self.at.0 {
                 return Poll::Ready(());
             }
-            self.event = Some(world.at(self.at.0, Event::Wake(cx.waker().clone())));
+            let at = world.now.saturating_add(self.at.0 - now);
+            self.event = Some(world.at(at, Event::Wake(cx.waker().clone())));
             Poll::Pending
         })
     }

@@ -7,10 +7,11 @@ use std::time::Duration;
 use super::disk::{Disk, Losses};
 use super::executor::{drive, spawn};
 use super::faults::{Fault, FaultRates};
+pub use super::net::LinkDefect;
 use super::net::NetworkRates;
 use super::random::Random;
 pub use super::world::Trace;
-use super::world::{self, Node, NodeId, ProcessId, World, run_as, with};
+use super::world::{self, FrozenTime, Node, NodeId, ProcessId, World, run_as, with};
 use crate::io::oneshot;
 
 /// Summary of a run.
@@ -282,6 +283,28 @@ pub fn pause(node: NodeId, duration: Duration) {
         let until = world.now + u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         world.nodes[node].paused_until = until.max(world.nodes[node].paused_until);
         world.fault(Fault::Pause, || format!("node {node} for {duration:?}"));
+    });
+}
+
+/// Pauses a machine for `duration`, as a hypervisor does: its monotonic clock stands still. Does nothing if it is paused.
+pub fn freeze(node: NodeId, duration: Duration) {
+    if is_paused(node) {
+        return;
+    }
+    pause(node, duration);
+    with(|world| {
+        let machine = &mut world.nodes[node];
+        let earlier = machine.frozen.lag(world.now);
+        machine.frozen = FrozenTime { earlier, from: world.now, until: machine.paused_until };
+        world.fault(Fault::FrozenClock, || format!("node {node} for {duration:?}"));
+    });
+}
+
+/// Gives the links between a machine and all others a defect for `duration`.
+pub fn damage_links(node: NodeId, defect: LinkDefect, duration: Duration) {
+    with(|world| {
+        world.network.defects.insert(node, (defect, world.now + duration.as_nanos() as u64));
+        world.fault(Fault::BadLink, || format!("node {node} for {duration:?}: {defect:?}"));
     });
 }
 

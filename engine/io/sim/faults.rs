@@ -55,6 +55,12 @@ pub enum Fault {
     Drive,
     /// An operator drains or removes a node or a drive, changes a setting, or takes down what the cluster says it can lose.
     Operator,
+    /// A machine is paused, and its monotonic clock stands still.
+    FrozenClock,
+    /// A node's links lose large packets, flap or are slow; or the leader reaches only one voter.
+    BadLink,
+    /// The acknowledged end of a node's Raft log is damaged or cut off.
+    DamagedLogEnd,
 }
 
 impl Fault {
@@ -62,7 +68,7 @@ impl Fault {
     pub const SINGLE_NODE: &[Fault] = Fault::ALL.split_at(18).0;
 
     /// All faults.
-    pub const ALL: [Fault; 25] = [
+    pub const ALL: [Fault; 28] = [
         Fault::Crash,
         Fault::CrashInRecovery,
         Fault::Pause,
@@ -88,6 +94,9 @@ impl Fault {
         Fault::Membership,
         Fault::Drive,
         Fault::Operator,
+        Fault::FrozenClock,
+        Fault::BadLink,
+        Fault::DamagedLogEnd,
     ];
 
     /// Returns the name used in summaries.
@@ -118,6 +127,9 @@ impl Fault {
             Fault::Membership => "membership",
             Fault::Drive => "drive",
             Fault::Operator => "operator",
+            Fault::FrozenClock => "frozen-clock",
+            Fault::BadLink => "bad-link",
+            Fault::DamagedLogEnd => "damaged-log-end",
         }
     }
 

@@ -79,6 +79,15 @@ pub struct NetworkRates {
     pub stall: u32,
 }
 
+/// How the links of a machine half work.
+#[derive(Clone, Copy, Debug)]
+pub enum LinkDefect {
+    /// Packets of more than 1,400 bytes are lost. TCP repeats them, so their connection stands still.
+    LosesLargePackets,
+    /// Each connection carries this many bytes per second.
+    Slow(u64),
+}
+
 /// All connections and listeners.
 #[derive(Default)]
 pub struct Network {
@@ -90,6 +99,8 @@ pub struct Network {
     blocked_until: BTreeMap<(Host, Host), u64>,
     /// The extra latency from the first host to the second, and the time until which it applies.
     pub delays: BTreeMap<(Host, Host), (Duration, u64)>,
+    /// The defect of a machine's links to the other machines, and the time until which it applies.
+    pub defects: BTreeMap<NodeId, (LinkDefect, u64)>,
 }
 
 fn reset() -> io::Error {
@@ -253,17 +264,27 @@ impl World {
         }
         // Data sent into a partition is retransmitted until it arrives.
         let hosts = self.network.connections.get(&id).map(|connection| connection.hosts);
-        if let Some(route @ (Some(sender), Some(_))) = hosts.map(|places| (places[1 - to], places[to])) {
+        let mut defect = None;
+        if let Some(route @ (Some(sender), Some(receiver))) = hosts.map(|places| (places[1 - to], places[to]))
+        {
             self.nodes[sender].awaits_send.drain(..).for_each(|waiter| waiter.send(()));
             let delay = self.network.delays.get(&route).filter(|(_, until)| *until > self.now);
             latency += delay.map_or(Duration::ZERO, |(delay, _)| *delay);
+            let mut defects =
+                [sender, receiver].into_iter().filter_map(|node| self.network.defects.get(&node));
+            defect = defects.find(|(_, until)| *until > self.now).copied();
         }
         let reachable =
             hosts.map_or(0, |places| self.reachable_from(places[1 - to], places[to])).max(self.now);
         let earliest = reachable + u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         let Some(connection) = self.network.connections.get_mut(&id) else { return };
         let pipe = &mut connection.pipes[to];
-        let at = earliest.max(pipe.not_before);
+        let mut at = earliest.max(pipe.not_before);
+        match defect {
+            Some((LinkDefect::LosesLargePackets, until)) if piece.len() > 1400 => at = at.max(until),
+            Some((LinkDefect::Slow(rate), _)) => at += piece.len() as u64 * 1_000_000_000 / rate,
+            _ => {}
+        }
         pipe.not_before = at;
         self.at(at, Event::Run(Box::new(move |world| world.arrive(id, to, &piece))));
     }

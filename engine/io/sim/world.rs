@@ -58,6 +58,8 @@ pub struct Node {
     pub process: Option<ProcessId>,
     /// Its tasks do not run before this time.
     pub paused_until: u64,
+    /// The pauses during which its monotonic clock stood still.
+    pub frozen: FrozenTime,
     /// A stalled core, and the time before which its tasks do not run.
     pub stalled: (usize, u64),
     /// How far its wall clock is ahead of the world's, milliseconds.
@@ -80,6 +82,24 @@ pub struct Node {
     pub is_off: bool,
 }
 
+/// The time that a machine's monotonic clock has missed, nanoseconds.
+#[derive(Clone, Copy, Default)]
+pub struct FrozenTime {
+    /// The sum of the pauses before the latest.
+    pub earlier: u64,
+    /// The beginning of the latest pause.
+    pub from: u64,
+    /// Its end.
+    pub until: u64,
+}
+
+impl FrozenTime {
+    /// Returns how far the clock is behind the world's at `now`.
+    pub fn lag(self, now: u64) -> u64 {
+        self.earlier + now.clamp(self.from, self.until) - self.from
+    }
+}
+
 impl Node {
     /// Creates a node with an empty disk of `disk_bytes` bytes.
     pub fn new(disk_bytes: u64) -> Node {
@@ -89,6 +109,7 @@ impl Node {
             is_unmounted: false,
             process: None,
             paused_until: 0,
+            frozen: FrozenTime::default(),
             stalled: (0, 0),
             clock_ms: 0,
             exit_message: None,
@@ -247,6 +268,11 @@ impl World {
     /// Returns all disks of a machine, the root disk first.
     pub fn disks_of(&self, node: NodeId) -> Vec<NodeId> {
         std::iter::once(node).chain(self.nodes[node].mounts.iter().map(|(_, disk)| *disk)).collect()
+    }
+
+    /// Returns the monotonic time of the current process, nanoseconds.
+    pub fn monotonic(&self) -> u64 {
+        self.now - self.node_of(current().0).map_or(0, |node| self.nodes[node].frozen.lag(self.now))
     }
 
     /// Returns the Unix time in milliseconds by the wall clock of a process.

@@ -7,6 +7,9 @@
 //! also valid without it, and so was not minimal. Likewise, a value that is never written again is not overwritten
 //! until all operations that require it are placed.
 //!
+//! An operation that was answered with an error is over: if it happened, then before every operation that began later (strict
+//! linearizability). Placing such a later operation therefore omits it for good.
+//!
 //! This implies that nothing acknowledged is lost, even by a crash: the reads after it are part of the history.
 
 use std::cmp::Reverse;
@@ -126,6 +129,16 @@ fn is_unknown(entry: &Entry) -> bool {
     entry.returned.is_none()
 }
 
+fn is_unanswered(entry: &Entry) -> bool {
+    is_unknown(entry) && entry.failed.is_none()
+}
+
+/// Returns the entries that were answered with an error before `time`.
+fn failed_before(entries: &[Entry], time: u64) -> Entries {
+    let failed = entries.iter().enumerate().filter(|(_, entry)| entry.failed.is_some_and(|at| at < time));
+    failed.fold(0, |all, (at, _)| all | 1 << at)
+}
+
 /// Returns the state that an entry produces, if it changes the key.
 fn produced(entry: &Entry) -> Option<Option<ValueId>> {
     (!entry.action.is_read_only()).then(|| written(entry))
@@ -157,8 +170,10 @@ struct Relations {
     /// The end times of the entries with a known outcome, earliest first.
     ends: Vec<(u64, Entries)>,
     by_state: BTreeMap<Option<ValueId>, Related>,
-    /// For each entry of unknown outcome, the earlier entries that are equal to it.
+    /// For each entry without an answer, the earlier entries that are equal to it.
     twins: Vec<Entries>,
+    /// For each entry, those that had failed before it began.
+    failed_before: Vec<Entries>,
 }
 
 impl Relations {
@@ -178,11 +193,12 @@ impl Relations {
         let twins = (0..entries.len()).map(|at| {
             let is_twin = |other: &usize| {
                 let (other, entry) = (&entries[*other], &entries[at]);
-                is_unknown(other) && is_unknown(entry) && other.action == entry.action
+                is_unanswered(other) && is_unanswered(entry) && other.action == entry.action
             };
             (0..at).filter(is_twin).fold(0, |twins, other| twins | 1 << other)
         });
-        Relations { ends, by_state, twins: twins.collect() }
+        let failed_before = entries.iter().map(|entry| failed_before(entries, entry.invoked)).collect();
+        Relations { ends, by_state, twins: twins.collect(), failed_before }
     }
 
     fn to(&self, state: Option<ValueId>) -> Related {
@@ -237,9 +253,11 @@ fn search(entries: &[Entry]) -> Option<bool> {
         };
         let begun = (0..entries.len()).take_while(|at| entries[*at].invoked < end);
         let mut next: Vec<usize> = begun.filter(may_be_next).collect();
-        // A read that matches the current state can be placed here without ruling out any order.
-        let looks =
-            |at: &&usize| entries[**at].action.is_read_only() && entries[**at].action.after(held).is_some();
+        // A read that matches the current state can be placed here without ruling out any order, unless that omits a failed write.
+        let looks = |at: &&usize| {
+            let action = &entries[**at].action;
+            action.is_read_only() && action.after(held).is_some() && relations.failed_before[**at] & left == 0
+        };
         if let Some(at) = next.iter().find(looks) {
             open.push(SearchState { done: done | 1 << at, held, unknown: false });
             continue;
@@ -249,11 +267,12 @@ fn search(entries: &[Entry]) -> Option<bool> {
             let finding = relations.to(written(&entries[*at])).consumers;
             relations.first_end(left & finding | 1 << at).unwrap_or(u64::MAX)
         };
-        next.retain(|at| !must_wait(*at));
+        next.retain(|at| entries[*at].action.is_read_only() || !must_wait(*at));
         next.sort_by_cached_key(|at| Reverse(urgency(at)));
         for at in next {
             if let Some(held) = entries[at].action.after(held) {
-                open.push(SearchState { done: done | 1 << at, held, unknown: is_unknown(&entries[at]) });
+                let done = done | 1 << at | relations.failed_before[at];
+                open.push(SearchState { done, held, unknown: is_unknown(&entries[at]) });
             }
         }
     }
@@ -262,7 +281,8 @@ fn search(entries: &[Entry]) -> Option<bool> {
 
 fn describe(key: &str, entries: &[Entry]) -> String {
     let lines = entries.iter().map(|entry| {
-        let returned = entry.returned.map_or("?".to_owned(), |at| at.to_string());
+        let unknown = entry.failed.map_or("?".to_owned(), |at| format!("{at}?"));
+        let returned = entry.returned.map_or(unknown, |at| at.to_string());
         format!("  {:>5} .. {:>5}  client {}  {:?}", entry.invoked, returned, entry.client, entry.action)
     });
     let lines: Vec<String> = lines.collect();
@@ -305,6 +325,7 @@ pub fn self_test() {
         Some(true)
     );
     test_unknown_outcomes(a, b);
+    test_failed_writes(a, b);
     compare_with_exhaustive(&[a, b], &mut random);
     // Copies of copies, all without a response.
     let mut history = History::default();
@@ -320,7 +341,16 @@ pub fn self_test() {
 }
 
 fn entry(action: Action, invoked: u64, returned: Option<u64>) -> Entry {
-    Entry { action, invoked, returned, client: 0 }
+    Entry { action, invoked, returned, failed: None, client: 0 }
+}
+
+/// A write that was answered with an error may have happened, but not after a later write or read.
+fn test_failed_writes(a: ValueId, b: ValueId) {
+    let failed = Entry { failed: Some(2), ..entry(Action::Write(a), 1, None) };
+    let found = entry(Action::Read(Some(a)), 5, Some(6));
+    assert_eq!(decide(&[failed.clone(), found.clone()]), Some(true));
+    assert_eq!(decide(&[failed.clone(), entry(Action::Write(b), 3, Some(4)), found.clone()]), Some(false));
+    assert_eq!(decide(&[failed, entry(Action::Read(None), 3, Some(4)), found]), Some(false));
 }
 
 fn test_unknown_outcomes(a: ValueId, b: ValueId) {
@@ -362,7 +392,7 @@ fn test_unknown_outcomes(a: ValueId, b: ValueId) {
 /// Compares the search with an exhaustive search on short random histories.
 fn compare_with_exhaustive(values: &[ValueId], random: &mut Random) {
     let mut verdicts = [0; 2];
-    for _ in 0..400 {
+    for _ in 0..1000 {
         let entries = random_history(values, random);
         let explained = is_linearizable(&entries, 0, None);
         assert_eq!(decide(&entries), Some(explained), "{}", describe("random", &entries));
@@ -394,7 +424,8 @@ fn random_history(values: &[ValueId], random: &mut Random) -> Vec<Entry> {
             // No two of these times are equal.
             let invoked = random.below(8) * 32 + client as u64 * 2;
             let returned = (!unknown).then(|| invoked + 1 + random.below(4) * 32);
-            Entry { action, invoked, returned, client }
+            let failed = (unknown && random.one_in(2)).then(|| invoked + 1 + random.below(4) * 32);
+            Entry { action, invoked, returned, failed, client }
         })
         .collect();
     entries.sort_by_key(|entry| entry.invoked);
@@ -408,6 +439,7 @@ fn is_linearizable(entries: &[Entry], done: u32, held: Option<ValueId>) -> bool 
     let Some(end) = end else { return true };
     (0..entries.len()).filter(left).filter(|at| entries[*at].invoked < end).any(|at| {
         let after = entries[at].action.after(held);
-        after.is_some_and(|after| is_linearizable(entries, done | 1 << at, after))
+        let omitted = failed_before(entries, entries[at].invoked) as u32;
+        after.is_some_and(|after| is_linearizable(entries, done | 1 << at | omitted, after))
     })
 }

@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use engine::io::sim::{Fault, NodeId, control};
 
-use crate::client::Response;
+use crate::client::{Request, Response};
 use crate::machine::Machine;
 
 /// How long after a disk error requests may still fail, because they wait for the same batch or file.
 const DISK_ERROR_WINDOW: Duration = Duration::from_secs(10);
+
+/// The longest that a pause, a slow disk or a restart holds up a single node.
+const DELAY_MAX: Duration = Duration::from_secs(40);
 
 /// The only machine.
 const NODE: NodeId = 0;
@@ -21,7 +24,7 @@ const FULL_BELOW_BYTES: u64 = 40 << 20;
 ///
 /// # Errors
 /// Nothing explains it.
-pub fn check(response: &Response, ago: Duration) -> Result<(), String> {
+pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<(), String> {
     let (code, message) = (response.code(), response.message());
     let explained = match response.status {
         // A node that loses the tail of its only Raft log cannot detect the loss.
@@ -31,10 +34,10 @@ pub fn check(response: &Response, ago: Duration) -> Result<(), String> {
         400 if matches!(&code[..], "RequestTimeout" | "") => {
             any(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash])
         }
-        500 => explains_500(ago),
+        500 => explains_500(request, ago),
         // `availability.rs` decides when a cluster must serve.
         503 if control::nodes() > 1 => true,
-        503 => explains_503(&message),
+        503 => explains_503(&message, ago),
         // Each concurrent upload takes an extent, which is a large share of a small disk.
         507 => any(&[Fault::NoSpace]) || control::least_free_bytes(NODE, ago) < FULL_BELOW_BYTES,
         _ => false,
@@ -63,12 +66,22 @@ fn is_recent(fault: Fault, ago: Duration) -> bool {
     control::time_since(fault).is_some_and(|age| age <= ago + DISK_ERROR_WINDOW)
 }
 
-fn explains_500(ago: Duration) -> bool {
-    // Corruption is permanent, and data that was unreadable at a start counts as corrupt until the next start.
-    any(&[Fault::MisdirectedWrite, Fault::BitRot, Fault::ReadError])
-        || [Fault::WriteError, Fault::SyncError, Fault::NoSpace, Fault::ReadOnlyDisk, Fault::Drive]
-            .into_iter()
-            .any(|fault| is_recent(fault, ago))
+fn explains_500(request: &Request, ago: Duration) -> bool {
+    // Corruption is permanent, and data that was unreadable at a start counts as corrupt until the next start. It explains only
+    // the failure of a request that reads stored bytes.
+    let is_copy = request.headers.iter().any(|(name, _)| name == "x-amz-copy-source");
+    let reads_an_object = is_copy || request.method == "GET" && request.path[1..].contains('/');
+    reads_an_object && any(&[Fault::MisdirectedWrite, Fault::BitRot, Fault::ReadError])
+        || [
+            Fault::ReadError,
+            Fault::WriteError,
+            Fault::SyncError,
+            Fault::NoSpace,
+            Fault::ReadOnlyDisk,
+            Fault::Drive,
+        ]
+        .into_iter()
+        .any(|fault| is_recent(fault, ago))
 }
 
 /// Whether a 503 with this message needs no fault. `responses.rs` bounds how often that happens.
@@ -86,12 +99,12 @@ pub fn needs_no_fault(message: &str) -> bool {
 /// Whether a fault has destroyed the bytes that a stalled upload had spilled to its node's disk. No other node has
 /// them.
 pub fn has_lost_its_spill(message: &str) -> bool {
-    message == SPILL_LOST && explains_503(message)
+    message == SPILL_LOST && explains_503(message, Duration::ZERO)
 }
 
 const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
 
-fn explains_503(message: &str) -> bool {
+fn explains_503(message: &str, ago: Duration) -> bool {
     match message {
         _ if needs_no_fault(message) => true,
         // An operator may stop the node at any time.
@@ -99,6 +112,8 @@ fn explains_503(message: &str) -> bool {
         "the disk of a node is full" => any(&[Fault::NoSpace]),
         "an earlier sync of the extent's segment failed" => any(&[Fault::SyncError]),
         SPILL_LOST => any(&[Fault::SyncError, Fault::LostWrite, Fault::MisdirectedWrite, Fault::BitRot]),
-        _ => any(&[Fault::Pause, Fault::SlowDisk, Fault::Crash]),
+        _ => [Fault::Pause, Fault::SlowDisk, Fault::Crash]
+            .into_iter()
+            .any(|fault| is_recent(fault, ago + DELAY_MAX)),
     }
 }

@@ -11,14 +11,17 @@ use engine::io::sim::control::PartitionKind;
 use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
 use engine::io::{JoinHandle, now, sleep, spawn, timeout};
 
-use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, drives, mistakes, verbs};
+use super::mistakes::LogLoss;
+use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, drives, links, mistakes, verbs};
 use crate::check::availability::{DISK_RECOVERY, RECOVERY};
 use crate::drive::{Drive, Loss, is_segment};
 use crate::machine::WAL_DIR;
 use crate::scenario::wait_to_inject;
 
 /// The faults that find the most bugs. Runs draw them more often than the others.
-const FREQUENT: [Fault; 14] = [
+const FREQUENT: [Fault; 16] = [
+    Fault::FrozenClock,
+    Fault::BadLink,
     Fault::Crash,
     Fault::Crash,
     Fault::Partition,
@@ -38,6 +41,8 @@ const FREQUENT: [Fault; 14] = [
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time within which all nodes learn that a full disk has free space again.
 const SPACE_RECOVERY: Duration = Duration::from_secs(25);
+/// A partition that outlasts every timeout of a request.
+const LONG_PARTITION: Duration = Duration::from_secs(70);
 const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// Draws the faults of a run that begins with this many nodes. A single node has faults of its drives, and often grows.
@@ -61,15 +66,16 @@ pub async fn round(
     mut upgrade: Option<JoinHandle<()>>,
 ) -> Result<(), String> {
     let first = faults[random.index(faults.len())];
-    if let Some(step) =
-        upgrade.take_if(|_| matches!(first, Fault::WrongDirectory | Fault::Membership | Fault::BitRot))
-    {
+    if let Some(step) = upgrade.take_if(|_| {
+        matches!(first, Fault::WrongDirectory | Fault::Membership | Fault::BitRot | Fault::DamagedLogEnd)
+    }) {
         step.await;
     }
     match first {
         Fault::WrongDirectory | Fault::BitRot if random.one_in(3) => {
-            mistakes::resync(cluster, random).await?
+            mistakes::resync(cluster, LogLoss::Whole, random).await?
         }
+        Fault::DamagedLogEnd => mistakes::resync(cluster, LogLoss::End, random).await?,
         Fault::WrongDirectory => mistakes::wrong_directory(cluster, random).await?,
         Fault::Membership => mistakes::change_members(cluster, faults, random).await?,
         Fault::BitRot if random.one_in(4) => mistakes::corrupt_log(cluster, random).await?,
@@ -144,6 +150,14 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
             cluster.impair(&[node], any, RECOVERY).await;
         }
         Fault::Clock => move_clock(&cluster, &node, any, random).await,
+        Fault::FrozenClock => {
+            cluster.shared.history.borrow_mut().begin_freeze();
+            control::freeze(node.id, any);
+            cluster.impair(&[node], any, RECOVERY).await;
+            cluster.shared.history.borrow_mut().end_freeze();
+        }
+        Fault::BadLink => links::inject(&cluster, node, random).await,
+        Fault::Partition if random.one_in(16) => partition(&cluster, node, LONG_PARTITION, random).await,
         Fault::Partition => partition(&cluster, node, any, random).await,
         Fault::Delay => delay(&cluster, &node, short, random).await,
         Fault::Cut | Fault::Stall => {
@@ -163,7 +177,11 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
         Fault::Drive => drives::inject(&cluster, node, any, random).await,
         Fault::Operator => drop(cluster.shared.verify(verbs::act(&cluster, node, random).await)),
         // Clients cause the first two throughout a run. The others get a round of their own.
-        Fault::HalfClose | Fault::Garbage | Fault::WrongDirectory | Fault::Membership => {}
+        Fault::HalfClose
+        | Fault::Garbage
+        | Fault::WrongDirectory
+        | Fault::Membership
+        | Fault::DamagedLogEnd => {}
     }
 }
 
@@ -191,7 +209,7 @@ impl Cluster {
     }
 
     /// Waits out a fault that keeps `nodes` from serving. The other nodes must serve after `recovery`.
-    async fn impair(&self, nodes: &[Rc<Node>], duration: Duration, recovery: Duration) {
+    pub(super) async fn impair(&self, nodes: &[Rc<Node>], duration: Duration, recovery: Duration) {
         nodes.iter().for_each(|node| node.impaired.update(|count| count + 1));
         self.availability.excuse(recovery);
         wait_out(duration).await;

@@ -110,11 +110,20 @@ pub async fn corrupt_log(cluster: &Cluster, random: &mut Random) -> Result<(), S
     replace_or_grow(cluster).await
 }
 
+/// What a node loses of its Raft log.
+#[derive(Clone, Copy, PartialEq)]
+pub enum LogLoss {
+    /// The whole log, and its store.
+    Whole,
+    /// The last batches. The node has to notice that.
+    End,
+}
+
 /// Makes a node give up its log and its store, as after damage to one of them. It keeps its shards, and must serve again.
 ///
 /// Often some voters have missed the last writes, and the others are down when the node starts. If it voted, it would form a
 /// quorum that lacks those writes.
-pub async fn resync(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
+pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Result<(), String> {
     if cluster.lost.get().is_some() || cluster.nodes().len() < 2 {
         return Ok(());
     }
@@ -130,9 +139,18 @@ pub async fn resync(cluster: &Cluster, random: &mut Random) -> Result<(), String
     cluster.probes.write_some(3).await;
 
     control::record_fault(Fault::WrongDirectory, &format!("member {} resynchronises", node.number));
-    witnesses.iter().chain([&node]).for_each(|other| cluster.stop(other, random));
+    witnesses.iter().for_each(|other| cluster.stop(other, random));
+    if loss == LogLoss::End {
+        // Damage that follows a power cut within moments of the last sync cannot be told from a torn write.
+        sleep(Duration::from_millis(1500)).await;
+    }
+    cluster.stop(&node, random);
     node.stale.set(true);
-    node.resync(random.one_in(2));
+    if loss == LogLoss::Whole {
+        node.resync(random.one_in(2));
+    } else if super::log_end::damage_and_check(&node, random).await? {
+        node.resync(true);
+    }
     node.start();
     behind.iter().for_each(|other| cluster.release(other));
     sleep(up_to(&[10, 8000], random)).await;

@@ -41,6 +41,9 @@ impl Worker {
         invoked: Instant,
     ) -> (Outcome, Option<Response>) {
         let response = self.client.receive().await;
+        if response.is_err() {
+            self.unanswered_at = self.shared.tick();
+        }
         if let Some(begun) = self.client.partial.take() {
             self.shared.verify(durability::check_prefix(&self.shared.values.borrow(), &begun));
         }
@@ -84,7 +87,7 @@ impl Worker {
                 if self.shared.is_idle.get() && status == 503 {
                     self.shared.violation(format!("an idle node returned {status}: {}", response.message()));
                 }
-                if let Err(what) = refusals::check(&response, now() - invoked) {
+                if let Err(what) = refusals::check(request, &response, now() - invoked) {
                     self.shared.violation(format!("{} {}: {what}", request.method, request.path));
                 }
                 let is_refusal = (400..500).contains(&status);

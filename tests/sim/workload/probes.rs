@@ -39,6 +39,8 @@ struct Write {
     unix_ms: u64,
     /// When it was first acknowledged or read, in logical time.
     visible: Option<u64>,
+    /// When it was answered with an error, in logical time. It took effect before that, or never.
+    failed: Option<u64>,
 }
 
 /// The probes of a run.
@@ -78,7 +80,8 @@ fn request(method: &'static str, key: usize) -> Request {
 impl Probes {
     /// Creates probes whose keys are all absent.
     pub fn new(shared: &Rc<Shared>, availability: &Rc<Availability>) -> Rc<Probes> {
-        let absent = || Write { length: 0, invoked: 0, began: now(), unix_ms: 0, visible: Some(0) };
+        let absent =
+            || Write { length: 0, invoked: 0, began: now(), unix_ms: 0, visible: Some(0), failed: None };
         let writes = std::array::from_fn(|_| RefCell::new(vec![absent()]));
         Rc::new(Probes {
             shared: shared.clone(),
@@ -155,15 +158,17 @@ impl Probes {
         while self.writes[key].borrow().iter().any(|write| write.length == length) {
             length += 1;
         }
-        let write =
-            Write { length, invoked: self.shared.tick(), began: now(), unix_ms: unix_ms(), visible: None };
+        let invoked = self.shared.tick();
+        let write = Write { length, invoked, began: now(), unix_ms: unix_ms(), visible: None, failed: None };
         let index = self.writes[key].borrow().len();
         self.writes[key].borrow_mut().push(write);
         let request = Request { body: body(key, length).into(), ..request("PUT", key) };
-        (worker.call(&request, &[OK]).await.0 == Outcome::Done).then(|| {
-            self.writes[key].borrow_mut()[index].visible.get_or_insert(self.shared.tick());
-            length
-        })
+        if worker.call(&request, &[OK]).await.0 != Outcome::Done {
+            self.writes[key].borrow_mut()[index].failed = worker.over_at(invoked);
+            return None;
+        }
+        self.writes[key].borrow_mut()[index].visible.get_or_insert(self.shared.tick());
+        Some(length)
     }
 
     /// Reads a key at a node by GET, HEAD or listing, or checks that a missing or wrong SSE-C key is refused.
@@ -225,6 +230,7 @@ impl Probes {
         let found = writes.iter_mut().find(|write| write.length == length);
         let found = found.ok_or_else(|| format!("no client wrote a value of {length} bytes"))?;
         let visible = *found.visible.get_or_insert(self.shared.tick());
+        let visible = visible.min(found.failed.unwrap_or(u64::MAX));
         // Once a wrong clock is corrected, it must not affect later writes.
         if let Some(modified_s) = response.header("last-modified").and_then(http_date)
             && found.began > self.availability.wrong_clock_until.get()
