@@ -126,6 +126,10 @@ pub const LINK_QUEUEING_DELAY: Duration = Duration::from_millis(500);
 pub const LINK_CONGESTED_INTERVALS: u32 = 8;
 /// The size of the message that tests a faulty link, bytes. It needs many full-sized packets, and about 4 Mbit/s.
 pub const LINK_PROBE_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 512 << 10 };
+/// The size of the message that exercises a sound link, bytes. It exceeds a jumbo frame.
+pub const LINK_EXERCISE_BYTES: usize = if cfg!(sim) { 2 << 10 } else { 16 << 10 };
+/// How often a node sends that message to each peer.
+pub const LINK_EXERCISE_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest and the longest time for which a circuit breaker stays open before a probe.
 pub const BREAKER_BACKOFF: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(if cfg!(sim) { 8 } else { 30 }));

@@ -24,7 +24,7 @@ use crate::drives::UnconfirmedShard;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::BlobHeader;
 use crate::ids::DataId;
-use crate::limits::{IDS_PER_REQUEST, LINK_PROBE_BYTES, PEER_TIMEOUT, SMALL_BLOB_BYTES};
+use crate::limits::{IDS_PER_REQUEST, PEER_TIMEOUT, SMALL_BLOB_BYTES};
 use crate::placement::{DriveId, Partition};
 use crate::transport::link::{Channel, End, Link, Message};
 use crate::transport::link_pool::Links;
@@ -69,10 +69,10 @@ async fn send(channel: &mut Channel, message: Message) -> Result<()> {
     expect(response, ShardOp::Done).and(Err(link_error(end)))
 }
 
-/// Returns a large request without effect, which tests a link. Every version answers it, and ignores its bulk.
-pub(super) fn probe_request() -> Message {
-    let mut bulk = Buf::with_capacity(LINK_PROBE_BYTES);
-    bulk.set_len(LINK_PROBE_BYTES);
+/// Returns a request of `bytes` without effect, which tests a link. Every version answers it, and ignores its bulk.
+pub(super) fn probe_request(bytes: usize) -> Message {
+    let mut bulk = Buf::with_capacity(bytes);
+    bulk.set_len(bytes);
     bulk.fill(0);
     message(ShardOp::InFlight, &BlobIds::all(&[]), bulk)
 }

@@ -17,6 +17,7 @@ use super::link::{Channel, End, Link, Message, Traffic};
 use super::peer_health::{LinkFault, PeerHealth, PeerHealthTable};
 use crate::drives::NodeDrives;
 use crate::io::{DiskFault, Event, Instant, Stream, now, sleep, spawn_urgent, timeout};
+use crate::limits::{LINK_EXERCISE_BYTES, LINK_EXERCISE_INTERVAL, LINK_PROBE_BYTES};
 
 /// Opens a mutually authenticated connection to a node at an address. It applies its own timeout and reports its
 /// errors.
@@ -77,8 +78,8 @@ struct Inner {
     serve: Rc<Serve>,
     /// The drives whose status the links report.
     drives: OnceCell<Arc<NodeDrives>>,
-    /// Creates the request that tests a faulty link. Only links that have one are probed.
-    probe: OnceCell<fn() -> Message>,
+    /// Creates a request of the given size that tests a link. Only links that have one are probed.
+    probe: OnceCell<fn(usize) -> Message>,
     health: PeerHealthTable,
     nodes: RefCell<BTreeMap<u16, Rc<PeerLinks>>>,
 }
@@ -215,8 +216,8 @@ impl Links {
         self.0.drives.get_or_init(|| drives.clone());
     }
 
-    /// Sets the request with which these links test a peer that is skipped. Any response passes the test.
-    pub(crate) fn probe_with(&self, request: fn() -> Message) {
+    /// Sets the request with which these links are tested. Any response passes the test.
+    pub(crate) fn probe_with(&self, request: fn(usize) -> Message) {
         self.0.probe.get_or_init(|| request);
     }
 
@@ -249,10 +250,15 @@ impl Links {
             crate::reach!("link-slow");
             health.record_failure(LinkFault::Slow);
         }
-        if let Some(request) = self.0.probe.get()
-            && health.begin_probe()
-        {
-            spawn_urgent(probe(link.clone(), request(), health.clone()));
+        let Some(request) = self.0.probe.get() else { return };
+        if health.begin_probe() {
+            spawn_urgent(probe(link.clone(), request(LINK_PROBE_BYTES), health.clone()));
+        } else if health.begin_exercise() {
+            let link = link.clone();
+            let request = request(LINK_EXERCISE_BYTES);
+            // The result does not matter. If large packets are lost, this request holds up the pings and the link times out,
+            // so the fault is known before a client's upload meets it.
+            spawn_urgent(async move { timeout(LINK_EXERCISE_INTERVAL, link.call(request)).await.is_ok() });
         }
     }
 

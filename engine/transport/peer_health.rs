@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::breaker::{BreakerState, CircuitBreaker};
-use crate::io::now;
+use crate::io::{Instant, now};
+use crate::limits::LINK_EXERCISE_INTERVAL;
 
 /// How the links to a peer have failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,6 +45,7 @@ pub struct PeerHealth {
 struct Record {
     breaker: CircuitBreaker,
     last_fault: LinkFault,
+    exercised_at: Instant,
 }
 
 impl PeerHealth {
@@ -92,6 +94,18 @@ impl PeerHealth {
     /// See [`CircuitBreaker::begin_probe`].
     pub(super) fn begin_probe(&self) -> bool {
         self.is_skipped() && self.update(|record| record.breaker.begin_probe(now()))
+    }
+
+    /// Returns whether it is this core's turn to send full-sized packets over a link that seems sound.
+    pub(super) fn begin_exercise(&self) -> bool {
+        self.update(|record| {
+            let is_due = record.breaker.state() != BreakerState::Open
+                && record.exercised_at.elapsed() >= LINK_EXERCISE_INTERVAL;
+            if is_due {
+                record.exercised_at = now();
+            }
+            is_due
+        })
     }
 
     pub(super) fn end_probe(&self, has_passed: bool) {
