@@ -29,6 +29,11 @@ def enter_network():
     if "HAMSTER_TEST_NETWORK" not in os.environ:
         os.environ["HAMSTER_TEST_NETWORK"] = "own"
         os.execvp("unshare", ["unshare", "--net", sys.executable, *sys.argv])
+    create_bridge()
+
+
+def create_bridge():
+    """Creates the bridge that connects the nodes to each other and to this process."""
     for command in ("link set lo up", "link add nodes type bridge", "address add 10.77.0.254/16 dev nodes", "link set nodes up"):
         ip(command)
 
@@ -59,7 +64,7 @@ class Node(Server):
             ip(command, *self.inside)
 
     def _has_own_network(self):
-        own, ours = (os.readlink(f"/proc/{pid}/ns/net") for pid in (self.holder.pid, "self"))
+        own, ours = (os.readlink(f"/proc/{pid}/ns/net") for pid in (self.holder.pid, "thread-self"))
         return own != ours
 
     def command(self):

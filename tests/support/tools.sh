@@ -8,7 +8,7 @@ declare -A PACKAGE_OF=(
     [cc]="gcc libc6-dev" [c++]="g++" [python3]=python3 [venv]=python3-venv
     [rclone]=rclone [restic]=restic [s3cmd]=s3cmd [openssl]=openssl [chromium]=chromium
     [mkfs.ext4]=e2fsprogs [mount]=mount [prlimit]=util-linux [xargs]=findutils
-    [unshare]=util-linux [ip]=iproute2 [tc]=iproute2 [faketime]=faketime
+    [unshare]=util-linux [ip]=iproute2 [tc]=iproute2 [nft]=nftables [faketime]=faketime
     [java]=openjdk-17-jdk-headless [javac]=openjdk-17-jdk-headless [mvn]=maven
     [dpkg-deb]=dpkg [readelf]=binutils [lintian]=lintian [systemd-nspawn]=systemd-container [adduser]=adduser [curl]=curl
     [buildah]=buildah [crun]=crun [runc]=runc

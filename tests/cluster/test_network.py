@@ -1,0 +1,276 @@
+"""Networks that half work, leaders that stop or are paused, and Raft logs whose end is damaged."""
+
+import contextlib
+import glob
+import itertools
+import os
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from support.lab import BUCKET, MIB, start_together, until
+from support.network import NetworkLab, own_network
+from support.session import FAULTS, Session
+from support.sigv4 import UNSIGNED
+from support.wire import head_bytes
+
+# The attempts of boto3's default retry mode.
+SDK_ATTEMPTS = 5
+FAKETIME = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+HANDOVER = "hands leadership to member"
+
+
+@pytest.fixture
+def network():
+    """A lab whose links can be broken."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    with own_network(), contextlib.closing(NetworkLab()) as lab:
+        yield lab
+
+
+def leader_first(lab, count):
+    """Starts a cluster, and returns its nodes once each has stored the list of members."""
+    nodes = lab.cluster(count)
+    last = nodes[-1].name.encode()
+    until(lambda: all(last in (node.data_dir / "identity/node").read_bytes() for node in nodes))
+    leader = lab.leader()
+    return [leader, *(node for node in nodes if node is not leader)]
+
+
+@contextlib.contextmanager
+def repeating(step):
+    """Calls `step` again and again on another thread. Raises its exception at the end."""
+    done = threading.Event()
+
+    def repeat():
+        while not done.is_set():
+            step()
+
+    with ThreadPoolExecutor(1) as pool:
+        task = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            done.set()
+        task.result()
+
+
+def answers(node):
+    """Returns whether a read at this node succeeds."""
+    with contextlib.closing(Session(node, 10)) as session:
+        try:
+            return session.request("HEAD", f"/{BUCKET}").status == 200
+        except FAULTS:
+            return False
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_a_write_that_was_answered_with_an_error_never_takes_effect_later(network, role):
+    """Regression: a node that was cut off proposed its failed writes for ever, and they undid later ones when it returned."""
+    nodes = leader_first(network, 3)
+    cut_off = nodes.pop(0 if role == "leader" else 1)
+    keys = [f"k{number}" for number in range(12)]
+    busy = set()
+
+    def write_until_refused(key):
+        with contextlib.closing(Session(cut_off)) as session:
+            while True:
+                reply = session.put(BUCKET, key, b"old") if keys.index(key) % 2 else session.delete(BUCKET, key)
+                busy.add(key)
+                if reply.status >= 300:
+                    return reply.status
+
+    with ThreadPoolExecutor(len(keys)) as pool:
+        statuses = pool.map(write_until_refused, keys)
+        until(lambda: len(busy) == len(keys))
+        network.drop(cut_off, nodes)
+        assert set(statuses) == {503}
+    newer = nodes[0].fill("k", len(keys), 100)
+    network.reconnect()
+    network.settle()
+    # The node proposes whatever it has kept as soon as it reaches the leader, and so before these writes.
+    cut_off.fill("after", 10, 100)
+    for node in network.nodes:
+        node.check(newer)
+
+
+@contextlib.contextmanager
+def lossy(network, node, others):
+    """Loses large packets, as a switch port with a wrong MTU does."""
+    network.drop(node, others, "meta length > 1400")
+    yield
+
+
+def flapping(network, node, others):
+    """Loses all packets for two seconds out of four."""
+
+    def flap():
+        network.drop(node, others)
+        time.sleep(2)
+        network.reconnect()
+        time.sleep(2)
+
+    return repeating(flap)
+
+
+@contextlib.contextmanager
+def slow(network, node, others):
+    """Carries a shard of each upload only in several seconds."""
+    node.throttle("1mbit")
+    yield
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+@pytest.mark.parametrize("fault", [lossy, flapping, slow])
+def test_uploads_at_the_other_nodes_survive_a_faulty_link_and_status_names_it(network, fault, role):
+    """Regression: pings passed the link, so its node counted as healthy, and large uploads failed everywhere."""
+    healthy = leader_first(network, 3)
+    faulty = healthy.pop(0 if role == "leader" else 1)
+    clients = [node.s3(SDK_ATTEMPTS) for node in healthy]
+    body = os.urandom(2 * MIB)
+    keys = []
+
+    def upload(client):
+        key = os.urandom(8).hex()
+        client.put_object(Bucket=BUCKET, Key=key, Body=body)
+        keys.append(key)
+
+    def upload_until_named():
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(upload, 2 * clients))
+        return len(keys) >= 24 and f"network of {faulty.name}" in advice_on_links(healthy[0])
+
+    with fault(network, faulty, healthy):
+        until(upload_until_named, 90, f"status to name {faulty.name}")
+        healthy[1].check(dict.fromkeys(keys[:4] + keys[-4:], body))
+
+
+def advice_on_links(node):
+    """Returns the text of the node's `link_faulty` checks."""
+    return str([check for check in node.status()["health"]["checks"] if check["name"] == "link_faulty"])
+
+
+def test_a_leader_that_reaches_one_of_four_voters_does_not_block_the_election(network):
+    """Regression: its heartbeats kept that voter from voting, and the other two were no quorum without it."""
+    leader, bridge, first, second, down = leader_first(network, 5)
+    down.kill()
+    network.drop(leader, [first, second])
+    until(lambda: answers(first), 60, "the three connected voters to serve")
+    bridge.check(second.fill("k", 3, 100))
+
+
+@pytest.mark.skipif(not FAKETIME, reason="libfaketime is not installed")
+def test_a_leader_whose_clock_stood_still_serves_no_stale_read(lab, tmp_path):
+    """Regression: after a pause of its virtual machine, the leader's read lease seemed to be valid still."""
+    clocks = {}
+    for number in range(3):
+        clock = tmp_path / f"clock{number}"
+        clock.write_text("+0\n")
+        env = {"LD_PRELOAD": FAKETIME[0], "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1",
+               "FAKETIME_DONT_FAKE_MONOTONIC": "0", "NO_FAKE_STAT": "1"}
+        clocks[lab.add(extra_env=env)] = clock
+    lab.settle()
+    leader = lab.leader()
+    other = lab.follower()
+    leader.fill("k", 1, 3)
+    with contextlib.closing(Session(leader)) as session:
+        path = f"/{BUCKET}/k0"
+        assert session.request("HEAD", path).status == 200
+        leader.process.send_signal(signal.SIGSTOP)
+        paused_at = time.monotonic()
+        other.wait_down(leader)
+        other.fill("k", 1, 5)
+        # The read waits in the leader's socket, so it is the first thing that the leader sees.
+        session.wire.send(head_bytes("HEAD", path, session.signer.headers("HEAD", session.host, path, (), {}, UNSIGNED)))
+        clocks[leader].write_text(f"-{time.monotonic() - paused_at - 0.05:.3f}\n")
+        leader.process.send_signal(signal.SIGCONT)
+        reply = session.wire.final(True)
+    assert reply.status == 503 or reply.headers["content-length"] == "5"
+
+
+def test_a_leader_hands_over_before_it_stops(lab):
+    """Regression: the other nodes had to wait for an election timeout."""
+    leader, *others = leader_first(lab, 3)
+    until(lambda: all(node.metric("hamster_raft_leader_known") for node in others))
+    term = until(lambda: leader.metric("hamster_raft_term"))
+    answered = []
+
+    def read():
+        if answers(others[0]):
+            answered.append(time.monotonic())
+        time.sleep(0.005)
+
+    with repeating(read):
+        until(lambda: answered)
+        assert leader.stop() == 0
+        count = len(answered)
+        until(lambda: len(answered) > count + 1)
+    print(f"the longest stall was {max(later - earlier for earlier, later in itertools.pairwise(answered)):.3f} s")
+    assert HANDOVER in leader.log()
+    assert "no other member has taken over" not in leader.log()
+    until(lambda: all(node.metric("hamster_raft_term") > term for node in others))
+    assert [node.metric("hamster_raft_term") for node in others] == [term + 1] * 2
+    others[1].check(others[0].fill("k", 3, 100))
+
+
+def flip_a_byte(log, start):
+    log.seek(start.rindex(b"last0"))
+    log.write(b"m")
+
+
+def shorten(log, start):
+    log.truncate(start.index(b"last0") // 4096 * 4096)
+
+
+@pytest.mark.parametrize("damage", [flip_a_byte, shorten])
+def test_a_node_whose_log_has_lost_its_end_resynchronises_before_it_votes(lab, damage):
+    """Regression: the damage counted as a torn write, and the node elected a leader that lacked an acknowledged write."""
+    leader, follower, absent = leader_first(lab, 3)
+    absent.kill()
+    leader.wait_down(absent)
+    objects = leader.fill("early", 5, 100) | leader.fill("last", 1, 100)
+    leader.kill()
+    # A node without a leader is not ready. By then its log is idle, and the sync marker has followed it.
+    until(lambda: not follower.is_ready())
+    path = min((follower.data_dir / "raft").glob("*.wal"))
+    follower.kill()
+    with open(path, "r+b") as log:
+        damage(log, log.read(8 * MIB))
+    follower.spawn()
+    absent.spawn()
+    follower.wait_logged("gets the metadata from the other members again")
+    follower.wait_unready("confirm")
+    leader.start()
+    lab.settle()
+    for node in lab.nodes:
+        node.check(objects)
+
+
+@pytest.mark.parametrize("down", ["follower", "leader"])
+def test_two_of_three_nodes_serve_again_after_all_were_killed_during_writes(lab, down):
+    """A crash must not look like damage: a node that resynchronises needs both other voters."""
+    survivors = leader_first(lab, 3)
+    writer = survivors[2]
+    survivors.pop(0 if down == "leader" else 1)
+    objects = {}
+
+    def write():
+        key = f"k{len(objects)}"
+        with contextlib.closing(Session(writer, 10)) as session, contextlib.suppress(*FAULTS):
+            if session.put(BUCKET, key, key.encode()).status == 200:
+                objects[key] = key.encode()
+
+    with repeating(write):
+        until(lambda: len(objects) >= 20)
+        for node in lab.nodes:
+            node.process.send_signal(signal.SIGKILL)
+    for node in lab.nodes:
+        node.process.wait()
+    start_together(survivors)
+    for node in survivors:
+        assert "gets the metadata from the other members again" not in node.log()
+    survivors[0].check(objects | survivors[1].fill("later", 2, 100))
