@@ -4,6 +4,7 @@ import contextlib
 import glob
 import itertools
 import os
+import shutil
 import signal
 import threading
 import time
@@ -154,6 +155,21 @@ def advice_on_links(node):
     return str([check for check in node.status()["health"]["checks"] if check["name"] == "link_faulty"])
 
 
+def test_a_node_that_stays_down_is_not_blamed_on_its_links(lab):
+    """Its second broken connection within two minutes looks like flapping, but only until the node fails to return."""
+    leader, other, stopped = leader_first(lab, 3)
+    stopped.process.send_signal(signal.SIGSTOP)
+    leader.wait_down(stopped)
+    stopped.process.send_signal(signal.SIGCONT)
+    lab.settle()
+    # A blob has a shard on every node only once the breaker allows that again.
+    stored = stopped.metric("hamster_peer_received_bytes_total", link="data")
+    until(lambda: leader.fill("k", 1, 2 * MIB) and stopped.metric("hamster_peer_received_bytes_total", link="data") > stored + 2 * MIB)
+    stopped.kill()
+    until(lambda: (leader.member(stopped)["last_contact_ms"] or 0) > 5000)
+    until(lambda: "link_faulty" not in other.checks(), 30, "status to stop blaming the links")
+
+
 def test_a_leader_that_reaches_one_of_four_voters_does_not_block_the_election(network):
     """Regression: its heartbeats kept that voter from voting, and the other two were no quorum without it."""
     leader, bridge, first, second, down = leader_first(network, 5)
@@ -248,6 +264,27 @@ def test_a_node_whose_log_has_lost_its_end_resynchronises_before_it_votes(lab, d
     lab.settle()
     for node in lab.nodes:
         node.check(objects)
+
+
+def test_a_recovery_keeps_the_entries_before_a_lost_end(lab):
+    node = lab.add()
+    store = node.data_dir / "meta"
+    synced_store = node.data_dir.with_name("synced-store")
+    assert node.stop() == 0
+    shutil.copytree(store, synced_store)
+    node.start()
+    objects = node.fill("early", 20, 100)
+    node.fill("last", 1, 100)
+    assert node.stop() == 0
+    # A power cut takes the store back to its last sync, so only the log has the objects.
+    shutil.rmtree(store)
+    synced_store.rename(store)
+    with open(min((node.data_dir / "raft").glob("*.wal")), "r+b") as log:
+        shorten(log, log.read(8 * MIB))
+    assert "the end of the log is damaged" in node.refusal()
+    node.does("recover", "--force")
+    node.start()
+    node.check(objects)
 
 
 @pytest.mark.parametrize("down", ["follower", "leader"])
