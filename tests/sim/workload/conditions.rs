@@ -1,11 +1,14 @@
 //! Conditional requests, based on the value last seen at a key, and reads with header overrides, checksums or
 //! attributes.
 
+use engine::io::sim::control;
+
 use super::{
     CONFLICT, Expected, FAILED_CONDITION, NO_CONTENT, NO_KEY, NOT_MODIFIED, OK, Outcome, Worker, object,
     quoted,
 };
 use crate::check::durability::{self, Span};
+use crate::check::modified::ORDINARY_SKEW;
 use crate::client::{Request, Response, http_date};
 use crate::headers::{OVERRIDABLE, OVERRIDE};
 use crate::history::Action;
@@ -63,6 +66,11 @@ impl Condition {
         }
     }
 
+    /// Whether a node may ignore the condition, because its date may be over a minute ahead of that node's clock.
+    fn may_be_ignored(self) -> bool {
+        matches!(self, Condition::ModifiedSince(_)) && control::clock_spread() >= ORDINARY_SKEW
+    }
+
     /// Whether the condition holds for the object that a response describes.
     fn holds(self, values: &Values, response: &Response) -> bool {
         let is = |known| response.header("etag") == Some(&quoted(&values.get(known).etag));
@@ -70,11 +78,7 @@ impl Condition {
         match self {
             Condition::Is(known) => is(known),
             Condition::IsNot(known, _) => !is(known),
-            // A node ignores a date that is over a minute ahead of its clock.
-            Condition::ModifiedSince(time) => {
-                modified_s > Some(time)
-                    || engine::io::sim::control::clock_spread() >= crate::check::modified::ORDINARY_SKEW
-            }
+            Condition::ModifiedSince(time) => modified_s > Some(time),
             Condition::UnmodifiedSince(time) => modified_s <= Some(time),
         }
     }
@@ -153,6 +157,7 @@ impl Worker {
         if let Some(condition) = condition
             && response.header("etag").is_some()
             && condition.holds(&self.shared.values.borrow(), &response) != (response.status == 200)
+            && !(response.status == 200 && condition.may_be_ignored())
         {
             let (status, headers) = (response.status, &response.headers);
             self.shared.violation(format!("{key:?} returned {status} under {condition:?}: {headers:?}"));
