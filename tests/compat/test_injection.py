@@ -6,6 +6,7 @@ import xml.etree.ElementTree as ElementTree
 
 import pytest
 
+from support.lab import until
 from support.sigv4 import quote, quote_path
 from support.wire import RawClient, head_bytes
 
@@ -184,6 +185,8 @@ def test_keys_like_paths_are_plain_keys_and_reach_no_file(own_server):
     raw.request("PUT", "/paths")
     raw.request("PUT", "/paths/plain", body=b"x" * 1000)
     raw.request("PUT", "/paths/large", body=b"x" * 1_000_000)
+    # The node creates this file by itself, a moment after its start.
+    until((node.data_dir / "probe").exists, what="the first probe of the disk")
     before = files_of(node)
     for at, key in enumerate(PATHS):
         for size in (100, 300_000):
