@@ -597,7 +597,7 @@ fn a_bucket_is_deleted_although_its_uploads_have_more_parts_than_one_command_del
                 metadata.commit(create_bucket()).await.expect("commits");
                 fill_upload(&metadata, id(1)).await;
                 fill_upload(&metadata, id(2)).await;
-                assert_eq!(metadata.delete_bucket("b").await, Ok(Outcome::Done));
+                assert_eq!(metadata.delete_bucket("b", None).await, Ok(Outcome::Done));
             }
             barrier(&finished, 2).await;
             drop(node);
