@@ -385,6 +385,7 @@ fn a_segment_whose_first_write_tore_is_blank_again() {
         // The last entry went to segment 2 with its header: tear the header once, then the batch.
         for at in [0, 4096] {
             wal.close().await.expect("closes");
+            forget_marker(directory);
             let file = File::open(&segment::path(directory, 2)).await.expect("opens");
             overwrite(&file, at, &[0]).await;
             wal = reopen(directory).await;
