@@ -235,8 +235,13 @@ impl RpcHandler {
         if Some(*vote) < self.0.leader.borrow().vote {
             return Ok(());
         }
-        let committed = self.0.monitor.committed_before(vote, self.0.leader.borrow().committed);
-        match ids.into_iter().find(|id| !validate::can_share_log(Some(*id), committed)) {
+        let monitor = &self.0.monitor;
+        // Raft may not have reached the second of these yet, or may have refused its request.
+        let committed = [
+            monitor.committed_before(vote, None),
+            monitor.committed_before(vote, self.0.leader.borrow().committed),
+        ];
+        match ids.into_iter().find(|id| committed.iter().any(|it| !validate::can_share_log(Some(*id), *it))) {
             Some(id) => Err(Box::pin(shared.fence.stop_as_stale(&digest::diverged(id.index))).await),
             None => Ok(()),
         }
@@ -271,7 +276,7 @@ impl RpcHandler {
         if leader.vote == vote {
             leader.claims.add(request, |index| monitor.id_at(index))?;
         } else {
-            let mut claims = Claims::default();
+            let mut claims = leader.claims.inherited();
             claims.add(request, |index| monitor.id_at(index))?;
             leader.vote = vote;
             leader.claims = claims;

@@ -106,6 +106,17 @@ impl Claims {
         Ok(())
     }
 
+    /// Returns the claims that bind the next leader: those about committed entries.
+    pub fn inherited(&self) -> Claims {
+        let mut indexes = BTreeMap::new();
+        if let Some(commit) = self.commit {
+            for (leader, claimed) in self.indexes.range(..=commit.leader_id) {
+                indexes.insert(*leader, *claimed.start()..=commit.index.min(*claimed.end()));
+            }
+        }
+        Claims { indexes, shared: None, commit: self.commit }
+    }
+
     /// Records that Raft has accepted the leader's entries up to `last`.
     pub fn accepted(&mut self, last: Option<LogId>) {
         self.shared = self.shared.max(last);

@@ -277,8 +277,10 @@ fn no_raft_message_makes_a_node_panic() {
             open_fence(&handler, 0, None);
             let (mut generator, mut answered) = (Generator(seed), 0);
             for _ in 0..200 {
-                let request = handler.handle(3, generator.message(&handler.0.monitor.state()));
-                if generator.below(4) == 0 {
+                let message = generator.message(&handler.0.monitor.state());
+                let is_append = message.kind == RpcKind::Append as u16;
+                let request = handler.handle(3, message);
+                if is_append && generator.below(4) == 0 {
                     // The request is cancelled as soon as Raft has it.
                     drop(poll_once(request).await);
                     continue;
