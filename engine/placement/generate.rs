@@ -80,7 +80,7 @@ pub(super) fn layouts() -> impl Strategy<Value = Layout> {
 
 /// Layouts whose drives are in any condition.
 pub(super) fn topologies() -> impl Strategy<Value = Topology> {
-    let others = select(vec![Condition::Down, Condition::Faulty, Condition::Full]);
+    let others = select(vec![Condition::Down, Condition::Faulty, Condition::Skipped, Condition::Full]);
     let state = (prop_oneof![8 => Just(Condition::Up), 1 => others], prop::bool::weighted(0.05));
     (layouts(), prop::collection::vec(state, 36)).prop_map(|(layout, states)| {
         let states = || layout.drives().iter().zip(&states);

@@ -18,8 +18,11 @@ use super::{DriveId, DriveIds, Profile};
 pub enum Condition {
     /// It is missing, or its node does not respond.
     Down,
-    /// It is hung, failing or read-only, or the links to its node keep failing. Its shards do not count as available, but reads may still work.
+    /// It is hung, failing or read-only. Its shards do not count as available, but reads may still work.
     Faulty,
+    /// It works, but the links to its node keep failing. Its shards do not count as available, and reads and writes use it
+    /// only as a last resort.
+    Skipped,
     /// It works, and has no room for more shards.
     Full,
     /// It works.

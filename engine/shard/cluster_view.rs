@@ -84,11 +84,10 @@ impl ClusterView {
     }
 
     fn condition(&self, drive: DriveId) -> Condition {
-        let reported = self.reported_condition(drive);
-        if reported.is_available() && self.0.links.is_skipped(drive.node()) {
-            Condition::Faulty
-        } else {
-            reported
+        match self.reported_condition(drive) {
+            Condition::Up if self.0.links.is_skipped(drive.node()) => Condition::Skipped,
+            Condition::Full if self.0.links.is_skipped(drive.node()) => Condition::Faulty,
+            reported => reported,
         }
     }
 

@@ -96,7 +96,10 @@ fn reported(reports: &Reports, id: DriveId) -> Option<&Drive> {
 /// Adds the faults that peers have reported of their drives, and that their links have not carried here yet.
 fn apply_reports(topology: &mut Topology, reports: &Reports) {
     for (drive, condition) in topology.layout.drives().iter().zip(&mut topology.conditions) {
-        let Some(own) = reported(reports, drive.id).filter(|_| condition.is_available()) else { continue };
+        if matches!(condition, Condition::Down | Condition::Faulty) {
+            continue;
+        }
+        let Some(own) = reported(reports, drive.id) else { continue };
         if own.fault.is_some() {
             *condition = if own.fault() == DiskFault::Missing { Condition::Down } else { Condition::Faulty };
         } else if !own.verified && !topology.unverified.contains(&drive.id) {
@@ -292,7 +295,8 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
     Data {
         is_current: false,
         // The layout is empty only before a new node has read its metadata.
-        accepts_writes: topology.layout.drives().is_empty() || tolerance::accepts_writes(topology, |_| false),
+        accepts_writes: topology.layout.drives().is_empty() || tolerance::attempts_writes(topology),
+        skips_drives: topology.conditions.contains(&Condition::Skipped),
         profile: topology.layout.profile().to_string(),
         pinned_profile: settings.profile.and_then(|pinned| pinned.profile()).map(|pinned| pinned.to_string()),
         buckets: totals.buckets,

@@ -166,6 +166,10 @@ pub struct Data {
     /// How long a node or drive is down before its shards are rebuilt elsewhere, milliseconds.
     #[prost(uint64, tag = "20")]
     pub out_delay_ms: u64,
+    /// Whether the links from this node to some drives keep failing. Their shards count as unavailable, although reads and
+    /// writes try them as a last resort.
+    #[prost(bool, tag = "21")]
+    pub skips_drives: bool,
 }
 
 impl Data {

@@ -156,14 +156,19 @@ fn blobs(health: &mut Health, status: &Status) {
         }
         false => "`hamster damaged` lists the objects: upload them again, or delete them",
     };
-    let bring_back = "bring back the nodes and drives that are down; `hamster damaged` lists the objects";
+    let mut bring_back = "bring back the nodes and drives that are down; `hamster damaged` lists the objects";
+    let mut unreadable = "that cannot be read now";
+    if data.skips_drives {
+        unreadable = "that this node can read only over failing links, if at all";
+        bring_back = "mend the network and bring back what is down; other nodes may still read these objects";
+    }
     let hurry =
         "stop no other node; bring back what is down, or wait for repair (`hamster tune --repair-rate`)";
     let wait = "bring back what is down, or wait for repair";
     let shares = "with shards that share a failure domain or are on a draining drive";
     for (severity, name, count, meaning, next_step) in [
         (Error, "lost", data.lost, "with too few intact shards", restore),
-        (Error, "unavailable", data.unavailable, "that cannot be read now", bring_back),
+        (Error, "unavailable", data.unavailable, unreadable, bring_back),
         (Error, "critical", data.critical, "with no redundancy left", hurry),
         (Warn, "degraded", data.degraded, "with less than full redundancy", wait),
         (Warn, "misplaced", data.misplaced, shares, "wait for the shards to move"),

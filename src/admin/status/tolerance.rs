@@ -12,7 +12,13 @@ use super::{Member, Status, Tolerates};
 /// The number of partitions that stand for all. They differ only if the failure domains have unequal sizes.
 const SAMPLED_PARTITIONS: usize = 32;
 
-/// Whether a new blob can be written without the `excluded` drives.
+/// Whether a write is attempted at all. As a last resort it uses drives behind failing links.
+pub fn attempts_writes(topology: &Topology) -> bool {
+    let has_room = |drive| matches!(topology.condition(drive), Condition::Up | Condition::Skipped);
+    topology.layout.place(0, has_room).is_some()
+}
+
+/// Whether a new blob can be written without the `excluded` drives, and without drives behind failing links.
 pub fn accepts_writes(topology: &Topology, excluded: impl Fn(DriveId) -> bool) -> bool {
     topology.layout.place(0, |drive| !excluded(drive) && topology.condition(drive) == Condition::Up).is_some()
 }
@@ -57,8 +63,30 @@ fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) ->
 
 #[cfg(test)]
 mod tests {
+    use std::rc::Rc;
+
+    use engine::placement::layout::{Layout, LayoutDrive, Role};
+
     use super::*;
     use crate::admin::status::examples::cluster;
+
+    /// Regression: `status` called writes impossible while they succeeded over a link that had just broken once.
+    #[test]
+    fn writes_are_attempted_over_failing_links_but_not_promised() {
+        let drives = [1, 2].map(|node| LayoutDrive {
+            id: DriveId::new(node, 0),
+            weight: 1 << 40,
+            zone: String::new(),
+            host: format!("h{node}"),
+            role: Role::Active,
+        });
+        let mut topology = Topology::healthy(Rc::new(Layout::new(drives.to_vec(), None, None)));
+        topology.conditions[1] = Condition::Skipped;
+        assert!(attempts_writes(&topology));
+        assert!(!accepts_writes(&topology, |_| false));
+        topology.conditions[1] = Condition::Faulty;
+        assert!(!attempts_writes(&topology));
+    }
 
     #[test]
     fn failures_are_tolerated_only_if_they_leave_a_quorum() {

@@ -55,6 +55,16 @@ fn each_problem_has_a_named_check_with_a_next_step() {
 }
 
 #[test]
+fn objects_behind_failing_links_are_not_called_unreadable() {
+    let mut status = cluster(3);
+    status.data.unavailable = SOME;
+    assert!(verdict(&status).checks[0].message.contains("cannot be read"));
+    status.data.skips_drives = true;
+    let check = &verdict(&status).checks[0];
+    assert!(check.message.contains("only over failing links") && check.next_step.contains("network"));
+}
+
+#[test]
 fn the_worst_check_comes_first_and_old_errors_do_not_count() {
     let mut status = cluster(3);
     status.jobs.push(failed_job(2 * RECENT_ERROR));
