@@ -21,7 +21,7 @@ pub use consensus::role::Role;
 #[cfg(sim)]
 pub use consensus::types::Entry;
 pub use error::{Error, RESTORE_ADVICE};
-pub use metadata::{Metadata, MetadataInit};
+pub use metadata::{CancellationToken, Metadata, MetadataInit};
 
 /// Exports for the fuzz targets.
 #[cfg(fuzzing)]

@@ -1,6 +1,6 @@
 //! Batches the commands of all cores into Raft log entries, and proposes each entry until it is committed.
 //!
-//! A command is retried only until its deadline. If no leader can have accepted it by then,
+//! A command is retried only until its deadline, or until its caller cancels it. If no leader can have accepted it by then,
 //! it is refused. Otherwise a [`Noop`] with the same id takes its place. Apply executes an id once, so the log decides which
 //! of the two counts, and the command's core learns for certain whether it took effect.
 
@@ -108,7 +108,7 @@ impl Waiter {
         Waiter {
             core: submission.core,
             command_id: submission.command.command_id,
-            lifetime: Some(submission.lifetime),
+            lifetime: Some(submission.lifetime.clone()),
         }
     }
 
@@ -162,17 +162,23 @@ impl Proposer {
     /// no command is left.
     async fn acquire_permits(&self, batch: &mut Vec<Submission>) -> Option<[Permit; 2]> {
         loop {
-            let now = now();
-            let ended = batch.extract_if(.., |submission| submission.lifetime.has_ended(now));
-            let ended = ended.map(|submission| Waiter::of(&submission)).collect();
-            self.refuse(ended).await;
-            let time_left = batch.iter().map(|submission| submission.lifetime.deadline).min()? - now;
+            self.refuse_ended(batch).await;
+            let time_left = batch.iter().map(|submission| submission.lifetime.deadline).min()? - now();
             if let Some(commands) = self.commands_in_flight.acquire_within(batch.len(), time_left).await
                 && let Some(entry) = self.entries_in_flight.acquire_within(1, time_left).await
             {
-                return Some([commands, entry]);
+                // A caller may have cancelled during the wait.
+                self.refuse_ended(batch).await;
+                return (!batch.is_empty()).then_some([commands, entry]);
             }
         }
+    }
+
+    async fn refuse_ended(&self, batch: &mut Vec<Submission>) {
+        let now = now();
+        let ended = batch.extract_if(.., |submission| submission.lifetime.has_ended(now));
+        let ended = ended.map(|submission| Waiter::of(&submission)).collect();
+        self.refuse(ended).await;
     }
 
     /// Proposes an entry until it is committed, or all its commands are refused. Apply reports the outcomes.

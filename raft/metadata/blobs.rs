@@ -9,7 +9,7 @@ use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::DriveId;
 use engine::shard::{Durable, Hold, LocatedShard, Placement, SmallBlob};
 
-use super::{Lifetime, Metadata, Reply, Request};
+use super::{CancellationToken, Lifetime, Metadata, Reply, Request};
 use crate::state::command::{CommandKind, Outcome, Selector};
 use crate::state::record::{BlobRecord, VersionRecord};
 use crate::{Error, Result};
@@ -24,16 +24,21 @@ pub struct Resolved {
 }
 
 impl Metadata {
-    /// Commits a command that references a stored blob, as [`Metadata::commit`] does.
+    /// Commits a command that references a stored blob, as [`Metadata::commit_cancellable`] does.
     ///
     /// # Errors
     /// As for [`Metadata::commit`]. If the command was not proposed, the blob is deleted.
-    pub async fn commit_durable(&self, blob: Durable, kind: CommandKind) -> Result<Outcome> {
+    pub async fn commit_durable(
+        &self,
+        blob: Durable,
+        kind: CommandKind,
+        cancellation: CancellationToken,
+    ) -> Result<Outcome> {
         if !blob.is_tracked() {
-            return await_commit(blob, self.commit(kind)).await;
+            return await_commit(blob, self.commit_cancellable(kind, cancellation)).await;
         }
         // Until the outcome is known, other nodes keep their shards, even if the caller stops waiting.
-        let lifetime = Lifetime::begin();
+        let lifetime = Lifetime::begin(cancellation);
         let time_limit = lifetime.give_up_at() - now();
         let metadata = self.clone();
         let (sender, mut outcome) = oneshot();
@@ -64,18 +69,20 @@ impl Metadata {
         placement: Placement,
         blob: SmallBlob,
         mut kind: CommandKind,
+        cancellation: CancellationToken,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         let Some(drive) = placement.only_drive().filter(|drive| drive.core_of(blob.header.partition) == home)
         else {
             let durable = placement.store(blob).await.map_err(Error::Bytes)?;
             kind.set_drives(durable.drives());
-            return self.commit_durable(durable, kind).await;
+            return self.commit_durable(durable, kind, cancellation).await;
         };
         if home == self.0.core {
-            return self.store_and_commit_here(drive.id(), blob, kind).await;
+            return self.store_and_commit_here(drive.id(), blob, kind, cancellation).await;
         }
-        match self.call(home, Request::StoreAndCommit(Box::new((drive.id(), blob, kind)))).await {
+        match self.call(home, Request::StoreAndCommit(Box::new((drive.id(), blob, kind, cancellation)))).await
+        {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }
@@ -86,6 +93,7 @@ impl Metadata {
         drive: DriveId,
         blob: SmallBlob,
         kind: CommandKind,
+        cancellation: CancellationToken,
     ) -> Result<Outcome> {
         let (data_id, drive) = (blob.header.data_id, self.0.bytes.drive(drive));
         let found = drive.as_ref().and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));
@@ -93,7 +101,7 @@ impl Metadata {
         let _writers = (home.writer(), self.0.writers.enter());
         let stored = drive.wait_for_write(pin!(home.store(&blob))).await;
         stored.inspect_err(|_| drive.disk().note_orphans()).flatten().map_err(Error::Bytes)?;
-        let outcome = self.propose(kind, Lifetime::begin()).await;
+        let outcome = self.propose(kind, Lifetime::begin(cancellation)).await;
         if is_not_proposed(&outcome) {
             let deleted = drive.wait_for_write(pin!(home.delete(&[data_id]))).await;
             if let Err(error) = deleted.flatten() {

@@ -9,7 +9,7 @@ use engine::ids::Origin;
 use engine::io::{Instant, Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
 
 use super::feed::{Applied, Feed};
-use super::{Lifetime, Metadata, PendingCommand, Submission};
+use super::{CancellationToken, Lifetime, Metadata, PendingCommand, Submission};
 use crate::consensus::proposal::Proposal;
 use crate::state::apply::Change;
 use crate::state::command::{Command, CommandKind, Outcome, Selector};
@@ -47,8 +47,12 @@ impl Metadata {
     /// # Panics
     /// In debug builds, if this core is not the command's home: the outcome would go to another core.
     pub async fn commit_here(&self, kind: CommandKind) -> Result<Outcome> {
+        self.commit_here_within(kind, Lifetime::begin(CancellationToken::NEVER)).await
+    }
+
+    pub(super) async fn commit_here_within(&self, kind: CommandKind, lifetime: Lifetime) -> Result<Outcome> {
         let _writer = self.0.writers.enter();
-        self.propose(kind, Lifetime::begin()).await
+        self.propose(kind, lifetime).await
     }
 
     /// Like [`Metadata::propose_until_resolved`], for a command whose home is this core.

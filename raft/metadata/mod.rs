@@ -47,7 +47,7 @@ use feed::{Feed, Progress, partition_of};
 use hashbrown::HashMap;
 pub use index::IndexCursor;
 pub use keys::KeyTable;
-pub use lifetime::Lifetime;
+pub use lifetime::{CancellationToken, Lifetime};
 pub use listing::ListQuery;
 use reader_pool::Readers;
 pub use reclaim::Reclaimer;
@@ -86,10 +86,10 @@ pub struct Submission {
 
 /// A request from one core to another.
 pub(crate) enum Request {
-    Commit(Box<CommandKind>),
+    Commit(Box<(CommandKind, Lifetime)>),
     ProposeUntilResolved(Box<(CommandKind, Lifetime)>),
     Resolve { bucket: String, key: String, selector: Selector },
-    StoreAndCommit(Box<(DriveId, SmallBlob, CommandKind)>),
+    StoreAndCommit(Box<(DriveId, SmallBlob, CommandKind, CancellationToken)>),
     ResolveLocated { bucket: String, key: String, selector: Selector },
     ReadIndex,
 }
@@ -260,16 +260,18 @@ impl Metadata {
     fn handle_request(&self, request: Request, responder: Responder) {
         let metadata = self.clone();
         match request {
-            Request::Commit(kind) => drop(spawn(async move {
-                responder.send(Reply::Outcome(metadata.commit_here(*kind).await));
+            Request::Commit(both) => drop(spawn(async move {
+                let (kind, lifetime) = *both;
+                responder.send(Reply::Outcome(metadata.commit_here_within(kind, lifetime).await));
             })),
             Request::ProposeUntilResolved(both) => drop(spawn(async move {
                 let (kind, lifetime) = *both;
                 responder.send(Reply::Outcome(metadata.propose_until_resolved_here(kind, lifetime).await));
             })),
-            Request::StoreAndCommit(both) => drop(spawn(async move {
-                let (drive, blob, kind) = *both;
-                responder.send(Reply::Outcome(metadata.store_and_commit_here(drive, blob, kind).await));
+            Request::StoreAndCommit(write) => drop(spawn(async move {
+                let (drive, blob, kind, cancellation) = *write;
+                let outcome = metadata.store_and_commit_here(drive, blob, kind, cancellation).await;
+                responder.send(Reply::Outcome(outcome));
             })),
             Request::ReadIndex => drop(spawn(async move {
                 responder.send(Reply::Index(metadata.read_index().await));
@@ -337,11 +339,24 @@ impl Metadata {
     /// [`Error::Unavailable`]: the command will never be executed. [`Error::OutcomeUnknown`]: it takes effect before every
     /// later command and read, or never.
     pub async fn commit(&self, kind: CommandKind) -> Result<Outcome> {
+        self.commit_cancellable(kind, CancellationToken::NEVER).await
+    }
+
+    /// Like [`Metadata::commit`], but the command is no longer proposed once its token is cancelled.
+    ///
+    /// # Errors
+    /// As for [`Metadata::commit`].
+    pub async fn commit_cancellable(
+        &self,
+        kind: CommandKind,
+        cancellation: CancellationToken,
+    ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
+        let lifetime = Lifetime::begin(cancellation);
         if home == self.0.core {
-            return self.commit_here(kind).await;
+            return self.commit_here_within(kind, lifetime).await;
         }
-        match self.call(home, Request::Commit(Box::new(kind))).await {
+        match self.call(home, Request::Commit(Box::new((kind, lifetime)))).await {
             Some(Reply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
         }

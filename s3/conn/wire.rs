@@ -2,6 +2,7 @@
 //! buffered input to the memory budget, and yields so that a fast client cannot starve other tasks.
 
 use std::cell::RefCell;
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::pin;
 use std::rc::Rc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use engine::budget::{BudgetHolder, BudgetPermit, Class, Demand};
 use engine::io::{Stream, now, yield_if_needed, yield_now};
 use engine::limits::FREE_INPUT_BYTES;
+use raft::CancellationToken;
 
 use crate::http::head::HEAD_BYTES_MAX;
 use crate::limits::BODY_BYTES_PER_SECOND;
@@ -82,6 +84,8 @@ pub(crate) struct Wire {
     /// The transfer rates of the request body and of the reply.
     rate_in: RateMeter,
     rate_out: RateMeter,
+    /// The token of this connection's commands, from its first write on.
+    cancellation: Option<CancellationToken>,
     /// Bytes consumed of what was received, and bytes written, since the connection began.
     pub(crate) bytes_in: u64,
     pub(crate) bytes_out: u64,
@@ -106,6 +110,7 @@ impl Wire {
             stall,
             rate_in: RateMeter::default(),
             rate_out: RateMeter::default(),
+            cancellation: None,
             bytes_in: 0,
             bytes_out: 0,
         }
@@ -142,6 +147,32 @@ impl Wire {
     pub(crate) fn end_request(&mut self) {
         self.head_bytes = 0;
         self.release_input(self.input.len());
+        // A client that has only stopped sending may have pipelined further requests.
+        self.cancellation.take_if(|token| token.is_cancelled());
+    }
+
+    /// Returns the token that [`Wire::cancel_if_disconnected`] cancels.
+    pub(crate) fn cancellation(&mut self) -> CancellationToken {
+        self.cancellation.get_or_insert_with(CancellationToken::cancellable).clone()
+    }
+
+    /// Cancels the current request's commands if the client has closed the connection, or its sending half: TCP does not tell
+    /// them apart. Does not wait.
+    pub(crate) async fn cancel_if_disconnected(&mut self) {
+        // A further request is waiting, and reading behind it would need memory.
+        if !self.buffered().is_empty() {
+            return;
+        }
+        let mut byte = [0];
+        let polled = poll_fn(|cx| Poll::Ready(self.stream.poll_read(cx, &mut byte))).await;
+        match polled {
+            Poll::Pending => {}
+            Poll::Ready(Ok(0) | Err(_)) => {
+                engine::reach!("client-left-during-its-commit");
+                self.cancellation().cancel();
+            }
+            Poll::Ready(Ok(_)) => append(&mut self.input, &byte),
+        }
     }
 
     /// Reduces the memory charged for input to `bytes`, or to nothing if that fits the free allowance.

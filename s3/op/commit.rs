@@ -7,20 +7,23 @@
 //! While an upgrade is in progress, apply cannot make that comparison. The checks are then repeated before every commit, after a
 //! read barrier.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use engine::blob::write::Finished;
 use engine::io;
 use raft::state::command::{Authority, CommandKind, Outcome, Precondition, Setting};
 
-use super::{Exchange, buckets, copy, delete, headers, import, outcome, policy};
+use super::{Exchange, buckets, copy, delete, headers, import, outcome, policy, poll_alongside};
 use crate::error::{Code, S3Result};
 use crate::iam::acl::Acl;
 use crate::service::audit;
 
 /// An older authorisation is repeated before the commit, because a policy may depend on the time.
 const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
+/// The interval at which a request that waits for a commit checks that its client is still there. A quicker commit is never
+/// cancelled, so a client that only closes its sending half is served.
+const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a write is proposed while its permissions keep changing. After that the client gets SlowDown.
 pub(super) const ATTEMPTS_MAX: usize = 20;
 
@@ -65,19 +68,46 @@ impl Exchange<'_, '_> {
         let admission = &self.service.admission;
         let share = self.share();
         let cost_bytes = self.cost_bytes(&command);
+        let cancellation = self.body.wire().cancellation();
         let work = pin!(async {
             let _in_flight = admission.admit_command_bytes(share, cost_bytes).await?;
             let outcome = match blob {
                 // An empty object has a record but no bytes.
                 Some(Finished::Small { blob, placement, held: _held }) if !blob.framed.is_empty() => {
-                    metadata.store_and_commit(placement, blob, command).await
+                    metadata.store_and_commit(placement, blob, command, cancellation).await
                 }
-                Some(Finished::Stored(durable)) => metadata.commit_durable(durable, command).await,
-                Some(Finished::Small { .. }) | None => metadata.commit(command).await,
+                Some(Finished::Stored(durable)) => {
+                    metadata.commit_durable(durable, command, cancellation).await
+                }
+                Some(Finished::Small { .. }) | None => {
+                    metadata.commit_cancellable(command, cancellation).await
+                }
             };
             Ok(outcome?)
         });
-        self.with_keepalive(work).await
+        self.wait_for_commit(work).await
+    }
+
+    /// Waits for work that commits this request's commands. Meanwhile it cancels them if the client disconnects, and sends the
+    /// keepalives that are due.
+    pub(super) async fn wait_for_commit<T>(&mut self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
+        let mut until_keepalive = self.early_reply.next_keepalive();
+        loop {
+            let pause = until_keepalive.unwrap_or(Duration::MAX).min(DISCONNECT_CHECK_INTERVAL);
+            if let Ok(done) = io::timeout(pause, work.as_mut()).await {
+                return done;
+            }
+            if until_keepalive == Some(pause) {
+                let keepalive = self.early_reply.send_keepalive(self.body);
+                if let Some(done) = poll_alongside(work.as_mut(), keepalive).await {
+                    return done;
+                }
+                until_keepalive = self.early_reply.next_keepalive();
+            } else {
+                self.body.wire().cancel_if_disconnected().await;
+                until_keepalive = until_keepalive.map(|left| left - pause);
+            }
+        }
     }
 
     /// Returns the versions of the records that have allowed the request; `None` while apply cannot check them.

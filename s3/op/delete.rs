@@ -1,5 +1,7 @@
 //! DeleteObject and DeleteObjects (AWS, "DeleteObject", "DeleteObjects").
 
+use std::pin::pin;
+
 use engine::io::{self, Semaphore};
 use raft::state::command::{CommandKind, DeleteVersion, Outcome, Precondition, Selector};
 use raft::state::record::public_id;
@@ -143,7 +145,7 @@ async fn delete_all(
 
 /// Makes one attempt at each object that has no result yet.
 async fn delete_remaining(
-    ex: &Exchange<'_, '_>,
+    ex: &mut Exchange<'_, '_>,
     objects: &[DeleteObject],
     bypasses_governance: bool,
     results: &mut [Option<KeyResult>],
@@ -151,15 +153,16 @@ async fn delete_remaining(
     let permits = Semaphore::new(DELETE_CONCURRENCY);
     let mut tasks = Vec::with_capacity(objects.len());
     for (object, result) in objects.iter().zip(results).filter(|(_, result)| result.is_none()) {
-        let permit = permits.acquire(1).await;
+        let permit = ex.wait_for_commit(pin!(permits.acquire(1))).await;
         match listed_command(ex, object, bypasses_governance) {
             Ok(command) => {
                 let service = ex.service.clone();
                 let share = ex.share();
+                let cancellation = ex.body.wire().cancellation();
                 let task = io::spawn(async move {
                     let _permit = permit;
                     let _in_flight = service.admission.admit_command(share, &command).await?;
-                    service.metadata.commit(command).await.map_err(S3Error::from)
+                    service.metadata.commit_cancellable(command, cancellation).await.map_err(S3Error::from)
                 });
                 tasks.push((result, task));
             }
@@ -168,7 +171,7 @@ async fn delete_remaining(
         io::yield_if_needed().await;
     }
     for (result, task) in tasks {
-        *result = match task.await.ok_or(Code::InternalError)? {
+        *result = match ex.wait_for_commit(pin!(task)).await.ok_or(Code::InternalError)? {
             Ok(Outcome::Stale(_)) => None,
             Ok(Outcome::NoSuchBucket) => Some(Err(no_such_bucket(ex.bucket()?))),
             Ok(Outcome::Deleted { version_id: Some(id), delete_marker: true, null_version, .. }) => {

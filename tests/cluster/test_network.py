@@ -1,11 +1,14 @@
 """Networks that half work, leaders that stop or are paused, and Raft logs whose end is damaged."""
 
+import base64
 import contextlib
 import glob
+import hashlib
 import itertools
 import os
 import shutil
 import signal
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,11 +19,13 @@ from support.lab import BUCKET, MIB, start_together, until
 from support.network import NetworkLab, own_network
 from support.session import FAULTS, Session
 from support.sigv4 import UNSIGNED
-from support.wire import head_bytes
+from support.wire import Wire, head_bytes
 
 # The attempts of boto3's default retry mode.
 SDK_ATTEMPTS = 5
 FAKETIME = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+# A command that is not cancelled is proposed for this long.
+COMMAND_DEADLINE_S = 5
 HANDOVER = "hands leadership to member"
 
 
@@ -97,6 +102,31 @@ def test_a_write_that_was_answered_with_an_error_never_takes_effect_later(networ
     cut_off.fill("after", 10, 100)
     for node in network.nodes:
         node.check(newer)
+
+
+@pytest.mark.short
+@pytest.mark.parametrize("operation", ["PutObject", "DeleteObjects"])
+def test_a_write_is_no_longer_proposed_once_its_client_has_disconnected(lab, operation):
+    """Regression: DeleteObjects went on to propose its keys for minutes. The client closes only its sending half, so that it
+    can see when the node gives up."""
+    survivor, *others = reversed(leader_first(lab, 3))
+    survivor.fill("k", 1, 100)
+    for node in others:
+        node.kill()
+    until(lambda: "no_quorum" in survivor.checks())
+    method, path, query, body = "PUT", f"/{BUCKET}/k0", [], b""
+    if operation == "DeleteObjects":
+        keys = "".join(f"<Object><Key>k{number}</Key></Object>" for number in range(1000))
+        method, path, query, body = "POST", f"/{BUCKET}", [("delete", "")], f"<Delete>{keys}</Delete>".encode()
+    with contextlib.closing(Session(survivor)) as session:
+        extra = {"content-length": str(len(body)), "content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()}
+        head = session.signer.headers(method, session.host, path, query, extra, UNSIGNED)
+        session.wire = Wire(survivor.s3_port, 60, host=survivor.host)
+        began = time.monotonic()
+        session.wire.send(head_bytes(method, path + ("?delete=" if query else ""), head) + body)
+        session.wire.socket.shutdown(socket.SHUT_WR)
+        assert b"no leader" in session.wire.final(False).body
+    assert time.monotonic() - began < COMMAND_DEADLINE_S
 
 
 @contextlib.contextmanager

@@ -162,6 +162,7 @@ pub const REACHED: &[&str] = &[
 
 /// The states that such a run may miss, grouped by reason.
 pub const RARE: &[&str] = &[
+    "client-left-during-its-commit",
     // These need one particular fault of a cluster at the right moment.
     "command-cancelled",
     "entry-arrived-after-its-deadline",

@@ -46,7 +46,10 @@ impl Shared {
             }
             Action::Reencode { profile, to } => self.reencode(&old, blob, *profile, to, progress).await?,
         };
-        Ok(self.context.metadata.commit_durable(durable, change_blob(row, old, new)).await? == Outcome::Done)
+        let change = change_blob(row, old, new);
+        let outcome =
+            self.context.metadata.commit_durable(durable, change, raft::CancellationToken::NEVER).await?;
+        Ok(outcome == Outcome::Done)
     }
 
     async fn move_shard(
