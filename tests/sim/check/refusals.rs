@@ -32,7 +32,7 @@ pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<()
         // A URL may have expired.
         403 if matches!(&code[..], "RequestTimeTooSkewed" | "AccessDenied" | "") => any(&[Fault::Clock]),
         400 if matches!(&code[..], "RequestTimeout" | "") => {
-            any(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash])
+            has_delayed(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash], ago)
         }
         500 => explains_500(request, ago),
         // `availability.rs` decides when a cluster must serve.
@@ -48,13 +48,24 @@ pub fn check(request: &Request, response: &Response, ago: Duration) -> Result<()
     Err(format!("no fault explains the response {} {code}: {message}", response.status))
 }
 
-/// Checks that a fault explains why a server stopped responding in the middle of an exchange.
+/// Checks that a fault explains why a server stopped responding in an exchange that began `ago`.
 ///
 /// # Errors
-/// No such fault was injected.
-pub fn check_timeout() -> Result<(), String> {
-    let explained = any(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash, Fault::SlowDisk]);
-    explained.then_some(()).ok_or_else(|| "the server stopped responding without a fault".to_owned())
+/// No such fault was injected at that time.
+pub fn check_timeout(ago: Duration) -> Result<(), String> {
+    if has_delayed(&[Fault::Stall, Fault::Partition, Fault::Pause, Fault::Crash, Fault::SlowDisk], ago) {
+        return Ok(());
+    }
+    Err("the server stopped responding without a fault".to_owned())
+}
+
+/// Whether one of these faults may have held up a request that was sent `ago`.
+fn has_delayed(faults: &[Fault], ago: Duration) -> bool {
+    // A cluster's faults last longer. `availability.rs` knows when they have ended, and then accepts no timeout.
+    if control::nodes() > 1 {
+        return any(faults);
+    }
+    faults.iter().any(|fault| is_recent(*fault, ago + DELAY_MAX))
 }
 
 fn any(faults: &[Fault]) -> bool {

@@ -105,7 +105,7 @@ impl Worker {
                 (Outcome::Unknown, None)
             }
             Err(Failed::TimedOut) => {
-                if let Err(what) = refusals::check_timeout() {
+                if let Err(what) = refusals::check_timeout(now() - invoked) {
                     self.shared.violation(format!("{} {}: {what}", request.method, request.path));
                 }
                 (Outcome::Unknown, None)
