@@ -435,7 +435,7 @@ async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) ->
     if faults.contains(&Fault::Clock) || random.one_in(4) {
         tasks.push(spawn(workload::test_retention(shared.clone(), cluster.availability.clone())));
     }
-    if faults.contains(&Fault::Clock) || random.one_in(3) {
+    if faults.contains(&Fault::Clock) || random.one_in(2) {
         tasks.push(spawn(upgrade::then_serve_tenants(cluster.clone())));
     }
     if faults.contains(&Fault::Garbage) {

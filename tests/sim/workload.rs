@@ -6,6 +6,7 @@ mod buckets;
 mod conditions;
 mod copies;
 mod deletes;
+mod expiry;
 mod lists;
 mod mix;
 mod multipart;

@@ -26,9 +26,9 @@ const OWNED: Expected = (409, "BucketAlreadyOwnedByYou");
 const UNKNOWN_KEY: Expected = (403, "InvalidAccessKeyId");
 const OVER_QUOTA: Expected = (403, "QuotaExceeded");
 const MISSING: Expected = (404, "NoSuchKey");
-const DAY: Duration = Duration::from_millis(LIFECYCLE_DAY_MS);
+pub(super) const DAY: Duration = Duration::from_millis(LIFECYCLE_DAY_MS);
 /// Two clocks without a fault differ by up to this much.
-const SKEW: Duration = Duration::from_secs(2);
+pub(super) const SKEW: Duration = Duration::from_secs(2);
 /// The age by which a cluster without faults has expired an object: its day, the wait for midnight, and a pause of the job.
 const AGE_MAX: Duration = Duration::from_millis(5 * LIFECYCLE_DAY_MS);
 const RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
@@ -45,14 +45,18 @@ impl Tenants {
     /// Runs until the clients stop.
     pub async fn run(self) {
         let tenants = Rc::new(self);
-        let tasks = [spawn(tenants.clone().revoke_keys()), spawn(tenants.clone().watch_expiry())];
+        let tasks = [
+            spawn(tenants.clone().revoke_keys()),
+            spawn(tenants.clone().watch_expiry()),
+            spawn(tenants.clone().watch_versions_expire()),
+        ];
         tenants.fill_quota().await;
         for task in tasks {
             task.await;
         }
     }
 
-    fn worker(&self) -> Worker {
+    pub(super) fn worker(&self) -> Worker {
         Worker::plain(&self.shared, self.shared.any_address(&mut control::random()))
     }
 
@@ -62,14 +66,19 @@ impl Tenants {
     }
 
     /// Sleeps for up to `most_ms`. Returns false if the clients have stopped.
-    async fn pause(&self, most_ms: u64) -> bool {
+    pub(super) async fn pause(&self, most_ms: u64) -> bool {
         sleep(Duration::from_millis(control::random().below(most_ms))).await;
         !self.shared.stop.get()
     }
 
     /// Repeats a request until it succeeds or the clients stop.
-    async fn insist(&self, request: Request) {
+    pub(super) async fn insist(&self, request: Request) {
         while self.pause(500).await && self.worker().call(&request, &[OK, OWNED]).await.0 != Outcome::Done {}
+    }
+
+    pub(super) async fn set_lifecycle(&self, bucket: &str, rules: &str) {
+        let request = Request { body: rules.as_bytes().into(), ..Request::new("PUT", bucket.to_owned()) };
+        self.insist(request.query("lifecycle", "").with_md5()).await;
     }
 
     async fn revoke_keys(self: Rc<Self>) {
@@ -121,8 +130,7 @@ impl Tenants {
 
     async fn watch_expiry(self: Rc<Self>) {
         self.insist(Request::new("PUT", "/expiring".to_owned())).await;
-        let rules = Request { body: RULES.as_bytes().into(), ..Request::new("PUT", "/expiring".to_owned()) };
-        self.insist(rules.query("lifecycle", "").with_md5()).await;
+        self.set_lifecycle("/expiring", RULES).await;
         // Each path has the start of its last acknowledged write, and whether a later one may be in flight.
         let mut objects = ["old/1", "old/2", "kept"].map(|key| (format!("/expiring/{key}"), None, false));
         let mut random = control::random();
