@@ -2,7 +2,8 @@
 //!
 //! - Between the returns of `key create` and `key revoke` every node accepts a key, and afterwards none does.
 //! - By the true time, no object expires early, and in a cluster without faults none stays long.
-//! - Clients at several nodes race for the rest of a quota. `check/usage.rs` compares the usage with the rows and with the quota.
+//! - Clients at several nodes race for the rest of a quota, with objects, copies and multipart uploads, while lifecycle rules
+//!   free it, sometimes in a versioned bucket. `check/usage.rs` compares the usage with the rows and with the quota.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,9 +16,9 @@ use hamster::admin::api::{
 use hamster::cluster::{ErrorCode, RpcResult};
 use raft::limits::LIFECYCLE_DAY_MS;
 
-use super::{Expected, NO_CONTENT, OK, Outcome, Shared, Worker};
+use super::{Expected, NO_CONTENT, NO_PART, NO_UPLOAD, OK, Outcome, Shared, Worker};
 use crate::check::availability::Availability;
-use crate::client::Request;
+use crate::client::{Request, text_of};
 use crate::machine::Machine;
 use crate::operator;
 use crate::sign::Credential;
@@ -33,6 +34,12 @@ pub(super) const SKEW: Duration = Duration::from_secs(2);
 const AGE_MAX: Duration = Duration::from_millis(5 * LIFECYCLE_DAY_MS);
 const RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
     <Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>";
+const LIMITED: &str = "/limited";
+const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+const CLEANING_RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix></Prefix></Filter>\
+    <NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>\
+    <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>\
+    </Rule></LifecycleConfiguration>";
 
 /// The clients. The cluster must have the generation of these features.
 pub struct Tenants {
@@ -162,22 +169,80 @@ impl Tenants {
         }
     }
 
-    async fn fill_quota(&self) {
-        self.insist(Request::new("PUT", "/limited".to_owned())).await;
-        let quota = QuotaRequest { bucket: "limited".to_owned(), bytes: Some(5000), objects: Some(3) };
+    async fn fill_quota(self: &Rc<Self>) {
+        self.insist(Request::new("PUT", LIMITED.to_owned())).await;
+        let quota = QuotaRequest { bucket: LIMITED[1..].to_owned(), bytes: Some(5000), objects: Some(3) };
         while self.pause(500).await && self.admin::<ChangeQuota>(&quota).await.is_err() {}
         let mut random = control::random();
-        while self.pause(3000).await {
-            let start = |_| {
-                let (path, mut worker) = (format!("/limited/{}", random.below(6)), self.worker());
-                let request =
-                    if random.one_in(3) { Request::new("DELETE", path) } else { put(&path, &mut random) };
-                spawn(async move { worker.call(&request, &[OK, NO_CONTENT, OVER_QUOTA]).await })
-            };
-            for task in (0..3).map(start).collect::<Vec<_>>() {
-                task.await;
-            }
+        if random.one_in(2) {
+            let enable =
+                Request { body: VERSIONING.as_bytes().into(), ..Request::new("PUT", LIMITED.to_owned()) };
+            self.insist(enable.query("versioning", "")).await;
         }
+        self.set_lifecycle(LIMITED, CLEANING_RULES).await;
+        let tasks = [(); 3].map(|()| spawn(self.clone().use_quota()));
+        for task in tasks {
+            task.await;
+        }
+    }
+
+    async fn use_quota(self: Rc<Self>) {
+        let mut random = control::random();
+        while self.pause(3000).await {
+            let path = format!("{LIMITED}/{}", random.below(6));
+            let request = match random.below(6) {
+                0 | 1 => Request::new("DELETE", path),
+                2 => put(&path, &mut random),
+                3 => Request::new("PUT", path)
+                    .header("x-amz-copy-source", format!("{LIMITED}/{}", random.below(6))),
+                _ => {
+                    self.upload(&path, &mut random).await;
+                    continue;
+                }
+            };
+            self.worker().call(&request, &[OK, NO_CONTENT, OVER_QUOTA, MISSING]).await;
+        }
+    }
+
+    /// Sends parts, some of them twice, and then completes the upload, aborts it, or leaves it to the lifecycle rule.
+    async fn upload(&self, path: &str, random: &mut Random) {
+        let began = now();
+        let create = Request::new("POST", path.to_owned()).query("uploads", "");
+        let (Outcome::Done, Some(created)) = self.worker().call(&create, &[OK, OVER_QUOTA]).await else {
+            return;
+        };
+        let Some(id) = text_of(&created.text(), "UploadId") else { return };
+        let mut last_part = None;
+        for _ in 0..1 + random.index(3) {
+            let number = 1 + random.below(2);
+            let part =
+                put(path, random).query("uploadId", id.as_str()).query("partNumber", number.to_string());
+            let (_, response) = self.worker().call(&part, &[OK, OVER_QUOTA, NO_UPLOAD]).await;
+            let Some(response) = response else { continue };
+            if response.status == NO_UPLOAD.0 && began.elapsed() + SKEW < DAY {
+                self.shared.violation(format!(
+                    "lifecycle: an upload was aborted at the age of {:?}",
+                    began.elapsed()
+                ));
+            }
+            if let Some(etag) = response.header("etag") {
+                last_part =
+                    Some(format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"));
+            }
+            // A long pause lets the rule race with the next request.
+            self.pause([100, 100, 2 * LIFECYCLE_DAY_MS][random.index(3)]).await;
+        }
+        let end = match last_part {
+            _ if random.one_in(4) => return,
+            Some(part) if !random.one_in(4) => {
+                let list = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
+                Request { body: list.into_bytes().into(), ..Request::new("POST", path.to_owned()) }
+            }
+            _ => Request::new("DELETE", path.to_owned()),
+        };
+        self.worker()
+            .call(&end.query("uploadId", id), &[OK, NO_CONTENT, OVER_QUOTA, NO_UPLOAD, NO_PART])
+            .await;
     }
 }
 
