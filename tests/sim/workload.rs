@@ -33,7 +33,7 @@ pub use mix::Op;
 pub use probes::Probes;
 pub use race::race;
 pub use retention::test_retention;
-pub use tenants::Tenants;
+pub use tenants::{Tenants, check_keys};
 
 use crate::check::availability::Availability;
 use crate::check::durability;
@@ -42,6 +42,7 @@ use crate::check::linearizability::ENTRIES_MAX;
 use crate::client::{Client, Payload, Request, Response, SABOTAGE_ONE_IN, SLOW_ONE_IN, http_date};
 use crate::history::{Action, Entry, History};
 use crate::reach;
+use crate::sign::Credential;
 use crate::value::{ValueId, Values};
 
 /// The bucket of all keys.
@@ -101,6 +102,8 @@ pub struct Shared {
     versioned: RefCell<Vec<versions::VersionedBucket>>,
     /// The number of versioned buckets created so far.
     versioned_made: Cell<usize>,
+    /// The access keys whose state is known, and whether each is valid.
+    access_keys: RefCell<Vec<(Credential, bool)>>,
 }
 
 /// A response that needs no fault to explain it: the status and the error code, which a HEAD response lacks.
@@ -147,6 +150,7 @@ impl Shared {
             uploads: RefCell::default(),
             versioned: RefCell::default(),
             versioned_made: Cell::default(),
+            access_keys: RefCell::default(),
         }
     }
 

@@ -20,7 +20,7 @@ use crate::check::{self, placement, voters};
 use crate::drive::Loss;
 use crate::operator;
 use crate::scenario::can_get;
-use crate::workload::{Worker, race};
+use crate::workload::{Worker, check_keys, race};
 
 /// The time within which an idle cluster deletes its unreferenced shards and reports that.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
@@ -231,6 +231,7 @@ async fn check_reads(cluster: &Cluster) -> Result<(), String> {
             }
         }
         worker.check_versions().await;
+        check_keys(shared, node.address()).await;
         cluster.probes.read_all(node.address()).await?;
     }
     shared.addresses.replace(all);

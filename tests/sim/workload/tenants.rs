@@ -1,10 +1,12 @@
 //! Tests access keys, lifecycle rules and quotas during a multi-node run, each in a bucket of its own.
 //!
-//! - Between the returns of `key create` and `key revoke` every node accepts a key, and afterwards none does.
+//! - Between the returns of `key create` and `key revoke` every node accepts a key, and afterwards none does, for reads or
+//!   writes. [`check_keys`] repeats that at the end of the run.
 //! - By the true time, no object expires early, and in a cluster without faults none stays long.
 //! - Clients at several nodes race for the rest of a quota, with objects, copies and multipart uploads, while lifecycle rules
 //!   free it, sometimes in a versioned bucket. `check/usage.rs` compares the usage with the rows and with the quota.
 
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -96,7 +98,11 @@ impl Tenants {
             let key = Credential { id: format!("key{number}"), secret: format!("secret-{number}") };
             let create = KeyRequest {
                 name: key.id.clone(),
-                permissions: Some(Permissions { read: vec!["shared".to_owned()], ..Permissions::default() }),
+                permissions: Some(Permissions {
+                    read: vec!["shared".to_owned()],
+                    write: vec!["shared".to_owned()],
+                    ..Permissions::default()
+                }),
                 pair: Some(Pair { access_key_id: key.id.clone(), secret_access_key: key.secret.clone() }),
                 ..KeyRequest::default()
             };
@@ -104,10 +110,15 @@ impl Tenants {
                 continue;
             }
             self.try_key(&key, true).await;
+            if control::random().one_in(4) {
+                self.shared.access_keys.borrow_mut().push((key, true));
+                continue;
+            }
             while self.pause(1000).await {
                 let revoked = self.admin::<RevokeKey>(&KeyName { name: key.id.clone() }).await;
                 if revoked.err().is_none_or(|error| error.code() == ErrorCode::NotFound) {
                     self.try_key(&key, false).await;
+                    self.shared.access_keys.borrow_mut().push((key, false));
                     break;
                 }
             }
@@ -116,22 +127,12 @@ impl Tenants {
 
     /// Uses a key at all nodes at once.
     async fn try_key(&self, key: &Credential, is_valid: bool) {
-        let start = |address| {
-            let mut worker = Worker::plain(&self.shared, address);
-            let request = Request { credential: key.clone(), ..Request::new("GET", "/shared".to_owned()) };
-            spawn(async move {
-                (address, worker.call(&request.query("versioning", ""), &[OK, UNKNOWN_KEY]).await)
-            })
-        };
-        let tasks: Vec<_> = self.shared.addresses.borrow().iter().copied().map(start).collect();
+        let mut tasks = Vec::new();
+        for address in self.shared.addresses.borrow().iter() {
+            tasks.push(spawn(check_key(self.shared.clone(), *address, key.clone(), is_valid)));
+        }
         for task in tasks {
-            if let Some((address, (Outcome::Done, Some(response)))) = task.await
-                && (response.status == 200) != is_valid
-            {
-                let state = if is_valid { "created" } else { "revoked" };
-                self.shared
-                    .violation(format!("keys: the {state} {} got {} at {address}", key.id, response.status));
-            }
+            task.await;
         }
     }
 
@@ -243,6 +244,34 @@ impl Tenants {
         self.worker()
             .call(&end.query("uploadId", id), &[OK, NO_CONTENT, OVER_QUOTA, NO_UPLOAD, NO_PART])
             .await;
+    }
+}
+
+/// Checks at one node that some of the run's revoked keys are refused, and some of the others accepted.
+pub async fn check_keys(shared: &Rc<Shared>, address: SocketAddr) {
+    let mut random = control::random();
+    let mut keys = shared.access_keys.borrow().clone();
+    keys.sort_by_cached_key(|_| random.number());
+    for (key, is_valid) in keys.into_iter().take(8) {
+        check_key(shared.clone(), address, key, is_valid).await;
+    }
+}
+
+async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, is_valid: bool) {
+    let mut random = control::random();
+    // A read is authorised after a barrier, and a write where it is ordered.
+    let request = match random.below(3) {
+        0 => Request::new("GET", "/shared".to_owned()).query("versioning", ""),
+        1 => put("/shared/object", &mut random),
+        _ => Request::new("DELETE", "/shared/object".to_owned()),
+    };
+    let request = Request { credential: key.clone(), ..request };
+    let answer = Worker::plain(&shared, address).call(&request, &[OK, NO_CONTENT, UNKNOWN_KEY]).await;
+    if let (Outcome::Done, Some(response)) = answer
+        && (response.status != UNKNOWN_KEY.0) != is_valid
+    {
+        let state = if is_valid { "created" } else { "revoked" };
+        shared.violation(format!("keys: the {state} {} got {} at {address}", key.id, response.status));
     }
 }
 
