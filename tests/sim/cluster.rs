@@ -33,6 +33,7 @@ use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::{Bytes16, MemberRecord};
 
 use crate::check::availability::{Availability, RECOVERY};
+use crate::check::data_ids::DataIds;
 use crate::check::replicas::Replicas;
 use crate::machine::{CLUSTER, Machine, Setup, WAL_DIR, address};
 use crate::report::Report;
@@ -132,6 +133,7 @@ struct Cluster {
     probes: Rc<Probes>,
     availability: Rc<Availability>,
     replicas: RefCell<Replicas>,
+    data_ids: RefCell<DataIds>,
 }
 
 /// Forwards a join proposal to the node `at`, as another member would.
@@ -174,6 +176,7 @@ impl Cluster {
             shared,
             availability,
             replicas: RefCell::default(),
+            data_ids: RefCell::default(),
         }
     }
 
@@ -220,6 +223,12 @@ impl Cluster {
             self.shared.verify(replicas.observe(node));
         }
         replicas.newest()
+    }
+
+    /// Checks the data ids in the rows of every node.
+    fn check_data_ids(&self) -> Result<(), String> {
+        let mut data_ids = self.data_ids.borrow_mut();
+        self.nodes().iter().try_for_each(|node| data_ids.observe(&node.kv()))
     }
 
     fn is_running(&self, number: u16) -> bool {

@@ -5,6 +5,7 @@ pub mod availability;
 pub mod blobs;
 pub mod census;
 pub mod corruption;
+pub mod data_ids;
 pub mod durability;
 pub mod encryption;
 pub mod index;

@@ -66,6 +66,7 @@ pub async fn run(cluster: Rc<Cluster>) {
             // All replicas have the same rows at the same index.
             cluster.shared.verify(check::census::check(&view.rows));
             cluster.shared.verify(check::usage::check(&view.rows));
+            cluster.shared.verify(cluster.data_ids.borrow_mut().observe(&view.rows));
             for blob in view.blobs.values() {
                 cluster.shared.verify(check_placed(blob, &before, &view, &was_out, several_for > 10));
             }

@@ -90,6 +90,7 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     let newest = applied_state(&cluster.rows()).last;
     let agrees = || machines.iter().all(|machine| applied_state(&machine.kv()).last >= newest);
     cluster.eventually(|| agrees().then_some(()).ok_or("a node does not apply the log".to_owned())).await?;
+    cluster.check_data_ids()?;
     shut_down(cluster).await
 }
 
