@@ -179,6 +179,20 @@ impl Shared {
     }
 }
 
+/// Creates a bucket at a node, and stores a few objects there that no check expects to find.
+pub async fn write_to_be_lost(shared: &Rc<Shared>, server: SocketAddr) {
+    let mut worker = Worker::plain(shared, server);
+    let bucket = Request::new("PUT", "/lost".to_owned());
+    while worker.call(&bucket, &[OK, (409, "BucketAlreadyOwnedByYou")]).await.0 != Outcome::Done {
+        sleep(Duration::from_millis(200)).await;
+    }
+    for length in [100, 300 << 10, 5000] {
+        let request =
+            Request { body: vec![1; length].into(), ..Request::new("PUT", format!("/lost/{length}")) };
+        worker.call(&request, &[OK]).await;
+    }
+}
+
 /// One client.
 pub struct Worker {
     pub shared: Rc<Shared>,

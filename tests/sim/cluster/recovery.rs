@@ -1,4 +1,5 @@
 //! Recovers a settled cluster on one of its nodes, as after the loss of its quorum, and readmits the others with their shards.
+//! Often that node lags: the others have restarted and stored objects, which the recovery forgets.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,6 +16,10 @@ use super::faults::up_to;
 use super::{CONVERGE_TIMEOUT, Cluster, Node, mistakes, propose};
 use crate::check::availability::RECOVERY;
 use crate::check::{placement, run_in_process, voters};
+use crate::workload::write_to_be_lost;
+
+/// The survivor is not marked out within this time, so none of its shards is rebuilt.
+const LAG_MAX: Duration = Duration::from_secs(12);
 
 /// Leaves a cluster of the same nodes, all of which serve. The monitor has stopped.
 pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
@@ -24,6 +29,9 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         &format!("the cluster is recovered on member {}", survivor.number),
     );
     let (others, had_voters) = (cluster.others(&survivor, random), voters::sets(&cluster.rows())[0].len());
+    if had_voters >= 3 && !random.one_in(3) {
+        leave_behind(cluster, &survivor, &others, random).await?;
+    }
     cluster.is_recovered.set(true);
     cluster.availability.set_servers(Vec::new());
     cluster.nodes().iter().for_each(|node| node.power_off(true, random));
@@ -46,10 +54,29 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     }
     for node in others {
         readmit(cluster, &survivor, node).await?;
+        cluster.check_data_ids()?;
     }
     cluster.demand::<ConfirmRecovery>(&Empty {}).await?;
     cluster.availability.set_servers(cluster.nodes().iter().map(|node| node.address()).collect());
+    cluster.probes.write_some(4).await;
     Ok(())
+}
+
+/// Stops the survivor, and lets the others commit entries that it will lack. Those only add objects: an entry that releases or
+/// moves a shard would cost data, as it may in a real recovery.
+async fn leave_behind(
+    cluster: &Cluster,
+    survivor: &Node,
+    others: &[Rc<Node>],
+    random: &mut Random,
+) -> Result<(), String> {
+    let restarted = &others[0];
+    cluster.stop(survivor, random);
+    cluster.stop(restarted, random);
+    cluster.release(restarted);
+    let _cut_short = timeout(LAG_MAX, write_to_be_lost(&cluster.shared, restarted.address())).await;
+    survivor.held.update(|count| count - 1);
+    cluster.check_data_ids()
 }
 
 /// Takes the steps of `hamster recover` on the log and the store.
