@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use engine::buf::Buf;
 use engine::io::sim::{Fault, FaultRates, Random, control};
-use engine::io::{Instant, now, sleep, spawn, timeout, unix_ms};
+use engine::io::{Instant, JoinHandle, now, sleep, spawn, timeout, unix_ms};
 use engine::limits::{EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES};
 use engine::segment::Sizes;
 use engine::transport::link::{Link, Message};
@@ -386,8 +386,18 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
     control::trace(|| format!("{count} nodes, {:?}, faults {faults:?}", cluster.setup));
     spawn(monitor::run(cluster.clone()));
     let phases = async {
+        cluster.grow(None).await?;
+        // The blobs that are written while nodes join are then encrypted, and repair re-encodes them during the rotation.
+        let encryption = random.one_in(2).then(|| {
+            let machines = cluster.clone();
+            spawn(operator::encrypt_and_rotate(
+                move || machines.machines(),
+                cluster.shared.clone(),
+                control::random(),
+            ))
+        });
         form(&cluster, count, &faults, &mut random).await?;
-        safety(&cluster, &faults, &mut random).await?;
+        safety(&cluster, &faults, encryption, &mut random).await?;
         if cluster.has_failed() { Ok(()) } else { settle::run(&cluster, &mut random).await }
     };
     cluster.shared.verify(phases.await);
@@ -414,9 +424,8 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
     report
 }
 
-/// Founds the cluster and lets the others join. Objects that are written meanwhile have to be re-encoded later.
+/// Lets the others join the founder. Objects that are written meanwhile have to be re-encoded later.
 async fn form(cluster: &Cluster, count: usize, faults: &[Fault], random: &mut Random) -> Result<(), String> {
-    cluster.grow(None).await?;
     cluster.probes.create_bucket().await?;
     for _ in 1..count {
         if faults.contains(&Fault::Membership) && random.one_in(6) {
@@ -432,7 +441,12 @@ async fn form(cluster: &Cluster, count: usize, faults: &[Fault], random: &mut Ra
 }
 
 /// Runs the safety phase: clients work during several rounds of faults.
-async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) -> Result<(), String> {
+async fn safety(
+    cluster: &Rc<Cluster>,
+    faults: &[Fault],
+    encryption: Option<JoinHandle<()>>,
+    random: &mut Random,
+) -> Result<(), String> {
     let shared = &cluster.shared;
     cluster.is_loaded.set(true);
     shared.favourite.set(random.one_in(2).then(|| workload::Op::any(random)));
@@ -453,14 +467,7 @@ async fn safety(cluster: &Rc<Cluster>, faults: &[Fault], random: &mut Random) ->
     if random.one_in(2) {
         tasks.push(spawn(rotation::rotate(cluster.clone())));
     }
-    if random.one_in(3) {
-        let cluster = cluster.clone();
-        tasks.push(spawn(operator::encrypt_and_rotate(
-            move || cluster.machines(),
-            shared.clone(),
-            control::random(),
-        )));
-    }
+    tasks.extend(encryption);
     for _ in 0..2 + random.index(8) {
         let upgrade = random.one_in(3).then(|| spawn(upgrade::step(cluster.clone())));
         faults::round(cluster, faults, random, upgrade).await?;

@@ -69,7 +69,8 @@ pub async fn call<O: Operation>(at: &Machine, request: &O::Request) -> RpcResult
     answer
 }
 
-/// Enables encryption at a random moment, and later starts a key rotation, while clients work.
+/// Enables encryption at a random moment, and later starts a key rotation, while clients work. In a cluster the rotation often
+/// begins just when repair works on a blob.
 pub async fn encrypt_and_rotate(
     machines: impl Fn() -> Vec<Rc<Machine>>,
     shared: Rc<Shared>,
@@ -77,6 +78,9 @@ pub async fn encrypt_and_rotate(
 ) {
     for rotate in [false, true] {
         sleep(Duration::from_micros(random.below(300_000) * [0, 1, 10][random.index(3)])).await;
+        if rotate && control::nodes() > 1 && !random.one_in(3) {
+            wait_for_repair(&shared, &mut random).await;
+        }
         loop {
             let machines = machines();
             let at = &machines[random.index(machines.len())];
@@ -87,6 +91,16 @@ pub async fn encrypt_and_rotate(
                 return;
             }
             sleep(Duration::from_millis(random.between(1, 300))).await;
+        }
+    }
+}
+
+/// Waits until repair has rebuilt a shard or re-encoded a blob, for at most a minute.
+async fn wait_for_repair(shared: &Shared, random: &mut Random) {
+    for _ in 0..30 {
+        let repaired = control::reached(["shard-rebuilt", "blob-written-anew"][random.index(2)]);
+        if shared.stop.get() || timeout(Duration::from_secs(2), repaired).await.is_ok() {
+            return;
         }
     }
 }
