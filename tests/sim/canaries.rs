@@ -10,6 +10,14 @@ use crate::runner::{CHUNK, Flags, Timer, chunk, print_line};
 
 /// Those that no seed with one node can find.
 const OF_CLUSTERS: &[&str] = &[
+    "failed-write-proposed-for-ever",
+    "leader-ignores-the-deadline",
+    "read-passes-an-overdue-entry",
+    "paused-leader-trusts-its-lease",
+    "leader-stops-without-a-handover",
+    "leader-without-a-quorum-blocks-the-election",
+    "damaged-log-end-taken-for-torn",
+    "bad-link-stays-in-use",
     "acknowledged-one-shard-early",
     "follower-reads-at-once",
     "restarted-leader-leads-on",

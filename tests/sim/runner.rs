@@ -59,8 +59,8 @@ pub struct Flags {
     /// Plant this bug
     #[arg(long, value_parser = canaries::parse_canary)]
     pub canary: Option<&'static str>,
-    /// Plant each bug in turn and report how many seeds it takes to find it; with --minutes, as many bugs as time
-    /// allows, starting at a bug chosen by the first seed
+    /// Plant each bug in turn and report how many seeds it takes to find it; a bug that is not found, also for lack of
+    /// time under --minutes, fails the run
     #[arg(long)]
     canaries: bool,
     /// Run the seeds in this process, one after another

@@ -24,6 +24,8 @@ use crate::workload::{Worker, check_keys, race};
 
 /// The time within which an idle cluster deletes its unreferenced shards and reports that.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
+/// The voters wait longer than this for a leader that has fallen silent.
+const HANDOVER_TIME: Duration = Duration::from_millis(1000);
 /// The number of bits that the corruption test flips on each drive of one node.
 const FLIPPED_BITS: usize = 30;
 /// After this many passes over all keys, reads must find no more corruption.
@@ -66,6 +68,9 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     cluster.eventually(|| cluster.nodes().iter().try_for_each(|node| check_idle(node, lost))).await?;
     if lost.is_none() && operator::wait_for_rotation(&machines).await? {
         restart_without_old_key(cluster).await?;
+    }
+    if random.one_in(2) {
+        check_handover(cluster).await?;
     }
     if let Some(node) = cluster.expendable(cluster.victim(random)) {
         match random.index(5) {
@@ -324,6 +329,27 @@ async fn check_read_repair(cluster: &Cluster, victim: &Node) -> Result<(), Strin
         }
     }
     Err("corruption found by reads is not repaired".to_owned())
+}
+
+/// Shuts the leader down, and checks that another node leads sooner than an election timeout would allow.
+async fn check_handover(cluster: &Cluster) -> Result<(), String> {
+    let old = cluster.leader();
+    let leader = cluster.nodes().into_iter().find(|node| Some(node.number.into()) == old);
+    let Some(leader) = leader else { return Ok(()) };
+    if cluster.lost.get().is_some() || voters::sets(&cluster.rows())[0].len() < 3 {
+        return Ok(());
+    }
+    cluster.hold(&leader);
+    let began = now();
+    leader.shut_down(SHUTDOWN_TIMEOUT).await;
+    while cluster.leader() == old {
+        if began.elapsed() > HANDOVER_TIME {
+            return Err(format!("the leader {} has stopped without handing over", leader.number));
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+    cluster.release(&leader);
+    cluster.wait_until_ready().await
 }
 
 /// Shuts all nodes down, and compares their segments and logs with their rows.
