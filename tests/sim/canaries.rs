@@ -10,6 +10,16 @@ use crate::runner::{CHUNK, Flags, Timer, chunk, print_line};
 
 /// Those that no seed with one node can find.
 const OF_CLUSTERS: &[&str] = &[
+    "command-in-a-snapshot-counts-as-cancelled",
+    "completion-over-a-kept-version-evades-the-quota",
+    "disabled-rule-aborts-uploads",
+    "dropped-pair-of-a-changed-key-still-signs",
+    "encryption-settings-of-apply-outlive-a-snapshot",
+    "expired-null-version-uncovers-an-older-one",
+    "later-entry-hides-an-overdue-one",
+    "moved-part-stays-in-the-row-cache",
+    "recovery-skips-no-incarnations-of-detached-members",
+    "second-reencoding-forgets-the-encryption-id",
     "failed-write-proposed-for-ever",
     "leader-ignores-the-deadline",
     "read-passes-an-overdue-entry",
