@@ -206,6 +206,8 @@ pub struct Stats {
     pub clock_offsets_ms: BTreeMap<u64, i64>,
     /// The members that vote.
     pub voters: Vec<u64>,
+    /// The next voters while the voters change (joint consensus); otherwise empty. Both sets then need a quorum.
+    pub incoming_voters: Vec<u64>,
     /// Index of the last entry in the log.
     pub last_log: u64,
     /// Index of the last committed entry.
@@ -507,6 +509,7 @@ impl Node {
         let unavailable = self.0.monitor.unavailable();
         let has_quorum = matches!(unavailable, None | Some(Unavailable::Behind));
         let time = self.0.raft.time();
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
         Stats {
             unavailable,
             clock_skew_ms: time.skew_ms,
@@ -522,7 +525,8 @@ impl Node {
                 ServerState::Shutdown => Role::Shutdown,
             },
             leader: metrics.current_leader.filter(|_| has_quorum),
-            voters: metrics.membership_config.membership().voter_ids().collect(),
+            voters: voter_sets.first().into_iter().flatten().copied().collect(),
+            incoming_voters: voter_sets.get(1).into_iter().flatten().copied().collect(),
             last_log: metrics.last_log_index.unwrap_or(0),
             committed: index(metrics.cluster_committed),
             applied: index(metrics.last_applied),

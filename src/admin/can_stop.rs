@@ -142,5 +142,8 @@ mod tests {
         assert!(after(|peer| peer.suspect_shards = 1).starts_with("n2 is verifying"));
         assert!(after(|peer| peer.raft.as_mut().unwrap().voters.truncate(0)).is_empty());
         assert!(after(|peer| peer.raft.as_mut().unwrap().voters = vec![2, 3]).starts_with("1 of 2 voters"));
+        // Regression: the two sets of a joint consensus were judged as one.
+        let joint = after(|peer| peer.raft.as_mut().unwrap().incoming_voters = vec![2, 3]);
+        assert!(joint.starts_with("1 of 2 voters"), "{joint}");
     }
 }

@@ -155,6 +155,7 @@ fn build(
             applied: raft.applied,
             snapshot: raft.snapshot,
             voters: raft.voters.iter().map(|voter| *voter as u32).collect(),
+            incoming_voters: raft.incoming_voters.iter().map(|voter| *voter as u32).collect(),
         }),
         encryption: keys.record.map(|record| Encryption::new(record, keys.pending_blobs)),
         master_keys: keys.held.into_iter().map(format_fingerprint).collect(),

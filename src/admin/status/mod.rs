@@ -385,6 +385,9 @@ pub struct Raft {
     /// The numbers of the members that vote.
     #[prost(uint32, repeated, tag = "8")]
     pub voters: Vec<u32>,
+    /// The numbers of the next voters while the voters change; otherwise empty. Both sets then need a quorum.
+    #[prost(uint32, repeated, tag = "9")]
+    pub incoming_voters: Vec<u32>,
 }
 
 impl Status {
@@ -411,7 +414,10 @@ impl Status {
     /// Returns the voters as each ready node knows them. The sets differ only while the voters change.
     pub fn voter_sets(&self) -> impl Iterator<Item = &[u32]> {
         let informed = self.all().filter(|node| node.number == self.number || node.waits_for.is_empty());
-        informed.filter_map(|node| Some(&node.raft.as_ref()?.voters[..])).filter(|voters| !voters.is_empty())
+        informed
+            .filter_map(|node| node.raft.as_ref())
+            .flat_map(|raft| [&raft.voters[..], &raft.incoming_voters[..]])
+            .filter(|voters| !voters.is_empty())
     }
 
     /// Returns the members with these numbers that are ready.
