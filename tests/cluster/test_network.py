@@ -105,7 +105,7 @@ def test_a_write_that_was_answered_with_an_error_never_takes_effect_later(networ
 
 
 @pytest.mark.short
-@pytest.mark.parametrize("operation", ["PutObject", "DeleteObjects"])
+@pytest.mark.parametrize("operation", ["DeleteObject", "DeleteObjects"])
 def test_a_write_is_no_longer_proposed_once_its_client_has_disconnected(lab, operation):
     """Regression: DeleteObjects went on to propose its keys for minutes. The client closes only its sending half, so that it
     can see when the node gives up."""
@@ -114,7 +114,8 @@ def test_a_write_is_no_longer_proposed_once_its_client_has_disconnected(lab, ope
     for node in others:
         node.kill()
     until(lambda: "no_quorum" in survivor.checks())
-    method, path, query, body = "PUT", f"/{BUCKET}/k0", [], b""
+    # An upload would be refused for lack of drives, before it had a command.
+    method, path, query, body = "DELETE", f"/{BUCKET}/k0", [], b""
     if operation == "DeleteObjects":
         keys = "".join(f"<Object><Key>k{number}</Key></Object>" for number in range(1000))
         method, path, query, body = "POST", f"/{BUCKET}", [("delete", "")], f"<Delete>{keys}</Delete>".encode()
