@@ -30,6 +30,8 @@ pub const ENTRY_COMMANDS: usize = if cfg!(sim) { 4 } else { 1024 };
 pub const MAX_ENTRIES_IN_FLIGHT: usize = if cfg!(sim) { 6 } else { 48 };
 /// A command's deadline: it enters the log within this time, or never. It outlasts an election.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 2 } else { 5 });
+/// After this time a command can no longer enter the log, even if the leader's clock runs a fifth slower than this node's.
+pub const ABANDON_WAIT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// How long to wait for a command's outcome. The time beyond the deadline covers a slow commit, and clocks that run at
 /// different rates.
 pub const OUTCOME_TIMEOUT: Duration = Duration::from_millis(if cfg!(sim) { 2500 } else { 30_000 });

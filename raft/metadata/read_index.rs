@@ -8,10 +8,11 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::atomic::Ordering;
 
-use engine::io::{OneshotSender, oneshot, spawn, timeout};
+use engine::io::{OneshotSender, oneshot, sleep, spawn, timeout};
 
 use super::{FEED_TIMEOUT, Metadata, Reply, Request};
 use crate::consensus::group::RaftHandle;
+use crate::limits::ABANDON_WAIT;
 use crate::{Error, Result};
 
 /// One core's reads that are waiting for a read index.
@@ -60,6 +61,13 @@ impl Metadata {
         engine::reach!("outcome-unknown");
         self.0.progress.count_unknown_outcome();
         Error::OutcomeUnknown
+    }
+
+    /// Call this after dropping a future that may have waited for a command, and before reporting that to anyone. Once it
+    /// returns, after [`ABANDON_WAIT`], the command takes effect before every later command and read, or never.
+    pub async fn abandon_commands(&self) {
+        sleep(ABANDON_WAIT).await;
+        self.give_up();
     }
 
     /// Returns the log index that must be applied before a read that begins now may proceed.

@@ -35,7 +35,7 @@ use super::{
     Admin, backup, ca, can_stop, damaged, encryption, failure, keys, locate, progress, quota, settings,
     status, token, topology, trace,
 };
-use crate::cluster::{ErrorCode, RpcResult};
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::telemetry::event_log::AUDIT;
 use crate::telemetry::metrics::render;
 
@@ -49,7 +49,8 @@ pub trait Operation {
     /// The message kind of the request. The response has the next number. Numbers are frozen, and shared with
     /// [`crate::cluster::RpcKind`].
     const KIND: u16;
-    /// The time after which the node gives up with [`ErrorCode::Unavailable`].
+    /// The time after which the node gives up with [`ErrorCode::Unavailable`]. If the operation changes anything, that answer
+    /// comes [`raft::limits::ABANDON_WAIT`] later.
     const TIMEOUT: Duration;
     /// The level that every request needs.
     const LEVEL: Level;
@@ -151,7 +152,7 @@ macro_rules! operations {
         /// Runs the operation with this message kind if the caller's level allows it, and returns the encoded response.
         pub(crate) async fn dispatch(admin: &Admin, caller: Caller<'_>, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
             match kind {
-                $($kind => run::<$name>(caller, body, is_poll(admin, kind, body), async |request| $handler(admin, request).await).await,)*
+                $($kind => run::<$name>(admin, caller, body, is_poll(admin, kind, body), async |request| $handler(admin, request).await).await,)*
                 _ => Err(ErrorCode::InvalidRequest
                     .with(format!("this node has no operation {kind}: use the same version of hamster as the node"))),
             }
@@ -261,28 +262,39 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
     }
 }
 
+/// Returns the error of an operation whose handler was dropped after its time limit.
+async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
+    let what = format!("{} timed out after {:?}", O::NAME, O::TIMEOUT);
+    if level == Level::Observe {
+        return ErrorCode::Unavailable.with(format!("{what}: try again"));
+    }
+    // The check that the error advises must not miss a command that takes effect after it.
+    admin.metadata.abandon_commands().await;
+    let shows = if O::NAME.ends_with("Key") { "key list" } else { "status" };
+    ErrorCode::Unavailable
+        .with(format!("{what}, and may have taken effect: check `hamster {shows}` and try again"))
+}
+
 async fn run<O: Operation>(
+    admin: &Admin,
     caller: Caller<'_>,
     body: &[u8],
     is_poll: bool,
     handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
 ) -> RpcResult<Vec<u8>> {
-    let shows = if O::NAME.ends_with("Key") { "key list" } else { "status" };
-    let timed_out = |_| {
-        ErrorCode::Unavailable.with(format!(
-            "{} timed out after {:?}, and may still take effect; check `hamster {shows}` and try again",
-            O::NAME,
-            O::TIMEOUT
-        ))
-    };
     let request = O::Request::decode(body)?;
     let (operation, arguments) = (O::NAME, format!("{request:?}"));
     let Caller { description: caller, level } = caller;
-    if let Err(denial) = O::requirement(&request).check(operation, level) {
+    let requirement = O::requirement(&request);
+    if let Err(denial) = requirement.check(operation, level) {
         tracing::warn!(target: AUDIT, operation, caller, %arguments, result = "denied", "admin operation");
         return Err(denial);
     }
-    let response = timeout(O::TIMEOUT, handler(request)).await.map_err(timed_out).flatten();
+    let finished = timeout(O::TIMEOUT, handler(request)).await;
+    let response = match finished {
+        Ok(response) => response,
+        Err(_) => Err(timed_out::<O>(admin, requirement.level).await),
+    };
     let result = response.as_ref().map_or_else(|error| error.message.as_str(), |_| "ok");
     if is_poll {
         tracing::debug!(target: AUDIT, operation, caller, result, "admin operation");

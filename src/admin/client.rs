@@ -30,7 +30,7 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
     let listening = data_dir::addresses(data_dir)?.map(|addresses| addresses.listen);
     let address = listening.unwrap_or(identity.record.listen_address());
     let request = wire::encode(O::KIND, |out| request.encode_raw(out));
-    call_at(&identity, address, &request, O::KIND + 1, O::TIMEOUT)
+    call_at(&identity, address, &request, O::KIND + 1, O::TIMEOUT + raft::limits::ABANDON_WAIT)
 }
 
 /// Whether no process listens at the address of the node in `data_dir`.

@@ -1,11 +1,13 @@
 """`hamster key`: revocation with nodes that are cut off, rotation, import, a change of the root credential, and the audit log."""
 
 import json
+import os
 import signal
 import time
 
 import pytest
 
+from support import disk
 from support.access import at, caller, fetch, key_verb, new_key, outcome, statement
 from support.lab import BUCKET, until
 from support.wire import RawClient
@@ -98,3 +100,14 @@ def test_check_and_the_logs_name_the_statement_and_the_caller(lab, tmp_path):
     node.wait_logged("RevokeKey")
     created, revoked = (next(line for line in node.log().splitlines() if name in line) for name in ("CreateKey", "RevokeKey"))
     assert user.key_name in created and node.name in created and "no key has the name" in revoked
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+def test_a_key_whose_creation_timed_out_is_not_reported_missing_before_it_appears(lab):
+    """Regression: the operation was dropped, a single node went on reading without waiting for it, and then it took effect."""
+    point = disk.mounted("frozen", 2048)
+    node = lab.add(data_dir=point / "data", drives=0)
+    with disk.frozen(point):
+        assert "may have taken effect" in node.refuses("key", "create", "late", "--admin")
+        assert "no key has the name" not in node.refuses("key", "show", "late")
+    until(lambda: "late" in node.does("key", "list"))
