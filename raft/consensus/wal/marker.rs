@@ -50,7 +50,14 @@ impl Marker {
             return Ok(None);
         }
         let page = File::open(&path).await?.read_at(0, ALIGNMENT).await?;
-        Ok(Marker::decode(&page))
+        let marker = Marker::decode(&page);
+        if marker.is_none() {
+            tracing::warn!(
+                path = %path.display(),
+                "the sync marker of the Raft log is torn or damaged, so damage to the log's last write cannot be detected at this start"
+            );
+        }
+        Ok(marker)
     }
 
     fn decode(page: &[u8]) -> Option<Marker> {
