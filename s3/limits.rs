@@ -85,6 +85,9 @@ pub const WORKING_REQUESTS: usize = if cfg!(sim) { 16 } else { 256 };
 pub const QUEUE_DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 /// A request that has waited this long for its first turn on the core is refused.
 pub const TURN_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The scans of the metadata that the requests of one core have in flight. All cores share the scanning threads, so it bounds
+/// the queue that one key can put in front of the others.
+pub const SCANS_IN_FLIGHT: usize = 8;
 /// The bytes of the commands that the requests of one core have in flight. It bounds the backlog that one key can put in front of
 /// the others, in the Raft log and in apply.
 pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;

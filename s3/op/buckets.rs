@@ -33,14 +33,9 @@ pub(super) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let (buckets, more) = if region.as_deref().is_some_and(|region| region != own_region) {
         (Vec::new(), false)
     } else {
-        let metadata = &ex.service.metadata;
-        metadata
-            .list_buckets(
-                prefix.as_deref().unwrap_or_default(),
-                marker.as_deref().unwrap_or_default(),
-                max as usize,
-            )
-            .await?
+        let prefix = prefix.as_deref().unwrap_or_default();
+        let marker = marker.as_deref().unwrap_or_default();
+        ex.scan(ex.service.metadata.list_buckets(prefix, marker, max as usize)).await?
     };
     let next = buckets.last().filter(|_| more).map(|bucket| write_token(&bucket.name));
     Ok(Reply::xml(|out| {

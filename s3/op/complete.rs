@@ -34,7 +34,7 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     // The document's memory stays charged until the commit, and so covers the list that is parsed from it.
     let document = read_document(ex).await?;
     let parts = request::complete(&document).await?;
-    let state = ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id).await?;
+    let state = ex.scan(ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id)).await?;
     let spec = match &state {
         Some(UploadState::Open(upload)) => {
             encryption::check_upload_key_if_needed(upload, customer_key.as_ref())?;

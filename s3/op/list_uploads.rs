@@ -25,7 +25,7 @@ pub(super) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => None,
     };
     let bucket = ex.existing_bucket().await?;
-    let page = ex.service.metadata.list_uploads(request.query(bucket, &key_marker), after).await?;
+    let page = ex.scan(ex.service.metadata.list_uploads(request.query(bucket, &key_marker), after)).await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (key_marker.as_ref(), id_marker.as_deref().unwrap_or_default());
     Ok(Reply::xml(|out| multipart::uploads(request.echo(bucket), markers, &page, OWNER, out)))
@@ -46,7 +46,7 @@ pub(super) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         })?,
     };
     let (bucket, key) = (ex.bucket()?, ex.key()?);
-    let found = ex.service.metadata.list_parts(bucket, key, id, marker, max as usize).await?;
+    let found = ex.scan(ex.service.metadata.list_parts(bucket, key, id, marker, max as usize)).await?;
     let Some(page) = found else { return Err(missing_upload(ex).await) };
     encryption::check_upload_key_if_needed(&page.upload, customer_key.as_ref())?;
     let echo = multipart::PartsEcho { bucket, key, marker, max, url };

@@ -227,6 +227,12 @@ impl Exchange<'_, '_> {
         Share::of(&self.access.principal)
     }
 
+    /// Runs a scan of the metadata within the caller's share of the scanning threads.
+    async fn scan<T>(&self, scan: impl Future<Output = raft::Result<T>>) -> S3Result<T> {
+        let _permit = self.service.admission.admit_scan(self.share()).await?;
+        Ok(scan.await?)
+    }
+
     /// Returns about how many bytes a command makes every node write.
     fn cost_bytes(&self, kind: &CommandKind) -> usize {
         match kind.operation() {

@@ -7,7 +7,7 @@
 //! A request does not count while it waits for its client or sends its reply, so slow clients take no room. The size of an
 //! object and its service time do not matter either: only a queue that does not move causes a refusal.
 //!
-//! The places for requests, the commands in flight and the copy permits are each a `FairSemaphore`, and the core's time is
+//! The places for requests, the commands and scans in flight and the copy permits are each a `FairSemaphore`, and the core's time is
 //! divided by the `Scheduler`. So only a key that wants more than its part queues, and only its requests are shed.
 
 use std::cell::Cell;
@@ -23,8 +23,8 @@ use super::scheduler::{Scheduler, Turns};
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::principal::Principal;
 use crate::limits::{
-    COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT, QUEUE_DELAY_MAX, TURN_DELAY_MAX,
-    WORKING_REQUESTS,
+    COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT, QUEUE_DELAY_MAX, SCANS_IN_FLIGHT,
+    TURN_DELAY_MAX, WORKING_REQUESTS,
 };
 use crate::operation::Class;
 
@@ -35,6 +35,7 @@ pub struct Admission {
     places: [FairSemaphore; 5],
     /// The bytes of the commands that this core's requests have in flight.
     commands: FairSemaphore,
+    scans: FairSemaphore,
     /// The copies that hold a copy permit or are next in line for one. The permits themselves are shared with repair.
     large_copies: FairSemaphore,
     small_copies: FairSemaphore,
@@ -57,6 +58,7 @@ impl Default for Admission {
             scheduler: Scheduler::default(),
             places: Class::ALL.map(|_| FairSemaphore::new(WORKING_REQUESTS)),
             commands: FairSemaphore::new(COMMAND_BYTES_IN_FLIGHT),
+            scans: FairSemaphore::new(SCANS_IN_FLIGHT),
             large_copies: FairSemaphore::new(2 * COPY_CONCURRENCY),
             small_copies: FairSemaphore::new(2 * SMALL_COPY_CONCURRENCY),
             shed: Default::default(),
@@ -113,6 +115,15 @@ impl Admission {
         })
     }
 
+    /// Waits until a request may scan the metadata. Hold the permit until the scan has ended.
+    ///
+    /// # Errors
+    /// `SlowDown` after [`QUEUE_TIMEOUT`]. Meanwhile the request keeps its place, so newer requests of its key are shed first.
+    pub(crate) async fn admit_scan(&self, share: Share) -> S3Result<FairPermit> {
+        let permit = self.scans.acquire_within(share, 1, QUEUE_TIMEOUT).await;
+        permit.ok_or_else(|| Code::SlowDown.with("This key has too many listings in progress."))
+    }
+
     /// Waits until a copy may queue for a copy permit. Returns `None` after [`COPY_QUEUE_TIMEOUT`].
     pub(crate) async fn admit_copy(&self, share: Share, is_small: bool) -> Option<FairPermit> {
         let copies = if is_small { &self.small_copies } else { &self.large_copies };
@@ -159,6 +170,7 @@ impl Admitted<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
     use std::pin::pin;
     use std::task::{Context, Waker};
 
@@ -216,13 +228,45 @@ mod tests {
         });
     }
 
+    /// Sends a request while `semaphore` is exhausted by its own key. It must wait, and succeed or fail afterwards.
+    async fn waits_for(semaphore: &FairSemaphore, address: SocketAddr, line: &str, body: &str) -> String {
+        let all = semaphore.overdraw(Share::of(&Principal::Root("id".into())), usize::MAX / 2);
+        let md5 = crate::request::checksum::base64_encode(&<md5::Md5 as md5::Digest>::digest(body));
+        let mut client = Client::connect(address).await;
+        let headers = [("content-md5", md5.as_str())];
+        let mut reply = pin!(client.request(line, &headers, body));
+        while !semaphore.has_waiters() {
+            assert!(futures_lite::future::poll_once(&mut reply).await.is_none(), "{line} did not wait");
+            engine::io::yield_now().await;
+        }
+        drop(all);
+        reply.await.0
+    }
+
+    /// Regression: one key filled the queue of the scanning threads, and everyone's listings took seconds.
+    #[test]
+    fn every_scan_waits_while_its_own_key_has_too_many_in_flight() {
+        on_a_node(async |service, address| {
+            let upload = format!("/bucket/k?uploadId={}", "0".repeat(32));
+            for line in [
+                "GET /",
+                "GET /bucket",
+                "GET /bucket?list-type=2",
+                "GET /bucket?versions=",
+                "GET /bucket?uploads=",
+                &format!("GET {upload}"),
+                &format!("POST {upload}"),
+            ] {
+                let head = waits_for(&service.admission.scans, address, line, "").await;
+                assert!(!head.starts_with("HTTP/1.1 5"), "{line}: {head}");
+            }
+        });
+    }
+
     #[test]
     fn every_write_waits_while_its_own_key_has_too_many_commands_in_flight() {
         on_a_node(async |service, address| {
-            let commands = &service.admission.commands;
-            let root = Share::of(&Principal::Root("id".into()));
             let list = "<Delete><Object><Key>k</Key></Object></Delete>";
-            let md5 = crate::request::checksum::base64_encode(&<md5::Md5 as md5::Digest>::digest(list));
             for line in [
                 "PUT /bucket/k",
                 "DELETE /bucket/k?tagging=",
@@ -231,19 +275,7 @@ mod tests {
                 "DELETE /bucket?cors=",
                 "DELETE /bucket",
             ] {
-                let all = commands.overdraw(root, COMMAND_BYTES_IN_FLIGHT);
-                let mut client = Client::connect(address).await;
-                let headers = [("content-md5", md5.as_str())];
-                let mut reply = pin!(client.request(line, &headers, list));
-                while !commands.has_waiters() {
-                    assert!(
-                        futures_lite::future::poll_once(&mut reply).await.is_none(),
-                        "{line} did not wait"
-                    );
-                    engine::io::yield_now().await;
-                }
-                drop(all);
-                let (head, _) = reply.await;
+                let head = waits_for(&service.admission.commands, address, line, list).await;
                 assert!(head.starts_with("HTTP/1.1 20"), "{line}: {head}");
             }
         });
