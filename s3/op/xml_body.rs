@@ -14,6 +14,7 @@ use crate::conn::BodyEvent;
 use crate::error::{Code, S3Error, S3Result};
 use crate::limits;
 use crate::request::checksum::DeclaredDigests;
+use crate::service::fair_semaphore::FairPermit;
 use crate::xml::tree;
 
 /// The initial buffer of a document, bytes; it doubles as the document arrives.
@@ -29,6 +30,8 @@ pub(super) struct Document {
     bytes: Vec<u8>,
     received: usize,
     memory: Vec<BudgetPermit>,
+    /// A long document's part of its caller's share.
+    share: Option<FairPermit>,
 }
 
 fn no_memory() -> S3Error {
@@ -39,6 +42,11 @@ impl Document {
     /// Returns free space for the next bytes, growing the buffer if it is full.
     async fn space(&mut self, ex: &mut Exchange<'_, '_>) -> S3Result<&mut [u8]> {
         if self.received == self.bytes.len() {
+            if self.received > 0 && self.share.is_none() {
+                let bytes =
+                    ex.body.declared_length().map_or(limits::XML_BODY_BYTES_MAX, |length| length as usize);
+                self.share = Some(ex.service.admission.admit_document(ex.share(), bytes).await?);
+            }
             ex.body.ready().await?;
             // One byte beyond the limit shows that a document is too long.
             let more =

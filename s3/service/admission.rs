@@ -7,14 +7,14 @@
 //! A request does not count while it waits for its client or sends its reply, so slow clients take no room. The size of an
 //! object and its service time do not matter either: only a queue that does not move causes a refusal.
 //!
-//! The places for requests, the commands and scans in flight and the copy permits are each a `FairSemaphore`, and the core's time is
+//! The places for requests, the commands, scans and documents in flight and the copy permits are each a `FairSemaphore`, and the core's time is
 //! divided by the `Scheduler`. So only a key that wants more than its part queues, and only its requests are shed.
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::Pin;
 
-use engine::budget::BudgetHolder;
+use engine::budget::{BudgetHolder, CoreMemory};
 use engine::limits::{COPY_CONCURRENCY, QUEUE_TIMEOUT, SMALL_COPY_CONCURRENCY};
 use raft::state::command::CommandKind;
 
@@ -23,8 +23,8 @@ use super::scheduler::{Scheduler, Turns};
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::principal::Principal;
 use crate::limits::{
-    COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT, QUEUE_DELAY_MAX, SCANS_IN_FLIGHT,
-    TURN_DELAY_MAX, WORKING_REQUESTS,
+    COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT, DOCUMENT_BYTES_IN_FLIGHT,
+    QUEUE_DELAY_MAX, SCANS_IN_FLIGHT, TURN_DELAY_MAX, WORKING_REQUESTS,
 };
 use crate::operation::Class;
 
@@ -36,6 +36,8 @@ pub struct Admission {
     /// The bytes of the commands that this core's requests have in flight.
     commands: FairSemaphore,
     scans: FairSemaphore,
+    /// The bytes of long documents. They stay in memory while their requests wait, so the budget cannot reclaim them.
+    documents: FairSemaphore,
     /// The copies that hold a copy permit or are next in line for one. The permits themselves are shared with repair.
     large_copies: FairSemaphore,
     small_copies: FairSemaphore,
@@ -52,22 +54,22 @@ pub(crate) struct Admitted<'a> {
     permit: Option<FairPermit>,
 }
 
-impl Default for Admission {
-    fn default() -> Admission {
+impl Admission {
+    /// Creates the queues of a core that has this memory.
+    pub(crate) fn new(memory: CoreMemory) -> Admission {
         Admission {
             scheduler: Scheduler::default(),
             places: Class::ALL.map(|_| FairSemaphore::new(WORKING_REQUESTS)),
             commands: FairSemaphore::new(COMMAND_BYTES_IN_FLIGHT),
             scans: FairSemaphore::new(SCANS_IN_FLIGHT),
+            documents: FairSemaphore::new(memory.scale(DOCUMENT_BYTES_IN_FLIGHT)),
             large_copies: FairSemaphore::new(2 * COPY_CONCURRENCY),
             small_copies: FairSemaphore::new(2 * SMALL_COPY_CONCURRENCY),
             shed: Default::default(),
             shed_commands: Cell::new(0),
         }
     }
-}
 
-impl Admission {
     /// Assigns a request to its caller's share of the core's time, and waits for its first turn.
     ///
     /// # Errors
@@ -122,6 +124,15 @@ impl Admission {
     pub(crate) async fn admit_scan(&self, share: Share) -> S3Result<FairPermit> {
         let permit = self.scans.acquire_within(share, 1, QUEUE_TIMEOUT).await;
         permit.ok_or_else(|| Code::SlowDown.with("This key has too many listings in progress."))
+    }
+
+    /// Waits until a request may read a document of `bytes`. Hold the permit as long as the document.
+    ///
+    /// # Errors
+    /// `SlowDown` after [`QUEUE_TIMEOUT`].
+    pub(crate) async fn admit_document(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
+        let permit = self.documents.acquire_within(share, bytes, QUEUE_TIMEOUT).await;
+        permit.ok_or_else(|| Code::SlowDown.with("This key has too many long documents in progress."))
     }
 
     /// Waits until a copy may queue for a copy permit. Returns `None` after [`COPY_QUEUE_TIMEOUT`].
@@ -260,6 +271,16 @@ mod tests {
                 let head = waits_for(&service.admission.scans, address, line, "").await;
                 assert!(!head.starts_with("HTTP/1.1 5"), "{line}: {head}");
             }
+        });
+    }
+
+    /// Regression: the DeleteObjects of one key held all memory while they waited for that key's commands.
+    #[test]
+    fn a_long_document_waits_while_its_own_key_has_too_many_in_flight() {
+        on_a_node(async |service, address| {
+            let list = format!("<Delete><Object><Key>k</Key></Object>{}</Delete>", " ".repeat(20_000));
+            let head = waits_for(&service.admission.documents, address, "POST /bucket?delete=", &list).await;
+            assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
         });
     }
 

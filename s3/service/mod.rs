@@ -152,6 +152,7 @@ impl Service {
         ids.next(config.started_ms, 0);
         let verifier =
             Verifier::with_keys(&config.settings.region, config.credentials, metadata.keys().clone());
+        let admission = Admission::new(bytes.budget().memory());
         Rc::new(Service {
             metadata,
             bytes,
@@ -159,7 +160,7 @@ impl Service {
             keys: config.keys,
             deadlines: Deadlines::default(),
             counters: Counters::default(),
-            admission: Admission::default(),
+            admission,
             ids: RefCell::new(ids),
             verifier: RefCell::new(verifier),
             auth_failures: config.auth_failures,
