@@ -41,6 +41,8 @@ pub(crate) struct Reply {
     /// Header lines beyond the common ones, each ended by CR LF.
     pub(crate) headers: Vec<u8>,
     pub(crate) body: ReplyBody,
+    /// Memory for the body from [`Reply::reserve`]. Without it, a long body may be refused for lack of memory.
+    pub(crate) reserved: Option<BudgetPermit>,
 }
 
 /// The result of sending a reply.
@@ -58,7 +60,7 @@ pub(crate) enum Sent {
 impl Reply {
     /// A reply without a body.
     pub(crate) fn empty(status: u16) -> Reply {
-        Reply { status, headers: Vec::with_capacity(HEADERS_BYTES), body: ReplyBody::Empty }
+        Reply { status, headers: Vec::with_capacity(HEADERS_BYTES), body: ReplyBody::Empty, reserved: None }
     }
 
     /// A reply with the XML document that `write` produces.
@@ -68,6 +70,15 @@ impl Reply {
         let mut reply = Reply { body: ReplyBody::Bytes(body), ..Reply::empty(200) };
         reply.lines().header("Content-Type", "application/xml");
         reply
+    }
+
+    /// Reserves memory for a body of about `bytes`. A write whose reply can be long calls this before its first command,
+    /// because `SlowDown` promises that a request had no effect.
+    ///
+    /// # Errors
+    /// `SlowDown` if the memory does not become free in time.
+    pub(crate) async fn reserve(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<BudgetPermit, S3Error> {
+        Ok(holder.acquire(class_of(bytes), bytes).await?)
     }
 
     /// Returns a writer that appends header lines.
@@ -133,7 +144,13 @@ impl Reply {
         let sent = match self.body {
             ReplyBody::Empty => wire.write_all(out).await,
             ReplyBody::Bytes(bytes) => {
-                let _held = charge_memory(wire.holder(), bytes.len())?;
+                let _held = match self.reserved {
+                    Some(mut reserved) => {
+                        reserved.shrink(bytes.len());
+                        Some(reserved)
+                    }
+                    None => charge_memory(wire.holder(), bytes.len())?,
+                };
                 if bytes.len() <= ONE_WRITE_BYTES {
                     out.extend_from_slice(&bytes);
                     drop(bytes);
@@ -172,9 +189,12 @@ fn charge_memory(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<Option<Budge
     if bytes <= UNCHARGED_REPLY_BYTES {
         return Ok(None);
     }
-    let class = if bytes <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large };
     let busy = || Code::SlowDown.with("The memory for responses is in use.");
-    holder.try_acquire(class, bytes).map(Some).ok_or_else(busy)
+    holder.try_acquire(class_of(bytes), bytes).map(Some).ok_or_else(busy)
+}
+
+fn class_of(bytes: usize) -> Class {
+    if bytes <= SMALL_BLOB_BYTES { Class::Small } else { Class::Large }
 }
 
 /// Streams an object to the client. If memory is low and the client is stalled, releases the buffers and reads their

@@ -97,6 +97,7 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read_with_digests(ex, &declared).await?;
     let request = request::delete(&document).await?;
     ex.bucket_for_write().await?;
+    let reserved = Reply::reserve(ex.holder, request.objects.iter().map(result_bytes).sum()).await?;
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
     let entries = request.objects.iter().zip(&results).map(|(object, result)| match result {
         Ok(marker) => Deleted::Done {
@@ -106,7 +107,8 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         },
         Err(error) => Deleted::Failed { key: &object.key, version_id: object.version_id.as_deref(), error },
     });
-    let reply = Reply::xml(|out| deleted(request.quiet, entries, out));
+    let mut reply = Reply::xml(|out| deleted(request.quiet, entries, out));
+    reply.reserved = Some(reserved);
     let listed = request.objects.into_iter().zip(results).map(|(object, result)| ListedDelete {
         key: object.key,
         error: result.as_ref().err().map(S3Error::code),
@@ -114,6 +116,16 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     });
     ex.access.audit.get_mut().listed = listed.collect();
     Ok(reply)
+}
+
+/// Returns about how long the reply's entry for an object can be.
+fn result_bytes(object: &DeleteObject) -> usize {
+    const MARKUP_BYTES: usize = 256;
+    let version_id = object.version_id.as_deref().unwrap_or_default();
+    // The longest entity, `&quot;`, has six bytes.
+    let echoed = object.key.bytes().chain(version_id.bytes());
+    let escaped: usize = echoed.map(|byte| if b"&<>\"\r".contains(&byte) { 6 } else { 1 }).sum();
+    MARKUP_BYTES + escaped
 }
 
 /// Deletes the objects of a DeleteObjects request. Those whose commands apply hands back are authorised and proposed again.
@@ -236,4 +248,44 @@ fn listed_command(
         bypasses_governance,
     });
     Ok(delete.under(ex.authority()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use engine::budget::Class;
+    use futures_lite::future::poll_once;
+
+    use crate::iam::principal::Principal;
+    use crate::limits::COMMAND_BYTES_IN_FLIGHT;
+    use crate::request::checksum::base64_encode;
+    use crate::service::fair_semaphore::Share;
+    use crate::test_support::{Client, on_a_node};
+
+    /// Regression: the objects were deleted, and then the reply was refused with `SlowDown`.
+    #[test]
+    fn a_long_result_is_sent_although_the_memory_has_run_out_during_the_deletes() {
+        on_a_node(async |service, address| {
+            let root = Share::of(&Principal::Root("id".into()));
+            let commands =
+                service.admission.admit_command_bytes(root, COMMAND_BYTES_IN_FLIGHT).await.unwrap();
+            // The reply is much longer than the document, whose memory is released before it.
+            let object = format!("<Object><Key>{}</Key></Object>", "\"".repeat(1000));
+            let list = format!("<Delete>{}</Delete>", object.repeat(10));
+            let md5 = base64_encode(&<md5::Md5 as md5::Digest>::digest(&list));
+            let headers = [("content-md5", md5.as_str())];
+            let mut client = Client::connect(address).await;
+            let mut reply = pin!(client.request("POST /bucket?delete=", &headers, &list));
+            while !service.admission.has_waiting_commands() {
+                assert!(poll_once(&mut reply).await.is_none());
+                engine::io::yield_now().await;
+            }
+            let budget = service.bytes.budget();
+            let _all = budget.holder().try_acquire(Class::Small, budget.free()).unwrap();
+            drop(commands);
+            let (head, body) = reply.await;
+            assert!(head.starts_with("HTTP/1.1 200 "), "{head}{body}");
+        });
+    }
 }

@@ -141,6 +141,11 @@ impl Admission {
         copies.acquire_within(share, 1, COPY_QUEUE_TIMEOUT).await
     }
 
+    #[cfg(test)]
+    pub(crate) fn has_waiting_commands(&self) -> bool {
+        self.commands.has_waiters()
+    }
+
     fn shed(&self, caller: &Principal, class: Class) -> S3Error {
         engine::reach!("request-shed");
         self.shed[class as usize].update(|count| count + 1);
