@@ -12,7 +12,6 @@ import json
 import os
 import pathlib
 import re
-import re
 import shutil
 import socket
 import subprocess
