@@ -3,7 +3,7 @@
 key is rotated. No acknowledged write may be lost or corrupted, and every operation must succeed with SDK-style retries.
 Prints the acknowledged operations per second before, during and after each event.
 
-    tests/cluster/chaos.py [--nodes 3] [--cores 1] [--clients 6] [--seconds 8] [--seed N]
+    tests/cluster/chaos.py [--nodes 3] [--cores 2] [--clients 6] [--seconds 8] [--seed N]
 
 The self-checking workload is in tests/support/load.py. Needs root, since each node has its own network namespace.
 """
@@ -12,7 +12,6 @@ import argparse
 import os
 import pathlib
 import random
-import shutil
 import subprocess
 import sys
 import time
@@ -131,9 +130,10 @@ def disk_full(_, node, seconds):
     """Moves the node's data to a separate disk and fills that disk with a ballast file."""
     assert node.stop() == 0
     point = mounted("cluster", 3 << 10)
-    subprocess.run(["cp", "-a", "--sparse=never", node.data_dir, point / "data"], check=True)
-    shutil.rmtree(node.data_dir)
-    node.data_dir = point / "data"
+    subprocess.run(["cp", "-a", "--sparse=never", node.data_dir, *node.drives, point], check=True)
+    node.delete()
+    node.data_dir = point / node.data_dir.name
+    node.drives = [point / path.name for path in node.drives]
     ballast = fill(point, 150 * MIB)
     node.start()
     time.sleep(seconds)
@@ -166,7 +166,7 @@ def rotten(cluster, node, _):
     """Flips bits in the node's extent segments. Reads find some of the corruption, and a scrub finds the rest."""
     cluster.wait_healed(300)
     node.kill()
-    for path in node.data_dir.glob("core-*/extent-*.seg"):
+    for path in node.stored("core-*/extent-*.seg"):
         with open(path, "r+b") as file:
             for at in range(100_000, path.stat().st_size, 300_000):
                 file.seek(at)
@@ -203,7 +203,7 @@ class Rate:
 def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--nodes", type=int, default=3)
-    options.add_argument("--cores", type=int, default=1)
+    options.add_argument("--cores", type=int, default=2)
     options.add_argument("--clients", type=int, default=6)
     options.add_argument("--seconds", type=float, default=8)
     options.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
@@ -214,10 +214,10 @@ def main():
     rng = random.Random(args.seed)
     cluster = Cluster(args.nodes, cores=args.cores)
     workers = [ClusterWorker(number, cluster, rng, None, keys=20) for number in range(args.clients)]
-    Session(cluster.nodes[0]).create_bucket("large")
+    Session(cluster.nodes[0].user).create_bucket("large")
     large = {str(number): value(number, LARGE) for number in range(2)}
     for key, content in large.items():
-        assert Session(rng.choice(cluster.nodes), 60).put("large", key, content).status == 200
+        assert Session(rng.choice(cluster.nodes).user, 60).put("large", key, content).status == 200
     events = {event.__name__: event for event in EVENTS}
     for name in args.events.split(","):
         workers, stop = run_workers(cluster, workers, rng)
@@ -234,7 +234,7 @@ def main():
             if worker.error or worker.fault:
                 raise SystemExit(f"cluster: {name}: client {worker.number}: {worker.error or worker.fault!r}")
         slowest, operation = max(worker.session.slowest for worker in workers)
-        failures = verify_all(cluster.nodes[rng.randrange(len(cluster.nodes))], cluster.bucket, workers)
+        failures = verify_all(cluster.nodes[rng.randrange(len(cluster.nodes))].user, cluster.bucket, workers)
         if failures:
             raise SystemExit("\n".join([f"cluster: LOST after {name}", *failures[:20]]))
         rates = f"{before:4.0f} operations/s before, {during:4.0f} during, {after:4.0f} after"
@@ -242,10 +242,10 @@ def main():
     took = cluster.wait_healed(300)
     print(f"fully redundant after {took:.0f} s", flush=True)
     for key, content in large.items():
-        assert Session(rng.choice(cluster.nodes), 60).get("large", key).body == content, key
+        assert Session(rng.choice(cluster.nodes).user, 60).get("large", key).body == content, key
     for node in cluster.nodes:
         assert node.stop() == 0, node.log_tail()
-        shutil.rmtree(node.data_dir, True)
+        node.delete()
     print("cluster: passed")
 
 

@@ -13,10 +13,12 @@ from support.skips import pytest_sessionfinish  # noqa: E402, F401
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "short: also runs in the short tier; needs no root and no system package")
+    config.addinivalue_line("markers", "shape(cores, drives): the nodes of `lab` differ from two cores and two drives")
 
 
 @pytest.fixture
-def lab():
-    lab = Lab()
+def lab(request):
+    shape = request.node.get_closest_marker("shape")
+    lab = Lab(**shape.kwargs) if shape else Lab()
     yield lab
     lab.close()

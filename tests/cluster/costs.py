@@ -49,7 +49,7 @@ def disk_bytes(cluster):
 
 
 def sent(costs):
-    cluster, puts, size = Cluster(3, cores=1), 10, 64 * MIB
+    cluster, puts, size = Cluster(3, cores=1, drives=0), 10, 64 * MIB
     leader = cluster.leader()
     node = next(node for node in cluster.nodes if node is not leader)
     session = Session(node)
@@ -69,7 +69,7 @@ def sent(costs):
 
 
 def ranges(costs):
-    cluster, size = Cluster(3, cores=1), 1 << 30
+    cluster, size = Cluster(3, cores=1, drives=0), 1 << 30
     session, rng = Session(cluster.nodes[-1]), random.Random(1)
     content = value(1, size)
     assert session.put(cluster.bucket, "large", content).status == 200
@@ -108,7 +108,7 @@ class Client(threading.Thread):
 
 
 def repair(costs):
-    cluster, k = Cluster(6, cores=1), 4
+    cluster, k = Cluster(6, cores=1, drives=0), 4
     session = Session(cluster.nodes[0])
     for count, size in ((12, 64 * MIB), (200, MIB), (500, 4096)):
         for number in range(count):

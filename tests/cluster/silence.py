@@ -35,7 +35,7 @@ CLIENTS = {}
 
 def boto3_put_and_get(node, bucket):
     if node.name not in CLIENTS:
-        CLIENTS[node.name] = node.boto3(retries={"mode": "standard"})
+        CLIENTS[node.name] = node.user.boto3(retries={"mode": "standard"})
     client = CLIENTS[node.name]
     client.put_object(Bucket=bucket, Key=f"{node.name}-boto3", Body=b"x" * 4096)
     return client.get_object(Bucket=bucket, Key=f"{node.name}-boto3")["ResponseMetadata"]["HTTPStatusCode"]
@@ -62,7 +62,7 @@ class Client(threading.Thread):
         self.slowest, self.refused, self.wrong = 0, 0, None
 
     def run(self):
-        session = Session(self.node)
+        session = Session(self.node.user)
         while not self.stop_event.is_set() and self.wrong is None:
             began = time.monotonic()
             try:
@@ -111,8 +111,8 @@ def main():
     options.add_argument("--events", default=",".join(EVENTS))
     args = options.parse_args()
     enter_network()
-    cluster, failures = Cluster(3, cores=1), []
-    Session(cluster.nodes[0]).put(cluster.bucket, KEY, b"x" * 4096)
+    cluster, failures = Cluster(3), []
+    Session(cluster.nodes[0].user).put(cluster.bucket, KEY, b"x" * 4096)
     idle(cluster)
     for event in args.events.split(","):
         leader = cluster.leader()

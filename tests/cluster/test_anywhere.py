@@ -53,7 +53,7 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     if os.geteuid() == 0:
         os.chown(folder, NOBODY, NOBODY)
         user = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
-    node = lab.node(data_dir=folder / "data")
+    node = lab.node(data_dir=folder / "data", drives=0)
     node.founded, node.command = True, lambda: [*user, program, "quickstart"]
     node.extra_env = {
         "HAMSTER_DATA_DIR": str(node.data_dir), "HAMSTER_BUCKET": f"{BUCKET},second", "HAMSTER_CORES": "2",
@@ -62,7 +62,8 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
         "HAMSTER_NO_S3": "false", "HAMSTER_TLS_CERT": "",
     }
     sandboxed(node, "io_uring").start()
-    assert [bucket["Name"] for bucket in node.s3().list_buckets()["Buckets"]] == [BUCKET, "second"]
+    node.import_user()
+    assert [bucket["Name"] for bucket in node.boto3().list_buckets()["Buckets"]] == [BUCKET, "second"]
     objects = {**node.fill("small", 3, 1000), **node.fill("large", 2, 3 << 20)}
     assert "io_uring is forbidden here" in node.cli("status")
     node.wait_logged("I/O uses epoll")
@@ -87,11 +88,11 @@ def test_a_file_system_that_is_too_small_is_refused_with_the_size_needed(lab):
     point = tmpfs()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "none", point], check=True)
     atexit.register(subprocess.run, ["umount", "-l", point])
-    node = lab.node(data_dir=point / "data")
-    assert "needs 576 MiB" in node.refusal()
-    subprocess.run(["mount", "-o", "remount,size=580m", point], check=True)
+    node = lab.node(data_dir=point / "data", drives=0)
+    assert "needs 704 MiB" in node.refusal()
+    subprocess.run(["mount", "-o", "remount,size=708m", point], check=True)
     node.start()
-    node.s3(6).create_bucket(Bucket=BUCKET)
+    node.set_up()
     node.check({**node.fill("small", 1, 20), **node.fill("large", 1, 3 << 20)})
 
 
@@ -114,7 +115,7 @@ def test_io_can_be_forced_and_flags_override_variables(lab):
 @pytest.mark.short
 def test_a_cluster_runs_without_any_optional_feature_and_warns(lab):
     a = lab.add()
-    b, c = (sandboxed(lab.node(cores=2), EVERYTHING) for _ in range(2))
+    b, c = (sandboxed(lab.node(), EVERYTHING) for _ in range(2))
     for node in (b, c):
         node.start()
     lab.settle()
@@ -131,11 +132,11 @@ def test_a_full_disk_recovers_without_fallocate(lab):
     point = tmpfs()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=900m", "none", point], check=True)
     atexit.register(subprocess.run, ["umount", "-l", point])
-    # The ring's fallocate bypasses seccomp.
-    node = sandboxed(lab.node(data_dir=point / "data"), "io_uring,fallocate")
+    # The ring's fallocate bypasses seccomp. Each core has its own file, and the last object can keep only one from shrinking.
+    node = sandboxed(lab.node(data_dir=point / "data", cores=1, drives=0), "io_uring,fallocate")
     node.start()
+    node.set_up()
     s3, body = node.s3(), os.urandom(16 << 20)
-    s3.create_bucket(Bucket=BUCKET)
 
     def put(key):
         try:
@@ -169,7 +170,7 @@ def test_a_full_disk_recovers_without_fallocate(lab):
 def test_reads_on_epoll_go_on_while_writes_hang(lab):
     """One pool of threads served reads and writes."""
     point = disk.mounted("frozen", 2048)
-    node = lab.add(data_dir=point / "data", serve_args=["--io", "epoll"])
+    node = lab.add(data_dir=point / "data", drives=0, serve_args=["--io", "epoll"])
     objects, s3 = node.fill("k", 1, 3 << 20), node.s3()
     node.check(objects)
     with ThreadPoolExecutor(21) as pool:
@@ -193,7 +194,8 @@ def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
         v1=cpu$(sed -n 's/^[0-9]*:cpu\\(,cpuacct\\)\\?://p' /proc/self/cgroup) v2=.$(sed -n 's/^0:://p' /proc/self/cgroup) &&
         mkdir -p $v1 $v2 && echo 100000 | tee $v1/cpu.cfs_quota_us >$v1/cpu.cfs_period_us &&
         echo 100000 100000 >$v2/cpu.max && touch $v2/cgroup.controllers && exec "$@" """
-    node = lab.node(cores=2)
+    # A node with fewer cores would get --cpus.
+    node = lab.node(cores=len(cpus))
     node.init()
     command = node.command()
     del command[command.index("--cores"):command.index("--cores") + 2]

@@ -8,7 +8,7 @@ import tempfile
 
 import pytest
 
-from support.lab import BUCKET, Member
+from support.lab import Member
 from support.server import binary
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -19,7 +19,7 @@ class ServiceNode(Member):
     """A node whose `serve` runs as the service user, in directories that were made for that user. Other commands run as root."""
 
     def __init__(self, place, name, first=None):
-        super().__init__(data_dir=place / name, name=name, first=first, drives=1)
+        super().__init__(data_dir=place / name, name=name, first=first)
         self.binary = place / "hamster"
         self.data_dir.mkdir()
         for path in (self.data_dir, *self.drives):
@@ -62,7 +62,7 @@ def test_init_join_and_recover_leave_only_files_of_the_service_user(place, lab):
     second.does("join", "--token-file", write_token(first, place), "--listen", f"127.0.0.1:{second.cluster_port}", *second.labels())
     second.start()
     lab.settle()
-    first.s3(6).create_bucket(Bucket=BUCKET)
+    first.set_up()
     objects, backup = first.fill("k", 3, 300_000), place / "backup"
     first.does("backup", backup)
     for node in lab.nodes:
@@ -80,9 +80,9 @@ def test_init_join_and_recover_leave_only_files_of_the_service_user(place, lab):
     for node in lab.nodes:
         node.kill()
         shutil.rmtree(node.data_dir)
-    first.does("recover", "--force", "--from", backup, "--drive", first.drives[0])
+    first.does("recover", "--force", "--from", backup, *first.drive_flags())
     first.start()
-    second.does("join", "--readmit", "--token-file", write_token(first, place), "--drive", second.drives[0], "--listen", f"127.0.0.1:{second.cluster_port}")
+    second.does("join", "--readmit", "--token-file", write_token(first, place), *second.drive_flags(), "--listen", f"127.0.0.1:{second.cluster_port}")
     assert not second.foreign_files()
     second.start()
     second.check(objects)

@@ -27,7 +27,7 @@ _numbers = itertools.count(1)
 def cluster(request):
     lab = Lab()
     for zone in "abc":
-        lab.add(zone=zone, drives=2)
+        lab.add(zone=zone)
     lab.settle()
     lab.nodes[0].fill("sample", 3, MIB)
     lab.healed()

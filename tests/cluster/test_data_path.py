@@ -25,7 +25,8 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file syste
 def follower(lab):
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    nodes = lab.cluster(3)
+    # The channels are limited per core, so the whole crowd must meet at one.
+    nodes = lab.cluster(3, cores=1)
     leader = lab.leader()
     return next(node for node in nodes if node is not leader)
 
@@ -48,7 +49,7 @@ def paused(node):
 @pytest.mark.short
 def test_more_range_reads_than_link_channels_do_not_deadlock(follower):
     """Regression: each read held one of 256 channels and waited for ever for a second."""
-    body, raw = follower.fill("big", 1, 4 * MIB)["big0"], RawClient(follower)
+    body, raw = follower.fill("big", 1, 4 * MIB)["big0"], RawClient(follower.user)
     starts = [n * 64 * KIB % len(body) for n in range(2 * CROWD)]
     requests = [raw.prepare("GET", f"/{BUCKET}/big0", headers={"range": f"bytes={at}-{at + 4095}"}) for at in starts]
     with connections(raw, len(starts)) as wires:
@@ -62,7 +63,7 @@ def test_more_range_reads_than_link_channels_do_not_deadlock(follower):
 
 def test_stalled_downloads_block_nobody_and_survive_a_delete(follower):
     """Regression: a download of an erasure-coded object held 2 MiB however slow it was, and was evicted for that."""
-    body, raw = follower.fill("big", 1, 2 * MIB)["big0"], RawClient(follower)
+    body, raw = follower.fill("big", 1, 2 * MIB)["big0"], RawClient(follower.user)
     with connections(raw, CROWD) as wires:
         for wire in wires:
             wire.send(raw.prepare("GET", f"/{BUCKET}/big0"))
@@ -87,7 +88,7 @@ def test_a_download_of_many_parts_survives_a_delete(lab, follower):
 
 def test_stalled_uploads_block_nobody_and_complete(follower):
     """Regression: each upload held a channel to every peer, and the stripes that it had received."""
-    body, raw = os.urandom(200 * KIB), RawClient(follower)
+    body, raw = os.urandom(200 * KIB), RawClient(follower.user)
     with connections(raw, CROWD + 100) as wires:
         for n, wire in enumerate(wires):
             wire.send(raw.prepare("PUT", f"/{BUCKET}/up{n}", body=body)[:-60 * KIB])
@@ -105,7 +106,7 @@ def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
     nodes = lab.cluster(3)
     reader = lab.leader()
     late, dead = [node for node in nodes if node is not reader]
-    objects, raw = {**reader.fill("small", 24, 40_000), **reader.fill("large", 6, 300_000)}, RawClient(reader)
+    objects, raw = {**reader.fill("small", 24, 40_000), **reader.fill("large", 6, 300_000)}, RawClient(reader.user)
     dead.kill()
     until(lambda: sum(member["reachable"] for member in reader.status()["members"]) == 2, what="the node to be down")
     for key, body in objects.items():
@@ -126,8 +127,8 @@ def hung(node):
 @contextlib.contextmanager
 def failing(node):
     """Writes of shards and of the probe fail. The Raft log stays writable, since an error there ends the process."""
-    paths = [node.data_dir / "core-00", node.data_dir / "probe"]
-    until(paths[1].exists, what="the first probe")
+    paths = [node.data_dir / "probe", *node.stored("core-*")]
+    until(paths[0].exists, what="the first probe")
     subprocess.run(["chattr", "-R", "+i", *paths], check=True)
     try:
         yield
@@ -137,7 +138,7 @@ def failing(node):
 
 def add_node_with_own_disk(lab):
     point = disk.mounted("a faulty disk", 2048)
-    node = lab.node(data_dir=point / "data")
+    node = lab.node(data_dir=point / "data", drives=0)
     node.log_path = point.parent / "node.log"
     if node.first:
         capacity = node.first.status()["members"][0]["capacity_bytes"]
@@ -158,7 +159,7 @@ def make_leader(lab, node):
 def put_statuses(node):
     """The statuses of some concurrent small and large PUTs, without retries."""
     def put(size):
-        return RawClient(node).request("PUT", f"/{BUCKET}/{os.urandom(8).hex()}", body=bytes(size)).status
+        return RawClient(node.user).request("PUT", f"/{BUCKET}/{os.urandom(8).hex()}", body=bytes(size)).status
 
     with ThreadPoolExecutor(12) as pool:
         return set(pool.map(put, [5000, 300_000, 3 * MIB] * 4))
@@ -195,7 +196,7 @@ def test_writes_avoid_a_faulty_disk_until_it_recovers(lab, fault):
 @pytest.mark.parametrize("fault", [hung, failing])
 def test_a_leader_with_a_faulty_disk_gives_up_leadership(lab, fault):
     sick = add_node_with_own_disk(lab)
-    sick.s3(6).create_bucket(Bucket=BUCKET)
+    sick.set_up()
     writer, _ = lab.cluster(2)
     make_leader(lab, sick)
     with fault(sick):
@@ -214,7 +215,7 @@ def test_a_leader_whose_metadata_store_hangs_gives_up_leadership(lab):
     (point / "meta").mkdir()
     (sick.data_dir / "meta").symlink_to(point / "meta")
     sick.start()
-    sick.s3(6).create_bucket(Bucket=BUCKET)
+    sick.set_up()
     writer, _ = lab.cluster(2)
     make_leader(lab, sick)
     with frozen(point):
@@ -227,7 +228,7 @@ def test_a_leader_whose_metadata_store_hangs_gives_up_leadership(lab):
 @needs_root
 def test_a_busy_disk_keeps_its_leadership_and_its_writes(lab):
     busy = add_node_with_own_disk(lab)
-    busy.s3(6).create_bucket(Bucket=BUCKET)
+    busy.set_up()
     writer, _ = lab.cluster(2)
     make_leader(lab, busy)
     with ThreadPoolExecutor(1) as pool:
@@ -242,7 +243,7 @@ def test_a_busy_disk_keeps_its_leadership_and_its_writes(lab):
 @needs_root
 def test_a_node_with_a_hung_disk_aborts_its_shutdown(lab):
     node = add_node_with_own_disk(lab)
-    node.s3(6).create_bucket(Bucket=BUCKET)
+    node.set_up()
     with hung(node):
         assert put_statuses(node) == {503}
         node.process.terminate()
@@ -253,7 +254,7 @@ def test_a_node_with_a_hung_disk_aborts_its_shutdown(lab):
 @needs_root
 def test_a_single_node_refuses_writes_and_serves_reads_while_its_disk_is_frozen(lab):
     node = add_node_with_own_disk(lab)
-    node.s3(6).create_bucket(Bucket=BUCKET)
+    node.set_up()
     objects = node.fill("before", 2, 300_000)
     with hung(node):
         assert put_statuses(node) == {503}

@@ -96,7 +96,7 @@ def test_a_drive_that_still_works_is_replaced_without_a_loss_of_redundancy(lab):
 
 
 def test_the_data_directory_stays_a_drive_only_if_it_is_named(lab):
-    node = lab.add()
+    node = lab.add(drives=0)
     objects = mixed(node, "k")
     node.drives = [node.data_dir]
     other = node.add_drive()
@@ -149,7 +149,7 @@ def test_a_drive_of_another_node_is_left_alone(lab):
 
 @pytest.mark.parametrize("drives", [0, 3])
 def test_the_number_of_cores_can_change(lab, drives):
-    node, objects = lab.add(cores=2, drives=drives), {}
+    node, objects = lab.add(drives=drives), {}
     for cores, stop in ((1, node.stop), (4, node.kill), (3, node.kill)):
         objects.update(mixed(node, f"to-{cores}"))
         stop()
@@ -172,10 +172,10 @@ def test_a_directory_of_the_previous_format_is_refused_and_not_changed(lab):
 
 def node_with_own_disk(lab):
     """Returns a node with three drives, of which the last is a mount point."""
-    node = lab.node(drives=2)
+    node = lab.node()
     node.drives.append(disk.mounted("a faulty drive", 1024))
     node.start()
-    node.s3(6).create_bucket(Bucket=BUCKET)
+    node.set_up()
     return node, node.drives[-1]
 
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from support.lab import BUCKET, start_together, until
+from support.lab import start_together, until
 
 SECRET = "0123456789abcdef" * 4
 
@@ -23,7 +23,7 @@ def formed(lab, count, **settings):
     nodes = peers(lab, count, **settings)
     start_together(nodes[::-1])
     lab.settle()
-    nodes[1].s3(6).create_bucket(Bucket=BUCKET)
+    nodes[1].set_up()
     return nodes, nodes[1].fill("k", 6, 200_000)
 
 
@@ -37,7 +37,7 @@ def test_the_first_node_returns_with_an_empty_disk_and_founds_no_second_cluster(
     cluster, lost = second.status()["cluster_id"], second.member(first)["node_id"]
     for node in lab.nodes:
         node.kill()
-    shutil.rmtree(first.data_dir)
+    first.erase()
     first.extra_env["HAMSTER_REPLACES"] = lost
     first.spawn()
     first.wait_logged(f"waits for 127.0.0.1:{second.cluster_port}")
@@ -55,7 +55,8 @@ def test_the_first_node_returns_with_an_empty_disk_and_founds_no_second_cluster(
 @pytest.mark.short
 def test_a_start_on_a_bare_mount_point_evicts_nobody(lab):
     """Regression: the empty node replaced the member of its name, whose intact volume was then refused for good."""
-    (first, second, third), objects = formed(lab, 3)
+    # The whole node is on one volume. Drives that remained would identify it.
+    (first, second, third), objects = formed(lab, 3, drives=0)
     member, volume = first.member(third)["node_id"], third.data_dir.with_name("volume")
     third.stop()
     first.wait_down(third)
@@ -103,7 +104,7 @@ def test_nothing_is_founded_until_all_peers_answer_with_the_same_secret(lab):
 
 
 def test_surviving_drives_are_readmitted_and_never_taken_for_a_new_cluster(lab):
-    nodes, objects = formed(lab, 3, drives=1)
+    nodes, objects = formed(lab, 3)
     nodes[0].kill()
     shutil.rmtree(nodes[0].data_dir)
     nodes[0].start()

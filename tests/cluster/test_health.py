@@ -28,7 +28,7 @@ def test_a_node_without_a_quorum_is_not_ready(lab, role):
 
 @pytest.mark.short
 def test_a_node_that_waits_for_a_quorum_is_live_and_exits_on_sigterm(lab):
-    a, b = lab.cluster(2, cores=2, serve_args=["--s3-health", "/-/health"])
+    a, b = lab.cluster(2, serve_args=["--s3-health", "/-/health"])
     a.kill()
     b.kill()
     b.spawn()
@@ -57,9 +57,13 @@ def test_a_node_with_another_secret_region_or_master_key_is_not_ready(lab, tmp_p
         assert a.is_ready() and not c.is_ready()
 
 
+def root_client(node):
+    return node.boto3(retries={"total_max_attempts": 6, "mode": "standard"})
+
+
 def test_the_root_credential_changes_without_downtime(lab):
     nodes = lab.cluster(3)
-    old_clients, old_pair = [node.s3(6) for node in nodes], (nodes[0].access_key, nodes[0].secret_key)
+    old_clients, old_pair = [root_client(node) for node in nodes], (nodes[0].access_key, nodes[0].secret_key)
     for node in nodes:
         node.stop()
         node.extra_env = {"HAMSTER_OLD_ACCESS_KEY_ID": node.access_key, "HAMSTER_OLD_SECRET_ACCESS_KEY": node.secret_key}
@@ -76,7 +80,7 @@ def test_the_root_credential_changes_without_downtime(lab):
         node.start()
         lab.settle()
         for other in nodes:
-            other.s3(6).list_buckets()
+            root_client(other).list_buckets()
         with pytest.raises(ClientError, match="InvalidAccessKeyId"):
             old_client.list_buckets()
     # A node that starts with the revoked credential refuses requests.
@@ -86,7 +90,7 @@ def test_the_root_credential_changes_without_downtime(lab):
     node.wait_unready("root credential")
     until(lambda: node.log().count("ready: s3") == 4)
     with pytest.raises(ClientError, match="root credential"):
-        node.s3().list_buckets()
+        node.boto3().list_buckets()
 
 
 def test_the_log_reports_elections_outages_and_repair(lab):

@@ -1,6 +1,7 @@
 """Background jobs log the start and the end of real work once, and nothing while they are idle."""
 
 import os
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -8,15 +9,27 @@ from support.lab import BUCKET, until
 from support.server import temp_dir
 
 
-def logged_once(nodes, job):
-    node = until(lambda: next((node for node in nodes if f"{job} finished" in node.log()), None), 120, job)
+def logged_once(node, job):
+    until(lambda: f"{job} finished" in node.log(), 120, job)
     assert [node.log().count(f"{job} {event}") for event in ("started", "finished")] == [1, 1]
 
 
+def repair_events(node, core):
+    return re.findall(rf"repair (started|finished) .*\bcore={core}\b", node.log())
+
+
+def repaired_blobs(nodes):
+    return sum(int(count) for node in nodes for count in re.findall(r"repair finished blobs=(\d+)", node.log()))
+
+
 def test_repair_is_logged(lab):
+    """Each core repairs its own partitions, and logs its own work."""
     lab.add().fill("k", 3, 1000)
     lab.add()
-    logged_once(lab.nodes, "repair")
+    until(lambda: repaired_blobs(lab.nodes) == 3, 120, "repair")
+    for node in lab.nodes:
+        for core in range(node.cores):
+            assert repair_events(node, core) in ([], ["started", "finished"])
     assert "key rotation" not in lab.nodes[0].log()
 
 
@@ -28,7 +41,7 @@ def test_key_rotation_is_logged(lab):
     assert node.verb("encrypt")[0] == 0
     node.fill("k", 3, 1000)
     assert node.verb("rotate-key")[0] == 0
-    logged_once([node], "key rotation")
+    logged_once(node, "key rotation")
     assert "repair started" not in node.log() and "orphan collection" not in node.log()
 
 

@@ -24,7 +24,8 @@ def test_a_node_that_missed_a_revocation_does_not_accept_the_key(lab):
     lab.cluster(3)
     leader, late = lab.leader(), lab.follower()
     other = lab.follower(late)
-    user = at(late, new_key(other, "--read", BUCKET, "--write", BUCKET))
+    key = new_key(other, "--read", BUCKET, "--write", BUCKET)
+    user = at(late, key)
     url = user.boto3(signature_version="s3v4").generate_presigned_url("list_objects_v2", {"Bucket": BUCKET})
     client = RawClient(user)
     assert fetch(url) == 200
@@ -33,7 +34,7 @@ def test_a_node_that_missed_a_revocation_does_not_accept_the_key(lab):
         uploading.send(put[:-1])
         time.sleep(2)
         late.process.send_signal(signal.SIGSTOP)
-        other.does("key", "revoke", key_verb(other, "list")["keys"][0]["name"])
+        other.does("key", "revoke", key.key_name)
         waiting.send(client.prepare("GET", f"/{BUCKET}"))
         for node in (leader, other):
             node.process.send_signal(signal.SIGSTOP)
@@ -62,7 +63,7 @@ def test_keys_are_imported_rotated_and_expire_with_a_node_down(lab, tmp_path):
         new = caller(down, rotated["access_key_id"], rotated["secret_access_key"])
     assert lists(old) == lists(new) == "ok"
     assert new.secret_key not in node.does("key", "show", "app") + node.does("key", "list", "--json")
-    for path in (path for member in lab.nodes for path in [member.log_path, *member.data_dir.rglob("*")]):
+    for path in (path for member in lab.nodes for path in [member.log_path, *member.data_dir.rglob("*"), *member.stored("**/*")]):
         if path.is_file() and not path.match("*.seg"):
             content = path.read_bytes()
             assert new.secret_key.encode() not in content and b"an-old-secret" not in content, path
@@ -98,7 +99,7 @@ def test_check_and_the_logs_name_the_statement_and_the_caller(lab, tmp_path):
     assert (entry["key_name"], entry["access_key_id"]) == (user.key_name, user.access_key) and "s3:GetObject" in entry["denial"]
     node.refuses("key", "revoke", "nobody")
     node.wait_logged("RevokeKey")
-    created, revoked = (next(line for line in node.log().splitlines() if name in line) for name in ("CreateKey", "RevokeKey"))
+    created, revoked = (next(line for line in reversed(node.log().splitlines()) if name in line) for name in ("CreateKey", "RevokeKey"))
     assert user.key_name in created and node.name in created and "no key has the name" in revoked
 
 

@@ -83,6 +83,7 @@ def test_three_whole_lifecycles_keep_every_byte_and_waste_no_space(lab, tmp_path
         story.kept.finish(survivor)
 
 
+@pytest.mark.shape(drives=0)
 def test_one_drive_grows_to_seven_nodes_in_three_zones_and_shrinks_again(lab):
     first = lab.add(zone="a")
     story = Story(lab)
@@ -138,7 +139,7 @@ def overwritten_while_stopped(node, drive):
 @pytest.mark.parametrize("accident", [deleted, overwritten, overwritten_while_stopped])
 def test_a_destroyed_drive_is_healed_without_a_read(lab, accident):
     """The load never touches the data set. The data set is read only after a second failure, which needs the rebuilt shards."""
-    nodes = lab.cluster(3, drives=2)
+    nodes = lab.cluster(3)
     story, owner = Story(lab), nodes[1]
     owner.does("tune", "--out-delay", "3s")
     with story.load.running():

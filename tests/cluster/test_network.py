@@ -67,7 +67,7 @@ def repeating(step):
 
 def answers(node):
     """Returns whether a read at this node succeeds."""
-    with contextlib.closing(Session(node, 10)) as session:
+    with contextlib.closing(Session(node.user, 10)) as session:
         try:
             return session.request("HEAD", f"/{BUCKET}").status == 200
         except FAULTS:
@@ -83,6 +83,7 @@ def test_a_write_that_was_answered_with_an_error_never_takes_effect_later(networ
     busy = set()
 
     def write_until_refused(key):
+        # The root credentials pass no read barrier, so each refused write has been proposed.
         with contextlib.closing(Session(cut_off)) as session:
             while True:
                 reply = session.put(BUCKET, key, b"old") if keys.index(key) % 2 else session.delete(BUCKET, key)
@@ -224,7 +225,7 @@ def test_a_leader_whose_clock_stood_still_serves_no_stale_read(lab, tmp_path):
     leader = lab.leader()
     other = lab.follower()
     leader.fill("k", 1, 3)
-    with contextlib.closing(Session(leader)) as session:
+    with contextlib.closing(Session(leader.user)) as session:
         path = f"/{BUCKET}/k0"
         assert session.request("HEAD", path).status == 200
         leader.process.send_signal(signal.SIGSTOP)
@@ -328,7 +329,7 @@ def test_two_of_three_nodes_serve_again_after_all_were_killed_during_writes(lab,
 
     def write():
         key = f"k{len(objects)}"
-        with contextlib.closing(Session(writer, 10)) as session, contextlib.suppress(*FAULTS):
+        with contextlib.closing(Session(writer.user, 10)) as session, contextlib.suppress(*FAULTS):
             if session.put(BUCKET, key, key.encode()).status == 200:
                 objects[key] = key.encode()
 

@@ -23,9 +23,9 @@ from support.wire import RawClient
 WORKING = 256
 
 
-def request(node, operation, key, body=b""):
+def request(caller, operation, key, body=b""):
     """Returns the bytes of a presigned request."""
-    url = node.boto3(signature_version="s3v4").generate_presigned_url(f"{operation}_object", {"Bucket": BUCKET, "Key": key})
+    url = caller.boto3(signature_version="s3v4").generate_presigned_url(f"{operation}_object", {"Bucket": BUCKET, "Key": key})
     url = urllib.parse.urlsplit(url)
     return f"{operation.upper()} {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
 
@@ -65,13 +65,13 @@ def shed(node, **labels):
 def test_a_flood_causes_no_election_and_marks_nobody_down(lab):
     nodes = lab.cluster(3)
     nodes[0].fill("large", 1, MIB)
-    put = lambda node: (node, request(node, "put", "small", bytes(4096)))
+    put = lambda node: (node, request(node.user, "put", "small", bytes(4096)))
     with flood([put(nodes[1])] * WORKING) as statuses:
         time.sleep(5)
     assert set(statuses) == {200} and shed(nodes[1]) == 0
 
     term, logs = nodes[0].status()["raft"]["term"], [len(node.log()) for node in nodes]
-    with flood([client for node in nodes for client in [put(node)] * 3000 + [(node, request(node, "get", "large0"))] * 300]) as statuses:
+    with flood([client for node in nodes for client in [put(node)] * 3000 + [(node, request(node.user, "get", "large0"))] * 300]) as statuses:
         for _ in range(10):
             time.sleep(1)
             for status in (node.status() for node in nodes):
@@ -82,7 +82,9 @@ def test_a_flood_causes_no_election_and_marks_nobody_down(lab):
 
 @pytest.mark.short
 def test_requests_that_queue_for_a_second_are_shed_by_class_and_retried_by_the_sdk(lab):
-    lab.cluster(2)[0].fill("k", 1, 1000)
+    # The flood and the SDKs must share one queue. They use the root credentials, because without a quorum any other key is
+    # refused at the read barrier, before it queues.
+    lab.cluster(2, cores=1)[0].fill("k", 1, 1000)
     leader, follower = lab.leader(), lab.follower()
     clients = [leader.boto3(retries={"mode": mode, "total_max_attempts": 10}) for mode in ("legacy", "standard", "adaptive")]
     refused = set()
@@ -123,7 +125,7 @@ def read_from(point):
 
 def test_a_slow_drive_shows_in_health_and_reads_avoid_it(lab):
     owner, other = lab.add(), lab.add()
-    slow = lab.node()
+    slow = lab.node(drives=0)
     slow.drives.append(point := disk.mounted("a slow drive", 2048))
     slow.start()
     lab.settle()

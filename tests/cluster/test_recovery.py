@@ -175,6 +175,7 @@ def test_requests_that_the_log_revives_are_listed(lab):
     leader = lab.leader()
     lab.follower().kill()
     with pytest.raises(Exception, match="SlowDown|timeout"):
+        # Any other key would wait for a quorum before its command reaches the log.
         leader.boto3(read_timeout=3, retries={"total_max_attempts": 1}).delete_object(Bucket=BUCKET, Key="k0")
     leader.kill()
     assert f"delete {BUCKET}/k0" in recover(leader)
@@ -212,7 +213,7 @@ def test_a_backup_restores_a_node_whose_data_directory_is_lost_and_keeps_newer_s
     node.fill("later", 3, 300_000)
     node.kill()
     shutil.rmtree(node.data_dir)
-    drives = [flag for path in node.drives for flag in ("--drive", path)]
+    drives = node.drive_flags()
     whole = file.read_bytes()
     for broken in (whole[:-1], whole[:500] + bytes([whole[500] ^ 1]) + whole[501:]):
         file.write_bytes(broken)
@@ -237,12 +238,12 @@ def contents(directories):
 @pytest.mark.short
 def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(lab):
     """Regression: the scratch node took the drives at the paths in the backup, and deleted the shards of newer objects."""
-    real = lab.add(drives=2)
+    real = lab.add()
     objects, file = mixed(real), real.data_dir.with_name("backup")
     real.does("backup", file)
     objects |= mixed(real, "later")
     real.stop()
-    before, scratch = contents(real.drives), lab.node()
+    before, scratch = contents(real.drives), lab.node(drives=0)
     assert f"takes over these drives: {real.drives[0]}." in scratch.verb("recover", "--from", file, "--drive", real.drives[0])[1]
     assert f"left untouched, and count as missing: {real.drives[0]}, {real.drives[1]}." in recover(scratch, "--from", file)
     assert scratch.s3(6).list_objects_v2(Bucket=BUCKET)["KeyCount"] == 10
@@ -256,13 +257,18 @@ def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(l
     real.check(objects)
 
 
+def stored_backups(node):
+    """Returns the backups on a node's drives, the oldest first."""
+    return sorted(node.stored("backups/*.backup"), key=lambda path: path.name)
+
+
 def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
-    nodes = lab.cluster(3, drives=1)
+    nodes = lab.cluster(3)
     kept = DataSet(nodes[1])
     kept.add(nodes[1], "a")
     deleted = nodes[0].fill("deleted", 1, 300_000)
     lab.follower().does("tune", "--backup-interval", "1s")
-    backups = lambda: sorted(nodes[2].drives[0].glob("backups/*.backup"))
+    backups = lambda: stored_backups(nodes[2])
     first = until(backups)[0]
     until(lambda: not first.exists() and len(backups()) == 4)
     nodes[0].does("tune", "--backup-interval", "default")
@@ -272,11 +278,11 @@ def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
     for node in nodes:
         node.kill()
         shutil.rmtree(node.data_dir)
-    said = nodes[2].verb("recover", "--drive", nodes[2].drives[0])[1]
+    said = nodes[2].verb("recover", *nodes[2].drive_flags())[1]
     latest = re.search(r"the latest on this node's drives is (\S+)", said)[1]
-    recover(nodes[2], "--from", latest, "--drive", nodes[2].drives[0])
+    recover(nodes[2], "--from", latest, *nodes[2].drive_flags())
     for node in nodes[:2]:
-        node.readmit(nodes[2], "--drive", node.drives[0])
+        node.readmit(nodes[2], *node.drive_flags())
     lab.settle()
     until(lambda: damaged(nodes[0]) == dict.fromkeys(deleted, "lost"))
     nodes[0].s3().delete_object(Bucket=BUCKET, Key="deleted0")
@@ -349,17 +355,17 @@ def test_two_of_three_nodes_with_damaged_metadata_wait_for_a_recovery(lab):
 
 
 def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_another_is_down(lab):
-    nodes = lab.cluster(5, drives=1)
+    nodes = lab.cluster(5)
     objects, lost, away = mixed(nodes[0]), nodes[0], nodes[4]
     token = lost.cli("token", "--data-dir", nodes[1].data_dir).split()[-1]
-    copy = ["--data-dir", lost.data_dir.with_name("second"), "--drive", lost.drives[0], "--token", token]
+    copy = ["--data-dir", lost.data_dir.with_name("second"), *lost.drive_flags(), "--token", token]
     assert "still up" in subprocess.run([binary(), "join", "--readmit", *copy], capture_output=True, text=True).stderr
     away.kill()
     lost.kill()
     shutil.rmtree(lost.data_dir)
     nodes[1].wait_down(lost)
     lab.leader()
-    lost.readmit(nodes[1], "--drive", lost.drives[0])
+    lost.readmit(nodes[1], *lost.drive_flags())
     start_together([away])
     lab.settle()
     lab.healed()
@@ -369,13 +375,13 @@ def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_a
 
 
 def test_a_re_encoding_is_followed_by_a_backup_that_names_the_new_shards(lab):
-    first = lab.add(drives=1)
+    first = lab.add()
     objects = mixed(first)
-    backups = lambda: sorted(first.drives[0].glob("backups/*.backup"))
+    backups = lambda: stored_backups(first)
     first.does("tune", "--backup-interval", "1s")
     until(backups)
     first.does("tune", "--backup-interval", "default")
-    second = lab.add(drives=1)
+    second = lab.add()
     lab.settle()
     lab.healed()
     # The job waits up to ten seconds.
@@ -383,7 +389,7 @@ def test_a_re_encoding_is_followed_by_a_backup_that_names_the_new_shards(lab):
     for node in (first, second):
         node.kill()
         shutil.rmtree(node.data_dir)
-    recover(first, "--from", backups()[-1], "--drive", first.drives[0])
+    recover(first, "--from", backups()[-1], *first.drive_flags())
     first.check(objects)
 
 

@@ -19,7 +19,13 @@ JOB_READER = "job-scan-0"
 
 
 def extents(node):
-    return sorted(node.data_dir.glob("core-*/extent-*"))
+    return node.stored("core-*/extent-*")
+
+
+def rot(node, offsets):
+    """Corrupts these offsets in every extent segment, since a shard may be at any core and on any drive."""
+    for path in extents(node):
+        disk.rot(path, offsets)
 
 
 def grown(lab):
@@ -105,9 +111,9 @@ def test_a_dead_node_is_rebuilt_on_the_others_under_load(lab):
         dead.kill()
         others[0].shows(lambda status: status["members"][3]["state"] == "out")
         lab.healed()
-        assert others[0].drive(dead.data_dir, dead)["shards"] == 0
+        assert others[0].shards(dead) == 0
         dead.start()
-        until(lambda: others[0].drive(dead.data_dir, dead)["shards"], 60, "shards to return")
+        until(lambda: others[0].shards(dead), 60, "shards to return")
         lab.healed()
 
 
@@ -117,7 +123,7 @@ def test_lost_files_are_rebuilt_and_no_other_node_can_stop_meanwhile(lab, lost):
     objects = {**first.fill("k", 10, 300_000), **first.fill("large", 1, 24 * MIB)}
     first.does("tune", "--repair-rate", "1MiB")
     second.stop()
-    for path in second.data_dir.glob(lost):
+    for path in second.stored(lost):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     second.start()
     assert third.refuses("can-stop")
@@ -132,7 +138,7 @@ def test_lost_files_are_rebuilt_and_no_other_node_can_stop_meanwhile(lab, lost):
 def test_a_read_that_meets_corruption_gets_the_shard_rebuilt(lab):
     nodes = lab.cluster(2)
     objects = nodes[0].fill("k", 1, 3 * MIB)
-    disk.rot(extents(nodes[0])[0], [5 * BLOCK + 20_000])
+    rot(nodes[0], [5 * BLOCK + 20_000])
     nodes[0].check(objects)
     until(lambda: nodes[0].job("repair")["done_blobs"] == 1, what="repair")
     lab.healed()
@@ -148,7 +154,7 @@ def test_a_shard_is_rebuilt_while_every_stripe_has_k_good_blocks(lab, is_known):
     lab.healed()
     nodes[4].kill()
     for node, stripe in ((nodes[1], 5), (nodes[2], 12)):
-        disk.rot(extents(node)[0], [stripe * BLOCK + 20_000])
+        rot(node, [stripe * BLOCK + 20_000])
     if is_known:
         assert "2 damaged shards" in nodes[0].refuses("scrub")
         until(lambda: nodes[0].job("repair")["done_blobs"] == 2, 60, "repair")
@@ -214,7 +220,7 @@ def test_repair_needs_no_keys_and_copies_no_corruption(lab, tmp_path):
     objects = {(f"{kind}-{size}-{n}", kind): os.urandom(size) for kind in keys for size in sizes for n in range(4)}
     for (key, kind), body in objects.items():
         s3.put_object(Bucket=BUCKET, Key=key, Body=body, **keys[kind])
-    disk.rot(extents(second)[0], range(10_000, 9_000_000, 150_000))
+    rot(second, range(10_000, 9_000_000, 150_000))
 
     def join_without_key(*flags):
         node = lab.node()

@@ -9,6 +9,9 @@ import pytest
 
 from support.lab import start_together, until
 
+# A copy of the data directory must hold the whole node. test_drives.py tests copies that lack the drives.
+pytestmark = pytest.mark.shape(drives=0)
+
 
 def copy(node, target=None):
     """Copies a node's directory. A running node is frozen meanwhile, as by a snapshot."""

@@ -8,7 +8,7 @@ import pytest
 
 from support.access import outcome
 from support.admin import call, remote_command
-from support.lab import BUCKET, MIB
+from support.lab import BUCKET, MIB, USER_NAME
 
 
 @contextlib.contextmanager
@@ -44,7 +44,7 @@ def test_a_trace_shows_the_matching_requests_of_all_nodes_with_their_stages(lab)
         stages = request["stages_us"]
         assert min(stages["auth"], stages["receive"], stages["sync"], stages["commit"]) > 0
         assert 0.9 * request["duration_us"] < sum(stages.values()) <= request["duration_us"]
-    assert f"{nodes[1].name} 404 GetObject {BUCKET}/a\\nb root@127.0.0.1" in line and line.endswith(" NoSuchKey\n")
+    assert f"{nodes[1].name} 404 GetObject {BUCKET}/a\\nb {USER_NAME}@127.0.0.1" in line and line.endswith(" NoSuchKey\n")
 
 
 def test_a_trace_says_what_it_lacks(lab):

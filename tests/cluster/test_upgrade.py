@@ -27,8 +27,9 @@ def switch(lab, node, program):
     node.start()
 
 
-def contents(directory):
-    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in directory.rglob("*")}
+def contents(node):
+    paths = [*node.data_dir.rglob("*"), *node.stored("**/*")]
+    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in paths}
 
 
 def test_three_nodes_are_upgraded_under_load_with_a_rollback(lab):
@@ -53,8 +54,8 @@ def test_three_nodes_are_upgraded_under_load_with_a_rollback(lab):
     kept.finish(second)
 
     second.stop()
-    before, second.binary = contents(second.data_dir), old
-    assert f"generation {generation + 1}" in second.refusal() and contents(second.data_dir) == before
+    before, second.binary = contents(second), old
+    assert f"generation {generation + 1}" in second.refusal() and contents(second) == before
     assert f"generation {generation + 1}" in lab.node().refusal()
 
 
@@ -62,7 +63,7 @@ def test_three_nodes_are_upgraded_under_load_with_a_rollback(lab):
 @pytest.mark.parametrize("source", ["directory", "backup"])
 @pytest.mark.parametrize("fixture", sorted((ROOT / "tests/fixtures").glob("*.tar.xz")), ids=lambda path: path.name)
 def test_the_data_of_each_release_is_read(lab, fixture, source):
-    node = lab.node()
+    node = lab.node(drives=0)
     root = node.data_dir.parent
     subprocess.run(["tar", "--extract", "--no-same-owner", "--file", fixture, "--directory", root], check=True)
     node.founded, node.drives = True, sorted(root.glob("drive-*"))
@@ -70,7 +71,7 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
     if source == "backup":
         node.does("recover", "--force", "--from", root / "metadata.backup")
     node.start()
-    s3, expected = node.s3(), json.loads((root / "expected.json").read_text())
+    s3, expected = node.boto3(), json.loads((root / "expected.json").read_text())
     for at, fields in expected["objects"]:
         reply = s3.get_object(**at)
         reply["sha256"] = hashlib.sha256(reply["Body"].read()).hexdigest()

@@ -24,10 +24,6 @@ def names(node):
     return [member["name"] for member in node.status()["members"] if member["state"] != "removed"]
 
 
-def shards(asked, node):
-    return sum(drive["shards"] for drive in asked.member(node)["drives"])
-
-
 @pytest.mark.short
 def test_a_dead_node_is_drained_and_removed(lab):
     objects, dead = mixed(lab.cluster(4)[0]), lab.follower()
@@ -36,7 +32,7 @@ def test_a_dead_node_is_drained_and_removed(lab):
     asked.wait_down(dead)
     assert "drain" in asked.refuses("remove", "--node", dead.name)
     asked.does("drain", "--node", dead.name)
-    assert shards(asked, dead) == 0
+    assert asked.shards(dead) == 0
     asked.does("remove", "--node", str(asked.member(dead)["number"]))
     assert dead.name not in names(asked) and "removed" in dead.refusal()
     lab.settle()
@@ -68,7 +64,7 @@ def test_a_drain_asks_before_it_lowers_the_profile_and_undrain_takes_it_back(lab
     assert at_a_terminal(asked, "n\n", "drain", "--node", node.name) == 1 and asked.member(node)["state"] == "active"
     assert at_a_terminal(asked, "y\n", "drain", "--node", node.name) == 0
     data = lab.healed()
-    assert (data["profile"], data["tolerates"]["nodes"], shards(asked, node)) == ("2+1", 1, 0)
+    assert (data["profile"], data["tolerates"]["nodes"], asked.shards(node)) == ("2+1", 1, 0)
     asked.does("undrain", "--node", node.name)
     asked.shows(lambda status: status["data"]["profile"] == "3+2" and status["data"]["tolerates"]["nodes"] == 2)
     with lab.without(*lab.nodes[:2]) as survivor:
@@ -87,7 +83,7 @@ def at_a_terminal(node, answer, *verb):
 def test_a_drain_goes_on_when_nobody_watches_and_after_a_restart(lab):
     nodes = lab.cluster(4)
     objects, asked = nodes[0].fill("k", 12, 8 * MIB), lab.follower()
-    node = max((node for node in nodes if node is not asked), key=lambda node: shards(asked, node))
+    node = max((node for node in nodes if node is not asked), key=lambda node: asked.shards(node))
     asked.does("tune", "--repair-rate", "1MiB")
     # A shell makes its background jobs, and so perhaps this test, ignore SIGINT.
     command = ["env", "--default-signal=INT", binary(), "drain", "--data-dir", asked.data_dir, "--node", node.name]
@@ -100,7 +96,7 @@ def test_a_drain_goes_on_when_nobody_watches_and_after_a_restart(lab):
         each.kill()
     start_together(nodes)
     asked.does("tune", "--repair-rate", "default")
-    until(lambda: shards(asked, node) == 0, 60, "the drain")
+    until(lambda: asked.shards(node) == 0, 60, "the drain")
     with lab.without(node):
         asked.check(objects)
 
@@ -110,7 +106,7 @@ def test_a_drain_says_beforehand_that_space_is_short(lab):
     node = lab.node(drives=1)
     node.drives.append(point := disk.mounted("a small drive", 1024))
     node.start()
-    node.s3(6).create_bucket(Bucket=BUCKET)
+    node.set_up()
     node.does("profile", "1+0", "--yes")
     objects = node.fill("k", 20, 16 * MIB)
     disk.fill(point, 300 * MIB)
@@ -121,7 +117,7 @@ def test_a_drain_says_beforehand_that_space_is_short(lab):
 
 
 def test_the_last_drive_cannot_be_drained_or_removed(lab):
-    node = lab.add()
+    node = lab.add(drives=0)
     for verb in (["drain"], ["drain", "--drive", "0"], ["remove", "--force"]):
         assert "no drive would be left" in node.refuses(*verb, "--node", node.name, "--yes")
     assert "typo" in node.refuses("drain", "--node", "typo")
@@ -231,16 +227,13 @@ def test_new_zones_move_the_shards(lab):
         survivor.check(objects)
 
 
-def extent(node):
-    return next(node.data_dir.glob("core-*/extent-*"))
-
-
 @pytest.mark.parametrize("trigger", [["scrub"], ["tune", "--scrub-interval", "10s"]], ids=["requested", "continuous"])
 def test_a_scrub_finds_corruption_that_nobody_reads(lab, trigger):
     nodes = lab.cluster(4)
     objects, asked = nodes[0].fill("k", 20, MIB), lab.follower()
     absent = lab.follower(asked)
-    disk.rot(extent(asked), range(20_000, 4 * MIB, 200_000))
+    for path in asked.stored("core-*/extent-*"):
+        disk.rot(path, range(20_000, 4 * MIB, 200_000))
     with lab.without(absent):
         code, said = asked.verb(*trigger)
         assert (code == 1 and "damaged shard" in said and f"{absent.name} is down" in said) or trigger[0] == "tune", said
@@ -254,7 +247,8 @@ def test_a_scrub_finds_corruption_that_nobody_reads(lab, trigger):
 
 def test_a_scrub_resumes_after_a_restart_and_can_be_cancelled(lab):
     node = lab.add()
-    node.fill("k", 120, 256 << 10)
+    # Each object has a shard on both drives.
+    node.fill("k", 60, 256 << 10)
     node.does("tune", "--scrub-rate", "1MiB")
     node.does("scrub", "--no-wait")
     node.shows(lambda _: node.job("scrub")["done_blobs"] >= 50)

@@ -215,7 +215,7 @@ def measure(server, seconds):
     table, faults, memory, disk, kernel = {}, [], 0, 0, 0
     for _ in processes:
         while results.empty():
-            memory, disk = max(memory, server.memory_bytes()), max(disk, disk_bytes(server.data_dir))
+            memory, disk = max(memory, server.memory_bytes()), max(disk, disk_bytes(server.data_dir.parent))
             kernel = max(kernel, kernel_bytes())
             time.sleep(0.2)
         name, latencies, failed = results.get()

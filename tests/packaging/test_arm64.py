@@ -47,8 +47,8 @@ def test_objects_have_the_right_checksums_and_this_machines_binary_reads_them(la
     node = lab.node()
     native, node.binary = node.binary, emulated
     node.start(300)
+    node.set_up()
     s3, objects = node.s3(6), {}
-    s3.create_bucket(Bucket=BUCKET)
     for algorithm, digest in CHECKSUMS.items():
         for size in (1000, 9_000_001):
             key, body = f"{algorithm}-{size}", os.urandom(size)

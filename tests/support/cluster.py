@@ -6,16 +6,15 @@ The namespaces belong to the test's processes, so they disappear when the test e
 import atexit
 import os
 import random
-import shutil
 import signal
 import subprocess
 import sys
 import threading
 import time
 
-from .lab import flaws
+from .lab import Member, flaws
 from .load import Worker
-from .server import Server, binary, clean_env
+from .server import binary, clean_env
 from .session import FAULTS, Session
 
 # HTTP statuses that SDKs retry.
@@ -42,7 +41,7 @@ def ip(command, *inside):
     subprocess.run([*inside, "ip", *command.split()], check=True)
 
 
-class Node(Server):
+class Node(Member):
     """A node that listens at 10.77.0.NUMBER. The first one founds the cluster."""
 
     def __init__(self, number, first=None, **settings):
@@ -51,11 +50,7 @@ class Node(Server):
         atexit.register(self.holder.kill)
         self.inside = ["nsenter", f"--net=/proc/{self.holder.pid}/ns/net"]
         super().__init__(host=f"10.77.0.{number}", name=f"node{number}", first=first, **settings)
-        cpus = sorted(os.sched_getaffinity(0))
-        if self.cores < len(cpus):
-            # Otherwise all nodes would share the first CPUs.
-            own = {cpus[(number * self.cores + core) % len(cpus)] for core in range(self.cores)}
-            self.serve_args += ["--cpus", ",".join(map(str, own))]
+        self.take_cpus(number)
         while not self._has_own_network():
             time.sleep(0.01)
         ip(f"link add {self.name} type veth peer name eth0 netns {self.holder.pid}")
@@ -71,8 +66,8 @@ class Node(Server):
         return [*self.inside, *super().command()]
 
     def wipe(self):
-        """Deletes the data directory. At its next start the node joins as a new member that replaces the old one."""
-        shutil.rmtree(self.data_dir)
+        """Erases the node. At its next start the node joins as a new member that replaces the old one."""
+        self.erase()
         members = self.first.status()["members"]
         self.joining = ["--replaces", next(member["node_id"] for member in members if member["name"] == self.name)]
         self.founded = False
@@ -101,7 +96,7 @@ class Node(Server):
         self.stop()
         ip(f"link delete {self.name}")
         self.holder.kill()
-        shutil.rmtree(self.data_dir, True)
+        self.delete()
 
     def freeze(self):
         self.process.send_signal(signal.SIGSTOP)
@@ -114,14 +109,15 @@ class Node(Server):
 
 
 class Cluster:
-    """A running cluster of `count` nodes, with one bucket."""
+    """A running cluster of `count` nodes, with the restricted key and one bucket."""
 
     def __init__(self, count, **settings):
         self.settings, self.nodes, self.away = settings, [], set()
         self.bucket = "cluster"
         for _ in range(count):
             self.grow()
-        Session(self.nodes[0]).create_bucket(self.bucket)
+        self.nodes[0].import_user()
+        Session(self.nodes[0].user).create_bucket(self.bucket)
 
     def grow(self):
         node = Node(len(self.nodes) + 1, self.nodes[0] if self.nodes else None, **self.settings)
@@ -146,7 +142,7 @@ class Cluster:
 
 
 class ClusterSession:
-    """A client that sends each request to a random node and retries it if it fails."""
+    """A client that sends each request to a random node, signed with the restricted key, and retries it if it fails."""
 
     def __init__(self, cluster, timeout=10):
         self.cluster, self.timeout, self.sessions = cluster, timeout, {}
@@ -159,9 +155,9 @@ class ClusterSession:
 
     def _pick(self):
         node = self.rng.choice(self.cluster.nodes)
-        if node not in self.sessions:
-            self.sessions[node] = Session(node, self.timeout)
-        return self.sessions[node]
+        if node.endpoint not in self.sessions:
+            self.sessions[node.endpoint] = Session(node.user, self.timeout)
+        return self.sessions[node.endpoint]
 
     def __getattr__(self, name):
         """Wraps the `Session` method `name` in SDK-style retries."""

@@ -1,4 +1,6 @@
-"""Clusters of real processes on loopback, for the scenarios in tests/cluster. Needs no root."""
+"""Clusters of real processes on loopback, for the scenarios in tests/cluster. Needs no root.
+
+Unless a test asks for another shape, each node has two cores and two drives, and S3 requests are signed with a restricted key."""
 
 import contextlib
 import json
@@ -9,9 +11,13 @@ import subprocess
 import tempfile
 import time
 
+from .access import caller, policy
 from .server import Server, binary
 
 BUCKET = "lab"
+# The restricted key. It is imported, so its credentials are the same in every cluster.
+USER_NAME = "user"
+USER_CREDENTIALS = ("TESTUSERAAAAAAAAAAAA", "test-secret-of-the-key-that-only-uses-s3")
 KIB, MIB = 1 << 10, 1 << 20
 # The width of a terminal that `hamster status` must fit.
 COLUMNS = 100
@@ -49,8 +55,8 @@ def start_together(nodes):
 class Member(Server):
     """A node in a `Lab`. `extra_env` is added to its environment at its next start, and each of `drives` is a `--drive`."""
 
-    def __init__(self, extra_env=(), drives=0, zone=None, machine=None, **settings):
-        super().__init__(**{"cores": 1, **settings})
+    def __init__(self, extra_env=(), cores=2, drives=2, zone=None, machine=None, **settings):
+        super().__init__(cores=cores, **settings)
         self.extra_env, self.drives = dict(extra_env), []
         self.zone, self.machine = zone, machine
         for _ in range(drives):
@@ -64,12 +70,32 @@ class Member(Server):
     def labels(self):
         return ["--node", self.name, "--host", self.machine or self.name, *(["--zone", self.zone] if self.zone else [])]
 
+    def drive_flags(self):
+        return [flag for path in self.drives for flag in ("--drive", path)]
+
     def command(self):
-        return [*super().command(), *(flag for path in self.drives for flag in ("--drive", path))]
+        return [*super().command(), *self.drive_flags()]
+
+    def take_cpus(self, number):
+        """Gives the node with this number its share of the CPUs. Otherwise all nodes would share the first ones."""
+        cpus = sorted(os.sched_getaffinity(0))
+        if self.cores < len(cpus):
+            own = {cpus[(number * self.cores + core) % len(cpus)] for core in range(self.cores)}
+            self.serve_args += ["--cpus", ",".join(map(str, own))]
+
+    def stored(self, pattern):
+        """Returns the paths that match a glob pattern on any of the node's drives."""
+        return sorted(path for drive in self.drives or [self.data_dir] for path in drive.glob(pattern))
 
     def delete(self):
         for path in (self.data_dir, *self.drives):
             shutil.rmtree(path, True)
+
+    def erase(self):
+        """Deletes the data directory and empties the drives."""
+        self.delete()
+        for path in self.drives:
+            path.mkdir()
 
     def restart(self):
         assert self.stop() == 0
@@ -124,6 +150,10 @@ class Member(Server):
         """Returns the entry for the newest drive at `path` of `owner`, or of this node, in this node's status."""
         return [drive for drive in self.member(owner or self)["drives"] if drive["path"] == str(path)][-1]
 
+    def shards(self, owner):
+        """Counts the shards on the drives of `owner`, by this node's status."""
+        return sum(drive["shards"] for drive in self.member(owner)["drives"])
+
     def job(self, name):
         """Returns the entry for a job in this node's status. It is the sum over the nodes that are up."""
         return next(job for job in self.status()["jobs"] if job["name"] == name)
@@ -166,8 +196,29 @@ class Member(Server):
     def log(self):
         return self.log_path.read_text(errors="replace")
 
+    def import_user(self):
+        """Gives a new cluster the restricted key: it is no administrator, and its policy allows the S3 actions."""
+        access_key, secret_key = USER_CREDENTIALS
+        with tempfile.TemporaryDirectory() as folder:
+            secret_file = pathlib.Path(folder, "secret")
+            secret_file.write_text(secret_key)
+            policy_file = pathlib.Path(folder, "policy")
+            policy_file.write_text(policy({"Effect": "Allow", "Action": "s3:*", "Resource": "*"}))
+            self.cli("key", "import", USER_NAME, "--access-key-id", access_key, "--secret-file", secret_file,
+                     "--policy", policy_file, "--data-dir", self.data_dir)
+
+    def set_up(self):
+        """Gives a new cluster the restricted key and BUCKET."""
+        self.import_user()
+        self.s3(6).create_bucket(Bucket=BUCKET)
+
+    @property
+    def user(self):
+        """This node with the credentials of the restricted key. The node itself has the root credentials."""
+        return caller(self, *USER_CREDENTIALS)
+
     def s3(self, attempts=1):
-        return self.boto3(retries={"total_max_attempts": attempts, "mode": "standard"}, read_timeout=40)
+        return self.user.boto3(retries={"total_max_attempts": attempts, "mode": "standard"}, read_timeout=40)
 
     def fill(self, prefix, count, size):
         """Writes random objects, with the retries of an SDK. Returns their bytes by key."""
@@ -184,12 +235,13 @@ class Member(Server):
 
 
 class Lab:
-    """The nodes of one test."""
+    """The nodes of one test. `shape` has the settings of `Member` that all of them get."""
 
     bucket = BUCKET
 
-    def __init__(self):
+    def __init__(self, **shape):
         self.nodes = []
+        self.shape = shape
 
     def running(self):
         return [node for node in self.nodes if node.alive()]
@@ -197,20 +249,17 @@ class Lab:
     def node(self, **settings):
         """Creates a node without starting it. It will join the first running node, or found a cluster if none runs."""
         first = next((node for node in self.nodes if node.alive()), None)
-        node = Member(**{"name": f"node{len(self.nodes) + 1}", "first": first, **settings})
-        cpus = sorted(os.sched_getaffinity(0))
-        if node.cores == 1:
-            # Otherwise all nodes would share the first CPU.
-            node.serve_args += ["--cpus", str(cpus[len(self.nodes) % len(cpus)])]
+        node = Member(**{"name": f"node{len(self.nodes) + 1}", "first": first, **self.shape, **settings})
+        node.take_cpus(len(self.nodes))
         self.nodes.append(node)
         return node
 
     def add(self, **settings):
-        """Starts a new node. The first node also creates BUCKET."""
+        """Starts a new node. The first node also creates the restricted key and BUCKET."""
         node = self.node(**settings)
         node.start()
         if len(self.nodes) == 1:
-            node.s3(6).create_bucket(Bucket=BUCKET)
+            node.set_up()
         return node
 
     def replace(self, lost, **settings):
@@ -285,12 +334,13 @@ class Lab:
 
 
 def server_under_test(nodes, **settings):
-    """Starts `nodes` nodes and returns the only one, or a follower. The nodes are killed when this process exits."""
+    """Starts `nodes` nodes and returns the only one, or a follower with the restricted key.
+
+    The nodes are killed when this process exits."""
     if nodes == 1:
         server = Server(**settings)
         server.start()
         return server
     lab = Lab()
-    members = lab.cluster(nodes, **settings)
-    leader = lab.leader()
-    return next(member for member in members if member is not leader)
+    lab.cluster(nodes, **settings)
+    return lab.follower().user

@@ -6,7 +6,7 @@ import os
 import subprocess
 
 from .cluster import Node, create_bridge
-from .lab import Lab, Member
+from .lab import Lab
 
 CLONE_NEWNET = 0x40000000
 RULES = "table ip faults {\nchain input {\ntype filter hook input priority 0\n%s\n}\n}\n"
@@ -25,8 +25,8 @@ def own_network():
             assert libc.setns(original.fileno(), CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
 
 
-class NetworkMember(Node, Member):
-    """A `Member` in a network namespace of its own."""
+class NetworkMember(Node):
+    """A `Node` whose packets can be filtered."""
 
     def nft(self, script):
         subprocess.run([*self.inside, "nft", "-f", "-"], input=script, text=True, check=True)
@@ -43,7 +43,7 @@ class NetworkLab(Lab):
 
     def node(self, **settings):
         first = next(iter(self.running()), None)
-        node = NetworkMember(len(self.nodes) + 1, first, **settings)
+        node = NetworkMember(len(self.nodes) + 1, first, **{**self.shape, **settings})
         self.nodes.append(node)
         return node
 

@@ -42,7 +42,7 @@ class Load:
             for worker in self.workers:
                 worker.join(90)
         assert [worker.error or worker.fault for worker in self.workers] == [None] * len(self.workers)
-        failures = verify_all(self.lab.running()[0], self.lab.bucket, self.workers)
+        failures = verify_all(self.lab.running()[0].user, self.lab.bucket, self.workers)
         assert not failures, failures
 
     def writes(self):
