@@ -74,6 +74,8 @@ def test_three_whole_lifecycles_keep_every_byte_and_waste_no_space(lab, tmp_path
             lab.replace(lost, **keyed)
         with story.step("shrink to five", "3+2"):
             lab.retire(lab.leader(), "--yes")
+        # The ten drives could still hold 4+2, but two shards of each blob would then share a node.
+        assert lab.healed()["tolerates"]["nodes"] == 2
         with story.step("shrink to three", "2+1", optimized=False):
             for node in lab.running()[:2]:
                 lab.retire(node, "--yes")
