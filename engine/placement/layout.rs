@@ -173,6 +173,46 @@ impl Layout {
         self.drives_per_node(usable).map(|drives| drives.min(most)).sum::<usize>() >= profile.shards()
     }
 
+    /// Whether blobs may keep their profile although new ones get `wanted`: the drives that stay can hold it, and spread it so
+    /// that it tolerates as many failures of zones, of hosts and of nodes.
+    pub fn may_keep(&self, profile: Profile, wanted: Profile) -> bool {
+        if profile == wanted {
+            return true;
+        }
+        let is_as_safe = |level| self.best_tolerance(profile, level) >= self.best_tolerance(wanted, level);
+        self.fits(profile, |drive| drive.role != Role::Draining)
+            && (0..Domains::default().len()).all(is_as_safe)
+    }
+
+    /// Returns how many domains of one level of [`Domains`] may fail, if the shards are spread as evenly as possible over the
+    /// drives that stay.
+    fn best_tolerance(&self, profile: Profile, level: usize) -> usize {
+        let mut room_by_domain: BTreeMap<u16, usize> = BTreeMap::new();
+        let mut first = 0;
+        for node in self.drives.chunk_by(|a, b| a.id.node() == b.id.node()) {
+            let staying = node.iter().filter(|drive| drive.role != Role::Draining).count();
+            *room_by_domain.entry(self.domains[first][level]).or_default() +=
+                staying.min(self.shards_per_node(profile));
+            first += node.len();
+        }
+        // The domains with the least room take their part first, which leaves the fullest ones at the end.
+        let mut shards: Vec<usize> = room_by_domain.into_values().collect();
+        shards.sort_unstable();
+        let mut shards_left = profile.shards();
+        let mut domains_left = shards.len();
+        for count in &mut shards {
+            *count = (*count).min(shards_left / domains_left);
+            shards_left -= *count;
+            domains_left -= 1;
+        }
+        let mut lost = 0;
+        let is_tolerated = |count: &&usize| {
+            lost += **count;
+            lost <= profile.m.into()
+        };
+        shards.iter().rev().take_while(is_tolerated).count()
+    }
+
     /// The maximum number of a blob's shards on one node.
     pub(super) fn shards_per_node(&self, profile: Profile) -> usize {
         if self.has_several_nodes() { usize::from(profile.m.max(1)) } else { usize::MAX }

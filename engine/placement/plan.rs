@@ -60,7 +60,7 @@ impl PartialEq for Topology {
 pub enum Reason {
     /// A shard is missing, or the profile is smaller than the cluster's.
     Repair,
-    /// A shard is on a draining drive, or the remaining drives cannot hold the profile.
+    /// A shard is on a draining drive, or the remaining drives cannot hold the profile as safely as the cluster's.
     Drain,
     /// The shards share more failure domains than necessary.
     Spread,
@@ -172,7 +172,7 @@ pub fn reencode_reason(layout: &Layout, group: &Group) -> Option<Reason> {
         None
     } else if group.profile.m < wanted.m || group.is_provisional {
         Some(Reason::Repair)
-    } else if !layout.fits(group.profile, |drive| drive.role != Role::Draining) {
+    } else if !layout.may_keep(group.profile, wanted) {
         Some(Reason::Drain)
     } else {
         layout.is_optimizing().then_some(Reason::Optimize)

@@ -64,7 +64,7 @@ fn follow(topology: &Topology, mut group: Group) -> Group {
             }
             Action::Reencode { profile, to } => {
                 assert_eq!((*profile, to.len()), (group.wanted(layout.profile()), profile.shards()));
-                let is_forced = !layout.fits(group.profile, |drive| drive.role != Role::Draining);
+                let is_forced = !layout.may_keep(group.profile, *profile);
                 assert!(
                     profile.m > group.profile.m
                         || group.is_provisional
@@ -193,4 +193,16 @@ fn repair_chooses_the_zone_that_lacks_a_shard_and_spread_restores_it_later() {
         assert_eq!(reason(&topology, &crowded), Some(Reason::Spread));
         assert_eq!(tolerance(&topology, &follow(&topology, crowded)).zones, 1);
     }
+}
+
+/// Regression: two of the six shards went to one node, so the blob tolerated one failure where the drain had promised two.
+#[test]
+fn a_drain_reencodes_a_blob_that_would_tolerate_fewer_failures_than_a_new_one() {
+    let group = group(4, 2, &[1, 2, 3, 4, 5, 6]);
+    let topology = healthy(with_role(nodes(&[2; 6]), 6, Role::Draining));
+    assert_eq!(reason(&topology, &group), Some(Reason::Drain));
+    let end = follow(&topology, group);
+    assert_eq!((end.profile, tolerance(&topology, &end).nodes), (profile(3, 2), 2));
+    // On three nodes, both profiles tolerate one failure.
+    assert!(healthy(nodes(&[2; 3])).layout.may_keep(profile(4, 2), profile(2, 1)));
 }

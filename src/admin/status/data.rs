@@ -81,7 +81,7 @@ pub struct Pending {
     /// A shard is missing, or the profile has less parity than the cluster's.
     #[prost(message, required, tag = "1")]
     pub repair: Count,
-    /// A shard is on a draining drive, or the remaining drives cannot hold the profile.
+    /// A shard is on a draining drive, or the remaining drives cannot hold the profile as safely as the cluster's.
     #[prost(message, required, tag = "2")]
     pub drain: Count,
     /// The shards share more failure domains than necessary.

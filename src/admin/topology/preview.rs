@@ -94,7 +94,7 @@ impl Forecast {
         let layout = &self.healthy.layout;
         let is_draining = |id: &DriveId| layout.drive(*id).is_some_and(|drive| drive.role == Role::Draining);
         group.drives.iter().any(is_draining)
-            || !layout.fits(group.profile, |drive| drive.role != Role::Draining)
+            || !layout.may_keep(group.profile, group.wanted(layout.profile()))
     }
 
     /// Changes the group as the action would, and accounts for its space.

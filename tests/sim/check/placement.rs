@@ -147,7 +147,10 @@ impl Topology {
     ) -> Result<(), String> {
         let live: Vec<DriveId> = self.staying().into_iter().filter(|drive| live.contains(drive)).collect();
         let (own, (k, m)) = ((blob.k, blob.m), self.profile_of(blob));
-        let may_keep = !is_optimized && !blob.is_provisional && blob.m >= m && self.fits(own);
+        // Two of its shards would share a node, where a new blob has a node for each.
+        let nodes = node_count(&self.staying()) as u32;
+        let is_weaker = blob.m == m && m > 0 && (k + m..blob.k + blob.m).contains(&nodes);
+        let may_keep = !is_optimized && !blob.is_provisional && blob.m >= m && self.fits(own) && !is_weaker;
         // Nothing is re-encoded while there are too few drives for the profile.
         let has_profile = own == (k, m) || may_keep || self.room(&live, m) < k + m;
         let shards = shards_on(blob, &live);
