@@ -190,12 +190,16 @@ impl Tenants {
     async fn use_quota(self: Rc<Self>) {
         let mut random = control::random();
         while self.pause(3000).await {
-            let path = format!("{LIMITED}/{}", random.below(6));
+            let number = random.below(6);
+            let path = format!("{LIMITED}/{number}");
             let request = match random.below(6) {
                 0 | 1 => Request::new("DELETE", path),
                 2 => put(&path, &mut random),
-                3 => Request::new("PUT", path)
-                    .header("x-amz-copy-source", format!("{LIMITED}/{}", random.below(6))),
+                3 => {
+                    // An object cannot be copied onto itself unchanged.
+                    let source = (number + 1 + random.below(5)) % 6;
+                    Request::new("PUT", path).header("x-amz-copy-source", format!("{LIMITED}/{source}"))
+                }
                 _ => {
                     self.upload(&path, &mut random).await;
                     continue;
