@@ -10,6 +10,7 @@ mod monitor;
 mod promises;
 mod recovery;
 mod rotation;
+mod scenes;
 mod settle;
 mod upgrade;
 mod verbs;
@@ -397,7 +398,7 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
             ))
         });
         form(&cluster, count, &faults, &mut random).await?;
-        safety(&cluster, &faults, encryption, &mut random).await?;
+        safety(&cluster, &faults, only.is_none(), encryption, &mut random).await?;
         if cluster.has_failed() { Ok(()) } else { settle::run(&cluster, &mut random).await }
     };
     cluster.shared.verify(phases.await);
@@ -444,6 +445,7 @@ async fn form(cluster: &Cluster, count: usize, faults: &[Fault], random: &mut Ra
 async fn safety(
     cluster: &Rc<Cluster>,
     faults: &[Fault],
+    plays_a_scene: bool,
     encryption: Option<JoinHandle<()>>,
     random: &mut Random,
 ) -> Result<(), String> {
@@ -468,6 +470,9 @@ async fn safety(
         tasks.push(spawn(rotation::rotate(cluster.clone())));
     }
     tasks.extend(encryption);
+    if plays_a_scene {
+        scenes::play(cluster, random).await?;
+    }
     for _ in 0..2 + random.index(8) {
         let upgrade = random.one_in(3).then(|| spawn(upgrade::step(cluster.clone())));
         faults::round(cluster, faults, random, upgrade).await?;

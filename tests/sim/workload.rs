@@ -15,6 +15,7 @@ mod pipeline;
 mod probes;
 mod race;
 mod retention;
+mod sentinel;
 mod tenants;
 mod uploads;
 mod versions;
@@ -33,6 +34,7 @@ pub use mix::Op;
 pub use probes::Probes;
 pub use race::race;
 pub use retention::test_retention;
+pub use sentinel::Sentinel;
 pub use tenants::{Tenants, check_keys};
 
 use crate::check::availability::Availability;

@@ -30,12 +30,14 @@ pub async fn inject(cluster: &Cluster, node: Rc<Node>, random: &mut Random) {
             control::damage_links(node.id, LinkDefect::Slow(random.between(10_000, 60_000)), duration);
             cluster.intermittent(duration, LINK_RECOVERY).await;
         }
-        // This defect fails every probe, so it must do no more harm than a node that is down.
-        _ => {
-            control::damage_links(node.id, LinkDefect::LosesLargePackets, duration);
-            impair(cluster, &[node], duration).await;
-        }
+        _ => lose_large_packets(cluster, node, duration).await,
     }
+}
+
+/// This defect fails every probe, so it must do no more harm than a node that is down.
+pub async fn lose_large_packets(cluster: &Cluster, node: Rc<Node>, duration: Duration) {
+    control::damage_links(node.id, LinkDefect::LosesLargePackets, duration);
+    impair(cluster, &[node], duration).await;
 }
 
 async fn impair(cluster: &Cluster, nodes: &[Rc<Node>], duration: Duration) {
@@ -46,7 +48,8 @@ async fn impair(cluster: &Cluster, nodes: &[Rc<Node>], duration: Duration) {
     cluster.impair(nodes, duration, LINK_RECOVERY).await;
 }
 
-fn separate(one: &Node, other: &Node, duration: Duration) {
+/// Cuts the routes between two nodes.
+pub fn separate(one: &Node, other: &Node, duration: Duration) {
     control::partition_one_way(one.id, other.id, duration);
     control::partition_one_way(other.id, one.id, duration);
 }
@@ -66,7 +69,7 @@ async fn flap(cluster: &Cluster, node: &Node, duration: Duration, random: &mut R
 
 /// Cuts one node off, and the leader from all others but one. The remaining nodes must elect a leader, although that one still
 /// hears the old.
-async fn leave_one_voter(cluster: &Cluster, leader: Rc<Node>, duration: Duration, random: &mut Random) {
+pub async fn leave_one_voter(cluster: &Cluster, leader: Rc<Node>, duration: Duration, random: &mut Random) {
     control::record_fault(Fault::BadLink, "the leader reaches only one member");
     let others = cluster.others(&leader, random);
     let absent = others[0].clone();

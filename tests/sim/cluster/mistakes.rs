@@ -180,7 +180,7 @@ fn founder_or_any(cluster: &Cluster, random: &mut Random) -> Rc<Node> {
 }
 
 /// Waits until all nodes serve and the voter set has settled.
-async fn wait_for_voters(cluster: &Cluster) -> Result<(), String> {
+pub async fn wait_for_voters(cluster: &Cluster) -> Result<(), String> {
     cluster.wait_until_ready().await?;
     cluster
         .eventually(|| voters::check_settled(&cluster.rows(), &cluster.machines(), cluster.lost.get()))
