@@ -178,7 +178,7 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
     if !unclaimed.is_empty() {
         lines.push(format!("- These drives are left untouched, and count as missing: {}.", list(&unclaimed)));
         lines.push(
-            "  A --drive that names one, here or for `hamster serve`, takes it over. Give none in a test."
+            "  `hamster serve` does not use them, even with --drive. Unless this is a test, name them here."
                 .to_owned(),
         );
     }

@@ -126,7 +126,7 @@ pub fn readmit(
     let own = joined.members.get(&joined.number).cloned().unwrap_or_default();
     // The old log must be gone before the node has the certificate and the lineage to connect.
     replaced::request_resync(data.path(), false)?;
-    data.adopt_drives(&own.drives, drives)?;
+    data.adopt_drives(&own, drives)?;
     let NodeRecord { node_name, host, zone, capacity_bytes, .. } = &mut applicant.record;
     (*node_name, *host, *zone, *capacity_bytes) = (own.name, own.host, own.zone, own.capacity_bytes);
     finish(applicant, joined)

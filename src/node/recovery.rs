@@ -173,10 +173,21 @@ impl<'a> Recovery<'a> {
         Ok(recovery)
     }
 
+    /// Returns the node's id as its identity or its drives give it, and checks that they agree.
+    fn node_id(&self) -> Result<Option<Vec<u8>>> {
+        let own = self.identity.as_ref().map(|identity| identity.record.node.clone());
+        let owner = drives::owner(self.drives)?;
+        if own.is_some() && owner.is_some() && own != owner {
+            return Err(Error::usage("--drive names drives of another node than that of --data-dir"));
+        }
+        Ok(own.or(owner))
+    }
+
     fn read_local(&mut self) -> Result<()> {
         if self.identity.is_none() {
             return Err(self.needs_backup("it has no identity"));
         }
+        self.node_id()?;
         let (log, id) = (log_at(&self.data.before_resync(LOG_DIR)), self.node.number().into());
         let store = open_store(&self.data.before_resync(METADATA_DIR), Default::default())?;
         let tail = match &store {
@@ -226,12 +237,8 @@ impl<'a> Recovery<'a> {
                 file.path.display()
             )));
         }
-        let (own, owner) =
-            (self.identity.as_ref().map(|it| it.record.node.clone()), drives::owner(self.drives)?);
-        if own.is_some() && owner.is_some() && own != owner {
-            return Err(Error::usage("--drive names drives of another node than that of --data-dir"));
-        }
-        let (id, members) = (own.or(owner), &self.summary.members);
+        let id = self.node_id()?;
+        let members = &self.summary.members;
         let is_it = |member: &&Member| match (&id, name) {
             (Some(id), _) => member.record.node_id.to_bytes()[..] == id[..],
             (None, Some(name)) => member.record.name == name,
@@ -256,22 +263,28 @@ impl<'a> Recovery<'a> {
 
     /// The directories of the drives that the recovered node uses even without a `--drive`, except for the data directory.
     pub fn claimed_drives(&self) -> Vec<PathBuf> {
-        if self.data.has_started() { self.data.drive_paths() } else { self.drives.to_vec() }
+        let mut paths = self.data.drive_paths();
+        for path in self.drives {
+            if !paths.contains(path) {
+                paths.push(path.clone());
+            }
+        }
+        paths
     }
 
-    /// The directories at which the metadata has further drives of the node, if its own list of drives is lost.
+    /// The directories of the node's further drives, which the recovered node does not use even with a `--drive`.
     pub fn unclaimed_drives(&self) -> Vec<PathBuf> {
-        if self.data.has_started() {
-            return Vec::new();
-        }
+        let unclaimed = if self.data.has_started() {
+            self.data.unclaimed_drives()
+        } else {
+            let own = self.summary.members.iter().filter(|member| member.number == self.node.number());
+            own.flat_map(|member| &member.record.drives)
+                .filter(|drive| drive.number != 0 && drive.state() != DriveState::Removed)
+                .map(|drive| (drive.number, PathBuf::from(&drive.path)))
+                .collect()
+        };
         let named = drives::numbers(self.drives);
-        let own = self.summary.members.iter().filter(|member| member.number == self.node.number());
-        own.flat_map(|member| &member.record.drives)
-            .filter(|drive| {
-                drive.number != 0 && drive.state() != DriveState::Removed && !named.contains(&drive.number)
-            })
-            .map(|drive| PathBuf::from(&drive.path))
-            .collect()
+        unclaimed.into_iter().filter(|(number, _)| !named.contains(number)).map(|(_, path)| path).collect()
     }
 
     /// The other members, as the metadata or the identity knows them.
@@ -318,7 +331,7 @@ impl<'a> Recovery<'a> {
             Error::refused("this node was removed, or its metadata is older than its join: recover on another member")
         })?;
         survivor.record.public_key = identity.public_key()?;
-        data.adopt_drives(&survivor.record.drives, self.drives)?;
+        data.adopt_drives(&survivor.record, self.drives)?;
         data.set_aside(LOG_DIR)?;
         data.create_private_dirs()?;
         offline_work(offline::refound(&log_at(&data.path().join(LOG_DIR)), &*kv, &survivor))?;

@@ -428,3 +428,30 @@ def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snap
     late.wait_ready()
     late.check(objects)
     assert late.log().count("installing a metadata snapshot") == 1
+
+
+@pytest.mark.short
+def test_a_restored_directory_takes_no_drive_from_the_environment_of_the_service(lab):
+    """Regression: `recover` promised to leave the drives untouched, and `serve` then took those in HAMSTER_DRIVE."""
+    real = lab.add(drives=2)
+    objects, file = mixed(real), real.data_dir.with_name("backup")
+    real.does("backup", file)
+    newer = real.add_drive()
+    real.restart()
+    later = mixed(real, "later")
+    real.stop()
+    before = contents(real.drives)
+    scratch = lab.node(drives=0, extra_env={"HAMSTER_DRIVE": ",".join(map(str, real.drives))})
+    assert "left untouched" in recover(scratch, "--from", file)
+    assert f"give --drive {real.drives[0]} to" in scratch.drive(real.drives[0], real)["cause"]
+    scratch.shows(lambda status: f"--drive {newer} is not used" in str(status))
+    scratch.stop()
+    assert contents(real.drives) == before
+    real.start()
+    real.check(objects | later)
+    real.stop()
+
+    # If it was no test, a further recovery takes the drives that were forgotten.
+    explained = recover(scratch, *(flag for path in real.drives for flag in ("--drive", path)))
+    assert f"takes over these drives: {real.drives[0]}, {real.drives[1]}, {newer}." in explained and "left untouched" not in explained
+    scratch.check(objects)

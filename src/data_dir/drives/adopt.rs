@@ -1,13 +1,15 @@
 //! Gives a node's surviving drives to a data directory that is new or older, for `recover` and `join --readmit`.
+//!
+//! Only these two commands claim a drive. The flags of `serve` are no consent, because they come from a service's environment.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use raft::state::record::{DriveRecord, DriveState};
+use raft::state::record::{DriveRecord, DriveState, MemberRecord};
 
-use super::{DRIVES_FILE, DRIVES_RECORD, DataDir, DrivesRecord, Known, Secrecy, files, probe, record};
+use super::probe::Marker;
+use super::{DataDir, DrivesRecord, Known, files, probe};
 use crate::data_dir::user::Owner;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, note};
 
 /// Returns the id of the node whose drives are in these directories; `None` if none holds a drive.
 ///
@@ -44,56 +46,84 @@ impl DataDir {
     /// The directories of the drives that a start uses without any `--drive`, except for the data directory; empty if the record
     /// cannot be read.
     pub fn drive_paths(&self) -> Vec<PathBuf> {
-        let file = self.path.join(DRIVES_FILE);
-        let list = files::read(&file, Secrecy::Secret)
-            .and_then(|bytes| record::decode(DRIVES_RECORD, &bytes, &file));
-        let list: DrivesRecord = list.unwrap_or_default();
-        list.drives
-            .into_iter()
-            .filter(|known| !known.path.is_empty() && !known.is_unclaimed())
-            .map(|known| known.path.into())
-            .collect()
+        let known = self.known_drives().filter(|known| !known.path.is_empty() && !known.is_unclaimed());
+        known.map(|known| known.path.into()).collect()
     }
 
-    /// Accepts the node's drives although they may be newer than this directory. If the list of drives is lost, rebuilds it
-    /// from the node's member record. Of those drives it claims only the ones that are in the `given` directories: the paths in
-    /// the record may lead to the drives of a node that is intact, while this directory only tests a backup.
-    pub fn adopt_drives(&self, drives: &[DriveRecord], given: &[PathBuf]) -> Result<()> {
-        files::remove(&self.path.join(engine::io::PROBE_FILE))?;
-        if self.has_started() || drives.is_empty() {
-            return Ok(());
-        }
-        let markers = probe::for_each(given.to_vec(), probe::read_marker);
-        let mut claims = BTreeMap::new();
-        for (path, marker) in given.iter().zip(markers) {
-            let marker =
-                marker.map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
-            if let Some(marker) = marker {
-                let path = std::path::absolute(path).map_err(|error| files::cannot("find", path, &error))?;
-                claims.entry(marker.number).or_insert((path.components().collect::<PathBuf>(), marker.nonce));
-            }
-        }
-        let known = |drive: &DriveRecord| {
-            // Only the data directory is drive 0.
-            let is_default = drive.number == 0;
-            let (path, nonce) = match claims.get(&drive.number) {
-                _ if is_default => (String::new(), 0),
-                Some((path, nonce)) => (path.display().to_string(), *nonce),
-                None => (drive.path.clone(), 0),
-            };
-            Known {
-                number: drive.number,
-                path,
-                nonce,
-                is_default,
-                is_retired: drive.is_retired,
-                ..Known::default()
-            }
-        };
-        let list = DrivesRecord {
-            drives: drives.iter().filter(|drive| drive.state() != DriveState::Removed).map(known).collect(),
-            last_number: drives.iter().map(|drive| drive.number).max().unwrap_or(0),
-        };
-        files::replace_secret(&self.path.join(DRIVES_FILE), &record::encode(DRIVES_RECORD, &list))
+    /// The numbers and directories of the drives that are on record, but not claimed; empty if the record cannot be read.
+    pub fn unclaimed_drives(&self) -> Vec<(u32, PathBuf)> {
+        let unclaimed = self.known_drives().filter(Known::is_unclaimed);
+        unclaimed.map(|known| (known.number, known.path.into())).collect()
     }
+
+    fn known_drives(&self) -> impl Iterator<Item = Known> {
+        self.read_drives().ok().flatten().unwrap_or_default().drives.into_iter()
+    }
+
+    /// Accepts the drives of this `member` although they may be newer than this directory. If the list of drives is lost, rebuilds
+    /// it from the member's record. Of those drives it claims only the ones that are in the `given` directories, now or in a later
+    /// call: the paths in the record may lead to the drives of a node that is intact, while this directory only tests a backup.
+    pub fn adopt_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
+        files::remove(&self.path.join(engine::io::PROBE_FILE))?;
+        let mut list = match self.read_drives()? {
+            Some(list) => list,
+            None if member.drives.is_empty() => return Ok(()),
+            None => rebuild(&member.drives),
+        };
+        for (path, marker) in given.iter().zip(probe::for_each(given.to_vec(), probe::read_marker)) {
+            match marker {
+                Ok(Some(marker)) if marker.node == member.node_id.to_bytes() => {
+                    claim(&mut list, &member.drives, path, &marker)?;
+                }
+                Ok(Some(_)) => {
+                    note(format_args!("{} is not used: it holds a drive of another node", path.display()))
+                }
+                Ok(None) => {}
+                Err(cause) => note(format_args!("{} is not used: {cause}", path.display())),
+            }
+        }
+        self.write_drives(&list)
+    }
+}
+
+/// Returns the list of a member's drives, in which none is claimed.
+fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
+    let mut list = DrivesRecord { is_rebuilt: true, ..DrivesRecord::default() };
+    for drive in drives {
+        list.last_number = list.last_number.max(drive.number);
+        if drive.state() == DriveState::Removed {
+            continue;
+        }
+        // Only the data directory is drive 0.
+        let is_default = drive.number == 0;
+        list.drives.push(Known {
+            number: drive.number,
+            path: if is_default { String::new() } else { drive.path.clone() },
+            is_default,
+            is_retired: drive.is_retired,
+            ..Known::default()
+        });
+    }
+    list
+}
+
+/// Claims the drive at `path`, unless it is claimed already, or the member's `drives` show it as removed.
+fn claim(list: &mut DrivesRecord, drives: &[DriveRecord], path: &Path, marker: &Marker) -> Result<()> {
+    let number = marker.number;
+    if drives.iter().any(|drive| drive.number == number && drive.state() == DriveState::Removed) {
+        return Ok(());
+    }
+    let absolute = std::path::absolute(path).map_err(|error| files::cannot("find", path, &error))?;
+    let path = absolute.components().collect::<PathBuf>().display().to_string();
+    // The next start counts the stores.
+    let claimed = Known { number, path, nonce: marker.nonce, ..Known::default() };
+    match list.drives.iter_mut().find(|known| known.number == number) {
+        Some(known) if known.is_unclaimed() => *known = Known { is_retired: known.is_retired, ..claimed },
+        None if list.is_rebuilt => {
+            list.last_number = list.last_number.max(number);
+            list.drives.push(claimed);
+        }
+        _ => {}
+    }
+    Ok(())
 }

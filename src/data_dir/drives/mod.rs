@@ -17,8 +17,9 @@
 //! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it                                            |
 //! | V10 | no usable directory, and no drive on record           | wrong flags                      | refuse                                             |
 //! | V11 | a drive with a higher probe count                     | a restored data directory        | refuse                                             |
-//! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it, if a `--drive` has named it since          |
-//! | V13 | as V12, but no `--drive` has named it                 | perhaps a test of a backup       | the drive is missing; nothing is written           |
+//! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it, if `recover` or `join` has claimed it      |
+//! | V13 | as V12, but unclaimed, even if a `--drive` names it   | perhaps a test of a backup       | the drive is missing; nothing is written           |
+//! | V14 | as V8, but it has stores and the record was rebuilt   | it is newer than the backup      | skip it until it is claimed; nothing is written    |
 
 mod adopt;
 mod probe;
@@ -49,6 +50,20 @@ struct DrivesRecord {
     /// The highest number that a drive has had.
     #[prost(uint32, tag = "2")]
     last_number: u32,
+    /// Whether it was rebuilt from metadata. Another data directory of the node may then exist, and add drives of its own.
+    #[prost(bool, tag = "3")]
+    is_rebuilt: bool,
+}
+
+impl DrivesRecord {
+    /// Whether the drive of this node with this number, which is at `path`, may be in use by another data directory.
+    fn is_unclaimed(&self, number: u32, path: &Path) -> bool {
+        match self.drives.iter().find(|known| known.number == number) {
+            Some(known) => known.is_unclaimed(),
+            // A start records a new drive before it creates its stores, so a crash leaves none.
+            None => self.is_rebuilt && !super::core_dirs(path).is_ok_and(|stores| stores.is_empty()),
+        }
+    }
 }
 
 /// A drive on record. Field numbers are frozen.
@@ -59,7 +74,7 @@ struct Known {
     /// Its directory at the last start; empty for the data directory.
     #[prost(string, tag = "2")]
     path: String,
-    /// See [`Marker::nonce`]; 0 if this record was rebuilt, and no `--drive` has named the drive since.
+    /// See [`Marker::nonce`]; 0 if this record was rebuilt, and the drive has not been claimed since.
     #[prost(fixed64, tag = "3")]
     nonce: u64,
     #[prost(uint32, tag = "4")]
@@ -144,11 +159,7 @@ impl DataDir {
     /// The flags contradict each other or leave no drive, the data directory is older than a drive, or the file `drives`
     /// cannot be read or written.
     pub fn open_drives(&self, request: Request<'_>) -> Result<Drives> {
-        let file = self.path.join(DRIVES_FILE);
-        let old: DrivesRecord = match file.exists() {
-            true => record::decode(DRIVES_RECORD, &files::read(&file, Secrecy::Secret)?, &file)?,
-            false => DrivesRecord::default(),
-        };
+        let old = self.read_drives()?.unwrap_or_default();
         let (given, names_data_dir) = self.given_paths(request.paths)?;
         let states = old.drives.iter().map(|_| None).collect();
         let mut matcher = Matcher {
@@ -166,9 +177,22 @@ impl DataDir {
         let is_wanted = |known: &Known| given.contains(&known.path) || known.path.is_empty();
         let (record, drives) = matcher.finish(&self.path, is_wanted)?;
         if record != old {
-            files::replace_secret(&file, &record::encode(DRIVES_RECORD, &record))?;
+            self.write_drives(&record)?;
         }
         Ok(Drives { probe_count: self.count_start(&drives, probe_count), ..drives })
+    }
+
+    /// Reads the file `drives`; `None` if it does not exist.
+    fn read_drives(&self) -> Result<Option<DrivesRecord>> {
+        let file = self.path.join(DRIVES_FILE);
+        if !file.exists() {
+            return Ok(None);
+        }
+        record::decode(DRIVES_RECORD, &files::read(&file, Secrecy::Secret)?, &file).map(Some)
+    }
+
+    fn write_drives(&self, list: &DrivesRecord) -> Result<()> {
+        files::replace_secret(&self.path.join(DRIVES_FILE), &record::encode(DRIVES_RECORD, list))
     }
 
     /// Raises the probe count on all drives, so that even the shortest run outdates a copy of the data directory. Returns
@@ -242,8 +266,14 @@ impl Matcher<'_> {
             paths.extend((!paths.contains(&path)).then_some(path));
         }
         let node = self.request.node.to_vec();
+        let record = self.record.clone();
+        let removed = self.request.removed.to_vec();
         let found = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
-            probe::examine(path, &node)
+            probe::examine(path, &node, |number| match record.is_unclaimed(number, path) {
+                true if removed.contains(&number) => Err(removed_cause(number)),
+                true => Err(unclaimed_cause(path)),
+                false => Ok(()),
+            })
         });
         let (before, mut others) = (self.record.drives.clone(), Vec::new());
         for (path, found) in paths.into_iter().zip(found) {
@@ -314,10 +344,6 @@ impl Matcher<'_> {
 
     /// Uses a drive of this node, or returns why not.
     fn recognise(&mut self, path: &str, marker: &Marker, opened: Opened) -> Option<String> {
-        let is_unseen = |known: &&mut Known| known.number == marker.number && known.nonce == 0;
-        if let Some(known) = self.record.drives.iter_mut().find(is_unseen) {
-            (known.nonce, known.stores) = (marker.nonce, 0);
-        }
         let is_it = |known: &Known| (known.number, known.nonce) == (marker.number, marker.nonce);
         let is_taken = self.record.drives.iter().any(|known| known.number == marker.number);
         match self.record.drives.iter().position(is_it).filter(|at| !self.is_removed(*at)) {
@@ -328,12 +354,7 @@ impl Matcher<'_> {
             None if marker.number > self.last_recorded && !is_taken => {
                 self.add(path, marker.clone(), Some(Ok(opened)))
             }
-            None => {
-                return Some(format!(
-                    "it holds drive {}, which was removed; leave out its flag",
-                    marker.number
-                ));
-            }
+            None => return Some(removed_cause(marker.number)),
         }
         None
     }
@@ -438,9 +459,7 @@ impl Matcher<'_> {
             }
             let measured = match state {
                 None if known.path.is_empty() => probe::measure(data_dir),
-                None if known.is_unclaimed() => {
-                    Err("no --drive has named it since this data directory was restored".to_owned())
-                }
+                None if known.is_unclaimed() => Err(unclaimed_cause(&path)),
                 None => Err("another drive is at its path".to_owned()),
                 Some(opened) => opened.map(|Opened { lock, size, device, .. }| {
                     drives.locks.push(lock);
@@ -468,6 +487,18 @@ impl Matcher<'_> {
         record.drives.retain(|known| !is_removed(known) || is_wanted(known));
         Ok((record, drives))
     }
+}
+
+fn removed_cause(number: u32) -> String {
+    format!("it holds drive {number}, which was removed; leave out its flag")
+}
+
+fn unclaimed_cause(path: &Path) -> String {
+    format!(
+        "this data directory was restored without it; unless this is a test of a backup, stop the node and give --drive {} to \
+         `hamster join --readmit`, or to `hamster recover` if the other members have no quorum",
+        path.display()
+    )
 }
 
 #[cfg(test)]

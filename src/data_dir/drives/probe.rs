@@ -85,8 +85,8 @@ pub fn for_each<T: Send + 'static>(
     threads.into_iter().map(wait).collect()
 }
 
-/// Examines a directory. It writes only to a drive of this `node`.
-pub fn examine(path: &Path, node: &[u8]) -> Result<Found, String> {
+/// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`.
+pub fn examine(path: &Path, node: &[u8], check: impl Fn(u32) -> Result<(), String>) -> Result<Found, String> {
     let names: Vec<_> =
         match std::fs::read_dir(path).and_then(|names| names.map(|name| Ok(name?.file_name())).collect()) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -103,6 +103,7 @@ pub fn examine(path: &Path, node: &[u8]) -> Result<Found, String> {
     if marker.node != node {
         return Err("it holds a drive of another node".to_owned());
     }
+    check(marker.number)?;
     Ok(Found::Own(marker, open(path)?))
 }
 

@@ -2,7 +2,11 @@
 
 use std::fs;
 
+use raft::state::record::{Bytes16, DriveRecord, MemberRecord};
+
 use super::*;
+
+const NODE: &[u8] = b"sixteen id bytes";
 
 /// A data directory named `data`, and room for drives beside it.
 struct Machine {
@@ -17,7 +21,7 @@ impl Machine {
     fn new() -> Machine {
         let root = tempfile::tempdir().unwrap();
         let data = DataDir::lock(&root.path().join("data")).unwrap();
-        Machine { root, data, node: b"node", cores: 4, removed: Vec::new() }
+        Machine { root, data, node: NODE, cores: 4, removed: Vec::new() }
     }
 
     /// A node that has started once with these flags.
@@ -56,6 +60,19 @@ impl Machine {
         let first = describe(self.open(flags).unwrap());
         assert_eq!(describe(self.open(flags).unwrap()), first, "the second start with {flags:?}");
         first
+    }
+
+    /// Does what `recover` does with metadata that has drives 1, 2, ... at the `recorded` names, and with these `--drive` flags.
+    fn adopt(&self, recorded: &str, flags: &str) {
+        let drives = (1..).zip(recorded.split_whitespace()).map(|(number, name)| DriveRecord {
+            number,
+            path: self.path(name).display().to_string(),
+            ..DriveRecord::default()
+        });
+        let node_id = Bytes16::from_slice(NODE).unwrap();
+        let member = MemberRecord { node_id, drives: drives.collect(), ..MemberRecord::default() };
+        let given: Vec<PathBuf> = flags.split_whitespace().map(|name| self.path(name)).collect();
+        self.data.adopt_drives(&member, &given).unwrap();
     }
 
     /// Why drives are missing or skipped.
@@ -332,37 +349,55 @@ fn drives_on_one_file_system_are_named() {
 fn surviving_drives_are_adopted_by_a_new_data_directory() {
     let machine = Machine::with("a b c");
     (0..5).for_each(|store| fs::create_dir(machine.path("c").join(format!("core-{store:02}"))).unwrap());
-    let record = |(number, name)| raft::state::record::DriveRecord {
-        number,
-        path: machine.path(name).display().to_string(),
-        ..Default::default()
-    };
     fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
     machine.remount("b", "moved");
     machine.remount("c", "shelf");
-    assert_eq!(owner(&["a", "c"].map(|name| machine.path(name))), Ok(Some(b"node".to_vec())));
-    machine
-        .data
-        .adopt_drives(
-            &[(1, "a"), (2, "b"), (3, "c")].map(record),
-            &["a", "moved"].map(|name| machine.path(name)),
-        )
-        .unwrap();
+    assert_eq!(owner(&["a", "c"].map(|name| machine.path(name))), Ok(Some(NODE.to_vec())));
+    machine.adopt("a b c", "a moved");
     assert_eq!(machine.start(""), "1a 2moved 3c?");
-    assert_eq!((&machine.start("shelf")[..], machine.stores("shelf")[2]), ("1a 2moved 3shelf", 5));
+    machine.adopt("a moved c", "shelf");
+    assert_eq!(machine.start(""), "1a 2moved 3shelf");
+    assert_eq!(machine.stores("")[2], 5);
 }
 
-/// V13: regression test. A backup that was restored into a scratch directory took over the drives of the real node.
+/// V13: regression test. A backup that was restored into a scratch directory took over the drives of the real node, at first
+/// always, and then if the service's `--drive` flags were in the environment.
 #[test]
-fn a_restored_data_directory_leaves_the_drives_alone_that_no_flag_has_named() {
+fn a_start_of_a_restored_data_directory_claims_no_drive() {
     let machine = Machine::with("a");
-    let path = machine.path("a").display().to_string();
-    let record = raft::state::record::DriveRecord { number: 1, path, ..Default::default() };
     let count = probe::read_probe_count(&machine.path("a"));
     fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
-    machine.data.adopt_drives(&[record], &[]).unwrap();
-    assert_eq!(machine.start(""), "1a?");
-    assert!(machine.causes("").contains("no --drive has named it"));
+    machine.adopt("a", "");
+    assert_eq!([machine.start(""), machine.start("a")], ["1a?"; 2]);
+    assert!(machine.causes("a").contains("`hamster recover`"));
     assert_eq!(probe::read_probe_count(&machine.path("a")), count);
-    assert_eq!([machine.start("a"), machine.start("")], ["1a", "1a"]);
+    machine.adopt("a", "a");
+    assert_eq!(machine.start(""), "1a");
+}
+
+/// V14: the real node has added a drive since the backup.
+#[test]
+fn a_drive_that_is_newer_than_the_backup_is_used_only_once_it_is_claimed() {
+    let machine = Machine::with("a newer");
+    let count = probe::read_probe_count(&machine.path("newer"));
+    fs::create_dir(machine.path("newer/core-00")).unwrap();
+    fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
+    machine.adopt("a", "a");
+    assert_eq!(machine.start("a newer"), "1a !");
+    assert!(machine.causes("a newer").contains("`hamster recover`"));
+    assert_eq!(probe::read_probe_count(&machine.path("newer")), count);
+    machine.adopt("a", "newer");
+    assert_eq!(machine.start(""), "1a 2newer");
+}
+
+#[test]
+fn a_restored_data_directory_keeps_a_drive_that_it_was_adding_when_it_crashed() {
+    let machine = Machine::with("a");
+    let file = machine.path("data").join(DRIVES_FILE);
+    fs::remove_file(&file).unwrap();
+    machine.adopt("a", "a");
+    let before = fs::read(&file).unwrap();
+    machine.start("a b");
+    fs::write(&file, before).unwrap();
+    assert_eq!(machine.start("a b"), "1a 2b");
 }
