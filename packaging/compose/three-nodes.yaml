@@ -28,7 +28,7 @@ x-node: &node
     HAMSTER_CORES: ${HAMSTER_CORES:-2}
     HAMSTER_LISTEN: 0.0.0.0:7946
     HAMSTER_PEER: node1:7946,node2:7946,node3:7946
-    # The id of a member whose volume is lost for good. Only the node of that name acts on it.
+    # The id of a member whose volume is lost for good. Only the node with its name or address acts on it.
     HAMSTER_REPLACES: ${HAMSTER_REPLACES:-}
 
 services:

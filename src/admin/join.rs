@@ -3,7 +3,7 @@
 
 use engine::ids::NodeId;
 use raft::state::command::{CommandKind, Join, JoinRefusal, Outcome};
-use raft::state::record::{Bytes16, Member, MemberRecord};
+use raft::state::record::{Bytes16, Member, MemberRecord, MemberState};
 
 use super::dependents::{self, Dependents, is_dependable};
 use super::{Admin, unexpected};
@@ -65,6 +65,9 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
             loss = (lost.count.blobs > 0).then(|| format!("replacing {} loses {lost}", replaced.record.name));
         }
     }
+    if candidate.needs_unused_address {
+        check_address(admin, &join).await?;
+    }
     match (admin.metadata.commit(CommandKind::Join(join)).await?, loss) {
         (Outcome::Joined { number }, loss) => {
             let loss = loss.filter(|_| candidate.force);
@@ -77,6 +80,32 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         (Outcome::JoinRefused(refusal), _) => Err(refused(admin, refusal, &candidate.name)),
         (other, _) => Err(unexpected(&other)),
     }
+}
+
+/// Refuses a new node at the address of a member that it does not replace. It may be that member on a bare mount point, with
+/// another host name.
+async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
+    let Some(new) = &join.member else { return Ok(()) };
+    admin.metadata.read_barrier().await?;
+    let members = admin.metadata.members();
+    // A retry after a lost response finds its own record.
+    if members.iter().any(|member| member.record.node_id == new.node_id) {
+        return Ok(());
+    }
+    let holder = members.iter().map(|member| &member.record).find(|member| {
+        member.state() != MemberState::Removed
+            && Some(member.node_id) != join.replaces
+            && member.address.eq_ignore_ascii_case(&new.address)
+    });
+    let Some(holder) = holder else { return Ok(()) };
+    // The error below names a member, so a used or revoked token must not get that far.
+    if let Some(Outcome::JoinRefused(refusal)) =
+        admin.metadata.preview_join(Join { force: true, ..join.clone() }).await?
+    {
+        return Err(refused(admin, refusal, &new.name));
+    }
+    let conflict = format!("the member {} has the address {}", holder.name, holder.address);
+    Err(identity_taken(&conflict, holder, "--advertise"))
 }
 
 /// Refuses to readmit a member that is up, or whose metadata may have writes that the recovered cluster lacks.
@@ -129,10 +158,15 @@ fn name_taken(admin: &Admin, name: &str) -> RpcError {
         return ErrorCode::NameTaken
             .with(format!("another member is called {name}: give this node another --node"));
     };
+    identity_taken(&format!("another member is called {name}"), &namesake.record, "--node")
+}
+
+/// Explains the choices of a node without data that may be this `member`. A new node changes `flag` to end the conflict.
+fn identity_taken(conflict: &str, member: &MemberRecord, flag: &str) -> RpcError {
     ErrorCode::NameTaken.with(format!(
-        "another member is called {name}: if this is that member, mount its volume and start it again; if its data is lost for \
-         good, add --replaces {}; otherwise give this node another --node",
-        NodeId(namesake.record.node_id.to_bytes())
+        "{conflict}: if this is that member, mount its volume and start it again; if its data is lost for good, add \
+         --replaces {}; otherwise give this node another {flag}",
+        NodeId(member.node_id.to_bytes())
     ))
 }
 

@@ -66,19 +66,19 @@ impl JoinFlags {
         self.replaces.as_deref().map_or(Replaces::Nobody, |node| Replaces::Member { node, force: self.force })
     }
 
-    /// The member that a node with `--peer` replaces, if that member has its name.
+    /// The member that a node with `--peer` replaces, if that member has its name or its address.
     ///
     /// # Errors
     /// `--replaces` is not an id.
-    pub fn replaces_namesake(&self) -> Result<Replaces<'static>> {
-        let Some(text) = &self.replaces else { return Ok(Replaces::Nobody) };
+    pub fn replaces_former_self(&self) -> Result<Replaces<'static>> {
+        let Some(text) = &self.replaces else { return Ok(Replaces::FormerSelf { id: None, force: false }) };
         let Ok(id) = text.parse() else {
             return Err(Error::usage(format!(
                 "--replaces {text}: with --peer, give the member's id, which the waiting node logs; a name or a number could later \
                  match a member that is intact"
             )));
         };
-        Ok(Replaces::Namesake { id, force: self.force })
+        Ok(Replaces::FormerSelf { id: Some(id), force: self.force })
     }
 }
 

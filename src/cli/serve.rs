@@ -161,7 +161,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     // Validate the token or identity before taking the lock, which would create the directory.
     let forms = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
     let joining = if forms { None } else { joining(token, &labels, &config)? };
-    let namesake = if forms { join_flags.replaces_namesake()? } else { Replaces::Nobody };
+    let replaces = if forms { join_flags.replaces_former_self()? } else { Replaces::Nobody };
     user::refuse_root(&config.data_dir, &config.drives)?;
     let data = DataDir::lock(&config.data_dir)?;
     if let Some((token, record)) = joining {
@@ -171,7 +171,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         let record =
             labels.record(config.listen.unwrap_or(config::LISTEN_ADDRESS), config.advertise.as_deref())?;
         let shutdown = node::signals::watch()?;
-        if !forming::form(&data, record, (&peers, secret), &config.drives, namesake, || shutdown.is_open())? {
+        if !forming::form(&data, record, (&peers, secret), &config.drives, replaces, || shutdown.is_open())? {
             return Ok(());
         }
     }

@@ -1,8 +1,9 @@
 //! Gives a node without an identity its place in a cluster, from a list of peers and a shared secret, without an operator.
 //!
 //! The node asks all peers ([`super::discovery`]), itself included, until one of these holds:
-//! - A peer is a member. The node joins or, if its drives have survived, is readmitted. If a member has its name, the node waits,
-//!   unless the operator has named that member's id: the empty directory may be a bare mount point.
+//! - A peer is a member. The node joins. But its empty directory may be a bare mount point, so if a member has its name or its
+//!   address, it waits unless the operator has named that member's id. If its drives are a member's, it waits for the operator to
+//!   readmit it.
 //! - The node is the first in the list, and every peer says that it holds no data and expects the same founder. The node founds
 //!   the cluster.
 //!
@@ -196,17 +197,12 @@ pub fn form(
                     .map(|_| true);
             }
             Decision::Wait(waits_for) => waits_for,
+            Decision::Join(_) if owner.is_some() => readmission_advice(data, &record, paths),
             Decision::Join(tokens) => {
                 responder.is_empty.store(false, Ordering::Release);
                 let token = &tokens[random_u128() as usize % tokens.len()];
-                let joined = match owner.clone() {
-                    Some(node) => {
-                        join_client::readmit(data, token, &NodeRecord { node, ..record.clone() }, paths, None)
-                    }
-                    None => join_client::join(data, token, &record, replaces),
-                };
-                let Err(error) = joined else { break Ok(true) };
-                responder.is_empty.store(owner.is_none(), Ordering::Release);
+                let Err(error) = join_client::join(data, token, &record, replaces) else { break Ok(true) };
+                responder.is_empty.store(true, Ordering::Release);
                 pause = REFUSAL_INTERVAL;
                 format!("its admission: {error}")
             }
@@ -224,6 +220,22 @@ pub fn form(
     responder.is_stopped.store(true, Ordering::Release);
     listening.join().map_err(|_| Error::failed("the thread that answers the peers has failed"))?;
     formed
+}
+
+/// Says what a node waits for that has a member's drives, but no identity.
+fn readmission_advice(data: &DataDir, record: &NodeRecord, paths: &[PathBuf]) -> String {
+    let directory = data.path().display();
+    let mut flags = format!("--data-dir {directory} --listen {}", record.listen);
+    if !record.advertise.is_empty() {
+        flags += &format!(" --advertise {}", record.advertise);
+    }
+    for path in paths {
+        flags += &format!(" --drive {}", path.display());
+    }
+    format!(
+        "its data directory, because its drives are a member's: mount {directory} and start the node again; if that directory is \
+         lost for good, stop the node and run `hamster join --readmit {flags} --token TOKEN`"
+    )
 }
 
 fn listen(responder: &Arc<Responder>, address: SocketAddr) -> Result<std::thread::JoinHandle<()>> {

@@ -38,10 +38,11 @@ pub enum Replaces<'a> {
         /// Accept a loss of data.
         force: bool,
     },
-    /// The member with this id, but only if a member has the new node's name. Nodes may therefore share this choice, and keep it.
-    Namesake {
-        /// The member's id. A name would also match its successor.
-        id: NodeId,
+    /// For a node that joins unattended, and may be a member on a bare mount point. If a member has its name or its address, the
+    /// node replaces the member with this id, or else is refused. Nodes may therefore share this choice, and keep it.
+    FormerSelf {
+        /// The member's id, if the operator has given one. A name would also match its successor.
+        id: Option<NodeId>,
         /// Accept a loss of data.
         force: bool,
     },
@@ -60,6 +61,7 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<
     if let Replaces::Member { node, .. } = replaces {
         call.replaces = Some(node.to_owned());
     }
+    call.needs_unused_address = matches!(replaces, Replaces::FormerSelf { .. });
     let mut name_taken = None;
     let joined = loop {
         let error = match send(&token, &call, record)? {
@@ -67,17 +69,19 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<
             Err(error) => error,
         };
         match (RpcError::from_io(&error).map(RpcError::code), replaces) {
-            (Some(ErrorCode::NameTaken), Replaces::Namesake { id, .. }) if call.replaces.is_none() => {
+            (Some(ErrorCode::NameTaken), Replaces::FormerSelf { id: Some(id), .. })
+                if call.replaces.is_none() =>
+            {
                 call.replaces = Some(id.to_string());
                 name_taken = Some(error);
             }
             // The id is left over from an earlier replacement. The first refusal names the current one.
-            (Some(ErrorCode::NotFound), Replaces::Namesake { .. }) => {
+            (Some(ErrorCode::NotFound), Replaces::FormerSelf { .. }) => {
                 return Err(refused(&token, &name_taken.unwrap_or(error)));
             }
             (
                 Some(ErrorCode::DataLoss),
-                Replaces::Member { force: true, .. } | Replaces::Namesake { force: true, .. },
+                Replaces::Member { force: true, .. } | Replaces::FormerSelf { force: true, .. },
             ) if !call.force => {
                 note(format_args!("{error}; continuing because of --force"));
                 (stated, call.force) = (Some(error.to_string()), true);
@@ -90,8 +94,8 @@ pub fn join(data: &DataDir, text: &str, record: &NodeRecord, replaces: Replaces<
             _ => return Err(refused(&token, &error)),
         }
     };
-    if name_taken.is_some() {
-        tracing::warn!("this node has no data, and has replaced the member {}", record.node_name);
+    if let (Some(_), Some(id)) = (name_taken, call.replaces) {
+        tracing::warn!("this node has no data, and has replaced the member {id}");
     }
     if let Some(loss) = joined.loss.as_ref().filter(|_| joined.loss != stated) {
         note(format_args!("the loss has changed meanwhile: {loss}"));

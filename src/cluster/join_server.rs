@@ -63,6 +63,9 @@ pub struct Join {
     /// With `readmit`: the last recovery in the node's own metadata.
     #[prost(message, optional, tag = "13")]
     pub fork: Option<Fork>,
+    /// Refuse the node if a member that it does not replace has its address.
+    #[prost(bool, tag = "14")]
+    pub needs_unused_address: bool,
 }
 
 /// The response to a successful join. Field numbers are frozen.
@@ -130,6 +133,8 @@ pub struct Candidate {
     pub former_position: Option<Position>,
     /// No operator has chosen the member that it replaces.
     pub is_unattended: bool,
+    /// No member that it does not replace may have its address.
+    pub needs_unused_address: bool,
 }
 
 /// The result of a committed join.
@@ -225,6 +230,7 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
         generation: call.generation,
         former_position: (node.lineage != token.lineage).then_some(position),
         is_unattended: call.is_unattended,
+        needs_unused_address: call.needs_unused_address,
         address: node.advertised(node.listen_address()),
         name: node.node_name,
         host: node.host,

@@ -22,7 +22,7 @@ pub enum ErrorCode {
     Removed = 6,
     /// The operation would lose data. The message states the loss, and the caller adds the next step.
     DataLoss = 7,
-    /// Another member has the name of the node that asks to join.
+    /// Another member has the name of the node that asks to join or, if that node is unattended, its address.
     NameTaken = 8,
 }
 

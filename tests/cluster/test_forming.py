@@ -107,6 +107,12 @@ def test_surviving_drives_are_readmitted_and_never_taken_for_a_new_cluster(lab):
     nodes, objects = formed(lab, 3)
     nodes[0].kill()
     shutil.rmtree(nodes[0].data_dir)
+    nodes[1].wait_down(nodes[0])
+    lab.leader()
+    nodes[0].spawn()
+    command = until(lambda: re.search(r"run `hamster (join --readmit .*) TOKEN`", nodes[0].log()))[1]
+    nodes[0].stop()
+    nodes[0].cli(*command.split(), nodes[1].cli("token", "--data-dir", nodes[1].data_dir).split()[-1])
     nodes[0].start()
     lab.settle()
     lab.healed()
@@ -136,4 +142,45 @@ def test_a_namesake_at_another_address_evicts_nobody_and_pauses_between_attempts
     assert first.metric("hamster_raft_committed_index") - before <= 5
     namesake.kill()
     third.start()
+    third.check(objects)
+
+
+@pytest.mark.short
+def test_a_node_whose_drives_are_mounted_but_not_its_data_directory_waits(lab):
+    """Regression: it was readmitted with its metadata in the bare mount point, and its intact volume was then refused."""
+    (first, _, third), objects = formed(lab, 3, drives=1)
+    volume = third.data_dir.with_name("volume")
+    # A member keeps its id when it is readmitted, so this would be consent for every later start.
+    third.extra_env["HAMSTER_REPLACES"] = first.member(third)["node_id"]
+    third.stop()
+    first.wait_down(third)
+    third.data_dir.rename(volume)
+    third.spawn()
+    until(lambda: has_identity(third) or f"mount {third.data_dir} and start the node again" in third.log())
+    third.stop()
+    assert not has_identity(third)
+    shutil.rmtree(third.data_dir)
+    volume.rename(third.data_dir)
+    third.start()
+    third.check(objects)
+
+
+@pytest.mark.short
+def test_an_empty_node_with_another_name_at_the_address_of_a_member_waits(lab):
+    """Regression: a container with a new host name joined as a further member, and stored shards in the bare mount point."""
+    (first, _, third), objects = formed(lab, 3, drives=0)
+    member = first.member(third)["node_id"]
+    third.stop()
+    first.wait_down(third)
+    shutil.rmtree(third.data_dir)
+    third.name = "renamed"
+    third.joining[third.joining.index("--node") + 1] = third.name
+    third.spawn()
+    until(lambda: has_identity(third) or f"add --replaces {member}" in third.log())
+    third.stop()
+    assert not has_identity(third)
+
+    third.extra_env["HAMSTER_REPLACES"] = member
+    third.start()
+    assert [each["name"] for each in third.status()["members"]] == ["node1", "node2", "renamed"]
     third.check(objects)

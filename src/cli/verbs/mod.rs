@@ -92,7 +92,7 @@ requests finish and stops the node.
 With --peer and HAMSTER_CLUSTER_SECRET (or HAMSTER_CLUSTER_SECRET_FILE), nodes form a cluster without
 `init` and tokens. Give every node the same list: the first founds the cluster once all have answered
 that they are empty. A member that returns with an empty directory waits, because its volume may only
-be unmounted. It logs the --replaces flag with which it gives up its former data.
+be unmounted. It logs what to do if the volume is lost for good.
 
 Set the root credential in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in the
 same variables with the suffix _FILE. All nodes need the same credential.",
