@@ -430,6 +430,14 @@ impl Metadata {
         Ok(self.read_store(preview).await?.1)
     }
 
+    /// Returns the latest recoveries, oldest first, after a read barrier.
+    ///
+    /// # Errors
+    /// No leader responds, or the store can't be read.
+    pub async fn recoveries(&self) -> Result<Vec<crate::state::record::RecoveryRecord>> {
+        Ok(self.read_store(|view| read::recoveries(view)).await?.1)
+    }
+
     /// Returns this core's view of the access keys.
     pub fn keys(&self) -> &KeyTable {
         &self.0.keys

@@ -215,6 +215,8 @@ pub fn token(id: Bytes16) -> Vec<u8> {
 
 /// The row of the cluster's settings.
 pub const SETTINGS: &[u8] = b"ssettings";
+/// The row of the latest recoveries.
+pub const RECOVERIES: &[u8] = b"srecoveries";
 /// The prefix of the rows of the nodes' scrub progress.
 pub const SCRUBS: &[u8] = b"sscrub";
 

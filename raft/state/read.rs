@@ -209,6 +209,12 @@ pub fn settings(reader: &impl Reader) -> Result<SettingsRecord> {
     Ok(record(reader, key::SETTINGS)?.unwrap_or_default())
 }
 
+/// Reads the latest recoveries, oldest first.
+pub fn recoveries(reader: &impl Reader) -> Result<Vec<super::record::RecoveryRecord>> {
+    let row: Option<super::record::RecoveriesRecord> = record(reader, key::RECOVERIES)?;
+    Ok(row.unwrap_or_default().recoveries)
+}
+
 /// Reads the description of a backup; `None` in any other rows.
 pub fn backup(reader: &impl Reader) -> Result<Option<super::record::BackupRecord>> {
     record(reader, key::BACKUP)

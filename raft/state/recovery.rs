@@ -1,9 +1,13 @@
 //! The changes to the rows with which one member founds the cluster anew, after its quorum was lost. Pure.
 
+use super::generation::SAFEGUARD_GENERATION;
 use super::key;
 use super::kv::{Batch, Reader};
 use super::read;
-use super::record::{CaPhase, IncarnationRecord, Member, MemberRecord, MemberState, Record, SettingsRecord};
+use super::record::{
+    CaPhase, IncarnationRecord, Member, MemberRecord, MemberState, Record, RecoveriesRecord, RecoveryRecord,
+    SettingsRecord,
+};
 use crate::Result;
 
 /// The incarnation numbers that a recovery skips. Lost log entries may have used them, and data ids contain them.
@@ -51,6 +55,13 @@ pub fn refound(
         key::SETTINGS,
         SettingsRecord { is_recovering: true, recovered_term, recovered_index, ..old }.to_row(),
     );
+    // An older binary would recover without adding to the list, which would then mislead.
+    if old.generation() >= SAFEGUARD_GENERATION {
+        let mut recoveries = read::recoveries(rows)?;
+        recoveries.push(RecoveryRecord { term: end.0, index: end.1, nonce });
+        recoveries.drain(..recoveries.len().saturating_sub(RecoveriesRecord::LENGTH_MAX));
+        batch.put(key::RECOVERIES, RecoveriesRecord { recoveries }.to_row());
+    }
     batch.delete(key::DIGEST);
     batch.delete(key::BACKUP);
     Ok((batch, skipped(survivor.number)?))

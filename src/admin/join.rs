@@ -42,7 +42,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         readmit: candidate.readmit,
     };
     if candidate.readmit {
-        check_readmission(admin, candidate.node, candidate.former_position)?;
+        check_readmission(admin, candidate.node, candidate.former_position).await?;
     }
     let mut loss = None;
     if let Some(text) = &candidate.replaces {
@@ -109,7 +109,7 @@ async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
 }
 
 /// Refuses to readmit a member that is up, or whose metadata may have writes that the recovered cluster lacks.
-fn check_readmission(admin: &Admin, node: NodeId, position: Option<Position>) -> RpcResult<()> {
+async fn check_readmission(admin: &Admin, node: NodeId, position: Option<Position>) -> RpcResult<()> {
     let members = admin.metadata.members();
     let member = members.iter().find(|member| member.record.node_id.to_bytes() == node.0);
     if member.is_some_and(|member| admin.peers.cluster.is_reachable(member.number)) {
@@ -118,9 +118,11 @@ fn check_readmission(admin: &Admin, node: NodeId, position: Option<Position>) ->
         );
     }
     let Some(position) = position else { return Ok(()) };
+    let recoveries = admin.metadata.recoveries().await?;
     let settings = admin.metadata.settings();
-    let kept = LogEntry { term: settings.recovered_term, index: settings.recovered_index };
-    let message = match position.compare_with_recovery(kept) {
+    let fork = LogEntry { term: settings.recovered_term, index: settings.recovered_index };
+    let (lack, kept) = position.compare_with_cluster(fork, &recoveries);
+    let message = match lack {
         Lack::Nothing => return Ok(()),
         Lack::LaterWrites => format!(
             "this node's metadata reaches {}, but the cluster was recovered from {kept}, and lacks the writes in between: stop the \

@@ -96,7 +96,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             lines.push(format!("- The metadata returns to {time}, when {} was taken.", file.path.display()));
             lines.push(format!("  It has {}, up to {}.", contents(&recovery.summary), position.shared_end()));
             lines.push("- Every later write is lost. An object that was deleted or moved since is listed as damaged.".to_owned());
-            if let Some(own) = recovery.own_position.filter(|own| own.is_ahead_of(&position)) {
+            if let Some(own) = recovery.own_position.as_ref().filter(|own| own.is_ahead_of(&position)) {
                 lines.push(format!(
                     "- WARNING: this node's own metadata is newer, up to {}.",
                     own.shared_end()
@@ -140,23 +140,27 @@ fn explain_position(position: &Position) -> Vec<String> {
         format!("- The metadata is this node's, up to {}.", position.shared_end()),
         "  Any later write is lost, so use the survivor with the highest term, and then entry.".to_owned(),
     ];
-    match position.fork {
-        Some(fork) if fork.is_confirmed => {
-            lines.push(format!("  It went through a confirmed recovery from {}. A survivor that", fork.kept));
-            lines.push(
-                "  does not say the same has another history: compare its entry with that one instead."
-                    .to_owned(),
-            );
+    let Some(fork) = position.fork else { return lines };
+    let later_forks = position.later_forks();
+    if fork.is_confirmed {
+        lines.push(format!("  It went through a confirmed recovery from {}. A survivor that", fork.kept));
+        lines.push(
+            "  does not say the same has another history: compare its entry with that one instead."
+                .to_owned(),
+        );
+        if later_forks.is_empty() {
+            return lines;
         }
-        Some(_) => {
-            lines.push("  It also keeps what was written since an unconfirmed recovery from that entry. Only between".to_owned());
-            lines.push(format!(
-                "  survivors with that same entry does its end count, which is at {}.",
-                position.end
-            ));
-        }
-        None => {}
+    } else {
+        lines.push(
+            "  It also keeps what was written since an unconfirmed recovery from that entry.".to_owned(),
+        );
     }
+    lines.push("  If those entries are equal, the first line that differs in this list decides:".to_owned());
+    for kept in later_forks {
+        lines.push(format!("    {kept}, from which it was recovered again"));
+    }
+    lines.push(format!("    {}, its end", position.end));
     lines
 }
 

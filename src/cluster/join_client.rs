@@ -123,9 +123,15 @@ pub fn readmit(
     let cluster = token.cluster.clone();
     let mut applicant =
         Applicant::returning(data, NodeRecord { cluster, members: BTreeMap::new(), ..record.clone() })?;
-    let Position { end, fork } = position.unwrap_or_default();
-    let call =
-        Join { readmit: true, log_term: end.term, log_index: end.index, fork, ..request(&applicant, text)? };
+    let Position { end, fork, recoveries } = position.unwrap_or_default();
+    let call = Join {
+        readmit: true,
+        log_term: end.term,
+        log_index: end.index,
+        fork,
+        recoveries,
+        ..request(&applicant, text)?
+    };
     let joined = send(&token, &call, record)?.map_err(|error| refused(&token, &error))?;
     let own = joined.members.get(&joined.number).cloned().unwrap_or_default();
     // The old log must be gone before the node has the certificate and the lineage to connect.

@@ -10,7 +10,7 @@ use engine::ids::NodeId;
 use engine::io::{timeout, unix_ms};
 use jiff::SignedDuration;
 use prost::Message;
-use raft::state::record::{Member, MemberRecord};
+use raft::state::record::{Member, MemberRecord, RecoveryRecord};
 use rcgen::{PublicKey, PublicKeyData};
 
 use super::position::{Fork, LogEntry, Position};
@@ -60,12 +60,15 @@ pub struct Join {
     /// No operator has chosen the member that it replaces. Only earlier versions send this, and it is refused.
     #[prost(bool, tag = "12")]
     pub is_unattended: bool,
-    /// With `readmit`: the last recovery in the node's own metadata.
+    /// With `readmit`: see [`Position::fork`].
     #[prost(message, optional, tag = "13")]
     pub fork: Option<Fork>,
     /// Refuse the node if a member that it does not replace has its address.
     #[prost(bool, tag = "14")]
     pub needs_unused_address: bool,
+    /// With `readmit`: see [`Position::recoveries`].
+    #[prost(message, repeated, tag = "15")]
+    pub recoveries: Vec<RecoveryRecord>,
 }
 
 /// The response to a successful join. Field numbers are frozen.
@@ -217,7 +220,8 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
     node.check_labels().map_err(|error| error.to_string())?;
     let replaces = call.replaces.as_deref().map(|text| identity::check_label("replaces", text));
     replaces.transpose().map_err(|error| error.to_string())?;
-    let position = Position { end: LogEntry { term: call.log_term, index: call.log_index }, fork: call.fork };
+    let end = LogEntry { term: call.log_term, index: call.log_index };
+    let position = Position { end, fork: call.fork, recoveries: call.recoveries };
     Ok(Candidate {
         node: node.node_id(),
         key: key.der_bytes().to_vec(),

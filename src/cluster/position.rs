@@ -2,11 +2,11 @@
 //!
 //! Within one history, the copy with the higher term, and then the higher index, has every acknowledged write of the other. A
 //! recovery forks the history and begins a new term, so its copy looks later than a survivor that has more of the old writes.
-//! Such copies are compared by the entry at which they forked.
+//! Such copies are compared by the entry at which they forked. Recoveries that both have been through do not count.
 
 use std::fmt;
 
-use raft::state::record::SettingsRecord;
+use raft::state::record::{RecoveryRecord, SettingsRecord};
 
 /// Identifies an entry of the Raft log. Later entries compare as greater. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
@@ -19,13 +19,19 @@ pub struct LogEntry {
     pub index: u64,
 }
 
+impl LogEntry {
+    fn kept_by(recovery: &RecoveryRecord) -> LogEntry {
+        LogEntry { term: recovery.term, index: recovery.index }
+    }
+}
+
 impl fmt::Display for LogEntry {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "log entry {} of term {}", self.index, self.term)
     }
 }
 
-/// The last recovery in the history of a copy. Field numbers are frozen.
+/// The last recovery in the history of a copy, or the first of several without a confirmation between them. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Fork {
     /// The last entry that the recovery kept.
@@ -45,12 +51,14 @@ impl Fork {
 }
 
 /// How far a copy of the metadata reaches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     /// Its last entry.
     pub end: LogEntry,
-    /// Its last recovery.
+    /// Where it has left the history of the other survivors.
     pub fork: Option<Fork>,
+    /// Its latest recoveries, oldest first, without those before generation 8.
+    pub recoveries: Vec<RecoveryRecord>,
 }
 
 /// What a recovered cluster lacks of a former member's copy.
@@ -75,13 +83,49 @@ impl Position {
         }
     }
 
-    /// Whether this copy is the better one to recover from.
-    pub fn is_ahead_of(&self, other: &Position) -> bool {
-        (self.shared_end(), self.end) > (other.shared_end(), other.end)
+    /// The entries from which the copy was recovered again after its fork, oldest first.
+    pub fn later_forks(&self) -> Vec<LogEntry> {
+        let kept = self.recoveries.iter().map(LogEntry::kept_by);
+        kept.filter(|kept| self.fork.is_some_and(|fork| *kept > fork.kept)).collect()
     }
 
-    /// Compares this copy with a cluster whose recovery has kept the entries up to `kept`.
-    pub fn compare_with_recovery(&self, kept: LogEntry) -> Lack {
+    /// Whether this copy is the better one to recover from.
+    pub fn is_ahead_of(&self, other: &Position) -> bool {
+        self.rank() > other.rank()
+    }
+
+    /// The entries by which copies are compared, the most significant first.
+    fn rank(&self) -> Vec<LogEntry> {
+        match self.fork {
+            Some(fork) if !fork.is_confirmed => {
+                [vec![fork.kept], self.later_forks(), vec![self.end]].concat()
+            }
+            _ => vec![self.end],
+        }
+    }
+
+    /// Compares this copy with a cluster that has been through these `recoveries`, and whose own fork has kept the entries up to
+    /// `kept`. Returns what the cluster lacks, and the entry from which it was recovered when the two histories parted.
+    pub fn compare_with_cluster(&self, kept: LogEntry, recoveries: &[RecoveryRecord]) -> (Lack, LogEntry) {
+        let Some(shared) = self.recoveries.iter().rfind(|own| recoveries.contains(own)) else {
+            return (self.compare_with_recovery(kept), kept);
+        };
+        let Some(kept) = next_fork(recoveries, shared) else {
+            // The cluster has continued the history that the copy was in.
+            let lack = next_fork(&self.recoveries, shared).map_or(Lack::Nothing, Lack::WritesSinceRecovery);
+            return (lack, LogEntry::kept_by(shared));
+        };
+        let lack = match next_fork(&self.recoveries, shared) {
+            Some(own) if own > kept => Lack::BetterRecovery(own),
+            Some(own) => Lack::WritesSinceRecovery(own),
+            None if self.end > kept => Lack::LaterWrites,
+            None => Lack::Nothing,
+        };
+        (lack, kept)
+    }
+
+    /// Compares this copy with a cluster whose recovery has kept the entries up to `kept`, if they share no known recovery.
+    fn compare_with_recovery(&self, kept: LogEntry) -> Lack {
         match self.fork {
             Some(fork) if fork.kept > kept && fork.is_confirmed => Lack::LaterWrites,
             Some(fork) if fork.kept > kept => Lack::BetterRecovery(fork.kept),
@@ -95,6 +139,11 @@ impl Position {
     }
 }
 
+/// Returns the entry from which the recovery after `shared` was made.
+fn next_fork(recoveries: &[RecoveryRecord], shared: &RecoveryRecord) -> Option<LogEntry> {
+    recoveries.iter().skip_while(|recovery| *recovery != shared).nth(1).map(LogEntry::kept_by)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -104,13 +153,13 @@ mod tests {
     }
 
     fn recovered(kept: LogEntry, end: LogEntry, is_confirmed: bool) -> Position {
-        Position { end, fork: Some(Fork { kept, is_confirmed }) }
+        Position { end, fork: Some(Fork { kept, is_confirmed }), recoveries: Vec::new() }
     }
 
     #[test]
     fn the_term_that_a_recovery_begins_does_not_make_its_copy_the_better_one() {
         let worse = recovered(entry(1, 50), entry(2, 55), false);
-        let better = Position { end: entry(1, 80), fork: None };
+        let better = Position { end: entry(1, 80), ..Position::default() };
         assert!(better.is_ahead_of(&worse) && !worse.is_ahead_of(&better));
         assert_eq!(better.compare_with_recovery(entry(1, 50)), Lack::LaterWrites);
         for is_confirmed in [false, true] {
@@ -125,6 +174,49 @@ mod tests {
     fn the_writes_since_a_recovery_are_not_dropped_silently_for_a_higher_term() {
         let copy = recovered(entry(1, 50), entry(2, 900), false);
         assert_eq!(copy.compare_with_recovery(entry(3, 80)), Lack::WritesSinceRecovery(entry(1, 50)));
+    }
+
+    fn recovery(term: u64, index: u64, nonce: u64) -> RecoveryRecord {
+        RecoveryRecord { term, index, nonce }
+    }
+
+    /// A copy that has been through these recoveries, none of which is confirmed.
+    fn after(recoveries: &[RecoveryRecord], end: LogEntry) -> Position {
+        Position {
+            recoveries: recoveries.to_vec(),
+            ..recovered(LogEntry::kept_by(&recoveries[0]), end, false)
+        }
+    }
+
+    fn lack(copy: &Position, cluster: &Position) -> Lack {
+        copy.compare_with_cluster(cluster.shared_end(), &cluster.recoveries).0
+    }
+
+    /// Regression: only the first of two unconfirmed recoveries was remembered, so the term of the second counted as progress.
+    #[test]
+    fn copies_that_share_a_recovery_are_compared_where_they_part() {
+        let first = recovery(1, 17, 1);
+        let better = after(&[first], entry(3, 39));
+        let worse = after(&[first, recovery(3, 29, 2)], entry(5, 35));
+        assert!(better.is_ahead_of(&worse) && !worse.is_ahead_of(&better));
+        assert_eq!(
+            better.compare_with_cluster(entry(1, 17), &worse.recoveries),
+            (Lack::LaterWrites, entry(3, 29))
+        );
+        assert_eq!(lack(&after(&[first], entry(3, 29)), &worse), Lack::Nothing);
+        assert_eq!(lack(&worse, &better), Lack::WritesSinceRecovery(entry(3, 29)));
+
+        let better = after(&[first, recovery(3, 39, 3)], entry(4, 41));
+        assert!(better.is_ahead_of(&worse));
+        assert_eq!(lack(&better, &worse), Lack::BetterRecovery(entry(3, 39)));
+        assert_eq!(lack(&worse, &better), Lack::WritesSinceRecovery(entry(3, 29)));
+    }
+
+    #[test]
+    fn two_recoveries_from_the_same_entry_are_different_histories() {
+        let copy = after(&[recovery(1, 17, 1)], entry(2, 20));
+        let cluster = after(&[recovery(1, 17, 2), recovery(2, 30, 3)], entry(3, 35));
+        assert_eq!(lack(&copy, &cluster), Lack::WritesSinceRecovery(entry(1, 17)));
     }
 
     #[test]

@@ -19,7 +19,9 @@ use raft::offline::{self, Damage, Tail};
 use raft::state::census::Census;
 use raft::state::command::CommandKind;
 use raft::state::kv::{FjallKv, Kv, MemoryKv, Reader};
-use raft::state::record::{BackupRecord, DriveState, Member, MemberRecord, MemberState, Totals};
+use raft::state::record::{
+    BackupRecord, DriveState, Member, MemberRecord, MemberState, RecoveryRecord, Totals,
+};
 use raft::state::{read, snapshot};
 
 use super::checks;
@@ -60,8 +62,10 @@ pub enum Source<'a> {
 pub struct Summary {
     /// The term and the index of its last log entry; `None` if it is empty.
     pub end: Option<(u64, u64)>,
-    /// The last recovery in its history.
+    /// See [`Position::fork`].
     pub fork: Option<Fork>,
+    /// See [`Position::recoveries`].
+    pub recoveries: Vec<RecoveryRecord>,
     /// Its buckets and objects.
     pub totals: Totals,
     /// Its members that were not removed.
@@ -75,7 +79,8 @@ impl Summary {
             members.retain(|member| member.record.state() != MemberState::Removed);
             let end = AppliedState::read(rows)?.last.map(|last| (last.leader_id.term, last.index));
             let fork = Fork::of(&read::settings(rows)?);
-            Ok(Summary { end, fork, totals: Census::load(rows)?.totals, members })
+            let recoveries = read::recoveries(rows)?;
+            Ok(Summary { end, fork, recoveries, totals: Census::load(rows)?.totals, members })
         };
         read().map_err(failed)
     }
@@ -83,7 +88,7 @@ impl Summary {
     /// Returns how far the copy reaches.
     pub fn position(&self) -> Position {
         let (term, index) = self.end.unwrap_or_default();
-        Position { end: LogEntry { term, index }, fork: self.fork }
+        Position { end: LogEntry { term, index }, fork: self.fork, recoveries: self.recoveries.clone() }
     }
 }
 

@@ -455,3 +455,42 @@ def test_a_restored_directory_takes_no_drive_from_the_environment_of_the_service
     explained = recover(scratch, *(flag for path in real.drives for flag in ("--drive", path)))
     assert f"takes over these drives: {real.drives[0]}, {real.drives[1]}, {newer}." in explained and "left untouched" not in explained
     scratch.check(objects)
+
+
+def ranking(node):
+    """Returns the entries by which `recover` tells the operator to compare survivors, the most significant first."""
+    return [(int(term), int(index)) for index, term in re.findall(r"log entry (\d+) of term (\d+)", node.verb("recover")[1])]
+
+
+@pytest.mark.short
+def test_after_a_recovery_of_an_unconfirmed_recovery_all_advice_leads_to_the_better_survivor(lab):
+    """Regression: only the first recovery was remembered, so the advice was to give up the writes of the better survivor."""
+    first, *others = lab.cluster(3)
+    for node in lab.nodes:
+        node.kill()
+    recover(first)
+    for node in others:
+        node.readmit(first, "--force")
+    lab.settle()
+    better, worse = lab.leader(), lab.follower()
+    worse.stop()
+    objects = better.fill("later", 3, 5000)
+    for node in lab.nodes:
+        node.kill()
+
+    def refusal(node, through):
+        return node.refuses("join", "--readmit", "--token", through.cli("token", "--data-dir", through.data_dir).split()[-1])
+
+    recover(worse)
+    assert "run `hamster recover` on this node" in refusal(better, worse)
+    worse.stop()
+    assert ranking(worse) < ranking(better)
+    recover(better)
+    assert "keep the cluster" in refusal(worse, better)
+    better.stop()
+    assert ranking(worse) < ranking(better)
+    better.start()
+    for node in lab.nodes:
+        if node is not better:
+            node.readmit(better, "--force")
+    worse.check(objects)

@@ -78,7 +78,7 @@ pub struct SettingsRecord {
     /// Read it with [`SettingsRecord::backup_interval`].
     #[prost(uint64, tag = "11")]
     pub backup_interval_ms: u64,
-    /// The term of the last log entry that the last recovery has kept.
+    /// The term of the last log entry that the last recovery has kept, or the first of several without a confirmation between them.
     #[prost(uint64, tag = "12")]
     pub recovered_term: u64,
     /// The index of that entry. A former member with a later entry has writes that the cluster has lost.

@@ -235,6 +235,8 @@ fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
     let later =
         SettingsRecord { raised_generation: 5, is_recovering: true, backup_interval_ms: 1, ..settings };
     assert_golden(&later, &format!("{GOLDEN_SETTINGS}480550015801"));
+    let recoveries = vec![RecoveryRecord { term: 1, index: 2, nonce: 3 }];
+    assert_golden(&RecoveriesRecord { recoveries }, "010a0d08011002190300000000000000");
     let scrub = ScrubRecord {
         cursor: vec![1],
         started_ms: 2,
