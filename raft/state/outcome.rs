@@ -164,6 +164,8 @@ pub enum TopologyRefusal {
         /// The profile after the change.
         to: Profile,
     },
+    /// The drives have changed since the consequences were worked out.
+    DrivesChanged,
     /// The drives cannot hold the profile, or it would not survive the loss of a node.
     ProfileDoesNotFit,
 }

@@ -18,6 +18,11 @@ pub fn layout(members: &[Member], settings: &SettingsRecord) -> Layout {
     )
 }
 
+/// Returns the ids of the drives that are not draining, in ascending order.
+pub fn staying_drives(layout: &Layout) -> Vec<u32> {
+    layout.drives().iter().filter(|drive| drive.role != Role::Draining).map(|drive| drive.id.0).collect()
+}
+
 fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
     let node_role = match record.state() {
         MemberState::Active => Role::Active,

@@ -176,12 +176,14 @@ operations! {
     /// Decides whether a node can be stopped without loss of availability.
     CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe;
     /// Starts to move all shards off a node or a drive.
-    // Enough drains would re-encode all objects to one drive. Apply lowers the profile only for a confirmed request.
+    // Enough drains would re-encode all objects to one drive. Only a confirmed request lowers the profile or the tolerance.
     Drain = 19: ChangeRequest => ChangeReport, TIMEOUT, topology::drain,
         Operate,
-        Local if ChangeRequest::is_confirmed => "it confirms a lower profile or a shortage of space";
+        Local if ChangeRequest::is_confirmed => "it confirms a lower profile, fewer tolerated failures or a shortage of space";
     /// Undoes a drain, or a node's removal that is not complete.
-    Undrain = 21: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain, Operate;
+    Undrain = 21: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain,
+        Operate,
+        Local if ChangeRequest::is_confirmed => "it confirms fewer tolerated failures";
     /// Removes a drive, or starts to remove a node.
     // Even without force: a removal is final, and enough of them leave a single copy of the metadata.
     Remove = 23: ChangeRequest => ChangeReport, TIMEOUT, topology::remove, Local;

@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::status::Count;
-use super::topology::{profile_change, refused};
+use super::topology::{ToleranceChange, profile_change, refused};
 use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::identity::check_label;
@@ -129,7 +129,7 @@ pub struct ProfileRequest {
     /// The profile to pin as `K+M`, or `auto` to unpin it; absent to change nothing.
     #[prost(string, optional, tag = "1")]
     pub profile: Option<String>,
-    /// The operator has agreed to less parity.
+    /// The operator has agreed to less parity, or to fewer tolerated failures.
     #[prost(bool, tag = "2")]
     pub confirmed: bool,
 }
@@ -287,13 +287,18 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     facts.extend(
         (later.blobs > 0).then(|| format!("re-encoded only by `hamster optimize`: {}", Count::from(later))),
     );
-    let lowers_parity = profile.m < before.profile().m;
-    let applied = request.confirmed || !lowers_parity;
+    let question = if profile.m < before.profile().m {
+        format!("Lower the profile to {profile}?")
+    } else if ToleranceChange::between(&before, &after).is_reduction() {
+        format!("Change the profile to {profile}, which tolerates fewer failures?")
+    } else {
+        String::new()
+    };
+    let applied = request.confirmed || question.is_empty();
     if applied && wanted.is_some() {
         let profile = Some(settings.profile.unwrap_or_default());
         admin.change_settings(ChangeSettings { profile, ..ChangeSettings::default() }).await?;
     }
-    let question = if lowers_parity { format!("Lower the profile to {profile}?") } else { String::new() };
     Ok(ProfileReport {
         applied,
         profile: profile.to_string(),

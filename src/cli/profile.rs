@@ -13,7 +13,7 @@ pub struct Flags {
     profile: Option<String>,
     #[command(flatten)]
     remote: Remote,
-    /// Do not ask, even if the profile has less parity
+    /// Do not ask, even if the profile has less parity or tolerates fewer failures
     #[arg(long)]
     yes: bool,
 }

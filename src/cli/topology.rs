@@ -7,9 +7,9 @@ use super::remote::Remote;
 use crate::admin::api::{self, ChangeReport, ChangeRequest, Operation, Progress, ProgressState};
 use crate::error::{Error, Result};
 
-/// The flags of `undrain`, which the other two verbs share.
+/// The flags that the three commands share.
 #[derive(clap::Args)]
-pub struct TargetFlags {
+struct TargetFlags {
     #[command(flatten)]
     remote: Remote,
     /// Name, number or id of the node
@@ -28,12 +28,22 @@ pub struct TargetFlags {
 pub struct DrainFlags {
     #[command(flatten)]
     target: TargetFlags,
-    /// Do not ask, even if the profile is lowered or space is short
+    /// Do not ask, even if the profile is lowered, fewer failures are tolerated or space is short
     #[arg(long, alias = "reencode")]
     yes: bool,
     /// Return at once, without showing the progress
     #[arg(long)]
     no_wait: bool,
+}
+
+/// The flags of `undrain`.
+#[derive(clap::Args)]
+pub struct UndrainFlags {
+    #[command(flatten)]
+    target: TargetFlags,
+    /// Do not ask, even if fewer failures are tolerated
+    #[arg(long)]
+    yes: bool,
 }
 
 /// The flags of `remove`.
@@ -44,7 +54,7 @@ pub struct RemoveFlags {
     /// Remove it although it holds shards
     #[arg(long)]
     force: bool,
-    /// Do not ask, even if objects are lost or the profile is lowered
+    /// Do not ask, even if objects are lost, the profile is lowered or fewer failures are tolerated
     #[arg(long)]
     yes: bool,
 }
@@ -81,8 +91,8 @@ pub fn drain(DrainFlags { target, yes, no_wait }: DrainFlags, out: Out<'_>) -> R
 }
 
 /// Undoes a drain, or a removal that is not complete.
-pub fn undrain(target: &TargetFlags, out: Out<'_>) -> Result<()> {
-    let report = target.change::<api::Undrain>(out, false, true)?;
+pub fn undrain(UndrainFlags { target, yes }: UndrainFlags, out: Out<'_>) -> Result<()> {
+    let report = target.change::<api::Undrain>(out, false, yes)?;
     target.remote.print(out, &report, &format!("{} is undrained", report.name))
 }
 
@@ -132,6 +142,7 @@ impl TargetFlags {
             confirmed: true,
             accepted_loss: report.lost.blobs,
             accepted_profile: Some(report.profile),
+            accepted_tolerance: report.tolerance,
             ..request
         })
     }

@@ -13,7 +13,7 @@ use crate::state::command::{
 };
 use crate::state::kv::Reader;
 use crate::state::record::{DriveRecord, DriveState, MemberRecord, MemberState, Record, SettingsRecord};
-use crate::state::topology::layout;
+use crate::state::topology::{layout, staying_drives};
 use crate::state::{key, read};
 
 impl ChangeTopology {
@@ -82,6 +82,12 @@ impl<R: Reader> Session<'_, R> {
         };
         if std::mem::replace(&mut members[at].record, record.clone()) == record {
             return Ok(Outcome::Done);
+        }
+        // Two changes that are harmless alone can together give up a failure domain.
+        if !command.expected_drives.is_empty()
+            && command.expected_drives != staying_drives(&self.applier.derived.layout)
+        {
+            return refused(TopologyRefusal::DrivesChanged);
         }
         if matches!(command.change(), TopologyChange::Drain | TopologyChange::Remove) {
             let (before, after) =

@@ -122,6 +122,7 @@ fn topology() -> [CommandKind; 5] {
             accepted_loss: 7,
             accepted_profile: Some(StatedProfile::default()),
             unavailable_drives: vec![2],
+            expected_drives: Vec::new(),
         }),
         CommandKind::ChangeLabels(ChangeLabels {
             node: 3,

@@ -35,7 +35,7 @@ impl fmt::Display for Count {
 }
 
 /// How many further failures of one kind leave every object readable, whichever they hit.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, serde::Deserialize, JsonSchema)]
 pub struct Tolerates {
     /// Drives. This counts object data only: a node also needs the disk of its data directory.
     #[prost(uint32, tag = "1")]
@@ -61,6 +61,11 @@ impl Tolerates {
     /// Returns each kind of failure with its count.
     pub fn by_domain(self) -> [(&'static str, u32); 4] {
         [("drive", self.drives), ("node", self.nodes), ("host", self.hosts), ("zone", self.zones)]
+    }
+
+    /// Whether fewer failures of any kind are tolerated than by `other`.
+    pub fn falls_short_of(self, other: Tolerates) -> bool {
+        self.by_domain().into_iter().zip(other.by_domain()).any(|((_, own), (_, other))| own < other)
     }
 }
 

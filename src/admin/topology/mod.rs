@@ -1,7 +1,8 @@
 //! The handlers of `drain`, `undrain` and `remove`.
 //!
 //! Each states the consequences of its change. If they need the operator's consent, and the request is not confirmed, it
-//! changes nothing and returns a question. Apply repeats the checks that protect data, in log order.
+//! changes nothing and returns a question. Apply repeats the checks that protect data, in log order. It does not predict the
+//! tolerated failures, but refuses a change if the drives are no longer those for which they were predicted.
 
 mod preview;
 
@@ -13,20 +14,24 @@ use engine::placement::DriveId;
 use engine::placement::group::BlobCount;
 use engine::placement::layout::{Layout, Role};
 use engine::placement::plan::Topology;
-pub(super) use preview::profile_change;
+pub(super) use preview::{ToleranceChange, profile_change};
 use raft::state::apply::lowers_profile;
 use raft::state::command::{
     ChangeTopology, CommandKind, Outcome, StatedProfile, TopologyChange, TopologyRefusal,
 };
+use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState, Member};
-use raft::state::topology::layout;
+use raft::state::topology::{layout, staying_drives};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::status::{self, Count, Status};
+use super::status::{self, Count, Status, Tolerates};
 use super::text::bytes;
 use super::{Admin, dependents, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
+
+/// How often a change is worked out while other changes keep coming first.
+const ATTEMPTS_MAX: usize = 5;
 
 /// The request to drain, undrain or remove a node or a drive. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
@@ -50,6 +55,9 @@ pub struct ChangeRequest {
     /// The profile that the operator has agreed to; absent for any.
     #[prost(message, optional, tag = "6")]
     pub accepted_profile: Option<StatedProfile>,
+    /// The tolerated failures that the operator has agreed to; absent for any.
+    #[prost(message, optional, tag = "7")]
+    pub accepted_tolerance: Option<Tolerates>,
 }
 
 impl ChangeRequest {
@@ -110,6 +118,9 @@ pub struct ChangeReport {
     /// The profile after the change, which a confirmed request repeats as `accepted_profile`.
     #[prost(message, required, tag = "8")]
     pub profile: StatedProfile,
+    /// The failures that the profile then tolerates, which a confirmed request repeats as `accepted_tolerance`.
+    #[prost(message, optional, tag = "9")]
+    pub tolerance: Option<Tolerates>,
 }
 
 /// A change that is not committed yet.
@@ -120,6 +131,7 @@ struct Proposal {
     /// The topology now, and the layout after the change.
     topology: Topology,
     after: Rc<Layout>,
+    tolerance: ToleranceChange,
     report: ChangeReport,
 }
 
@@ -145,34 +157,51 @@ impl Proposal {
         }
         let is_local = member.number == admin.peers.number() && drive.is_none();
         let facts = profile_change(&topology.layout, &after);
+        let tolerance = ToleranceChange::between(&topology.layout, &after);
         let report = ChangeReport {
             target,
             name,
             is_local,
             facts,
             profile: (&*after).into(),
+            tolerance: Some(tolerance.after),
             ..ChangeReport::default()
         };
-        let command = ChangeTopology { accepted_profile: request.accepted_profile, ..command };
-        Ok(Proposal { command, member, topology, after, report })
-    }
-
-    fn lowers_profile(&self) -> bool {
-        lowers_profile(&self.topology.layout, &self.after)
-    }
-
-    /// Commits the change, unless it has a question and is not `confirmed`.
-    async fn commit(self, admin: &Admin, confirmed: bool) -> RpcResult<ChangeReport> {
-        if !self.report.question.is_empty() && !confirmed {
-            return Ok(self.report);
+        let mut command = ChangeTopology { accepted_profile: request.accepted_profile, ..command };
+        if admin.metadata.generation() >= SAFEGUARD_GENERATION {
+            command.expected_drives = staying_drives(&topology.layout);
         }
-        let command = ChangeTopology { may_lower_profile: confirmed, ..self.command };
+        Ok(Proposal { command, member, topology, after, tolerance, report })
+    }
+
+    /// Whether the change lowers the profile, or the failures that it tolerates.
+    fn lowers_protection(&self) -> bool {
+        lowers_profile(&self.topology.layout, &self.after) || self.tolerance.is_reduction()
+    }
+
+    /// Commits the change, unless it has a question and the request is not confirmed. Returns `None` if another change of the
+    /// drives has come first.
+    async fn commit(self, admin: &Admin, request: &ChangeRequest) -> RpcResult<Option<ChangeReport>> {
+        if !self.report.question.is_empty() && !request.confirmed {
+            return Ok(Some(self.report));
+        }
+        let is_worse =
+            request.accepted_tolerance.is_some_and(|stated| self.tolerance.after.falls_short_of(stated));
+        if is_worse && self.tolerance.is_reduction() {
+            return Err(ErrorCode::FailedPrecondition.with(format!(
+                "after this change of {}, fewer failures would now be tolerated than was stated, so nothing was changed: run \
+                 the command again",
+                self.report.name
+            )));
+        }
+        let command = ChangeTopology { may_lower_profile: request.confirmed, ..self.command };
         let (change, force) = (command.change(), command.force);
         match admin.metadata.commit(CommandKind::ChangeTopology(command)).await? {
             Outcome::Done => {
                 tracing::info!(?change, force, "an operator changed {}", self.report.name);
-                Ok(ChangeReport { applied: true, ..self.report })
+                Ok(Some(ChangeReport { applied: true, ..self.report }))
             }
+            Outcome::TopologyRefused(TopologyRefusal::DrivesChanged) => Ok(None),
             Outcome::TopologyRefused(refusal) => Err(refused(refusal, &self.report.name)),
             other => Err(unexpected(&other)),
         }
@@ -180,7 +209,33 @@ impl Proposal {
 }
 
 pub(super) async fn drain(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
-    let mut proposal = Proposal::new(admin, &request, TopologyChange::Drain).await?;
+    carry_out(admin, &request, propose_drain).await
+}
+
+pub(super) async fn undrain(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
+    carry_out(admin, &request, propose_undrain).await
+}
+
+pub(super) async fn remove(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
+    carry_out(admin, &request, propose_removal).await
+}
+
+/// Works out the consequences of a change and commits it. Starts over if another change has made them obsolete.
+async fn carry_out(
+    admin: &Admin,
+    request: &ChangeRequest,
+    propose: impl AsyncFn(&Admin, &ChangeRequest) -> RpcResult<Proposal>,
+) -> RpcResult<ChangeReport> {
+    for _ in 0..ATTEMPTS_MAX {
+        if let Some(report) = propose(admin, request).await?.commit(admin, request).await? {
+            return Ok(report);
+        }
+    }
+    Err(refused(TopologyRefusal::DrivesChanged, &request.node))
+}
+
+async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Proposal> {
+    let mut proposal = Proposal::new(admin, request, TopologyChange::Drain).await?;
     let Proposal { command, member, after, .. } = &proposal;
     if !member.record.is_counted() {
         let name = &member.record.name;
@@ -191,7 +246,7 @@ pub(super) async fn drain(admin: &Admin, request: ChangeRequest) -> RpcResult<Ch
     let is_new = command.applied_to(&member.record).as_ref() != Some(&member.record);
     let mut forecast = preview::Forecast::new(after.clone(), &free_space(&status::with_peers(admin).await));
     admin.metadata.census().for_each(|_| true, |group, count| forecast.add(group, count)).await;
-    let asks = is_new && (proposal.lowers_profile() || forecast.without_room.blobs > 0);
+    let asks = is_new && (proposal.lowers_protection() || forecast.without_room.blobs > 0);
     let report = &mut proposal.report;
     report.facts.push(format!(
         "to move: {}, for which {} are written",
@@ -213,12 +268,12 @@ pub(super) async fn drain(admin: &Admin, request: ChangeRequest) -> RpcResult<Ch
     if asks {
         report.question = format!("Drain {}?", report.name);
     }
-    proposal.commit(admin, request.confirmed).await
+    Ok(proposal)
 }
 
-pub(super) async fn undrain(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
-    let mut proposal = Proposal::new(admin, &request, TopologyChange::Undrain).await?;
-    let Proposal { command, member, after, report, .. } = &mut proposal;
+async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Proposal> {
+    let mut proposal = Proposal::new(admin, request, TopologyChange::Undrain).await?;
+    let Proposal { command, member, after, tolerance, report, .. } = &mut proposal;
     if member.record.drives.iter().any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "{} was given up by --drive or --replaces-drive, and would drain again at the next start: name a data \
@@ -232,12 +287,16 @@ pub(super) async fn undrain(admin: &Admin, request: ChangeRequest) -> RpcResult<
             None => "a drive that was drained by itself stays so: undrain it with --drive".to_owned(),
         });
     }
-    proposal.commit(admin, true).await
+    // A further node can raise the profile to one that the zones or the hosts cannot hold as well.
+    if tolerance.is_reduction() {
+        report.question = format!("Undrain {}?", report.name);
+    }
+    Ok(proposal)
 }
 
-pub(super) async fn remove(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
-    let mut proposal = Proposal::new(admin, &request, TopologyChange::Remove).await?;
-    let lowers_profile = proposal.lowers_profile();
+async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Proposal> {
+    let mut proposal = Proposal::new(admin, request, TopologyChange::Remove).await?;
+    let lowers_protection = proposal.lowers_protection();
     let Proposal { command, topology, report, .. } = &mut proposal;
     (command.force, command.accepted_loss) = (request.force, request.accepted_loss);
     command.unavailable_drives = dependents::unverified_drives(topology);
@@ -275,10 +334,10 @@ pub(super) async fn remove(admin: &Admin, request: ChangeRequest) -> RpcResult<C
     }
     if report.lost.blobs > 0 {
         report.question = format!("Remove {} and lose {}?", report.name, report.lost);
-    } else if lowers_profile {
+    } else if lowers_protection {
         report.question = format!("Remove {}?", report.name);
     }
-    proposal.commit(admin, request.confirmed).await
+    Ok(proposal)
 }
 
 /// Refuses to remove a node if the voters after that would have no quorum of ready nodes.
@@ -330,7 +389,12 @@ fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
 
 /// Explains why apply refuses a change of `name`, which is a node, a drive or a profile.
 pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
-    ErrorCode::FailedPrecondition.with(match refusal {
+    let can_retry = refusal == TopologyRefusal::DrivesChanged;
+    let code = if can_retry { ErrorCode::Unavailable } else { ErrorCode::FailedPrecondition };
+    code.with(match refusal {
+        TopologyRefusal::DrivesChanged => {
+            format!("{name} was not changed, because other nodes or drives keep changing: run the command again")
+        }
         TopologyRefusal::NotFound => format!("{name} was removed meanwhile: see `hamster status`"),
         TopologyRefusal::LastDrive => {
             format!("without {name}, no drive would be left for the shards: add a drive or a node first")

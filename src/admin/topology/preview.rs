@@ -5,11 +5,50 @@ use std::rc::Rc;
 
 use engine::limits::RESERVE_BYTES;
 use engine::placement::group::{BlobCount, Group};
-use engine::placement::layout::{Layout, Role};
+use engine::placement::layout::{Layout, LayoutDrive, Role};
 use engine::placement::plan::{Action, Condition, Reason, Topology};
 use engine::placement::{DriveId, Profile};
 
-use crate::admin::status::tolerance;
+use crate::admin::status::{Tolerates, tolerance};
+
+/// The failures that new blobs tolerate before and after a change of the layout.
+#[derive(Clone, Copy)]
+pub struct ToleranceChange {
+    before: Tolerates,
+    /// What they tolerate afterwards.
+    pub after: Tolerates,
+}
+
+impl ToleranceChange {
+    /// Compares two layouts as they are. If that shows no reduction, but there is one once the drives that are out have returned,
+    /// returns that one: an outage must not hide that a failure domain is given up for good.
+    pub fn between(before: &Rc<Layout>, after: &Rc<Layout>) -> ToleranceChange {
+        let now = ToleranceChange::of(before.clone(), after.clone());
+        let later = ToleranceChange::of(without_outages(before), without_outages(after));
+        if later.is_reduction() && !now.is_reduction() { later } else { now }
+    }
+
+    fn of(before: Rc<Layout>, after: Rc<Layout>) -> ToleranceChange {
+        ToleranceChange {
+            before: tolerance::of_new_blobs(&Topology::healthy(before)),
+            after: tolerance::of_new_blobs(&Topology::healthy(after)),
+        }
+    }
+
+    /// Whether fewer drives, nodes, hosts or zones may fail afterwards. That needs the operator's consent.
+    pub fn is_reduction(self) -> bool {
+        self.after.falls_short_of(self.before)
+    }
+}
+
+/// Returns the layout in which the drives that are out have returned.
+fn without_outages(layout: &Layout) -> Rc<Layout> {
+    let mut drives: Vec<LayoutDrive> = layout.drives().to_vec();
+    for drive in drives.iter_mut().filter(|drive| drive.role == Role::Out) {
+        drive.role = Role::Active;
+    }
+    Rc::new(Layout::new(drives, Some(layout.profile()), None))
+}
 
 /// Describes how the profile and the tolerated failures of new blobs change; nothing if they do not.
 pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
@@ -19,7 +58,7 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
         let [was, is] = [old, new].map(|profile: Profile| profile.shards() as f64 / f64::from(profile.k));
         facts.push(format!("profile: {old} -> {new}; storage overhead: {was:.2}x -> {is:.2}x"));
     }
-    let [was, is] = [before, after].map(|layout| tolerance::of_new_blobs(&Topology::healthy(layout.clone())));
+    let ToleranceChange { before: was, after: is } = ToleranceChange::between(before, after);
     if old != new || was != is {
         let describe = |((domain, was), (_, is)): ((&str, u32), (&str, u32))| match was.cmp(&is) {
             std::cmp::Ordering::Equal => format!("{domain}s {is}"),
@@ -128,8 +167,6 @@ fn next_action(topology: &Topology, group: &Group) -> Option<Action> {
 
 #[cfg(test)]
 mod tests {
-    use engine::placement::layout::LayoutDrive;
-
     use super::*;
 
     const BLOBS: BlobCount = BlobCount { blobs: 3, bytes: 600 };
@@ -175,6 +212,36 @@ mod tests {
             forecast(&[(1, 1, Active), (2, 1, Active), (3, 1, Draining), (4, 1, Out)], &[9000; 4]),
             (0, 0, 3)
         );
+    }
+
+    /// Returns a layout with one node for each letter, in the zone of that name. The last nodes have these roles.
+    fn zoned(zones: &str, last_roles: &[Role]) -> Rc<Layout> {
+        let roles = std::iter::repeat_n(&Role::Active, zones.len() - last_roles.len()).chain(last_roles);
+        let drives = (1..).zip(zones.chars()).zip(roles).map(|((node, zone), role)| LayoutDrive {
+            id: DriveId::new(node, 0),
+            weight: 1,
+            zone: zone.to_string(),
+            host: node.to_string(),
+            role: *role,
+        });
+        Rc::new(Layout::new(drives.collect(), None, None))
+    }
+
+    /// Regression: only a lower profile needed consent, although the same one may no longer survive the loss of a zone.
+    #[test]
+    fn giving_up_a_zone_is_a_reduction_even_while_that_zone_is_out() {
+        use Role::{Active, Draining, Out};
+        for role in [Active, Out] {
+            let before = zoned("aabc", &[role]);
+            let after = zoned("aabc", &[Draining]);
+            assert_eq!(before.profile(), after.profile());
+            assert!(ToleranceChange::between(&before, &after).is_reduction(), "{role:?}");
+            assert!(profile_change(&before, &after)[0].contains("zones 1 -> 0 (REDUCED)"));
+            assert!(
+                !ToleranceChange::between(&zoned("abca", &[role]), &zoned("abca", &[Draining]))
+                    .is_reduction()
+            );
+        }
     }
 
     #[test]

@@ -107,9 +107,10 @@ Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.",
         group: "operate",
         summary: "Move all shards off a node or a drive",
         description: "\
-States what will move, and asks first if that lowers the profile or space is short. The shards of a
-node or drive that is down are rebuilt from the others. The command waits until none are left, or
-fails if the drain is stuck. Ctrl-C stops only the waiting; `hamster undrain` undoes the drain.",
+States what will move, and asks first if that lowers the profile or the tolerated failures, or if space
+is short. The shards of a node or drive that is down are rebuilt from the others. The command waits
+until none are left, or fails if the drain is stuck. Ctrl-C stops only the waiting; `hamster undrain`
+undoes the drain.",
         examples: &[
             "hamster drain --node node-3",
             "hamster drain --node node-3 --drive /mnt/disk2 --no-wait",
@@ -122,10 +123,11 @@ fails if the drain is stuck. Ctrl-C stops only the waiting; `hamster undrain` un
         group: "operate",
         summary: "Let a drained node or drive hold shards again",
         description: "\
-Rebalancing moves shards back to it. This also cancels a node's removal that is not complete yet.",
+Rebalancing moves shards back to it. This also cancels a node's removal that is not complete yet.
+It asks first if the profile that results tolerates fewer failures of some kind.",
         examples: &["hamster undrain --node node-3", "hamster undrain --node node-3 --drive 2"],
-        flags: topology::TargetFlags::augment_args,
-        run: |matches, out| topology::undrain(&flags(matches)?, out),
+        flags: topology::UndrainFlags::augment_args,
+        run: |matches, out| topology::undrain(flags(matches)?, out),
     },
     Verb {
         name: "remove",

@@ -34,7 +34,7 @@ async function change(verb, label, request) {
   const list = (report) => h("ul", report.facts.map((fact) => h("li", prose(fact))));
   const report = await dialog(`${title}?`, h("p", explanation), { action: verb, submit: () => admin(verb.toLowerCase(), request) });
   if (report && !report.applied) {
-    const command = `hamster drain --node ${report.target.node}${request.drive ? ` --drive ${request.drive}` : ""}`;
+    const command = `hamster ${verb.toLowerCase()} --node ${report.target.node}${request.drive ? ` --drive ${request.drive}` : ""}`;
     const nextStep = `Nothing was changed. The console cannot agree to this: run \`${command}\` on a node's machine.`;
     return dialog(`${title}: not started`, [list(report), notice("warn", prose(nextStep))]);
   }

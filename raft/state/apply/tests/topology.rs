@@ -6,6 +6,7 @@ use engine::placement::group::BlobCount;
 use engine::placement::layout::{Layout, Role};
 
 use super::*;
+use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::read;
 use crate::state::record::{DriveState, MemberState, ProfileRecord};
 
@@ -128,6 +129,21 @@ fn lowering_the_profile_needs_consent_and_the_last_drive_stays() {
     let mut pinned = World::with_members(&[2, 2, 2]);
     assert_eq!(pinned.pin(4, 2), Ok(()));
     assert_eq!(pinned.change(change(1, Some(1), Drain)), lowers(6, 3));
+}
+
+#[test]
+fn a_change_is_refused_if_another_has_come_first_since_its_consequences_were_worked_out() {
+    let mut world = World::with_members(&[2, 2, 2]);
+    let expected_drives = crate::state::topology::staying_drives(world.layout());
+    let [first, second] = [1, 2].map(|node| ChangeTopology {
+        expected_drives: expected_drives.clone(),
+        ..change(node, Some(1), Drain)
+    });
+    assert_eq!(CommandKind::ChangeTopology(first.clone()).generation(), SAFEGUARD_GENERATION);
+    assert_eq!(world.change(change(3, Some(1), MarkOut)), Ok(()));
+    assert_eq!(world.change(first.clone()), Ok(()), "a drive that is out stays");
+    assert_eq!(world.change(first), Ok(()), "a repetition");
+    assert_eq!(world.change(second), Err(TopologyRefusal::DrivesChanged));
 }
 
 #[test]
