@@ -49,8 +49,11 @@ pub struct FailureReport {
 
 pub(super) async fn predict(
     admin: &Admin,
-    FailureRequest { targets }: FailureRequest,
+    FailureRequest { mut targets }: FailureRequest,
 ) -> RpcResult<FailureReport> {
+    // Each shard of each group is compared with every target, and the targets that exist are few.
+    targets.sort_unstable_by_key(|target| (target.node, target.drive));
+    targets.dedup();
     admin.wait_for_start().await?;
     let (status, before) = (status::with_peers(admin).await, admin.current_topology().await?);
     for Target { node, drive } in &targets {

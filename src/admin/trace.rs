@@ -15,6 +15,9 @@ use crate::telemetry::trace::{Filter, TRACES_MAX, TracedRequest};
 /// The maximum number of requests in a response. Their size stays below the limit of the cluster port.
 const PAGE_REQUESTS_MAX: usize = 8000;
 
+/// The maximum number of buckets and statuses in a filter. Every S3 request is compared with each.
+const FILTER_VALUES_MAX: usize = 100;
+
 /// The request of [`ReadTrace`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -48,6 +51,12 @@ pub struct TracePage {
 }
 
 pub(super) async fn read(admin: &Admin, request: TraceRequest) -> RpcResult<TracePage> {
+    let values = request.filter.buckets.len() + request.filter.statuses.len();
+    if values > FILTER_VALUES_MAX {
+        return Err(ErrorCode::InvalidRequest.with(format!(
+            "the trace's filter has {values} buckets and statuses: give at most {FILTER_VALUES_MAX}"
+        )));
+    }
     let (peers, name) = (&admin.peers, &admin.record.node_name);
     let started = Vec::from_iter((!admin.tracer.is_running(request.id)).then(|| name.clone()));
     let (mut requests, dropped) = admin.tracer.poll(request.id, &request.filter).ok_or_else(|| {

@@ -48,7 +48,7 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
         true => body.to_vec(),
         false => (row.request_from_json)(&body).map_err(ApiError::invalid)?,
     };
-    let called = app.port.gateway.call(move |backend| {
+    let called = app.port.gateway.run_operation(&caller.name, move |backend| {
         Box::pin(async move {
             let caller = Caller { description: &described, level };
             Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)

@@ -1,9 +1,12 @@
 //! Carries the requests of the admin port's thread to the cores.
+//!
+//! Core 0 also runs Raft. So admin operations are ordinary tasks there, and each key may run only a few at a time.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use engine::io::{spawn, spawn_urgent};
@@ -14,14 +17,20 @@ use s3::auth::sigv4::{Verified, Verifier};
 use s3::error::{Fault, S3Result};
 use s3::iam::principal::Principal;
 use s3::service::{Service, authenticate};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::error::{ApiError, ApiResult};
+use super::lock;
 use crate::admin::Admin;
 
 /// The maximum number of calls, and of S3 connections, that wait for a core.
 const QUEUE_LENGTH: usize = 256;
 /// The time limit of a call. It exceeds that of every operation.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+/// The maximum number of operations that one key runs at a time.
+const OPERATIONS_PER_KEY: usize = 8;
+/// How long a further operation of the key waits for one of them to end.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 type Call = Box<dyn FnOnce(Rc<Backend>) -> BoxedLocal<()> + Send>;
 
@@ -32,6 +41,8 @@ pub struct Gateway {
     connections: (Sender<Forwarded>, Receiver<Forwarded>),
     /// Set once core 0 takes calls.
     is_open: Arc<AtomicBool>,
+    /// The permits of the keys that run operations, by name.
+    permits: Arc<Mutex<BTreeMap<String, Weak<Semaphore>>>>,
 }
 
 /// The state with which core 0 runs calls.
@@ -48,6 +59,7 @@ impl Default for Gateway {
             calls: flume::bounded(QUEUE_LENGTH),
             connections: flume::bounded(QUEUE_LENGTH),
             is_open: Arc::default(),
+            permits: Arc::default(),
         }
     }
 }
@@ -78,7 +90,47 @@ impl Gateway {
         });
     }
 
-    /// Runs a function on core 0. It runs to its end even if the caller stops waiting.
+    /// Like [`Gateway::call`], for an operation of the key with this name. It waits for its turn among the key's operations, and
+    /// then among the tasks of the core.
+    pub(super) async fn run_operation<T: Send + 'static>(
+        &self,
+        key: &str,
+        run: impl FnOnce(Rc<Backend>) -> BoxedLocal<ApiResult<T>> + Send + 'static,
+    ) -> ApiResult<T> {
+        let permit = self.admit(key).await?;
+        self.call(move |backend| {
+            Box::pin(async move {
+                // The core holds the permit, so that a client cannot get it back by disconnecting.
+                let _permit = permit;
+                spawn(run(backend))
+                    .await
+                    .unwrap_or_else(|| Err(ApiError::unavailable("the node is stopping: try another")))
+            })
+        })
+        .await
+    }
+
+    async fn admit(&self, key: &str) -> ApiResult<OwnedSemaphorePermit> {
+        match tokio::time::timeout(ADMISSION_TIMEOUT, self.permits_of(key).acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(ApiError::unavailable(format!(
+                "the key {key} is already running {OPERATIONS_PER_KEY} operations at this node, so nothing was done: try again"
+            ))),
+        }
+    }
+
+    fn permits_of(&self, key: &str) -> Arc<Semaphore> {
+        let mut all = lock(&self.permits);
+        if let Some(permits) = all.get(key).and_then(Weak::upgrade) {
+            return permits;
+        }
+        all.retain(|_, permits| permits.strong_count() > 0);
+        let permits = Arc::new(Semaphore::new(OPERATIONS_PER_KEY));
+        all.insert(key.to_owned(), Arc::downgrade(&permits));
+        permits
+    }
+
+    /// Runs a function on core 0, as an urgent task. It runs to its end even if the caller stops waiting.
     pub(super) async fn call<T: Send + 'static>(
         &self,
         run: impl FnOnce(Rc<Backend>) -> BoxedLocal<ApiResult<T>> + Send + 'static,
@@ -136,5 +188,25 @@ impl Backend {
             }
             Err(error) => Err(ApiError::unauthenticated(error.message())),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a read-only administrator could fill core 0 with any number of operations.
+    #[test]
+    fn a_key_has_few_operations_at_the_core_even_if_its_clients_stop_waiting() {
+        let gateway = Gateway::default();
+        gateway.is_open.store(true, Ordering::Release);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        for key in ["flood"; 3 * OPERATIONS_PER_KEY].into_iter().chain(["other"]) {
+            let operation = gateway.run_operation(key, |_| Box::pin(async { Ok(()) }));
+            drop(runtime.block_on(futures_lite::future::poll_once(operation)));
+        }
+        assert_eq!(gateway.calls.1.drain().count(), OPERATIONS_PER_KEY + 1);
+        assert!(runtime.block_on(gateway.admit("flood")).is_ok());
+        assert_eq!(lock(&gateway.permits).len(), 1, "idle keys are forgotten");
     }
 }

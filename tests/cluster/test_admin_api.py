@@ -292,3 +292,19 @@ def test_status_watch_refreshes_in_place_and_outlives_the_node(lab):
     finally:
         watch.kill()
         watch.wait()
+
+
+@pytest.mark.short
+def test_requests_whose_size_multiplies_their_cost_have_limits(node):
+    """Regression: a read-only administrator stalled the core that runs Raft by matching 64 KB against wildcards."""
+    observer = new_key(node, "--read-only-admin")
+    check = {"name": observer.key_name, "action": "s3:GetObject", "resource": f"arn:aws:s3:::{'b' * 63}/{'k' * 1024}"}
+    assert call(observer, "check-key", **check, context=["aws:UserAgent=" + "a" * 1000])[0] == 200
+    for more in ({"resource": "a" * 64000}, {"resource": "arn:" + "a" * 64000}, {"context": ["aws:UserAgent=" + "a" * 60000]},
+                 {"context": ["aws:UserAgent="] * 100}):
+        assert call(observer, "check-key", **{**check, **more})[0] == 400, str(more)[:40]
+    status, error = call(observer, "read-trace", id=1, filter={"statuses": [7] * 10000})
+    assert status == 400 and "at most 100" in error["message"], error
+    # Operations beyond a key's limit wait for their turn.
+    with concurrent.futures.ThreadPoolExecutor(24) as pool:
+        assert set(pool.map(lambda _: call(observer, "check-key", **check)[0], range(48))) == {200}

@@ -11,10 +11,19 @@ use s3::iam::action::Action;
 use s3::iam::context::{Context, Key, Value};
 use s3::iam::policy::{Holder, Policy, S3_ARN, key_of_arn};
 use s3::iam::principal::{Identity, Principal, ROOT_NAME};
+use s3::request::name::KEY_BYTES_MAX;
 
 use super::{ANONYMOUS, CheckReport, CheckRequest, find, invalid, state};
 use crate::admin::Admin;
 use crate::cluster::RpcResult;
+
+/// The longest resource: the ARN of an object with the longest bucket name and key. Wildcards make a decision's cost a multiple
+/// of this, and of the size of the context.
+const RESOURCE_BYTES_MAX: usize = S3_ARN.len() + 63 + 1 + KEY_BYTES_MAX;
+/// The maximum number of condition keys.
+const CONTEXT_KEYS_MAX: usize = 32;
+/// The maximum size of all condition keys and their values.
+const CONTEXT_BYTES_MAX: usize = 2048;
 
 /// The given condition keys. Notes whether a policy asks for another one.
 struct Given(Vec<(Key, String)>, Cell<bool>);
@@ -25,6 +34,23 @@ impl Context for Given {
         self.1.set(self.1.get() || value == Value::Absent);
         value
     }
+}
+
+fn check_size(request: &CheckRequest) -> Result<(), String> {
+    if request.resource.len() > RESOURCE_BYTES_MAX {
+        return Err(format!(
+            "the resource has {} bytes, more than any object's: a key has at most {KEY_BYTES_MAX}",
+            request.resource.len()
+        ));
+    }
+    let bytes: usize = request.context.iter().map(String::len).sum();
+    if request.context.len() > CONTEXT_KEYS_MAX || bytes > CONTEXT_BYTES_MAX {
+        return Err(format!(
+            "--context has {} values in {bytes} bytes: give at most {CONTEXT_KEYS_MAX}, in {CONTEXT_BYTES_MAX} bytes",
+            request.context.len()
+        ));
+    }
+    Ok(())
 }
 
 fn parse_context(pairs: &[String]) -> Result<Given, String> {
@@ -50,6 +76,7 @@ fn parse_context(pairs: &[String]) -> Result<Given, String> {
 }
 
 pub(in crate::admin) async fn check(admin: &Admin, request: CheckRequest) -> RpcResult<CheckReport> {
+    check_size(&request).map_err(invalid)?;
     let action = Action::named(&request.action).ok_or_else(|| {
         invalid(format!("{:?} is not an action: give one such as s3:GetObject", request.action))
     })?;

@@ -184,7 +184,7 @@ pub struct CheckRequest {
     /// `BUCKET`, `BUCKET/KEY` or an ARN.
     #[prost(string, tag = "3")]
     pub resource: String,
-    /// Condition keys, each as `KEY=VALUE`.
+    /// Condition keys, each as `KEY=VALUE`; at most 32, in 2 KiB.
     #[prost(string, repeated, tag = "4")]
     pub context: Vec<String>,
 }
