@@ -13,7 +13,7 @@ use crate::state::kv::ScanBudget;
 use crate::state::list::{self, Cursor, UploadsPage, VersionMarker, VersionsPage};
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Record, Usage, UsageRecord,
+    BucketRecord, Bytes16, ClockRecord, LifecycleProgress, PartRecord, Quota, Record, Usage, UsageRecord,
     VersionRecord,
 };
 
@@ -86,6 +86,32 @@ impl Metadata {
     pub async fn usage(&self, bucket: &str) -> Result<UsageRecord> {
         let row = key::usage(bucket);
         Ok(self.read_store(move |view| read::record(view, &row)).await?.1.unwrap_or_default())
+    }
+
+    /// Returns the names after `after`, up to and including `last`, that have a quota but no counted usage, as those without a
+    /// bucket do. It stops early once it has `max` names. It passes no read barrier.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn uncounted_quotas(
+        &self,
+        after: &str,
+        last: Option<&str>,
+        max: usize,
+    ) -> Result<Vec<(String, UsageRecord)>> {
+        let successor = |name| [key::usage(name), vec![0]].concat();
+        let end = last.map_or_else(|| key::prefix_end(key::USAGES), successor);
+        let mut next = Some(successor(after));
+        let mut found = Vec::new();
+        while let Some(start) = next {
+            let end = end.clone();
+            let (rows, resume) =
+                self.read_local(move |view| scan_uncounted_quotas(view, &start, &end)).await?.1;
+            found.extend(rows);
+            next = if found.len() < max { resume } else { None };
+        }
+        found.truncate(max);
+        Ok(found)
     }
 
     /// Returns the clock that the lifecycle job last saved.
@@ -209,4 +235,19 @@ impl Metadata {
         })
         .await
     }
+}
+
+/// Some names with their usage records, and the row at which the scan continues.
+type QuotaChunk = (Vec<(String, UsageRecord)>, Option<Vec<u8>>);
+
+fn scan_uncounted_quotas(view: &View<'_>, start: &[u8], end: &[u8]) -> Result<QuotaChunk> {
+    let mut found = Vec::new();
+    let resume = ScanBudget::default().scan(view, start, end, &mut |row, value| {
+        let record = UsageRecord::from_row(value)?;
+        if !record.is_counted && record.quota != Quota::default() {
+            found.push((String::from_utf8_lossy(&row[key::USAGES.len()..]).into_owned(), record));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok((found, resume))
 }

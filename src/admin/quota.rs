@@ -1,18 +1,25 @@
 //! The handlers of `hamster quota`.
 
+use std::collections::BTreeMap;
+
 use raft::state::command::{ChangeUsage, CommandKind, Outcome};
-use raft::state::record::UsageRecord;
+use raft::state::key;
+use raft::state::record::{Quota, UsageRecord};
+use s3::request::name::BucketName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 
+/// The maximum number of names without a bucket on a page.
+const ABSENT_PER_PAGE: usize = 256;
+
 /// The request of [`super::api::ChangeQuota`]. An absent limit stays as it is, and 0 removes it. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuotaRequest {
-    /// The bucket.
+    /// The bucket. From generation 8 on, it need not exist.
     #[prost(string, tag = "1")]
     pub bucket: String,
     /// The limit in bytes.
@@ -51,6 +58,9 @@ pub struct UsageReport {
     /// Its limit in object versions.
     #[prost(uint64, optional, tag = "6")]
     pub quota_objects: Option<u64>,
+    /// No bucket has this name now. The next one gets the quota.
+    #[prost(bool, tag = "7")]
+    pub is_absent: bool,
 }
 
 /// The request of [`super::api::ListUsage`]. Field numbers are frozen.
@@ -65,7 +75,7 @@ pub struct UsageRequest {
 /// The response of [`super::api::ListUsage`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct UsagePage {
-    /// The next buckets by name; none after the last.
+    /// The next buckets, and names that have only a quota, by name; none after the last.
     #[prost(message, repeated, tag = "1")]
     pub buckets: Vec<UsageReport>,
 }
@@ -78,6 +88,7 @@ fn report(bucket: String, UsageRecord { usage, is_counted, quota }: UsageRecord)
         upload_bytes: is_counted.then_some(usage.part_bytes),
         quota_bytes: Some(quota.bytes).filter(|limit| *limit > 0),
         quota_objects: Some(quota.objects).filter(|limit| *limit > 0),
+        is_absent: false,
     }
 }
 
@@ -86,29 +97,83 @@ pub(super) async fn change(
     QuotaRequest { bucket, bytes, objects }: QuotaRequest,
 ) -> RpcResult<UsageReport> {
     admin.wait_for_start().await?;
-    let missing = || {
-        ErrorCode::NotFound
-            .with(format!("the bucket {bucket:?} does not exist: `hamster quota` lists the buckets"))
-    };
-    admin.metadata.bucket(&bucket).await?.ok_or_else(missing)?;
-    if bytes.or(objects).is_some() {
+    let exists = admin.metadata.bucket(&bucket).await?.is_some();
+    let is_change = bytes.or(objects).is_some();
+    if is_change {
+        if !exists && BucketName::parse(&bucket).is_err() {
+            return Err(ErrorCode::InvalidRequest.with(format!(
+                "{bucket:?} is not a valid name for a bucket: `hamster quota` lists the buckets"
+            )));
+        }
         let change =
             ChangeUsage { bucket: bucket.clone(), quota_bytes: bytes, quota_objects: objects, initial: None };
         match admin.metadata.commit(CommandKind::ChangeUsage(change)).await? {
             Outcome::Done => {}
-            Outcome::NoSuchBucket => return Err(missing()),
+            Outcome::NoSuchBucket => {
+                return Err(ErrorCode::NotFound.with(format!(
+                    "the bucket {bucket:?} does not exist: create it first, or finish the upgrade of the cluster"
+                )));
+            }
             other => return Err(unexpected(&other)),
         }
     }
-    let usage = admin.metadata.usage(&bucket).await?;
-    Ok(report(bucket, usage))
+    // The store cannot hold a name of any length.
+    let is_name = key::check_bucket(&bucket).is_ok();
+    let usage = if is_name { admin.metadata.usage(&bucket).await? } else { UsageRecord::default() };
+    if !exists && !is_change && usage.quota == Quota::default() {
+        return Err(ErrorCode::NotFound
+            .with(format!("the bucket {bucket:?} does not exist: `hamster quota` lists the buckets")));
+    }
+    Ok(UsageReport { is_absent: !exists, ..report(bucket, usage) })
 }
 
 pub(super) async fn list(admin: &Admin, UsageRequest { after }: UsageRequest) -> RpcResult<UsagePage> {
+    if !after.is_empty() && key::check_bucket(&after).is_err() {
+        return Err(ErrorCode::InvalidRequest
+            .with("`after` is not a bucket's name: give the last one of the previous page"));
+    }
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
-    let page = admin.metadata.bucket_states(&after).await?;
-    Ok(UsagePage {
-        buckets: page.into_iter().map(|bucket| report(bucket.record.name, bucket.usage)).collect(),
-    })
+    let buckets = admin.metadata.bucket_states(&after).await?;
+    let last = buckets.last().map(|bucket| bucket.record.name.as_str());
+    let quotas = admin.metadata.uncounted_quotas(&after, last, ABSENT_PER_PAGE).await?;
+    let buckets = buckets.into_iter().map(|bucket| (bucket.record.name, bucket.usage)).collect();
+    Ok(UsagePage { buckets: merge(buckets, quotas, ABSENT_PER_PAGE) })
+}
+
+/// Merges a page of buckets with the first `quotas` of the same range of names, of which at most `quotas_max` were read.
+fn merge(
+    mut buckets: Vec<(String, UsageRecord)>,
+    quotas: Vec<(String, UsageRecord)>,
+    quotas_max: usize,
+) -> Vec<UsageReport> {
+    // Further quotas may follow, so the page must end here.
+    if let Some((last, _)) = quotas.get(quotas_max - 1) {
+        buckets.retain(|(name, _)| name <= last);
+    }
+    let mut page = BTreeMap::new();
+    for (name, usage) in quotas {
+        page.insert(name.clone(), UsageReport { is_absent: true, ..report(name, usage) });
+    }
+    for (name, usage) in buckets {
+        page.insert(name.clone(), report(name, usage));
+    }
+    page.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn named(names: &str) -> Vec<(String, UsageRecord)> {
+        names.split(' ').map(|name| (name.to_owned(), UsageRecord::default())).collect()
+    }
+
+    #[test]
+    fn a_page_has_buckets_and_quotas_in_order_and_skips_no_quota() {
+        let page = merge(named("b d f"), named("a d e"), 4);
+        let names: Vec<_> = page.iter().map(|it| (it.bucket.as_str(), it.is_absent)).collect();
+        assert_eq!(names, [("a", true), ("b", false), ("d", false), ("e", true), ("f", false)]);
+        assert_eq!(merge(named("b d f"), named("a d e"), 3), page[..4]);
+    }
 }

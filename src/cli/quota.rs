@@ -51,15 +51,14 @@ pub fn run(Flags { remote, bucket, bytes, objects }: Flags, out: Out<'_>) -> Res
 
 fn table(reports: &[UsageReport]) -> String {
     let row = |report: &UsageReport| {
-        let (number, unknown, none) =
-            (|count: u64| count.to_string(), || "?".to_owned(), || "none".to_owned());
+        let unknown = if report.is_absent { "-" } else { "?" };
         [
             report.bucket.clone(),
-            report.objects.map_or_else(unknown, number),
-            report.bytes.map_or_else(unknown, bytes),
-            report.upload_bytes.map_or_else(unknown, bytes),
-            report.quota_objects.map_or_else(none, number),
-            report.quota_bytes.map_or_else(none, bytes),
+            report.objects.map_or(unknown.to_owned(), |count| count.to_string()),
+            report.bytes.map_or(unknown.to_owned(), bytes),
+            report.upload_bytes.map_or(unknown.to_owned(), bytes),
+            report.quota_objects.map_or("none".to_owned(), |count| count.to_string()),
+            report.quota_bytes.map_or("none".to_owned(), bytes),
         ]
     };
     let mut page = Page::default();
@@ -67,11 +66,16 @@ fn table(reports: &[UsageReport]) -> String {
         ["bucket", "objects", "size", "uploads", "object quota", "size quota"],
         reports.iter().map(row),
     );
-    let mut text = page.0.trim_start().to_owned();
-    if reports.iter().any(|report| report.objects.is_none()) {
-        text.push_str(
+    let mut notes = Vec::new();
+    if reports.iter().any(|report| report.objects.is_none() && !report.is_absent) {
+        notes.push(
             "? marks a bucket that is counted once the upgrade is complete. Its quota applies from then on.",
         );
     }
-    text
+    if reports.iter().any(|report| report.is_absent) {
+        notes.push(
+            "- marks a name that has no bucket now. Its quota applies to the next bucket of that name.",
+        );
+    }
+    format!("{}{}", page.0.trim_start(), notes.join("\n"))
 }

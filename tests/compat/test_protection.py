@@ -2,6 +2,7 @@
 
 import datetime
 import hashlib
+import json
 import urllib.parse
 
 import pytest
@@ -163,3 +164,23 @@ def test_a_tenant_cannot_shed_its_quota_with_its_bucket(server, bucket):
     assert outcome(tenant.put_object, Bucket=bucket, Key="k", Body=bytes(1025)) == "QuotaExceeded"
     server.cli("quota", bucket, "--bytes", "none", "--data-dir", server.data_dir)
     tenant.put_object(Bucket=bucket, Key="k", Body=bytes(1025))
+
+
+def test_the_quota_of_a_name_without_a_bucket_is_listed_and_can_be_changed(server, s3, bucket):
+    """Regression: such a quota was invisible, and could be neither removed nor set beforehand."""
+    def quota(*words):
+        return json.loads(server.cli("quota", *words, "--json", "--data-dir", server.data_dir))
+
+    def listed():
+        return [(each["is_absent"], each["quota_bytes"]) for each in quota()["buckets"] if each["bucket"] == bucket]
+
+    quota(bucket, "--bytes", "1KiB")
+    s3.delete_bucket(Bucket=bucket)
+    assert listed() == [(True, 1024)] and quota(bucket)["quota_bytes"] == 1024
+    assert "has no bucket now" in server.cli("quota", bucket, "--data-dir", server.data_dir)
+    quota(bucket, "--bytes", "none")
+    assert listed() == []
+    quota(bucket, "--bytes", "2KiB")
+    s3.create_bucket(Bucket=bucket)
+    assert listed() == [(False, 2048)]
+    assert outcome(s3.put_object, Bucket=bucket, Key="k", Body=bytes(2049)) == "QuotaExceeded"

@@ -95,7 +95,7 @@ impl<R: Reader> Session<'_, R> {
 
     pub(super) fn change_usage(&mut self, command: &ChangeUsage) -> Result<Outcome> {
         if self.bucket(&command.bucket)?.is_none() {
-            return Ok(Outcome::NoSuchBucket);
+            return self.change_quota_of_name(command);
         }
         self.applier.usages.change(&command.bucket, |record| {
             record.quota.bytes = command.quota_bytes.unwrap_or(record.quota.bytes);
@@ -104,6 +104,28 @@ impl<R: Reader> Session<'_, R> {
                 (record.usage, record.is_counted) = (record.usage.combine(initial, u64::wrapping_add), true);
             }
         });
+        Ok(Outcome::Done)
+    }
+
+    /// Changes the quota of a name that has no bucket. The next bucket of that name gets it.
+    fn change_quota_of_name(&mut self, command: &ChangeUsage) -> Result<Outcome> {
+        if self.applier.derived.generation < SAFEGUARD_GENERATION
+            || command.initial.is_some()
+            || key::check_bucket(&command.bucket).is_err()
+        {
+            return Ok(Outcome::NoSuchBucket);
+        }
+        let row = key::usage(&command.bucket);
+        let old = self.record::<UsageRecord>(&row)?.unwrap_or_default().quota;
+        let quota = Quota {
+            bytes: command.quota_bytes.unwrap_or(old.bytes),
+            objects: command.quota_objects.unwrap_or(old.objects),
+        };
+        if quota != Quota::default() {
+            self.rows.put(row, UsageRecord { quota, ..UsageRecord::default() }.to_row());
+        } else if old != Quota::default() {
+            self.rows.delete(row);
+        }
         Ok(Outcome::Done)
     }
 

@@ -199,7 +199,8 @@ After a change of labels, shards move to restore their spread over zones and hos
         summary: "Show the usage of buckets, or limit it",
         description: "\
 Usage is exact. It counts all versions and the parts of open uploads, in bytes as clients sent them.
-A write that would exceed a quota gets 403 QuotaExceeded. Reads and deletes always work.",
+A write that would exceed a quota gets 403 QuotaExceeded. Reads and deletes always work.
+A quota belongs to the name: it can be set before the bucket is created, and stays after it is deleted.",
         examples: &[
             "hamster quota --data-dir /var/lib/hamster",
             "hamster quota photos --bytes 500GiB --objects none",

@@ -54,7 +54,7 @@ async function listBuckets() {
 async function list() {
   const [listed, usages] = await Promise.all([listBuckets(), session.level ? allPages("list-usage", "buckets", (last) => ({ after: last?.bucket })) : []]);
   // A read-only administrator may not list the buckets in S3, but sees the usage of each.
-  const known = session.level ? usages.map((it) => it.bucket) : session.buckets;
+  const known = session.level ? usages.filter((it) => !it.is_absent).map((it) => it.bucket) : session.buckets;
   const buckets = listed ?? known.map((bucket) => ({ bucket }));
   const usageOf = new Map(usages.map((it) => [it.bucket, it]));
   const link = (bucket) => h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket);

@@ -181,3 +181,22 @@ fn a_quota_outlives_its_bucket_once_every_member_keeps_it() {
         assert_eq!(world.put("k", 1) == Outcome::QuotaExceeded, is_kept);
     }
 }
+
+/// Regression: the quota of a deleted bucket could be neither changed nor removed.
+#[test]
+fn a_name_without_a_bucket_can_have_a_quota_once_every_member_allows_that() {
+    let limit = |bytes| change_usage(ChangeUsage { quota_bytes: Some(bytes), ..ChangeUsage::default() });
+    let mut world = World::new();
+    world.start(1, MemberRecord { generation: SAFEGUARD_GENERATION - 1, ..MemberRecord::default() });
+    assert_eq!(world.run(limit(9)), Outcome::NoSuchBucket);
+
+    let mut world = World::new();
+    world.start(1, MemberRecord { generation: SAFEGUARD_GENERATION, ..MemberRecord::default() });
+    let count = change_usage(ChangeUsage { initial: Some(Usage::default()), ..ChangeUsage::default() });
+    assert_eq!(world.run(count), Outcome::NoSuchBucket);
+    assert_eq!(world.run_all(vec![limit(9), limit(0)]), [Outcome::Done, Outcome::Done]);
+    assert!(!world.all_rows().contains_key(&key::usage("b")));
+    let create = CommandKind::CreateBucket(CreateBucket { name: "b".into(), ..CreateBucket::default() });
+    world.run_all(vec![limit(9), create]);
+    assert_eq!(world.put("k", 1), Outcome::QuotaExceeded);
+}
