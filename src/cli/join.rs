@@ -122,7 +122,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let record = if flags.readmit {
         let record = returning(flags, record)?;
         let data = DataDir::lock(&flags.data_dir)?;
-        let position = if flags.join.force { None } else { recovery::local_position(&data) };
+        let position = if flags.join.force { None } else { recovery::local_position(&data)? };
         if !flags.join.force && position.is_none() {
             print_line(
                 out,

@@ -198,16 +198,11 @@ pub fn first_space(data_dir: &Path, cores: u16) -> Result<()> {
 /// Checks that this user can write the files of the Raft log, the metadata store and the cores. A start as root may have left
 /// files that belong to root.
 pub fn file_access(data_dir: &Path) -> Result<()> {
-    let entries =
-        |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_ours = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name == LOG_DIR || name == METADATA_DIR || name.starts_with("core-")
     };
-    let is_denied = |path: &PathBuf| {
-        accessat(CWD, path, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS)
-    };
-    match entries(data_dir).filter(is_ours).flat_map(|path| entries(&path).chain([path])).find(is_denied) {
+    match entries(data_dir).map(|entry| entry.path()).filter(is_ours).find_map(first_denied) {
         Some(path) => Err(Error::refused(format!(
             "this user cannot write {}: as root, run `chown -R {} {}`",
             path.display(),
@@ -216,6 +211,21 @@ pub fn file_access(data_dir: &Path) -> Result<()> {
         ))),
         None => Ok(()),
     }
+}
+
+/// Lists a directory; nothing if that fails, which its first use then reports.
+fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {
+    std::fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+/// Returns a file at or below `path` that this user cannot read and write.
+fn first_denied(path: PathBuf) -> Option<PathBuf> {
+    if accessat(CWD, &path, Access::READ_OK | Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS) {
+        return Some(path);
+    }
+    // A link could lead in a circle.
+    let children = entries(&path).filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
+    children.map(|entry| entry.path()).find_map(first_denied)
 }
 
 /// Whether some socket of this machine listens on a port, according to the kernel's tables (proc(5), `/proc/net/tcp`).

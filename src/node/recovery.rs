@@ -150,15 +150,20 @@ impl BackupFile {
 }
 
 /// Returns how far a stopped node's metadata reaches; `None` if it has none that can be read.
-pub fn local_position(data: &DataDir) -> Option<Position> {
-    let recovery = Recovery::plan(data, &Request { from: None, drives: &[], node: None }).ok()?;
-    Some(recovery.summary.position())
+///
+/// # Errors
+/// This user lacks the permission to read it. It may then well be intact.
+pub fn local_position(data: &DataDir) -> Result<Option<Position>> {
+    checks::file_access(data.path())?;
+    let recovery = Recovery::plan(data, &Request { from: None, drives: &[], node: None });
+    Ok(recovery.ok().map(|recovery| recovery.summary.position()))
 }
 
 impl<'a> Recovery<'a> {
     /// Reads the metadata, and checks that the recovery is possible.
     pub fn plan(data: &'a DataDir, request: &Request<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
+        checks::file_access(data.path())?;
         let identity = identity::exists(data.path()).then(|| identity::load(data.path())).transpose()?;
         let mut recovery = Recovery {
             data,
@@ -169,7 +174,7 @@ impl<'a> Recovery<'a> {
             replaces_store: false,
             source: Source::Local { damage: None, revived: Vec::new() },
             summary: Summary::default(),
-            own_position: request.from.and_then(|_| local_position(data)),
+            own_position: if request.from.is_some() { local_position(data)? } else { None },
         };
         match request.from {
             Some(file) => recovery.read_backup(file, request.node)?,

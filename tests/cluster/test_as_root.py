@@ -110,3 +110,19 @@ def test_a_node_that_has_always_run_as_root_starts_in_the_directory_of_another_u
     node = lab.add()
     os.chown(node.data_dir, SERVICE, SERVICE)
     node.restart()
+
+
+def test_files_that_root_has_left_are_taken_neither_for_a_bad_disk_nor_for_lost_metadata(place, lab):
+    """Regression: `recover` advised to check the disk, and `join --readmit` gave the metadata up without comparing it."""
+    node = ServiceNode(place, "node1")
+    lab.nodes.append(node)
+    node.start()
+    token = write_token(node, place)
+    node.stop()
+    files = [path for path in (node.data_dir / "meta").rglob("*") if path.is_file()]
+    for path in (node.data_dir / "raft", max(files, key=lambda path: len(path.parts))):
+        os.chown(path, 0, 0)
+        said = [node.verb("recover")[1], node.verb("join", "--readmit", "--token-file", token)[1], node.refusal()]
+        assert all(f"run `chown -R {SERVICE} {node.data_dir}`" in each for each in said), said
+        os.chown(path, SERVICE, SERVICE)
+    node.start()
