@@ -1,13 +1,22 @@
 //! Handles SIGTERM and SIGINT: the first signal starts a graceful shutdown, the second exits the process immediately.
 
+use std::sync::LazyLock;
+
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use crate::error::{Error, Result};
 use crate::latch::{Latch, latch};
 
-/// Starts the thread that handles signals, which lives as long as the process. The latch opens at the first signal.
+/// Returns the latch that opens at the first signal since the first call. All calls share it, so that a signal that arrives
+/// between two phases of the start is not lost.
 pub fn watch() -> Result<Latch> {
+    static SHUTDOWN: LazyLock<Result<Latch>> = LazyLock::new(start);
+    SHUTDOWN.clone()
+}
+
+/// Starts the thread that handles signals, which lives as long as the process.
+fn start() -> Result<Latch> {
     let mut signals = Signals::new([SIGTERM, SIGINT])
         .map_err(|error| Error::refused(format!("cannot watch for signals: {error}")))?;
     let (opener, shutdown) = latch();
@@ -23,4 +32,18 @@ pub fn watch() -> Result<Latch> {
     engine::io::spawn_thread("signals", body)
         .map_err(|error| Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`")))?;
     Ok(shutdown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a node with `--peer` ignored a SIGTERM that arrived while it was joining.
+    #[test]
+    fn a_later_phase_of_the_start_sees_an_earlier_signal() {
+        let forming = watch().unwrap();
+        signal_hook::low_level::raise(SIGTERM).unwrap();
+        futures_lite::future::block_on(forming.wait());
+        assert!(watch().unwrap().is_open());
+    }
 }
