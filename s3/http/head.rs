@@ -244,8 +244,9 @@ impl RequestHead {
                     .with("A header in the query has a control character, such as a line feed, in its value.")
                     .field("ArgumentName", text));
             }
-            // Every line counts: a second line of If-Match would add to the ETags that the signer has allowed.
-            if self.header_all(&text).any(|sent| sent != value.trim_ascii()) {
+            // The lines of a header are joined, so even an equal second line would change the value that was signed.
+            let is_repeated = self.header_all(&text).nth(1).is_some();
+            if is_repeated || self.header(&text).is_some_and(|sent| sent != value.trim_ascii()) {
                 return Err(scheme
                     .conflict()
                     .with("A header has different values in the query and in the request headers.")

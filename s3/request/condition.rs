@@ -36,6 +36,11 @@ pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
     Ok(())
 }
 
+/// Whether a line of a list of entity tags has none.
+pub fn is_empty_list(line: &[u8]) -> bool {
+    String::from_utf8_lossy(line).split(',').all(|tag| opaque_tag(tag, Comparison::Weak).is_empty())
+}
+
 /// The conditions of one request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Conditions {
@@ -60,12 +65,12 @@ impl EntityTags {
         if list.trim() == "*" {
             return Some(EntityTags::Any);
         }
-        let tag = |tag: &str| match (tag.trim(), comparison) {
-            (tag, Comparison::Weak) => unquoted(tag.strip_prefix("W/").unwrap_or(tag)),
-            // A weak tag keeps its prefix, so it equals none of our tags.
-            (tag, Comparison::Strong) => unquoted(tag),
-        };
-        Some(EntityTags::List(list.split(',').map(tag).collect()))
+        let tags = list.split(',').map(|tag| opaque_tag(tag, comparison));
+        // As an ordinary tag, a quoted or repeated `*` would match nothing, and If-None-Match would then protect nothing.
+        if comparison == Comparison::Weak && tags.clone().any(|tag| tag == "*") {
+            return Some(EntityTags::Any);
+        }
+        Some(EntityTags::List(tags.map(str::to_owned).collect()))
     }
 
     fn matches(&self, etag: &str) -> bool {
@@ -85,7 +90,7 @@ impl EntityTags {
 }
 
 /// How tags are compared (RFC 9110, 8.8.3.2).
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Comparison {
     /// A weak tag matches nothing.
     Strong,
@@ -93,8 +98,14 @@ enum Comparison {
     Weak,
 }
 
-fn unquoted(tag: &str) -> String {
-    tag.trim_matches('"').to_owned()
+/// Returns the text of a listed tag that is compared.
+fn opaque_tag(listed: &str, comparison: Comparison) -> &str {
+    let tag = listed.trim();
+    match comparison {
+        Comparison::Weak => tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"'),
+        // A weak tag keeps its prefix, so it equals none of our tags.
+        Comparison::Strong => tag.trim_matches('"'),
+    }
 }
 
 /// Returns whether to honour the request's range: true if If-Range is absent, or matches the object's current ETag

@@ -3,6 +3,7 @@
 //!
 //! [`super::object_headers::refuse_unsupported`] does the same for the `x-amz-*` headers of features.
 
+use super::condition;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::{CONDITIONS, Method, RequestHead};
 use crate::http::{time, uri};
@@ -44,6 +45,9 @@ pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
             return Err(Code::NotImplemented
                 .with(format!("{} does not evaluate the header {name}: remove it.", operation.name()))
                 .field("Header", name));
+        }
+        if forbids_tags(name) && !is_read(operation) && condition::is_empty_list(value) {
+            return Err(invalid(name, "is empty, so it would always hold: send * or an ETag"));
         }
         if is_protective_date(name) && time::parse_http_date(value).is_none() {
             return Err(invalid(name, "is not an HTTP date, such as Sun, 06 Nov 1994 08:49:37 GMT"));
@@ -90,6 +94,10 @@ fn has_one_value(name: &[u8]) -> bool {
 fn is_protective(name: &[u8]) -> bool {
     CONDITIONS.iter().any(|condition| is(name, condition))
         || PROTECTIVE.iter().any(|start| starts_with(name, start))
+}
+
+fn forbids_tags(name: &[u8]) -> bool {
+    is(name, "if-none-match") || is(name, "x-amz-copy-source-if-none-match")
 }
 
 /// If-Modified-Since on a read only saves a download, so an invalid one is ignored (RFC 9110, 13.1.3).

@@ -80,6 +80,20 @@ def test_a_condition_in_a_url_binds_its_holder(s3, raw, bucket, method, name, va
     assert raw.plain(method, url).status == 412
     # The holder repeats the condition, and adds another that would widen or override it.
     assert raw.plain(method, url, {name.lower(): value, "IF-MATCH": etag}).status in (400, 403, 412)
+    assert raw.plain(method, url, {name.lower(): value}).status == 412
+    assert raw.plain(method, url, {name.lower(): value, name.upper(): value}).code == "InvalidArgument"
+    assert content(s3, bucket) == b"original"
+
+
+@pytest.mark.parametrize("value, status", [
+    ('"*"', 412), ("*,*", 412), ('"a", *', 412), ("W/*", 412), ("", 400), ('""', 400), (", W/", 400),
+])
+def test_no_spelling_of_if_none_match_lets_a_write_replace_the_object(s3, raw, bucket, value, status):
+    s3.put_object(Bucket=bucket, Key="k", Body=b"original")
+    for method in ("PUT", "DELETE"):
+        assert raw.request(method, f"/{bucket}/k", headers={"if-none-match": value}).status == status
+    copy = {"x-amz-copy-source": f"{bucket}/k", "x-amz-copy-source-if-none-match": value}
+    assert raw.request("PUT", f"/{bucket}/copy", headers=copy).status == status
     assert content(s3, bucket) == b"original"
 
 
