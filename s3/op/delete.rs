@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use engine::io::{self, Semaphore};
 use raft::state::command::{CommandKind, DeleteVersion, Outcome, Precondition, Selector};
-use raft::state::record::public_id;
+use raft::state::record::{Versioning, public_id};
 
 use super::authorise::Check;
 use super::commit::ATTEMPTS_MAX;
@@ -95,8 +95,9 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::InvalidRequest.with("Missing required header for this request: Content-MD5"));
     }
     let document = xml_body::read_with_digests(ex, &declared).await?;
-    let request = request::delete(&document).await?;
+    let mut request = request::delete(&document).await?;
     ex.bucket_for_write().await?;
+    drop_empty_version_ids(ex, &mut request.objects).await?;
     let reserved = Reply::reserve(ex.holder, request.objects.iter().map(result_bytes).sum()).await?;
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
     let entries = request.objects.iter().zip(&results).map(|(object, result)| match result {
@@ -126,6 +127,18 @@ fn result_bytes(object: &DeleteObject) -> usize {
     let echoed = object.key.bytes().chain(version_id.bytes());
     let escaped: usize = echoed.map(|byte| if b"&<>\"\r".contains(&byte) { 6 } else { 1 }).sum();
     MARKUP_BYTES + escaped
+}
+
+/// Treats an empty version id as none if the bucket was never versioned, where it can only mean the one version of its key.
+/// minio-js sends one for each object of a listing.
+async fn drop_empty_version_ids(ex: &Exchange<'_, '_>, objects: &mut [DeleteObject]) -> S3Result<()> {
+    let has_empty_id = objects.iter().any(|object| object.version_id.as_deref() == Some(""));
+    if has_empty_id && ex.bucket_record().await?.versioning() == Versioning::Unversioned {
+        for object in objects {
+            object.version_id.take_if(|id| id.is_empty());
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the objects of a DeleteObjects request. Those whose commands apply hands back are authorised and proposed again.
@@ -231,8 +244,12 @@ fn listed_command(
     if object.version_id.is_some() && object.etag.is_some() {
         return Err(conditional_delete_of_version());
     }
-    let selector = match &object.version_id {
+    let selector = match object.version_id.as_deref() {
         None => Selector::Current(true),
+        // The client may have meant an older version. The code is that of AWS.
+        Some("") => {
+            return Err(Code::NoSuchVersion.with("The VersionId is empty: give an id, or omit the element."));
+        }
         Some(text) => parse_version_id(text)?,
     };
     let precondition = object.etag.as_deref().map(|etag| match etag {

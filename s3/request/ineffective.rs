@@ -3,11 +3,13 @@
 //!
 //! [`super::object_headers::refuse_unsupported`] does the same for the `x-amz-*` headers of features.
 
+use std::sync::LazyLock;
+
 use super::condition;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::{CONDITIONS, Method, RequestHead};
 use crate::http::{time, uri};
-use crate::operation::Operation;
+use crate::operation::{Operation, ROWS, Row};
 
 /// The starts of the names of the `x-amz-*` headers whose lines form one list. Of any other, only the first line is read.
 const LISTS: [&str; 7] = [
@@ -29,6 +31,16 @@ const PROTECTIVE: [&str; 6] = [
     "x-amz-object-lock-",
     "x-amz-server-side-encryption",
 ];
+
+/// The parameters that narrow a write to a version, a part or a subresource. Without them it replaces or deletes the whole
+/// object or bucket.
+static NARROWING: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    let mut names: Vec<_> =
+        ROWS.iter().filter_map(Row::subresource).chain(["partNumber", "versionId"]).collect();
+    names.sort_unstable();
+    names.dedup();
+    names
+});
 
 /// Fails if the request has protective input that `operation` would ignore.
 ///
@@ -63,8 +75,28 @@ pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
         if *name == *b"versionId" && !value.is_empty() && !is_read(operation) && !operation.takes_version() {
             return Err(invalid(&name, &format!("is not a parameter of {}: remove it", operation.name())));
         }
+        if !is_read(operation)
+            && let Some(meant) = meant_parameter(&name)
+        {
+            return Err(invalid(&name, &format!("is not a parameter of S3: write {meant}")));
+        }
     }
     Ok(())
+}
+
+/// Returns the narrowing parameter from which a name differs only in its case, hyphens and underscores.
+fn meant_parameter(name: &[u8]) -> Option<&'static str> {
+    // This is longer than every parameter, and bounds the time of the comparisons.
+    const NAME_BYTES_MAX: usize = 32;
+    if name.len() > NAME_BYTES_MAX {
+        return None;
+    }
+    let meant = NARROWING.iter().find(|known| letters(known.as_bytes()).eq(letters(name)))?;
+    (meant.as_bytes() != name).then_some(meant)
+}
+
+fn letters(name: &[u8]) -> impl Iterator<Item = u8> {
+    name.iter().filter(|byte| !matches!(byte, b'-' | b'_')).map(u8::to_ascii_lowercase)
 }
 
 fn invalid(name: &[u8], why: &str) -> S3Error {

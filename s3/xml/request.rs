@@ -94,7 +94,7 @@ pub struct Delete {
 pub struct DeleteObject {
     /// The key as sent, not yet validated: an invalid key fails only its own entry.
     pub key: String,
-    /// The version id; may be `null`.
+    /// The version id; may be `null`, or empty.
     pub version_id: Option<String>,
     /// Delete only if the current ETag (without quotes) equals this; `*` matches any.
     pub etag: Option<String>,
@@ -145,7 +145,6 @@ async fn delete_object(elements: &mut Elements<'_>) -> Result<DeleteObject, S3Er
             _ => return Err(malformed()),
         }
     }
-    let version_id = version_id.filter(|id| !id.is_empty());
     Ok(DeleteObject { key: key.ok_or_else(malformed)?, version_id, etag, size, modified_s })
 }
 

@@ -125,12 +125,29 @@ def test_a_signed_header_cannot_be_cut_at_a_comma(s3, raw, bucket):
     ("PUT", "/k", [("If-None-Match", "*")], {}, 400),
     ("PUT", "/k", [("x-amz-object-lock-legal-hold", "ON")], {}, 400),
     ("PUT", "/k", [("versionId", "0" * 32)], {}, 400),
+    ("DELETE", "/k", [("VersionId", "0" * 32)], {}, 400),
+    ("DELETE", "/k", [("version-id", "0" * 32)], {}, 400),
+    ("DELETE", "/k", [("uploadid", "0" * 32)], {}, 400),
+    ("DELETE", "/k", [("Tagging", "")], {}, 400),
+    ("PUT", "/k", [("PartNumber", "1"), ("UploadId", "0" * 32)], {}, 400),
 ])
 def test_protective_input_is_never_ignored(s3, raw, bucket, method, key, query, headers, status):
     s3.put_object(Bucket=bucket, Key="k", Body=b"original")
     headers = {name: value.replace("BUCKET", bucket) for name, value in headers.items()}
     assert raw.request(method, f"/{bucket}{key}", query, headers).status == status
     assert content(s3, bucket) == b"original"
+
+
+def test_an_empty_version_id_deletes_only_where_no_other_version_can_be_meant(s3, bucket):
+    def delete():
+        s3.put_object(Bucket=bucket, Key="k")
+        reply = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "k", "VersionId": ""}]})
+        return [error["Code"] for error in reply.get("Errors", [])], outcome(s3.head_object, Bucket=bucket, Key="k")
+
+    assert delete() == ([], "404")
+    for status in ("Enabled", "Suspended"):
+        s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": status})
+        assert delete() == (["NoSuchVersion"], "ok")
 
 
 def test_a_condition_at_the_start_of_an_upload_holds_until_its_completion(server, s3, bucket):
