@@ -64,7 +64,7 @@ use crate::iam::action::Action;
 use crate::iam::{ACCOUNT_ID, OWNER_ID};
 use crate::operation::{Operation, operations};
 use crate::request::encryption::{CustomerKey, KeyHeaders};
-use crate::request::{encryption as sse, ineffective, object_headers, object_lock};
+use crate::request::{condition, encryption as sse, ineffective, object_headers, object_lock};
 use crate::route::Route;
 use crate::service::Service;
 use crate::service::fair_semaphore::Share;
@@ -298,7 +298,7 @@ macro_rules! dispatch {
        $module:ident::$handler:ident;)+) => {
         /// Calls the operation's handler. Its future is boxed: it is a few KiB, and every enclosing future would copy
         /// it.
-        async fn handle(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+        pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             match ex.route.operation {
                 $(Operation::$name => Box::pin($module::$handler(ex)).await,)+
             }
@@ -307,9 +307,14 @@ macro_rules! dispatch {
 }
 operations!(dispatch);
 
-/// Rejects input that the operation would ignore, then runs the request's handler.
-pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let operation = ex.route.operation;
+/// Makes every check that precedes a handler: of the sizes in the head, of the caller's permission, and for input that
+/// `operation` would ignore. The head that is built from a form's fields passes it too, as that of a PutObject.
+pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) -> S3Result<()> {
+    // Conditions of policies parse these lists.
+    condition::check_list_sizes(ex.head)?;
+    if operation.row().action.is_some() {
+        ex.authorise().await?;
+    }
     // A preflight has the query of the request that it announces.
     if operation != Operation::PreflightRequest {
         // A form describes its object in its fields, so its own headers can ask for no feature.
@@ -318,7 +323,7 @@ pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         ineffective::refuse(ex.head, operation)?;
     }
     import::fields(ex)?;
-    handle(ex).await
+    Ok(())
 }
 
 #[cfg(test)]

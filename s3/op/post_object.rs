@@ -12,7 +12,7 @@ use engine::limits::SMALL_BLOB_BYTES;
 use raft::state::record::VersionRecord;
 
 use super::receive::{self, Received};
-use super::{Exchange, HeadValues, OWNER, complete, put_object};
+use super::{Exchange, HeadValues, check_head, complete, put_object};
 use crate::auth::post_policy::PostPolicy;
 use crate::auth::sigv4::PayloadMode;
 use crate::conn::{BodyEvent, Reply};
@@ -24,7 +24,7 @@ use crate::limits::OBJECT_PUT_BYTES_MAX;
 use crate::operation::Operation;
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::name::ObjectKey;
-use crate::request::{ineffective, object_headers, tags};
+use crate::request::tags;
 use crate::service::audit;
 use crate::xml;
 use crate::xml::write::Xml;
@@ -194,9 +194,7 @@ async fn store(
     mut buffer: Buffer,
     sizes: RangeInclusive<u64>,
 ) -> S3Result<(std::sync::Arc<VersionRecord>, Reply)> {
-    ex.authorise().await?;
-    object_headers::refuse_unsupported(ex.head, ex.route.operation.row().features, OWNER)?;
-    ineffective::refuse(ex.head, Operation::PutObject)?;
+    check_head(ex, Operation::PutObject).await?;
     let (new, customer_key) = put_object::describe(ex).await?;
     let declared = DeclaredDigests::from_head(ex.head)?;
     let plan = Plan {

@@ -30,7 +30,6 @@ use crate::iam::principal::Principal;
 use crate::limits;
 use crate::op::{self, Access, Exchange, HeadValues};
 use crate::operation::{Class, Operation};
-use crate::request::condition;
 use crate::request::name::{BucketName, ObjectKey};
 use crate::service::deadline::Deadline;
 use crate::service::fair_semaphore::Share;
@@ -324,7 +323,6 @@ async fn handle(
     let route = route.map_err(|error| {
         if access.principal == Principal::Anonymous { Code::AccessDenied.into() } else { error }
     })?;
-    condition::check_list_sizes(head)?;
     let holder = wire.holder().clone();
     holder.set_account(account(&access.principal, record.peer));
     let (mut body, payload) = Body::new(wire, head, payload)?;
@@ -333,12 +331,10 @@ async fn handle(
     let mut exchange =
         Exchange { service, head, head_values, access, route, now_ms, payload, holder, early_reply, body };
     let run = async {
-        if is_checked_here {
-            let authorised = exchange.authorise().await;
-            exchange.access.stopwatch.lap(Stage::Auth);
-            authorised?;
-        }
         let operation = exchange.route.operation;
+        let checked = op::check_head(&mut exchange, operation).await;
+        exchange.access.stopwatch.lap(Stage::Auth);
+        checked?;
         let admitted = service.admission.admit(&exchange.access.principal, class).await;
         exchange.access.stopwatch.lap(Stage::Queue);
         let mut admitted = admitted?;

@@ -150,6 +150,16 @@ def test_an_empty_version_id_deletes_only_where_no_other_version_can_be_meant(s3
         assert delete() == (["NoSuchVersion"], "ok")
 
 
+@pytest.mark.parametrize("field, value, status", [
+    ("If-None-Match", "a," * 99 + "a", 204), ("If-None-Match", "a," * 100 + "a", 400), ("If-Match", "a" * 5000, 400),
+], ids=["longest", "too many", "too long"])
+def test_a_form_has_the_limits_of_a_head(s3, raw, bucket, field, value, status):
+    fields = s3.generate_presigned_post(bucket, "k", {field: value}, [{field: value}])["fields"]
+    parts = [f'--x\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{text}\r\n' for name, text in [*fields.items(), ("file", "1")]]
+    body = "".join([*parts, "--x--\r\n"]).encode()
+    assert raw.plain("POST", f"/{bucket}", {"content-type": "multipart/form-data; boundary=x"}, body).status == status
+
+
 def test_a_condition_at_the_start_of_an_upload_holds_until_its_completion(server, s3, bucket):
     client = server.boto3()
     client.meta.events.register("before-sign.s3.CreateMultipartUpload", lambda request, **_: request.headers.add_header("If-None-Match", "*"))
