@@ -6,6 +6,8 @@
 //!
 //! Source of codes and statuses: AWS, "Error Responses", "List of Error Codes".
 
+use engine::io::Instant;
+
 use crate::xml::write::Xml;
 
 /// The category of an error, by its cause.
@@ -194,6 +196,7 @@ struct Detail {
     message: Option<String>,
     fields: Vec<(&'static str, String)>,
     headers: Vec<(&'static str, String)>,
+    not_before: Option<Instant>,
 }
 
 /// The result type of the protocol code.
@@ -249,6 +252,17 @@ impl S3Error {
         let retryable = matches!(self.code, Code::SlowDown | Code::ServiceUnavailable);
         let added = self.detail.iter().flat_map(|detail| &detail.headers);
         added.map(|(name, value)| (*name, value.as_str())).chain(retryable.then_some(("Retry-After", "1")))
+    }
+
+    /// Delays the response until `instant`. The connection waits after the request has released everything that it holds.
+    pub(crate) fn delayed_until(mut self, instant: Instant) -> S3Error {
+        self.detail.get_or_insert_default().not_before = Some(instant);
+        self
+    }
+
+    /// The instant that was given to [`S3Error::delayed_until`].
+    pub(crate) fn not_before(&self) -> Option<Instant> {
+        self.detail.as_ref()?.not_before
     }
 
     /// Whether the response has a body. A 304 must not have one. (Nor has the response to HEAD, but that is for the

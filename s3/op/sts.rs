@@ -166,7 +166,7 @@ async fn with_web_identity(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Re
     let key = ex.service.metadata.keys().named(&name).ok_or_else(|| no_such_role(&name))?;
     let trust = key.web_identity.as_ref().ok_or_else(|| no_such_role(&name))?;
     let verified = web_identity::verify(trust, token.trim(), ex.now_ms);
-    let subject = Some(ex.service.throttled(ex.access.client, None, engine::io::now(), verified).await?);
+    let subject = Some(ex.service.throttled(ex.access.client, None, engine::io::now(), verified)?);
     Ok(SessionToken { subject, ..new_session(ex, parameters, &key.pairs[0].access_key_id)? })
 }
 

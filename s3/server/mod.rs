@@ -231,6 +231,10 @@ async fn answer(
     let result =
         handle(service, wire, head, &mut access, &mut record, &mut rest, &mut early_reply, turns).await;
     access.stopwatch.lap(Stage::Metadata);
+    if let Some(not_before) = result.as_ref().err().and_then(S3Error::not_before) {
+        Box::pin(io::sleep(not_before - io::now())).await;
+        access.stopwatch.lap(Stage::Queue);
+    }
     let denied = result.as_ref().err().filter(|error| error.code().fault() == Fault::Identity);
     record.denial = access.denial.take().or_else(|| denied.map(|error| error.message().to_owned()));
     record.principal = access.principal;

@@ -56,16 +56,19 @@ impl Service {
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> S3Result<Verified> {
         let began = engine::io::now();
-        let guessable = Cell::new(None);
+        let is_guess = Cell::new(false);
         let verified = authenticate(&self.metadata, &self.verifier, |verifier| {
             // The verifier may still have the note of an earlier use.
             verifier.identities.take_guessable();
             let verified = verify(verifier);
-            guessable.set(verifier.identities.take_guessable());
-            verified
+            let guessable = verifier.identities.take_guessable();
+            is_guess.set(guessable.is_some());
+            // Only a right secret leads to the read barrier, so a guess is throttled before it.
+            if is_guess.get() { self.throttled(client, guessable, began, verified) } else { verified }
         });
         let verified = verified.await;
-        self.throttled(client, guessable.get(), began, verified).await
+        // Any other failure counts only now, because the barrier may have revealed a new key.
+        if is_guess.get() { verified } else { self.throttled(client, None, began, verified) }
     }
 
     /// Returns a bucket from this node's applied state.

@@ -17,7 +17,7 @@ pub struct Counters {
     pub connections: Cell<usize>,
     /// Connections closed on accept because every core was full.
     pub connections_refused: Cell<u64>,
-    /// Requests with wrong credentials.
+    /// Requests with wrong credentials, other than the throttled ones.
     pub auth_failures: Cell<u64>,
     /// Requests that were refused because their address had sent too many wrong credentials.
     pub auth_throttled: Cell<u64>,

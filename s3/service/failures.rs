@@ -6,6 +6,8 @@
 //! It would not stop guessing, since a right guess would still succeed. So the attempts of an address on a short secret are counted
 //! apart, and while they are over the limit, that address gets the same late 503 for the right secret too. Only a client that
 //! shares both its address and a short secret with a guesser suffers, and a longer secret ends that.
+//!
+//! Nothing that a stranger can observe may depend on whether a throttled guess was right: not the time of the answer, and no metric.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,8 +68,8 @@ impl Service {
     /// secret that the attempt has tested, if any, and `began` is the time before the attempt.
     ///
     /// # Errors
-    /// The attempt's own error, or `SlowDown` after [`THROTTLED_DELAY`].
-    pub(crate) async fn throttled<T>(
+    /// The attempt's own error, or a `SlowDown` that is sent [`THROTTLED_DELAY`] after `began`.
+    pub(crate) fn throttled<T>(
         &self,
         client: Option<SocketAddr>,
         guessable: Option<u64>,
@@ -75,22 +77,23 @@ impl Service {
         result: S3Result<T>,
     ) -> S3Result<T> {
         let has_failed = result.as_ref().is_err_and(|error| is_wrong_credential(error.code()));
+        if !has_failed && guessable.is_none() {
+            return result;
+        }
+        if let Some(address) = client.map(|client| client.ip())
+            && !self.auth_failures.admits(Source::of(address).on(guessable), has_failed, io::now())
+        {
+            self.counters.auth_throttled.update(|count| count + 1);
+            tracing::warn!(%address, "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown");
+            let error = Code::SlowDown.with(
+                "Too many requests from this address had wrong credentials. Check them, and try again later.",
+            );
+            return Err(error.delayed_until(began + THROTTLED_DELAY));
+        }
         if has_failed {
             self.counters.auth_failures.update(|count| count + 1);
-        } else if guessable.is_none() {
-            return result;
         }
-        let Some(address) = client.map(|client| client.ip()) else { return result };
-        if self.auth_failures.admits(Source::of(address).on(guessable), has_failed, io::now()) {
-            return result;
-        }
-        self.counters.auth_throttled.update(|count| count + 1);
-        tracing::warn!(%address, "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown");
-        // A right secret takes longer to check than a wrong one, which the time of the answer must not reveal.
-        Box::pin(io::sleep(THROTTLED_DELAY.saturating_sub(began.elapsed()))).await;
-        Err(Code::SlowDown.with(
-            "Too many requests from this address had wrong credentials. Check them, and try again later.",
-        ))
+        result
     }
 }
 

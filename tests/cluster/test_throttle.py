@@ -45,20 +45,51 @@ def test_a_guesser_is_throttled_and_a_client_at_its_address_is_served(lab):
     until(lambda: node.metric("hamster_auth_throttled_total") == 1)
 
 
-@pytest.mark.short
-def test_a_right_guess_of_a_short_secret_is_not_told_from_a_wrong_one(lab, tmp_path):
-    node = lab.cluster(1)[0]
+def import_short_secret(node, tmp_path):
+    """Returns a client with the short secret of a new key, and one with a wrong secret."""
     (tmp_path / "secret").write_text(SHORT_SECRET)
     node.does("key", "import", "old", "--read", BUCKET, "--access-key-id", "OLDKEY", "--secret-file", tmp_path / "secret")
-    owner, guesser = RawClient(caller(node, "OLDKEY", SHORT_SECRET)), RawClient(caller(node, "OLDKEY", "wrong"))
-    # The limit recovers by one attempt in 200 ms, so the guesses are sent together, and every tenth is right.
+    return RawClient(caller(node, "OLDKEY", SHORT_SECRET)), RawClient(caller(node, "OLDKEY", "wrong"))
+
+
+@contextlib.contextmanager
+def guesses(owner, guesser):
+    """Sends more guesses than the limit allows, and yields their connections. The limit recovers by one attempt in 200 ms, so
+    the guesses are sent together, and every tenth is right."""
     with contextlib.ExitStack() as stack:
         wires = [stack.enter_context(guesser.connect()) for _ in range(2 * BURST + 50)]
         for number, wire in enumerate(wires):
             wire.send(listing(owner if number % 10 == 9 else guesser))
+        yield wires
+
+
+@pytest.mark.short
+def test_a_right_guess_of_a_short_secret_is_not_told_from_a_wrong_one(lab, tmp_path):
+    node = lab.cluster(1)[0]
+    owner, guesser = import_short_secret(node, tmp_path)
+    with guesses(owner, guesser) as wires:
         assert list_from_another_address(owner).status == 200
         assert RawClient(node).request("GET", f"/{BUCKET}").status == 200
         replies = [wire.final() for wire in wires]
     throttled = [(number % 10 == 9, reply.message) for number, reply in enumerate(replies) if reply.status == 503]
     assert {is_right for is_right, _ in throttled} == {True, False}
     assert len({message for _, message in throttled}) == 1
+    # Anyone can read the metrics, so they may tell no more than the replies.
+    codes = [reply.code for reply in replies]
+    until(lambda: node.metric("hamster_auth_throttled_total") == codes.count("SlowDown"))
+    assert node.metric("hamster_auth_failures_total") == codes.count("SignatureDoesNotMatch")
+
+
+@pytest.mark.short
+def test_a_throttled_right_guess_does_not_wait_for_a_quorum(lab, tmp_path):
+    nodes = lab.cluster(3)
+    node = lab.follower()
+    owner, guesser = import_short_secret(node, tmp_path)
+    assert owner.request("GET", f"/{BUCKET}").status == 200
+    for other in nodes:
+        if other is not node:
+            other.kill()
+    with guesses(owner, guesser) as wires:
+        replies = [wire.final() for wire in wires]
+    # A guess that waits for the quorum ends after the limit has recovered, and is then told that there is no leader.
+    assert any("wrong credentials" in reply.message for reply in replies[9::10])
