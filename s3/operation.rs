@@ -280,6 +280,11 @@ impl Operation {
         *target == Target::Object && *action != Some(Action::PUT_OBJECT) && !selectors.contains(&"uploadId")
     }
 
+    /// Whether its credentials are in its body, so that its caller is unknown when its handler begins.
+    pub fn authenticates_late(self) -> bool {
+        matches!(self, Operation::PostObject | Operation::SecurityTokenService)
+    }
+
     /// The error for an operation that Hamster does not implement.
     pub fn not_implemented(self) -> S3Error {
         Code::NotImplemented.with(format!("Hamster does not implement {}.", self.name()))

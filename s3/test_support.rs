@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 use crate::auth::sigv4::keys::{Credentials, Secret, SigningKey, update};
 use crate::http::head::RequestHead;
 use crate::http::time::amz_date;
+use crate::request::checksum::base64_encode;
 use crate::server::serve;
 use crate::service::{Balancer, Service, ServiceConfig, Settings};
 
@@ -73,6 +74,63 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
     .unwrap();
 }
 
+/// Returns the scope of a credential at `time`, and the signature of `text` in that scope.
+fn sign(time: &str, service: &str, text: impl FnOnce(&str) -> String) -> (String, String) {
+    let scope = format!("{}/{REGION}/{service}/aws4_request", &time[..8]);
+    let mut mac = SigningKey::derive_for(&Secret::new(SECRET), &time[..8], REGION, service).mac();
+    update(&mut mac, &[text(&scope).as_bytes()]);
+    (scope, hex::encode(mac.finalize().into_bytes()))
+}
+
+fn current_amz_date() -> String {
+    String::from_utf8(amz_date(unix_ms() / 1000).to_vec()).unwrap()
+}
+
+/// Returns a signed GetSessionToken request, whose body is padded to the size of a long document.
+pub fn sts_request() -> String {
+    let time = current_amz_date();
+    let body = format!("Action=GetSessionToken{}", "&".repeat(20_000));
+    let body_hash = hex::encode(Sha256::digest(&body));
+    let canonical = format!("POST\n/\n\nhost:h\nx-amz-date:{time}\n\nhost;x-amz-date\n{body_hash}");
+    let hash = hex::encode(Sha256::digest(canonical));
+    let (scope, signature) = sign(&time, "sts", |scope| format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}"));
+    format!(
+        "POST / HTTP/1.1\r\nhost: h\r\nx-amz-date: {time}\r\ncontent-length: {}\r\nauthorization: AWS4-HMAC-SHA256 \
+         Credential={ACCESS_KEY}/{scope},SignedHeaders=host;x-amz-date,Signature={signature}\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+/// Returns a request with a signed form that uploads `bucket/k`.
+pub fn form_request() -> String {
+    let time = current_amz_date();
+    let mut conditions = vec![serde_json::json!({"bucket": "bucket"})];
+    for name in ["$key", "$x-amz-algorithm", "$x-amz-credential", "$x-amz-date"] {
+        conditions.push(serde_json::json!(["starts-with", name, ""]));
+    }
+    let policy = serde_json::json!({"expiration": "2999-01-01T00:00:00Z", "conditions": conditions});
+    let policy = base64_encode(policy.to_string().as_bytes());
+    let (scope, signature) = sign(&time, "s3", |_| policy.clone());
+    let mut body = String::new();
+    for (name, value) in [
+        ("key", "k"),
+        ("policy", &policy),
+        ("x-amz-algorithm", "AWS4-HMAC-SHA256"),
+        ("x-amz-credential", &format!("{ACCESS_KEY}/{scope}")),
+        ("x-amz-date", &time),
+        ("x-amz-signature", &signature),
+        ("file", "content"),
+    ] {
+        body += &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
+    }
+    body += "--x--\r\n";
+    format!(
+        "POST /bucket HTTP/1.1\r\nhost: h\r\ncontent-type: multipart/form-data; boundary=x\r\n\
+         content-length: {}\r\n\r\n{body}",
+        body.len()
+    )
+}
+
 /// A client with one connection.
 pub struct Client {
     stream: Stream,
@@ -116,11 +174,9 @@ impl Client {
         let names = names.join(";");
         let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
         let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\nUNSIGNED-PAYLOAD");
-        let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);
         let hash = hex::encode(Sha256::digest(canonical));
-        let mut mac = SigningKey::derive(&Secret::new(SECRET), &time[..8], REGION).mac();
-        update(&mut mac, &[format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}").as_bytes()]);
-        let signature = hex::encode(mac.finalize().into_bytes());
+        let (scope, signature) =
+            sign(time, "s3", |scope| format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}"));
         let lines = lines.replace('\n', "\r\n");
         let version = self.version;
         format!(

@@ -54,7 +54,7 @@ pub(crate) use self::authorise::Access;
 use self::authorise::Check;
 use self::context::Details;
 pub(crate) use self::context::HeadValues;
-use crate::auth::sigv4::PayloadMode;
+use crate::auth::sigv4::{PayloadMode, Verified};
 use crate::conn::object_stream::Reclaimed;
 use crate::conn::{Body, EarlyReply, Reply};
 use crate::error::{Code, S3Error, S3Result};
@@ -67,7 +67,10 @@ use crate::request::encryption::{CustomerKey, KeyHeaders};
 use crate::request::{condition, encryption as sse, ineffective, object_headers, object_lock};
 use crate::route::Route;
 use crate::service::Service;
+use crate::service::admission::{Admitted, account};
 use crate::service::fair_semaphore::Share;
+use crate::service::scheduler::Turns;
+use crate::service::stages::Stage;
 use crate::xml::Owner;
 
 /// The context of one request, passed to its handler.
@@ -84,9 +87,24 @@ pub(crate) struct Exchange<'r, 'w> {
     pub(crate) holder: &'r Rc<BudgetHolder>,
     pub(crate) early_reply: &'r mut EarlyReply,
     pub(crate) body: &'r mut Body<'w>,
+    pub(crate) turns: &'r Turns<'r>,
 }
 
-impl Exchange<'_, '_> {
+impl<'r> Exchange<'r, '_> {
+    /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its caller, and admits it there.
+    /// Until then it holds no place, so strangers cannot keep it out.
+    async fn admit_caller(&mut self, verified: &Verified) -> S3Result<Admitted<'r>> {
+        self.access.adopt(verified);
+        self.access.stopwatch.lap(Stage::Auth);
+        let admission = &self.service.admission;
+        let class = self.route.operation.row().class;
+        self.holder.set_account(account(&verified.principal, self.access.client));
+        admission.first_turn(self.turns, &verified.principal, class).await?;
+        let admitted = admission.admit(&verified.principal, class).await;
+        self.access.stopwatch.lap(Stage::Queue);
+        admitted
+    }
+
     fn bucket(&self) -> S3Result<&str> {
         self.route.bucket.as_ref().map(|name| name.as_str()).ok_or_else(|| Code::InvalidBucketName.into())
     }

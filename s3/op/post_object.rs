@@ -122,7 +122,7 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .service
         .authenticate(ex.access.client, |verifier| verifier.verify_form(&form.fields, ex.now_ms / 1000))
         .await?;
-    ex.access.adopt(&verified);
+    let admitted = ex.admit_caller(&verified).await?;
     let policy = form.fields.get("policy").map(|text| PostPolicy::parse(text)).transpose()?;
     policy.iter().try_for_each(|policy| policy.check(&form.fields, engine::io::unix_ms()))?;
     if named.is_some_and(|named| Some(&named) != form.fields.get("bucket")) {
@@ -140,9 +140,11 @@ pub(super) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         holder: ex.holder,
         early_reply: &mut *ex.early_reply,
         body: &mut *ex.body,
+        turns: ex.turns,
     };
     let sizes = policy.map_or(0..=u64::MAX, |policy| policy.sizes);
-    let (version, stored) = Box::pin(store(&mut put, &form, buffer, sizes)).await?;
+    let (version, stored) =
+        admitted.run(ex.holder, Box::pin(store(&mut put, &form, buffer, sizes)).as_mut()).await?;
     respond(ex, &form.fields, &version, &stored)
 }
 

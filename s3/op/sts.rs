@@ -58,6 +58,7 @@ pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             .with(format!("The parameter {} is not supported.", String::from_utf8_lossy(name))));
     }
     if action == "AssumeRoleWithWebIdentity" {
+        // This needs no place: once the token is verified, nothing waits.
         let token = with_web_identity(ex, parameters).await?;
         return issue(ex, &action, &token);
     }
@@ -67,7 +68,7 @@ pub(super) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             verifier.verify_service("sts", ex.head, &body, ex.now_ms / 1000)
         })
         .await?;
-    ex.access.adopt(&verified);
+    let _admitted = ex.admit_caller(&verified).await?;
     if action != "GetCallerIdentity" {
         let token = with_signature(ex, parameters).await?;
         return issue(ex, &action, &token);

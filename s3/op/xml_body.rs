@@ -42,7 +42,8 @@ impl Document {
     /// Returns free space for the next bytes, growing the buffer if it is full.
     async fn space(&mut self, ex: &mut Exchange<'_, '_>) -> S3Result<&mut [u8]> {
         if self.received == self.bytes.len() {
-            if self.received > 0 && self.share.is_none() {
+            // The body of an STS request is small, and its caller must not queue behind strangers in the anonymous share.
+            if self.received > 0 && self.share.is_none() && !ex.route.operation.authenticates_late() {
                 let bytes =
                     ex.body.declared_length().map_or(limits::XML_BODY_BYTES_MAX, |length| length as usize);
                 self.share = Some(ex.service.admission.admit_document(ex.share(), bytes).await?);

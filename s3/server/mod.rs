@@ -9,14 +9,12 @@ mod accept;
 mod probe;
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub use accept::{Forwarded, serve, serve_forwarded};
-use engine::budget::Account;
 use engine::io::{self, Stream};
 
 use crate::auth::sigv4::{PayloadMode, Verified};
@@ -31,8 +29,8 @@ use crate::limits;
 use crate::op::{self, Access, Exchange, HeadValues};
 use crate::operation::{Class, Operation};
 use crate::request::name::{BucketName, ObjectKey};
+use crate::service::admission::account;
 use crate::service::deadline::Deadline;
-use crate::service::fair_semaphore::Share;
 use crate::service::scheduler::Turns;
 use crate::service::stages::{Stage, Stopwatch};
 use crate::service::{Peer, RequestId, RequestRecord, Service};
@@ -332,13 +330,27 @@ async fn handle(
     let (mut body, payload) = Body::new(wire, head, payload)?;
     let (holder, body) = (&holder, &mut body);
     let head_values = HeadValues::default();
-    let mut exchange =
-        Exchange { service, head, head_values, access, route, now_ms, payload, holder, early_reply, body };
+    let mut exchange = Exchange {
+        service,
+        head,
+        head_values,
+        access,
+        route,
+        now_ms,
+        payload,
+        holder,
+        early_reply,
+        body,
+        turns,
+    };
     let run = async {
         let operation = exchange.route.operation;
         let checked = op::check_head(&mut exchange, operation).await;
         exchange.access.stopwatch.lap(Stage::Auth);
         checked?;
+        if operation.authenticates_late() {
+            return op::dispatch(&mut exchange).await;
+        }
         let admitted = service.admission.admit(&exchange.access.principal, class).await;
         exchange.access.stopwatch.lap(Stage::Queue);
         let mut admitted = admitted?;
@@ -367,16 +379,6 @@ async fn cors_headers(service: &Service, head: &RequestHead, bucket: &BucketName
     }
     let bucket = Box::pin(service.metadata.bucket(bucket.as_str())).await?;
     Ok(bucket.and_then(|bucket| op::cors::headers(bucket.cors.as_ref()?, head)).unwrap_or_default())
-}
-
-/// Returns the account to which a request's memory is charged. IPv6 addresses are grouped by their /64 prefix.
-fn account(principal: &Principal, peer: Option<SocketAddr>) -> Account {
-    let address = match peer.map(|peer| peer.ip().to_canonical()) {
-        None => 0,
-        Some(IpAddr::V4(address)) => u64::from(address.to_bits()),
-        Some(IpAddr::V6(address)) => (address.to_bits() >> 64) as u64,
-    };
-    Account { credential: Share::of(principal).0, address }
 }
 
 /// Sends the reply to one request.

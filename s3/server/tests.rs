@@ -1,5 +1,6 @@
 //! Tests of slow clients, memory pressure and draining, against an in-process node.
 
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 

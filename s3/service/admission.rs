@@ -12,9 +12,10 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
-use engine::budget::{BudgetHolder, CoreMemory};
+use engine::budget::{Account, BudgetHolder, CoreMemory};
 use engine::limits::{COPY_CONCURRENCY, QUEUE_TIMEOUT, SMALL_COPY_CONCURRENCY};
 use raft::state::command::CommandKind;
 
@@ -52,6 +53,16 @@ pub(crate) struct Admitted<'a> {
     places: &'a FairSemaphore,
     share: Share,
     permit: Option<FairPermit>,
+}
+
+/// Returns the account to which a request's memory is charged. IPv6 addresses are grouped by their /64 prefix.
+pub(crate) fn account(principal: &Principal, peer: Option<SocketAddr>) -> Account {
+    let address = match peer.map(|peer| peer.ip().to_canonical()) {
+        None => 0,
+        Some(IpAddr::V4(address)) => u64::from(address.to_bits()),
+        Some(IpAddr::V6(address)) => (address.to_bits() >> 64) as u64,
+    };
+    Account { credential: Share::of(principal).0, address }
 }
 
 impl Admission {
@@ -186,13 +197,12 @@ impl Admitted<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
     use std::pin::pin;
     use std::task::{Context, Waker};
 
     use super::*;
     use crate::iam::principal::Identity;
-    use crate::test_support::{Client, on_a_node};
+    use crate::test_support::{Client, form_request, on_a_node, sts_request};
 
     #[test]
     fn a_full_class_sheds_alone_and_a_request_that_waits_for_its_client_makes_room() {
@@ -275,6 +285,25 @@ mod tests {
             ] {
                 let head = waits_for(&service.admission.scans, address, line, "").await;
                 assert!(!head.starts_with("HTTP/1.1 5"), "{line}: {head}");
+            }
+        });
+    }
+
+    /// Regression: forms and STS requests took the places of the anonymous share, which a stranger could fill.
+    #[test]
+    fn a_request_with_credentials_in_its_body_takes_a_place_of_its_caller() {
+        on_a_node(async |service, address| {
+            let anonymous = Share::of(&Principal::Anonymous);
+            let _documents = service.admission.documents.overdraw(anonymous, usize::MAX / 2);
+            for (request, class) in [(sts_request(), Class::Other), (form_request(), Class::Put)] {
+                for (flood, status) in [(Principal::Anonymous, "20"), (Principal::Root("id".into()), "503")] {
+                    let places = &service.admission.places[class as usize];
+                    let _all = places.overdraw(Share::of(&flood), WORKING_REQUESTS);
+                    let mut client = Client::connect(address).await;
+                    client.send_text(&request).await;
+                    let head = client.head().await;
+                    assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{class:?}, {flood:?}: {head}");
+                }
             }
         });
     }

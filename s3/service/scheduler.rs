@@ -8,7 +8,7 @@
 //! A request runs freely until its caller is known, and that time is charged afterwards. Tasks that a request spawns, and its
 //! work on other cores, are not charged.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -58,7 +58,7 @@ struct Account {
 pub(crate) struct Turns<'a> {
     scheduler: &'a Scheduler,
     /// Set once the caller is known.
-    account: OnceCell<Rc<Account>>,
+    account: RefCell<Option<Rc<Account>>>,
     /// Set while the request waits.
     ticket: Cell<Option<u64>>,
     /// The time that it has used and that is not yet charged.
@@ -74,7 +74,7 @@ impl Scheduler {
     pub(crate) fn begin(&self) -> Turns<'_> {
         Turns {
             scheduler: self,
-            account: OnceCell::new(),
+            account: RefCell::new(None),
             ticket: Cell::new(None),
             uncharged: Cell::default(),
         }
@@ -152,9 +152,11 @@ impl Turns<'_> {
         .await
     }
 
-    /// Assigns the request to a share, and waits for its turn. Returns how long that took. Only the first call assigns it.
+    /// Assigns the request to a share, and waits for its turn. Returns how long that took. A request whose credentials
+    /// are in its body joins twice: first as an anonymous one.
     pub(crate) async fn join(&self, share: Share) -> Duration {
-        self.account.get_or_init(|| self.scheduler.account(share));
+        // A running request has no ticket, so it leaves nothing behind in its former share.
+        self.account.replace(Some(self.scheduler.account(share)));
         let mut waits_since = None;
         poll_fn(|cx| match waits_since {
             None if self.has_turn(cx.waker()) => Poll::Ready(Duration::ZERO),
@@ -170,7 +172,7 @@ impl Turns<'_> {
 
     /// Returns whether the request may run now. If not, it is queued, and `waker` is woken in a later round.
     fn has_turn(&self, waker: &Waker) -> bool {
-        let Some(account) = self.account.get() else { return true };
+        let Some(account) = &*self.account.borrow() else { return true };
         let mut waiting = account.waiting.borrow_mut();
         let is_next =
             self.ticket.get().map_or(waiting.is_empty(), |ticket| ticket < account.woken_below.get());
@@ -190,7 +192,7 @@ impl Turns<'_> {
 
     fn charge(&self, time: Duration) {
         self.uncharged.update(|earlier| earlier + time.min(CHARGE_MAX));
-        if let Some(account) = self.account.get() {
+        if let Some(account) = &*self.account.borrow() {
             let time_ns = nanoseconds(self.uncharged.take());
             account.credit_ns.update(|credit| credit - time_ns);
             account.polls.update(|polls| polls + 1);
@@ -200,7 +202,7 @@ impl Turns<'_> {
 
 impl Drop for Turns<'_> {
     fn drop(&mut self) {
-        if let (Some(account), Some(ticket)) = (self.account.get(), self.ticket.get()) {
+        if let (Some(account), Some(ticket)) = (self.account.get_mut(), self.ticket.get()) {
             account.waiting.borrow_mut().remove(&ticket);
         }
     }
