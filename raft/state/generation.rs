@@ -39,7 +39,11 @@ impl CommandKind {
                 SAFEGUARD_GENERATION
             }
             Self::ChangeTopology(change) if !change.expected_drives.is_empty() => SAFEGUARD_GENERATION,
-            Self::CreateUpload(create) if create.upload.is_conditional => SAFEGUARD_GENERATION,
+            Self::CreateUpload(create)
+                if create.upload.is_conditional || create.upload.policy_headers.is_some() =>
+            {
+                SAFEGUARD_GENERATION
+            }
             Self::PutVersion(put) if imports(&put.precondition) => IMPORT_GENERATION,
             Self::DeleteVersion(delete) if imports(&delete.precondition) => IMPORT_GENERATION,
             Self::CompleteUpload(complete) if imports(&complete.precondition) => IMPORT_GENERATION,

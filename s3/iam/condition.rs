@@ -3,14 +3,11 @@
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
-use super::context::{CallerKey, Context, Key, Value};
+use super::context::{CallerKey, Context, Key, VALUE_BYTES_MAX, Value};
 use super::json::Json;
 use super::pattern::Pattern;
 use crate::http::proxies::Cidr;
 use crate::http::time::parse_iso8601_ms;
-
-/// A longer value is not compared, because the time of a match grows with it. The condition then decides against the caller.
-const VALUE_BYTES_MAX: usize = 2048;
 
 /// One operator on one key.
 #[derive(Clone, Debug, PartialEq)]

@@ -2,6 +2,9 @@
 
 use std::borrow::Cow;
 
+/// A longer value is not compared, because the time of a match grows with it. The condition then decides against the caller.
+pub const VALUE_BYTES_MAX: usize = 2048;
+
 /// A condition key (AWS, "AWS global condition context keys"; "Condition keys for Amazon S3").
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -95,7 +98,7 @@ const KEYS: &[(&str, Key)] = &[
 ];
 
 /// The headers that are condition keys with the prefix `s3:`.
-const OBJECT_HEADERS: [&str; 10] = [
+pub const OBJECT_HEADERS: [&str; 10] = [
     "x-amz-acl",
     "x-amz-grant-full-control",
     "x-amz-grant-read",

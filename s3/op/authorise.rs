@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use engine::io::{self, Instant};
 use raft::state::command::Selector;
 use raft::state::generation::SAFEGUARD_GENERATION;
-use raft::state::record::{ObjectLock, Tags, VersionRecord};
+use raft::state::record::{ObjectLock, Tags, UploadRecord, VersionRecord};
 
 use super::context::{Details, RequestContext};
 use super::copy::AuthorisedSource;
@@ -42,6 +42,8 @@ pub(crate) struct Access {
     pub(super) depends_on_object: bool,
     /// The object that a copy reads.
     pub(super) source: Option<Box<AuthorisedSource>>,
+    /// The open upload that the request completes.
+    pub(super) upload: Option<Box<UploadRecord>>,
     /// When the request was last authorised.
     pub(super) authorised_at: Option<Instant>,
     /// The same time in milliseconds since 1970, if it was authorised more than once.
@@ -68,6 +70,7 @@ impl Access {
             is_fresh,
             depends_on_object: false,
             source: None,
+            upload: None,
             authorised_at: None,
             reauthorised_ms: None,
             is_checked_in_apply: false,
@@ -311,11 +314,34 @@ impl Exchange<'_, '_> {
         lock: Option<ObjectLock>,
     ) -> S3Result<u32> {
         let grants = self.accepted_grants(Acl::from_head(self.head)?.unwrap_or_default()).await?;
-        let (ObjectLock { retention, legal_hold }, no_tags) = (lock.unwrap_or_default(), Tags::default());
+        self.authorise_properties(tags, lock, grants)?;
+        Ok(grants)
+    }
+
+    /// Authorises the object that a completion creates, as if the caller created its upload now. Otherwise an open upload would
+    /// keep rights that its key has lost.
+    pub(super) async fn authorise_upload(&self) -> S3Result<()> {
+        let upload = self.access.upload.as_ref().ok_or(Code::InternalError)?;
+        self.authorise_grants(upload.grants).await?;
+        self.authorise_properties(upload.tags.as_ref(), upload.lock, upload.grants)
+    }
+
+    /// Authorises the actions that the properties of a new object need.
+    fn authorise_properties(
+        &self,
+        tags: Option<&Tags>,
+        lock: Option<ObjectLock>,
+        grants: u32,
+    ) -> S3Result<()> {
+        let ObjectLock { retention, legal_hold } = lock.unwrap_or_default();
+        let no_tags = Tags::default();
+        // The first check of these operations could not know all properties.
+        let was_deferred =
+            matches!(self.route.operation, Operation::CopyObject | Operation::CompleteMultipartUpload);
         let details = Details { tags: Some(tags.unwrap_or(&no_tags)), ..Details::default() };
         let check = |action| Check { details, ..self.check(action) };
         for (action, is_needed) in [
-            (Action::PUT_OBJECT, self.route.operation == Operation::CopyObject),
+            (Action::PUT_OBJECT, was_deferred),
             (Action::PUT_OBJECT_RETENTION, retention.is_some()),
             (Action::PUT_OBJECT_LEGAL_HOLD, legal_hold.is_some()),
             (Action::PUT_OBJECT_TAGGING, tags.is_some()),
@@ -333,6 +359,6 @@ impl Exchange<'_, '_> {
                 return Err(self.refusal(&check(action), &decision.reason));
             }
         }
-        Ok(grants)
+        Ok(())
     }
 }

@@ -188,6 +188,7 @@ impl Exchange<'_, '_> {
                 self.authorise_condition(headers::parse_precondition(self).as_ref()).await
             }
             CommandKind::CompleteUpload(complete) => {
+                self.authorise_upload().await?;
                 self.authorise_condition(complete.precondition.as_ref()).await
             }
             CommandKind::DeleteVersion(delete) => {

@@ -37,6 +37,8 @@ pub(super) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let state = ex.scan(ex.service.metadata.upload_state(ex.bucket()?, ex.key()?, upload_id)).await?;
     let spec = match &state {
         Some(UploadState::Open(upload)) => {
+            ex.access.upload = Some(Box::new(upload.clone()));
+            ex.authorise_upload().await?;
             encryption::check_upload_key_if_needed(upload, customer_key.as_ref())?;
             if let Some((algorithm, kind)) = upload.checksum.and_then(ChecksumSpec::known) {
                 check_parts(&parts, algorithm, kind)?;

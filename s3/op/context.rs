@@ -6,12 +6,14 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 
-use raft::state::record::{ObjectLock, Tags};
+use raft::state::record::{ObjectLock, PolicyHeaders, Tags};
 
 use super::Exchange;
+use crate::error::{Code, S3Result};
+use crate::http::head::RequestHead;
 use crate::http::time::iso8601_string;
 use crate::iam::action::Action;
-use crate::iam::context::{Context, Key, Value};
+use crate::iam::context::{Context, Key, OBJECT_HEADERS, VALUE_BYTES_MAX, Value};
 use crate::operation::{Class, Feature, Operation};
 use crate::request::condition::Conditions;
 use crate::request::copy_source::CopySource;
@@ -131,8 +133,8 @@ impl Context for RequestContext<'_, '_, '_> {
             _ if self.action.name().starts_with("s3:Get") || self.action == Action::LIST_BUCKET => {
                 Value::Absent
             }
-            // CreateMultipartUpload was checked with them.
-            _ if continues_upload => Value::Deferred,
+            // The upload is checked with them when it is created, and when its completion has found it.
+            _ if continues_upload && access.upload.is_none() => Value::Deferred,
             Key::ObjectHeader(name) => self.object_header(key, name),
             Key::RequestTag(_) | Key::RequestTagKeys => self.tag(key),
             Key::LockMode | Key::LockUntil | Key::LockDays | Key::LegalHold => self.lock(key),
@@ -145,27 +147,59 @@ fn canonical_version_id(text: &str) -> Cow<'_, str> {
     if text.len() > VERSION_ID_BYTES_MAX { text.into() } else { text.to_ascii_lowercase().into() }
 }
 
+/// Returns the value that takes effect: every line of a grant, but only the first line of another header.
+fn object_header<'h>(head: &'h RequestHead, name: &str) -> Option<Cow<'h, str>> {
+    if name.starts_with("x-amz-grant-") {
+        head.header_list(name)
+    } else {
+        head.header(name).map(String::from_utf8_lossy)
+    }
+}
+
+/// Returns the headers that a new upload keeps, so that its completion can be authorised with them.
+///
+/// # Errors
+/// InvalidArgument if a header is too long for a policy to compare.
+pub(super) fn policy_headers(head: &RequestHead) -> S3Result<PolicyHeaders> {
+    let mut headers = PolicyHeaders::default();
+    for name in OBJECT_HEADERS {
+        let Some(value) = object_header(head, name) else { continue };
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(Code::InvalidArgument
+                .with(format!("The header {name} may have at most {VALUE_BYTES_MAX} bytes."))
+                .field("ArgumentName", name));
+        }
+        headers.values.insert(name.to_owned(), value.into_owned());
+    }
+    Ok(headers)
+}
+
 impl RequestContext<'_, '_, '_> {
     fn supports(&self, feature: Feature) -> bool {
         self.ex.route.operation.row().features.contains(&feature)
     }
 
     fn object_header(&self, key: &Key, name: &str) -> Value<'_> {
+        if let Some(upload) = &self.ex.access.upload {
+            return upload
+                .policy_headers
+                .as_ref()
+                .map_or(Value::Deferred, |headers| headers.values.get(name).into());
+        }
         let is_grant = name.starts_with("x-amz-grant-");
         // Exactly the operations that create an object take tags in a header.
         if !self.supports(if is_grant || name == "x-amz-acl" { Feature::Acl } else { Feature::Tags }) {
             return Value::Absent;
         }
-        // Every line of a grant takes effect, but only the first line of another header.
-        let head = self.ex.head;
-        self.ex.head_values.text(key, || {
-            if is_grant { head.header_list(name) } else { head.header(name).map(String::from_utf8_lossy) }
-        })
+        self.ex.head_values.text(key, || object_header(self.ex.head, name))
     }
 
     fn tag(&self, key: &Key) -> Value<'_> {
         let tags = match (self.details.tags, self.ex.route.operation) {
             (Some(tags), _) => Some(tags),
+            (None, Operation::CompleteMultipartUpload) => {
+                self.ex.access.upload.as_ref().and_then(|upload| upload.tags.as_ref())
+            }
             // The handler checks again, with the tags of the body or of the source.
             (None, Operation::PutObjectTagging | Operation::CopyObject) => return Value::Deferred,
             (None, _) if !self.supports(Feature::Tags) => None,
@@ -181,9 +215,14 @@ impl RequestContext<'_, '_, '_> {
     }
 
     fn lock(&self, key: &Key) -> Value<'_> {
-        let now_ms = self.ex.now_ms;
+        let upload = self.ex.access.upload.as_ref();
+        // The days count from the start of a write, so that an unchanged policy allows a slow upload to end.
+        let now_ms = upload.map_or(self.ex.now_ms, |upload| upload.created_ms);
         let ObjectLock { retention, legal_hold } = match (self.details.lock, self.ex.route.operation) {
             (Some(lock), _) => lock,
+            (None, Operation::CompleteMultipartUpload) => {
+                upload.and_then(|upload| upload.lock).unwrap_or_default()
+            }
             // The handler checks again, with the body.
             (None, Operation::PutObjectRetention | Operation::PutObjectLegalHold) => return Value::Deferred,
             (None, _) if !self.supports(Feature::Tags) => ObjectLock::default(),

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use engine::placement::{self, Partition};
 use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Outcome, Precondition};
+use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
 
-use super::{Exchange, headers, import, lifecycle, receive};
+use super::{Exchange, context, headers, import, lifecycle, receive};
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::request::encryption::{self, CustomerKey};
@@ -31,6 +32,10 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
     let (bucket, key) = (ex.bucket()?.to_owned(), ex.key()?.to_owned());
     let upload_id = import::upload_id(ex)?;
+    let mut policy_headers = None;
+    if ex.service.metadata.generation() >= SAFEGUARD_GENERATION {
+        policy_headers = Some(context::policy_headers(ex.head)?);
+    }
     let upload = UploadRecord {
         upload_id,
         bucket: bucket.clone(),
@@ -45,6 +50,7 @@ pub(super) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         customer_key: customer_key.as_ref().map(CustomerKey::fingerprint),
         base_version: Some(Precondition::base_version_of(current.as_deref())),
         is_conditional: precondition.is_some(),
+        policy_headers,
     };
     ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload }))).await?;
     let mut reply = Reply::xml(|out| xml::multipart::initiated(&bucket, &key, &upload_id.to_hex(), out));

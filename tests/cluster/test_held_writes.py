@@ -108,6 +108,54 @@ def test_a_public_access_block_binds_an_upload_that_has_begun(root, bucket, user
         assert finish().code == DENIED
 
 
+def open_upload(user, bucket):
+    """Creates an upload with every property, and a part. Returns a function that sends the head of its completion: see `held`."""
+    client = user.boto3()
+    name = {"Bucket": bucket, "Key": "k"}
+    upload = client.create_multipart_upload(
+        **name, ACL="public-read", Tagging="a=b", StorageClass="GLACIER", ObjectLockLegalHoldStatus="ON",
+        ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate="2100-01-01T00:00:00Z")["UploadId"]
+    etag = client.upload_part(**name, UploadId=upload, PartNumber=1, Body=b"1")["ETag"]
+    parts = f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    return lambda: held(user, "POST", f"/{bucket}/k", [("uploadId", upload)], body=parts.encode())
+
+
+def test_an_open_multipart_upload_keeps_none_of_its_rights(nodes, root, bucket, user):
+    def deny_if(action, **condition):
+        elements = {"Condition": condition} if condition else {}
+        root.put_bucket_policy(Bucket=bucket, Policy=policy(statement(action, f"{bucket}/*", effect="Deny", Principal="*", **elements)))
+
+    def complete():
+        with completion() as finish:
+            return finish().code
+
+    completion = open_upload(user, bucket)
+    properties = {"s3:x-amz-acl": "public-read", "s3:x-amz-storage-class": "GLACIER", "s3:RequestObjectTag/a": "b",
+                  "s3:object-lock-mode": "COMPLIANCE", "s3:object-lock-legal-hold": "ON"}
+    denies = [(action, {}) for action in ("PutObjectAcl", "PutObjectTagging", "PutObjectRetention", "PutObjectLegalHold")]
+    denies += [("PutObject", {"StringEquals": {key: value}}) for key, value in properties.items()]
+    denies += [("PutObject", {"Null": {"s3:x-amz-server-side-encryption": "true"}})]
+    for action, condition in denies:
+        deny_if(action, **condition)
+        assert complete() == DENIED, (action, condition)
+        root.delete_bucket_policy(Bucket=bucket)
+        with completion() as finish:
+            deny_if(action, **condition)
+            assert finish().code == DENIED, (action, condition)
+    root.delete_bucket_policy(Bucket=bucket)
+
+    root.put_public_access_block(Bucket=bucket, PublicAccessBlockConfiguration={"BlockPublicAcls": True})
+    assert complete() == DENIED
+    root.delete_public_access_block(Bucket=bucket)
+    assert versions(root, bucket) == []
+
+    # A policy that demands the upload's properties lets it end, although the completion does not repeat them.
+    root.put_bucket_policy(Bucket=bucket, Policy=policy(*(
+        statement("PutObject*", f"{bucket}/*", effect="Deny", Principal="*", Condition={"StringNotEquals": {key: value}})
+        for key, value in properties.items())))
+    assert complete() is None
+
+
 def test_every_kind_of_write_ends_with_its_permission(nodes, root, bucket, user):
     root.put_object(Bucket=bucket, Key="k")
     upload = root.create_multipart_upload(Bucket=bucket, Key="k")["UploadId"]

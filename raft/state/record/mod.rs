@@ -52,7 +52,7 @@ pub use recovery::{RecoveriesRecord, RecoveryRecord};
 pub use settings::{ProfileRecord, ScrubFindings, ScrubRecord, SettingsRecord};
 pub use sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
 pub use tag::{Tag, Tags};
-pub use upload::{PartRecord, UploadRecord};
+pub use upload::{PartRecord, PolicyHeaders, UploadRecord};
 pub use usage::{Quota, Usage, UsageRecord};
 pub use version::{NullRecord, VersionKind, VersionRecord, public_id};
 

@@ -156,6 +156,12 @@ fn the_bytes_of_a_base_version_are_frozen() {
 }
 
 #[test]
+fn the_bytes_of_the_policy_headers_of_an_upload_are_frozen() {
+    let policy_headers = Some(PolicyHeaders { values: [("a".to_owned(), "b".to_owned())].into() });
+    assert_golden(&UploadRecord { policy_headers, ..UploadRecord::default() }, "010a007a080a060a0161120162");
+}
+
+#[test]
 fn the_bytes_of_an_upload_and_its_parts_are_frozen() {
     let upload = UploadRecord {
         upload_id: id(0x33),

@@ -1,5 +1,7 @@
 //! The records of a multipart upload in progress and of its parts (`u/` rows).
 
+use std::collections::BTreeMap;
+
 use super::{BlobRecord, Bytes16, ChecksumSpec, ObjectHeaders, ObjectLock, Record, Tags};
 
 /// A multipart upload in progress.
@@ -46,6 +48,17 @@ pub struct UploadRecord {
     /// It was created with a condition that `base_version` met, so it may replace no other version.
     #[prost(bool, tag = "14")]
     pub is_conditional: bool,
+    /// The headers of its first request that policies can test. `None` if it was created before generation 8.
+    #[prost(message, optional, tag = "15")]
+    pub policy_headers: Option<PolicyHeaders>,
+}
+
+/// The headers that describe a new object and are condition keys, such as `x-amz-acl`.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct PolicyHeaders {
+    /// The values, by the header's name in lower case.
+    #[prost(btree_map = "string, string", tag = "1")]
+    pub values: BTreeMap<String, String>,
 }
 
 impl Record for UploadRecord {
