@@ -12,7 +12,7 @@ use raft::state::record::{BucketRecord, VersionRecord};
 use super::ACCOUNT_ID;
 use super::acl;
 use super::action::Action;
-use super::context::{Context, Key, Value};
+use super::context::{ConditionCache, Context, Key, Value};
 use super::policy::{Policy, S3_ARN};
 use super::principal::Principal;
 
@@ -130,6 +130,10 @@ impl Context for FullContext<'_> {
             }
             _ => self.request.context.get(key),
         }
+    }
+
+    fn cache(&self) -> Option<&ConditionCache> {
+        self.request.context.cache()
     }
 }
 

@@ -1,13 +1,24 @@
 //! The conditions of a policy statement (AWS, "IAM JSON policy elements: Condition operators").
 
+use std::cell::RefCell;
 use std::cmp::Ordering;
 use std::net::IpAddr;
+
+use engine::FixedState;
+use hashbrown::HashMap;
 
 use super::context::{CallerKey, Context, Key, VALUE_BYTES_MAX, Value};
 use super::json::Json;
 use super::pattern::Pattern;
 use crate::http::proxies::Cidr;
 use crate::http::time::parse_iso8601_ms;
+
+/// The results of the conditions that are the same for all objects of one request. A match of a long header can take
+/// milliseconds, which a DeleteObjects must not pay for each object.
+///
+/// A condition is identified by its address, so a cache must be dropped before any policy that it has seen is replaced.
+#[derive(Default)]
+pub struct ConditionCache(RefCell<HashMap<usize, bool, FixedState>>);
 
 /// One operator on one key.
 #[derive(Clone, Debug, PartialEq)]
@@ -132,6 +143,16 @@ impl Condition {
 
     /// Whether the condition holds in a statement that allows, or that denies.
     pub(super) fn holds(&self, context: &dyn Context, allows: bool) -> bool {
+        match context.cache() {
+            Some(cache) if self.key.is_fixed_in_request() => {
+                let address = std::ptr::from_ref(self).addr();
+                *cache.0.borrow_mut().entry(address).or_insert_with(|| self.evaluate(context, allows))
+            }
+            _ => self.evaluate(context, allows),
+        }
+    }
+
+    fn evaluate(&self, context: &dyn Context, allows: bool) -> bool {
         let value = context.get(&self.key);
         let values = match &value {
             Value::Deferred => return allows,

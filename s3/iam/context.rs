@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+pub use super::condition::ConditionCache;
+
 /// A longer value is not compared, because the time of a match grows with it. The condition then decides against the caller.
 pub const VALUE_BYTES_MAX: usize = 2048;
 
@@ -131,6 +133,25 @@ impl Key {
             .or_else(|| after("s3:RequestObjectTag/").map(|tag| Key::RequestTag(tag.to_owned())))
             .ok_or_else(|| format!("the condition key {name:?} is not supported"))
     }
+
+    /// Whether its value is the same for all actions and objects of one request.
+    pub(super) fn is_fixed_in_request(&self) -> bool {
+        matches!(
+            self,
+            Key::CurrentTime
+                | Key::EpochTime
+                | Key::SecureTransport
+                | Key::SourceIp
+                | Key::Region
+                | Key::Account
+                | Key::Caller(_)
+                | Key::AuthType
+                | Key::SignatureVersion
+                | Key::SignatureAge
+                | Key::Header(_)
+                | Key::ObjectCreationOperation
+        )
+    }
 }
 
 /// The value of a condition key in a request.
@@ -156,6 +177,11 @@ impl<'a, T: Into<Cow<'a, str>>> From<Option<T>> for Value<'a> {
 pub trait Context {
     /// Returns the value of a key.
     fn get(&self, key: &Key) -> Value<'_>;
+
+    /// Returns the cache of a request that is authorised for many objects.
+    fn cache(&self) -> Option<&ConditionCache> {
+        None
+    }
 }
 
 /// A context of listed values. A key that is listed several times has several values.

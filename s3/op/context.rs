@@ -13,7 +13,7 @@ use crate::error::{Code, S3Result};
 use crate::http::head::RequestHead;
 use crate::http::time::iso8601_string;
 use crate::iam::action::Action;
-use crate::iam::context::{Context, Key, OBJECT_HEADERS, VALUE_BYTES_MAX, Value};
+use crate::iam::context::{ConditionCache, Context, Key, OBJECT_HEADERS, VALUE_BYTES_MAX, Value};
 use crate::operation::{Class, Feature, Operation};
 use crate::request::condition::Conditions;
 use crate::request::copy_source::CopySource;
@@ -67,6 +67,8 @@ pub(super) struct Details<'a> {
     pub(super) lock: Option<ObjectLock>,
     /// The prefix of a listing that the request would not otherwise make.
     pub(super) prefix: Option<&'a str>,
+    /// The results that the entries of a DeleteObjects share.
+    pub(super) cache: Option<&'a ConditionCache>,
 }
 
 pub(super) struct RequestContext<'a, 'r, 'w> {
@@ -139,6 +141,10 @@ impl Context for RequestContext<'_, '_, '_> {
             Key::RequestTag(_) | Key::RequestTagKeys => self.tag(key),
             Key::LockMode | Key::LockUntil | Key::LockDays | Key::LegalHold => self.lock(key),
         }
+    }
+
+    fn cache(&self) -> Option<&ConditionCache> {
+        self.details.cache
     }
 }
 

@@ -15,6 +15,7 @@ use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::Object;
 use crate::iam::action::Action;
+use crate::iam::context::ConditionCache;
 use crate::limits::DELETE_CONCURRENCY;
 use crate::request::checksum::DeclaredDigests;
 use crate::request::object_lock::{BYPASS, asks_to_bypass};
@@ -176,10 +177,12 @@ async fn delete_remaining(
     results: &mut [Option<KeyResult>],
 ) -> S3Result<()> {
     let permits = Semaphore::new(DELETE_CONCURRENCY);
+    // The caller and the policies change only between two attempts.
+    let cache = ConditionCache::default();
     let mut tasks = Vec::with_capacity(objects.len());
     for (object, result) in objects.iter().zip(results).filter(|(_, result)| result.is_none()) {
         let permit = ex.wait_for_commit(pin!(permits.acquire(1))).await;
-        match listed_command(ex, object, bypasses_governance) {
+        match listed_command(ex, object, bypasses_governance, &cache) {
             Ok(command) => {
                 let service = ex.service.clone();
                 let share = ex.share();
@@ -215,10 +218,16 @@ async fn delete_remaining(
 }
 
 /// Authorises the delete of one object of a DeleteObjects request.
-fn authorise_listed(ex: &Exchange<'_, '_>, object: &DeleteObject, bypasses_governance: bool) -> S3Result<()> {
+fn authorise_listed(
+    ex: &Exchange<'_, '_>,
+    object: &DeleteObject,
+    bypasses_governance: bool,
+    cache: &ConditionCache,
+) -> S3Result<()> {
     let details = Details {
         version_id: object.version_id.as_deref(),
         etag: object.etag.as_deref(),
+        cache: Some(cache),
         ..Details::default()
     };
     let require = |action| ex.require(&Check { key: Some(&object.key), details, ..ex.check(action) });
@@ -234,10 +243,11 @@ fn listed_command(
     ex: &Exchange<'_, '_>,
     object: &DeleteObject,
     bypasses_governance: bool,
+    cache: &ConditionCache,
 ) -> S3Result<CommandKind> {
     // The time of an evaluation grows with the length of the key, so this comes first.
     let key = object.checked_key()?;
-    authorise_listed(ex, object, bypasses_governance)?;
+    authorise_listed(ex, object, bypasses_governance, cache)?;
     if object.size.is_some() || object.modified_s.is_some() {
         return Err(Code::NotImplemented.with("Deletes conditional on size or time are not implemented."));
     }

@@ -99,6 +99,16 @@ def test_each_entry_of_delete_objects_is_authorised(server, s3, bucket):
     assert [entry["Key"] for entry in s3.list_objects_v2(Bucket=bucket)["Contents"]] == ["b", "kept"]
 
 
+def test_the_entries_of_delete_objects_share_only_the_conditions_on_the_request(server, s3, bucket):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    versions = [s3.put_object(Bucket=bucket, Key="k")["VersionId"] for _ in range(3)]
+    denies = [statement("DeleteObjectVersion", f"{bucket}/*", effect="Deny", Condition={"StringLike": condition})
+              for condition in ({"aws:UserAgent": "other"}, {"aws:UserAgent": "*", "s3:VersionId": versions[1]})]
+    user = new_key(server, statement("*", f"{bucket}/*"), *denies).boto3()
+    reply = user.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "k", "VersionId": version} for version in versions]})
+    assert [error["VersionId"] for error in reply["Errors"]] == [versions[1]]
+
+
 def test_tags_locks_and_the_governance_bypass_need_their_own_actions(server, s3, bucket):
     bucket = f"locked-{bucket}"
     s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)

@@ -36,6 +36,9 @@ const PASSES_PER_BYTE: f64 = 120.0;
 /// Wildcards are matched by backtracking, so they cost up to one more pass for each part of a pattern, and an action's pattern
 /// is tried on every action. The limits of a policy bound both factors.
 const PASSES_PER_BYTE_WITH_WILDCARDS: f64 = 4000.0;
+/// Each object of a DeleteObjects is committed like a request of its own, and may take this many passes over the policies. It
+/// gets no further time for the head or for wildcards.
+const PASSES_PER_OBJECT: f64 = 30.0;
 /// Any request may allocate this many bytes.
 const ALLOCATION_PER_REQUEST: usize = 256 << 10;
 /// In addition, it may allocate this many bytes for each of its own, in total.
@@ -114,13 +117,15 @@ impl Units {
     }
 
     fn usage(&self, case: &Case, cost: &Cost) -> Usage {
-        // Each object of a DeleteObjects is authorised and committed like a request of its own.
         let requests = 1 + case.listed_objects;
-        let size = cost.wire_bytes + requests * case.settings_bytes();
+        // No pattern is compared with the markup of an object, which its own allowance covers.
+        let markup_bytes = case.listed_objects * "<Object><Key></Key></Object>".len();
+        let size = cost.wire_bytes - markup_bytes + case.settings_bytes();
+        let revisited_bytes = case.listed_objects * case.settings_bytes();
         let passes = if case.has_wildcards { PASSES_PER_BYTE_WITH_WILDCARDS } else { PASSES_PER_BYTE };
         let cpu_ns = requests as f64 * PUTS_PER_REQUEST * self.small_put.as_nanos() as f64
-            + size as f64 * passes * self.pass_ns_per_byte;
-        let allocation = requests * ALLOCATION_PER_REQUEST + size * ALLOCATION_PER_BYTE;
+            + (size as f64 * passes + revisited_bytes as f64 * PASSES_PER_OBJECT) * self.pass_ns_per_byte;
+        let allocation = requests * ALLOCATION_PER_REQUEST + (size + revisited_bytes) * ALLOCATION_PER_BYTE;
         Usage {
             cpu: cost.cpu.as_nanos() as f64 / cpu_ns,
             allocation: cost.allocated_bytes as f64 / allocation as f64,

@@ -39,6 +39,15 @@ impl Holder {
         Policy { text: self.policy(Vec::new()), has_wildcards: false, summary: "plain".to_owned() }
     }
 
+    /// Returns a short policy with the pattern that takes longest to compare with the condition key `key`.
+    pub fn slowest_match(self, key: &str) -> Policy {
+        let pattern = format!("*{}z", "?".repeat(250));
+        let rest =
+            format!(r#""Action":"s3:*","Resource":"*","Condition":{{"StringLike":{{"{key}":"{pattern}"}}}}"#);
+        let text = self.policy(vec![self.statement("Allow", &rest)]);
+        Policy { text, has_wildcards: true, summary: format!("slowest match on {key}") }
+    }
+
     /// Returns a policy of about `bytes` that examines the condition key `key` as often as it can.
     pub fn hostile(self, random: &mut Random, key: &str, bytes: usize) -> Policy {
         let (operator, value) = random.pick(&[

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
 use s3::http::uri::{self, EncodeSet};
 
-use crate::policies::{BUCKET_POLICY_BYTES, Holder, SESSION_POLICY_BYTES};
+use crate::policies::{BUCKET_POLICY_BYTES, Holder, Policy, SESSION_POLICY_BYTES};
 use crate::request::{Request, Signing};
 use crate::text::{Random, fill, to_bytes};
 
@@ -88,6 +88,8 @@ pub struct Draft<'a> {
     upload_id: &'a str,
     head_bytes: usize,
     condition_key: &'static str,
+    /// The policy of the bucket, if the shape needs a certain one.
+    bucket_policy: Option<Policy>,
     cors: Option<String>,
     listed_objects: usize,
     has_wildcards: bool,
@@ -103,6 +105,7 @@ impl Case {
             random,
             upload_id,
             condition_key: "aws:UserAgent",
+            bucket_policy: None,
             cors: None,
             listed_objects: 0,
             has_wildcards: false,
@@ -116,7 +119,9 @@ impl Case {
             2..=4 => Signing::Anonymous,
             _ => Signing::Header,
         };
-        let bucket_policy = if random.one_in(3) {
+        let bucket_policy = if let Some(policy) = draft.bucket_policy {
+            policy
+        } else if random.one_in(3) {
             Holder::Bucket.plain()
         } else {
             Holder::Bucket.hostile(&mut random, condition_key, BUCKET_POLICY_BYTES)
@@ -318,6 +323,9 @@ fn xml_setting(draft: &mut Draft<'_>) -> Request {
 }
 
 fn delete_objects(draft: &mut Draft<'_>) -> Request {
+    if draft.random.one_in(2) {
+        return delete_short_keys(draft);
+    }
     let (element, key) = draft.random.pick(&[("VersionId", "s3:VersionId"), ("ETag", "s3:if-match")]);
     draft.condition_key = key;
     draft.listed_objects = draft.random.pick(&[1, 1, 20]);
@@ -325,6 +333,20 @@ fn delete_objects(draft: &mut Draft<'_>) -> Request {
     let object = format!("<Object><Key>{}</Key><{element}>{value}</{element}></Object>", "a".repeat(1000));
     let body = format!("<Delete>{}</Delete>", object.repeat(draft.listed_objects));
     draft.with_body(Request::new("POST", "/bucket?delete"), body)
+}
+
+/// The hostile text is in the head, so it is sent once however many objects are authorised with it.
+fn delete_short_keys(draft: &mut Draft<'_>) -> Request {
+    draft.listed_objects = 100;
+    if draft.random.one_in(2) {
+        draft.bucket_policy = Some(Holder::Bucket.slowest_match(draft.condition_key));
+    }
+    let body = format!(
+        "<Delete><Quiet>true</Quiet>{}</Delete>",
+        "<Object><Key>k</Key></Object>".repeat(draft.listed_objects)
+    );
+    let request = Request::new("POST", "/bucket?delete").header("user-agent", "a".repeat(2000));
+    draft.with_body(request, body)
 }
 
 /// The upload has thousands of empty parts. Every list is refused, so the upload stays open.
