@@ -1,6 +1,7 @@
 //! The actions that policies can name (AWS, "Actions, resources, and condition keys for Amazon S3").
 
 use std::fmt;
+use std::ops::{BitAnd, BitOr, Not};
 use std::sync::LazyLock;
 
 /// All actions. Some belong to features that Hamster lacks, so that policies written for AWS are accepted.
@@ -236,6 +237,8 @@ pub(super) struct ActionSet(pub(super) u128);
 const _: () = assert!(NAMES.len() <= u128::BITS as usize);
 
 impl ActionSet {
+    pub(super) const ALL: ActionSet = ActionSet(u128::MAX);
+
     /// The actions that match a pattern with wildcards, whatever its case.
     pub(super) fn matching(pattern: &str) -> ActionSet {
         if let Some(action) = Action::named(pattern) {
@@ -271,6 +274,20 @@ impl ActionSet {
         )
     }
 
+    /// The actions that match any of the patterns.
+    pub(super) fn matching_any(patterns: &[&str]) -> ActionSet {
+        patterns.iter().fold(ActionSet::default(), |all, pattern| all | ActionSet::matching(pattern))
+    }
+
+    pub(super) fn such_that(is_member: impl Fn(Action) -> bool) -> ActionSet {
+        let members = ActionSet::ALL.iter().filter(|action| is_member(*action));
+        ActionSet(members.fold(0, |all, action| all | 1 << action.0))
+    }
+
+    pub(super) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
     pub(super) fn without(self, action: Action) -> ActionSet {
         ActionSet(self.0 & !(1 << action.0))
     }
@@ -281,6 +298,30 @@ impl ActionSet {
 
     pub(super) fn iter(self) -> impl Iterator<Item = Action> {
         (0..NAMES.len() as u8).map(Action).filter(move |action| self.contains(*action))
+    }
+}
+
+impl BitAnd for ActionSet {
+    type Output = ActionSet;
+
+    fn bitand(self, other: ActionSet) -> ActionSet {
+        ActionSet(self.0 & other.0)
+    }
+}
+
+impl BitOr for ActionSet {
+    type Output = ActionSet;
+
+    fn bitor(self, other: ActionSet) -> ActionSet {
+        ActionSet(self.0 | other.0)
+    }
+}
+
+impl Not for ActionSet {
+    type Output = ActionSet;
+
+    fn not(self) -> ActionSet {
+        ActionSet(!self.0)
     }
 }
 

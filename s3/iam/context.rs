@@ -1,7 +1,9 @@
 //! The condition keys, and the interface through which a policy reads their values for a request.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 
+use super::action::{Action, ActionSet};
 pub use super::condition::ConditionCache;
 
 /// A longer value is not compared, because the time of a match grows with it. The condition then decides against the caller.
@@ -113,7 +115,78 @@ pub const OBJECT_HEADERS: [&str; 10] = [
     "x-amz-storage-class",
 ];
 
+/// The actions that have each group of condition keys.
+struct KeyActions {
+    new_object: ActionSet,
+    acl: ActionSet,
+    ownership: ActionSet,
+    request_tags: ActionSet,
+    existing_tags: ActionSet,
+    retention: ActionSet,
+    copy: ActionSet,
+    if_match: ActionSet,
+    version: ActionSet,
+    prefix: ActionSet,
+    delimiter: ActionSet,
+    max_keys: ActionSet,
+}
+
+static KEY_ACTIONS: LazyLock<KeyActions> = LazyLock::new(|| {
+    let any = ActionSet::matching_any;
+    // A request that creates an object is checked with its own keys for each of these.
+    let new_object = any(&[
+        "s3:PutObject",
+        "s3:PutObjectAcl",
+        "s3:PutObjectTagging",
+        "s3:PutObjectRetention",
+        "s3:PutObjectLegalHold",
+    ]);
+    let bypass = any(&["s3:BypassGovernanceRetention"]);
+    let max_keys = any(&["s3:ListBucket", "s3:ListBucketVersions"]);
+    let delimiter = max_keys | any(&["s3:ListBucketMultipartUploads"]);
+    KeyActions {
+        new_object,
+        acl: new_object | any(&["s3:PutObjectVersionAcl", "s3:PutBucketAcl", "s3:CreateBucket"]),
+        ownership: any(&["s3:CreateBucket"]),
+        request_tags: new_object | any(&["s3:PutObjectVersionTagging"]),
+        existing_tags: ActionSet::such_that(Action::sees_object_tags),
+        retention: new_object | bypass,
+        // The reading of a copy's source has them too.
+        copy: new_object | any(&["s3:GetObject", "s3:GetObjectVersion"]),
+        if_match: new_object | bypass | any(&["s3:DeleteObject"]),
+        version: bypass | any(&["s3:*ObjectVersion*", "s3:*ObjectRetention", "s3:*ObjectLegalHold"]),
+        prefix: delimiter | any(&["s3:ListAllMyBuckets"]),
+        delimiter,
+        max_keys,
+    }
+});
+
 impl Key {
+    /// Returns the actions for which a request can have a value that takes effect.
+    pub(super) fn actions(&self) -> ActionSet {
+        let table = &*KEY_ACTIONS;
+        match self {
+            Key::ObjectHeader(name) if *name == "x-amz-acl" || name.starts_with("x-amz-grant-") => table.acl,
+            Key::ObjectHeader(_) | Key::LegalHold | Key::IfNoneMatch => table.new_object,
+            Key::Header("x-amz-object-ownership") => table.ownership,
+            Key::RequestTag(_) | Key::RequestTagKeys => table.request_tags,
+            Key::ExistingTag(_) => table.existing_tags,
+            Key::LockMode | Key::LockUntil | Key::LockDays => table.retention,
+            Key::CopySource | Key::MetadataDirective => table.copy,
+            Key::IfMatch => table.if_match,
+            Key::VersionId => table.version,
+            Key::ListParameter("prefix") => table.prefix,
+            Key::ListParameter("delimiter") => table.delimiter,
+            Key::ListParameter(_) => table.max_keys,
+            _ => ActionSet::ALL,
+        }
+    }
+
+    /// Whether a request for this action can have a value that takes effect.
+    pub fn applies_to(&self, action: Action) -> bool {
+        self.actions().contains(action)
+    }
+
     /// Parses a key. Only the name of a tag is case-sensitive.
     pub fn parse(name: &str) -> Result<Key, String> {
         let after = |prefix: &str| {

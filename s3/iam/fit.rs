@@ -3,13 +3,31 @@
 //!
 //! AWS refuses such a statement in the policy of a bucket, and accepts it in that of a user. Published policies for users rely on
 //! this, so in the policy of a key or a session only a Deny is refused: an Allow without effect grants nothing.
+//!
+//! A condition on a key that an action lacks either always holds, as `StringNotEquals` does, or never. Only the second kind leaves
+//! a Deny without effect.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use super::action::{Action, ActionSet};
+use super::condition::Condition;
 use super::context::Key;
 use super::json::Json;
-use super::policy::{Holder, S3_ARN};
+use super::policy::{Holder, S3_ARN, Statement};
+
+/// The actions of features that Hamster lacks, which published policies list next to the others. No request escapes a Deny of them.
+static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
+    ActionSet::matching_any(&[
+        "s3:Replicate*",
+        "s3:*ForReplication",
+        "s3:ObjectOwnerOverrideToBucketOwner",
+        "s3:RestoreObject",
+        "s3:UpdateObjectEncryption",
+        "s3:*Annotation*",
+        "s3:*Torrent",
+    ])
+});
 
 /// The kind of resource on which an action is authorised (AWS, "Actions, resources, and condition keys for Amazon S3").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +39,16 @@ pub(super) enum ResourceKind {
 }
 
 impl ResourceKind {
+    const ALL: [ResourceKind; 4] =
+        [ResourceKind::Service, ResourceKind::Bucket, ResourceKind::Object, ResourceKind::Role];
+
+    fn actions(self) -> ActionSet {
+        static SETS: LazyLock<[ActionSet; 4]> = LazyLock::new(|| {
+            ResourceKind::ALL.map(|kind| ActionSet::such_that(|action| ResourceKind::of(action) == kind))
+        });
+        SETS[self as usize]
+    }
+
     pub(super) fn of(action: Action) -> ResourceKind {
         match action.name() {
             "sts:AssumeRole" => ResourceKind::Role,
@@ -65,59 +93,105 @@ impl ResourceKind {
     }
 }
 
-/// Checks the statements of a policy that is otherwise valid.
+/// Checks the statements of a policy that is otherwise valid. `parsed` has the statements of `text`.
 ///
 /// # Errors
 /// A sentence that names the statement, and the action or the condition key that does not fit.
-pub(super) fn check(text: &str, holder: Holder<'_>) -> Result<(), String> {
+pub(super) fn check(text: &str, parsed: &[Statement], holder: Holder<'_>) -> Result<(), String> {
     let mut members = Json::parse(text.as_bytes())?.object("the policy")?;
     let statements = members.remove("Statement").ok_or("the policy has no Statement")?.items("Statement")?;
-    for (number, statement) in (1..).zip(statements) {
-        check_statement(statement.object("a statement")?, holder)
+    for (number, (statement, parsed)) in (1..).zip(statements.into_iter().zip(parsed)) {
+        check_statement(statement.object("a statement")?, parsed, holder)
             .map_err(|why| format!("statement {number}: {why}"))?;
     }
     Ok(())
 }
 
-fn check_statement(mut members: BTreeMap<String, Json>, holder: Holder<'_>) -> Result<(), String> {
-    let denies = matches!(members.get("Effect"), Some(Json::Text(effect)) if effect == "Deny");
-    if !denies && holder == Holder::Key {
+/// An entry of `Action`.
+struct ActionPattern {
+    text: String,
+    /// The actions that it matches and that apply to a resource of the statement.
+    actions: ActionSet,
+}
+
+fn check_statement(
+    mut members: BTreeMap<String, Json>,
+    parsed: &Statement,
+    holder: Holder<'_>,
+) -> Result<(), String> {
+    if parsed.allows && holder == Holder::Key {
         return Ok(());
     }
     // NotAction and NotResource cover everything that they do not name, so a slip in them widens the statement.
-    let Some(patterns) = members.remove("Action") else { return Ok(()) };
+    let Some(texts) = members.remove("Action") else { return Ok(()) };
     let resources = members.remove("Resource").map(|resources| resources.texts("Resource")).transpose()?;
-    let mut kinds =
-        vec![ResourceKind::Service, ResourceKind::Bucket, ResourceKind::Object, ResourceKind::Role];
-    if let Some(resources) = &resources {
-        kinds.retain(|kind| resources.iter().any(|resource| kind.may_match(resource, holder)));
+    let mut on_resources = ActionSet::default();
+    for kind in ResourceKind::ALL {
+        if resources.as_ref().is_none_or(|all| all.iter().any(|resource| kind.may_match(resource, holder))) {
+            on_resources = on_resources | kind.actions();
+        }
     }
-    let mut all = ActionSet::default();
-    for pattern in patterns.texts("Action")? {
-        let actions = ActionSet::matching(&pattern);
-        if let Some(first) = actions.iter().next()
-            && !actions.iter().any(|action| kinds.contains(&ResourceKind::of(action)))
+    let mut patterns = Vec::new();
+    for text in texts.texts("Action")? {
+        let named = ActionSet::matching(&text);
+        let actions = named & on_resources;
+        if actions.is_empty()
+            && let Some(first) = named.iter().next()
         {
             let advice = ResourceKind::of(first).advice();
             return Err(format!(
-                "the action {pattern:?} does not apply to any resource in the statement: {advice}"
+                "the action {text:?} does not apply to any resource in the statement: {advice}"
             ));
         }
-        all.0 |= actions.0;
+        if !(actions & !*NEVER_PERFORMED).is_empty() {
+            patterns.push(ActionPattern { text, actions });
+        }
     }
     match members.remove("Condition") {
-        Some(conditions) if denies => check_conditions(conditions, all),
+        Some(block) if !parsed.allows && !patterns.is_empty() => {
+            check_conditions(&key_names(block)?, parsed, &patterns)
+        }
         _ => Ok(()),
     }
 }
 
-fn check_conditions(conditions: Json, actions: ActionSet) -> Result<(), String> {
-    for (operator, keys) in conditions.object("Condition")? {
-        for name in keys.object(&operator)?.keys() {
-            let key = Key::parse(name)?;
-            if !actions.iter().any(|action| may_have(action, &key)) {
+/// Returns the names of the keys of a `Condition`, in the order of its parsed conditions.
+fn key_names(block: Json) -> Result<Vec<String>, String> {
+    let mut names = Vec::new();
+    for (operator, keys) in block.object("Condition")? {
+        names.extend(keys.object(&operator)?.into_keys());
+    }
+    Ok(names)
+}
+
+fn check_conditions(names: &[String], deny: &Statement, patterns: &[ActionPattern]) -> Result<(), String> {
+    // The actions for which all conditions so far can hold.
+    let mut deniable = patterns.iter().fold(ActionSet::default(), |all, pattern| all | pattern.actions);
+    deniable = deniable & !*NEVER_PERFORMED;
+    // The same, by only the conditions that select data.
+    let mut selectable = deniable;
+    for (name, condition) in names.iter().zip(&deny.conditions) {
+        let with_key = condition.key.actions();
+        if (deny.actions & with_key).is_empty() {
+            return Err(format!("the condition key {name:?} does not apply to any action in the statement"));
+        }
+        if holds_without_key(condition) {
+            continue;
+        }
+        deniable = deniable & with_key;
+        if deniable.is_empty() {
+            return Err(format!(
+                "the condition key {name:?} applies to no action that the statement's resources and other conditions apply to"
+            ));
+        }
+        // The set shrinks only a few times, so the patterns are not searched for each condition.
+        if selects_data(&condition.key) && selectable & with_key != selectable {
+            selectable = selectable & with_key;
+            if let Some(idle) = patterns.iter().find(|pattern| (pattern.actions & selectable).is_empty()) {
                 return Err(format!(
-                    "the condition key {name:?} does not apply to any action in the statement"
+                    "the condition key {name:?} does not apply to the action {:?}, which would never be denied: \
+                     remove that action, or deny it in a statement of its own",
+                    idle.text
                 ));
             }
         }
@@ -125,20 +199,25 @@ fn check_conditions(conditions: Json, actions: ActionSet) -> Result<(), String> 
     Ok(())
 }
 
-/// Whether a request with this action can have a value for a condition key.
-fn may_have(action: Action, key: &Key) -> bool {
-    match key {
-        Key::ListParameter(_) => action.name().starts_with("s3:List"),
-        Key::ObjectHeader(_)
-        | Key::RequestTag(_)
-        | Key::RequestTagKeys
-        | Key::LockMode
-        | Key::LockUntil
-        | Key::LockDays
-        | Key::LegalHold => {
-            action.name().starts_with("s3:Put")
-                || matches!(action, Action::CREATE_BUCKET | Action::BYPASS_GOVERNANCE_RETENTION)
-        }
-        _ => true,
-    }
+fn holds_without_key(condition: &Condition) -> bool {
+    condition.holds(&Vec::new(), false)
+}
+
+/// Whether a condition on the key reads like a choice of objects, so that its author expects it to bind every listed action.
+///
+/// The other keys are options of a request. An action without that option cannot do what the Deny forbids, and published policies
+/// list such actions too: `s3:GetObjectAcl` next to `s3:PutObjectAcl`, with a condition on `s3:x-amz-acl`.
+fn selects_data(key: &Key) -> bool {
+    matches!(
+        key,
+        Key::ListParameter("prefix")
+            | Key::VersionId
+            | Key::ExistingTag(_)
+            | Key::RequestTag(_)
+            | Key::RequestTagKeys
+            | Key::LockMode
+            | Key::LockUntil
+            | Key::LockDays
+            | Key::LegalHold
+    )
 }

@@ -43,9 +43,9 @@ pub struct Statement {
     pub allows: bool,
     /// `None` in the policy of a key.
     principals: Option<Listed<Grantee>>,
-    actions: ActionSet,
+    pub(super) actions: ActionSet,
     resources: Listed<Pattern>,
-    conditions: Vec<Condition>,
+    pub(super) conditions: Vec<Condition>,
 }
 
 /// The values of an element, or of its `Not` form.
@@ -75,7 +75,7 @@ impl Policy {
     /// A sentence that names the statement, and the element that is not understood or can never take effect.
     pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, String> {
         let policy = Policy::read(text, holder)?;
-        super::fit::check(text, holder)?;
+        super::fit::check(text, &policy.0, holder)?;
         Ok(policy)
     }
 

@@ -324,3 +324,44 @@ fn a_statement_that_can_never_take_effect_is_refused_but_still_loads() {
     let stored = key("old", Some(json!([idle, statement(json!({}))])));
     assert!(decide(&stored, None, GET, &[]).0);
 }
+
+/// Regression: one action that had the key was enough, so `s3:GetObject` next to `s3:ListBucket` was stored and never denied.
+#[test]
+fn a_deny_is_refused_if_an_action_escapes_its_condition() {
+    for (actions, operator, keys, fits) in [
+        ("GetObject ListBucket", "StringLike", "prefix", false),
+        ("DeleteObject PutObjectTagging", "StringEquals", "ExistingObjectTag/keep", false),
+        ("PutObjectRetention PutBucketObjectLockConfiguration", "StringEquals", "object-lock-mode", false),
+        ("DeleteObject DeleteObjectVersion", "StringEquals", "VersionId", false),
+        ("PutBucketTagging", "StringEquals", "RequestObjectTag/a", false),
+        ("DeleteObject", "StringEquals", "if-none-match", false),
+        ("PutBucketPolicy", "StringEquals", "x-amz-acl", false),
+        ("ListMultipartUploadParts", "StringLike", "prefix", false),
+        ("*", "StringLike", "prefix x-amz-acl", false),
+        ("ListBucket ListBucketVersions ListBucketMultipartUploads", "StringLike", "prefix", true),
+        ("*", "StringLike", "prefix", true),
+        // These deny every read.
+        ("GetObject ListBucket", "StringNotLike", "prefix", true),
+        ("GetObject PutObject", "StringEqualsIfExists", "RequestObjectTag/a", true),
+        // These shapes are widely published.
+        ("GetBucketAcl GetObjectAcl PutBucketAcl PutObjectAcl", "StringEquals", "x-amz-acl", true),
+        ("GetObject PutObjectTagging", "StringEquals", "ExistingObjectTag/av-status", true),
+        ("PutObject ReplicateObject", "StringEquals", "object-lock-mode", true),
+        ("CreateBucket", "StringNotEquals", "x-amz-object-ownership", true),
+    ] {
+        let actions: Vec<_> = actions.split(' ').map(|name| format!("s3:{name}")).collect();
+        let mut deny = statement(json!({"Effect": "Deny", "Action": actions}));
+        for key in keys.split(' ') {
+            deny["Condition"][operator][format!("s3:{key}")] = json!("a");
+        }
+        let parsed = Policy::parse(&document(&deny), Holder::Key);
+        assert_eq!(parsed.is_ok(), fits, "{deny}: {parsed:?}");
+        let stored = key("old", Some(json!([deny, statement(json!({}))])));
+        assert!(decide(&stored, None, ("s3:GetBucketLocation", "b"), &[]).0, "{deny}");
+    }
+    // Only a listing has a prefix, and it needs the bucket as its resource.
+    let condition = json!({"StringLike": {"s3:prefix": "secret/*"}});
+    let on_objects =
+        statement(json!({"Effect": "Deny", "Resource": "arn:aws:s3:::b/*", "Condition": condition}));
+    assert!(Policy::parse(&document(&on_objects), Holder::Key).is_err());
+}

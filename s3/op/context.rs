@@ -110,7 +110,9 @@ impl Context for RequestContext<'_, '_, '_> {
             }
             Key::Header(name) => head_values.text(key, || header(name)),
             Key::ListParameter("prefix") if self.details.prefix.is_some() => self.details.prefix.into(),
-            Key::ListParameter(_) if operation.row().class != Class::List => Value::Absent,
+            Key::ListParameter(_) if operation.row().class != Class::List || !key.applies_to(self.action) => {
+                Value::Absent
+            }
             Key::ListParameter(name) => head_values.text(key, || head.query().get(name).ok().flatten()),
             Key::CopySource if !is_copy => Value::Absent,
             Key::CopySource => {

@@ -2,6 +2,7 @@
 
 import datetime
 import hashlib
+import itertools
 import json
 import urllib.parse
 
@@ -180,6 +181,47 @@ def test_a_deny_that_fits_no_resource_is_refused_in_every_kind_of_policy(server,
         server.boto3("sts").assume_role(RoleArn=f"{ACCOUNT}:root", RoleSessionName="test", Policy=policy(slip))
     with pytest.raises(Exception, match="does not apply to any resource"):
         new_key(server, slip)
+
+
+REQUEST_KEYS = ["prefix", "delimiter", "max-keys", "VersionId", "if-match", "if-none-match", "x-amz-copy-source",
+                "x-amz-metadata-directive", "x-amz-acl", "x-amz-storage-class", "x-amz-object-ownership", "RequestObjectTag/a",
+                "ExistingObjectTag/a", "object-lock-mode", "object-lock-legal-hold"]
+
+
+def test_a_deny_with_a_condition_is_stored_only_if_it_can_refuse_a_request(s3, raw, bucket):
+    bucket = f"locked-{bucket}"
+    s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True, ObjectOwnership="ObjectWriter")
+    version = [("versionId", s3.put_object(Bucket=bucket, Key="k", Tagging="a=b")["VersionId"])]
+    listing = [("prefix", "a"), ("delimiter", "/"), ("max-keys", "1")]
+    acl = {"x-amz-acl": "public-read"}
+    copy = {"x-amz-copy-source": f"{bucket}/k", "x-amz-metadata-directive": "REPLACE", "x-amz-storage-class": "GLACIER", **acl,
+            "x-amz-object-lock-mode": "GOVERNANCE", "x-amz-object-lock-retain-until-date": "2100-01-01T00:00:00Z",
+            "x-amz-object-lock-legal-hold": "ON"}
+    copies = [("PUT", "/k", [], {**copy, "if-match": "*"}), ("PUT", "/new", [], {**copy, "if-none-match": "*"})]
+    # For each action, requests that together have every key that the action can have.
+    requests = {
+        "ListBucket": [("GET", "", listing, {})],
+        "ListBucketVersions": [("GET", "", [("versions", ""), *listing], {})],
+        "ListBucketMultipartUploads": [("GET", "", [("uploads", ""), *listing], {})],
+        "GetObject": [("GET", "/k", [], {}), copies[0]],
+        "GetObjectVersionTagging": [("GET", "/k", [("tagging", ""), *version], {})],
+        "PutObject": copies,
+        "PutObjectAcl": [("PUT", "/k", [("acl", "")], acl), *copies],
+        "PutObjectVersionAcl": [("PUT", "/k", [("acl", ""), *version], acl)],
+        "PutBucketAcl": [("PUT", "", [("acl", "")], acl)],
+        "DeleteObject": [("DELETE", "/new", [], {"if-match": "*"})],
+        "DeleteObjectVersion": [("DELETE", "/k", version, {})],
+        "ListMultipartUploadParts": [], "PutBucketObjectLockConfiguration": [], "PutBucketPolicy": [], "PutBucketTagging": [],
+    }
+    stored = 0
+    for action, key in itertools.product(requests, REQUEST_KEYS):
+        deny = statement(action, bucket, f"{bucket}/*", effect="Deny", Principal="*", Condition={"Null": {f"s3:{key}": "false"}})
+        result = outcome(s3.put_bucket_policy, Bucket=bucket, Policy=policy(deny))
+        if result != "MalformedPolicy":
+            stored += 1
+            replies = (raw.request(method, f"/{bucket}{path}", query, headers) for method, path, query, headers in requests[action])
+            assert any(reply.code == "AccessDenied" for reply in replies), (action, key)
+    assert stored == 38
 
 
 def test_a_deny_of_the_attributes_is_enforced(server, s3, bucket):
