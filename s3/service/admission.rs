@@ -274,6 +274,7 @@ mod tests {
     fn every_scan_waits_while_its_own_key_has_too_many_in_flight() {
         on_a_node(async |service, address| {
             let upload = format!("/bucket/k?uploadId={}", "0".repeat(32));
+            let parts = "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>a</ETag></Part></CompleteMultipartUpload>";
             for line in [
                 "GET /",
                 "GET /bucket",
@@ -283,7 +284,8 @@ mod tests {
                 &format!("GET {upload}"),
                 &format!("POST {upload}"),
             ] {
-                let head = waits_for(&service.admission.scans, address, line, "").await;
+                let body = if line.starts_with("POST") { parts } else { "" };
+                let head = waits_for(&service.admission.scans, address, line, body).await;
                 assert!(!head.starts_with("HTTP/1.1 5"), "{line}: {head}");
             }
         });
