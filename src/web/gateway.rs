@@ -3,10 +3,9 @@
 //! Core 0 also runs Raft. So admin operations are ordinary tasks there, and each key may run only a few at a time.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use engine::io::{spawn, spawn_urgent};
@@ -17,10 +16,10 @@ use s3::auth::sigv4::{Verified, Verifier};
 use s3::error::{Fault, S3Result};
 use s3::iam::principal::Principal;
 use s3::service::{Service, authenticate};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::{ApiError, ApiResult};
-use super::lock;
+use super::keyed_semaphore::KeyedSemaphore;
 use crate::admin::Admin;
 
 /// The maximum number of calls, and of S3 connections, that wait for a core.
@@ -42,7 +41,7 @@ pub struct Gateway {
     /// Set once core 0 takes calls.
     is_open: Arc<AtomicBool>,
     /// The permits of the keys that run operations, by name.
-    permits: Arc<Mutex<BTreeMap<String, Weak<Semaphore>>>>,
+    permits: Arc<KeyedSemaphore<String>>,
 }
 
 /// The state with which core 0 runs calls.
@@ -59,7 +58,7 @@ impl Default for Gateway {
             calls: flume::bounded(QUEUE_LENGTH),
             connections: flume::bounded(QUEUE_LENGTH),
             is_open: Arc::default(),
-            permits: Arc::default(),
+            permits: Arc::new(KeyedSemaphore::new(OPERATIONS_PER_KEY)),
         }
     }
 }
@@ -111,23 +110,11 @@ impl Gateway {
     }
 
     async fn admit(&self, key: &str) -> ApiResult<OwnedSemaphorePermit> {
-        match tokio::time::timeout(ADMISSION_TIMEOUT, self.permits_of(key).acquire_owned()).await {
-            Ok(Ok(permit)) => Ok(permit),
-            _ => Err(ApiError::unavailable(format!(
+        self.permits.acquire_within(key.to_owned(), ADMISSION_TIMEOUT).await.ok_or_else(|| {
+            ApiError::unavailable(format!(
                 "the key {key} is already running {OPERATIONS_PER_KEY} operations at this node, so nothing was done: try again"
-            ))),
-        }
-    }
-
-    fn permits_of(&self, key: &str) -> Arc<Semaphore> {
-        let mut all = lock(&self.permits);
-        if let Some(permits) = all.get(key).and_then(Weak::upgrade) {
-            return permits;
-        }
-        all.retain(|_, permits| permits.strong_count() > 0);
-        let permits = Arc::new(Semaphore::new(OPERATIONS_PER_KEY));
-        all.insert(key.to_owned(), Arc::downgrade(&permits));
-        permits
+            ))
+        })
     }
 
     /// Runs a function on core 0, as an urgent task. It runs to its end even if the caller stops waiting.
@@ -207,6 +194,6 @@ mod tests {
         }
         assert_eq!(gateway.calls.1.drain().count(), OPERATIONS_PER_KEY + 1);
         assert!(runtime.block_on(gateway.admit("flood")).is_ok());
-        assert_eq!(lock(&gateway.permits).len(), 1, "idle keys are forgotten");
+        assert_eq!(gateway.permits.key_count(), 1, "idle keys are forgotten");
     }
 }

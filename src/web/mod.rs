@@ -20,6 +20,7 @@ mod assets;
 mod auth;
 mod error;
 mod gateway;
+mod keyed_semaphore;
 mod listener;
 mod objects;
 mod openapi;

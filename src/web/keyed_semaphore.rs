@@ -1,0 +1,42 @@
+//! One semaphore for each key that is in use.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::lock;
+
+/// Limits the concurrent work of each key. It forgets a key that has neither holders nor waiters.
+pub(super) struct KeyedSemaphore<K> {
+    permits_per_key: usize,
+    semaphores: Mutex<BTreeMap<K, Weak<Semaphore>>>,
+}
+
+impl<K: Ord> KeyedSemaphore<K> {
+    pub(super) fn new(permits_per_key: usize) -> KeyedSemaphore<K> {
+        KeyedSemaphore { permits_per_key, semaphores: Mutex::default() }
+    }
+
+    /// Takes one of a key's permits. Returns `None` if none becomes free within `limit`.
+    pub(super) async fn acquire_within(&self, key: K, limit: Duration) -> Option<OwnedSemaphorePermit> {
+        tokio::time::timeout(limit, self.semaphore_of(key).acquire_owned()).await.ok()?.ok()
+    }
+
+    fn semaphore_of(&self, key: K) -> Arc<Semaphore> {
+        let mut all = lock(&self.semaphores);
+        if let Some(semaphore) = all.get(&key).and_then(Weak::upgrade) {
+            return semaphore;
+        }
+        all.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(self.permits_per_key));
+        all.insert(key, Arc::downgrade(&semaphore));
+        semaphore
+    }
+
+    #[cfg(test)]
+    pub(super) fn key_count(&self) -> usize {
+        lock(&self.semaphores).len()
+    }
+}
