@@ -34,6 +34,8 @@ use crate::telemetry::event_log::AUDIT;
 
 /// The time limit of receiving a body that is not an object.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an attempt to authenticate waits for the earlier ones from its address.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The holder of a valid credential.
 pub(super) struct Caller {
@@ -112,22 +114,22 @@ impl App {
         attempt: impl Future<Output = ApiResult<Caller>>,
     ) -> ApiResult<Caller> {
         let address = self.address_of(request);
-        let check = || match lock(&self.throttle).delay(Source::of(address), now()) {
-            Duration::ZERO => Ok(()),
-            delay => {
-                let message = format!(
-                    "too many wrong credentials from {address}: try again in {} s",
-                    delay.as_secs() + 1
-                );
-                Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "TooManyAttempts", message))
-            }
-        };
-        check()?;
+        let source = Source::of(address);
+        // A right secret takes longer than a wrong one, so an attempt that must not reveal its result must not be made.
+        let _turn = self.attempts.acquire_within(source, TURN_TIMEOUT).await.ok_or_else(|| {
+            ApiError::unavailable(format!(
+                "other requests from {address} are still being authenticated: try again"
+            ))
+        })?;
+        let delay = lock(&self.throttle).delay(source, now());
+        if !delay.is_zero() {
+            let message =
+                format!("too many wrong credentials from {address}: try again in {} s", delay.as_secs() + 1);
+            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "TooManyAttempts", message));
+        }
         let result = attempt.await;
-        // Of many attempts at once, the later ones must not reveal their results either.
-        check()?;
         if let Some(error) = result.as_ref().err().filter(|error| error.status == StatusCode::UNAUTHORIZED) {
-            lock(&self.throttle).fail(Source::of(address), now());
+            lock(&self.throttle).fail(source, now());
             tracing::warn!(target: AUDIT, %address, reason = error.body.message, "the admin port refused a credential");
         }
         result

@@ -37,8 +37,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use error::ApiError;
 pub use gateway::Gateway;
+use keyed_semaphore::KeyedSemaphore;
 use listener::Client;
-use s3::auth::throttle::Throttle;
+use s3::auth::throttle::{Source, Throttle};
 use s3::service::Settings;
 
 use crate::data_dir::Addresses;
@@ -71,6 +72,8 @@ struct App {
     port: Port,
     sessions: Mutex<sessions::Sessions>,
     throttle: Mutex<Throttle>,
+    /// Lets each address make one attempt to authenticate at a time.
+    attempts: KeyedSemaphore<Source>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -93,7 +96,12 @@ pub(crate) fn start(port: Port) -> Result<()> {
     }
     let address = port.addresses.admin;
     let tls = port.tls.clone();
-    let app = Arc::new(App { port, sessions: Mutex::default(), throttle: Mutex::new(auth::new_throttle()) });
+    let app = Arc::new(App {
+        port,
+        sessions: Mutex::default(),
+        throttle: Mutex::new(auth::new_throttle()),
+        attempts: KeyedSemaphore::new(1),
+    });
     listen("admin", address, tls, router(app))
 }
 
