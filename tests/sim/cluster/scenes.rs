@@ -85,7 +85,7 @@ async fn stall_the_commit(
     check_answer_is_final(sentinel, leader, leader, duration).await
 }
 
-/// Delays what a follower sends to the leader until its proposal arrives after the answer.
+/// Delays what a follower sends to the leader more and more, until its links are given up and its write fails.
 async fn delay_the_proposal(
     cluster: &Cluster,
     sentinel: &Sentinel,
@@ -96,7 +96,7 @@ async fn delay_the_proposal(
     const STEPS: u32 = 11;
     let latency = STEP * STEPS;
     cluster.availability.excuse(3 * latency + RECOVERY);
-    // A sudden delay would break the link, and the proposal would be lost.
+    // A sudden delay would break the links at once.
     for step in 1..=STEPS {
         control::delay(follower.id, leader.id, STEP * step, latency);
         sleep(STEP).await;
