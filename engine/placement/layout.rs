@@ -9,6 +9,7 @@
 //! nodes, no node gets more shards than the profile can lose.
 
 use std::cell::OnceCell;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
@@ -57,6 +58,8 @@ pub struct Layout {
     nodes: usize,
     profile: Profile,
     is_optimizing: bool,
+    /// See [`Layout::keeping_all_that_fits`].
+    keeps_all_that_fits: bool,
     /// For each partition, the positions in `drives`, nearest first. Computed at first use.
     orders: OnceCell<Box<[Order]>>,
 }
@@ -85,8 +88,16 @@ impl Layout {
         };
         let domains = drives.iter().map(domains_of).collect();
         let (profile, orders) = (Profile::for_nodes(1), OnceCell::new());
-        let mut layout =
-            Layout { drives, domains, weights: Vec::new(), nodes: 0, profile, is_optimizing: false, orders };
+        let mut layout = Layout {
+            drives,
+            domains,
+            weights: Vec::new(),
+            nodes: 0,
+            profile,
+            is_optimizing: false,
+            keeps_all_that_fits: false,
+            orders,
+        };
         let stays = |drive: &LayoutDrive| drive.role != Role::Draining;
         let nodes = layout.drives_per_node(stays).count();
         layout.nodes = nodes;
@@ -173,15 +184,27 @@ impl Layout {
         self.drives_per_node(usable).map(|drives| drives.min(most)).sum::<usize>() >= profile.shards()
     }
 
-    /// Whether blobs may keep their profile although new ones get `wanted`: the drives that stay can hold it, and spread it so
-    /// that it tolerates as many failures of zones, of hosts and of nodes.
+    /// Makes [`Layout::may_keep`] ask only whether a profile fits, as earlier versions do. All nodes must plan alike, because
+    /// each leaves a step to the node that its own plan names.
+    pub fn keeping_all_that_fits(self) -> Layout {
+        Layout { keeps_all_that_fits: true, ..self }
+    }
+
+    /// Whether blobs may keep their profile although new ones get `wanted`. The drives that stay must hold it, and `wanted` must
+    /// not be safer in every respect: as safe against failures of drives, nodes, hosts and zones, and safer against one kind.
     pub fn may_keep(&self, profile: Profile, wanted: Profile) -> bool {
         if profile == wanted {
             return true;
         }
-        let is_as_safe = |level| self.best_tolerance(profile, level) >= self.best_tolerance(wanted, level);
-        self.fits(profile, |drive| drive.role != Role::Draining)
-            && (0..Domains::default().len()).all(is_as_safe)
+        if !self.fits(profile, |drive| drive.role != Role::Draining) {
+            return false;
+        }
+        if self.keeps_all_that_fits || wanted.m < profile.m {
+            return true;
+        }
+        let by_level = [0, 1, 2]
+            .map(|level| self.best_tolerance(wanted, level).cmp(&self.best_tolerance(profile, level)));
+        by_level.contains(&Ordering::Less) || !by_level.contains(&Ordering::Greater)
     }
 
     /// Returns how many domains of one level of [`Domains`] may fail, if the shards are spread as evenly as possible over the

@@ -3,7 +3,7 @@
 //! Each member reports the latest generation that its binary supports. Apply raises the cluster's generation to the lowest of
 //! them, and never lowers it. Until then a newer binary must write and send only what the cluster's generation contains.
 //!
-//! To add a command, a field, a record, a file format or a peer message, or to change what apply does:
+//! To add a command, a field, a record, a file format or a peer message, or to change what apply or the repair planner does:
 //! 1. Raise [`GENERATION`], unless that was done since the last release.
 //! 2. Return it from [`CommandKind::generation`] for every command that uses the addition. `Metadata` then refuses the command
 //!    until the upgrade is complete.

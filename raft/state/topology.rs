@@ -3,6 +3,7 @@
 use engine::placement::DriveId;
 use engine::placement::layout::{Layout, LayoutDrive, Role};
 
+use super::generation::SAFEGUARD_GENERATION;
 use super::record::{DriveRecord, DriveState, Member, MemberState, ProfileRecord, SettingsRecord};
 
 /// Returns the layout of the members' drives.
@@ -11,11 +12,12 @@ use super::record::{DriveRecord, DriveState, Member, MemberState, ProfileRecord,
 /// served yet: the profile would otherwise drop for the moment between the join and the start.
 pub fn layout(members: &[Member], settings: &SettingsRecord) -> Layout {
     let profile = |record: Option<ProfileRecord>| record.and_then(ProfileRecord::profile);
-    Layout::new(
+    let layout = Layout::new(
         members.iter().flat_map(drives_of).collect(),
         profile(settings.profile),
         profile(settings.optimize_to),
-    )
+    );
+    if settings.generation() < SAFEGUARD_GENERATION { layout.keeping_all_that_fits() } else { layout }
 }
 
 /// Returns the ids of the drives that are not draining, in ascending order.

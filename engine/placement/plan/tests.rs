@@ -206,3 +206,17 @@ fn a_drain_reencodes_a_blob_that_would_tolerate_fewer_failures_than_a_new_one() 
     // On three nodes, both profiles tolerate one failure.
     assert!(healthy(nodes(&[2; 3])).layout.may_keep(profile(4, 2), profile(2, 1)));
 }
+
+/// Regression: a third zone had 4+2 blobs rewritten with less parity, and nodes of two versions left a repair to each other.
+#[test]
+fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect_or_an_old_version_plans_too() {
+    let mut drives = nodes(&[2; 4]);
+    for drive in &mut drives {
+        drive.zone = ["a", "a", "b", "c"][usize::from(drive.id.node()) - 1].to_owned();
+    }
+    drives.pop();
+    assert!(Layout::new(drives, None, None).may_keep(profile(4, 2), profile(2, 1)));
+    let five = Layout::new(nodes(&[2; 5]), None, None);
+    assert!(!five.may_keep(profile(4, 2), profile(3, 2)));
+    assert!(five.keeping_all_that_fits().may_keep(profile(4, 2), profile(3, 2)));
+}

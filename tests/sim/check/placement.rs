@@ -58,6 +58,7 @@ impl Site {
 pub struct Topology {
     pub sites: Vec<Site>,
     pinned: Option<Profile>,
+    generation: u32,
 }
 
 impl Topology {
@@ -80,8 +81,12 @@ impl Topology {
                 is_draining: state == MemberState::Draining || drive.state() == DriveState::Draining,
             }));
         }
-        let pinned = read::settings(&kv.snapshot()).expect("the rows are valid").profile;
-        Topology { sites, pinned: pinned.map(|profile| (profile.k, profile.m)) }
+        let settings = read::settings(&kv.snapshot()).expect("the rows are valid");
+        Topology {
+            sites,
+            pinned: settings.profile.map(|profile| (profile.k, profile.m)),
+            generation: settings.generation(),
+        }
     }
 
     /// The drives that are not draining.
@@ -149,7 +154,10 @@ impl Topology {
         let (own, (k, m)) = ((blob.k, blob.m), self.profile_of(blob));
         // Two of its shards would share a node, where a new blob has a node for each.
         let nodes = node_count(&self.staying()) as u32;
-        let is_weaker = blob.m == m && m > 0 && (k + m..blob.k + blob.m).contains(&nodes);
+        let is_weaker = self.generation >= raft::state::generation::SAFEGUARD_GENERATION
+            && blob.m == m
+            && m > 0
+            && (k + m..blob.k + blob.m).contains(&nodes);
         let may_keep = !is_optimized && !blob.is_provisional && blob.m >= m && self.fits(own) && !is_weaker;
         // Nothing is re-encoded while there are too few drives for the profile.
         let has_profile = own == (k, m) || may_keep || self.room(&live, m) < k + m;
