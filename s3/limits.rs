@@ -88,8 +88,8 @@ pub const TURN_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The scans of the metadata that the requests of one core have in flight. All cores share the scanning threads, so it bounds
 /// the queue that one key can put in front of the others.
 pub const SCANS_IN_FLIGHT: usize = 8;
-/// The bytes of the long XML bodies that the requests of one core hold, at the full size of the memory budget. Buffers and
-/// replies take up to three times as much.
+/// The bytes of the long XML bodies that the requests of one core hold, at the full size of the memory budget. Their buffers
+/// take up to twice as much. The replies that these requests reserve have the same limit.
 pub const DOCUMENT_BYTES_IN_FLIGHT: usize = engine::limits::BODY_BUDGET_BYTES / 8;
 /// The bytes of the commands that the requests of one core have in flight. It bounds the backlog that one key can put in front of
 /// the others, in the Raft log and in apply.

@@ -16,12 +16,15 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::Object;
 use crate::iam::action::Action;
 use crate::iam::context::ConditionCache;
-use crate::limits::DELETE_CONCURRENCY;
+use crate::limits::{DELETE_CONCURRENCY, XML_BODY_BYTES_MAX};
 use crate::request::checksum::DeclaredDigests;
 use crate::request::object_lock::{BYPASS, asks_to_bypass};
 use crate::service::audit::ListedDelete;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
+
+/// No version id and no ETag of an object is longer.
+const LISTED_ID_BYTES_MAX: usize = 64;
 
 /// Handles DeleteObject.
 pub(super) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -99,7 +102,12 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut request = request::delete(&document).await?;
     ex.bucket_for_write().await?;
     drop_empty_version_ids(ex, &mut request.objects).await?;
-    let reserved = Reply::reserve(ex.holder, request.objects.iter().map(result_bytes).sum()).await?;
+    let reply_bytes = request.objects.iter().map(result_bytes).sum();
+    if reply_bytes > XML_BODY_BYTES_MAX {
+        return Err(Code::MaxMessageLengthExceeded.with("The result would be too long: list fewer objects."));
+    }
+    let _share = ex.service.admission.admit_reply(ex.share(), reply_bytes).await?;
+    let reserved = Reply::reserve(ex.holder, reply_bytes).await?;
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
     let entries = request.objects.iter().zip(&results).map(|(object, result)| match result {
         Ok(marker) => Deleted::Done {
@@ -245,8 +253,12 @@ fn listed_command(
     bypasses_governance: bool,
     cache: &ConditionCache,
 ) -> S3Result<CommandKind> {
-    // The time of an evaluation grows with the length of the key, so this comes first.
+    // The time of an evaluation grows with the lengths of the key, the version id and the ETag, so these come first.
     let key = object.checked_key()?;
+    if [&object.version_id, &object.etag].into_iter().flatten().any(|text| text.len() > LISTED_ID_BYTES_MAX) {
+        return Err(Code::InvalidArgument
+            .with(format!("A VersionId or an ETag has at most {LISTED_ID_BYTES_MAX} bytes.")));
+    }
     authorise_listed(ex, object, bypasses_governance, cache)?;
     if object.size.is_some() || object.modified_s.is_some() {
         return Err(Code::NotImplemented.with("Deletes conditional on size or time are not implemented."));
@@ -289,6 +301,22 @@ mod tests {
     use crate::request::checksum::base64_encode;
     use crate::service::fair_semaphore::Share;
     use crate::test_support::{Client, on_a_node};
+
+    /// Regression: a request that wanted more memory than there is waited for it, and kept all others from getting any.
+    #[test]
+    fn overlong_entries_are_refused_before_they_cost_memory_or_time() {
+        on_a_node(async |_, address| {
+            for (length, expected) in [(1_000_000, "MaxMessageLengthExceeded"), (65, "at most 64 bytes")] {
+                let id = "\"".repeat(length);
+                let list =
+                    format!("<Delete><Object><Key>k</Key><VersionId>{id}</VersionId></Object></Delete>");
+                let md5 = base64_encode(&<md5::Md5 as md5::Digest>::digest(&list));
+                let mut client = Client::connect(address).await;
+                let (_, body) = client.request("POST /bucket?delete=", &[("content-md5", &md5)], &list).await;
+                assert!(body.contains(expected), "{body}");
+            }
+        });
+    }
 
     /// Regression: the objects were deleted, and then the reply was refused with `SlowDown`.
     #[test]

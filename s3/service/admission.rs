@@ -39,6 +39,8 @@ pub struct Admission {
     scans: FairSemaphore,
     /// The bytes of long documents. They stay in memory while their requests wait, so the budget cannot reclaim them.
     documents: FairSemaphore,
+    /// The bytes that writes have reserved for long replies. They are acquired after those of the document.
+    replies: FairSemaphore,
     /// The copies that hold a copy permit or are next in line for one. The permits themselves are shared with repair.
     large_copies: FairSemaphore,
     small_copies: FairSemaphore,
@@ -74,6 +76,7 @@ impl Admission {
             commands: FairSemaphore::new(COMMAND_BYTES_IN_FLIGHT),
             scans: FairSemaphore::new(SCANS_IN_FLIGHT),
             documents: FairSemaphore::new(memory.scale(DOCUMENT_BYTES_IN_FLIGHT)),
+            replies: FairSemaphore::new(memory.scale(DOCUMENT_BYTES_IN_FLIGHT)),
             large_copies: FairSemaphore::new(2 * COPY_CONCURRENCY),
             small_copies: FairSemaphore::new(2 * SMALL_COPY_CONCURRENCY),
             shed: Default::default(),
@@ -144,6 +147,15 @@ impl Admission {
     pub(crate) async fn admit_document(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
         let permit = self.documents.acquire_within(share, bytes, QUEUE_TIMEOUT).await;
         permit.ok_or_else(|| Code::SlowDown.with("This key has too many long documents in progress."))
+    }
+
+    /// Waits until a write may reserve `bytes` for its reply. Hold the permit until the write is done.
+    ///
+    /// # Errors
+    /// `SlowDown` after [`QUEUE_TIMEOUT`].
+    pub(crate) async fn admit_reply(&self, share: Share, bytes: usize) -> S3Result<FairPermit> {
+        let permit = self.replies.acquire_within(share, bytes, QUEUE_TIMEOUT).await;
+        permit.ok_or_else(|| Code::SlowDown.with("This key has too many long replies in progress."))
     }
 
     /// Waits until a copy may queue for a copy permit. Returns `None` after [`COPY_QUEUE_TIMEOUT`].
@@ -315,8 +327,10 @@ mod tests {
     fn a_long_document_waits_while_its_own_key_has_too_many_in_flight() {
         on_a_node(async |service, address| {
             let list = format!("<Delete><Object><Key>k</Key></Object>{}</Delete>", " ".repeat(20_000));
-            let head = waits_for(&service.admission.documents, address, "POST /bucket?delete=", &list).await;
-            assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
+            for semaphore in [&service.admission.documents, &service.admission.replies] {
+                let head = waits_for(semaphore, address, "POST /bucket?delete=", &list).await;
+                assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
+            }
         });
     }
 
