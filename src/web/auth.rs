@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
@@ -16,7 +17,7 @@ use raft::state::record::KeyRecord;
 use s3::auth::sigv4::keys::Secret;
 use s3::auth::sigv4::{Verified, Verifier};
 use s3::auth::throttle::{Source, Throttle};
-use s3::error::S3Result;
+use s3::error::{Code, S3Result};
 use s3::http::head::RequestHead;
 use s3::iam::policy::S3_ARN;
 use s3::iam::principal::Principal;
@@ -64,6 +65,14 @@ pub(super) fn bearer(request: &Parts) -> Option<&str> {
     request.headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
 }
 
+/// Returns the function that verifies an access key id and its secret.
+pub(super) fn check_secret(
+    pair: Credentials,
+) -> impl Fn(&mut Verifier) -> S3Result<Verified> + Send + 'static {
+    let secret = Secret::new(pair.secret_access_key.as_str());
+    move |verifier| verifier.verify_secret(&pair.access_key_id, &secret, unix_ms() / 1000)
+}
+
 impl App {
     /// Returns the address of a request's client, behind any trusted proxies.
     pub(super) fn address_of(&self, request: &Parts) -> IpAddr {
@@ -84,11 +93,7 @@ impl App {
 
     /// Verifies an access key id and its secret.
     pub(super) async fn verify_pair(&self, request: &Parts, pair: Credentials) -> ApiResult<Caller> {
-        let secret = Secret::new(pair.secret_access_key.as_str());
-        self.verify(request, move |verifier| {
-            verifier.verify_secret(&pair.access_key_id, &secret, unix_ms() / 1000)
-        })
-        .await
+        self.verify(request, check_secret(pair)).await
     }
 
     /// Verifies a request's session or signature.
@@ -104,19 +109,19 @@ impl App {
         let head = to_head(request)?;
         let verify =
             move |verifier: &mut Verifier| verifier.verify_service(SERVICE, &head, &body, unix_ms() / 1000);
-        self.throttled(request, self.verify(request, verify)).await
+        self.throttled(request, verify).await
     }
 
     /// Makes an attempt to authenticate, unless the client has failed too often.
     pub(super) async fn throttled(
         &self,
         request: &Parts,
-        attempt: impl Future<Output = ApiResult<Caller>>,
+        verify: impl Fn(&mut Verifier) -> S3Result<Verified> + Send + 'static,
     ) -> ApiResult<Caller> {
         let address = self.address_of(request);
         let source = Source::of(address);
         // A right secret takes longer than a wrong one, so an attempt that must not reveal its result must not be made.
-        let _turn = self.attempts.acquire_within(source, TURN_TIMEOUT).await.ok_or_else(|| {
+        let turn = self.attempts.acquire_within(source, TURN_TIMEOUT).await.ok_or_else(|| {
             ApiError::unavailable(format!(
                 "other requests from {address} are still being authenticated: try again"
             ))
@@ -127,11 +132,27 @@ impl App {
                 format!("too many wrong credentials from {address}: try again in {} s", delay.as_secs() + 1);
             return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "TooManyAttempts", message));
         }
-        let result = attempt.await;
+        let turn = Arc::new(Mutex::new(Some(turn)));
+        let held = turn.clone();
+        let result = self
+            .verify(request, move |verifier| {
+                let verified = verify(verifier);
+                // These wait for the read barrier, which takes seconds without a quorum. A wrong secret keeps the turn until it
+                // is counted.
+                let waits = verified.as_ref().err().is_none_or(|error| {
+                    matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken)
+                });
+                if waits {
+                    lock(&held).take();
+                }
+                verified
+            })
+            .await;
         if let Some(error) = result.as_ref().err().filter(|error| error.status == StatusCode::UNAUTHORIZED) {
             lock(&self.throttle).fail(source, now());
             tracing::warn!(target: AUDIT, %address, reason = error.body.message, "the admin port refused a credential");
         }
+        drop(turn);
         result
     }
 

@@ -155,7 +155,7 @@ pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> Ap
     let SignIn { access_key_id, secret_access_key } = serde_json::from_slice(&read_body(body).await?)
         .map_err(|_| ApiError::invalid("give access_key_id and secret_access_key as strings"))?;
     let pair = Credentials { access_key_id, secret_access_key: secret_access_key.into() };
-    let caller = app.throttled(&request, app.verify_pair(&request, pair.clone())).await?;
+    let caller = app.throttled(&request, super::auth::check_secret(pair.clone())).await?;
     tracing::info!(target: AUDIT, key = caller.name, address = %app.address_of(&request), "console sign-in");
     let token = lock(&app.sessions).open(pair);
     Ok(report(&app, caller, Some(token)))
