@@ -90,6 +90,11 @@ fn objection(status: &Status, node: &Member) -> Option<String> {
     if let Some(member) = others().find(is_cut_off) {
         return Some(format!("{} cannot reach all other nodes", member.name));
     }
+    if let Some([one, other]) =
+        status::faulty_links(status).into_keys().find(|ends| !ends.contains(&node.name.as_str()))
+    {
+        return Some(format!("the link between {one} and {other} is faulty; see `hamster status`"));
+    }
     // A voter that is out still counts towards the size of the quorum.
     status.voter_sets().find_map(|voters| {
         let (all, left) =
@@ -124,6 +129,21 @@ mod tests {
         let mut status = cluster(3);
         status.members.push(Member { number: 4, state: MemberState::Joining.into(), ..Member::default() });
         assert_eq!(objection_to(&status, 1), "", "a node that has never served");
+    }
+
+    /// Regression: the answer was yes, and without that node the other two could serve nothing.
+    #[test]
+    fn a_faulty_link_between_the_other_nodes_is_an_objection() {
+        let mut status = cluster(3);
+        status.data.is_current = true;
+        let all = status::Tolerates { drives: 1, nodes: 1, hosts: 0, zones: 0 };
+        assert_eq!(status::tolerance::with_quorum(&status, all).nodes, 1);
+        let seen = &mut report(&mut status, 1).members[2];
+        seen.link_fault = Some(0);
+        seen.last_contact_ms = Some(0);
+        assert!(objection_to(&status, 1).starts_with("the link between n2 and n3"));
+        assert_eq!(objection_to(&status, 3), "");
+        assert_eq!(status::tolerance::with_quorum(&status, all).nodes, 0);
     }
 
     #[test]

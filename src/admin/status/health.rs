@@ -249,8 +249,8 @@ fn liveness(health: &mut Health, status: &Status, member: &Member) {
     }
 }
 
-/// Names the faulty links. Those of one node are reported together, since its own network is their likely cause.
-fn links(health: &mut Health, status: &Status) {
+/// Returns the faulty links that any node reports, by the names of their ends.
+pub fn faulty_links(status: &Status) -> BTreeMap<[&str; 2], LinkFault> {
     let mut faulty = BTreeMap::new();
     for from in &status.members {
         let Some(report) = status.of(from) else { continue };
@@ -263,6 +263,23 @@ fn links(health: &mut Health, status: &Status) {
             faulty.insert(ends, to.link_fault());
         }
     }
+    faulty
+}
+
+/// Returns how many nodes would have to be left out for the others to have no faulty link.
+pub(super) fn count_badly_linked(status: &Status) -> usize {
+    let mut faulty = faulty_links(status);
+    let mut count = 0;
+    while let Some(node) = most_frequent_end(&faulty) {
+        faulty.retain(|ends, _| !ends.contains(&node));
+        count += 1;
+    }
+    count
+}
+
+/// Names the faulty links. Those of one node are reported together, since its own network is their likely cause.
+fn links(health: &mut Health, status: &Status) {
+    let mut faulty = faulty_links(status);
     while let Some(node) = most_frequent_end(&faulty) {
         let mut others = Vec::new();
         let mut problem = "data moves much more slowly than between other nodes";

@@ -41,9 +41,11 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
         return Tolerates { drives: tolerates.drives, ..Tolerates::default() };
     }
+    // The nodes that remain must also reach each other.
+    let badly_linked = super::health::count_badly_linked(status);
     for voters in status.voter_sets() {
         let ready: Vec<&Member> = status.ready_among(voters).collect();
-        let spare = ready.len().saturating_sub(voters.len() / 2 + 1);
+        let spare = ready.len().saturating_sub(voters.len() / 2 + 1 + badly_linked);
         tolerates.nodes = tolerates.nodes.min(spare as u32);
         tolerates.hosts =
             tolerates.hosts.min(domains_within(ready.iter().map(|it| (&it.zone, &it.host)), spare));
