@@ -342,7 +342,14 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
 
 /// Refuses to remove a node if the voters after that would have no quorum of ready nodes.
 fn check_quorum(status: &Status, node: u32, name: &str) -> RpcResult<()> {
-    let voters = status.raft.as_ref().map_or(&[][..], |raft| &raft.voters);
+    let Some(raft) = &status.raft else { return check_voters(status, &[], node, name) };
+    if !raft.incoming_voters.is_empty() {
+        check_voters(status, &raft.incoming_voters, node, name)?;
+    }
+    check_voters(status, &raft.voters, node, name)
+}
+
+fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcResult<()> {
     let staying = || status.members.iter().filter(|member| member.number != node && member.is_counted());
     let mut seats: Vec<_> = staying().filter(|member| voters.contains(&member.number)).collect();
     if voters.contains(&node) {
