@@ -34,3 +34,13 @@ def test_no_zone_is_given_up_without_consent(lab):
     assert second.status()["data"]["profile"] == "2+1"
     first.does("undrain", drained["name"], "--yes")
     second.shows(lambda status: status["data"]["profile"] == "3+2")
+
+
+def test_a_forced_removal_asks_before_it_gives_up_shards(lab):
+    """Regression: it asked only if objects were lost, and left others without any redundancy until their repair."""
+    first, _, third = lab.cluster(3)
+    first.fill("k", 20, 200 << 10)
+    lab.healed()
+    code, said = first.verb("remove", "--node", third.name, "--drive", "1", "--force")
+    assert code != 0 and "lose a shard" in said and "--yes" in said, said
+    assert first.status()["data"]["tolerates"]["nodes"] == 1

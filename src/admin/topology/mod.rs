@@ -334,7 +334,8 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     }
     if report.lost.blobs > 0 {
         report.question = format!("Remove {} and lose {}?", report.name, report.lost);
-    } else if lowers_protection {
+    } else if lowers_protection || held.blobs > 0 {
+        // Until repair has rebuilt the shards, their blobs tolerate fewer failures.
         report.question = format!("Remove {}?", report.name);
     }
     Ok(proposal)

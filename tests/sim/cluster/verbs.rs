@@ -211,11 +211,7 @@ pub async fn remove(
                 progress => format!("{progress:?}"),
             }
         } else {
-            let request = ChangeRequest {
-                force: force && !has_hurried,
-                confirmed: !force || has_hurried,
-                ..change(target)
-            };
+            let request = ChangeRequest { force: force && !has_hurried, confirmed: true, ..change(target) };
             let answer = cluster.insist::<Remove>(&request).await?;
             is_accepted = answer.as_ref().is_ok_and(|report| report.applied) || is_leaving(cluster, target);
             format!("{answer:?}")
