@@ -144,6 +144,10 @@ mod tests {
         assert!(objection_to(&status, 1).starts_with("the link between n2 and n3"));
         assert_eq!(objection_to(&status, 3), "");
         assert_eq!(status::tolerance::with_quorum(&status, all).nodes, 0);
+        let seen = &mut report(&mut status, 1).members[2];
+        seen.link_fault = None;
+        seen.reachable = false;
+        assert_eq!(status::tolerance::with_quorum(&status, all).nodes, 0, "the link is down");
     }
 
     #[test]

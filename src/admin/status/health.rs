@@ -266,9 +266,16 @@ pub fn faulty_links(status: &Status) -> BTreeMap<[&str; 2], LinkFault> {
     faulty
 }
 
-/// Returns how many nodes would have to be left out for the others to have no faulty link.
+/// Returns how many ready nodes would have to be left out for the others to reach each other, and have no faulty link.
 pub(super) fn count_badly_linked(status: &Status) -> usize {
     let mut faulty = faulty_links(status);
+    let is_ready = |number: u32| status.members.iter().any(|it| it.number == number && status.is_ready(it));
+    for from in status.members.iter().filter(|from| status.is_ready(from)) {
+        let Some(report) = status.of(from) else { continue };
+        for to in report.members.iter().filter(|to| !to.reachable && is_ready(to.number)) {
+            faulty.insert([from.name.as_str(), to.name.as_str()], LinkFault::Unstable);
+        }
+    }
     let mut count = 0;
     while let Some(node) = most_frequent_end(&faulty) {
         faulty.retain(|ends, _| !ends.contains(&node));
