@@ -1,6 +1,7 @@
 //! Decides whether a node can be stopped without loss of availability.
 
 use engine::placement::DriveId;
+use engine::placement::plan::Condition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +42,10 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
         let found = dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
         let writes = |excluded: &dyn Fn(DriveId) -> bool| tolerance::accepts_writes(&topology, excluded);
         reason = if found.count.blobs > 0 {
-            Some(format!("{found} can't be read without {}; wait for repair to finish", node.name))
+            let has_bad_link = topology.conditions.contains(&Condition::Skipped);
+            let next_step =
+                if has_bad_link { "mend the failing link first" } else { "wait for repair to finish" };
+            Some(format!("{found} can't be read without {}; {next_step}", node.name))
         } else if writes(&|_| false) && !writes(&on_node) {
             Some("too few drives with room would be left for new objects".to_owned())
         } else {

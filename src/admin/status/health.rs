@@ -116,6 +116,8 @@ pub fn why_stuck(status: &Status) -> (String, &'static str) {
         let delay = duration(Duration::from_millis(status.data.out_delay_ms));
         let why = format!("a node or drive is down, and its shards are rebuilt elsewhere only after {delay}");
         (why, "bring it back, or run `hamster drain` on it to rebuild them now")
+    } else if status.data.skips_drives {
+        ("some drives are behind a failing link".to_owned(), "check the network between the nodes")
     } else if active().any(|(_, drive)| drive.full) {
         (
             "the drives that could take their shards are full".to_owned(),
@@ -357,7 +359,7 @@ fn drive(health: &mut Health, member: &Member, drive: &Drive) {
     let make_room = "add a drive or a node, enlarge it, or delete objects";
     if drive.fault.is_some() {
         let (fault, action) = match drive.fault() {
-            DiskFault::Missing => ("missing", "mount it and restart the node"),
+            DiskFault::Missing => ("missing", "mount it, or do what its cause says, and restart the node"),
             DiskFault::Hung => ("hung", "check dmesg"),
             DiskFault::Failing => ("failing or read-only", "check dmesg"),
         };
@@ -365,7 +367,7 @@ fn drive(health: &mut Health, member: &Member, drive: &Drive) {
         let next_step =
             format!("{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it");
         warn("drive_fault", &format!("is {fault}{cause}"), &next_step);
-    } else if !drive.verified {
+    } else if !drive.verified && member.link_fault.is_none() {
         warn(
             "drive_unverified",
             "has not checked its contents since the start",
