@@ -126,7 +126,9 @@ fn read(directory: &Path) -> Result<Identity> {
                 .iter()
                 .find(|(it, bytes)| *it == name && !bytes.is_empty())
                 .map(|it| it.1.to_vec()),
-            None => path.exists().then(|| files::read(&path, secrecy)).transpose()?,
+            // A file in a directory that this user may not search is not missing.
+            None if !path.try_exists().map_err(|error| files::cannot("read", &path, &error))? => None,
+            None => Some(files::read(&path, secrecy)?),
         };
         Ok(bytes.map(Zeroizing::new))
     };
