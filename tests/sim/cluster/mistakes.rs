@@ -141,8 +141,13 @@ pub async fn resync(cluster: &Cluster, loss: LogLoss, random: &mut Random) -> Re
     control::record_fault(Fault::WrongDirectory, &format!("member {} resynchronises", node.number));
     witnesses.iter().for_each(|other| cluster.stop(other, random));
     if loss == LogLoss::End {
-        // Damage that follows a power cut within moments of the last sync cannot be told from a torn write.
-        sleep(Duration::from_millis(1500)).await;
+        // Damage that follows a power cut within moments of the last sync cannot be told from a torn write. Clients keep writing,
+        // so the node must get no entries, and no acknowledgements, until its marker is durable.
+        let quiet = Duration::from_millis(1500);
+        for other in cluster.nodes().iter().filter(|other| other.id != node.id) {
+            control::partition_one_way(other.id, node.id, quiet + Duration::from_millis(1));
+        }
+        cluster.impair(std::slice::from_ref(&node), quiet, RECOVERY).await;
     }
     cluster.stop(&node, random);
     node.stale.set(true);
