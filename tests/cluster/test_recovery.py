@@ -22,6 +22,11 @@ def mixed(node, prefix="k"):
     return {**node.fill(f"{prefix}-small", 5, 5000), **node.fill(f"{prefix}-large", 5, 300_000)}
 
 
+def refusal(node, through):
+    """Returns why the cluster of `through` refuses to readmit `node`."""
+    return node.refuses("join", "--readmit", "--token", through.cli("token", "--data-dir", through.data_dir).split()[-1])
+
+
 def recover(node, *flags):
     """Recovers on a stopped node, and starts it. Returns the explanation."""
     code, explained = node.verb("recover", *flags)
@@ -147,9 +152,6 @@ def test_after_a_recovery_on_the_worse_survivor_all_advice_leads_to_the_better_o
     better.does("backup", file)
     for node in lab.nodes:
         node.kill()
-
-    def refusal(node, through):
-        return node.refuses("join", "--readmit", "--token", through.cli("token", "--data-dir", through.data_dir).split()[-1])
 
     recover(worse)
     assert "run `hamster recover` on this node" in refusal(better, worse)
@@ -477,9 +479,6 @@ def test_after_a_recovery_of_an_unconfirmed_recovery_all_advice_leads_to_the_bet
     objects = better.fill("later", 3, 5000)
     for node in lab.nodes:
         node.kill()
-
-    def refusal(node, through):
-        return node.refuses("join", "--readmit", "--token", through.cli("token", "--data-dir", through.data_dir).split()[-1])
 
     recover(worse)
     assert "run `hamster recover` on this node" in refusal(better, worse)
