@@ -89,6 +89,13 @@ impl CircuitBreaker {
         self.failures > 1 && (self.state == BreakerState::Open || now - self.failed_at < 2 * self.backoff())
     }
 
+    /// Returns the time until which the part should get only work that is cheap to repeat; `None` after a single failure. The
+    /// back-off alone is too short for work that lasts longer than the gap between two failures.
+    pub fn probation_end(&self) -> Option<Instant> {
+        let (_, longest) = BREAKER_BACKOFF;
+        (self.failures > 1).then_some(self.failed_at + longest)
+    }
+
     fn open(&mut self, now: Instant) {
         self.state = BreakerState::Open;
         self.failures = self.failures.saturating_add(1);
@@ -115,6 +122,20 @@ mod tests {
             *now += STEP;
         }
         *now - began
+    }
+
+    #[test]
+    fn a_second_failure_begins_a_probation_that_no_success_ends() {
+        let mut breaker = CircuitBreaker::default();
+        let mut now = Instant(0);
+        for is_repeated in [false, true] {
+            breaker.record_failure(now);
+            let end = now + BREAKER_BACKOFF.1;
+            wait_for_probe(&mut breaker, &mut now);
+            breaker.end_probe(true, now);
+            breaker.record_success();
+            assert_eq!(breaker.probation_end(), is_repeated.then_some(end));
+        }
     }
 
     #[test]

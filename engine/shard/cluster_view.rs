@@ -141,7 +141,12 @@ impl ClusterView {
         if let Some(only) = only {
             return only.check_disk().map(|()| Placement::local(&only));
         }
-        let mut placed = layout.place(partition, |drive| self.condition(drive) == Condition::Up);
+        let is_up = |drive| self.condition(drive) == Condition::Up;
+        let mut placed =
+            layout.place(partition, |drive| is_up(drive) && !self.0.links.is_on_probation(drive.node()));
+        if placed.is_none() {
+            placed = layout.place(partition, is_up);
+        }
         if placed.is_none() {
             placed = layout.place(partition, |drive| self.reported_condition(drive) == Condition::Up);
             crate::reach!("written-to-a-skipped-node", placed.is_some());

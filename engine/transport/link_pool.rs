@@ -226,6 +226,11 @@ impl Links {
         self.0.nodes.borrow().get(&node).is_some_and(|peer| peer.health.is_skipped())
     }
 
+    /// Whether uploads avoid a node while other nodes can take them, because its links have failed repeatedly of late.
+    pub fn is_on_probation(&self, node: u16) -> bool {
+        self.0.nodes.borrow().get(&node).is_some_and(|peer| peer.health.is_on_probation())
+    }
+
     /// Returns how the links to a node keep failing, if they do.
     pub fn fault(&self, node: u16) -> Option<LinkFault> {
         self.0.nodes.borrow().get(&node)?.health.fault()

@@ -4,7 +4,7 @@
 //! judged by what happens to its links while they carry real work.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::breaker::{BreakerState, CircuitBreaker};
@@ -38,6 +38,8 @@ pub struct PeerHealth {
     /// Copies of the breaker's state, so that requests take no lock.
     is_open: AtomicBool,
     is_half_open: AtomicBool,
+    /// In nanoseconds; 0 if there is none.
+    probation_end: AtomicU64,
     record: Mutex<Record>,
 }
 
@@ -54,7 +56,15 @@ impl PeerHealth {
         let result = change(&mut record);
         self.is_open.store(record.breaker.state() == BreakerState::Open, Ordering::Relaxed);
         self.is_half_open.store(record.breaker.state() == BreakerState::HalfOpen, Ordering::Relaxed);
+        self.probation_end
+            .store(record.breaker.probation_end().map_or(0, Instant::as_nanos), Ordering::Relaxed);
         result
+    }
+
+    /// Whether uploads avoid the peer, because its links have failed repeatedly of late. Repair and reads still use it.
+    pub fn is_on_probation(&self) -> bool {
+        let end = self.probation_end.load(Ordering::Relaxed);
+        end > 0 && now().as_nanos() < end
     }
 
     /// Whether the peer is skipped while other nodes can do its work.

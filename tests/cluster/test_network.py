@@ -182,6 +182,39 @@ def test_uploads_at_the_other_nodes_survive_a_faulty_link_and_status_names_it(ne
         healthy[1].check(dict.fromkeys(keys[:4] + keys[-4:], body))
 
 
+def test_a_long_upload_survives_a_link_that_flaps_more_often_than_it_lasts(network):
+    """Regression: the back-off was over whenever a retry began, so each retry used the link again, and failed."""
+    leader, other, faulty = leader_first(network, 3)
+    piece = os.urandom(100 << 10)
+
+    def flap():
+        time.sleep(4)
+        network.drop(faulty, [leader, other])
+        time.sleep(1.6)
+        network.reconnect()
+
+    def attempt(key):
+        with contextlib.closing(Session(other)) as session:
+            path = f"/{BUCKET}/{key}"
+            head = session.signer.headers("PUT", session.host, path, [], {"content-length": str(40 * len(piece))}, UNSIGNED)
+            session.wire = Wire(other.s3_port, 60, host=other.host)
+            try:
+                session.wire.send(head_bytes("PUT", path, head))
+                for _ in range(40):
+                    session.wire.send(piece)
+                    time.sleep(0.2)
+                return session.wire.final(False).status == 200
+            except OSError:
+                return False
+
+    def upload(number):
+        time.sleep(number)
+        return any(attempt(number) for _ in range(SDK_ATTEMPTS))
+
+    with repeating(flap), ThreadPoolExecutor(6) as pool:
+        assert all(pool.map(upload, range(6)))
+
+
 def advice_on_links(node):
     """Returns the text of the node's `link_faulty` checks."""
     return str([check for check in node.status()["health"]["checks"] if check["name"] == "link_faulty"])
