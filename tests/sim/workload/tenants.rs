@@ -14,6 +14,7 @@ use engine::io::sim::{Random, control};
 use engine::io::{Instant, now, sleep, spawn};
 use hamster::admin::api::{
     ChangeQuota, CreateKey, KeyName, KeyRequest, Operation, Pair, Permissions, QuotaRequest, RevokeKey,
+    RotateAccessKey, RotateRequest,
 };
 use hamster::cluster::{ErrorCode, RpcResult};
 use raft::limits::LIFECYCLE_DAY_MS;
@@ -35,7 +36,11 @@ pub(super) const SKEW: Duration = Duration::from_secs(2);
 /// The age by which a cluster without faults has expired an object: its day, the wait for midnight, and a pause of the job.
 const AGE_MAX: Duration = Duration::from_millis(5 * LIFECYCLE_DAY_MS);
 const RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
-    <Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>";
+    <Expiration><Days>1</Days></Expiration>\
+    <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>\
+    <Rule><Status>Disabled</Status><Filter><Prefix></Prefix></Filter><Expiration><Days>1</Days></Expiration>\
+    <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>\
+    </LifecycleConfiguration>";
 const LIMITED: &str = "/limited";
 const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
 const CLEANING_RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix></Prefix></Filter>\
@@ -58,6 +63,8 @@ impl Tenants {
             spawn(tenants.clone().revoke_keys()),
             spawn(tenants.clone().watch_expiry()),
             spawn(tenants.clone().watch_versions_expire()),
+            spawn(tenants.clone().watch_kept_upload()),
+            spawn(tenants.clone().watch_suspended_bucket()),
         ];
         tenants.fill_quota().await;
         for task in tasks {
@@ -114,6 +121,10 @@ impl Tenants {
                 self.shared.access_keys.borrow_mut().push((key, true));
                 continue;
             }
+            let rotate = RotateRequest { name: key.id.clone(), grace_ms: 0 };
+            if control::random().one_in(3) && self.admin::<RotateAccessKey>(&rotate).await.is_ok() {
+                self.try_key(&key, false).await;
+            }
             while self.pause(1000).await {
                 let revoked = self.admin::<RevokeKey>(&KeyName { name: key.id.clone() }).await;
                 if revoked.err().is_none_or(|error| error.code() == ErrorCode::NotFound) {
@@ -167,6 +178,50 @@ impl Tenants {
                     .violation(format!("lifecycle: {path} got {} at the age of {age:?}", response.status));
             }
             *written = written.filter(|_| response.status == 200);
+        }
+    }
+
+    /// Keeps an upload open that only a disabled rule covers.
+    async fn watch_kept_upload(self: Rc<Self>) {
+        const PATH: &str = "/expiring/kept";
+        self.insist(Request::new("PUT", "/expiring".to_owned())).await;
+        let create = Request::new("POST", PATH.to_owned()).query("uploads", "");
+        let mut id = None;
+        while self.pause(4000).await {
+            let Some(id) = &id else {
+                let (_, created) = self.worker().call(&create, &[OK]).await;
+                id = created.and_then(|created| text_of(&created.text(), "UploadId"));
+                continue;
+            };
+            let list = Request::new("GET", PATH.to_owned()).query("uploadId", id.as_str());
+            let (_, response) = self.worker().call(&list, &[OK, NO_UPLOAD]).await;
+            if response.is_some_and(|response| response.status == NO_UPLOAD.0) {
+                return self
+                    .shared
+                    .violation("lifecycle: an upload that no enabled rule covers was aborted".to_owned());
+            }
+        }
+    }
+
+    /// Lets a null version expire in a bucket whose versioning is suspended. The older version must stay hidden.
+    async fn watch_suspended_bucket(self: Rc<Self>) {
+        const BUCKET: &str = "/suspended";
+        let path = format!("{BUCKET}/old/1");
+        self.insist(Request::new("PUT", BUCKET.to_owned())).await;
+        for (status, body) in [("Enabled", "older"), ("Suspended", "null")] {
+            let setting = VERSIONING.replace("Enabled", status).into_bytes();
+            let request = Request { body: setting.into(), ..Request::new("PUT", BUCKET.to_owned()) };
+            self.insist(request.query("versioning", "")).await;
+            self.insist(Request { body: body.as_bytes().into(), ..Request::new("PUT", path.clone()) }).await;
+        }
+        self.set_lifecycle(BUCKET, RULES).await;
+        while self.pause(4000).await {
+            let (_, response) = self.worker().call(&Request::new("GET", path.clone()), &[OK, MISSING]).await;
+            if response.is_some_and(|response| response.body == b"older") {
+                return self
+                    .shared
+                    .violation("lifecycle: an expiry has made an older version current".to_owned());
+            }
         }
     }
 
