@@ -99,7 +99,7 @@ fn requests(out: &mut Families, cores: &Cores) {
     let help = "Writes refused with SlowDown because their key had too many commands in flight for 20 s";
     let family = out.counter("hamster_commands_shed_total", help, &["core"]);
     each(family, cores, |stats| stats.commands_shed as f64);
-    let help = "S3 requests with a wrong signature, access key id or token";
+    let help = "S3 requests with a wrong signature, access key id or token, other than the throttled ones";
     let family = out.counter("hamster_auth_failures_total", help, &["core"]);
     each(family, cores, |stats| stats.auth_failures as f64);
     let help = "S3 requests refused with SlowDown because their address had sent too many wrong credentials";
