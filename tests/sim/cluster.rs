@@ -469,9 +469,10 @@ async fn safety(
     if random.one_in(2) {
         tasks.push(spawn(rotation::rotate(cluster.clone())));
     }
+    let may_encrypt = encryption.is_none();
     tasks.extend(encryption);
     if plays_a_scene {
-        scenes::play(cluster, random).await?;
+        scenes::play(cluster, may_encrypt, random).await?;
     }
     for _ in 0..2 + random.index(8) {
         let upgrade = random.one_in(3).then(|| spawn(upgrade::step(cluster.clone())));

@@ -5,19 +5,24 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::sim::{Random, control};
-use engine::io::{now, sleep, spawn};
+use engine::io::{now, sleep, spawn, timeout};
+use hamster::admin::api::{ChangeEncryption, EncryptionRequest};
 
 use super::mistakes::{self, LogLoss};
 use super::{Cluster, Node, links};
 use crate::check::availability::{DISK_RECOVERY, RECOVERY};
 use crate::check::voters;
+use crate::operator;
 use crate::workload::Sentinel;
 
 /// The time for which a defect of links lasts. The cluster must serve during its second half.
 const LINK_DEFECT_TIME: Duration = Duration::from_secs(28);
+/// The most entries between two snapshots with which a scene can afford to leave a follower behind the log.
+const SHORT_LOG_ENTRIES: u64 = 20;
 
-/// Plays a random scene that the cluster has enough voters for.
-pub async fn play(cluster: &Rc<Cluster>, random: &mut Random) -> Result<(), String> {
+/// Plays a random scene that the cluster has enough voters for. `may_encrypt` says that nobody else changes the encryption
+/// settings in this run.
+pub async fn play(cluster: &Rc<Cluster>, may_encrypt: bool, random: &mut Random) -> Result<(), String> {
     mistakes::wait_for_voters(cluster).await?;
     let leader = cluster.nodes().into_iter().find(|node| Some(node.number.into()) == cluster.leader());
     let Some(leader) = leader else { return Ok(()) };
@@ -26,6 +31,10 @@ pub async fn play(cluster: &Rc<Cluster>, random: &mut Random) -> Result<(), Stri
     followers.retain(|node| voters.contains(&node.number.into()));
     let sentinel = Sentinel(cluster.shared.clone());
     if !sentinel.put(leader.address()).await {
+        return Ok(());
+    }
+    if followers.len() >= 2 && cluster.setup.snapshot_every <= SHORT_LOG_ENTRIES && random.one_in(2) {
+        fall_behind_a_snapshot(cluster, &sentinel, &leader, followers[0].clone(), may_encrypt).await;
         return Ok(());
     }
     let scene = match followers.len() {
@@ -133,4 +142,49 @@ async fn freeze_the_leader(
             .to_owned());
     }
     Ok(())
+}
+
+/// Makes a follower deaf just when it has forwarded a write, until the log that it lacks is purged. It then learns the outcome of
+/// that write, and perhaps that the cluster encrypts, only from a snapshot.
+async fn fall_behind_a_snapshot(
+    cluster: &Rc<Cluster>,
+    sentinel: &Sentinel,
+    leader: &Node,
+    follower: Rc<Node>,
+    may_encrypt: bool,
+) {
+    const CUT_OFF: Duration = Duration::from_secs(8);
+    /// A key of the probes that hardly ever changes.
+    const KEY: usize = 16;
+    // By then the first requests of the other clients, whose commands would be mistaken for this one, have mostly ended.
+    sleep(Duration::from_secs(2)).await;
+    let probes = cluster.probes.clone();
+    let address = follower.address();
+    let write = spawn(async move { probes.write_at(address, KEY, true).await });
+    if timeout(RECOVERY, control::reached("commands-forwarded")).await.is_err() {
+        write.await;
+        return;
+    }
+    for other in cluster.nodes().iter().filter(|other| other.id != follower.id) {
+        control::partition_one_way(other.id, follower.id, CUT_OFF);
+    }
+    cluster.availability.excuse(RECOVERY);
+    let impaired = cluster.clone();
+    let fault = spawn(async move { impaired.impair(&[follower], CUT_OFF, RECOVERY).await });
+    let encrypts = may_encrypt && change_encryption(leader, false).await;
+    for _ in 0..3 * SHORT_LOG_ENTRIES {
+        sentinel.put(leader.address()).await;
+    }
+    fault.await;
+    write.await;
+    sleep(RECOVERY).await;
+    cluster.probes.inspect(KEY, leader.address()).await;
+    if encrypts {
+        change_encryption(leader, true).await;
+    }
+}
+
+/// Enables encryption, or begins a rotation of the master key. Returns whether that was acknowledged.
+async fn change_encryption(node: &Node, rotate: bool) -> bool {
+    operator::call::<ChangeEncryption>(node, &EncryptionRequest { rotate }).await.is_ok()
 }
