@@ -51,7 +51,14 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     }
     heal(cluster, random).await?;
     if random.one_in(2) && lost.is_none() {
-        optimize(cluster, random).await?;
+        let has_detour = random.one_in(3) && pin_two_copies(cluster).await?;
+        if has_detour {
+            optimize(cluster).await?;
+        }
+        if has_detour || random.one_in(2) {
+            cluster.demand::<ChangeProfile>(&auto_profile()).await?;
+        }
+        optimize(cluster).await?;
     }
     check_statuses(cluster, random).await?;
     check_reads(cluster).await?;
@@ -144,11 +151,15 @@ async fn retry(cluster: &Cluster, mut check: impl AsyncFnMut() -> Result<(), Str
     Ok(())
 }
 
+/// Pins the profile 1+1, so that blobs are re-encoded twice on their way back to the default. Returns whether it fits.
+async fn pin_two_copies(cluster: &Cluster) -> Result<bool, String> {
+    control::record_fault(Fault::Operator, "profile 1+1");
+    let request = ProfileRequest { profile: Some("1+1".to_owned()), confirmed: true };
+    Ok(cluster.insist::<ChangeProfile>(&request).await?.is_ok())
+}
+
 /// Re-encodes all blobs to the cluster's profile, and checks that they have it once the cluster says so.
-async fn optimize(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
-    if random.one_in(2) {
-        cluster.demand::<ChangeProfile>(&auto_profile()).await?;
-    }
+async fn optimize(cluster: &Cluster) -> Result<(), String> {
     cluster.demand::<Optimize>(&verbs::job(JobAction::Start)).await?;
     retry(cluster, async || match cluster.demand::<Optimize>(&verbs::job(JobAction::Show)).await? {
         progress if progress.state() == ProgressState::Done => Ok(()),
