@@ -325,6 +325,7 @@ def test_a_node_whose_log_has_lost_its_end_resynchronises_before_it_votes(lab, d
     absent.spawn()
     follower.wait_logged("gets the metadata from the other members again")
     follower.wait_unready("confirm")
+    assert "hamster remove --node " + follower.name not in str(follower.status()["health"])
     leader.start()
     lab.settle()
     for node in lab.nodes:

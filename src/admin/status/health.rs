@@ -195,6 +195,11 @@ fn liveness(health: &mut Health, status: &Status, member: &Member) {
     let remove = format!("`hamster remove --node {name}`");
     match member.state() {
         MemberState::Unknown => {}
+        // A member that has lost its metadata sees itself in this state too.
+        MemberState::Joining if member.reachable => {
+            let message = format!("{name} is running, and has yet to catch up with the cluster's metadata");
+            health.add(Severity::Ok, "node_joining", message, "wait; if this lasts, see its log");
+        }
         MemberState::Joining => {
             let message = format!("{name} was admitted, and has not served yet");
             health.add(Severity::Ok, "node_joining", message, format!("start it, or run {remove}"));
