@@ -448,6 +448,17 @@ mod tests {
     }
 
     #[test]
+    fn during_joint_consensus_the_incoming_voters_need_a_quorum_too() {
+        let mut status = cluster(5);
+        kill(&mut status, 3);
+        kill(&mut status, 4);
+        status.raft.as_mut().unwrap().voters = vec![1, 2, 3];
+        assert!(check_quorum(&status, 3, "n").is_ok());
+        status.raft.as_mut().unwrap().incoming_voters = vec![1, 2, 3, 4, 5];
+        assert!(check_quorum(&status, 3, "n").is_err());
+    }
+
+    #[test]
     fn a_drive_is_found_by_number_or_path_unless_that_is_ambiguous() {
         let drive =
             |(number, path): (u32, &str)| DriveRecord { number, path: path.into(), ..DriveRecord::default() };
