@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use engine::io::{Fallback, Instant, now, sleep, timeout, unix_ms};
+use engine::transport::peer_health::LinkFault;
 use raft::Metadata;
 use raft::consensus::node::Stats;
 use raft::state::record::{Member, MemberState, SigningRecord};
@@ -230,7 +231,11 @@ impl HealthCheck {
                 MemberState::Leaving => ("is being removed", false),
                 MemberState::Joining => ("was admitted, and has not served yet", false),
                 MemberState::Out => ("is out: its shards are rebuilt on other nodes", true),
-                _ if is_up => ("is up", false),
+                _ if is_up => match self.peer_pool.cluster.link_fault(*number) {
+                    Some(LinkFault::Unstable) => ("has a faulty link: connections break or time out", true),
+                    Some(LinkFault::Slow) => ("has a faulty link: data moves slowly", true),
+                    None => ("is up", false),
+                },
                 _ if is_in_grace && !self.logged.members.contains_key(number) => continue,
                 _ => ("is down", true),
             };

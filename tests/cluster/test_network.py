@@ -180,6 +180,7 @@ def test_uploads_at_the_other_nodes_survive_a_faulty_link_and_status_names_it(ne
     with fault(network, faulty, healthy):
         until(upload_until_named, 90, f"status to name {faulty.name}")
         healthy[1].check(dict.fromkeys(keys[:4] + keys[-4:], body))
+    assert any(" has a faulty link" in node.log() for node in network.nodes)
 
 
 def test_a_long_upload_survives_a_link_that_flaps_more_often_than_it_lasts(network):
