@@ -378,3 +378,13 @@ def test_two_of_three_nodes_serve_again_after_all_were_killed_during_writes(lab,
     for node in survivors:
         assert "gets the metadata from the other members again" not in node.log()
     survivors[0].check(objects | survivors[1].fill("later", 2, 100))
+
+
+def test_a_node_warns_if_its_log_has_lost_the_sync_marker(lab):
+    node = lab.add()
+    node.restart()
+    assert "sync marker" not in node.log()
+    node.stop()
+    (node.data_dir / "raft/synced").unlink()
+    node.start()
+    assert "no intact sync marker" in node.log()

@@ -50,14 +50,7 @@ impl Marker {
             return Ok(None);
         }
         let page = File::open(&path).await?.read_at(0, ALIGNMENT).await?;
-        let marker = Marker::decode(&page);
-        if marker.is_none() {
-            tracing::warn!(
-                path = %path.display(),
-                "the sync marker of the Raft log is torn or damaged, so damage to the log's last write cannot be detected at this start"
-            );
-        }
-        Ok(marker)
+        Ok(Marker::decode(&page))
     }
 
     fn decode(page: &[u8]) -> Option<Marker> {

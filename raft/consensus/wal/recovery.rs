@@ -136,10 +136,16 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         found.position = end;
         found.segments.push(used);
     }
-    if let Some(marker) = Marker::read(directory).await?
-        && found.salt.is_none_or(|salt| salt == marker.log_salt)
-    {
-        found.marked_sequence = marker.next_sequence;
+    match Marker::read(directory).await? {
+        Some(marker) if found.salt.is_none_or(|salt| salt == marker.log_salt) => {
+            found.marked_sequence = marker.next_sequence;
+        }
+        _ if found.sequence > 1 => tracing::warn!(
+            directory = %directory.display(),
+            "the Raft log has no intact sync marker, so damage to its last write cannot be detected at this start; \
+             this is expected once after an upgrade to generation 8"
+        ),
+        _ => {}
     }
     if found.sequence < found.marked_sequence && !config.accepts_lost_end {
         engine::reach!("wal-end-lost");
