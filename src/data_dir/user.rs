@@ -63,9 +63,21 @@ pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
 /// It changes only the calling thread and those that it starts later. Open the files that only root may read before.
 ///
 /// # Errors
-/// The system refuses the change, or a missing data directory cannot be created.
+/// The system refuses the change, a missing data directory cannot be created, or the data directory belongs to root.
 pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
-    let Some(owner) = other_user(data_dir, drive_paths) else { return Ok(()) };
+    let Some(owner) = other_user(data_dir, drive_paths) else {
+        note_new_directory_of_root(data_dir);
+        return Ok(());
+    };
+    // A new mount point belongs to root. It is not handed over unasked, since the path may lead through that user's symlink.
+    if Owner::of(data_dir).is_some_and(|it| it.is_root()) && !data_dir.join(IDENTITY_DIR).exists() {
+        return Err(Error::refused(format!(
+            "cannot use {directory}, because it belongs to root, while {path} belongs to the user {uid}: run `chown {uid} {directory}`",
+            directory = data_dir.display(),
+            path = owner.path.display(),
+            uid = owner.uid
+        )));
+    }
     // The directory was lost while the drives were not, and the user may be unable to write its parent.
     if !data_dir.exists() {
         create_for(&owner, data_dir)
@@ -80,6 +92,21 @@ pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     })?;
     note(format_args!("running as the user {}, who owns {path}", owner.uid));
     Ok(())
+}
+
+/// Says so if root is about to create the data directory in a directory of another user, who may be meant to run the node.
+fn note_new_directory_of_root(data_dir: &Path) {
+    if !geteuid().is_root() || data_dir.exists() {
+        return;
+    }
+    let Some(parent) = data_dir.ancestors().find_map(Owner::of) else { return };
+    if !parent.is_root() {
+        note(format_args!(
+            "{directory} will belong to root; if the user {uid} is to run the node, run `chown -R {uid} {directory}` afterwards",
+            directory = data_dir.display(),
+            uid = parent.uid
+        ));
+    }
 }
 
 fn create_for(owner: &Owner, directory: &Path) -> io::Result<()> {

@@ -82,7 +82,11 @@ def test_init_join_and_recover_leave_only_files_of_the_service_user(place, lab):
         shutil.rmtree(node.data_dir)
     first.does("recover", "--force", "--from", backup, *first.drive_flags())
     first.start()
-    second.does("join", "--readmit", "--token-file", write_token(first, place), *second.drive_flags(), "--listen", f"127.0.0.1:{second.cluster_port}")
+    readmit = ["--readmit", "--token-file", write_token(first, place), *second.drive_flags(), "--listen", f"127.0.0.1:{second.cluster_port}"]
+    second.data_dir.mkdir()
+    assert f"run `chown {SERVICE} {second.data_dir}`" in second.verb("join", *readmit)[1]
+    second.data_dir.rmdir()
+    second.does("join", *readmit)
     assert not second.foreign_files()
     second.start()
     second.check(objects)
@@ -104,6 +108,12 @@ def test_a_node_of_the_service_user_refuses_to_run_as_root(place, lab):
     node.extra_env["HAMSTER_CLUSTER_SECRET"] = "s" * 32
     refuses("serve", "--peer", f"127.0.0.1:{node.cluster_port}")
     refuses("quickstart")
+
+
+def test_init_says_that_a_new_directory_in_that_of_the_service_user_belongs_to_root(place):
+    os.chown(place, SERVICE, SERVICE)
+    done = subprocess.run([binary(), "init", "--data-dir", place / "data"], capture_output=True, text=True, timeout=30, check=True)
+    assert f"run `chown -R {SERVICE} {place / 'data'}`" in done.stderr
 
 
 def test_a_node_that_has_always_run_as_root_starts_in_the_directory_of_another_user(lab):
