@@ -131,7 +131,18 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
                 ),
             )?;
         }
-        join_client::readmit(&data, &token, &record, &flags.drive, position)?
+        let record = join_client::readmit(&data, &token, &record, &flags.drive, position)?;
+        for (number, path) in data.unclaimed_drives() {
+            let path = path.display();
+            print_line(
+                out,
+                format_args!(
+                    "drive {number} ({path}) was not named, and counts as missing: if it has survived, repeat this command with a \
+                     new token and --drive {path}"
+                ),
+            )?;
+        }
+        record
     } else {
         join_client::join(&DataDir::lock(&flags.data_dir)?, &token, &record, flags.join.replaces())?
     };

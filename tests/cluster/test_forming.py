@@ -184,3 +184,26 @@ def test_an_empty_node_with_another_name_at_the_address_of_a_member_waits(lab):
     third.start()
     assert [each["name"] for each in third.status()["members"]] == ["node1", "node2", "renamed"]
     third.check(objects)
+
+
+def test_a_readmission_names_the_drive_that_was_left_out_and_can_be_repeated_for_it(lab):
+    nodes = lab.cluster(3)
+    objects = nodes[0].fill("k", 6, 300_000)
+    node = lab.follower()
+    leader = lab.leader()
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    leader.wait_down(node)
+
+    def readmit(drive):
+        token = leader.cli("token", "--data-dir", leader.data_dir).split()[-1]
+        return node.does("join", "--readmit", "--token", token, "--listen", f"{node.host}:{node.cluster_port}", "--drive", drive)
+
+    assert f"({node.drives[1]}) was not named" in readmit(node.drives[0])
+    assert "was not named" not in readmit(node.drives[1])
+    node.founded, node.joining = True, []
+    node.start()
+    lab.settle()
+    lab.healed()
+    assert leader.job("repair")["done_blobs"] == 0
+    node.check(objects)
