@@ -3,6 +3,7 @@
 import contextlib
 import os
 import resource
+import select
 import signal
 import socket
 import subprocess
@@ -103,21 +104,25 @@ def test_stalled_uploads_block_nobody_and_complete(follower):
 @pytest.mark.short
 def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
     """Regression: the hedged read went to a node that was down, and the read of the live copy was dropped."""
-    nodes = lab.cluster(3)
+    nodes = lab.cluster(4)
     reader = lab.leader()
-    late, dead = [node for node in nodes if node is not reader]
-    objects, raw = {**reader.fill("small", 24, 40_000), **reader.fill("large", 6, 300_000)}, RawClient(reader.user)
+    # The dead node has no vote, so a quorum confirms each read while the late one is paused, and only a shard has to wait.
+    dead = next(node for node in nodes if reader.member(node)["role"] == "learner")
+    late = lab.follower(dead)
+    objects = reader.fill("small", 24, 40_000) | reader.fill("large", 12, 300_000)
+    raw = RawClient(reader.user)
     dead.kill()
-    until(lambda: sum(member["reachable"] for member in reader.status()["members"]) == 2, what="the node to be down")
+    reader.wait_down(dead)
+    waited = 0
     for key, body in objects.items():
         with raw.connect() as wire:
-            # This renews the leader's lease, so that only the shard has to wait.
-            reader.s3(6).head_object(Bucket=BUCKET, Key=key)
             with paused(late):
+                reader.s3().head_object(Bucket=BUCKET, Key=key)
                 wire.send(raw.prepare("GET", f"/{BUCKET}/{key}"))
-                time.sleep(0.1)
+                waited += not select.select([wire.socket], [], [], 0.1)[0]
             reply = wire.final()
             assert reply.status == 200 and reply.body == body, key
+    assert waited > 0
 
 
 def hung(node):

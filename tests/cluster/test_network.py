@@ -246,8 +246,12 @@ def test_a_leader_that_reaches_one_of_four_voters_does_not_block_the_election(ne
 
 
 @pytest.mark.skipif(not FAKETIME, reason="libfaketime is not installed")
-def test_a_leader_whose_clock_stood_still_serves_no_stale_read(lab, tmp_path):
-    """Regression: after a pause of its virtual machine, the leader's read lease seemed to be valid still."""
+@pytest.mark.parametrize("caller", ["root", "user"])
+def test_a_leader_whose_clock_stood_still_serves_no_stale_read(lab, tmp_path, caller):
+    """Regression: after a pause of its virtual machine, the leader's read lease seemed to be valid still.
+
+    A key passes the read barrier when it is authenticated, and the root credential only in the operation.
+    """
     clocks = {}
     for number in range(3):
         clock = tmp_path / f"clock{number}"
@@ -259,7 +263,7 @@ def test_a_leader_whose_clock_stood_still_serves_no_stale_read(lab, tmp_path):
     leader = lab.leader()
     other = lab.follower()
     leader.fill("k", 1, 3)
-    with contextlib.closing(Session(leader.user)) as session:
+    with contextlib.closing(Session(leader if caller == "root" else leader.user)) as session:
         path = f"/{BUCKET}/k0"
         assert session.request("HEAD", path).status == 200
         leader.process.send_signal(signal.SIGSTOP)
