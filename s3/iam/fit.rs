@@ -122,9 +122,14 @@ fn check_statement(
     if parsed.allows && holder == Holder::Key {
         return Ok(());
     }
+    let resources = members.remove("Resource").map(|resources| resources.texts("Resource")).transpose()?;
+    if let Some(resource) = resources.iter().flatten().find(|resource| names_an_impossible_bucket(resource)) {
+        return Err(format!(
+            "the resource {resource:?} can match no bucket: a bucket's name has only lower-case letters, digits, dots and hyphens"
+        ));
+    }
     // NotAction and NotResource cover everything that they do not name, so a slip in them widens the statement.
     let Some(texts) = members.remove("Action") else { return Ok(()) };
-    let resources = members.remove("Resource").map(|resources| resources.texts("Resource")).transpose()?;
     let mut on_resources = ActionSet::default();
     for kind in ResourceKind::ALL {
         if resources.as_ref().is_none_or(|all| all.iter().any(|resource| kind.may_match(resource, holder))) {
@@ -153,6 +158,13 @@ fn check_statement(
         }
         _ => Ok(()),
     }
+}
+
+/// Whether a resource begins with a character that no bucket's name has. What follows a wildcard or a variable may match a key.
+fn names_an_impossible_bucket(resource: &str) -> bool {
+    let Some(path) = resource.strip_prefix(S3_ARN) else { return false };
+    let mut name = path.bytes().take_while(|byte| !b"/*?$".contains(byte));
+    name.any(|byte| !matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-'))
 }
 
 /// Returns the names of the keys of a `Condition`, in the order of its parsed conditions.

@@ -183,6 +183,14 @@ def test_a_deny_that_fits_no_resource_is_refused_in_every_kind_of_policy(server,
         new_key(server, slip)
 
 
+def test_a_deny_on_a_bucket_that_cannot_exist_is_refused(server):
+    for name in ("Data/*", "my_data*"):
+        with pytest.raises(Exception, match="can match no bucket"):
+            new_key(server, statement("DeleteObject", name, effect="Deny"))
+    for name in ("data/Secret", "*Secret", "${aws:username}/*"):
+        new_key(server, statement("DeleteObject", name, effect="Deny"))
+
+
 REQUEST_KEYS = ["prefix", "delimiter", "max-keys", "VersionId", "if-match", "if-none-match", "x-amz-copy-source",
                 "x-amz-metadata-directive", "x-amz-acl", "x-amz-storage-class", "x-amz-object-ownership", "RequestObjectTag/a",
                 "ExistingObjectTag/a", "object-lock-mode", "object-lock-legal-hold"]
