@@ -84,16 +84,17 @@ impl CircuitBreaker {
         }
     }
 
-    /// Whether the part has failed repeatedly, and has not yet worked again for as long as it was last skipped.
+    /// Whether the part has failed repeatedly, and is still skipped or on probation.
     pub fn keeps_failing(&self, now: Instant) -> bool {
-        self.failures > 1 && (self.state == BreakerState::Open || now - self.failed_at < 2 * self.backoff())
+        self.probation_end().is_some_and(|end| self.state == BreakerState::Open || now < end)
     }
 
     /// Returns the time until which the part should get only work that is cheap to repeat; `None` after a single failure. The
-    /// back-off alone is too short for work that lasts longer than the gap between two failures.
+    /// back-off alone is too short for work that lasts longer than the gap between two failures. After a long back-off, the
+    /// part must work for as long again.
     pub fn probation_end(&self) -> Option<Instant> {
         let (_, longest) = BREAKER_BACKOFF;
-        (self.failures > 1).then_some(self.failed_at + longest)
+        (self.failures > 1).then(|| self.failed_at + longest.max(2 * self.backoff()))
     }
 
     fn open(&mut self, now: Instant) {
@@ -135,6 +136,8 @@ mod tests {
             breaker.end_probe(true, now);
             breaker.record_success();
             assert_eq!(breaker.probation_end(), is_repeated.then_some(end));
+            assert_eq!(breaker.keeps_failing(Instant(end.as_nanos() - 1)), is_repeated);
+            assert!(!breaker.keeps_failing(end));
         }
     }
 

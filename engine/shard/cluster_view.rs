@@ -16,6 +16,7 @@ use crate::drives::DriveStatus;
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io::DiskFault;
+use crate::limits::SMALL_BLOB_BYTES;
 use crate::placement::layout::Layout;
 use crate::placement::plan::{Condition, Topology};
 use crate::placement::{DriveId, Partition, Profile};
@@ -121,12 +122,12 @@ impl ClusterView {
         }
     }
 
-    /// Chooses the drives for the shards of a new blob.
+    /// Chooses the drives for the shards of a new blob. `size` is its length in bytes, if that is known.
     ///
     /// # Errors
     /// [`Error::Busy`] if too few drives work, or the disk with this node's metadata is hung; [`Error::Full`] if the others
     /// have no room.
-    pub fn place(&self, partition: Partition) -> Result<Placement> {
+    pub fn place(&self, partition: Partition, size: Option<u64>) -> Result<Placement> {
         // This node could not apply the commit.
         if self.0.local.node_drives().system.is_hung() {
             return Err(super::deadline::DISK_STALLED);
@@ -142,8 +143,10 @@ impl ClusterView {
             return only.check_disk().map(|()| Placement::local(&only));
         }
         let is_up = |drive| self.condition(drive) == Condition::Up;
-        let mut placed =
-            layout.place(partition, |drive| is_up(drive) && !self.0.links.is_on_probation(drive.node()));
+        // A small blob is written in one message, so a link that flaps hardly ever breaks under it.
+        let is_streamed = size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
+        let is_avoided = |drive: DriveId| is_streamed && self.0.links.is_on_probation(drive.node());
+        let mut placed = layout.place(partition, |drive| is_up(drive) && !is_avoided(drive));
         if placed.is_none() {
             placed = layout.place(partition, is_up);
         }

@@ -226,9 +226,14 @@ impl Links {
         self.0.nodes.borrow().get(&node).is_some_and(|peer| peer.health.is_skipped())
     }
 
-    /// Whether uploads avoid a node while other nodes can take them, because its links have failed repeatedly of late.
+    /// Whether large uploads avoid a node while other nodes can take them, because its links have failed repeatedly of late.
+    /// If those to most peers have, the cause is at this node, and avoiding them would only cost redundancy.
     pub fn is_on_probation(&self, node: u16) -> bool {
-        self.0.nodes.borrow().get(&node).is_some_and(|peer| peer.health.is_on_probation())
+        let peers = self.0.nodes.borrow();
+        if !peers.get(&node).is_some_and(|peer| peer.health.is_on_probation()) {
+            return false;
+        }
+        2 * peers.values().filter(|peer| peer.health.is_on_probation()).count() <= peers.len()
     }
 
     /// Returns how the links to a node keep failing, if they do.

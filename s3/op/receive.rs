@@ -98,7 +98,7 @@ pub(super) fn new_writer(
     let (encryptor, key) = new_data_key(&ex.service.keys, master, customer_key, data_id)?.unzip();
     let mut writer = BlobWriter::new(
         &ex.service.bytes,
-        ex.service.cluster.place(partition)?,
+        ex.service.cluster.place(partition, size)?,
         ex.holder,
         partition,
         data_id,
