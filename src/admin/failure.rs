@@ -85,7 +85,8 @@ pub(super) async fn predict(
     admin.metadata.census().for_each(|_| true, add).await;
     let examples = dependents::find(admin, fails, |drive| before.is_verified(drive)).await?.examples;
     let keeps_quorum = |voters: &[u32]| {
-        2 * status.ready_among(voters).filter(|it| !node_fails(it.number)).count() > voters.len()
+        let left: Vec<_> = status.ready_among(voters).filter(|it| !node_fails(it.number)).collect();
+        2 * status.count_linked(&left) > voters.len()
     };
     Ok(FailureReport {
         has_quorum: status.voter_sets().all(keeps_quorum),

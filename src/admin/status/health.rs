@@ -273,16 +273,16 @@ pub fn faulty_links(status: &Status) -> BTreeMap<[&str; 2], LinkFault> {
     faulty
 }
 
-/// Returns how many ready nodes would have to be left out for the others to reach each other, and have no faulty link.
-pub(super) fn count_badly_linked(status: &Status) -> usize {
+/// Returns how many of these members would have to be left out for the others to reach each other, and have no faulty link.
+pub(super) fn count_badly_linked(status: &Status, members: &[&Member]) -> usize {
     let mut faulty = faulty_links(status);
-    let is_ready = |number: u32| status.members.iter().any(|it| it.number == number && status.is_ready(it));
-    for from in status.members.iter().filter(|from| status.is_ready(from)) {
+    for from in members {
         let Some(report) = status.of(from) else { continue };
-        for to in report.members.iter().filter(|to| !to.reachable && is_ready(to.number)) {
+        for to in report.members.iter().filter(|to| !to.reachable) {
             faulty.insert([from.name.as_str(), to.name.as_str()], LinkFault::Unstable);
         }
     }
+    faulty.retain(|ends, _| ends.iter().all(|end| members.iter().any(|member| member.name == *end)));
     let mut count = 0;
     while let Some(node) = most_frequent_end(&faulty) {
         faulty.retain(|ends, _| !ends.contains(&node));

@@ -425,6 +425,11 @@ impl Status {
         self.members.iter().filter(|member| numbers.contains(&member.number) && self.is_ready(member))
     }
 
+    /// Returns how many of these members can work together: they reach each other, and no link between them is faulty.
+    pub fn count_linked(&self, members: &[&Member]) -> usize {
+        members.len() - health::count_badly_linked(self, members)
+    }
+
     /// Returns the statuses of this node and of all members that responded.
     pub fn all(&self) -> impl Iterator<Item = &Status> {
         [self].into_iter().chain(self.members.iter().filter_map(|member| member.status.as_deref()))

@@ -41,11 +41,9 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
         return Tolerates { drives: tolerates.drives, ..Tolerates::default() };
     }
-    // The nodes that remain must also reach each other.
-    let badly_linked = super::health::count_badly_linked(status);
     for voters in status.voter_sets() {
         let ready: Vec<&Member> = status.ready_among(voters).collect();
-        let spare = ready.len().saturating_sub(voters.len() / 2 + 1 + badly_linked);
+        let spare = status.count_linked(&ready).saturating_sub(voters.len() / 2 + 1);
         tolerates.nodes = tolerates.nodes.min(spare as u32);
         tolerates.hosts =
             tolerates.hosts.min(domains_within(ready.iter().map(|it| (&it.zone, &it.host)), spare));
@@ -70,7 +68,7 @@ mod tests {
     use engine::placement::layout::{Layout, LayoutDrive, Role};
 
     use super::*;
-    use crate::admin::status::examples::cluster;
+    use crate::admin::status::examples::{cluster, report};
 
     /// Regression: `status` called writes impossible while they succeeded over a link that had just broken once.
     #[test]
@@ -88,6 +86,18 @@ mod tests {
         assert!(!accepts_writes(&topology, |_| false));
         topology.conditions[1] = Condition::Faulty;
         assert!(!attempts_writes(&topology));
+    }
+
+    #[test]
+    fn only_a_faulty_link_between_voters_lowers_what_the_quorum_tolerates() {
+        let data = Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
+        let mut status = cluster(4);
+        status.raft.as_mut().unwrap().voters.pop();
+        (1..4).for_each(|at| report(&mut status, at).raft = None);
+        report(&mut status, 1).members[3].reachable = false;
+        assert_eq!(with_quorum(&status, data).nodes, 1);
+        report(&mut status, 1).members[2].reachable = false;
+        assert_eq!(with_quorum(&status, data).nodes, 0);
     }
 
     #[test]

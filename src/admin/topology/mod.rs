@@ -357,14 +357,22 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
         // A learner takes over the vote.
         seats.extend(staying().find(|member| !voters.contains(&member.number) && status.is_ready(member)));
     }
-    let (all, ready) = (seats.len(), seats.iter().filter(|member| status.is_ready(member)).count());
-    if 2 * ready > all {
-        return Ok(());
+    let all = seats.len();
+    seats.retain(|member| status.is_ready(member));
+    let ready = seats.len();
+    if 2 * ready <= all {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "without {name}, {ready} of {all} voters would be ready, which is not a quorum: first start or remove the nodes \
+             that are down"
+        )));
     }
-    Err(ErrorCode::FailedPrecondition.with(format!(
-        "without {name}, {ready} of {all} voters would be ready, which is not a quorum: first start or remove the nodes \
-         that are down"
-    )))
+    if 2 * status.count_linked(&seats) <= all {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "without {name}, the voters could form a quorum only over a faulty link: first mend the link that `hamster status` \
+             names"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the free bytes of the drives whose nodes have reported them.
@@ -430,7 +438,7 @@ mod tests {
     use raft::state::record::MemberRecord;
 
     use super::*;
-    use crate::admin::status::examples::{cluster, kill};
+    use crate::admin::status::examples::{cluster, kill, report};
 
     #[test]
     fn a_node_is_removed_only_if_the_remaining_voters_have_a_quorum() {
@@ -445,6 +453,15 @@ mod tests {
         assert!(allows(&four, 2), "the learner takes over");
         kill(&mut four, 3);
         assert!(!allows(&four, 2));
+    }
+
+    /// Regression: the node stayed `leaving`, and the other two refused writes.
+    #[test]
+    fn a_node_is_not_removed_while_the_link_between_the_others_is_down() {
+        let mut status = cluster(3);
+        report(&mut status, 1).members[2].reachable = false;
+        assert!(check_quorum(&status, 1, "n").is_err_and(|error| error.to_string().contains("faulty link")));
+        assert!(check_quorum(&status, 3, "n").is_ok());
     }
 
     #[test]
