@@ -175,6 +175,7 @@ def test_uploads_at_the_other_nodes_survive_a_faulty_link_and_status_names_it(ne
     def upload_until_named():
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(upload, 2 * clients))
+        assert "drive_unverified" not in healthy[0].checks()
         return len(keys) >= 24 and f"network of {faulty.name}" in advice_on_links(healthy[0])
 
     with fault(network, faulty, healthy):

@@ -268,7 +268,8 @@ fn drives(
             state: state.into(),
             fault: report.and_then(|own| own.fault).or(fault.map(fault_number)),
             cause: cause.or_else(|| report?.cause.clone()),
-            verified: topology.is_verified(id),
+            verified: topology.is_verified(id)
+                || (topology.condition(id) == Condition::Skipped && !topology.unverified.contains(&id)),
             full: is_full || report.is_some_and(|own| own.full),
             slow: is_slow || report.is_some_and(|own| own.slow),
             capacity_bytes: record.capacity_bytes,

@@ -372,7 +372,7 @@ fn drive(health: &mut Health, member: &Member, drive: &Drive) {
         let next_step =
             format!("{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it");
         warn("drive_fault", &format!("is {fault}{cause}"), &next_step);
-    } else if !drive.verified && member.link_fault.is_none() {
+    } else if !drive.verified {
         warn(
             "drive_unverified",
             "has not checked its contents since the start",
