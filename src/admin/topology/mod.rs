@@ -246,7 +246,8 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     let is_new = command.applied_to(&member.record).as_ref() != Some(&member.record);
     let mut forecast = preview::Forecast::new(after.clone(), &free_space(&status::with_peers(admin).await));
     admin.metadata.census().for_each(|_| true, |group, count| forecast.add(group, count)).await;
-    let asks = is_new && (proposal.lowers_protection() || forecast.without_room.blobs > 0);
+    let has_drawback =
+        proposal.lowers_protection() || forecast.without_room.blobs > 0 || forecast.weakened.blobs > 0;
     let report = &mut proposal.report;
     report.facts.push(format!(
         "to move: {}, for which {} are written",
@@ -265,7 +266,13 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
             "{blocked} cannot move until the nodes or drives that are out return or are replaced"
         ));
     }
-    if asks {
+    if forecast.weakened.blobs > 0 {
+        report.facts.push(format!(
+            "{} keep an earlier profile, and will tolerate fewer failures (REDUCED): `hamster optimize` re-encodes them",
+            Count::from(forecast.weakened)
+        ));
+    }
+    if is_new && has_drawback {
         report.question = format!("Drain {}?", report.name);
     }
     Ok(proposal)

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use engine::limits::RESERVE_BYTES;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::{Layout, LayoutDrive, Role};
-use engine::placement::plan::{Action, Condition, Reason, Topology};
+use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
 use engine::placement::{DriveId, Profile};
 
 use crate::admin::status::{Tolerates, tolerance};
@@ -87,6 +87,9 @@ pub struct Forecast {
     pub without_room: BlobCount,
     /// The blobs that cannot move whatever the free space.
     pub without_drive: BlobCount,
+    /// The blobs that keep an earlier profile, and tolerate fewer failures once they have moved. What the cluster's profile
+    /// tolerates says nothing about them.
+    pub weakened: BlobCount,
 }
 
 impl Forecast {
@@ -95,15 +98,15 @@ impl Forecast {
         let room_of = |id| free.get(&id).map_or(u64::MAX, |free| free.saturating_sub(RESERVE_BYTES));
         let room = layout.drives().iter().map(|drive| room_of(drive.id)).collect();
         let healthy = Topology::healthy(layout);
-        let (moved, written_bytes, without_room, without_drive) = Default::default();
         Forecast {
             limited: healthy.clone(),
             healthy,
             room,
-            moved,
-            written_bytes,
-            without_room,
-            without_drive,
+            moved: BlobCount::default(),
+            written_bytes: 0,
+            without_room: BlobCount::default(),
+            without_drive: BlobCount::default(),
+            weakened: BlobCount::default(),
         }
     }
 
@@ -113,6 +116,7 @@ impl Forecast {
             return;
         }
         self.moved += count;
+        let before = self.tolerance(&group);
         while self.must_move(&group) {
             let Some(action) = next_action(&self.healthy, &group) else { return self.without_drive += count };
             let size = match action {
@@ -127,6 +131,24 @@ impl Forecast {
             let Some(action) = next_action(&self.limited, &group) else { return self.without_room += count };
             self.take(&mut group, count, action);
         }
+        let keeps_its_profile = group.profile != group.wanted(self.healthy.layout.profile());
+        if keeps_its_profile && self.tolerance(&self.spread(group)).falls_short_of(before) {
+            self.weakened += count;
+        }
+    }
+
+    fn tolerance(&self, group: &Group) -> Tolerates {
+        self.healthy.assess(&self.healthy, group).tolerance.into()
+    }
+
+    /// Returns a group as it is once its shards share no more failure domains than necessary.
+    fn spread(&self, mut group: Group) -> Group {
+        while let Some(Step { reason: Reason::Spread, action: Action::Move { shard, to }, .. }) =
+            self.healthy.plan(&group)
+        {
+            group.drives[shard] = to;
+        }
+        group
     }
 
     fn must_move(&self, group: &Group) -> bool {
@@ -212,6 +234,33 @@ mod tests {
             forecast(&[(1, 1, Active), (2, 1, Active), (3, 1, Draining), (4, 1, Out)], &[9000; 4]),
             (0, 0, 3)
         );
+    }
+
+    /// Regression: a drain took such blobs from one tolerated zone to none, and did not ask.
+    #[test]
+    fn blobs_that_keep_a_wider_profile_may_be_weakened_although_the_profile_is_not() {
+        let weakened = |drives_of_last_node: u16| {
+            let mut drives = Vec::new();
+            for (node, count) in [(1, 2), (2, 2), (3, drives_of_last_node), (4, 2)] {
+                for number in 1..=count {
+                    let is_drained = (node, number) == (3, 1);
+                    drives.push(LayoutDrive {
+                        id: DriveId::new(node, number),
+                        weight: 1,
+                        zone: (node % 3).to_string(),
+                        host: node.to_string(),
+                        role: if is_drained { Role::Draining } else { Role::Active },
+                    });
+                }
+            }
+            let layout = Layout::new(drives, Some(Profile { k: 2, m: 1 }), None);
+            let mut forecast = Forecast::new(Rc::new(layout), &BTreeMap::new());
+            let drives = (1..=3).flat_map(|node| [1, 2].map(|number| DriveId::new(node, number))).collect();
+            forecast.add(Group { profile: Profile { k: 4, m: 2 }, drives, ..Group::first_of(0) }, BLOBS);
+            forecast.weakened
+        };
+        assert_eq!(weakened(2), BLOBS);
+        assert_eq!(weakened(3), BlobCount::default());
     }
 
     /// Returns a layout with one node for each letter, in the zone of that name. The last nodes have these roles.
