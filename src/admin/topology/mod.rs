@@ -333,7 +333,7 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report.lost = lost.count.into();
         report.facts.push(match lost.count.blobs {
             0 => format!(
-                "no object is lost; {} lose a shard, which repair rebuilds where it can",
+                "no object is lost; {} lose a shard, and tolerate fewer failures, or none, until repair has rebuilt it",
                 Count::from(held)
             ),
             _ => format!("removing {} loses {lost}, unless drives that are down now return", report.name),
