@@ -15,6 +15,7 @@ use super::wire::{Transfer, Wire};
 use crate::error::{Code, S3Error};
 use crate::http::response::ResponseHead;
 use crate::limits::UNCHARGED_REPLY_BYTES;
+use crate::service::fair_semaphore::FairPermit;
 use crate::service::{RequestId, Service};
 
 /// Bodies up to this size are sent in one write with their head.
@@ -43,6 +44,8 @@ pub(crate) struct Reply {
     pub(crate) body: ReplyBody,
     /// Memory for the body from [`Reply::reserve`]. Without it, a long body may be refused for lack of memory.
     pub(crate) reserved: Option<BudgetPermit>,
+    /// The caller's share of that memory, which is held until the body is sent.
+    pub(crate) share: Option<FairPermit>,
 }
 
 /// The result of sending a reply.
@@ -60,7 +63,13 @@ pub(crate) enum Sent {
 impl Reply {
     /// A reply without a body.
     pub(crate) fn empty(status: u16) -> Reply {
-        Reply { status, headers: Vec::with_capacity(HEADERS_BYTES), body: ReplyBody::Empty, reserved: None }
+        Reply {
+            status,
+            headers: Vec::with_capacity(HEADERS_BYTES),
+            body: ReplyBody::Empty,
+            reserved: None,
+            share: None,
+        }
     }
 
     /// A reply with the XML document that `write` produces.
@@ -141,6 +150,7 @@ impl Reply {
     /// # Errors
     /// If the object cannot be read, or there is no memory to send it from, and nothing has been sent yet.
     pub(crate) async fn send(self, wire: &mut Wire, out: &mut Vec<u8>) -> Result<Sent, S3Error> {
+        let _share = self.share;
         let sent = match self.body {
             ReplyBody::Empty => wire.write_all(out).await,
             ReplyBody::Bytes(bytes) => {

@@ -106,7 +106,7 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if reply_bytes > XML_BODY_BYTES_MAX {
         return Err(Code::MaxMessageLengthExceeded.with("The result would be too long: list fewer objects."));
     }
-    let _share = ex.service.admission.admit_reply(ex.share(), reply_bytes).await?;
+    let share = ex.service.admission.admit_reply(ex.share(), reply_bytes).await?;
     let reserved = Reply::reserve(ex.holder, reply_bytes).await?;
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
     let entries = request.objects.iter().zip(&results).map(|(object, result)| match result {
@@ -119,6 +119,7 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     });
     let mut reply = Reply::xml(|out| deleted(request.quiet, entries, out));
     reply.reserved = Some(reserved);
+    reply.share = Some(share);
     let listed = request.objects.into_iter().zip(results).map(|(object, result)| ListedDelete {
         key: object.key,
         error: result.as_ref().err().map(S3Error::code),
