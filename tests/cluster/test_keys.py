@@ -109,6 +109,8 @@ def test_a_key_whose_creation_timed_out_is_not_reported_missing_before_it_appear
     point = disk.mounted("frozen", 2048)
     node = lab.add(data_dir=point / "data", drives=0)
     with disk.frozen(point):
-        assert "timed out" in node.verb("key", "create", "late", "--admin")[1]
-        assert "no key has the name" not in node.verb("key", "show", "late")[1]
+        code, said = node.verb("key", "create", "late", "--admin")
+        assert code == 3 and "may have taken effect" in said, said
+        code, said = node.verb("key", "show", "late")
+        assert code == 3 and "no key has the name" not in said, said
     until(lambda: "late" in node.does("key", "list"))
