@@ -35,7 +35,10 @@ pub(super) const DAY: Duration = Duration::from_millis(LIFECYCLE_DAY_MS);
 pub(super) const SKEW: Duration = Duration::from_secs(2);
 /// The age by which a cluster without faults has expired an object: its day, the wait for midnight, and a pause of the job.
 const AGE_MAX: Duration = Duration::from_millis(5 * LIFECYCLE_DAY_MS);
-const RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
+/// The first rule matches nothing. It makes the job scan the whole bucket, and not only the prefix of the second.
+const RULES: &str = "<LifecycleConfiguration>\
+    <Rule><Status>Enabled</Status><Filter><Prefix>unused/</Prefix></Filter><Expiration><Days>1</Days></Expiration></Rule>\
+    <Rule><Status>Enabled</Status><Filter><Prefix>old/</Prefix></Filter>\
     <Expiration><Days>1</Days></Expiration>\
     <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>\
     <Rule><Status>Disabled</Status><Filter><Prefix></Prefix></Filter><Expiration><Days>1</Days></Expiration>\
