@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use engine::io::sim::{Random, control};
 use engine::io::{now, sleep, spawn, timeout};
+use futures_lite::future::zip;
 use hamster::admin::api::{ChangeEncryption, EncryptionRequest};
 
 use super::mistakes::{self, LogLoss};
@@ -34,7 +35,7 @@ pub async fn play(cluster: &Rc<Cluster>, may_encrypt: bool, random: &mut Random)
         return Ok(());
     }
     if followers.len() >= 2 && cluster.setup.snapshot_every <= SHORT_LOG_ENTRIES && random.one_in(2) {
-        fall_behind_a_snapshot(cluster, &sentinel, &leader, followers[0].clone(), may_encrypt).await;
+        learn_from_snapshots(cluster, &leader, &followers[0], may_encrypt).await;
         return Ok(());
     }
     let scene = match followers.len() {
@@ -144,47 +145,38 @@ async fn freeze_the_leader(
     Ok(())
 }
 
-/// Makes a follower deaf just when it has forwarded a write, until the log that it lacks is purged. It then learns the outcome of
-/// that write, and perhaps that the cluster encrypts, only from a snapshot.
-async fn fall_behind_a_snapshot(
-    cluster: &Rc<Cluster>,
-    sentinel: &Sentinel,
-    leader: &Node,
-    follower: Rc<Node>,
-    may_encrypt: bool,
-) {
-    const CUT_OFF: Duration = Duration::from_secs(8);
+/// Lets a follower learn the outcome of its own write, and then that the cluster encrypts, only from snapshots.
+async fn learn_from_snapshots(cluster: &Rc<Cluster>, leader: &Node, follower: &Rc<Node>, may_encrypt: bool) {
     /// A key of the probes that hardly ever changes.
     const KEY: usize = 16;
     // By then the first requests of the other clients, whose commands would be mistaken for this one, have mostly ended.
     sleep(Duration::from_secs(2)).await;
-    let probes = cluster.probes.clone();
-    let address = follower.address();
-    let write = spawn(async move { probes.write_at(address, KEY, true).await });
+    let write = cluster.probes.write_at(follower.address(), KEY, true);
+    zip(write, fall_behind_the_log(cluster, leader, follower)).await;
+    cluster.probes.inspect(KEY, leader.address()).await;
+    if !may_encrypt {
+        return;
+    }
+    // Either request may fail. The second makes the follower's apply compare its settings with those of the others.
+    let enable = operator::call::<ChangeEncryption>(follower, &EncryptionRequest { rotate: false });
+    let _ = zip(enable, fall_behind_the_log(cluster, leader, follower)).await;
+    let _ = operator::call::<ChangeEncryption>(leader, &EncryptionRequest { rotate: true }).await;
+}
+
+/// Makes a follower deaf just when it has forwarded a command, until the entries that it lacks are purged.
+async fn fall_behind_the_log(cluster: &Rc<Cluster>, leader: &Node, follower: &Rc<Node>) {
+    const CUT_OFF: Duration = Duration::from_secs(8);
     if timeout(RECOVERY, control::reached("commands-forwarded")).await.is_err() {
-        write.await;
         return;
     }
     for other in cluster.nodes().iter().filter(|other| other.id != follower.id) {
         control::partition_one_way(other.id, follower.id, CUT_OFF);
     }
-    cluster.availability.excuse(RECOVERY);
-    let impaired = cluster.clone();
-    let fault = spawn(async move { impaired.impair(&[follower], CUT_OFF, RECOVERY).await });
-    let encrypts = may_encrypt && change_encryption(leader, false).await;
-    for _ in 0..3 * SHORT_LOG_ENTRIES {
-        sentinel.put(leader.address()).await;
-    }
-    fault.await;
-    write.await;
+    let fill_log = async {
+        for _ in 0..3 * SHORT_LOG_ENTRIES {
+            Sentinel(cluster.shared.clone()).put(leader.address()).await;
+        }
+    };
+    zip(cluster.impair(std::slice::from_ref(follower), CUT_OFF, RECOVERY), fill_log).await;
     sleep(RECOVERY).await;
-    cluster.probes.inspect(KEY, leader.address()).await;
-    if encrypts {
-        change_encryption(leader, true).await;
-    }
-}
-
-/// Enables encryption, or begins a rotation of the master key. Returns whether that was acknowledged.
-async fn change_encryption(node: &Node, rotate: bool) -> bool {
-    operator::call::<ChangeEncryption>(node, &EncryptionRequest { rotate }).await.is_ok()
 }
