@@ -49,7 +49,7 @@ impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unconfirmed => {
-                "a quorum of the other voters to confirm this new, copied or resynchronising data directory (start the other members)"
+                "a quorum of the other voters to confirm this new or copied data directory, or one that has lost its log (start the other members)"
             }
             Self::NoQuorum => "a quorum (no leader with a majority of the voters answers: start the members that are down)",
             Self::Behind => "the Raft log (this node is behind the leader)",
