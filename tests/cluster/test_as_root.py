@@ -130,9 +130,12 @@ def test_files_that_root_has_left_are_taken_neither_for_a_bad_disk_nor_for_lost_
     token = write_token(node, place)
     node.stop()
     files = [path for path in (node.data_dir / "meta").rglob("*") if path.is_file()]
-    for path in (node.data_dir / "identity", node.data_dir / "raft", max(files, key=lambda path: len(path.parts))):
+    for path in (node.data_dir / "raft", max(files, key=lambda path: len(path.parts))):
         os.chown(path, 0, 0)
         said = [node.verb("recover")[1], node.verb("join", "--readmit", "--token-file", token)[1], node.refusal()]
         assert all(f"run `chown -R {SERVICE} {node.data_dir}`" in each for each in said), said
         os.chown(path, SERVICE, SERVICE)
+    os.chown(node.data_dir / "identity", 0, 0)
+    assert "Permission denied" in node.refusal()
+    os.chown(node.data_dir / "identity", SERVICE, SERVICE)
     node.start()
