@@ -410,15 +410,20 @@ def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snap
     s3, absent = leader.s3(6), {"Objects": [{"Key": f"{n:01000}"} for n in range(1000)], "Quiet": True}
 
     def fill_log():
-        """Appends entries of a megabyte until the leader takes a snapshot, after which it purges its log."""
+        """Appends entries of a megabyte until the leader takes a snapshot, after which it purges its log. Returns their number."""
         before = leader.metric("hamster_raft_snapshot_index")
+        count = 0
         while leader.metric("hamster_raft_snapshot_index") == before:
             s3.delete_objects(Bucket=BUCKET, Delete=absent)
+            count += 1
         time.sleep(2)
+        return count
 
     late.kill()
     objects = mixed(leader)
-    fill_log()
+    # The leader gives up a transfer that stalls for a minute, so most of the way to the next snapshot is gone before the stall.
+    for _ in range(fill_log() * 4 // 5):
+        s3.delete_objects(Bucket=BUCKET, Delete=absent)
     late.spawn()
     deadline = time.monotonic() + 30
     while not has_temporary_file(late):
