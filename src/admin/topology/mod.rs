@@ -268,7 +268,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     }
     if forecast.weakened.blobs > 0 {
         report.facts.push(format!(
-            "{} keep an earlier profile, and will tolerate fewer failures (REDUCED): `hamster optimize` re-encodes them",
+            "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED)",
             Count::from(forecast.weakened)
         ));
     }

@@ -87,8 +87,8 @@ pub struct Forecast {
     pub without_room: BlobCount,
     /// The blobs that cannot move whatever the free space.
     pub without_drive: BlobCount,
-    /// The blobs that keep an earlier profile, and tolerate fewer failures once they have moved. What the cluster's profile
-    /// tolerates says nothing about them.
+    /// The blobs that tolerate fewer failures once they have moved. They may have another profile than the cluster, whose
+    /// tolerance then says nothing about them.
     pub weakened: BlobCount,
 }
 
@@ -131,8 +131,7 @@ impl Forecast {
             let Some(action) = next_action(&self.limited, &group) else { return self.without_room += count };
             self.take(&mut group, count, action);
         }
-        let keeps_its_profile = group.profile != group.wanted(self.healthy.layout.profile());
-        if keeps_its_profile && self.tolerance(&self.spread(group)).falls_short_of(before) {
+        if self.tolerance(&self.spread(group)).falls_short_of(before) {
             self.weakened += count;
         }
     }
@@ -261,6 +260,24 @@ mod tests {
         };
         assert_eq!(weakened(2), BLOBS);
         assert_eq!(weakened(3), BlobCount::default());
+    }
+
+    #[test]
+    fn blobs_that_are_re_encoded_to_less_parity_are_weakened_although_the_profile_stays() {
+        let ids: Vec<DriveId> =
+            (1..=3).flat_map(|node| [1, 2].map(|number| DriveId::new(node, number))).collect();
+        let drives = ids.iter().map(|id| LayoutDrive {
+            id: *id,
+            weight: 1,
+            zone: String::new(),
+            host: id.node().to_string(),
+            role: if *id == ids[5] { Role::Draining } else { Role::Active },
+        });
+        let layout = Layout::new(drives.collect(), Some(Profile { k: 2, m: 1 }), None);
+        let mut forecast = Forecast::new(Rc::new(layout), &BTreeMap::new());
+        let drives = ids.into_iter().collect();
+        forecast.add(Group { profile: Profile { k: 4, m: 2 }, drives, ..Group::first_of(0) }, BLOBS);
+        assert_eq!(forecast.weakened, BLOBS);
     }
 
     /// Returns a layout with one node for each letter, in the zone of that name. The last nodes have these roles.
