@@ -41,9 +41,12 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
         return Tolerates { drives: tolerates.drives, ..Tolerates::default() };
     }
+    // The nodes that remain must also reach each other. That includes the learners, since they hold shards.
+    let serving: Vec<&Member> = status.members.iter().filter(|member| status.is_ready(member)).collect();
+    let badly_linked = serving.len() - status.count_linked(&serving);
     for voters in status.voter_sets() {
         let ready: Vec<&Member> = status.ready_among(voters).collect();
-        let spare = status.count_linked(&ready).saturating_sub(voters.len() / 2 + 1);
+        let spare = ready.len().saturating_sub(voters.len() / 2 + 1 + badly_linked);
         tolerates.nodes = tolerates.nodes.min(spare as u32);
         tolerates.hosts =
             tolerates.hosts.min(domains_within(ready.iter().map(|it| (&it.zone, &it.host)), spare));
@@ -88,15 +91,14 @@ mod tests {
         assert!(!attempts_writes(&topology));
     }
 
+    /// Regression: after one more failure, the voter at that link could not read the objects that needed the learner.
     #[test]
-    fn only_a_faulty_link_between_voters_lowers_what_the_quorum_tolerates() {
+    fn a_faulty_link_to_a_learner_lowers_the_tolerated_failures_too() {
         let data = Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
         let mut status = cluster(4);
         status.raft.as_mut().unwrap().voters.pop();
-        (1..4).for_each(|at| report(&mut status, at).raft = None);
-        report(&mut status, 1).members[3].reachable = false;
         assert_eq!(with_quorum(&status, data).nodes, 1);
-        report(&mut status, 1).members[2].reachable = false;
+        report(&mut status, 1).members[3].reachable = false;
         assert_eq!(with_quorum(&status, data).nodes, 0);
     }
 
