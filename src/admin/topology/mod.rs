@@ -373,7 +373,9 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
              that are down"
         )));
     }
-    if 2 * status.count_linked(&seats) <= all {
+    // A node that is down carries no quorum now, so its removal makes nothing worse.
+    let is_serving = status.members.iter().any(|member| member.number == node && status.is_ready(member));
+    if is_serving && 2 * status.count_linked(&seats) <= all {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "without {name}, the voters could form a quorum only over a faulty link: first mend the link that `hamster status` \
              names"
@@ -469,6 +471,8 @@ mod tests {
         report(&mut status, 1).members[2].reachable = false;
         assert!(check_quorum(&status, 1, "n").is_err_and(|error| error.to_string().contains("faulty link")));
         assert!(check_quorum(&status, 3, "n").is_ok());
+        kill(&mut status, 0);
+        assert!(check_quorum(&status, 1, "n").is_ok());
     }
 
     #[test]
