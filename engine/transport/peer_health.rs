@@ -61,7 +61,7 @@ impl PeerHealth {
         result
     }
 
-    /// Whether uploads avoid the peer, because its links have failed repeatedly of late. Repair and reads still use it.
+    /// Whether large uploads avoid the peer, because its links have failed repeatedly of late. Repair and reads still use it.
     pub fn is_on_probation(&self) -> bool {
         let end = self.probation_end.load(Ordering::Relaxed);
         end > 0 && now().as_nanos() < end

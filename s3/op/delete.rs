@@ -16,7 +16,7 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::Object;
 use crate::iam::action::Action;
 use crate::iam::context::ConditionCache;
-use crate::limits::{DELETE_CONCURRENCY, XML_BODY_BYTES_MAX};
+use crate::limits::{DELETE_CONCURRENCY, UNCHARGED_REPLY_BYTES, XML_BODY_BYTES_MAX};
 use crate::request::checksum::DeclaredDigests;
 use crate::request::object_lock::{BYPASS, asks_to_bypass};
 use crate::service::audit::ListedDelete;
@@ -106,7 +106,11 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if reply_bytes > XML_BODY_BYTES_MAX {
         return Err(Code::MaxMessageLengthExceeded.with("The result would be too long: list fewer objects."));
     }
-    let share = ex.service.admission.admit_reply(ex.share(), reply_bytes).await?;
+    // A short reply takes none of the shared memory, so it need not queue behind long ones that nobody reads.
+    let mut share = None;
+    if reply_bytes > UNCHARGED_REPLY_BYTES {
+        share = Some(ex.service.admission.admit_reply(ex.share(), reply_bytes).await?);
+    }
     let reserved = Reply::reserve(ex.holder, reply_bytes).await?;
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
     let entries = request.objects.iter().zip(&results).map(|(object, result)| match result {
@@ -119,7 +123,7 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     });
     let mut reply = Reply::xml(|out| deleted(request.quiet, entries, out));
     reply.reserved = Some(reserved);
-    reply.share = Some(share);
+    reply.share = share;
     let listed = request.objects.into_iter().zip(results).map(|(object, result)| ListedDelete {
         key: object.key,
         error: result.as_ref().err().map(S3Error::code),

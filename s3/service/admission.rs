@@ -149,7 +149,7 @@ impl Admission {
         permit.ok_or_else(|| Code::SlowDown.with("This key has too many long documents in progress."))
     }
 
-    /// Waits until a write may reserve `bytes` for its reply. Hold the permit until the write is done.
+    /// Waits until a write may reserve `bytes` for its reply. Hold the permit until the reply is sent.
     ///
     /// # Errors
     /// `SlowDown` after [`QUEUE_TIMEOUT`].

@@ -7,7 +7,9 @@ import concurrent.futures
 import contextlib
 import hashlib
 import resource
+import select
 import signal
+import socket
 import threading
 import time
 import urllib.parse
@@ -161,3 +163,28 @@ def test_a_slow_drive_shows_in_health_and_reads_avoid_it(lab):
             stop.set()
             holding.result()
     other.shows(lambda status: status["health"]["status"] == "OK")
+
+
+def test_replies_that_nobody_reads_take_only_their_keys_share_and_delay_no_short_one(lab):
+    node = lab.add(cores=1)
+    raw = RawClient(node.user)
+
+    def delete(version_id):
+        body = f"<Delete><Object><Key>k</Key><VersionId>{version_id}</VersionId></Object></Delete>".encode()
+        headers = {"content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()}
+        return raw.prepare("POST", f"/{BUCKET}", [("delete", "")], headers, body)
+
+    with contextlib.ExitStack() as stack:
+        # Each reply echoes the invalid id, and a quote takes six bytes there.
+        wires = [stack.enter_context(raw.connect()) for _ in range(8)]
+        for wire in wires:
+            wire.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            wire.send(delete('"' * 690_000))
+
+        def answered():
+            return len(select.select([wire.socket for wire in wires], [], [], 0)[0])
+
+        until(answered)
+        assert raw.exchange(delete("null")).status == 200
+        # Had the short request queued behind the others, they would have been answered, or refused, by now.
+        assert answered() < len(wires)
