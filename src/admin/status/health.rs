@@ -90,7 +90,7 @@ pub fn verdict(status: &Status) -> Health {
         liveness(&mut health, status, member);
         status.of(member).into_iter().for_each(|report| own_report(&mut health, &member.name, report));
         if member.reachable && member.is_counted() {
-            member.drives.iter().for_each(|it| drive(&mut health, member, it));
+            member.drives.iter().for_each(|it| drive(&mut health, status, member, it));
         }
     }
     for job in &status.jobs {
@@ -353,7 +353,16 @@ fn own_report(health: &mut Health, name: &str, report: &Status) {
     }
 }
 
-fn drive(health: &mut Health, member: &Member, drive: &Drive) {
+/// Whether a drive has yet to check its contents. Its own node knows best: over a failing link, the news may just not have arrived.
+fn is_unverified(status: &Status, member: &Member, drive: &Drive) -> bool {
+    let Some(report) = status.of(member) else {
+        return !drive.verified && !status.asked_peers && member.link_fault.is_none();
+    };
+    let own = report.members.iter().filter(|it| it.number == member.number);
+    own.flat_map(|it| &it.drives).any(|it| it.number == drive.number && !it.verified)
+}
+
+fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
     let name = format!("drive {} of {} ({})", drive.number, member.name, drive.path);
     let flags = format!("--node {} --drive {}", member.name, drive.number);
     let mut warn = |check, problem: &str, next_step: &str| {
@@ -372,7 +381,7 @@ fn drive(health: &mut Health, member: &Member, drive: &Drive) {
         let next_step =
             format!("{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it");
         warn("drive_fault", &format!("is {fault}{cause}"), &next_step);
-    } else if !drive.verified {
+    } else if is_unverified(status, member, drive) {
         warn(
             "drive_unverified",
             "has not checked its contents since the start",

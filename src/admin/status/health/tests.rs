@@ -32,7 +32,7 @@ fn each_problem_has_a_named_check_with_a_next_step() {
         (|it| report(it, 1).warnings.push("the clock is off (set it)".into()), Warn, "node_warning"),
         (|it| report(it, 1).suspect_shards = 1, Warn, "suspect_shards"),
         (|it| it.members[1].drives[0].set_fault(DiskFault::Missing), Warn, "drive_fault"),
-        (|it| it.members[1].drives[0].verified = false, Warn, "drive_unverified"),
+        (|it| report(it, 1).members[1].drives[0].verified = false, Warn, "drive_unverified"),
         (|it| it.members[1].drives[0].full = true, Warn, "drive_full"),
         (|it| it.members[1].drives[0].used_bytes = 20 << 40, Warn, "drive_almost_full"),
         (|it| it.jobs.push(failed_job(RECENT_ERROR)), Warn, "job_failing"),
@@ -106,7 +106,9 @@ fn drives_behind_a_failing_link_get_advice_on_the_network() {
     let mut status = cluster(3);
     status.data.stuck = SOME;
     status.data.skips_drives = true;
+    status.members[1].drives[0].verified = false;
     let checks = verdict(&status).checks;
+    assert!(checks.iter().all(|check| check.name != "drive_unverified"), "{checks:?}");
     let stuck = checks.iter().find(|check| check.name == "stuck").expect("the work is stuck");
     assert!(stuck.next_step.contains("network"), "{stuck:?}");
 }
