@@ -30,7 +30,7 @@ const RULES: &str = "<LifecycleConfiguration>\
 /// The rule that covers a key.
 #[derive(Clone, Copy, PartialEq)]
 enum Rule {
-    /// A current version gets a delete marker after a day.
+    /// A current version gets a delete marker after a day. As at AWS, a delete marker that is alone is removed at that age.
     Current,
     /// A version is removed a day after it became noncurrent, and so is a delete marker that is left alone.
     Noncurrent,
@@ -88,8 +88,9 @@ impl Key {
         let mut older_may_be_gone = true;
         for (place, version) in self.versions.iter_mut().enumerate().rev() {
             let is_old = place > 0 && version.replaced.is_some_and(is_a_day_ago);
+            let is_lone_marker = place == 0 && version.is_marker && older_may_be_gone;
             let has_expired = match self.rule {
-                Rule::Current => false,
+                Rule::Current => is_lone_marker && is_a_day_ago(version.written),
                 Rule::Noncurrent => is_old || version.is_marker && older_may_be_gone,
                 Rule::KeepOne => is_old && place > 1,
                 Rule::Tagged => is_old && version.is_tagged,
