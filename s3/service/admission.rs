@@ -326,7 +326,8 @@ mod tests {
     #[test]
     fn a_long_document_waits_while_its_own_key_has_too_many_in_flight() {
         on_a_node(async |service, address| {
-            let list = format!("<Delete><Object><Key>k</Key></Object>{}</Delete>", " ".repeat(20_000));
+            let object = format!("<Object><Key>{}</Key></Object>", "k".repeat(1000));
+            let list = format!("<Delete>{}</Delete>", object.repeat(40));
             for semaphore in [&service.admission.documents, &service.admission.replies] {
                 let head = waits_for(semaphore, address, "POST /bucket?delete=", &list).await;
                 assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
