@@ -53,6 +53,9 @@ pub struct Flags {
     /// Skip the seeds that have only one node
     #[arg(long)]
     clusters: bool,
+    /// Skip the seeds that have several nodes
+    #[arg(long, conflicts_with_all = ["clusters", "nodes"])]
+    no_clusters: bool,
     /// Run only clusters of this many nodes
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=100), conflicts_with = "long")]
     nodes: Option<u8>,
@@ -271,7 +274,11 @@ fn run_in_process(first: u64, flags: &Flags) -> ExitCode {
     }
     let mut total = Total::default();
     let seeds = (0..flags.seeds).map(|count| first.wrapping_add(count));
-    for seed in seeds.filter(|seed| !flags.clusters || cluster::is_chosen(*seed)) {
+    for seed in seeds {
+        let is_skipped = if cluster::is_chosen(seed) { flags.no_clusters } else { flags.clusters };
+        if is_skipped {
+            continue;
+        }
         total.add(seed, flags, &run(seed, flags, flags.canary, Trace::None));
         if flags.canary.is_some() && !total.failed.is_empty() {
             break;
@@ -306,7 +313,12 @@ fn run_in_children(first: u64, flags: &Flags) -> ExitCode {
     sums.print();
     sums.print_speed(timer.elapsed());
     sums.check_undecided();
-    if flags.fault.is_none() && flags.canary.is_none() && !flags.clusters && flags.nodes.is_none() {
+    if flags.fault.is_none()
+        && flags.canary.is_none()
+        && !flags.clusters
+        && !flags.no_clusters
+        && flags.nodes.is_none()
+    {
         sums.check_reach();
     }
     if sums.failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -320,7 +332,12 @@ pub fn chunk(from: u64, seeds: u64, flags: &Flags, planted: Option<&'static str>
     command.args(planted.iter().flat_map(|canary| ["--canary", *canary]));
     command.args(flags.nodes.map(|nodes| format!("--nodes={nodes}")));
     command.args(flags.long.then_some("--long"));
-    command.args((flags.clusters || planted.is_some_and(canaries::needs_a_cluster)).then_some("--clusters"));
+    if flags.clusters || planted.is_some_and(canaries::needs_a_cluster) {
+        command.arg("--clusters");
+    } else if flags.no_clusters || (flags.canaries && planted.is_some() && flags.nodes.is_none()) {
+        // A hunt would spend most of its time on the seeds with several nodes, which this bug does not need.
+        command.arg("--no-clusters");
+    }
     command
 }
 
