@@ -74,7 +74,7 @@ pub fn needs_a_cluster(canary: &str) -> bool {
 
 /// The others.
 const OF_ANY_SEED: &[&str] = &[
-    "hot-blob-by-its-number",
+    "hot-blob-by-its-origin",
     "date-never-goes-back",
     "start-after-before-the-token",
     "extents-of-another-blob-freed",
