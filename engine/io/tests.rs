@@ -346,6 +346,24 @@ fn a_task_outlives_its_handle_and_a_kept_handle_yields_its_value() {
     });
 }
 
+/// Regression: glommio ran a new task inside its caller, and the first request found the scheduler borrowed.
+#[test]
+fn tasks_start_in_order_after_their_caller_has_yielded() {
+    run(async {
+        let order = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
+        let start = |number: u32| {
+            let order = order.clone();
+            spawn(async move { order.borrow_mut().push(number) })
+        };
+        let tasks = [1, 2, 3].map(start);
+        order.borrow_mut().push(0);
+        for task in tasks {
+            task.await;
+        }
+        assert_eq!(*order.borrow(), [0, 1, 2, 3]);
+    });
+}
+
 #[test]
 fn sleeps_complete_in_deadline_order() {
     run(async {

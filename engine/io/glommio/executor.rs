@@ -103,7 +103,7 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// Starts a task on this core. It runs to completion whether or not the handle is kept.
+/// Starts a task on this core, once the caller yields. It runs to completion whether or not the handle is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
     let core = current();
     let key = core.tasks.borrow_mut().insert(None);
@@ -120,7 +120,9 @@ pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandl
         })
         .await
     };
-    JoinHandle(glommio::spawn_local(task).detach())
+    // `spawn_local` would run the task at once, inside the caller, which may hold a borrow that the task needs.
+    let queued = glommio::spawn_local_into(task, glommio::executor().current_task_queue());
+    JoinHandle(queued.unwrap_or_else(|error| unreachable!("the current task queue exists: {error}")).detach())
 }
 
 /// Runs a file operation to completion, even if the task stops waiting for it.

@@ -370,7 +370,7 @@ impl<T> Drop for JoinHandle<T> {
     }
 }
 
-/// Starts a task on this core. It runs to completion whether or not the handle is kept.
+/// Starts a task on this core, once the caller yields. It runs to completion whether or not the handle is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
     spawn_task(future, false)
 }
