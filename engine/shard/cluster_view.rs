@@ -8,6 +8,7 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use smallvec::SmallVec;
 
@@ -20,8 +21,11 @@ use crate::limits::SMALL_BLOB_BYTES;
 use crate::placement::layout::Layout;
 use crate::placement::plan::{Condition, Topology};
 use crate::placement::{DriveId, Partition, Profile};
-use crate::transport::link_pool::Links;
+use crate::transport::link_pool::{Links, SkippedPeer};
 use crate::transport::peer_health::LinkFault;
+
+/// Links that fail within this time of each other probably have one cause, such as a pause of this node.
+const COMMON_CAUSE_WINDOW: Duration = Duration::from_secs(2);
 
 struct Inner {
     local: ByteStore,
@@ -151,7 +155,12 @@ impl ClusterView {
             placed = layout.place(partition, is_up);
         }
         if placed.is_none() {
-            placed = layout.place(partition, |drive| self.reported_condition(drive) == Condition::Up);
+            placed = readmit_until_placed(self.0.links.skipped(), |avoided| {
+                let is_avoided = |drive: DriveId| avoided.iter().any(|peer| peer.node == drive.node());
+                layout.place(partition, |drive| {
+                    self.reported_condition(drive) == Condition::Up && !is_avoided(drive)
+                })
+            });
             crate::reach!("written-to-a-skipped-node", placed.is_some());
         }
         let Some((profile, drives)) = placed else {
@@ -198,5 +207,60 @@ impl ClusterView {
             is_damaged,
         };
         shards.map(holder).collect()
+    }
+}
+
+/// Calls `place` with fewer and fewer nodes to avoid, until it succeeds or none is left.
+///
+/// The node that failed longest ago is readmitted first, because it may only be waiting for its probe. Nodes that failed together
+/// are readmitted together, because to prefer one of them would only cost redundancy.
+fn readmit_until_placed<T>(
+    mut avoided: Vec<SkippedPeer>,
+    place: impl Fn(&[SkippedPeer]) -> Option<T>,
+) -> Option<T> {
+    loop {
+        if let Some(oldest) = avoided.iter().map(|peer| peer.failed_at).min() {
+            avoided.retain(|peer| peer.failed_at - oldest > COMMON_CAUSE_WINDOW);
+        }
+        let placed = place(&avoided);
+        if placed.is_some() || avoided.is_empty() {
+            return placed;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::Instant;
+
+    /// Returns the nodes that stay avoided if a write can do without `spare` of them. Node n failed at `failed_at_s[n]`.
+    fn still_avoided(failed_at_s: &[u64], spare: usize) -> Option<Vec<u16>> {
+        let peer = |(node, seconds): (u16, &u64)| SkippedPeer {
+            node,
+            failed_at: Instant(0) + Duration::from_secs(*seconds),
+        };
+        readmit_until_placed((0..).zip(failed_at_s).map(peer).collect(), |avoided| {
+            (avoided.len() <= spare).then(|| avoided.iter().map(|peer| peer.node).collect())
+        })
+    }
+
+    /// Regression: a node that skipped all peers after a pause wrote to the one whose link was really bad.
+    #[test]
+    fn the_node_that_failed_last_is_the_last_resort() {
+        assert_eq!(still_avoided(&[10, 30, 20], 2), Some(vec![1, 2]));
+        assert_eq!(still_avoided(&[10, 30, 20], 1), Some(vec![1]));
+        assert_eq!(still_avoided(&[10, 30, 20], 0), Some(vec![]));
+    }
+
+    #[test]
+    fn nodes_that_failed_together_are_readmitted_together() {
+        assert_eq!(still_avoided(&[10, 30, 11], 2), Some(vec![1]));
+    }
+
+    #[test]
+    fn placement_is_tried_even_if_no_node_is_skipped_any_more() {
+        assert_eq!(still_avoided(&[], 0), Some(vec![]));
+        assert_eq!(readmit_until_placed(Vec::new(), |_| None::<()>), None);
     }
 }

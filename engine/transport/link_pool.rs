@@ -52,6 +52,15 @@ pub struct Peer {
     pub traffic: Traffic,
 }
 
+/// A node that is skipped because its links have failed.
+#[derive(Clone, Copy, Debug)]
+pub struct SkippedPeer {
+    /// Its number.
+    pub node: u16,
+    /// The time of the latest failure.
+    pub failed_at: Instant,
+}
+
 /// Records the latency of a read when dropped, even if the read was cancelled.
 pub struct TimedRead {
     peer: Option<Rc<PeerLinks>>,
@@ -224,6 +233,13 @@ impl Links {
     /// Whether a node is skipped while other nodes can do its work, because its links have failed.
     pub fn is_skipped(&self, node: u16) -> bool {
         self.0.nodes.borrow().get(&node).is_some_and(|peer| peer.health.is_skipped())
+    }
+
+    /// Returns all nodes that are skipped.
+    pub fn skipped(&self) -> Vec<SkippedPeer> {
+        let peers = self.0.nodes.borrow();
+        let skipped = peers.iter().filter(|(_, peer)| peer.health.is_skipped());
+        skipped.map(|(node, peer)| SkippedPeer { node: *node, failed_at: peer.health.failed_at() }).collect()
     }
 
     /// Whether large uploads avoid a node while other nodes can take them, because its links have failed repeatedly of late.

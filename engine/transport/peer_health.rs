@@ -47,6 +47,8 @@ pub struct PeerHealth {
 struct Record {
     breaker: CircuitBreaker,
     last_fault: LinkFault,
+    /// The time of the latest failure. Unlike the breaker, it also notes those that happen while the peer is skipped.
+    failed_at: Instant,
     exercised_at: Instant,
 }
 
@@ -72,6 +74,11 @@ impl PeerHealth {
         self.is_open.load(Ordering::Relaxed)
     }
 
+    /// Returns when the links to the peer, or a probe of them, last failed.
+    pub(super) fn failed_at(&self) -> Instant {
+        self.update(|record| record.failed_at)
+    }
+
     /// Returns the fault that an operator should know of. A single broken connection is none: the peer may have stopped.
     pub fn fault(&self) -> Option<LinkFault> {
         self.update(|record| {
@@ -95,6 +102,7 @@ impl PeerHealth {
 
     pub(super) fn record_failure(&self, fault: LinkFault) {
         self.update(|record| {
+            record.failed_at = now();
             if record.breaker.record_failure(now()) {
                 record.last_fault = fault;
             }
@@ -119,6 +127,11 @@ impl PeerHealth {
     }
 
     pub(super) fn end_probe(&self, has_passed: bool) {
-        self.update(|record| record.breaker.end_probe(has_passed, now()));
+        self.update(|record| {
+            if !has_passed {
+                record.failed_at = now();
+            }
+            record.breaker.end_probe(has_passed, now());
+        });
     }
 }
