@@ -372,3 +372,49 @@ async fn keep_linked(links: Weak<Inner>, node: u16, peer: Weak<PeerLinks>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::block_on;
+
+    /// Makes the links to a node fail, and then their probe.
+    async fn fail_twice(links: &Links, node: u16) {
+        let health = links.peer_entry(node).health.clone();
+        health.record_failure(LinkFault::Unstable);
+        while !health.begin_probe() {
+            sleep(Duration::from_millis(50)).await;
+        }
+        health.end_probe(false);
+    }
+
+    #[test]
+    fn no_peer_is_on_probation_if_most_would_be() {
+        let test = async {
+            let links = Links::none();
+            let on_probation = || [1, 2, 3].map(|node| links.is_on_probation(node));
+            for node in 1..=3 {
+                links.peer_entry(node);
+            }
+            fail_twice(&links, 1).await;
+            assert_eq!(on_probation(), [true, false, false]);
+            fail_twice(&links, 2).await;
+            assert_eq!(on_probation(), [false; 3]);
+        };
+        block_on(test).expect("executor");
+    }
+
+    #[test]
+    fn a_failure_of_a_peer_that_is_skipped_already_is_its_latest() {
+        let test = async {
+            let links = Links::none();
+            let health = links.peer_entry(1).health.clone();
+            health.record_failure(LinkFault::Unstable);
+            let first = links.skipped()[0].failed_at;
+            sleep(Duration::from_millis(20)).await;
+            health.record_failure(LinkFault::Unstable);
+            assert!(links.skipped()[0].failed_at > first);
+        };
+        block_on(test).expect("executor");
+    }
+}
