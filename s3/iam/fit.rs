@@ -15,6 +15,7 @@ use super::condition::Condition;
 use super::context::Key;
 use super::json::Json;
 use super::policy::{Holder, S3_ARN, Statement};
+use crate::request::name::BucketName;
 
 /// The actions of features that Hamster lacks, which published policies list next to the others. No request escapes a Deny of them.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
@@ -164,7 +165,7 @@ fn check_statement(
 fn names_an_impossible_bucket(resource: &str) -> bool {
     let Some(path) = resource.strip_prefix(S3_ARN) else { return false };
     let mut name = path.bytes().take_while(|byte| !b"/*?$".contains(byte));
-    name.any(|byte| !matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-'))
+    !name.all(BucketName::may_contain)
 }
 
 /// Returns the names of the keys of a `Condition`, in the order of its parsed conditions.

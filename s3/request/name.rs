@@ -20,6 +20,11 @@ impl BucketName {
         }
     }
 
+    /// Whether a name may contain this character.
+    pub fn may_contain(byte: u8) -> bool {
+        byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.'
+    }
+
     fn is_valid(name: &str) -> bool {
         const PREFIXES: [&str; 3] = ["xn--", "sthree-", "amzn-s3-demo-"];
         const SUFFIXES: [&str; 5] = ["-s3alias", "--ol-s3", ".mrap", "--x-s3", "--table-s3"];
@@ -28,9 +33,8 @@ impl BucketName {
             alphanumeric(label.first()) && alphanumeric(label.last())
         };
         let labels = || name.as_bytes().split(|b| *b == b'.');
-        let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'.';
         (3..=63).contains(&name.len())
-            && name.bytes().all(allowed)
+            && name.bytes().all(Self::may_contain)
             && labels().all(label)
             && !(name.bytes().all(|b| b.is_ascii_digit() || b == b'.') && labels().count() == 4)
             && !PREFIXES.iter().any(|prefix| name.starts_with(prefix))
