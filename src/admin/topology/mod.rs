@@ -373,9 +373,8 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
              that are down"
         )));
     }
-    // A node that is down carries no quorum now, so its removal makes nothing worse.
-    let is_serving = status.members.iter().any(|member| member.number == node && status.is_ready(member));
-    if is_serving && 2 * status.count_linked(&seats) <= all {
+    // This holds for a node that is down too: it may only be paused, and a removal is final.
+    if 2 * status.count_linked(&seats) <= all {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "without {name}, the voters could form a quorum only over a faulty link: first mend the link that `hamster status` \
              names"
@@ -472,7 +471,7 @@ mod tests {
         assert!(check_quorum(&status, 1, "n").is_err_and(|error| error.to_string().contains("faulty link")));
         assert!(check_quorum(&status, 3, "n").is_ok());
         kill(&mut status, 0);
-        assert!(check_quorum(&status, 1, "n").is_ok());
+        assert!(check_quorum(&status, 1, "n").is_err_and(|error| error.to_string().contains("faulty link")));
     }
 
     #[test]
