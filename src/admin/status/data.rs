@@ -63,6 +63,16 @@ impl Tolerates {
         [("drive", self.drives), ("node", self.nodes), ("host", self.hosts), ("zone", self.zones)]
     }
 
+    /// Returns the failures that both tolerate.
+    pub fn least(self, other: Tolerates) -> Tolerates {
+        Tolerates {
+            drives: self.drives.min(other.drives),
+            nodes: self.nodes.min(other.nodes),
+            hosts: self.hosts.min(other.hosts),
+            zones: self.zones.min(other.zones),
+        }
+    }
+
     /// Whether fewer failures of any kind are tolerated than by `other`.
     pub fn falls_short_of(self, other: Tolerates) -> bool {
         self.by_domain().into_iter().zip(other.by_domain()).any(|((_, own), (_, other))| own < other)

@@ -36,7 +36,8 @@ pub fn of_new_blobs(topology: &Topology) -> Tolerates {
     redundancy.tolerance.unwrap_or_default().into()
 }
 
-/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of ready voters.
+/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of ready voters. While a link is
+/// faulty, it also lowers all of them to those that its ends report.
 pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
         return Tolerates { drives: tolerates.drives, ..Tolerates::default() };
@@ -44,6 +45,10 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     // The nodes that remain must also reach each other. That includes the learners, since they hold shards.
     let serving: Vec<&Member> = status.members.iter().filter(|member| status.is_ready(member)).collect();
     let badly_linked = serving.len() - status.count_linked(&serving);
+    if badly_linked > 0 {
+        // Only the ends of a faulty link know which shards they cannot read.
+        tolerates = status.all().map(|report| report.data.tolerates).fold(tolerates, Tolerates::least);
+    }
     for voters in status.voter_sets() {
         let ready: Vec<&Member> = status.ready_among(voters).collect();
         let spare = ready.len().saturating_sub(voters.len() / 2 + 1 + badly_linked);
@@ -100,6 +105,21 @@ mod tests {
         assert_eq!(with_quorum(&status, data).nodes, 1);
         report(&mut status, 1).members[3].reachable = false;
         assert_eq!(with_quorum(&status, data).nodes, 0);
+    }
+
+    /// Regression: five voters had one to spare, so a failure was promised after which an end of the link lacked shards.
+    #[test]
+    fn the_ends_of_a_faulty_link_limit_the_tolerated_failures() {
+        let mut status = cluster(5);
+        let data = status.data.tolerates;
+        report(&mut status, 1).data.tolerates = Tolerates::default();
+        assert_eq!(
+            with_quorum(&status, data),
+            data,
+            "without a faulty link, the peer's counts are only older"
+        );
+        report(&mut status, 1).members[3].reachable = false;
+        assert_eq!(with_quorum(&status, data), Tolerates::default());
     }
 
     #[test]
