@@ -268,7 +268,8 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     }
     if forecast.weakened.blobs > 0 {
         report.facts.push(format!(
-            "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED)",
+            "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED); `hamster optimize` \
+             re-encodes those that keep an earlier profile",
             Count::from(forecast.weakened)
         ));
     }

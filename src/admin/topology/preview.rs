@@ -77,6 +77,8 @@ pub struct Forecast {
     healthy: Topology,
     /// The same, with the drives marked full that have no room for the current step.
     limited: Topology,
+    /// The new layout once the drives that are out have returned.
+    restored: Topology,
     /// The bytes that each drive of the layout can still take.
     room: Vec<u64>,
     /// The blobs that must move.
@@ -97,8 +99,10 @@ impl Forecast {
     pub fn new(layout: Rc<Layout>, free: &BTreeMap<DriveId, u64>) -> Forecast {
         let room_of = |id| free.get(&id).map_or(u64::MAX, |free| free.saturating_sub(RESERVE_BYTES));
         let room = layout.drives().iter().map(|drive| room_of(drive.id)).collect();
+        let restored = Topology::healthy(without_outages(&layout));
         let healthy = Topology::healthy(layout);
         Forecast {
+            restored,
             limited: healthy.clone(),
             healthy,
             room,
@@ -116,7 +120,7 @@ impl Forecast {
             return;
         }
         self.moved += count;
-        let before = self.tolerance(&group);
+        let before = group.clone();
         while self.must_move(&group) {
             let Some(action) = next_action(&self.healthy, &group) else { return self.without_drive += count };
             let size = match action {
@@ -131,13 +135,17 @@ impl Forecast {
             let Some(action) = next_action(&self.limited, &group) else { return self.without_room += count };
             self.take(&mut group, count, action);
         }
-        if self.tolerance(&self.spread(group)).falls_short_of(before) {
+        if self.is_weaker(&self.spread(group), &before) {
             self.weakened += count;
         }
     }
 
-    fn tolerance(&self, group: &Group) -> Tolerates {
-        self.healthy.assess(&self.healthy, group).tolerance.into()
+    /// Whether a group tolerates fewer failures than it did `before`, now or once the drives that are out have returned.
+    fn is_weaker(&self, group: &Group, before: &Group) -> bool {
+        [&self.healthy, &self.restored].into_iter().any(|topology| {
+            let tolerance = |group| Tolerates::from(topology.assess(topology, group).tolerance);
+            tolerance(group).falls_short_of(tolerance(before))
+        })
     }
 
     /// Returns a group as it is once its shards share no more failure domains than necessary.
@@ -262,22 +270,34 @@ mod tests {
         assert_eq!(weakened(3), BlobCount::default());
     }
 
-    #[test]
-    fn blobs_that_are_re_encoded_to_less_parity_are_weakened_although_the_profile_stays() {
+    /// Forecasts a 4+2 group on three nodes with two drives each and the profile 2+1. The last drive drains, and the first has
+    /// this role. Returns the blobs that are weakened.
+    fn weakened_by_less_parity(first_role: Role) -> BlobCount {
         let ids: Vec<DriveId> =
             (1..=3).flat_map(|node| [1, 2].map(|number| DriveId::new(node, number))).collect();
-        let drives = ids.iter().map(|id| LayoutDrive {
+        let roles = [first_role, Role::Active, Role::Active, Role::Active, Role::Active, Role::Draining];
+        let drives = ids.iter().zip(roles).map(|(id, role)| LayoutDrive {
             id: *id,
             weight: 1,
             zone: String::new(),
             host: id.node().to_string(),
-            role: if *id == ids[5] { Role::Draining } else { Role::Active },
+            role,
         });
         let layout = Layout::new(drives.collect(), Some(Profile { k: 2, m: 1 }), None);
         let mut forecast = Forecast::new(Rc::new(layout), &BTreeMap::new());
         let drives = ids.into_iter().collect();
         forecast.add(Group { profile: Profile { k: 4, m: 2 }, drives, ..Group::first_of(0) }, BLOBS);
-        assert_eq!(forecast.weakened, BLOBS);
+        forecast.weakened
+    }
+
+    #[test]
+    fn blobs_that_are_re_encoded_to_less_parity_are_weakened_although_the_profile_stays() {
+        assert_eq!(weakened_by_less_parity(Role::Active), BLOBS);
+    }
+
+    #[test]
+    fn an_outage_does_not_hide_that_blobs_lose_parity() {
+        assert_eq!(weakened_by_less_parity(Role::Out), BLOBS);
     }
 
     /// Returns a layout with one node for each letter, in the zone of that name. The last nodes have these roles.
