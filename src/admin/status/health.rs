@@ -475,7 +475,11 @@ fn notes(health: &mut Health, status: &Status) {
     }
     if data.other_profile.blobs > 0 {
         let message = format!("{} with another profile than {}", data.other_profile, data.profile);
-        note("other_profile", &message, "`hamster optimize` re-encodes those that repair leaves as they are");
+        note(
+            "other_profile",
+            &message,
+            "`hamster optimize` re-encodes those that repair leaves as they are, even if that lowers their parity",
+        );
     }
     if data.pending.rebalance.blobs > 0 {
         let message = format!("rebalancing {} to even out the drives", data.pending.rebalance);

@@ -147,8 +147,9 @@ exits, and the machine can return only with a new data directory.",
         summary: "Re-encode all objects to the cluster's current profile",
         description: "\
 After the cluster has grown, repair re-encodes objects only where that adds parity. This command
-re-encodes the others, which usually saves space. It runs at the repair rate, and waits until it is
-done. Ctrl-C stops only the waiting.",
+re-encodes the others, which usually saves space. Objects that have more parity than the profile lose
+it, and then tolerate fewer failures. The command runs at the repair rate, and waits until it is done.
+Ctrl-C stops only the waiting.",
         examples: &["hamster optimize --data-dir /var/lib/hamster", "hamster optimize --cancel"],
         flags: jobs::Flags::augment_args,
         run: |matches, out| jobs::optimize(&flags(matches)?, out),
