@@ -106,7 +106,7 @@ pub(super) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if reply_bytes > XML_BODY_BYTES_MAX {
         return Err(Code::MaxMessageLengthExceeded.with("The result would be too long: list fewer objects."));
     }
-    // A short reply takes none of the shared memory, so it need not queue behind long ones that nobody reads.
+    // A short reply takes hardly any memory, so it need not queue behind long ones that nobody reads.
     let mut share = None;
     if reply_bytes > UNCHARGED_REPLY_BYTES {
         share = Some(ex.service.admission.admit_reply(ex.share(), reply_bytes).await?);
