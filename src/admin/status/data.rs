@@ -63,13 +63,15 @@ impl Tolerates {
         [("drive", self.drives), ("node", self.nodes), ("host", self.hosts), ("zone", self.zones)]
     }
 
-    /// Returns the failures that both tolerate.
-    pub fn least(self, other: Tolerates) -> Tolerates {
+    /// Returns the failures that are certainly still tolerated once this many nodes have failed, whichever they are.
+    pub fn after_losing(self, count: u32) -> Tolerates {
+        let nodes = self.nodes.saturating_sub(count);
         Tolerates {
-            drives: self.drives.min(other.drives),
-            nodes: self.nodes.min(other.nodes),
-            hosts: self.hosts.min(other.hosts),
-            zones: self.zones.min(other.zones),
+            // Each drive that fails does at most the harm of its node.
+            drives: nodes,
+            nodes,
+            hosts: self.hosts.saturating_sub(count),
+            zones: self.zones.saturating_sub(count),
         }
     }
 

@@ -36,8 +36,8 @@ pub fn of_new_blobs(topology: &Topology) -> Tolerates {
     redundancy.tolerance.unwrap_or_default().into()
 }
 
-/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of ready voters. While a link is
-/// faulty, it also lowers all of them to those that its ends report.
+/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of ready voters. One end of each
+/// faulty link counts as failed already, because the other end can rely on neither its vote nor its shards.
 pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
         return Tolerates { drives: tolerates.drives, ..Tolerates::default() };
@@ -46,8 +46,7 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     let serving: Vec<&Member> = status.members.iter().filter(|member| status.is_ready(member)).collect();
     let badly_linked = serving.len() - status.count_linked(&serving);
     if badly_linked > 0 {
-        // Only the ends of a faulty link know which shards they cannot read.
-        tolerates = status.all().map(|report| report.data.tolerates).fold(tolerates, Tolerates::least);
+        tolerates = tolerates.after_losing(badly_linked as u32);
     }
     for voters in status.voter_sets() {
         let ready: Vec<&Member> = status.ready_among(voters).collect();
@@ -109,17 +108,13 @@ mod tests {
 
     /// Regression: five voters had one to spare, so a failure was promised after which an end of the link lacked shards.
     #[test]
-    fn the_ends_of_a_faulty_link_limit_the_tolerated_failures() {
+    fn a_faulty_link_costs_the_shards_of_one_node() {
         let mut status = cluster(5);
-        let data = status.data.tolerates;
-        report(&mut status, 1).data.tolerates = Tolerates::default();
-        assert_eq!(
-            with_quorum(&status, data),
-            data,
-            "without a faulty link, the peer's counts are only older"
-        );
         report(&mut status, 1).members[3].reachable = false;
-        assert_eq!(with_quorum(&status, data), Tolerates::default());
+        let one = Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
+        assert_eq!(with_quorum(&status, one), Tolerates::default());
+        let two = Tolerates { drives: 4, nodes: 2, hosts: 2, zones: 2 };
+        assert_eq!(with_quorum(&status, two), one);
     }
 
     #[test]
