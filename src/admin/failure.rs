@@ -45,6 +45,9 @@ pub struct FailureReport {
     /// The other drives that count as failed, because they have not verified their shards since their start.
     #[prost(uint32, tag = "7")]
     pub unverified_drives: u32,
+    /// The faulty links between nodes. Their ends may be unable to read more blobs than `unreadable`.
+    #[prost(uint32, tag = "8")]
+    pub faulty_links: u32,
 }
 
 pub(super) async fn predict(
@@ -96,5 +99,6 @@ pub(super) async fn predict(
         degraded: degraded.into(),
         examples: examples.into_iter().collect(),
         unverified_drives: before.unverified.iter().filter(|drive| !fails(**drive)).count() as u32,
+        faulty_links: status::faulty_links(&status).len() as u32,
     })
 }

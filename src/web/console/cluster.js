@@ -14,6 +14,7 @@ function prediction(report) {
     !hasQuorum ? ["error", "The cluster would lose its quorum, and serve no requests."]
     : unreadable.blobs > 0 ? ["error", "Some objects could not be read."]
     : !acceptsWrites ? ["warn", "Every object would stay readable, but new ones would be refused."]
+    : report.faulty_links > 0 ? ["warn", "Every object would stay readable, but perhaps not at the ends of a faulty link."]
     : ["ok", "Every object would stay readable, and writes would go on."];
   return h(".stack",
     notice(tone, verdict),
