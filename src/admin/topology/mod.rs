@@ -269,7 +269,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     if forecast.weakened.blobs > 0 {
         report.facts.push(format!(
             "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED); `hamster optimize` \
-             re-encodes those that keep an earlier profile",
+             re-encodes those that keep an earlier profile, even if that lowers their parity",
             Count::from(forecast.weakened)
         ));
     }
