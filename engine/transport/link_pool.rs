@@ -414,6 +414,9 @@ mod tests {
             sleep(Duration::from_millis(20)).await;
             health.record_failure(LinkFault::Unstable);
             assert!(links.skipped()[0].failed_at > first);
+            let before_the_probe = now() + Duration::from_millis(500);
+            fail_twice(&links, 1).await;
+            assert!(links.skipped()[0].failed_at > before_the_probe);
         };
         block_on(test).expect("executor");
     }
