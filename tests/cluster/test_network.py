@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from support.admin import call
 from support.lab import BUCKET, MIB, start_together, until
 from support.network import NetworkLab, own_network
 from support.session import FAULTS, Session
@@ -181,6 +182,7 @@ def test_uploads_at_the_other_nodes_survive_a_faulty_link_and_status_names_it(ne
     with fault(network, faulty, healthy):
         until(upload_until_named, 90, f"status to name {faulty.name}")
         healthy[1].check(dict.fromkeys(keys[:4] + keys[-4:], body))
+        until(lambda: call(healthy[0], "predict-failure")[1].get("faulty_links"), 30, "a prediction to count the faulty links")
     assert any(" has a faulty link" in node.log() for node in network.nodes)
 
 

@@ -15,7 +15,7 @@ def url(node):
     return f"http://{node.host}:{node.admin_port}"
 
 
-def send(node, method, path, body=b"", headers=(), source="127.0.0.1"):
+def send(node, method, path, body=b"", headers=(), source=""):
     """Sends a request to the admin port. Returns the status, the body (parsed if it is JSON) and the headers."""
     connection = http.client.HTTPConnection(node.host, node.admin_port, timeout=60, source_address=(source, 0))
     try:
