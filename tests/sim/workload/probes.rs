@@ -257,10 +257,15 @@ impl Probes {
         let length = self.write(key, true).await.ok_or("liveness: a write to an idle cluster failed")?;
         let whole: Rc<[u8]> = body(key, length).into();
         let mut readers = Vec::new();
-        for _ in 0..STAMPEDE {
+        for reader in 0..STAMPEDE {
             let (mut worker, whole) = (Worker::plain(&self.shared, server), whole.clone());
-            let first = random.index(length);
-            let last = (first + random.index(20_000)).min(length - 1);
+            let mut first = random.index(length);
+            let mut last = (first + random.index(20_000)).min(length - 1);
+            // Only a download that needs several reads pins its shards.
+            if reader % 2 == 1 {
+                first = 0;
+                last = length - 1;
+            }
             let request = request("GET", key).header("range", format!("bytes={first}-{last}"));
             readers.push(spawn(async move {
                 let (_, response) = worker.call(&request, &[PARTIAL]).await;
