@@ -273,16 +273,24 @@ pub fn faulty_links(status: &Status) -> BTreeMap<[&str; 2], LinkFault> {
     faulty
 }
 
-/// Returns how many of these members would have to be left out for the others to reach each other, and have no faulty link.
-pub(super) fn count_badly_linked(status: &Status, members: &[&Member]) -> usize {
+/// Returns the links between these members that are faulty or down, by the names of their ends.
+pub fn bad_links<'a>(status: &'a Status, members: &[&'a Member]) -> BTreeMap<[&'a str; 2], LinkFault> {
     let mut faulty = faulty_links(status);
     for from in members {
         let Some(report) = status.of(from) else { continue };
         for to in report.members.iter().filter(|to| !to.reachable) {
-            faulty.insert([from.name.as_str(), to.name.as_str()], LinkFault::Unstable);
+            let mut ends = [from.name.as_str(), to.name.as_str()];
+            ends.sort_unstable();
+            faulty.insert(ends, LinkFault::Unstable);
         }
     }
     faulty.retain(|ends, _| ends.iter().all(|end| members.iter().any(|member| member.name == *end)));
+    faulty
+}
+
+/// Returns how many of these members would have to be left out for the others to reach each other, and have no faulty link.
+pub(super) fn count_badly_linked(status: &Status, members: &[&Member]) -> usize {
+    let mut faulty = bad_links(status, members);
     let mut count = 0;
     while let Some(node) = most_frequent_end(&faulty) {
         faulty.retain(|ends, _| !ends.contains(&node));

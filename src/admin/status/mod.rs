@@ -11,7 +11,7 @@ pub(super) mod tolerance;
 pub(super) use collect::{get, local, with_peers};
 pub(super) use data::eta_seconds;
 pub use data::{Count, Data, Drive, DriveState, Job, Pending, Tolerates};
-pub use health::{Check, Health, Severity, faulty_links, verdict};
+pub use health::{Check, Health, Severity, bad_links, faulty_links, verdict};
 use raft::Role;
 use raft::state::record::EncryptionRecord;
 use schemars::JsonSchema;

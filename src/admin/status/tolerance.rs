@@ -7,7 +7,8 @@ use engine::placement::plan::{Condition, Topology};
 use engine::placement::redundancy::Redundancy;
 use engine::placement::{DriveId, PARTITIONS};
 
-use super::{Member, Status, Tolerates};
+use super::health::count_badly_linked;
+use super::{Member, Status, Tolerates, bad_links};
 
 /// The number of partitions that stand for all. They differ only if the failure domains have unequal sizes.
 const SAMPLED_PARTITIONS: usize = 32;
@@ -36,17 +37,21 @@ pub fn of_new_blobs(topology: &Topology) -> Tolerates {
     redundancy.tolerance.unwrap_or_default().into()
 }
 
-/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of ready voters. One end of each
-/// faulty link counts as failed already, because the other end can rely on neither its vote nor its shards.
+/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of ready voters. No node can rely
+/// on the vote or the shards of a peer behind a bad link, so the figures are those of the node that has the most such links.
 pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
         return Tolerates { drives: tolerates.drives, ..Tolerates::default() };
     }
     // The nodes that remain must also reach each other. That includes the learners, since they hold shards.
     let serving: Vec<&Member> = status.members.iter().filter(|member| status.is_ready(member)).collect();
-    let badly_linked = serving.len() - status.count_linked(&serving);
-    if badly_linked > 0 {
-        tolerates = tolerates.after_losing(badly_linked as u32);
+    let badly_linked = count_badly_linked(status, &serving);
+    let links = bad_links(status, &serving);
+    let count_bad_links =
+        |member: &&Member| links.keys().filter(|ends| ends.contains(&member.name.as_str())).count();
+    let most_peers_missed = serving.iter().map(count_bad_links).max().unwrap_or(0);
+    if most_peers_missed > 0 {
+        tolerates = tolerates.after_losing(most_peers_missed as u32);
     }
     for voters in status.voter_sets() {
         let ready: Vec<&Member> = status.ready_among(voters).collect();
@@ -115,6 +120,10 @@ mod tests {
         assert_eq!(with_quorum(&status, one), Tolerates::default());
         let two = Tolerates { drives: 4, nodes: 2, hosts: 2, zones: 2 };
         assert_eq!(with_quorum(&status, two), one);
+        report(&mut status, 3).members[1].reachable = false;
+        assert_eq!(with_quorum(&status, two), one, "both ends report the same link");
+        report(&mut status, 1).members[4].reachable = false;
+        assert_eq!(with_quorum(&status, two), Tolerates::default(), "one node lacks the shards of two");
     }
 
     #[test]
