@@ -45,7 +45,7 @@ pub struct FailureReport {
     /// The other drives that count as failed, because they have not verified their shards since their start.
     #[prost(uint32, tag = "7")]
     pub unverified_drives: u32,
-    /// The faulty links between nodes. Their ends may be unable to read more blobs than `unreadable`.
+    /// The links between the remaining nodes that are faulty or down. Their ends may be unable to read more blobs than `unreadable`.
     #[prost(uint32, tag = "8")]
     pub faulty_links: u32,
 }
@@ -91,6 +91,8 @@ pub(super) async fn predict(
         let left: Vec<_> = status.ready_among(voters).filter(|it| !node_fails(it.number)).collect();
         2 * status.count_linked(&left) > voters.len()
     };
+    let remaining: Vec<_> =
+        status.members.iter().filter(|it| status.is_ready(it) && !node_fails(it.number)).collect();
     Ok(FailureReport {
         has_quorum: status.voter_sets().all(keeps_quorum),
         accepts_writes: tolerance::accepts_writes(&before, fails),
@@ -99,6 +101,6 @@ pub(super) async fn predict(
         degraded: degraded.into(),
         examples: examples.into_iter().collect(),
         unverified_drives: before.unverified.iter().filter(|drive| !fails(**drive)).count() as u32,
-        faulty_links: status::faulty_links(&status).len() as u32,
+        faulty_links: status::bad_links(&status, &remaining).len() as u32,
     })
 }

@@ -182,8 +182,15 @@ def test_uploads_at_the_other_nodes_survive_a_faulty_link_and_status_names_it(ne
     with fault(network, faulty, healthy):
         until(upload_until_named, 90, f"status to name {faulty.name}")
         healthy[1].check(dict.fromkeys(keys[:4] + keys[-4:], body))
-        until(lambda: call(healthy[0], "predict-failure")[1].get("faulty_links"), 30, "a prediction to count the faulty links")
     assert any(" has a faulty link" in node.log() for node in network.nodes)
+
+
+def test_a_link_that_is_down_between_two_other_nodes_is_counted_in_predictions(network):
+    leader, one, other = leader_first(network, 3)
+    network.drop(one, [other])
+    until(lambda: call(leader, "predict-failure")[1].get("faulty_links") == 1, 30, "a prediction to count the link")
+    number = next(member["number"] for member in leader.status()["members"] if member["name"] == one.name)
+    assert call(leader, "predict-failure", targets=[{"node": number}])[1]["faulty_links"] == 0
 
 
 def test_a_long_upload_survives_a_link_that_flaps_more_often_than_it_lasts(network):

@@ -14,13 +14,13 @@ function prediction(report) {
     !hasQuorum ? ["error", "The cluster would lose its quorum, and serve no requests."]
     : unreadable.blobs > 0 ? ["error", "Some objects could not be read."]
     : !acceptsWrites ? ["warn", "Every object would stay readable, but new ones would be refused."]
-    : report.faulty_links > 0 ? ["warn", "Every object would stay readable, but perhaps not at the ends of a faulty link."]
     : ["ok", "Every object would stay readable, and writes would go on."];
   return h(".stack",
     notice(tone, verdict),
     facts([["Unreadable", blobs(unreadable)], ["Without redundancy", blobs(critical)], ["Degraded", blobs(degraded)]]),
     report.examples.length > 0 && h("div", "Among the unreadable objects:", h("ul", report.examples.map((example) => h("li", name(example))))),
     report.unverified_drives > 0 && notice("warn", `This counts ${counted(report.unverified_drives, "unverified drive")} as failed too. Ask again later.`),
+    report.faulty_links > 0 && notice("warn", `The nodes at the ends of ${counted(report.faulty_links, "faulty link")} may fail to read more objects than this says.`),
     h("small", "This includes the present faults, and no repair. Nothing was changed."));
 }
 
