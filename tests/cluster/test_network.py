@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from support.access import key_verb, new_key, statement
 from support.admin import call
 from support.lab import BUCKET, MIB, start_together, until
 from support.network import NetworkLab, own_network
@@ -101,6 +102,33 @@ def test_a_write_that_was_answered_with_an_error_never_takes_effect_later(networ
     network.reconnect()
     network.settle()
     # The node proposes whatever it has kept as soon as it reaches the leader, and so before these writes.
+    cut_off.fill("after", 10, 100)
+    for node in network.nodes:
+        node.check(newer)
+
+
+def test_the_failed_deletes_of_a_key_do_not_run_after_it_is_revoked(network):
+    """Regression: the node that was cut off proposed them once it returned, and nothing checked the key again."""
+    leader, other, cut_off = leader_first(network, 3)
+    deleter = new_key(cut_off, statement("DeleteObject", f"{BUCKET}/*"))
+    count = 12
+    objects = "".join(f"<Object><Key>k{number}</Key></Object>" for number in range(count))
+    body = f"<Delete>{objects}</Delete>".encode()
+    with contextlib.closing(Session(deleter)) as session:
+        extra = {"content-length": str(len(body)), "content-md5": base64.b64encode(hashlib.md5(body).digest()).decode(),
+                 "expect": "100-continue"}
+        head = session.signer.headers("POST", session.host, f"/{BUCKET}", [("delete", "")], extra, UNSIGNED)
+        session.wire = Wire(cut_off.s3_port, 60, host=cut_off.host)
+        session.wire.send(head_bytes("POST", f"/{BUCKET}?delete=", head))
+        # The node asks for the body once it has checked the key, for which it needs the leader.
+        assert session.wire.reply(False).status == 100
+        network.drop(cut_off, [leader, other])
+        session.wire.send(body)
+        assert b"<Deleted>" not in session.wire.final(False).body
+    key_verb(leader, "revoke", deleter.key_name)
+    newer = leader.fill("k", count, 100)
+    network.reconnect()
+    network.settle()
     cut_off.fill("after", 10, 100)
     for node in network.nodes:
         node.check(newer)
