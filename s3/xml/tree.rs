@@ -93,3 +93,23 @@ impl Element {
         self.text_of(name)?.map(|text| text.trim().parse().map_err(|_| malformed())).transpose()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_document_with_more_elements_than_its_limit_allows_is_refused() {
+        const ELEMENTS_MAX: usize = 8;
+        let parse = |children: usize| {
+            let document = format!("<r>{}</r>", "<a/>".repeat(children));
+            let parsing = Element::parse(document.as_bytes(), "r", ELEMENTS_MAX * BYTES_PER_ELEMENT);
+            engine::io::block_on(parsing)
+                .expect("executor")
+                .map(|root| root.len())
+                .map_err(|error| error.code())
+        };
+        assert_eq!(parse(ELEMENTS_MAX - 1), Ok(ELEMENTS_MAX - 1));
+        assert_eq!(parse(ELEMENTS_MAX), Err(Code::MalformedXML));
+    }
+}
