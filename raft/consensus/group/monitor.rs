@@ -70,6 +70,8 @@ pub struct Monitor {
     /// How far the clock of each member that answered the last probe is from this node's, milliseconds.
     offsets: RefCell<BTreeMap<u64, i64>>,
     is_stopping: Cell<bool>,
+    /// When this node first noticed that it leads; `None` if it does not.
+    leads_since: Cell<Option<Instant>>,
 }
 
 impl Monitor {
@@ -83,6 +85,7 @@ impl Monitor {
             acknowledged: RefCell::default(),
             offsets: RefCell::default(),
             is_stopping: Cell::new(false),
+            leads_since: Cell::default(),
         });
         spawn_urgent(monitor.clone().watch_peers());
         spawn_urgent(monitor.clone().watch_quorum());
@@ -103,6 +106,13 @@ impl Monitor {
             let is_behind = self.raft.shared.progress.applied() < index && since.elapsed() > APPLY_TIMEOUT;
             is_behind.then_some(Unavailable::Behind)
         }
+    }
+
+    /// Whether reads fail because their index is not committed, although a quorum answers. Slow apply does not count.
+    fn waits_for_a_commit(&self) -> bool {
+        let (awaited, _) = self.awaited.get();
+        let committed = self.raft.group.metrics().borrow_watched().local_committed;
+        self.unavailable() == Some(Unavailable::Behind) && committed.is_none_or(|id| id.index < awaited)
     }
 
     /// Requests a read index from the leader, and records the result for [`Monitor::unavailable`].
@@ -290,8 +300,11 @@ impl Monitor {
     async fn transfer_leadership_if_faulty(&self, states: &BTreeMap<u64, PeerState>) -> bool {
         let RaftHandle { id, group, .. } = &self.raft;
         if self.raft.leader() != Some(*id) {
+            self.leads_since.set(None);
             return false;
         }
+        let leads_since = self.leads_since.get().unwrap_or_else(now);
+        self.leads_since.set(Some(leads_since));
         let voters: BTreeSet<u64> = group.voter_ids().collect();
         let fault = match self.fault() {
             Some(fault) => fault,
@@ -303,7 +316,9 @@ impl Monitor {
         if states.values().any(|state| Vote::from(state.vote) > own) {
             return false;
         }
-        let Some(successor) = succession::successor(*id, &voters, states) else { return false };
+        // A new leader may still be behind through the fault of its predecessor.
+        let is_stalled = leads_since.elapsed() > APPLY_TIMEOUT && self.waits_for_a_commit();
+        let Some(successor) = succession::successor(*id, is_stalled, &voters, states) else { return false };
         if self.is_stopping.get() {
             tracing::info!("this node hands leadership to member {successor}: {fault}");
         } else {

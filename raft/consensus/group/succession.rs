@@ -16,13 +16,23 @@ fn blames(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64) -> bool 
     states.get(&reporter).is_some_and(|state| state.faulty_links.contains(&other))
 }
 
-/// Returns the healthy voter with the longest log, other than `leader`.
-pub fn successor(leader: u64, voters: &BTreeSet<u64>, states: &BTreeMap<u64, PeerState>) -> Option<u64> {
+/// Returns the healthy voter with the longest log, other than `leader`, among those with sound links to a quorum.
+///
+/// If there is none and the leader `is_stalled`, the links are ignored. A link counts as faulty for a while after it has
+/// recovered, so another voter may well do better, and none can do worse.
+pub fn successor(
+    leader: u64,
+    is_stalled: bool,
+    voters: &BTreeSet<u64>,
+    states: &BTreeMap<u64, PeerState>,
+) -> Option<u64> {
     let others = states.iter().filter(|(member, _)| **member != leader && voters.contains(member));
-    let healthy = others.filter(|(member, state)| {
-        state.can_lead && state.confirmed && has_sound_quorum(**member, voters, states)
+    let healthy = others.filter(|(_, state)| state.can_lead && state.confirmed);
+    let ranked = healthy.map(|(member, state)| {
+        (has_sound_quorum(*member, voters, states), state.last.map(LogId::from), *member)
     });
-    healthy.max_by_key(|(_, state)| state.last.map(LogId::from)).map(|(member, _)| *member)
+    let (is_sound, _, member) = ranked.max()?;
+    (is_sound || is_stalled).then_some(member)
 }
 
 #[cfg(test)]
@@ -50,7 +60,7 @@ mod tests {
         // A slow node finds all its links equally slow, so only the others blame it.
         let slow_leader = states(&[&[], &[1], &[1]]);
         assert!(!has_sound_quorum(1, &voters, &slow_leader));
-        assert_eq!(successor(1, &voters, &slow_leader), Some(3));
+        assert_eq!(successor(1, false, &voters, &slow_leader), Some(3));
     }
 
     #[test]
@@ -58,12 +68,28 @@ mod tests {
         let voters = BTreeSet::from([1, 2, 3]);
         let lossy_follower = states(&[&[3], &[], &[1, 2]]);
         assert!(has_sound_quorum(1, &voters, &lossy_follower));
-        assert_eq!(successor(1, &voters, &lossy_follower), Some(2));
+        assert_eq!(successor(1, false, &voters, &lossy_follower), Some(2));
+    }
+
+    /// Regression: a leader that lost large packets led on until the other voters had forgiven each other's earlier failures.
+    #[test]
+    fn a_leader_that_cannot_commit_is_replaced_even_if_all_links_are_faulty() {
+        let voters = BTreeSet::from([1, 2, 3]);
+        assert_eq!(successor(1, true, &voters, &states(&[&[2, 3], &[3], &[]])), Some(3));
+        assert_eq!(
+            successor(1, true, &voters, &states(&[&[3], &[], &[1, 2]])),
+            Some(2),
+            "sound links come first"
+        );
     }
 
     #[test]
     fn nobody_succeeds_if_the_whole_network_is_faulty() {
-        assert_eq!(successor(1, &BTreeSet::from([1, 2, 3]), &states(&[&[2, 3], &[3], &[]])), None);
-        assert_eq!(successor(1, &BTreeSet::from([1, 2]), &states(&[&[2], &[], &[]])), None, "nor a learner");
+        assert_eq!(successor(1, false, &BTreeSet::from([1, 2, 3]), &states(&[&[2, 3], &[3], &[]])), None);
+        assert_eq!(
+            successor(1, false, &BTreeSet::from([1, 2]), &states(&[&[2], &[], &[]])),
+            None,
+            "nor a learner"
+        );
     }
 }
