@@ -119,7 +119,9 @@ impl Monitor {
     pub async fn test_quorum(&self) -> Option<u64> {
         let index = self.raft.read_index().await.ok()?;
         self.quorum_at.set(Some(now()));
-        if self.raft.shared.progress.applied() >= self.awaited.get().0 {
+        let (awaited, _) = self.awaited.get();
+        // A lower index comes from a new leader, whose log may never reach the one that its predecessor gave.
+        if self.raft.shared.progress.applied() >= awaited || index < awaited {
             self.awaited.set((index, now()));
         }
         Some(index)
