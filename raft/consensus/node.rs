@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use engine::drives::NodeDrives;
 use engine::io::{
-    DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn, unix_ms,
+    DiskSpace, Pacer, Receiver, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn, timeout,
+    unix_ms,
 };
 use engine::transport::link::Message;
 use futures_lite::future::BoxedLocal;
@@ -51,6 +52,8 @@ use crate::{Error, Result};
 const SUBMIT_MAILBOX: usize = 8192;
 /// Interval between checks of whether openraft has failed.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that starts asks for a new read index if it has not applied the log up to the last one after this long.
+const READ_INDEX_RENEWAL: Duration = Duration::from_secs(5);
 /// A copy of the only voter's directory waits this long before it serves, so that members that joined after the copy
 /// can connect.
 const COPY_DELAY: Duration = Duration::from_secs(3);
@@ -447,6 +450,7 @@ impl Node {
     /// Waits for a leader, obtains a read index, and waits until this node has applied the log up to it.
     async fn read_barrier(&self) -> Result<()> {
         let Inner { raft, monitor, .. } = &*self.0;
+        let mut lowest = u64::MAX;
         loop {
             raft.group
                 .metrics()
@@ -456,8 +460,11 @@ impl Node {
                 .map_err(|error| raft_error(&error))?;
             let may_read = raft.leader().is_some() && (raft.shared.fence.is_open() || raft.is_only_voter());
             if may_read && let Some(index) = monitor.test_quorum().await {
-                raft.shared.progress.wait_for(index).await;
-                return Ok(());
+                // The leader may be replaced by one whose log never reaches its index. Any index from this call will do.
+                lowest = lowest.min(index);
+                if timeout(READ_INDEX_RENEWAL, raft.shared.progress.wait_for(lowest)).await.is_ok() {
+                    return Ok(());
+                }
             }
             sleep(LEADER_RETRY_PAUSE).await;
         }

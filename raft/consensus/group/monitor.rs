@@ -120,7 +120,7 @@ impl Monitor {
         let index = self.raft.read_index().await.ok()?;
         self.quorum_at.set(Some(now()));
         let (awaited, _) = self.awaited.get();
-        // A lower index comes from a new leader, whose log may never reach the one that its predecessor gave.
+        // A lower index replaces the awaited one, which the log of a new leader may never reach.
         if self.raft.shared.progress.applied() >= awaited || index < awaited {
             self.awaited.set((index, now()));
         }
