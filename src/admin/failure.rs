@@ -92,7 +92,7 @@ pub(super) async fn predict(
         2 * status.count_linked(&left) > voters.len()
     };
     let remaining: Vec<_> =
-        status.members.iter().filter(|it| status.is_ready(it) && !node_fails(it.number)).collect();
+        status.members.iter().filter(|it| it.reachable && !node_fails(it.number)).collect();
     Ok(FailureReport {
         has_quorum: status.voter_sets().all(keeps_quorum),
         accepts_writes: tolerance::accepts_writes(&before, fails),

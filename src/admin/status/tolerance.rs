@@ -46,7 +46,9 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     // The nodes that remain must also reach each other. That includes the learners, since they hold shards.
     let serving: Vec<&Member> = status.members.iter().filter(|member| status.is_ready(member)).collect();
     let badly_linked = count_badly_linked(status, &serving);
-    let links = bad_links(status, &serving);
+    // A bad link to the leader makes a node unready, but its shards still count.
+    let running: Vec<&Member> = status.members.iter().filter(|member| member.reachable).collect();
+    let links = bad_links(status, &running);
     let count_bad_links =
         |member: &&Member| links.keys().filter(|ends| ends.contains(&member.name.as_str())).count();
     let most_peers_missed = serving.iter().map(count_bad_links).max().unwrap_or(0);
@@ -124,6 +126,16 @@ mod tests {
         assert_eq!(with_quorum(&status, two), one, "both ends report the same link");
         report(&mut status, 1).members[4].reachable = false;
         assert_eq!(with_quorum(&status, two), Tolerates::default(), "one node lacks the shards of two");
+    }
+
+    #[test]
+    fn a_bad_link_counts_although_it_has_made_one_end_unready() {
+        let mut status = cluster(5);
+        let one = Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
+        report(&mut status, 3).waits_for.push("a quorum".to_owned());
+        assert_eq!(with_quorum(&status, one), one);
+        report(&mut status, 1).members[3].reachable = false;
+        assert_eq!(with_quorum(&status, one), Tolerates::default());
     }
 
     #[test]
