@@ -75,8 +75,11 @@ fn number(text: &str) -> Option<f64> {
 
 /// Parses ISO 8601, with or without a time of day, or seconds since 1970, into milliseconds.
 fn date(text: &str) -> Option<f64> {
-    let ms = parse_iso8601_ms(text.as_bytes())
-        .or_else(|| parse_iso8601_ms(format!("{text}T00:00:00Z").as_bytes()));
+    let ms = if text.len() == "YYYY-MM-DD".len() {
+        parse_iso8601_ms(format!("{text}T00:00:00Z").as_bytes())
+    } else {
+        parse_iso8601_ms(text.as_bytes())
+    };
     ms.map(|ms| ms as f64).or_else(|| Some(number(text)? * 1000.0))
 }
 
