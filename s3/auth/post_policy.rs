@@ -54,7 +54,8 @@ impl PostPolicy {
             // AWS adds the escape `\$` to JSON.
             let text =
                 text.split("\\\\").map(|piece| piece.replace("\\$", "$")).collect::<Vec<_>>().join("\\\\");
-            let mut members = Json::parse(text.as_bytes())?.object("the policy")?;
+            let json = Json::parse(text.as_bytes())?;
+            let mut members = json.object("the policy")?;
             let expiration =
                 members.remove("expiration").ok_or("it has no expiration")?.text("expiration")?;
             let expires_ms =
@@ -63,37 +64,42 @@ impl PostPolicy {
                 return Err("it has no list of conditions".to_owned());
             };
             let mut policy = PostPolicy { expires_ms, conditions: Vec::new(), sizes: 0..=u64::MAX };
-            conditions.into_iter().try_for_each(|condition| policy.add(condition))?;
+            conditions.iter().try_for_each(|condition| policy.add(condition))?;
             members.keys().next().map_or(Ok(policy), |name| Err(format!("the element {name:?} is unknown")))
         };
         parse().map_err(|why| Code::InvalidPolicyDocument.with(format!("Invalid Policy: {why}")))
     }
 
-    fn add(&mut self, condition: Json) -> Result<(), String> {
+    fn add(&mut self, condition: &Json) -> Result<(), String> {
         let (field, value, is_prefix) = match condition {
-            Json::Object(mut members) => {
-                let only = members.pop_first().filter(|_| members.is_empty());
-                let (field, value) = only.ok_or("a condition must have exactly one property")?;
-                (field, value.text("a condition's value")?, false)
+            Json::Object(members) => {
+                let [(field, value)] = &members[..] else {
+                    return Err("a condition must have exactly one property".to_owned());
+                };
+                (field.as_str(), value.text("a condition's value")?, false)
             }
             list => {
-                let parts = <[String; 3]>::try_from(list.texts("a condition")?);
+                let parts = <[&str; 3]>::try_from(list.texts("a condition")?);
                 let [operator, first, second] = parts.map_err(|_| "a condition must have three parts")?;
                 match (&operator.to_ascii_lowercase()[..], first.strip_prefix('$')) {
-                    ("eq", Some(field)) => (field.to_owned(), second, false),
-                    ("starts-with", Some(field)) => (field.to_owned(), second, true),
+                    ("eq", Some(field)) => (field, second, false),
+                    ("starts-with", Some(field)) => (field, second, true),
                     ("content-length-range", _) => {
                         let size =
                             |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is not a size"));
                         self.sizes =
-                            size(&first)?.max(*self.sizes.start())..=size(&second)?.min(*self.sizes.end());
+                            size(first)?.max(*self.sizes.start())..=size(second)?.min(*self.sizes.end());
                         return Ok(());
                     }
                     _ => return Err(format!("the condition [{operator:?}, {first:?}] is not supported")),
                 }
             }
         };
-        self.conditions.push(Condition { field: field.to_ascii_lowercase(), value, is_prefix });
+        self.conditions.push(Condition {
+            field: field.to_ascii_lowercase(),
+            value: value.to_owned(),
+            is_prefix,
+        });
         Ok(())
     }
 

@@ -50,18 +50,18 @@ enum Test {
 }
 
 /// Parses the `Condition` of a statement.
-pub(super) fn parse(block: Json, has_variables: bool) -> Result<Vec<Condition>, String> {
+pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>, String> {
     let mut conditions = Vec::new();
-    for (operator, keys) in block.object("Condition")? {
-        let keys = keys.object(&operator)?;
+    for (operator, keys) in block.entries("Condition")? {
+        let keys = keys.entries(operator)?;
         if keys.is_empty() {
             return Err(format!("the operator {operator:?} has no key"));
         }
         for (key, values) in keys {
             conditions.push(Condition::parse(
-                &operator,
-                Key::parse(&key)?,
-                &values.texts(&key)?,
+                operator,
+                Key::parse(key)?,
+                &values.texts(key)?,
                 has_variables,
             )?);
         }
@@ -94,12 +94,12 @@ fn orders(comparison: &str) -> Option<&'static [Ordering]> {
     })
 }
 
-fn parse_all<T>(values: &[String], kind: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, String> {
+fn parse_all<T>(values: &[&str], kind: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, String> {
     values.iter().map(|value| parse(value).ok_or_else(|| format!("{value:?} is not {kind}"))).collect()
 }
 
 impl Condition {
-    fn parse(operator: &str, key: Key, values: &[String], has_variables: bool) -> Result<Condition, String> {
+    fn parse(operator: &str, key: Key, values: &[&str], has_variables: bool) -> Result<Condition, String> {
         let unknown = || format!("the condition operator {operator:?} is not supported");
         let (quantifier, name) = match operator.split_once(':') {
             None => (None, operator),

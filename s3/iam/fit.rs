@@ -7,13 +7,12 @@
 //! A condition on a key that an action lacks either always holds, as `StringNotEquals` does, or never. Only the second kind leaves
 //! a Deny without effect.
 
-use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use super::action::{Action, ActionSet};
 use super::condition::Condition;
 use super::context::Key;
-use super::json::Json;
+use super::json::{Json, Members};
 use super::policy::{Holder, S3_ARN, Statement};
 use crate::request::name::BucketName;
 
@@ -94,14 +93,14 @@ impl ResourceKind {
     }
 }
 
-/// Checks the statements of a policy that is otherwise valid. `parsed` has the statements of `text`.
+/// Checks the statements of a policy that is otherwise valid. `parsed` has the statements of `json`.
 ///
 /// # Errors
 /// A sentence that names the statement, and the action or the condition key that does not fit.
-pub(super) fn check(text: &str, parsed: &[Statement], holder: Holder<'_>) -> Result<(), String> {
-    let mut members = Json::parse(text.as_bytes())?.object("the policy")?;
+pub(super) fn check(json: &Json, parsed: &[Statement], holder: Holder<'_>) -> Result<(), String> {
+    let mut members = json.object("the policy")?;
     let statements = members.remove("Statement").ok_or("the policy has no Statement")?.items("Statement")?;
-    for (number, (statement, parsed)) in (1..).zip(statements.into_iter().zip(parsed)) {
+    for (number, (statement, parsed)) in (1..).zip(statements.iter().zip(parsed)) {
         check_statement(statement.object("a statement")?, parsed, holder)
             .map_err(|why| format!("statement {number}: {why}"))?;
     }
@@ -109,17 +108,13 @@ pub(super) fn check(text: &str, parsed: &[Statement], holder: Holder<'_>) -> Res
 }
 
 /// An entry of `Action`.
-struct ActionPattern {
-    text: String,
+struct ActionPattern<'a> {
+    text: &'a str,
     /// The actions that it matches and that apply to a resource of the statement.
     actions: ActionSet,
 }
 
-fn check_statement(
-    mut members: BTreeMap<String, Json>,
-    parsed: &Statement,
-    holder: Holder<'_>,
-) -> Result<(), String> {
+fn check_statement(mut members: Members<'_>, parsed: &Statement, holder: Holder<'_>) -> Result<(), String> {
     if parsed.allows && holder == Holder::Key {
         return Ok(());
     }
@@ -139,7 +134,7 @@ fn check_statement(
     }
     let mut patterns = Vec::new();
     for text in texts.texts("Action")? {
-        let named = ActionSet::matching(&text);
+        let named = ActionSet::matching(text);
         let actions = named & on_resources;
         if actions.is_empty()
             && let Some(first) = named.iter().next()
@@ -169,15 +164,15 @@ fn names_an_impossible_bucket(resource: &str) -> bool {
 }
 
 /// Returns the names of the keys of a `Condition`, in the order of its parsed conditions.
-fn key_names(block: Json) -> Result<Vec<String>, String> {
+fn key_names(block: &Json) -> Result<Vec<&str>, String> {
     let mut names = Vec::new();
-    for (operator, keys) in block.object("Condition")? {
-        names.extend(keys.object(&operator)?.into_keys());
+    for (operator, keys) in block.entries("Condition")? {
+        names.extend(keys.entries(operator)?.iter().map(|(name, _)| name.as_str()));
     }
     Ok(names)
 }
 
-fn check_conditions(names: &[String], deny: &Statement, patterns: &[ActionPattern]) -> Result<(), String> {
+fn check_conditions(names: &[&str], deny: &Statement, patterns: &[ActionPattern<'_>]) -> Result<(), String> {
     // The actions for which all conditions so far can hold.
     let mut deniable = patterns.iter().fold(ActionSet::default(), |all, pattern| all | pattern.actions);
     deniable = deniable & !*NEVER_PERFORMED;

@@ -11,8 +11,12 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor}
 pub(crate) enum Json {
     Text(String),
     List(Vec<Json>),
-    Object(BTreeMap<String, Json>),
+    /// Sorted by name. A map would take hundreds of bytes for each pair of braces in a hostile document.
+    Object(Vec<(String, Json)>),
 }
+
+/// The members of an object by name. A parser removes those that it understands, and refuses the rest.
+pub(crate) type Members<'a> = BTreeMap<&'a str, &'a Json>;
 
 impl Json {
     /// Parses a document. `serde_json` limits its depth.
@@ -21,14 +25,19 @@ impl Json {
     }
 
     /// Returns the members of an object. `what` names the value in the error.
-    pub(crate) fn object(self, what: &str) -> Result<BTreeMap<String, Json>, String> {
+    pub(crate) fn object(&self, what: &str) -> Result<Members<'_>, String> {
+        Ok(self.entries(what)?.iter().map(|(name, value)| (name.as_str(), value)).collect())
+    }
+
+    /// Returns the members of an object in the order of their names.
+    pub(crate) fn entries(&self, what: &str) -> Result<&[(String, Json)], String> {
         match self {
             Json::Object(members) => Ok(members),
             _ => Err(format!("{what} must be a JSON object")),
         }
     }
 
-    pub(crate) fn text(self, what: &str) -> Result<String, String> {
+    pub(crate) fn text(&self, what: &str) -> Result<&str, String> {
         match self {
             Json::Text(text) => Ok(text),
             _ => Err(format!("{what} must be a string")),
@@ -36,17 +45,27 @@ impl Json {
     }
 
     /// Returns the items of a list, or any other value as the only item.
-    pub(crate) fn items(self, what: &str) -> Result<Vec<Json>, String> {
+    pub(crate) fn items(&self, what: &str) -> Result<&[Json], String> {
         match self {
             Json::List(items) if items.is_empty() => Err(format!("{what} must not be an empty list")),
             Json::List(items) => Ok(items),
-            single => Ok(vec![single]),
+            single => Ok(std::slice::from_ref(single)),
         }
     }
 
-    pub(crate) fn texts(self, what: &str) -> Result<Vec<String>, String> {
-        self.items(what)?.into_iter().map(|item| item.text(what)).collect()
+    pub(crate) fn texts(&self, what: &str) -> Result<Vec<&str>, String> {
+        self.items(what)?.iter().map(|item| item.text(what)).collect()
     }
+}
+
+/// Collects a sequence. The first allocation has room for only one item, because deeply nested values have no more.
+fn collect<T, E>(mut next: impl FnMut() -> Result<Option<T>, E>) -> Result<Vec<T>, E> {
+    let Some(first) = next()? else { return Ok(Vec::new()) };
+    let mut items = vec![first];
+    while let Some(item) = next()? {
+        items.push(item);
+    }
+    Ok(items)
 }
 
 impl<'de> Deserialize<'de> for Json {
@@ -85,15 +104,14 @@ impl<'de> Visitor<'de> for JsonVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Json, A::Error> {
-        std::iter::from_fn(|| items.next_element().transpose()).collect::<Result<_, _>>().map(Json::List)
+        collect(|| items.next_element()).map(Json::List)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
-        let mut members = BTreeMap::new();
-        while let Some((name, value)) = entries.next_entry::<String, Json>()? {
-            if members.insert(name.clone(), value).is_some() {
-                return Err(A::Error::custom(format!("{name:?} occurs twice")));
-            }
+        let mut members = collect(|| entries.next_entry::<String, Json>())?;
+        members.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        if let Some(pair) = members.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+            return Err(A::Error::custom(format!("{:?} occurs twice", pair[0].0)));
         }
         Ok(Json::Object(members))
     }

@@ -3,13 +3,12 @@
 //! The parser refuses every element, action, operator and key that evaluation does not understand, so no part of a stored policy
 //! is ignored. Evaluation allocates only where a condition asks for a value that must be formatted.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::action::{Action, ActionSet};
 use super::condition::{self, Condition};
 use super::context::{Context, Key};
-use super::json::Json;
+use super::json::{Json, Members};
 use super::pattern::{Pattern, matches_wildcard};
 use super::principal::{Principal, ROOT_NAME};
 use super::{ACCOUNT_ID, OWNER_ID};
@@ -74,26 +73,23 @@ impl Policy {
     /// # Errors
     /// A sentence that names the statement, and the element that is not understood or can never take effect.
     pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, String> {
-        let policy = Policy::read(text, holder)?;
-        super::fit::check(text, &policy.0, holder)?;
+        let json = parse_json(text)?;
+        let policy = Policy::read(text, &json, holder)?;
+        super::fit::check(&json, &policy.0, holder)?;
         Ok(policy)
     }
 
-    /// Parses a policy, and accepts statements without effect, which earlier versions have stored.
-    fn read(text: &str, holder: Holder<'_>) -> Result<Policy, String> {
-        if text.len() > POLICY_BYTES_MAX {
-            return Err(format!("the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}", text.len()));
-        }
-        let mut members = Json::parse(text.as_bytes())?.object("the policy")?;
-        let has_variables =
-            match members.remove("Version").map(|it| it.text("Version")).transpose()?.as_deref() {
-                Some("2012-10-17") => true,
-                None | Some("2008-10-17") if !text.contains("${") => false,
-                None | Some("2008-10-17") => {
-                    return Err("variables need \"Version\": \"2012-10-17\"".to_owned());
-                }
-                Some(other) => return Err(format!("the Version {other:?} is unknown: use 2012-10-17")),
-            };
+    /// Reads the policy `text` from its `json`, and accepts statements without effect, which earlier versions have stored.
+    fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, String> {
+        let mut members = json.object("the policy")?;
+        let has_variables = match members.remove("Version").map(|it| it.text("Version")).transpose()? {
+            Some("2012-10-17") => true,
+            None | Some("2008-10-17") if !text.contains("${") => false,
+            None | Some("2008-10-17") => {
+                return Err("variables need \"Version\": \"2012-10-17\"".to_owned());
+            }
+            Some(other) => return Err(format!("the Version {other:?} is unknown: use 2012-10-17")),
+        };
         members.remove("Id").map(|id| id.text("Id")).transpose()?;
         let statements =
             members.remove("Statement").ok_or("the policy has no Statement")?.items("Statement")?;
@@ -117,7 +113,7 @@ impl Policy {
 
     /// Parses a stored policy. One that this version does not understand denies everything.
     pub fn stored(text: &str, holder: Holder<'_>) -> Policy {
-        Policy::read(text, holder).unwrap_or_else(|why| {
+        parse_json(text).and_then(|json| Policy::read(text, &json, holder)).unwrap_or_else(|why| {
             tracing::error!(
                 ?holder,
                 "cannot parse a stored policy, which therefore denies everything: {why}; replace it"
@@ -182,13 +178,20 @@ impl Policy {
     }
 }
 
-fn refuse_rest(members: &BTreeMap<String, Json>) -> Result<(), String> {
+fn parse_json(text: &str) -> Result<Json, String> {
+    if text.len() > POLICY_BYTES_MAX {
+        return Err(format!("the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}", text.len()));
+    }
+    Json::parse(text.as_bytes())
+}
+
+fn refuse_rest(members: &Members<'_>) -> Result<(), String> {
     members.keys().next().map_or(Ok(()), |name| Err(format!("the element {name:?} is not allowed here")))
 }
 
 /// Removes the element `name` or its `Not` form. Returns its value, and whether it is negated.
-fn take(members: &mut BTreeMap<String, Json>, name: &str) -> Result<(Json, bool), String> {
-    match (members.remove(name), members.remove(&format!("Not{name}"))) {
+fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), String> {
+    match (members.remove(name), members.remove(format!("Not{name}").as_str())) {
         (Some(value), None) => Ok((value, false)),
         (None, Some(value)) => Ok((value, true)),
         _ => Err(format!("it needs either {name} or Not{name}")),
@@ -196,13 +199,13 @@ fn take(members: &mut BTreeMap<String, Json>, name: &str) -> Result<(Json, bool)
 }
 
 impl Statement {
-    fn parse(number: u32, json: Json, holder: Holder<'_>, has_variables: bool) -> Result<Statement, String> {
+    fn parse(number: u32, json: &Json, holder: Holder<'_>, has_variables: bool) -> Result<Statement, String> {
         let mut members = json.object("a statement")?;
         let label = match members.remove("Sid").map(|sid| sid.text("Sid")).transpose()? {
             Some(sid) if !sid.is_empty() => format!("{number} ({sid})"),
             _ => number.to_string(),
         };
-        let allows = match &members.remove("Effect").ok_or("it has no Effect")?.text("Effect")?[..] {
+        let allows = match members.remove("Effect").ok_or("it has no Effect")?.text("Effect")? {
             "Allow" => true,
             "Deny" => false,
             other => return Err(format!("the Effect {other:?} is neither Allow nor Deny")),
@@ -215,10 +218,10 @@ impl Statement {
         }
         let actions = parse_actions(take(&mut members, "Action")?, allows)?;
         let (resources, is_negated) = take(&mut members, "Resource")?;
-        let resource = |text: &String| {
+        let resource = |text: &str| {
             check_resource(text, holder).and_then(|()| Pattern::parse(text, true, has_variables))
         };
-        let items = resources.texts("Resource")?.iter().map(resource).collect::<Result<_, _>>()?;
+        let items = resources.texts("Resource")?.into_iter().map(resource).collect::<Result<_, _>>()?;
         let conditions =
             members.remove("Condition").map_or(Ok(Vec::new()), |it| condition::parse(it, has_variables))?;
         if conditions.iter().any(|it| matches!(it.key, Key::ExistingTag(_)))
@@ -255,10 +258,10 @@ impl Statement {
 }
 
 /// Keys have no trust policy, so `*` and `NotAction` never allow `sts:AssumeRole`: it would undo every limit of the policy.
-fn parse_actions((json, is_negated): (Json, bool), allows: bool) -> Result<ActionSet, String> {
+fn parse_actions((json, is_negated): (&Json, bool), allows: bool) -> Result<ActionSet, String> {
     let (mut all, mut names_sts) = (0, false);
     for pattern in json.texts("Action")? {
-        all |= match (pattern.len() <= 64).then(|| ActionSet::matching(&pattern)) {
+        all |= match (pattern.len() <= 64).then(|| ActionSet::matching(pattern)) {
             Some(ActionSet(some @ 1..)) => some,
             _ => return Err(format!("the action {pattern:?} is not supported")),
         };
@@ -293,14 +296,14 @@ pub fn key_of_arn(arn: &str) -> Option<&str> {
     rest.strip_prefix("user/").or(rest.strip_prefix("role/")).or((rest == ROOT_NAME).then_some(rest))
 }
 
-fn parse_principals((json, is_negated): (Json, bool)) -> Result<Listed<Grantee>, String> {
-    if matches!(&json, Json::Text(text) if text == "*") {
+fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, String> {
+    if matches!(json, Json::Text(text) if text == "*") {
         return Ok(Listed { items: vec![Grantee::Everyone], is_negated });
     }
     let mut items = Vec::new();
-    for (kind, values) in json.object("a Principal other than \"*\"")? {
+    for (kind, values) in json.entries("a Principal other than \"*\"")? {
         for value in values.texts("Principal")? {
-            items.push(match (&kind[..], &value[..], key_of_arn(&value)) {
+            items.push(match (&kind[..], value, key_of_arn(value)) {
                 ("AWS", "*", _) => Grantee::Everyone,
                 ("AWS", ACCOUNT_ID, _) | ("AWS", _, Some(ROOT_NAME)) | ("CanonicalUser", OWNER_ID, _) => Grantee::Account,
                 ("AWS", _, Some(name)) => Grantee::Key(name.to_owned()),

@@ -363,7 +363,8 @@ fn completion(draft: &mut Draft<'_>) -> Request {
 /// Returns JSON of about `bytes`: a valid policy, or repeated and nested values.
 fn json(draft: &mut Draft<'_>, holder: Holder, bytes: usize) -> String {
     if draft.random.one_in(3) {
-        return format!("[{}]", draft.random.nested(&[("[", "]"), ("[1,", "1]"), ("1", "")], ",", bytes));
+        let brackets = [("[", "]"), ("[1,", "1]"), ("1", ""), (r#"{"":["#, "]}")];
+        return format!("[{}]", draft.random.nested(&brackets, ",", bytes));
     }
     let policy = holder.hostile(&mut draft.random, "aws:UserAgent", bytes);
     draft.has_wildcards = policy.has_wildcards;
