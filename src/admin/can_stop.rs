@@ -70,10 +70,16 @@ fn objection(status: &Status, node: &Member) -> Option<String> {
     if others().all(|member| member.state() == MemberState::Joining) {
         return Some("it is the only node".to_owned());
     }
+    // A node that is draining or out may be down. While it is up, the caller counts on its shards, so all must reach it.
+    let is_counted = |member: &Member| {
+        member.state() == MemberState::Active || status.shard_holders().any(|it| it.number == member.number)
+    };
     for member in others() {
         let (name, is_needed) = (&member.name, member.state() == MemberState::Active);
         match status.of(member) {
-            None if is_needed && member.reachable => return Some(format!("{name} does not respond")),
+            None if is_counted(member) && member.reachable => {
+                return Some(format!("{name} does not respond"));
+            }
             None if is_needed => return Some(format!("{name} is down")),
             Some(report) if is_needed && !report.waits_for.is_empty() => {
                 return Some(format!("{name} is not ready: it waits for {}", report.waits_for.join(", ")));
@@ -85,11 +91,8 @@ fn objection(status: &Status, node: &Member) -> Option<String> {
         }
     }
     let is_cut_off = |member: &&Member| {
-        let misses = |seen: &Member| {
-            seen.number != node.number && seen.state() == MemberState::Active && !seen.reachable
-        };
-        member.state() == MemberState::Active
-            && status.of(member).is_some_and(|it| it.members.iter().any(misses))
+        let misses = |seen: &Member| seen.number != node.number && !seen.reachable && is_counted(seen);
+        is_counted(member) && status.of(member).is_some_and(|it| it.members.iter().any(misses))
     };
     if let Some(member) = others().find(is_cut_off) {
         return Some(format!("{} cannot reach all other nodes", member.name));
@@ -152,6 +155,24 @@ mod tests {
         seen.link_fault = None;
         seen.reachable = false;
         assert_eq!(status::tolerance::with_quorum(&status, all).nodes, 0, "the link is down");
+    }
+
+    /// Regression: the answer relied on the shards of a node that another node could not read.
+    #[test]
+    fn a_draining_or_out_node_that_is_up_must_be_reached_by_all() {
+        for state in [MemberState::Draining, MemberState::Out] {
+            let mut status = cluster(5);
+            status.members[4].set_state(state);
+            report(&mut status, 1).members[4].set_state(state);
+            assert_eq!(objection_to(&status, 3), "");
+            report(&mut status, 1).members[4].reachable = false;
+            assert_eq!(objection_to(&status, 3), "n2 cannot reach all other nodes");
+            assert_eq!(objection_to(&status, 5), "");
+            kill(&mut status, 4);
+            assert_eq!(objection_to(&status, 3), "", "its shards no longer count");
+            status.members[4].reachable = true;
+            assert_eq!(objection_to(&status, 3), "n5 does not respond");
+        }
     }
 
     #[test]

@@ -91,8 +91,7 @@ pub(super) async fn predict(
         let left: Vec<_> = status.ready_among(voters).filter(|it| !node_fails(it.number)).collect();
         2 * status.count_linked(&left) > voters.len()
     };
-    let remaining: Vec<_> =
-        status.members.iter().filter(|it| it.reachable && !node_fails(it.number)).collect();
+    let remaining: Vec<_> = status.shard_holders().filter(|it| !node_fails(it.number)).collect();
     Ok(FailureReport {
         has_quorum: status.voter_sets().all(keeps_quorum),
         accepts_writes: tolerance::accepts_writes(&before, fails),

@@ -411,6 +411,11 @@ impl Status {
         member.reachable && member.disk_fault.is_none() && reports_ready
     }
 
+    /// Returns the members on whose shards the reporting node counts. They need not be ready or active.
+    pub fn shard_holders(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.reachable && member.state() != MemberState::Joining)
+    }
+
     /// Returns the voters as each ready node knows them. The sets differ only while the voters change.
     pub fn voter_sets(&self) -> impl Iterator<Item = &[u32]> {
         let informed = self.all().filter(|node| node.number == self.number || node.waits_for.is_empty());

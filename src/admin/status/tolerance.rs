@@ -47,8 +47,8 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     let serving: Vec<&Member> = status.members.iter().filter(|member| status.is_ready(member)).collect();
     let badly_linked = count_badly_linked(status, &serving);
     // A bad link to the leader makes a node unready, but its shards still count.
-    let running: Vec<&Member> = status.members.iter().filter(|member| member.reachable).collect();
-    let links = bad_links(status, &running);
+    let holders: Vec<&Member> = status.shard_holders().collect();
+    let links = bad_links(status, &holders);
     let count_bad_links =
         |member: &&Member| links.keys().filter(|ends| ends.contains(&member.name.as_str())).count();
     let most_peers_missed = serving.iter().map(count_bad_links).max().unwrap_or(0);
