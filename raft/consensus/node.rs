@@ -448,7 +448,7 @@ impl Node {
     }
 
     /// Waits for a leader, obtains a read index, and waits until this node has applied the log up to it.
-    async fn read_barrier(&self) -> Result<()> {
+    pub(super) async fn read_barrier(&self) -> Result<()> {
         let Inner { raft, monitor, .. } = &*self.0;
         let mut lowest = u64::MAX;
         loop {

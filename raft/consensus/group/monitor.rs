@@ -119,10 +119,12 @@ impl Monitor {
     pub async fn test_quorum(&self) -> Option<u64> {
         let index = self.raft.read_index().await.ok()?;
         self.quorum_at.set(Some(now()));
-        let (awaited, _) = self.awaited.get();
-        // A lower index replaces the awaited one, which the log of a new leader may never reach.
-        if self.raft.shared.progress.applied() >= awaited || index < awaited {
+        let (awaited, since) = self.awaited.get();
+        if self.raft.shared.progress.applied() >= awaited {
             self.awaited.set((index, now()));
+        } else if index < awaited {
+            // The log of a new leader may never reach the awaited index. The node is no less behind for that.
+            self.awaited.set((index, since));
         }
         Some(index)
     }

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use engine::ids::{Origin, mix64};
 use engine::io::{DiskSpace, run_executors, sleep};
-use futures_lite::future::poll_once;
+use futures_lite::future::{BoxedLocal, poll_once};
 
 use super::*;
-use crate::consensus::group::ProposalResult;
 use crate::consensus::group::message::{PeerState, Voters};
-use crate::consensus::node::{GroupConfig, NoPeers, assemble};
+use crate::consensus::group::{Peers, ProposalResult, Unavailable};
+use crate::consensus::node::{GroupConfig, NoPeers, Node, Starting, assemble};
 use crate::consensus::types::{Entry, Membership, Payload, log_id};
 use crate::state::command::{self, Command};
 use crate::state::kv::MemoryKv;
@@ -19,6 +19,15 @@ use crate::state::kv::MemoryKv;
 fn on_node<F: Future<Output = ()> + 'static>(
     id: u64,
     test: impl Fn(RpcHandler) -> F + Clone + Send + 'static,
+) -> Vec<String> {
+    on_node_with_peers(id, || NoPeers, move |starting, _| test(starting.rpc_handler()))
+}
+
+/// Like [`on_node`], with the peers that `peers` makes.
+fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
+    id: u64,
+    peers: fn() -> P,
+    test: impl Fn(&Starting, Rc<P>) -> F + Clone + Send + 'static,
 ) -> Vec<String> {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
     let fatal = Arc::new(Mutex::new(Vec::new()));
@@ -31,8 +40,9 @@ fn on_node<F: Future<Output = ()> + 'static>(
     let executors = run_executors(1, move |_| {
         let (init, test) = (init.lock().expect("lock").take().expect("one core"), test.clone());
         async move {
-            let starting = init.open(async { Ok(()) }, Rc::new(NoPeers)).await.expect("opens");
-            test(starting.rpc_handler()).await;
+            let peers = Rc::new(peers());
+            let starting = init.open(async { Ok(()) }, peers.clone()).await.expect("opens");
+            test(&starting, peers).await;
             starting.rpc_handler().0.raft.group.is_initialized().await.expect("Raft still runs");
             starting.node().stop().await.expect("stops");
         }
@@ -127,6 +137,79 @@ fn a_cancelled_append_still_binds_its_leader() {
         let contradiction = append(leader, None, Vec::new(), Some(log_id(2, 3, 1)));
         let error = handler.handle(3, contradiction).await.expect_err("is refused");
         assert!(error.to_string().contains("contradicts"), "{error}");
+    });
+}
+
+/// A leader that answers only requests for a read index, with this index.
+struct ReadIndexLeader(Cell<u64>);
+
+impl Peers for ReadIndexLeader {
+    fn call(&self, member: u64, request: Message) -> BoxedLocal<io::Result<Message>> {
+        if request.kind != RpcKind::Read as u16 {
+            return NoPeers.call(member, request);
+        }
+        let response = message(RpcKind::ReadIndex, &ReadIndex { index: Some(self.0.get()) }, &[]);
+        Box::pin(async { Ok(response) })
+    }
+
+    fn send(&self, member: u64, request: Message) -> BoxedLocal<io::Result<crate::PendingResponse>> {
+        NoPeers.send(member, request)
+    }
+
+    fn round_trip(&self, _: u64) -> Duration {
+        Duration::ZERO
+    }
+
+    fn connected(&self) -> Vec<u64> {
+        Vec::new()
+    }
+}
+
+/// Runs `test` on a learner that has applied entry 0, and whose leader gives the read index 100 at first.
+fn on_lagging_learner<F: Future<Output = ()> + 'static>(
+    test: fn(Node, Rc<Monitor>, Rc<ReadIndexLeader>) -> F,
+) {
+    on_node_with_peers(
+        2,
+        || ReadIndexLeader(Cell::new(100)),
+        move |starting, leader| {
+            let handler = starting.rpc_handler();
+            let node = starting.node();
+            async move {
+                open_fence(&handler, 0, None);
+                let members = Membership::new_with_defaults(vec![BTreeSet::from([3])], [2]);
+                let entry = Entry { log_id: log_id(1, 3, 0), payload: Payload::Membership(members) };
+                let request = append(Vote::new_committed(1, 3), None, vec![entry], Some(log_id(1, 3, 0)));
+                handler.handle(3, request).await.expect("appends");
+                handler.0.raft.group.wait(None).applied_index(Some(0), "applied").await.expect("applies");
+                test(node, handler.0.monitor.clone(), leader).await;
+            }
+        },
+    );
+}
+
+/// Regression: the index of a leader that was replaced lay beyond the log of its successor, and the node stayed behind for ever.
+#[test]
+fn a_node_is_behind_until_it_has_applied_the_lowest_read_index() {
+    on_lagging_learner(|_, monitor, leader| async move {
+        assert_eq!(monitor.test_quorum().await, Some(100));
+        sleep(Duration::from_secs(6)).await;
+        for (index, state) in [(100, Some(Unavailable::Behind)), (50, Some(Unavailable::Behind)), (0, None)] {
+            leader.0.set(index);
+            assert_eq!(monitor.test_quorum().await, Some(index));
+            assert_eq!(monitor.unavailable(), state, "at the read index {index}");
+        }
+    });
+}
+
+/// Regression: a node that started under such a leader never began to serve.
+#[test]
+fn a_starting_node_renews_a_read_index_that_the_log_does_not_reach() {
+    on_lagging_learner(|node, _, leader| async move {
+        let mut barrier = std::pin::pin!(node.read_barrier());
+        assert!(timeout(Duration::from_secs(1), &mut barrier).await.is_err());
+        leader.0.set(0);
+        timeout(Duration::from_secs(30), barrier).await.expect("ends").expect("passes");
     });
 }
 
