@@ -35,7 +35,7 @@ pub struct StopVerdict {
 pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
     admin.wait_for_start().await?;
     // A NO needs no quorum, so it does not wait for one.
-    let (node, mut reason) = judge_members(admin, &request).await?;
+    let (node, mut reason) = judge_members(admin, &request, &[]).await?;
     if reason.is_none() {
         let topology = admin.current_topology().await?;
         let on_node = |drive: DriveId| u32::from(drive.node()) == node.number;
@@ -50,38 +50,46 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
             Some("too few drives with room would be left for new objects".to_owned())
         } else {
             // The barrier may have brought changes of the members, and a node may have failed meanwhile.
-            judge_members(admin, &request).await?.1
+            let drives = topology.layout.drives().iter().map(|drive| drive.id);
+            let counted: Vec<DriveId> = drives.filter(|drive| topology.is_verified(*drive)).collect();
+            judge_members(admin, &request, &counted).await?.1
         };
     }
     Ok(StopVerdict { can_stop: reason.is_none(), node: node.name, reason: reason.unwrap_or_default() })
 }
 
 /// Asks the peers. Returns the requested node, and the [`objection`] to stopping it.
-async fn judge_members(admin: &Admin, request: &CanStopRequest) -> RpcResult<(Member, Option<String>)> {
+async fn judge_members(
+    admin: &Admin,
+    request: &CanStopRequest,
+    counted: &[DriveId],
+) -> RpcResult<(Member, Option<String>)> {
     let status = status::with_peers(admin).await;
     let text = request.node.clone().unwrap_or_else(|| admin.record.node_id().to_string());
     let node = find_member(&text, &status.members, |it| (&it.name, it.number, it.node_id.parse().ok()))?;
-    Ok((node.clone(), objection(&status, node)))
+    Ok((node.clone(), objection(&status, node, counted)))
 }
 
-/// Returns the reason why the state of the other members does not allow stopping `node`, if there is one.
-fn objection(status: &Status, node: &Member) -> Option<String> {
+/// Returns the reason why the state of the other members does not allow stopping `node`, if there is one. The answer
+/// so far relies on the shards of the `counted` drives.
+fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<String> {
     let others = || status.members.iter().filter(|member| member.number != node.number);
     if others().all(|member| member.state() == MemberState::Joining) {
         return Some("it is the only node".to_owned());
     }
     // A node that is draining or out may be down. While it is up, the caller counts on its shards, so all must reach it.
-    let is_counted = |member: &Member| {
-        member.state() == MemberState::Active || status.shard_holders().any(|it| it.number == member.number)
-    };
+    let must_be_reached =
+        |number: u32| number != node.number && status.shard_holders().any(|holder| holder.number == number);
     for member in others() {
-        let (name, is_needed) = (&member.name, member.state() == MemberState::Active);
+        let name = &member.name;
+        let is_needed = member.state() == MemberState::Active
+            || counted.iter().any(|drive| u32::from(drive.node()) == member.number);
         match status.of(member) {
-            None if is_counted(member) && member.reachable => {
+            None if must_be_reached(member.number) => {
                 return Some(format!("{name} does not respond"));
             }
-            None if is_needed => return Some(format!("{name} is down")),
-            Some(report) if is_needed && !report.waits_for.is_empty() => {
+            _ if is_needed && !member.reachable => return Some(format!("{name} is down")),
+            Some(report) if member.state() == MemberState::Active && !report.waits_for.is_empty() => {
                 return Some(format!("{name} is not ready: it waits for {}", report.waits_for.join(", ")));
             }
             Some(report) if report.suspect_shards > 0 => {
@@ -91,8 +99,8 @@ fn objection(status: &Status, node: &Member) -> Option<String> {
         }
     }
     let is_cut_off = |member: &&Member| {
-        let misses = |seen: &Member| seen.number != node.number && !seen.reachable && is_counted(seen);
-        is_counted(member) && status.of(member).is_some_and(|it| it.members.iter().any(misses))
+        let misses = |seen: &Member| !seen.reachable && must_be_reached(seen.number);
+        must_be_reached(member.number) && status.of(member).is_some_and(|it| it.members.iter().any(misses))
     };
     if let Some(member) = others().find(is_cut_off) {
         return Some(format!("{} cannot reach all other nodes", member.name));
@@ -116,7 +124,7 @@ mod tests {
     use crate::admin::status::examples::{cluster, kill, report};
 
     fn objection_to(status: &Status, number: usize) -> String {
-        objection(status, &status.members[number - 1]).unwrap_or_default()
+        objection(status, &status.members[number - 1], &[]).unwrap_or_default()
     }
 
     #[test]
@@ -163,15 +171,32 @@ mod tests {
         for state in [MemberState::Draining, MemberState::Out] {
             let mut status = cluster(5);
             status.members[4].set_state(state);
-            report(&mut status, 1).members[4].set_state(state);
             assert_eq!(objection_to(&status, 3), "");
             report(&mut status, 1).members[4].reachable = false;
             assert_eq!(objection_to(&status, 3), "n2 cannot reach all other nodes");
             assert_eq!(objection_to(&status, 5), "");
+            report(&mut status, 1).members[4].reachable = true;
+            report(&mut status, 4).members[1].reachable = false;
+            assert_eq!(objection_to(&status, 3), "n5 cannot reach all other nodes");
             kill(&mut status, 4);
+            report(&mut status, 1).members[4].reachable = false;
             assert_eq!(objection_to(&status, 3), "", "its shards no longer count");
+            let died_meanwhile = objection(&status, &status.members[2], &[DriveId::new(5, 0)]);
+            assert_eq!(died_meanwhile.as_deref(), Some("n5 is down"));
             status.members[4].reachable = true;
             assert_eq!(objection_to(&status, 3), "n5 does not respond");
+        }
+    }
+
+    #[test]
+    fn a_bad_link_to_a_node_without_shards_costs_nothing() {
+        for state in [MemberState::Joining, MemberState::Leaving] {
+            let mut status = cluster(5);
+            status.members[4].set_state(state);
+            report(&mut status, 1).members[4].reachable = false;
+            assert_eq!(objection_to(&status, 3), "");
+            let one = status::Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
+            assert_eq!(tolerance::with_quorum(&status, one), one);
         }
     }
 

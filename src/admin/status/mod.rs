@@ -413,7 +413,9 @@ impl Status {
 
     /// Returns the members on whose shards the reporting node counts. They need not be ready or active.
     pub fn shard_holders(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| member.reachable && member.state() != MemberState::Joining)
+        self.members.iter().filter(|member| {
+            member.reachable && !matches!(member.state(), MemberState::Joining | MemberState::Leaving)
+        })
     }
 
     /// Returns the voters as each ready node knows them. The sets differ only while the voters change.
