@@ -2,19 +2,19 @@
 //!
 //! S3's rules differ from those of other services: the path is encoded once and not normalised.
 
-use std::cmp::Ordering;
-
 use smallvec::SmallVec;
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{HEADERS_MAX, RequestHead};
 use crate::http::uri::{self, EncodeSet};
 
-/// Orders header names, whatever their case. Their lengths decide most comparisons.
-fn compare_names(a: &[u8], b: &[u8]) -> Ordering {
-    a.len()
-        .cmp(&b.len())
-        .then_with(|| a.iter().map(u8::to_ascii_lowercase).cmp(b.iter().map(u8::to_ascii_lowercase)))
+/// Header names in lower case, so that sorting and searching them compares plain bytes.
+type LowerCase = SmallVec<[u8; 512]>;
+
+fn lower_case(text: &[u8]) -> LowerCase {
+    let mut lower = LowerCase::from_slice(text);
+    lower.make_ascii_lowercase();
+    lower
 }
 
 /// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature always covers
@@ -27,13 +27,14 @@ pub(crate) fn check_signed_headers(
     signed: &[u8],
     presigned: bool,
 ) -> Result<(), S3Error> {
+    let signed = lower_case(signed);
     let mut names: SmallVec<[&[u8]; 16]> = signed.split(|b| *b == b';').take(HEADERS_MAX + 1).collect();
-    names.sort_unstable_by(|a, b| compare_names(a, b));
-    if names.len() > HEADERS_MAX || names.windows(2).any(|pair| pair[0].eq_ignore_ascii_case(pair[1])) {
+    names.sort_unstable();
+    if names.len() > HEADERS_MAX || names.windows(2).any(|pair| pair[0] == pair[1]) {
         return Err(Code::AccessDenied
             .with("SignedHeaders names a header twice, or more headers than a request may have."));
     }
-    let listed = |name: &[u8]| names.binary_search_by(|signed| compare_names(signed, name)).is_ok();
+    let listed = |name: &[u8]| names.binary_search(&name).is_ok();
     let refuse = |names: String| {
         Err(Code::AccessDenied
             .with("There were headers present in the request which were not signed")
@@ -46,7 +47,7 @@ pub(crate) fn check_signed_headers(
         let is_amz = name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
         let always_signed =
             name.eq_ignore_ascii_case(b"x-amz-date") || name.eq_ignore_ascii_case(b"x-amz-content-sha256");
-        if is_amz && !always_signed && !listed(name) {
+        if is_amz && !always_signed && !listed(&lower_case(name)) {
             return refuse(String::from_utf8_lossy(name).to_ascii_lowercase());
         }
     }
@@ -77,15 +78,24 @@ pub(crate) fn request(head: &RequestHead, signed: &[u8], payload: &[u8], presign
     out.push(b'\n');
     query(head, presigned, out);
     out.push(b'\n');
+    let mut names = LowerCase::new();
+    head.sent_headers().for_each(|(name, _)| names.extend_from_slice(name));
+    names.make_ascii_lowercase();
+    let mut headers: SmallVec<[(&[u8], &[u8]); 24]> = SmallVec::new();
+    let mut start = 0;
+    for (name, value) in head.sent_headers() {
+        headers.push((&names[start..start + name.len()], value));
+        start += name.len();
+    }
     // The sort is stable, so the lines of one header keep their order.
-    let mut headers: SmallVec<[(&[u8], &[u8]); 24]> = head.sent_headers().collect();
-    headers.sort_by(|a, b| compare_names(a.0, b.0));
+    headers.sort_by_key(|(name, _)| *name);
+    let signed = lower_case(signed);
     for name in signed.split(|b| *b == b';') {
-        out.extend(name.iter().map(u8::to_ascii_lowercase));
+        out.extend_from_slice(name);
         out.push(b':');
         let mut first = true;
-        let start = headers.partition_point(|(sent, _)| compare_names(sent, name).is_lt());
-        for (_, value) in headers[start..].iter().take_while(|(sent, _)| sent.eq_ignore_ascii_case(name)) {
+        let start = headers.partition_point(|(sent, _)| *sent < name);
+        for (_, value) in headers[start..].iter().take_while(|(sent, _)| *sent == name) {
             if !first {
                 out.push(b',');
             }
@@ -95,7 +105,7 @@ pub(crate) fn request(head: &RequestHead, signed: &[u8], payload: &[u8], presign
         out.push(b'\n');
     }
     out.push(b'\n');
-    out.extend(signed.iter().map(u8::to_ascii_lowercase));
+    out.extend_from_slice(&signed);
     out.push(b'\n');
     out.extend_from_slice(payload);
 }
