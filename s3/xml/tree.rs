@@ -46,7 +46,12 @@ impl Element {
                 Node::Close(text) => {
                     let mut closed = Element { text, ..open.pop().ok_or_else(malformed)? };
                     closed.children.shrink_to_fit();
-                    open.last_mut().ok_or_else(malformed)?.children.push(closed);
+                    let siblings = &mut open.last_mut().ok_or_else(malformed)?.children;
+                    if siblings.is_empty() {
+                        // Many elements have one child, and a list would begin with room for four.
+                        siblings.reserve_exact(1);
+                    }
+                    siblings.push(closed);
                 }
                 Node::End => {
                     let found = open.pop().and_then(|mut document| document.children.pop());
