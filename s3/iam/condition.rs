@@ -9,7 +9,7 @@ use hashbrown::HashMap;
 
 use super::context::{CallerKey, Context, Key, VALUE_BYTES_MAX, Value};
 use super::json::Json;
-use super::pattern::Pattern;
+use super::pattern::{Caseless, Pattern};
 use crate::http::proxies::Cidr;
 use crate::http::time::parse_iso8601_ms;
 
@@ -95,7 +95,19 @@ fn orders(comparison: &str) -> Option<&'static [Ordering]> {
 }
 
 fn parse_all<T>(values: &[&str], kind: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, String> {
-    values.iter().map(|value| parse(value).ok_or_else(|| format!("{value:?} is not {kind}"))).collect()
+    parse_each(values, |value| parse(value).ok_or_else(|| format!("{value:?} is not {kind}")))
+}
+
+/// Parses values into a list of exactly their number. Collecting results would let the list double as it grows.
+pub(super) fn parse_each<T>(
+    values: &[&str],
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
+    let mut parsed = Vec::with_capacity(values.len());
+    for value in values {
+        parsed.push(parse(value)?);
+    }
+    Ok(parsed)
 }
 
 impl Condition {
@@ -116,19 +128,19 @@ impl Condition {
             | Some((kind @ "", test @ "IpAddress")) => (format!("{kind}{test}"), true),
             _ => (name.to_owned(), false),
         };
-        let patterns = |has_wildcards| {
-            values
-                .iter()
-                .map(|value| Pattern::parse(value, has_wildcards, has_variables))
-                .collect::<Result<_, _>>()
-        };
+        let patterns =
+            |has_wildcards| parse_each(values, |value| Pattern::parse(value, has_wildcards, has_variables));
         let booleans =
             || parse_all(values, "true or false", |value| value.to_ascii_lowercase().parse::<bool>().ok());
         let compared = |kind: &str| name.strip_prefix(kind).and_then(orders);
         let test = match (&name[..], compared("Numeric"), compared("Date")) {
             ("StringEquals", ..) => Test::Like(patterns(false)?),
             ("StringLike" | "ArnEquals" | "ArnLike", ..) => Test::Like(patterns(true)?),
-            ("StringEqualsIgnoreCase", ..) => Test::EqualsIgnoringCase(patterns(false)?),
+            ("StringEqualsIgnoreCase", ..) => {
+                let mut patterns = patterns(false)?;
+                patterns.iter_mut().for_each(Pattern::prepare_ignoring_case);
+                Test::EqualsIgnoringCase(patterns)
+            }
             ("Bool", ..) => {
                 let literal = |value: bool| Pattern::parse(&value.to_string(), false, false);
                 Test::Like(booleans()?.into_iter().map(literal).collect::<Result<_, _>>()?)
@@ -206,8 +218,8 @@ impl Test {
         match self {
             Test::Like(patterns) => patterns.iter().any(|pattern| pattern.matches(value, context)),
             Test::EqualsIgnoringCase(patterns) => {
-                let lower_case = value.to_lowercase();
-                patterns.iter().any(|pattern| pattern.equals_ignoring_case(&lower_case, context))
+                let value = Caseless::new(value);
+                patterns.iter().any(|pattern| pattern.equals_ignoring_case(&value, context))
             }
             Test::Number(orders, bounds) => compare(number(value), orders, bounds),
             Test::Date(orders, bounds) => compare(date(value), orders, bounds),

@@ -9,10 +9,10 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor}
 /// A JSON value. Policies do not distinguish numbers and booleans from their text, and have no null.
 #[derive(Debug)]
 pub(crate) enum Json {
-    Text(String),
-    List(Vec<Json>),
+    Text(Box<str>),
+    List(Box<[Json]>),
     /// Sorted by name. A map would take hundreds of bytes for each pair of braces in a hostile document.
-    Object(Vec<(String, Json)>),
+    Object(Box<[(String, Json)]>),
 }
 
 /// The members of an object by name. A parser removes those that it understands, and refuses the rest.
@@ -54,7 +54,12 @@ impl Json {
     }
 
     pub(crate) fn texts(&self, what: &str) -> Result<Vec<&str>, String> {
-        self.items(what)?.iter().map(|item| item.text(what)).collect()
+        let items = self.items(what)?;
+        let mut texts = Vec::with_capacity(items.len());
+        for item in items {
+            texts.push(item.text(what)?);
+        }
+        Ok(texts)
     }
 }
 
@@ -84,27 +89,27 @@ impl<'de> Visitor<'de> for JsonVisitor {
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<Json, E> {
-        Ok(Json::Text(value.to_string()))
+        Ok(Json::Text(value.to_string().into()))
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<Json, E> {
-        Ok(Json::Text(value.to_string()))
+        Ok(Json::Text(value.to_string().into()))
     }
 
     fn visit_u64<E>(self, value: u64) -> Result<Json, E> {
-        Ok(Json::Text(value.to_string()))
+        Ok(Json::Text(value.to_string().into()))
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Json, E> {
-        Ok(Json::Text(value.to_string()))
+        Ok(Json::Text(value.to_string().into()))
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Json, E> {
-        Ok(Json::Text(value.to_owned()))
+        Ok(Json::Text(value.into()))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Json, A::Error> {
-        collect(|| items.next_element()).map(Json::List)
+        collect(|| items.next_element()).map(|items| Json::List(items.into()))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
@@ -113,6 +118,6 @@ impl<'de> Visitor<'de> for JsonVisitor {
         if let Some(pair) = members.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             return Err(A::Error::custom(format!("{:?} occurs twice", pair[0].0)));
         }
-        Ok(Json::Object(members))
+        Ok(Json::Object(members.into()))
     }
 }

@@ -2,6 +2,7 @@
 //! literal, so a `*` in a name or a header grants nothing.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 
 use smallvec::SmallVec;
 
@@ -29,6 +30,24 @@ impl Variable {
             Value::One(value) => Some(value),
             _ => self.default.as_deref().map(Cow::Borrowed),
         }
+    }
+}
+
+/// A request's value for comparisons that ignore case. It is copied only if a pattern of about its length needs that.
+pub(super) struct Caseless<'a> {
+    text: &'a str,
+    lower_case: OnceCell<String>,
+}
+
+impl<'a> Caseless<'a> {
+    pub(super) fn new(text: &'a str) -> Caseless<'a> {
+        Caseless { text, lower_case: OnceCell::new() }
+    }
+
+    fn equals(&self, lower_case: &str) -> bool {
+        // No letter shrinks more than the Kelvin sign, whose three bytes become `k`.
+        self.text.len() <= 3 * lower_case.len()
+            && self.lower_case.get_or_init(|| self.text.to_lowercase()) == lower_case
     }
 }
 
@@ -123,8 +142,21 @@ impl Pattern {
         }
     }
 
-    /// Whether a pattern without wildcards equals `lower_case`, whatever the pattern's own case.
-    pub(super) fn equals_ignoring_case(&self, lower_case: &str, context: &dyn Context) -> bool {
+    /// Converts a pattern of plain text to lower case, once instead of at each comparison.
+    pub(super) fn prepare_ignoring_case(&mut self) {
+        if let [Token::Text(text)] = &mut self.0[..]
+            && text.chars().any(|letter| !letter.to_lowercase().eq([letter]))
+        {
+            *text = text.to_lowercase();
+        }
+    }
+
+    /// Whether a pattern without wildcards equals `value`, whatever the case of either. The pattern must have passed
+    /// [`Pattern::prepare_ignoring_case`].
+    pub(super) fn equals_ignoring_case(&self, value: &Caseless<'_>, context: &dyn Context) -> bool {
+        if let [Token::Text(text)] = &self.0[..] {
+            return value.equals(text);
+        }
         let mut own = String::new();
         for token in &self.0 {
             let piece = match token {
@@ -135,7 +167,7 @@ impl Pattern {
             let Some(piece) = piece else { return false };
             own.push_str(&piece);
         }
-        own.to_lowercase() == lower_case
+        value.equals(&own.to_lowercase())
     }
 }
 

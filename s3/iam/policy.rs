@@ -221,7 +221,7 @@ impl Statement {
         let resource = |text: &str| {
             check_resource(text, holder).and_then(|()| Pattern::parse(text, true, has_variables))
         };
-        let items = resources.texts("Resource")?.into_iter().map(resource).collect::<Result<_, _>>()?;
+        let items = condition::parse_each(&resources.texts("Resource")?, resource)?;
         let conditions =
             members.remove("Condition").map_or(Ok(Vec::new()), |it| condition::parse(it, has_variables))?;
         if conditions.iter().any(|it| matches!(it.key, Key::ExistingTag(_)))
@@ -297,7 +297,7 @@ pub fn key_of_arn(arn: &str) -> Option<&str> {
 }
 
 fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, String> {
-    if matches!(json, Json::Text(text) if text == "*") {
+    if matches!(json, Json::Text(text) if &**text == "*") {
         return Ok(Listed { items: vec![Grantee::Everyone], is_negated });
     }
     let mut items = Vec::new();
