@@ -5,7 +5,7 @@ use engine::placement::plan::Condition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::status::{self, Member, MemberState, Status, tolerance};
+use super::status::{self, Drive, Member, MemberState, Status, tolerance};
 use super::{Admin, dependents, find_member};
 use crate::cluster::RpcResult;
 
@@ -82,20 +82,25 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
         |number: u32| number != node.number && status.shard_holders().any(|holder| holder.number == number);
     for member in others() {
         let name = &member.name;
-        let is_needed = member.state() == MemberState::Active
-            || counted.iter().any(|drive| u32::from(drive.node()) == member.number);
+        let own = || counted.iter().filter(|drive| u32::from(drive.node()) == member.number);
+        let is_needed = member.state() == MemberState::Active || own().next().is_some();
         match status.of(member) {
             None if must_be_reached(member.number) => {
                 return Some(format!("{name} does not respond"));
             }
             _ if is_needed && !member.reachable => return Some(format!("{name} is down")),
-            Some(report) if member.state() == MemberState::Active && !report.waits_for.is_empty() => {
+            Some(report) if is_needed && !report.waits_for.is_empty() => {
                 return Some(format!("{name} is not ready: it waits for {}", report.waits_for.join(", ")));
             }
             Some(report) if report.suspect_shards > 0 => {
                 return Some(format!("{name} is verifying shards that may be damaged; try again"));
             }
             _ => {}
+        }
+        let has_failed =
+            |drive: &&Drive| !drive.verified && own().any(|id| u32::from(id.number()) == drive.number);
+        if let Some(drive) = member.drives.iter().find(has_failed) {
+            return Some(format!("drive {} of {name} has just failed or restarted; try again", drive.number));
         }
     }
     let is_cut_off = |member: &&Member| {
@@ -112,8 +117,9 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
     }
     // A voter that is out still counts towards the size of the quorum.
     status.voter_sets().find_map(|voters| {
-        let (all, left) =
-            (voters.len(), status.ready_among(voters).filter(|it| it.number != node.number).count());
+        let ready: Vec<&Member> = status.ready_among(voters).filter(|it| it.number != node.number).collect();
+        let all = voters.len();
+        let left = status.count_linked(&ready);
         (2 * left <= all).then(|| format!("{left} of {all} voters would be left, which is not a quorum"))
     })
 }
@@ -198,6 +204,30 @@ mod tests {
             let one = status::Tolerates { drives: 1, nodes: 1, hosts: 1, zones: 1 };
             assert_eq!(tolerance::with_quorum(&status, one), one);
         }
+    }
+
+    /// Regression: the answer was yes, although the two voters that would be left could not reach each other.
+    #[test]
+    fn a_leaving_node_must_be_reached_for_as_long_as_it_votes() {
+        let mut status = cluster(3);
+        status.members[2].set_state(MemberState::Leaving);
+        report(&mut status, 1).members[2].reachable = false;
+        assert_eq!(objection_to(&status, 1), "1 of 3 voters would be left, which is not a quorum");
+    }
+
+    #[test]
+    fn the_shards_that_were_counted_must_still_be_there_after_the_scan() {
+        let after = |change: fn(&mut Status)| {
+            let mut status = cluster(5);
+            status.members[4].set_state(MemberState::Draining);
+            change(&mut status);
+            objection(&status, &status.members[2], &[DriveId::new(5, 0)]).unwrap_or_default()
+        };
+        assert_eq!(after(|_| ()), "");
+        assert!(
+            after(|it| report(it, 4).waits_for.push("its shutdown".into())).starts_with("n5 is not ready")
+        );
+        assert!(after(|it| it.members[4].drives[0].verified = false).starts_with("drive 0 of n5"));
     }
 
     #[test]
