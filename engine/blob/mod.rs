@@ -3,8 +3,10 @@
 mod rate;
 pub mod read;
 pub mod rebuild;
+mod recoverable;
 mod run;
 pub mod write;
 
 pub use rate::RateLimiter;
+pub use recoverable::{Source, is_recoverable};
 pub use run::{Verdict, verify_shard};

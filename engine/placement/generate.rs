@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 use super::group::Group;
-use super::layout::{Layout, LayoutDrive, Role};
+use super::layout::{Layout, LayoutDrive, Policy, Role};
 use super::plan::{Condition, Topology};
 use super::{DriveId, DriveIds, PARTITIONS, Profile};
 
@@ -17,7 +17,7 @@ pub(super) fn profile(k: u8, m: u8) -> Profile {
 /// An active drive whose node is a machine of its own.
 pub(super) fn drive(node: u16, number: u16, zone: &str) -> LayoutDrive {
     let (id, host) = (DriveId::new(node, number), format!("host {node}"));
-    LayoutDrive { id, weight: 1 << 40, zone: zone.to_owned(), host, role: Role::Active }
+    LayoutDrive { id, weight: 1 << 40, zone: zone.to_owned(), host, ..LayoutDrive::default() }
 }
 
 /// Equal drives in one zone: `counts` has their number for each node.
@@ -32,8 +32,17 @@ pub(super) fn with_role(mut drives: Vec<LayoutDrive>, node: u16, role: Role) -> 
     drives
 }
 
+/// A layout with the default profile.
+pub(super) fn layout(drives: Vec<LayoutDrive>) -> Layout {
+    Layout::new(drives, Policy::default())
+}
+
+pub(super) fn pinned(drives: Vec<LayoutDrive>, profile: Profile) -> Layout {
+    Layout::new(drives, Policy { pinned: Some(profile), ..Policy::default() })
+}
+
 pub(super) fn healthy(drives: Vec<LayoutDrive>) -> Topology {
-    Topology::healthy(Rc::new(Layout::new(drives, None, None)))
+    Topology::healthy(Rc::new(layout(drives)))
 }
 
 /// An undamaged group of large blobs on the first drives of these nodes.
@@ -52,29 +61,60 @@ impl Topology {
 }
 
 pub(super) fn profiles() -> impl Strategy<Value = Profile> {
-    let all = [(1, 0), (1, 1), (1, 2), (2, 1), (2, 2), (3, 1), (3, 2), (3, 3), (4, 2), (6, 3), (8, 4)];
+    let all = [
+        (1, 0),
+        (1, 1),
+        (1, 2),
+        (2, 1),
+        (2, 2),
+        (3, 1),
+        (3, 2),
+        (3, 3),
+        (4, 2),
+        (2, 4),
+        (4, 4),
+        (6, 3),
+        (8, 4),
+    ];
     select(all.map(|(k, m)| profile(k, m)).to_vec())
 }
 
-/// Up to nine nodes with up to four drives each, in up to three zones. Nodes may share a host.
+/// Up to nine nodes with up to four drives each, in up to four zones. Nodes may share a host, and drives a file system.
 pub(super) fn layouts() -> impl Strategy<Value = Layout> {
+    layouts_of(9, 4, any::<bool>())
+}
+
+/// Layouts of up to `nodes` nodes with up to `drives` drives each. If `are_nested`, every host lies in one zone.
+pub(super) fn layouts_of(
+    nodes: usize,
+    drives: usize,
+    are_nested: impl Strategy<Value = bool>,
+) -> impl Strategy<Value = Layout> {
     let role =
         |active| prop_oneof![active => Just(Role::Active), 1 => Just(Role::Out), 1 => Just(Role::Draining)];
-    let drives = prop::collection::vec((prop_oneof![1..5u64, any::<u64>()], role(20)), 1..=4);
-    let nodes = prop::collection::vec((0..6u8, 0..4u8, role(12), drives), 1..10);
-    let settings = (1..=3u8, any::<bool>(), prop::option::of(profiles()), any::<bool>());
-    (nodes, settings).prop_map(|(nodes, (zones, shares_hosts, pinned, optimizes))| {
+    let file_system = prop::option::weighted(0.2, 0..2u32);
+    let drives =
+        prop::collection::vec((prop_oneof![1..5u64, any::<u64>()], role(20), file_system), 1..=drives);
+    let nodes = prop::collection::vec((0..12u8, 0..4u8, role(12), drives), 1..=nodes);
+    let labels = (1..=4u8, any::<bool>(), are_nested);
+    let settings = (prop::option::of(profiles()), any::<bool>());
+    (nodes, labels, settings).prop_map(|(nodes, (zones, shares_hosts, is_nested), (pinned, optimizes))| {
         let mut all = Vec::new();
         for (node, (zone, host, node_role, drives)) in (1..).zip(nodes) {
-            for (number, (weight, role)) in (0..).zip(drives) {
+            for (number, (weight, role, file_system)) in (0..).zip(drives) {
                 let plain = drive(node, number, &(zone % zones).to_string());
-                let host = if shares_hosts { host.to_string() } else { plain.host.clone() };
+                let host = match (shares_hosts, is_nested) {
+                    (false, _) => plain.host.clone(),
+                    (true, true) => format!("{}.{host}", plain.zone),
+                    (true, false) => host.to_string(),
+                };
                 let role = if node_role == Role::Active { role } else { node_role };
-                all.push(LayoutDrive { weight, host, role, ..plain });
+                all.push(LayoutDrive { weight, host, role, file_system, ..plain });
             }
         }
-        let profile = Layout::new(all.clone(), pinned, None).profile();
-        Layout::new(all, pinned, optimizes.then_some(profile))
+        let policy = Policy { pinned, ..Policy::default() };
+        let profile = Layout::new(all.clone(), policy).profile();
+        Layout::new(all, Policy { optimize_to: optimizes.then_some(profile), ..policy })
     })
 }
 
@@ -148,9 +188,14 @@ pub(super) fn spread(layout: &Layout, drives: &[DriveId]) -> [Vec<usize>; 3] {
     })
 }
 
-/// Names a drive's zone (level 0), host (1), node (2) or itself (3), without [`Layout::domains`].
+/// Names a drive's zone (level 0), host (1), node (2) or file system (3), without [`Layout::domains`].
 pub(super) fn domain(layout: &Layout, id: DriveId, level: usize) -> String {
     let drive = layout.drive(id).expect("in the layout");
-    [drive.zone.clone(), drive.host.clone(), id.node().to_string(), id.number().to_string()][..=level]
-        .join("/")
+    match (level, drive.file_system) {
+        (0, _) => drive.zone.clone(),
+        (1, _) => drive.host.clone(),
+        (2, _) => id.node().to_string(),
+        (_, Some(file_system)) => format!("{}.{file_system}", id.node()),
+        (_, None) => id.to_string(),
+    }
 }

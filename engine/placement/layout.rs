@@ -1,26 +1,31 @@
-//! The drives of a cluster with their failure domains, and the choice of drives for a blob's shards. Does no I/O.
+//! The drives of a cluster with their failure domains, the cluster's profile, and the choice of drives for a blob's shards. Does
+//! no I/O.
 //!
-//! The drives of a partition are ordered by weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights:
-//! Schindelhauer and Schomaker 2005): each drive has a pseudo-random distance from the partition, and a drive of twice
-//! the weight is nearest twice as often. So a new drive takes its share from all others, and nothing else changes. Only
-//! integer arithmetic is used, so every node computes the same order.
+//! A blob gets the nearest drives of its partition ([`super::rendezvous`]) that let it tolerate the most failures
+//! ([`super::spread`]). Two shards never share a drive. With several nodes, no node gets more shards than the profile can lose.
 //!
-//! Shards are spread over zones first, then over hosts, then over nodes. Two shards never share a drive. With several
-//! nodes, no node gets more shards than the profile can lose.
+//! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes 7+4.
 
-use std::cell::OnceCell;
+use std::cell::{Ref, RefCell};
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use smallvec::SmallVec;
 
-use super::{DriveId, DriveIds, PARTITIONS, Partition, Profile};
-use crate::ids::mix64;
+use super::rendezvous::{Candidate, Orders, correct_weights, legacy_weight};
+use super::spread::{
+    self, Crowding, Domains, FILE_SYSTEM, HOST, LEVELS, NODE, Positions, Spread, Thresholds, Tolerated, ZONE,
+};
+use super::{DriveId, DriveIds, Partition, Profile};
+
+/// The number of sets of usable drives whose thresholds are remembered.
+const REMEMBERED_SETS: usize = 16;
 
 /// The committed state of a drive, which includes that of its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     /// It holds shards and gets new ones.
+    #[default]
     Active,
     /// It has been down for so long that its shards are rebuilt elsewhere. It still counts for the profile.
     Out,
@@ -29,7 +34,7 @@ pub enum Role {
 }
 
 /// A drive that can hold shards.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LayoutDrive {
     /// The drive.
     pub id: DriveId,
@@ -37,14 +42,37 @@ pub struct LayoutDrive {
     pub weight: u64,
     /// Its node's zone, the widest failure domain.
     pub zone: String,
-    /// Its node's machine, a failure domain within the zone.
+    /// Its node's machine. Equal names mean the same machine, in whatever zones.
     pub host: String,
+    /// Identifies its file system among those of its node; `None` if it shares that with no other drive.
+    pub file_system: Option<u32>,
     /// Its state.
     pub role: Role,
 }
 
-/// The failure domains of a drive, widest first: zone, host and node. Equal numbers mean the same domain.
-pub type Domains = [u16; 3];
+/// The settings that decide the profile and the placement.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Policy {
+    /// The profile that an operator has chosen.
+    pub pinned: Option<Profile>,
+    /// An earlier profile that replaces the default, because that tolerates fewer failures; see [`Layout::must_keep`].
+    pub kept: Option<Profile>,
+    /// Blobs are re-encoded merely to save space or to add optional parity only if the cluster's profile is this one.
+    pub optimize_to: Option<Profile>,
+    /// Whether to plan as versions before generation 8 do. All nodes must plan alike, because each leaves a step to the node
+    /// that its own plan names.
+    pub is_legacy: bool,
+}
+
+/// For each drive of a layout, whether it may get a shard.
+type Usable = SmallVec<[bool; 64]>;
+
+/// How the blobs of one profile are placed while all active drives work.
+#[derive(Clone, Debug)]
+struct Rule {
+    thresholds: Thresholds,
+    orders: Orders,
+}
 
 /// The drives that have not been removed, and the profile for new blobs.
 #[derive(Clone, Debug)]
@@ -52,88 +80,127 @@ pub struct Layout {
     /// Ordered by id.
     drives: Vec<LayoutDrive>,
     domains: Vec<Domains>,
-    /// The weights for rendezvous hashing; see [`Layout::corrected_weights`].
-    weights: Vec<u64>,
+    /// Whether every host lies in one zone.
+    is_nested: bool,
     /// The number of nodes that have a drive which is not draining.
     nodes: usize,
+    policy: Policy,
     profile: Profile,
-    is_optimizing: bool,
-    /// See [`Layout::keeping_all_that_fits`].
-    keeps_all_that_fits: bool,
-    /// For each partition, the positions in `drives`, nearest first. Computed at first use.
-    orders: OnceCell<Box<[Order]>>,
+    required_parity: u8,
+    /// The following are computed at their first use.
+    rules: RefCell<BTreeMap<Profile, Rule>>,
+    tolerances: RefCell<BTreeMap<Profile, Tolerated>>,
+    /// The thresholds for sets of drives other than the active ones, newest first.
+    other_thresholds: RefCell<VecDeque<(Profile, Usable, Thresholds)>>,
 }
-
-type Order = OnceCell<Box<[u32]>>;
 
 impl Default for Layout {
     fn default() -> Layout {
-        Layout::new(Vec::new(), None, None)
+        Layout::new(Vec::new(), Policy::default())
     }
 }
 
+fn stays(drive: &LayoutDrive) -> bool {
+    drive.role != Role::Draining
+}
+
+/// Numbers each failure domain by the position of its first drive.
+fn number_domains(drives: &[LayoutDrive], policy: Policy) -> Vec<Domains> {
+    let mut zones = BTreeMap::new();
+    let mut hosts = BTreeMap::new();
+    let mut nodes = BTreeMap::new();
+    let mut file_systems = BTreeMap::new();
+    let mut all = Vec::with_capacity(drives.len());
+    for (at, drive) in (0..).zip(drives) {
+        let zone = *zones.entry(&drive.zone).or_insert(at);
+        let host = *hosts.entry((&drive.host, policy.is_legacy.then_some(zone))).or_insert(at);
+        let node = *nodes.entry(drive.id.node()).or_insert(at);
+        let file_system = drive.file_system.map_or(at, |id| *file_systems.entry((node, id)).or_insert(at));
+        all.push([zone, host, node, file_system]);
+    }
+    all
+}
+
 impl Layout {
-    /// Creates a layout. The `pinned` profile applies if the drives can hold it. Blobs are re-encoded merely to save
-    /// space only if the resulting profile is `optimize_to`.
-    pub fn new(
-        mut drives: Vec<LayoutDrive>,
-        pinned: Option<Profile>,
-        optimize_to: Option<Profile>,
-    ) -> Layout {
+    /// Creates a layout.
+    pub fn new(mut drives: Vec<LayoutDrive>, policy: Policy) -> Layout {
         drives.sort_unstable_by_key(|drive| drive.id);
-        let first = |same: &dyn Fn(&LayoutDrive) -> bool| drives.iter().position(same).unwrap_or(0) as u16;
-        let domains_of = |drive: &LayoutDrive| {
-            let host = first(&|other| other.zone == drive.zone && other.host == drive.host);
-            [first(&|other| other.zone == drive.zone), host, drive.id.node()]
-        };
-        let domains = drives.iter().map(domains_of).collect();
-        let (profile, orders) = (Profile::for_nodes(1), OnceCell::new());
+        let domains = number_domains(&drives, policy);
         let mut layout = Layout {
+            is_nested: domains.iter().all(|own| own[ZONE] == domains[usize::from(own[HOST])][ZONE]),
             drives,
             domains,
-            weights: Vec::new(),
             nodes: 0,
-            profile,
-            is_optimizing: false,
-            keeps_all_that_fits: false,
-            orders,
+            policy,
+            profile: Profile::for_nodes(1),
+            required_parity: 0,
+            rules: RefCell::default(),
+            tolerances: RefCell::default(),
+            other_thresholds: RefCell::default(),
         };
-        let stays = |drive: &LayoutDrive| drive.role != Role::Draining;
-        let nodes = layout.drives_per_node(stays).count();
-        layout.nodes = nodes;
-        layout.profile = pinned.filter(|pinned| layout.allows(*pinned)).unwrap_or(layout.ladder(stays));
-        layout.is_optimizing = optimize_to == Some(layout.profile);
-        layout.weights = layout
-            .corrected_weights()
-            .unwrap_or_else(|| layout.drives.iter().map(|drive| drive.weight).collect());
+        layout.nodes = layout.drives_per_node(stays).count();
+        layout.choose_profile();
         layout
     }
 
-    /// A blob takes at most one shard from each of the widest failure domains, so with plain weights the small domains get more
-    /// than their share. A domain of weight w is among the nearest with a probability of about 1 - e^(-tw) (Rosén 1997,
-    /// "Asymptotic theory for order sampling"); this solves that for w. `None` if every blob needs all of these domains.
-    fn corrected_weights(&self) -> Option<Vec<u64>> {
-        let domain =
-            |level: usize, at: usize| self.domains[at].get(level).map_or(at, |number| usize::from(*number));
-        let sums_at = |level: usize| {
-            let mut sums: BTreeMap<usize, u128> = BTreeMap::new();
-            for (at, drive) in self.drives.iter().enumerate().filter(|(_, drive)| drive.role == Role::Active)
-            {
-                *sums.entry(domain(level, at)).or_default() += u128::from(drive.weight.max(1));
-            }
-            (level, sums)
+    fn choose_profile(&mut self) {
+        let basic = Profile::for_nodes(if self.has_several_nodes() {
+            self.nodes
+        } else {
+            self.drives_per_node(stays).sum()
+        });
+        let Policy { pinned, kept, is_legacy, .. } = self.policy;
+        if is_legacy {
+            self.profile = pinned.filter(|pinned| self.allows(*pinned)).unwrap_or(basic);
+            self.required_parity = self.profile.m;
+        } else if let Some(pinned) = pinned.and_then(|pinned| self.narrow(pinned, stays)) {
+            self.profile = pinned;
+            self.required_parity = pinned.m;
+        } else {
+            let kept = kept.and_then(|kept| self.narrow(kept, stays));
+            self.profile = kept.unwrap_or_else(|| self.widen(basic));
+            self.required_parity = self.profile.m.min(basic.m);
+        }
+    }
+
+    /// Returns the profile with two parity shards that takes the same space as `basic`, if the drives can hold it and it
+    /// tolerates no fewer failures of any kind; otherwise `basic`.
+    fn widen(&self, basic: Profile) -> Profile {
+        let wide = Profile { k: 2 * basic.k, m: 2 };
+        if basic.m != 1 || !self.has_several_nodes() || !self.fits(wide, stays) {
+            return basic;
+        }
+        if self.compare(wide, basic).contains(&Ordering::Less) { basic } else { wide }
+    }
+
+    /// Returns `wanted`, or the profile closest to it that the `usable` drives can hold. That has fewer data shards, and less
+    /// parity only if even one data shard does not fit. `None` if it would lose all parity, or has none despite several nodes.
+    pub fn narrow(&self, wanted: Profile, usable: impl Fn(&LayoutDrive) -> bool) -> Option<Profile> {
+        let least = u8::from(wanted.m > 0 || self.has_several_nodes());
+        (least..=wanted.m).rev().find_map(|m| {
+            let k = self.room(m, &usable).saturating_sub(m.into()).min(wanted.k.into());
+            (k > 0).then_some(Profile { k: k as u8, m })
+        })
+    }
+
+    /// Whether the profile `earlier` of the layout `before` must replace this layout's default, because with it new blobs keep a
+    /// tolerance that they would otherwise lose. Two zones or hosts do not count: the cluster cannot do without either, since one
+    /// of them holds its quorum.
+    pub fn must_keep(&self, earlier: Profile, before: &Layout) -> bool {
+        let Some(kept) = self.narrow(earlier, stays) else { return false };
+        let had = before.best_tolerance(before.profile);
+        let with_kept = self.best_tolerance(kept);
+        let with_default = self.best_tolerance(self.profile);
+        let is_lost = |level: usize| {
+            before.count_domains(level) > 2 && with_default[level] < had[level].min(with_kept[level])
         };
-        let (level, sums) = (0..4).map(sums_at).find(|(_, sums)| sums.len() > 1)?;
-        let (shards, total) = (self.profile.shards(), sums.values().sum::<u128>());
-        let corrected = |(at, drive): (usize, &LayoutDrive)| {
-            let Some(sum) = sums.get(&domain(level, at)) else { return 1 };
-            // As a fraction of 2^32. No domain can get more than one shard of every blob.
-            let share = ((sum * shards as u128) << 32) / total;
-            let left_out = (1u128 << 32).saturating_sub(share).clamp(1 << 24, (1 << 32) - 1);
-            let weight = u128::from(minus_log2((left_out << 32) as u64)) << 16;
-            u64::try_from(weight * u128::from(drive.weight) / sum).unwrap_or(u64::MAX)
-        };
-        (2..sums.len()).contains(&shards).then(|| self.drives.iter().enumerate().map(corrected).collect())
+        self.profile.m < before.profile.m.min(kept.m) || (ZONE..=NODE).any(is_lost)
+    }
+
+    /// Counts the domains of a level that have a drive which stays.
+    fn count_domains(&self, level: usize) -> usize {
+        let staying = self.drives.iter().zip(&self.domains).filter(|(drive, _)| stays(drive));
+        staying.map(|(_, domains)| domains[level]).collect::<BTreeSet<_>>().len()
     }
 
     /// The drives, ordered by id.
@@ -156,14 +223,30 @@ impl Layout {
         self.domains[position]
     }
 
+    /// Whether every host lies in one zone.
+    pub(super) fn is_nested(&self) -> bool {
+        self.is_nested
+    }
+
+    /// The settings from which it was made.
+    pub fn policy(&self) -> Policy {
+        self.policy
+    }
+
     /// The profile of large blobs while all drives work.
     pub fn profile(&self) -> Profile {
         self.profile
     }
 
-    /// Whether blobs are re-encoded even if that only saves space.
+    /// The parity below which a blob is re-encoded without being asked. The parity that the default gains from further drives of
+    /// the same nodes is optional.
+    pub fn required_parity(&self) -> u8 {
+        self.required_parity
+    }
+
+    /// Whether blobs are re-encoded even if that only saves space or adds optional parity.
     pub fn is_optimizing(&self) -> bool {
-        self.is_optimizing
+        self.policy.optimize_to == Some(self.profile)
     }
 
     /// Whether shards are spread over several nodes, so that every blob must survive the loss of one.
@@ -173,72 +256,63 @@ impl Layout {
 
     /// Whether an operator may pin this profile: the drives that stay can hold it, and with several nodes it has parity.
     pub fn allows(&self, profile: Profile) -> bool {
-        profile.is_supported()
-            && (profile.m > 0 || !self.has_several_nodes())
-            && self.fits(profile, |drive| drive.role != Role::Draining)
+        profile.is_supported() && (profile.m > 0 || !self.has_several_nodes()) && self.fits(profile, stays)
     }
 
     /// Whether the `usable` drives can hold all shards of a profile.
     pub fn fits(&self, profile: Profile, usable: impl Fn(&LayoutDrive) -> bool) -> bool {
-        let most = self.shards_per_node(profile);
-        self.drives_per_node(usable).map(|drives| drives.min(most)).sum::<usize>() >= profile.shards()
+        self.room(profile.m, usable) >= profile.shards()
     }
 
-    /// Makes [`Layout::may_keep`] ask only whether a profile fits, as earlier versions do. All nodes must plan alike, because
-    /// each leaves a step to the node that its own plan names.
-    pub fn keeping_all_that_fits(self) -> Layout {
-        Layout { keeps_all_that_fits: true, ..self }
+    /// Returns how many shards the `usable` drives can hold of a blob with this much parity.
+    fn room(&self, parity: u8, usable: impl Fn(&LayoutDrive) -> bool) -> usize {
+        let most = self.shards_per_node(parity);
+        self.drives_per_node(usable).map(|drives| drives.min(most)).sum()
     }
 
     /// Whether blobs may keep their profile although new ones get `wanted`. The drives that stay must hold it, and `wanted` must
-    /// not be safer in every respect: as safe against failures of drives, nodes, hosts and zones, and safer against one kind.
+    /// not be safer with the same parity: as safe against failures of nodes, hosts and zones, and safer against one kind.
     pub fn may_keep(&self, profile: Profile, wanted: Profile) -> bool {
         if profile == wanted {
             return true;
         }
-        if !self.fits(profile, |drive| drive.role != Role::Draining) {
+        if !self.fits(profile, stays) {
             return false;
         }
-        if self.keeps_all_that_fits || wanted.m < profile.m {
+        if self.policy.is_legacy || wanted.m != profile.m {
             return true;
         }
-        let by_level = [0, 1, 2]
-            .map(|level| self.best_tolerance(wanted, level).cmp(&self.best_tolerance(profile, level)));
+        let by_level = self.compare(wanted, profile);
         by_level.contains(&Ordering::Less) || !by_level.contains(&Ordering::Greater)
     }
 
-    /// Returns how many domains of one level of [`Domains`] may fail, if the shards are spread as evenly as possible over the
-    /// drives that stay.
-    fn best_tolerance(&self, profile: Profile, level: usize) -> usize {
-        let mut room_by_domain: BTreeMap<u16, usize> = BTreeMap::new();
-        let mut first = 0;
-        for node in self.drives.chunk_by(|a, b| a.id.node() == b.id.node()) {
-            let staying = node.iter().filter(|drive| drive.role != Role::Draining).count();
-            *room_by_domain.entry(self.domains[first][level]).or_default() +=
-                staying.min(self.shards_per_node(profile));
-            first += node.len();
-        }
-        // The domains with the least room take their part first, which leaves the fullest ones at the end.
-        let mut shards: Vec<usize> = room_by_domain.into_values().collect();
-        shards.sort_unstable();
-        let mut shards_left = profile.shards();
-        let mut domains_left = shards.len();
-        for count in &mut shards {
-            *count = (*count).min(shards_left / domains_left);
-            shards_left -= *count;
-            domains_left -= 1;
-        }
-        let mut lost = 0;
-        let is_tolerated = |count: &&usize| {
-            lost += **count;
-            lost <= profile.m.into()
-        };
-        shards.iter().rev().take_while(is_tolerated).count()
+    /// Whether blobs of this profile would tolerate fewer failures of some kind with the profile `wanted`.
+    pub fn is_safer(&self, profile: Profile, wanted: Profile) -> bool {
+        profile.m > wanted.m
+            || (self.fits(profile, stays) && self.compare(wanted, profile).contains(&Ordering::Less))
     }
 
-    /// The maximum number of a blob's shards on one node.
-    pub(super) fn shards_per_node(&self, profile: Profile) -> usize {
-        if self.has_several_nodes() { usize::from(profile.m.max(1)) } else { usize::MAX }
+    /// Compares the failures of zones, hosts and nodes that two profiles tolerate.
+    fn compare(&self, one: Profile, other: Profile) -> [Ordering; 3] {
+        let tolerated = self.best_tolerance(one);
+        let other_tolerated = self.best_tolerance(other);
+        [ZONE, HOST, NODE].map(|level| tolerated[level].cmp(&other_tolerated[level]))
+    }
+
+    /// Returns the failures that a profile tolerates on the drives that stay.
+    fn best_tolerance(&self, profile: Profile) -> Tolerated {
+        let mut known = self.tolerances.borrow_mut();
+        *known.entry(profile).or_insert_with(|| self.search(profile, |at| stays(&self.drives[at])).0)
+    }
+
+    fn search(&self, profile: Profile, usable: impl Fn(usize) -> bool) -> (Tolerated, Thresholds) {
+        let usable: Vec<usize> = (0..self.drives.len()).filter(|at| usable(*at)).collect();
+        spread::best_thresholds(&self.domains, self.shards_per_node(profile.m), &usable, profile)
+    }
+
+    /// The maximum number of shards on one node, of a blob with this much parity.
+    fn shards_per_node(&self, parity: u8) -> usize {
+        if self.has_several_nodes() { usize::from(parity.max(1)) } else { usize::MAX }
     }
 
     /// Returns the number of `usable` drives of each node that has any.
@@ -249,43 +323,59 @@ impl Layout {
             .filter(|count| *count > 0)
     }
 
-    /// The default profile for the `usable` drives: by their nodes or, on a single node, by their number.
-    fn ladder(&self, usable: impl Fn(&LayoutDrive) -> bool) -> Profile {
-        let nodes = self.drives_per_node(usable);
-        Profile::for_nodes(if self.has_several_nodes() { nodes.count() } else { nodes.sum() })
+    fn is_active(&self, at: usize) -> bool {
+        self.drives[at].role == Role::Active
     }
 
-    /// Chooses the profile and the drives of a new blob among the `writable` drives. The profile is smaller than
-    /// [`Layout::profile`] if too few are left, and drives that are draining or out are used only if the write would fail otherwise.
+    /// Chooses the profile and the drives of a new blob among the `writable` drives. The profile is `wanted`, narrowed if too few
+    /// are left. Drives that are draining or out are used only if the write would fail otherwise.
     ///
-    /// Returns `None` if no drive is writable, or only those of one node of several.
+    /// Returns `None` if the blob would lose all parity, or would lie on one node of several.
     pub fn place(
         &self,
         partition: Partition,
+        wanted: Profile,
         writable: impl Fn(DriveId) -> bool,
     ) -> Option<(Profile, DriveIds)> {
-        let writable: SmallVec<[bool; 64]> = self.drives.iter().map(|drive| writable(drive.id)).collect();
+        let writable: Usable = self.drives.iter().map(|drive| writable(drive.id)).collect();
         [false, true].into_iter().find_map(|uses_any| {
-            let usable_at = |at: usize| writable[at] && (uses_any || self.drives[at].role == Role::Active);
-            let mut profile = self.profile;
-            let mut drives = self.choose(partition, profile, usable_at);
-            if drives.len() < profile.shards() {
-                profile = self.ladder(|drive| self.position(drive.id).is_some_and(usable_at));
-                drives = self.choose(partition, profile, usable_at);
-            }
-            let is_safe = profile.m > 0 || !self.has_several_nodes();
-            (is_safe && drives.len() == profile.shards()).then_some((profile, drives))
+            let usable = |at: usize| writable[at] && (uses_any || self.is_active(at));
+            let profile = if (0..self.drives.len()).all(usable) {
+                self.narrow(wanted, |_| true)?
+            } else {
+                self.narrow(wanted, |drive| self.position(drive.id).is_some_and(usable))?
+            };
+            Some((profile, self.choose(partition, profile, usable)))
         })
     }
 
     /// Chooses drives for the shards of a profile, in shard order, among the `usable` positions; fewer if they do not fit.
     pub fn choose(&self, partition: Partition, profile: Profile, usable: impl Fn(usize) -> bool) -> DriveIds {
-        let mut chosen: SmallVec<[usize; 8]> = SmallVec::new();
-        while chosen.len() < profile.shards() {
-            let Some(next) = self.best(partition, profile, &chosen, &usable) else { break };
-            chosen.push(next);
+        let usable: Usable = (0..self.drives.len()).map(usable).collect();
+        let rule = self.rule(profile);
+        let is_usual = self.policy.is_legacy || (0..usable.len()).all(|at| usable[at] == self.is_active(at));
+        let thresholds = if is_usual { rule.thresholds } else { self.thresholds_among(profile, &usable) };
+        let spread = self.spread(profile, thresholds);
+        let candidates = rule.orders.of(partition).iter().map(|at| usize::from(*at)).filter(|at| usable[*at]);
+        let mut chosen = spread.choose(candidates.clone(), profile.shards());
+        if !self.is_nested {
+            spread.improve(candidates, &mut chosen);
         }
         chosen.iter().map(|at| self.drives[*at].id).collect()
+    }
+
+    /// Chooses an active, `writable` drive for a further shard of a blob whose other shards are on the drives `others`.
+    pub fn place_beside(
+        &self,
+        partition: Partition,
+        profile: Profile,
+        others: &[DriveId],
+        writable: impl Fn(DriveId) -> bool,
+    ) -> Option<DriveId> {
+        let others: Positions = others.iter().filter_map(|id| self.position(*id)).collect();
+        let at =
+            self.best(partition, profile, &others, |at| self.is_active(at) && writable(self.drives[at].id))?;
+        Some(self.drives[at].id)
     }
 
     /// Returns the `usable` position that spreads a further shard best, given the positions of the `others`.
@@ -296,79 +386,89 @@ impl Layout {
         others: &[usize],
         usable: impl Fn(usize) -> bool,
     ) -> Option<usize> {
-        let mut best: Option<(Crowding, usize)> = None;
-        let order = self.order(partition).iter().map(|at| *at as usize);
-        for at in order.filter(|at| usable(*at) && !others.contains(at)) {
-            let crowding = self.crowding(profile, at, others);
-            if !crowding.exceeds_node && best.is_none_or(|(least, _)| crowding < least) {
-                best = Some((crowding, at));
-                if crowding == Crowding::default() {
-                    break;
-                }
+        let rule = self.rule(profile);
+        let candidates = rule.orders.of(partition).iter().map(|at| usize::from(*at)).filter(|at| usable(*at));
+        self.spread(profile, rule.thresholds).best(candidates, others)
+    }
+
+    /// Returns the cost of a shard on the drive at a position, given the positions of the `others`.
+    pub(super) fn crowding(&self, profile: Profile, at: usize, others: &[usize]) -> Crowding {
+        self.spread(profile, self.rule(profile).thresholds).crowding(at, others)
+    }
+
+    fn spread(&self, profile: Profile, thresholds: Thresholds) -> Spread<'_> {
+        Spread { domains: &self.domains, node_limit: self.shards_per_node(profile.m), thresholds }
+    }
+
+    fn thresholds_among(&self, profile: Profile, usable: &Usable) -> Thresholds {
+        let mut known = self.other_thresholds.borrow_mut();
+        if let Some((.., thresholds)) = known.iter().find(|(of, set, _)| *of == profile && set == usable) {
+            return *thresholds;
+        }
+        let (_, thresholds) = self.search(profile, |at| usable[at]);
+        known.truncate(REMEMBERED_SETS - 1);
+        known.push_front((profile, usable.clone(), thresholds));
+        thresholds
+    }
+
+    fn rule(&self, profile: Profile) -> Ref<'_, Rule> {
+        if let Ok(rule) = Ref::filter_map(self.rules.borrow(), |rules| rules.get(&profile)) {
+            return rule;
+        }
+        let (thresholds, weights) = if self.policy.is_legacy {
+            (spread::EVEN, self.legacy_weights())
+        } else {
+            let (_, thresholds) = self.search(profile, |at| self.is_active(at));
+            (thresholds, self.weights(profile, thresholds))
+        };
+        let orders = Orders::new(self.drives.iter().map(|drive| drive.id).zip(weights).collect());
+        self.rules.borrow_mut().insert(profile, Rule { thresholds, orders });
+        Ref::map(self.rules.borrow(), |rules| &rules[&profile])
+    }
+
+    /// Returns the weights with which each active drive gets its share of the shards of a profile.
+    fn weights(&self, profile: Profile, thresholds: Thresholds) -> Vec<u64> {
+        let unit_level = (0..LEVELS).find(|level| thresholds[*level] == Some(1));
+        let group_level = (0..unit_level.unwrap_or(LEVELS)).find(|level| thresholds[*level].is_some());
+        let candidate = |position: usize| Candidate {
+            position,
+            weight: self.drives[position].weight.max(1),
+            unit: unit_level.map_or(position as u16, |level| self.domains[position][level]),
+            group: group_level.map_or(0, |level| self.domains[position][level]),
+        };
+        let active: Vec<Candidate> =
+            (0..self.drives.len()).filter(|at| self.is_active(*at)).map(candidate).collect();
+        let group_limit = group_level.and_then(|level| thresholds[level]).map_or(usize::MAX, usize::from);
+        let mut weights = vec![1; self.drives.len()];
+        for (position, weight) in correct_weights(&active, profile.shards(), group_limit) {
+            weights[position] = weight;
+        }
+        weights
+    }
+
+    /// Returns the weights of versions before generation 8. They are corrected only for the cluster's profile, and only if that
+    /// has fewer shards than there are domains on the widest level.
+    fn legacy_weights(&self) -> Vec<u64> {
+        let shards = self.profile.shards();
+        for level in ZONE..=FILE_SYSTEM {
+            let domain = |at: usize| if level == FILE_SYSTEM { at as u16 } else { self.domains[at][level] };
+            let mut sums: BTreeMap<u16, u128> = BTreeMap::new();
+            for at in (0..self.drives.len()).filter(|at| self.is_active(*at)) {
+                *sums.entry(domain(at)).or_default() += u128::from(self.drives[at].weight.max(1));
+            }
+            if (2..sums.len()).contains(&shards) {
+                let total = sums.values().sum();
+                let corrected = |(at, drive): (usize, &LayoutDrive)| {
+                    sums.get(&domain(at)).map_or(1, |sum| legacy_weight(drive.weight, *sum, total, shards))
+                };
+                return self.drives.iter().enumerate().map(corrected).collect();
+            }
+            if sums.len() > 1 {
+                break;
             }
         }
-        best.map(|(_, at)| at)
+        self.drives.iter().map(|drive| drive.weight).collect()
     }
-
-    /// Counts the `others` that share a failure domain with the drive at a position.
-    pub(super) fn crowding(&self, profile: Profile, at: usize, others: &[usize]) -> Crowding {
-        let own = self.domains[at];
-        let sharing =
-            |level: usize| others.iter().filter(|other| self.domains[**other][level] == own[level]).count();
-        let shared = [sharing(0), sharing(1), sharing(2)];
-        Crowding { exceeds_node: shared[2] >= self.shards_per_node(profile), shared }
-    }
-
-    fn order(&self, partition: Partition) -> &[u32] {
-        let orders = self.orders.get_or_init(|| vec![OnceCell::new(); PARTITIONS.into()].into());
-        orders[usize::from(partition % PARTITIONS)].get_or_init(|| {
-            let mut order: Vec<(u64, u64, u32)> = self
-                .drives
-                .iter()
-                .zip(&self.weights)
-                .zip(0..)
-                .map(|((drive, weight), at)| (distance(partition, drive.id), *weight, at))
-                .collect();
-            // By distance divided by weight. The sort is stable, so equal drives stay ordered by id.
-            order.sort_by(|(a_distance, a, _), (b_distance, b, _)| {
-                let scaled = |distance: &u64, weight: u64| u128::from(*distance) * u128::from(weight.max(1));
-                scaled(a_distance, *b).cmp(&scaled(b_distance, *a))
-            });
-            order.into_iter().map(|(_, _, at)| at).collect()
-        })
-    }
-}
-
-/// How many other shards of a blob share the failure domains of a drive. Less is better.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Crowding {
-    /// The node would hold more shards than the profile can lose.
-    exceeds_node: bool,
-    /// By zone, host and node.
-    shared: [usize; 3],
-}
-
-/// Fractional bits of a fixed-point distance.
-const FRACTION_BITS: u32 = 32;
-
-/// The distance of a drive from a partition: -log2 of a hash between 0 and 1, and so exponentially distributed.
-fn distance(partition: Partition, drive: DriveId) -> u64 {
-    minus_log2(mix64(mix64(u64::from(drive.0)) ^ u64::from(partition)) | 1)
-}
-
-/// Returns -log2 of a positive fraction of 2^64, with [`FRACTION_BITS`] fractional bits.
-fn minus_log2(fraction: u64) -> u64 {
-    let whole = fraction.leading_zeros();
-    // In [1, 2), with 63 fractional bits. Squaring doubles the logarithm, whose next bit is 1 if the square reaches 2.
-    let mut mantissa = fraction << whole;
-    let mut logarithm = 0;
-    for _ in 0..FRACTION_BITS {
-        let square = u128::from(mantissa) * u128::from(mantissa);
-        let carry = (square >> 127) as u32;
-        mantissa = (square >> (63 + carry)) as u64;
-        logarithm = logarithm << 1 | u64::from(carry);
-    }
-    (u64::from(whole + 1) << FRACTION_BITS) - logarithm
 }
 
 #[cfg(test)]

@@ -13,6 +13,8 @@ pub mod group;
 pub mod layout;
 pub mod plan;
 pub mod redundancy;
+mod rendezvous;
+pub mod spread;
 
 use crc_fast::CrcAlgorithm;
 use smallvec::SmallVec;
@@ -133,7 +135,8 @@ impl Profile {
         self.k > 0 && self.k <= Profile::MAX.k && self.m <= Profile::MAX.m && (self.m > 0 || self.k == 1)
     }
 
-    /// The default profile for this many nodes, or for a single node with this many drives (0 counts as 1).
+    /// The basic profile for this many nodes, or for a single node with this many drives (0 counts as 1). The default may be
+    /// twice as wide; see [`layout::Layout::profile`].
     pub const fn for_nodes(nodes: usize) -> Profile {
         match nodes {
             0 | 1 => Profile { k: 1, m: 0 },

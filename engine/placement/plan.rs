@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 
 use super::group::Group;
 use super::layout::{Layout, LayoutDrive, Role};
+use super::spread::{Positions, tolerated};
 use super::{DriveId, DriveIds, Profile};
 
 /// What a node observes of a drive.
@@ -58,7 +59,7 @@ impl PartialEq for Topology {
 /// Why a group has work. The order is that of urgency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// A shard is missing, or the profile is smaller than the cluster's.
+    /// A shard is missing, the blob was written while drives were down, or it lacks the required parity.
     Repair,
     /// A shard is on a draining drive, or the remaining drives cannot hold the profile as safely as the cluster's.
     Drain,
@@ -153,6 +154,21 @@ impl Topology {
         self.is_available(drive) && !self.unverified.contains(&drive)
     }
 
+    /// Whether a group has a shard on a drive that is down, which another drive can take once that is marked out.
+    pub fn is_rebuilt_when_out(&self, group: &Group) -> bool {
+        let planner = Planner { topology: self, layout: &self.layout, group };
+        let available = group.drives.iter().filter(|drive| self.is_available(**drive));
+        let others: Positions = available.filter_map(|drive| self.layout.position(*drive)).collect();
+        let is_awaited = |(shard, drive): (usize, &DriveId)| {
+            planner.role(shard) == Some(Role::Active) && !self.is_available(*drive)
+        };
+        group.drives.iter().enumerate().any(is_awaited)
+            && self
+                .layout
+                .best(group.partition, group.profile, &others, |at| planner.accepts_shards(at))
+                .is_some()
+    }
+
     /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
     pub fn plan(&self, group: &Group) -> Option<Step> {
         let planner = Planner { topology: self, layout: &self.layout, group };
@@ -170,7 +186,7 @@ pub fn reencode_reason(layout: &Layout, group: &Group) -> Option<Reason> {
     let wanted = group.wanted(layout.profile());
     if group.profile == wanted {
         None
-    } else if group.profile.m < wanted.m || group.is_provisional {
+    } else if group.profile.m < layout.required_parity() || group.is_provisional {
         Some(Reason::Repair)
     } else if !layout.may_keep(group.profile, wanted) {
         Some(Reason::Drain)
@@ -184,8 +200,6 @@ struct Planner<'a> {
     layout: &'a Layout,
     group: &'a Group,
 }
-
-type Positions = SmallVec<[usize; 8]>;
 
 impl Planner<'_> {
     fn next(&self) -> Option<(Reason, Action)> {
@@ -261,6 +275,23 @@ impl Planner<'_> {
         Some(Action::Move { shard, to: self.layout.drives()[at].id })
     }
 
+    /// Whether a whole group tolerates fewer failures, wider domains first, if a shard moves between two positions.
+    fn weakens(&self, others: &[usize], from: usize, to: usize) -> bool {
+        let with = |own: usize| {
+            let shards = others.iter().copied().chain([own]);
+            let domains: SmallVec<[_; 8]> = shards.map(|at| self.layout.domains(at)).collect();
+            tolerated(&domains, self.group.profile.m.into())
+        };
+        !self.layout.policy().is_legacy && with(to) < with(from)
+    }
+
+    /// Whether spreading is certain to end at the best placement, so that a step may give up a tolerance for a wider one.
+    fn can_reach_best(&self) -> bool {
+        let is_usable =
+            |(at, drive): (usize, &LayoutDrive)| drive.role != Role::Active || self.accepts_shards(at);
+        self.layout.is_nested() && self.layout.drives().iter().enumerate().all(is_usable)
+    }
+
     /// Moves a shard out of a failure domain that has more shards than necessary.
     fn spread(&self) -> Option<Action> {
         let Group { partition, profile, drives, .. } = self.group;
@@ -269,7 +300,8 @@ impl Planner<'_> {
             let to = self.layout.best(*partition, *profile, &others, |at| self.accepts_shards(at))?;
             let is_better =
                 self.layout.crowding(*profile, to, &others) < self.layout.crowding(*profile, from, &others);
-            is_better.then(|| Action::Move { shard, to: self.layout.drives()[to].id })
+            let is_safe = || !self.weakens(&others, from, to) || self.can_reach_best();
+            (is_better && is_safe()).then(|| Action::Move { shard, to: self.layout.drives()[to].id })
         })
     }
 
@@ -284,7 +316,8 @@ impl Planner<'_> {
             let to = self.layout.best(*partition, *profile, &others, is_own)?;
             let is_no_worse =
                 self.layout.crowding(*profile, to, &others) <= self.layout.crowding(*profile, from, &others);
-            is_no_worse.then(|| Action::Move { shard, to: self.layout.drives()[to].id })
+            (is_no_worse && !self.weakens(&others, from, to))
+                .then(|| Action::Move { shard, to: self.layout.drives()[to].id })
         })
     }
 }

@@ -9,6 +9,7 @@ use super::DriveId;
 use super::group::{BlobCount, Group};
 use super::layout::Role;
 use super::plan::{Reason, Topology, reencode_reason};
+use super::spread::tolerated;
 
 /// The state of the blobs of a group, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +42,7 @@ impl State {
 /// How many further failures of each kind leave every blob readable, whichever they hit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tolerance {
-    /// Drives.
+    /// Drives. Those that share a file system are one drive.
     pub drives: u32,
     /// Nodes.
     pub nodes: u32,
@@ -60,6 +61,8 @@ pub struct Assessment {
     pub tolerance: Tolerance,
     /// The reason of its next step, if one can be taken now.
     pub work: Option<Reason>,
+    /// Whether it has no step now, but gets one when the drives that are down are marked out.
+    pub awaits_out_delay: bool,
     /// Whether its profile differs from the cluster's.
     pub has_other_profile: bool,
 }
@@ -73,6 +76,8 @@ pub struct Redundancy {
     pub work: [BlobCount; Reason::ALL.len()],
     /// The misplaced, degraded and critical blobs for which no step can be taken now.
     pub stuck: BlobCount,
+    /// Those of them for which a step can be taken once the drives that are down are marked out.
+    pub awaiting_out_delay: BlobCount,
     /// The blobs whose profile differs from the cluster's.
     pub other_profile: BlobCount,
     /// The failures that all blobs tolerate; `None` without blobs.
@@ -89,6 +94,9 @@ impl Redundancy {
             self.work[reason as usize] += count;
         } else if (State::Misplaced..=State::Critical).contains(&assessment.state) {
             self.stuck += count;
+            if assessment.awaits_out_delay {
+                self.awaiting_out_delay += count;
+            }
         }
         if assessment.has_other_profile {
             self.other_profile += count;
@@ -119,10 +127,12 @@ impl Topology {
         let state = self
             .availability(group)
             .unwrap_or_else(|| if is_misplaced() { State::Misplaced } else { State::Healthy });
+        let work = self.plan(group).map(|step| step.reason);
         Assessment {
             state,
             tolerance: self.tolerance(group),
-            work: self.plan(group).map(|step| step.reason),
+            work,
+            awaits_out_delay: work.is_none() && self.is_rebuilt_when_out(group),
             has_other_profile: group.profile != group.wanted(self.layout.profile()),
         }
     }
@@ -150,19 +160,8 @@ impl Topology {
             .map(|at| self.layout.domains(at))
             .collect();
         let margin = domains.len().saturating_sub(group.profile.k.into());
-        // The worst failures hit the domains with the most shards.
-        let tolerated = |level: usize| {
-            let mut all: SmallVec<[u16; 8]> = domains.iter().map(|domains| domains[level]).collect();
-            all.sort_unstable();
-            let mut sizes: SmallVec<[usize; 8]> = all.chunk_by(u16::eq).map(<[u16]>::len).collect();
-            sizes.sort_unstable_by(|a, b| b.cmp(a));
-            let lost = sizes.iter().scan(0, |lost, size| {
-                *lost += size;
-                Some(*lost)
-            });
-            lost.take_while(|lost| *lost <= margin).count() as u32
-        };
-        Tolerance { drives: margin as u32, zones: tolerated(0), hosts: tolerated(1), nodes: tolerated(2) }
+        let [zones, hosts, nodes, drives] = tolerated(&domains, margin).map(u32::from);
+        Tolerance { drives, nodes, hosts, zones }
     }
 }
 

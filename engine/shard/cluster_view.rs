@@ -1,8 +1,8 @@
 //! One core's view of the cluster: which drives work, which get the shards of a new blob, and how to reach the drives
 //! that hold an existing blob.
 //!
-//! Writes skip a drive that is unreachable, full or faulty. If too few remain, the blob is written degraded, with a smaller
-//! profile. If only one node of several remains, writes are refused: losing that node would destroy acknowledged data.
+//! Writes skip a drive that is unreachable, full or faulty. If too few remain, the blob is written with fewer data shards.
+//! If only one node or one drive of several remains, writes are refused: losing it would destroy acknowledged data.
 //!
 //! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), unless they are impossible without it.
 
@@ -53,6 +53,11 @@ impl ClusterView {
     /// The current layout.
     pub fn layout(&self) -> Rc<Layout> {
         self.0.layout.borrow().clone()
+    }
+
+    /// The shards of this node.
+    pub fn local(&self) -> &ByteStore {
+        &self.0.local
     }
 
     /// This node's number.
@@ -150,22 +155,24 @@ impl ClusterView {
         // A small blob is written in one message, so a link that flaps hardly ever breaks under it.
         let is_streamed = size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
         let is_avoided = |drive: DriveId| is_streamed && self.0.links.is_on_probation(drive.node());
-        let mut placed = layout.place(partition, |drive| is_up(drive) && !is_avoided(drive));
+        let wanted = layout.profile().for_size(size.unwrap_or(u64::MAX));
+        let mut placed = layout.place(partition, wanted, |drive| is_up(drive) && !is_avoided(drive));
         if placed.is_none() {
-            placed = layout.place(partition, is_up);
+            placed = layout.place(partition, wanted, is_up);
         }
         if placed.is_none() {
             placed = readmit_until_placed(self.0.links.skipped(), |avoided| {
                 let is_avoided = |drive: DriveId| avoided.iter().any(|peer| peer.node == drive.node());
-                layout.place(partition, |drive| {
+                layout.place(partition, wanted, |drive| {
                     self.reported_condition(drive) == Condition::Up && !is_avoided(drive)
                 })
             });
             crate::reach!("written-to-a-skipped-node", placed.is_some());
         }
         let Some((profile, drives)) = placed else {
-            let are_full =
-                layout.place(partition, |drive| self.reported_condition(drive).is_available()).is_some();
+            let are_full = layout
+                .place(partition, wanted, |drive| self.reported_condition(drive).is_available())
+                .is_some();
             return Err(if are_full {
                 Error::Full
             } else {
@@ -176,8 +183,21 @@ impl ClusterView {
             "written-round-a-full-node",
             layout.drives().iter().any(|drive| self.condition(drive.id) == Condition::Full)
         );
-        crate::reach!("written-narrower", profile != layout.profile());
-        self.place_on(profile, &drives)
+        crate::reach!("written-narrower", profile != wanted);
+        Ok(self.place_on(profile, &drives)?.within(self))
+    }
+
+    /// Chooses a working drive, other than those that were `tried`, for a copy of a small blob beside those on the drives `others`.
+    pub(super) fn place_copy(
+        &self,
+        partition: Partition,
+        profile: Profile,
+        others: &[DriveId],
+        tried: &[DriveId],
+    ) -> Option<Drive> {
+        let writable = |drive| !tried.contains(&drive) && self.condition(drive) == Condition::Up;
+        let id = self.layout().place_beside(partition, profile, others, writable)?;
+        Some(self.drive(id))
     }
 
     /// Places the shards of a new blob on these drives.

@@ -11,6 +11,9 @@ use crate::io::{self, JoinHandle, oneshot};
 use crate::placement::ack::{Decision, ShardState, decide, survives_node_loss};
 use crate::placement::{DriveId, DriveIds, Profile};
 
+/// The number of other drives that are tried for a copy of a small blob.
+const SUBSTITUTES_MAX: usize = 2;
+
 /// A blob that is durable on its drives but not yet referenced by a metadata record. Dropping this deletes the blob,
 /// unless [`Durable::keep`] is called first.
 pub struct Durable {
@@ -93,7 +96,7 @@ impl Durable {
     /// Keeps the blob, and has the drives of this node look for orphans: a record may or may not refer to it.
     pub fn note_possible_orphans(mut self) {
         self.kept = true;
-        for drive in self.placement.drives() {
+        for drive in self.placement.used_drives(self.blob.profile) {
             if let Drive::Local(drive) = drive {
                 drive.disk().note_orphans();
             }
@@ -122,7 +125,7 @@ impl Drop for Durable {
 
 /// Deletes an unreferenced blob from all of its drives. If that fails, orphan garbage collection deletes it.
 async fn delete(placement: &Placement, blob: BlobRef) {
-    for drive in &placement.drives()[..blob.profile.shards()] {
+    for drive in placement.used_drives(blob.profile) {
         let Err(error) = drive.delete(blob.partition, vec![blob.data_id]).await else { continue };
         if error != Error::Unreachable {
             tracing::warn!(blob = %blob.data_id, drive = %drive.id(), %error, "cannot delete a shard of an abandoned write");
@@ -134,29 +137,54 @@ async fn delete(placement: &Placement, blob: BlobRef) {
 }
 
 impl Placement {
-    /// Stores the copies of a small blob concurrently, on as many drives as its profile requires. If this fails or the
-    /// caller stops waiting, the blob is deleted again.
+    /// Stores the copies of a small blob concurrently, on as many drives as its profile requires. A copy whose drive fails
+    /// goes to another drive. If this fails or the caller stops waiting, the blob is deleted again.
     ///
     /// # Errors
     /// Those of [`super::LocalDrive::store`]; [`Error::Busy`] if too few copies became durable.
     pub async fn store(self, blob: SmallBlob) -> Result<Durable> {
         let (sender, stored) = oneshot();
         io::spawn(async move {
-            let (name, guard) = (blob.blob_ref(), self.track_in_flight(blob.header.data_id));
-            let mut stored = Durable::new(self, name, guard);
-            let profile = stored.blob.profile;
-            let drives = stored.placement.drives().iter().cloned();
-            let copies = drives
-                .zip(repeat_n(blob, profile.shards()))
-                .map(|(drive, copy)| io::spawn(async move { drive.store(copy).await }));
-            let copies = copies.collect();
-            let durable = all_durable(profile, &stored.drives, copies).await;
-            sender.send(durable.map(|missing| {
-                stored.set_missing(missing);
-                stored
-            }));
+            let guard = self.track_in_flight(blob.header.data_id);
+            let mut stored = Durable::new(self, blob.blob_ref(), guard);
+            let result = stored.store_copies(blob).await;
+            sender.send(result.map(|()| stored));
         });
         stored.await.map_err(|_| Error::Closed)?
+    }
+}
+
+impl Durable {
+    async fn store_copies(&mut self, blob: SmallBlob) -> Result<()> {
+        let profile = self.blob.profile;
+        let spare = self.placement.allows_substitutes().then(|| blob.clone());
+        let drives = self.placement.drives().iter().cloned();
+        let copies = drives
+            .zip(repeat_n(blob, profile.shards()))
+            .map(|(drive, copy)| io::spawn(async move { drive.store(copy).await }));
+        let mut results = join_shards(copies.collect()).await;
+        if let Some(blob) = spare {
+            for _ in 0..SUBSTITUTES_MAX {
+                self.store_elsewhere(&blob, &mut results).await;
+            }
+        }
+        self.set_missing(acknowledge(profile, &self.drives, results)?);
+        Ok(())
+    }
+
+    /// Stores each copy that has failed on another drive, if there is one.
+    async fn store_elsewhere(&mut self, blob: &SmallBlob, results: &mut ShardResults) {
+        for copy in 0..results.len() {
+            if results[copy].is_ok() {
+                continue;
+            }
+            let stored = self.drives.iter().zip(&*results).filter(|(_, result)| result.is_ok());
+            let others: DriveIds = stored.map(|(drive, _)| *drive).collect();
+            let Some(drive) = self.placement.substitute(self.blob.partition, &others) else { return };
+            crate::reach!("copy-written-to-another-drive");
+            self.drives[copy] = drive.id();
+            results[copy] = drive.store(blob.clone()).await.inspect_err(log_failed_shard);
+        }
     }
 }
 
@@ -187,13 +215,26 @@ pub(crate) async fn all_durable(
     drives: &[DriveId],
     shards: SmallVec<[JoinHandle<Result<()>>; 1]>,
 ) -> Result<u64> {
+    acknowledge(profile, drives, join_shards(shards).await)
+}
+
+/// For each shard, whether it is durable.
+type ShardResults = SmallVec<[Result<()>; 4]>;
+
+async fn join_shards(shards: SmallVec<[JoinHandle<Result<()>>; 1]>) -> ShardResults {
+    let mut results = ShardResults::new();
+    for shard in shards {
+        results.push(shard.await.unwrap_or(Err(Error::Closed)).inspect_err(log_failed_shard));
+    }
+    results
+}
+
+fn acknowledge(profile: Profile, drives: &[DriveId], results: ShardResults) -> Result<u64> {
     let mut states: SmallVec<[ShardState; 8]> = SmallVec::new();
     let mut failed = None;
-    for shard in shards {
-        let error = shard.await.unwrap_or(Err(Error::Closed)).err();
+    for error in results.into_iter().map(Result::err) {
         let durable = error.is_none();
         states.push(if durable { ShardState::Durable } else { ShardState::Failed });
-        error.iter().for_each(log_failed_shard);
         failed = failed.or(error);
     }
     match decide(profile, &states) {

@@ -1,11 +1,14 @@
 //! The drives that get the shards of a new blob.
 
+use std::cell::RefCell;
+use std::rc::Rc;
+
 use smallvec::SmallVec;
 
-use super::{ByteStore, Drive, InFlightGuard, InFlightWrites, LocalDrive};
+use super::{ByteStore, ClusterView, Drive, InFlightGuard, InFlightWrites, LocalDrive};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
-use crate::placement::{DriveIds, Profile};
+use crate::placement::{DriveId, DriveIds, Partition, Profile};
 
 /// The drives that get the shards of a new blob.
 #[derive(Clone)]
@@ -16,6 +19,16 @@ pub struct Placement {
     in_flight: InFlightWrites,
     /// Whether the drive is the only one of the cluster.
     is_alone: bool,
+    /// `None` if the drives are prescribed.
+    alternatives: Option<Rc<Alternatives>>,
+}
+
+/// Lets a small blob go to other drives than were first chosen. All clones of a placement share it, so that any of them can delete
+/// the blob.
+struct Alternatives {
+    cluster: ClusterView,
+    /// The drives that got a copy in place of one that failed.
+    substitutes: RefCell<Vec<Drive>>,
 }
 
 impl Placement {
@@ -26,6 +39,7 @@ impl Placement {
             drives: SmallVec::from_iter([Drive::Local(drive.clone())]),
             in_flight: drive.bytes.0.in_flight.clone(),
             is_alone: true,
+            alternatives: None,
         }
     }
 
@@ -42,7 +56,53 @@ impl Placement {
         if !profile.is_valid() || profile.shards() != drives.len() {
             return Err(Error::Invalid("the profile does not match the number of drives"));
         }
-        Ok(Placement { profile, drives, in_flight: local.0.in_flight.clone(), is_alone: false })
+        Ok(Placement {
+            profile,
+            drives,
+            in_flight: local.0.in_flight.clone(),
+            is_alone: false,
+            alternatives: None,
+        })
+    }
+
+    /// Lets a small blob go to other drives of this cluster if necessary.
+    pub(super) fn within(self, cluster: &ClusterView) -> Placement {
+        let alternatives = Alternatives { cluster: cluster.clone(), substitutes: RefCell::default() };
+        Placement { alternatives: Some(Rc::new(alternatives)), ..self }
+    }
+
+    /// Returns the placement of a blob that has turned out to be small. The first drives of a wider placement may be spread badly.
+    ///
+    /// # Errors
+    /// Those of [`ClusterView::place`].
+    pub(crate) fn for_small(self, partition: Partition, size: u64) -> Result<Placement> {
+        match &self.alternatives {
+            Some(alternatives) if self.profile.k > 1 => alternatives.cluster.place(partition, Some(size)),
+            _ => Ok(self),
+        }
+    }
+
+    /// Whether a copy of a small blob may go to another drive if its own fails.
+    pub(super) fn allows_substitutes(&self) -> bool {
+        self.alternatives.is_some()
+    }
+
+    /// Chooses a drive that was not tried yet, for a copy beside those on the drives `others`.
+    pub(super) fn substitute(&self, partition: Partition, others: &[DriveId]) -> Option<Drive> {
+        let alternatives = self.alternatives.as_ref()?;
+        let tried: DriveIds = self.used_drives(self.profile).iter().map(Drive::id).collect();
+        let drive = alternatives.cluster.place_copy(partition, self.profile.for_small(), others, &tried)?;
+        alternatives.substitutes.borrow_mut().push(drive.clone());
+        Some(drive)
+    }
+
+    /// The drives that may hold a shard of a blob with this profile.
+    pub(super) fn used_drives(&self, profile: Profile) -> Vec<Drive> {
+        let mut drives = self.drives[..profile.shards()].to_vec();
+        if let Some(alternatives) = &self.alternatives {
+            drives.extend_from_slice(&alternatives.substitutes.borrow());
+        }
+        drives
     }
 
     /// Marks the blob as in flight until the guard is dropped. The only drive of a cluster just raises a watermark, which

@@ -115,13 +115,25 @@ impl Census {
     }
 }
 
-/// Whether giving up the `leaving` drives would make a group's blobs unreadable: it has an intact shard on one of them, is
-/// not lost already, and has fewer than k on the other drives that are `available`. `exists` tells which drives were not
-/// removed.
+/// Whether giving up the `leaving` drives may make a group's blobs unreadable: they hold one of its shards, and fewer than k
+/// intact ones are on the other drives that are `available`. `exists` tells which drives were not removed.
 ///
-/// Repair can combine the good blocks of damaged shards, but needs their drives. So a blob with too few intact shards still
-/// depends on all of its drives while any of them is not available.
+/// Damaged shards are still sources for the stripes that they have intact. So for a group with damage this is an upper bound, and
+/// only reading those shards can tell ([`engine::blob::is_recoverable`]).
 pub fn depends_on(
+    group: &Group,
+    leaving: impl Fn(DriveId) -> bool,
+    exists: impl Fn(DriveId) -> bool,
+    available: impl Fn(DriveId) -> bool,
+) -> bool {
+    let holders = || group.drives.iter().copied().filter(|drive| exists(*drive));
+    holders().count() >= group.profile.k.into()
+        && holders().any(&leaving)
+        && group.margin(|drive| !leaving(drive) && exists(drive) && available(drive)) < 0
+}
+
+/// Like [`depends_on`], by the rule that apply follows before generation 8. That overlooks damaged shards while their drives work.
+pub(super) fn depends_on_legacy(
     group: &Group,
     leaving: impl Fn(DriveId) -> bool,
     exists: impl Fn(DriveId) -> bool,

@@ -40,7 +40,13 @@ pub fn refound(
             }
         };
         ca.is_exposed |= state == MemberState::Removed;
-        let record = MemberRecord { state: state.into(), is_detached, is_replacement: false, ..record };
+        let record = MemberRecord {
+            state: state.into(),
+            is_detached,
+            is_replacement: false,
+            expected_drives: 0,
+            ..record
+        };
         batch.put(key::member(number), record.to_row());
         batch.put(key::incarnation(number), skipped(number)?.to_row());
     }

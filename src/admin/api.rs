@@ -194,7 +194,8 @@ operations! {
     /// Starts, cancels or reports the re-encoding of all blobs to the cluster's profile.
     Optimize = 29: JobRequest => Progress, TIMEOUT, progress::optimize,
         Observe,
-        Operate if JobRequest::is_change => "it starts or cancels the job";
+        Operate if JobRequest::is_change => "it starts or cancels the job",
+        Local if JobRequest::is_confirmed => "it confirms fewer tolerated failures";
     /// Starts, cancels or reports a scrub of all drives at full rate.
     Scrub = 31: JobRequest => ScrubReport, TIMEOUT, progress::scrub,
         Observe,

@@ -1,8 +1,9 @@
-//! Lists the objects that are unavailable or lost. It reads only the index rows of their groups.
+//! Lists the objects that are unavailable or lost. It reads only the index rows of their groups, and the damaged shards of
+//! blobs that have too few intact ones.
 
 use std::collections::BTreeMap;
 
-use engine::io::spawn;
+use engine::io::{now, spawn};
 use engine::placement::group::Group;
 use engine::placement::redundancy::State;
 use raft::Metadata;
@@ -13,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
+use super::dependents::{self, EXAMINATION_TIME};
 use super::status::by_name;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::limits::DAMAGED_PAGE_BLOBS;
@@ -35,7 +37,7 @@ pub struct DamagedRequest {
 pub enum Damage {
     /// It can be read again when drives return.
     Unavailable = 0,
-    /// Too few intact shards exist.
+    /// Too few intact blocks exist.
     Lost = 1,
 }
 
@@ -115,13 +117,35 @@ pub(super) async fn list(admin: &Admin, DamagedRequest { cursor }: DamagedReques
     };
     admin.metadata.census().for_each(|_| true, visit).await;
     let (mut lookups, mut next) = (Vec::new(), None);
+    let deadline = now() + EXAMINATION_TIME;
+    let exists = |drive| topology.layout.position(drive).is_some();
+    let is_available = |drive| topology.is_available(drive);
     for (first, (group, damage)) in groups {
         next = Some(first.max(cursor.clone()));
-        while let Some(start) = next.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS) {
+        while let Some(start) = next.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS && now() < deadline) {
             let (blobs, rest) = admin.metadata.blobs_of(&group, Some(start)).await?;
-            let look_up = |owner| spawn(describe(admin.metadata.clone(), owner, damage));
-            lookups.extend(blobs.into_iter().map(|(entry, _)| look_up(entry.record.owner)));
             next = rest;
+            for (entry, (_, blob)) in blobs {
+                if now() >= deadline {
+                    next = Some(key::index(&group, entry.data_id));
+                    break;
+                }
+                let mut damage = damage;
+                if group.damaged != 0 {
+                    // The blob that is begun last has its own time, so that every page makes progress.
+                    let deadline = now() + EXAMINATION_TIME;
+                    if dependents::survives(admin, &blob, is_available, is_available, deadline).await
+                        == Some(true)
+                    {
+                        continue;
+                    }
+                    if dependents::survives(admin, &blob, exists, is_available, deadline).await == Some(true)
+                    {
+                        damage = Damage::Unavailable;
+                    }
+                }
+                lookups.push(spawn(describe(admin.metadata.clone(), entry.record.owner, damage)));
+            }
         }
         if next.is_some() {
             break;

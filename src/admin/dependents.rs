@@ -2,13 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
+use engine::blob::{Source, is_recoverable};
+use engine::io::{Instant, now, timeout};
 use engine::placement::DriveId;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Role;
 use engine::placement::plan::Topology;
 use raft::state::census::depends_on;
 use raft::state::key::object_name;
+use raft::state::record::BlobRecord;
 
 use super::Admin;
 use super::status::Count;
@@ -16,11 +20,18 @@ use crate::cluster::RpcResult;
 
 /// Maximum number of example objects.
 const MAX_EXAMPLES: usize = 3;
+/// The time for which one operation reads damaged shards, to find out which of their blobs are lost.
+pub const EXAMINATION_TIME: Duration = Duration::from_secs(5);
 
 /// The blobs that need some drives.
+#[derive(Default)]
 pub struct Dependents {
     /// Their number and size.
     pub count: BlobCount,
+    /// Those of them that may survive, because there was no time to read their damaged shards.
+    pub unexamined: BlobCount,
+    /// The blobs that need the drives by the count of their intact shards alone.
+    pub at_risk: BlobCount,
     /// Some of their objects, as `bucket/key`.
     pub examples: BTreeSet<String>,
 }
@@ -28,7 +39,8 @@ pub struct Dependents {
 impl fmt::Display for Dependents {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (count, examples) = (Count::from(self.count), Vec::from_iter(&self.examples));
-        write!(out, "{count} of objects such as {examples:?}")
+        let bound = if self.unexamined.blobs > 0 { "up to " } else { "" };
+        write!(out, "{bound}{count} of objects such as {examples:?}")
     }
 }
 
@@ -43,28 +55,103 @@ pub fn unverified_drives(topology: &Topology) -> Vec<u32> {
     drives.filter(|id| !topology.is_verified(*id)).map(|id| id.0).collect()
 }
 
-/// Counts the blobs that have an intact shard on the `leaving` drives, and fewer than k on the other `available` ones. The
-/// caller has passed a read barrier.
+/// Whether every stripe of a blob has enough intact blocks on the drives that `count`. Damaged shards are read if their drives are
+/// `readable`, and are otherwise given the benefit of the doubt. `None` if that is not known by the `deadline`.
+pub async fn survives(
+    admin: &Admin,
+    blob: &BlobRecord,
+    counts: impl Fn(DriveId) -> bool,
+    readable: impl Fn(DriveId) -> bool,
+    deadline: Instant,
+) -> Option<bool> {
+    if now() >= deadline {
+        return None;
+    }
+    let cluster = &admin.peers.cluster;
+    let mut sources = Vec::new();
+    for (shard, holder) in blob.shards().zip(cluster.holders(blob.shards())) {
+        sources.push(if !counts(shard.drive) {
+            Source::Absent
+        } else if shard.is_damaged && readable(shard.drive) {
+            Source::Damaged(holder)
+        } else {
+            Source::Trusted
+        });
+    }
+    timeout(deadline - now(), is_recoverable(cluster.local(), blob.to_ref()?, &sources)).await.ok()?.ok()
+}
+
+/// Finds the blobs that can be read with the `leaving` drives, at the latest once all drives are back, but not from the other
+/// `available` ones. The caller has passed a read barrier.
 pub async fn find(
     admin: &Admin,
     leaving: impl Fn(DriveId) -> bool,
     available: impl Fn(DriveId) -> bool,
 ) -> RpcResult<Dependents> {
-    let (mut count, mut groups) = (BlobCount::default(), Vec::new());
+    // A drive that was added a moment ago exists, although it is not `available` yet.
+    let exists = |drive| admin.peers.cluster.layout().position(drive).is_some();
+    let mut found = Dependents::default();
+    let mut groups = Vec::new();
     let visit = |group: Group, blobs| {
-        // A drive that was added a moment ago exists, although it is not `available` yet.
-        let layout = admin.peers.cluster.layout();
-        if depends_on(&group, &leaving, |drive| layout.position(drive).is_some(), &available) {
-            count += blobs;
-            groups.extend((groups.len() < MAX_EXAMPLES).then_some(group));
+        if !depends_on(&group, &leaving, exists, &available) {
+            return;
+        }
+        found.at_risk += blobs;
+        if group.damaged != 0 || groups.len() < MAX_EXAMPLES {
+            groups.push((group, blobs));
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
-    let mut examples = BTreeSet::new();
-    for group in &groups {
-        let (blobs, _) = admin.metadata.blobs_of(group, None).await?;
-        let name = blobs.first().and_then(|(_, (row, _))| object_name(row));
-        examples.extend(name.map(|name| format!("{}/{}", name.bucket(), name.key())));
+    found.count = found.at_risk;
+    let deadline = now() + EXAMINATION_TIME;
+    let remains = |drive| !leaving(drive) && exists(drive) && available(drive);
+    for (group, count) in &groups {
+        if group.damaged == 0 || now() >= deadline {
+            if group.damaged != 0 {
+                found.unexamined += *count;
+            }
+            if found.examples.len() < MAX_EXAMPLES {
+                let (blobs, _) = admin.metadata.blobs_of(group, None).await?;
+                blobs.iter().take(1).for_each(|(_, (row, _))| found.add_example(row));
+            }
+            continue;
+        }
+        let mut left = *count;
+        let mut start = None;
+        while left.blobs > 0 && now() < deadline {
+            let (blobs, next) = admin.metadata.blobs_of(group, start).await?;
+            // Blobs may have joined the group since it was counted.
+            for (_, (row, blob)) in blobs.iter().take(left.blobs as usize) {
+                let size = BlobCount::one(blob.size.min(left.bytes));
+                left -= size;
+                let is_needed = match survives(admin, blob, remains, &available, deadline).await {
+                    Some(true) => Some(false),
+                    Some(false) => survives(admin, blob, exists, &available, deadline).await,
+                    None => None,
+                };
+                if is_needed == Some(false) {
+                    found.count -= size;
+                    continue;
+                }
+                if is_needed.is_none() {
+                    found.unexamined += size;
+                }
+                found.add_example(row);
+            }
+            start = next;
+            if start.is_none() {
+                break;
+            }
+        }
+        found.unexamined += left;
     }
-    Ok(Dependents { count, examples })
+    Ok(found)
+}
+
+impl Dependents {
+    fn add_example(&mut self, row: &[u8]) {
+        if self.examples.len() < MAX_EXAMPLES {
+            self.examples.extend(object_name(row).map(|name| format!("{}/{}", name.bucket(), name.key())));
+        }
+    }
 }

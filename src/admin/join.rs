@@ -193,7 +193,7 @@ fn refused(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
             NotFound.with("the member that --replaces names was removed meanwhile: see `hamster status`")
         }
         JoinRefusal::WouldLoseData(lost) => {
-            ErrorCode::DataLoss.with(format!("the replacement loses {} blobs", lost.blobs))
+            ErrorCode::DataLoss.with(format!("the replacement leaves {} blobs with too few intact shards, and may lose them", lost.blobs))
         }
         JoinRefusal::NotAMember => {
             NotFound.with("the cluster's metadata does not know this node, and so names none of its shards: join with a new data directory")

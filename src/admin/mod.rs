@@ -137,6 +137,11 @@ impl Admin {
     }
 }
 
+/// Returns the refusal of a request that would have these consequences, and is not confirmed.
+fn needs_consent(consequences: &str) -> RpcError {
+    ErrorCode::FailedPrecondition.with(format!("{consequences}. Nothing was changed: to agree, give --yes"))
+}
+
 fn unexpected(outcome: &Outcome) -> RpcError {
     ErrorCode::Internal.with(format!("the command had the unexpected outcome {outcome:?}"))
 }

@@ -3,16 +3,16 @@
 use engine::placement::PARTITIONS;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Role;
-use engine::placement::plan::{Reason, Topology};
+use engine::placement::plan::{Reason, Topology, reencode_reason};
 use raft::state::command::{ChangeSettings, TopologyChange};
 use raft::state::key;
 use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Admin;
 use super::status::{self, Count, Member, by_name, eta_seconds, health};
 use super::topology::Target;
+use super::{Admin, needs_consent};
 use crate::cluster::RpcResult;
 use crate::limits::REPAIR_BACKOFF_MAX;
 
@@ -89,12 +89,20 @@ pub struct JobRequest {
     #[serde(deserialize_with = "super::json::named::<JobAction, _>")]
     #[schemars(with = "JobAction", extend("default" = "show"))]
     pub action: i32,
+    /// The operator has agreed that `optimize` lowers the failures that some objects tolerate.
+    #[prost(bool, tag = "2")]
+    pub confirmed: bool,
 }
 
 impl JobRequest {
     /// Whether the request does more than ask for the progress.
     pub(super) fn is_change(&self) -> bool {
         self.action() != JobAction::Show
+    }
+
+    /// Whether the request agrees to consequences that need the operator's consent.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.confirmed
     }
 
     /// Returns whether to start or to cancel the job; `None` for neither.
@@ -177,6 +185,9 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
 
 pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
+    if request.action() == JobAction::Start && !request.confirmed {
+        check_optimize(admin).await?;
+    }
     if let optimize @ Some(_) = request.starts() {
         admin.change_settings(ChangeSettings { optimize, ..ChangeSettings::default() }).await?;
     }
@@ -187,6 +198,29 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
         progress.set_state(ProgressState::Cancelled);
     }
     Ok(progress)
+}
+
+/// Refuses to optimize if some blobs would tolerate fewer failures afterwards.
+async fn check_optimize(admin: &Admin) -> RpcResult<()> {
+    let layout = admin.current_topology().await?.layout;
+    let mut weakened = BlobCount::default();
+    let visit = |group: Group, count| {
+        // Repair and drains re-encode the others in any case.
+        if reencode_reason(&layout, &group).is_none()
+            && layout.is_safer(group.profile, group.wanted(layout.profile()))
+        {
+            weakened += count;
+        }
+    };
+    admin.metadata.census().for_each(|_| true, visit).await;
+    if weakened.blobs > 0 {
+        let weakened = Count::from(weakened);
+        return Err(needs_consent(&format!(
+            "{weakened} would tolerate fewer failures with the profile {}",
+            layout.profile()
+        )));
+    }
+    Ok(())
 }
 
 /// Reports the planner's progress with the groups that are `left`.

@@ -10,13 +10,13 @@ use raft::state::command::{
     ChangeLabels, ChangeSettings, CommandKind, Outcome, SaveLifecycle, TopologyRefusal,
 };
 use raft::state::record::{ClockRecord, Member, ProfileRecord, SettingsRecord};
-use raft::state::topology::layout;
+use raft::state::topology::{Consent, layout, settings_after};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::status::Count;
 use super::topology::{ToleranceChange, profile_change, refused};
-use super::{Admin, unexpected};
+use super::{Admin, needs_consent, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::identity::check_label;
 use crate::jobs::lifecycle::clock;
@@ -61,12 +61,15 @@ pub struct TuneRequest {
     /// Ends a pause of lifecycle after a jump of the clock.
     #[prost(bool, tag = "11")]
     pub trust_clock: bool,
+    /// The operator has agreed to labels with which fewer failures are tolerated.
+    #[prost(bool, tag = "12")]
+    pub confirmed: bool,
 }
 
 impl TuneRequest {
     /// Whether the request does more than ask for the settings, and for the labels of a node.
     pub(super) fn is_change(&self) -> bool {
-        *self != TuneRequest { node: self.node.clone(), ..TuneRequest::default() }
+        *self != TuneRequest { node: self.node.clone(), confirmed: self.confirmed, ..TuneRequest::default() }
     }
 
     /// Whether the request can cost data. False labels let shards gather in one failure domain while `status` reports a
@@ -191,7 +194,14 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         backup_interval_ms,
         default_acls,
         trust_clock,
+        confirmed,
     } = request;
+    let member = node.as_ref().map(|text| admin.member(text)).transpose()?;
+    if let Some(member) = &member
+        && !confirmed
+    {
+        check_labels(admin, member.number, zone.as_ref(), host.as_ref())?;
+    }
     if trust_clock {
         let (saved, now_ms) = (admin.metadata.saved_clock().await?, engine::io::unix_ms());
         let clock =
@@ -199,7 +209,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         let save = SaveLifecycle { clock: Some(clock), ..SaveLifecycle::default() };
         admin.metadata.commit(CommandKind::SaveLifecycle(save)).await?;
     }
-    if let Some(member) = node.as_ref().map(|text| admin.member(text)).transpose()?
+    if let Some(member) = member
         && (zone.is_some() || host.is_some() || capacity_bytes.is_some())
     {
         let change = ChangeLabels { node: member.number.into(), zone, host, capacity_bytes };
@@ -240,6 +250,25 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
     })
 }
 
+/// Refuses labels for a member with which new blobs would tolerate fewer failures.
+fn check_labels(admin: &Admin, number: u16, zone: Option<&String>, host: Option<&String>) -> RpcResult<()> {
+    let mut members = admin.metadata.members().to_vec();
+    for Member { record, .. } in members.iter_mut().filter(|member| member.number == number) {
+        record.zone = zone.unwrap_or(&record.zone).clone();
+        record.host = host.unwrap_or(&record.host).clone();
+    }
+    let before = admin.peers.cluster.layout();
+    let settings = settings_after(&before, &members, admin.metadata.settings(), Consent::NotAsked);
+    let after = Rc::new(layout(&members, &settings));
+    if ToleranceChange::between(&before, &after).is_reduction() {
+        return Err(needs_consent(&format!(
+            "with these labels, {}",
+            profile_change(&before, &after).join("; ")
+        )));
+    }
+    Ok(())
+}
+
 fn check(request: &TuneRequest) -> Result<(), String> {
     for (flag, time_ms) in [
         ("out-delay", request.out_delay_ms),
@@ -273,7 +302,8 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
         return Err(refused(TopologyRefusal::ProfileDoesNotFit, &profile.to_string()));
     }
     let pinned = wanted.unwrap_or(settings.profile.and_then(ProfileRecord::profile));
-    let settings = SettingsRecord { profile: pinned.map(Into::into), ..settings };
+    let kept_profile = if wanted.is_some() { None } else { settings.kept_profile };
+    let settings = SettingsRecord { profile: pinned.map(Into::into), kept_profile, ..settings };
     let after = Rc::new(layout(&admin.metadata.members(), &settings));
     let (mut now, mut later, profile) = (BlobCount::default(), BlobCount::default(), after.profile());
     let visit = |group: Group, count| match reencode_reason(&after, &group) {

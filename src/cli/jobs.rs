@@ -7,7 +7,7 @@ use crate::admin::api::{self, JobAction, JobRequest, NodeScrub, ProgressState, S
 use crate::admin::text::{bytes, counted};
 use crate::error::{Error, Result};
 
-/// The flags of `optimize` and `scrub`.
+/// The flags of `scrub`, which `optimize` has too.
 #[derive(clap::Args)]
 pub struct Flags {
     #[command(flatten)]
@@ -22,8 +22,21 @@ pub struct Flags {
 
 impl Flags {
     fn request(&self) -> JobRequest {
-        JobRequest { action: if self.cancel { JobAction::Cancel } else { JobAction::Start }.into() }
+        JobRequest {
+            action: if self.cancel { JobAction::Cancel } else { JobAction::Start }.into(),
+            confirmed: false,
+        }
     }
+}
+
+/// The flags of `optimize`.
+#[derive(clap::Args)]
+pub struct OptimizeFlags {
+    #[command(flatten)]
+    job: Flags,
+    /// Also re-encode objects that then tolerate fewer failures
+    #[arg(long)]
+    yes: bool,
 }
 
 /// Shows the jobs of all nodes.
@@ -33,10 +46,10 @@ pub fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
 }
 
 /// Re-encodes all blobs to the cluster's profile.
-pub fn optimize(flags: &Flags, out: Out<'_>) -> Result<()> {
+pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>) -> Result<()> {
     const DONE: &str = "all blobs have the cluster's profile";
     let remote = &flags.remote;
-    let first = remote.call::<api::Optimize>(&flags.request())?;
+    let first = remote.call::<api::Optimize>(&JobRequest { confirmed: *yes, ..flags.request() })?;
     if first.state() == ProgressState::Done {
         return remote.print(out, &first, DONE);
     } else if flags.cancel {

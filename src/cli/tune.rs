@@ -47,6 +47,9 @@ pub struct Flags {
     /// Its weight in placement [default: the size of its drives]
     #[arg(long, value_name = "SIZE", requires = "node", value_parser = parse_size, help_heading = "Labels")]
     capacity: Option<u64>,
+    /// Change the labels even if fewer failures are tolerated with them
+    #[arg(long, requires = "node", help_heading = "Labels")]
+    yes: bool,
 }
 
 /// Applies the given settings, and prints all settings.
@@ -63,6 +66,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         zone: flags.zone,
         host: flags.host,
         capacity_bytes: flags.capacity,
+        confirmed: flags.yes,
     })?;
     if flags.default_acls.is_some_and(|wanted| wanted != settings.default_acls) {
         return Err(Error::failed(

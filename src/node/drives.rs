@@ -62,6 +62,7 @@ pub fn open(data: &DataDir, plan: &mut Plan, cores: u16, rows: &impl Reader) -> 
             path: drive.path.display().to_string(),
             capacity_bytes: drive.size.clone().unwrap_or(0),
             is_retired: drive.is_retired,
+            file_system: drives.file_system_of(drive),
             ..DriveRecord::default()
         });
     }

@@ -123,6 +123,8 @@ pub const REACHED: &[&str] = &[
     "head-skipped",
     "keys-replaced",
     // Several nodes.
+    "copy-written-to-another-drive",
+    "earlier-profile-kept",
     "another-copy-read",
     "arrivals-overflow",
     "blob-written-anew",

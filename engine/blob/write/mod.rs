@@ -515,7 +515,8 @@ impl BlobWriter {
                 }
                 None => (Buf::empty(), None),
             };
-            let profile = self.profile().for_small();
+            let placement = self.placement.for_small(self.blob.partition, self.received)?;
+            let profile = placement.profile().for_small();
             let header = BlobHeader {
                 k: profile.k,
                 m: profile.m,
@@ -525,7 +526,7 @@ impl BlobWriter {
                 ..self.blob
             };
             let blob = SmallBlob { header, framed };
-            return Ok((Finished::Small { blob, placement: self.placement, held }, digests));
+            return Ok((Finished::Small { blob, placement, held }, digests));
         }
         let (sender, finished) = oneshot();
         io::spawn(async move {

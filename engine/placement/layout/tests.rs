@@ -1,25 +1,18 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::placement::generate::{domain, drive, layouts, nodes, profile, profiles, spread, with_role};
+use crate::placement::PARTITIONS;
+use crate::placement::generate::{
+    domain, drive, layout, layouts, layouts_of, nodes, pinned, profile, profiles, spread, with_role,
+};
 
 fn choose(layout: &Layout, partition: Partition, profile: Profile) -> DriveIds {
     layout.choose(partition, profile, |_| true)
 }
 
-#[test]
-fn the_distance_is_a_logarithm() {
-    for (partition, drive) in [(0, 1), (17, 2), (4095, 9), (3, 0x2_0001)] {
-        let hash = mix64(mix64(u64::from(drive)) ^ u64::from(partition)) | 1;
-        let exact = 64.0 - (hash as f64).log2();
-        let found = distance(partition, DriveId(drive)) as f64 / f64::from(1 << 16) / f64::from(1 << 16);
-        assert!((found - exact).abs() < 1e-6, "{found} for {exact}");
-    }
-}
-
 /// Returns by how many percent the fullest or emptiest drive misses the share of its weight.
 fn imbalance(drives: Vec<LayoutDrive>, profile: Profile) -> f64 {
-    let layout = Layout::new(drives, None, None);
+    let layout = layout(drives);
     let mut shards = vec![0.0; layout.drives().len()];
     for drive in (0..PARTITIONS).flat_map(|partition| choose(&layout, partition, profile)) {
         shards[layout.position(drive).expect("chosen from the layout")] += 1.0;
@@ -35,6 +28,14 @@ fn weighted(mut drives: Vec<LayoutDrive>, weights: &[u64]) -> Vec<LayoutDrive> {
     drives
 }
 
+/// Puts each node into the zone that its letter names.
+fn zoned(mut drives: Vec<LayoutDrive>, zones: &str) -> Vec<LayoutDrive> {
+    for drive in &mut drives {
+        drive.zone = zones[usize::from(drive.id.node()) - 1..][..1].to_owned();
+    }
+    drives
+}
+
 #[test]
 fn shards_follow_the_weights() {
     let cases = [
@@ -47,14 +48,24 @@ fn shards_follow_the_weights() {
         ("twelve unequal drives", weighted(nodes(&[12]), &[1, 2]), profile(4, 2)),
         ("four unequal nodes", weighted(nodes(&[1; 4]), &[2, 3]), profile(2, 1)),
         ("thirty unequal nodes", weighted(nodes(&[1; 30]), &[2, 3]), profile(4, 2)),
+        ("two copies on four unequal nodes", weighted(nodes(&[1; 4]), &[2, 2, 2, 3]), profile(1, 1)),
+        ("three copies on seven unequal nodes", weighted(nodes(&[1; 7]), &[1, 2]), profile(1, 2)),
+        ("three copies on twelve unequal drives", weighted(nodes(&[12]), &[1, 3]), profile(1, 2)),
+        ("two shards on each of four unequal nodes", nodes(&[4, 4, 4, 5]), profile(4, 2)),
+        ("the same with two drives each", weighted(nodes(&[2; 4]), &[3, 3, 3, 3, 3, 3, 4, 4]), profile(4, 2)),
+        ("unequal drives in three nodes", weighted(nodes(&[4; 3]), &[1, 2]), profile(4, 2)),
+        ("one zone label", zoned(nodes(&[2; 9]), "aaaaaaaab"), profile(4, 2)),
     ];
     let misses = cases.map(|(name, drives, profile)| (name, imbalance(drives, profile)));
     assert!(misses.iter().all(|(_, percent)| *percent < 10.0), "{misses:?}");
+    // A shard of every blob would be 117 % too much for the small zone.
+    let percent = imbalance(zoned(nodes(&[1; 13]), "aaaabbbbccccd"), profile(4, 2));
+    assert!(percent < 15.0, "{percent}");
 }
 
 #[test]
 fn a_joining_node_displaces_at_most_one_other() {
-    let [six, seven] = [6, 7].map(|count| Layout::new(nodes(&vec![1; count]), None, None));
+    let [six, seven] = [6, 7].map(|count| layout(nodes(&vec![1; count])));
     for partition in 0..500 {
         let [before, after] = [&six, &seven].map(|layout| choose(layout, partition, profile(3, 1)));
         let kept = before.iter().filter(|drive| after.contains(drive)).count();
@@ -64,7 +75,7 @@ fn a_joining_node_displaces_at_most_one_other() {
 
 #[test]
 fn an_unusable_drive_is_skipped() {
-    let layout = Layout::new(nodes(&[1; 6]), None, None);
+    let layout = layout(nodes(&[1; 6]));
     for partition in 0..500 {
         let all = choose(&layout, partition, profile(3, 2));
         let others = layout.choose(partition, profile(3, 1), |at| layout.drives()[at].id != all[1]);
@@ -75,7 +86,7 @@ fn an_unusable_drive_is_skipped() {
 
 #[test]
 fn the_profile_follows_the_nodes_that_stay_or_the_drives_of_a_single_node() {
-    let of = |drives| Layout::new(drives, None, None).profile();
+    let of = |drives| layout(drives).profile();
     assert_eq!(of(Vec::new()), profile(1, 0));
     assert_eq!([1, 2, 4, 5, 24].map(|drives| of(nodes(&[drives]))), [1, 2, 4, 5, 6].map(Profile::for_nodes));
     assert_eq!(of(nodes(&[24, 1])), profile(1, 1));
@@ -85,10 +96,117 @@ fn the_profile_follows_the_nodes_that_stay_or_the_drives_of_a_single_node() {
 }
 
 #[test]
+fn the_default_takes_two_parity_shards_if_they_cost_no_space_and_no_tolerance() {
+    let table = [
+        (nodes(&[2, 2]), profile(2, 2)),
+        (nodes(&[2, 2, 2]), profile(4, 2)),
+        (nodes(&[12, 12, 12]), profile(4, 2)),
+        (nodes(&[12, 12, 1]), profile(2, 1)),
+        (nodes(&[2, 2, 1, 1]), profile(4, 2)),
+        (zoned(nodes(&[2, 2, 2, 1]), "aabc"), profile(2, 1)),
+        (nodes(&[4; 5]), profile(3, 2)),
+    ];
+    for (row, (drives, expected)) in table.into_iter().enumerate() {
+        assert_eq!(layout(drives).profile(), expected, "row {row}");
+    }
+    assert_eq!(layout(nodes(&[2; 3])).required_parity(), 1);
+    assert_eq!(pinned(nodes(&[2; 3]), profile(4, 2)).required_parity(), 2);
+}
+
+#[test]
+fn growth_keeps_the_earlier_profile_if_the_default_would_tolerate_less() {
+    let keeps = |before, after| {
+        let before = layout(before);
+        layout(after).must_keep(before.profile(), &before)
+    };
+    assert!(keeps(nodes(&[6]), nodes(&[6, 1])), "4+2 would become 1+1");
+    assert!(keeps(nodes(&[2, 2]), nodes(&[2, 2, 1])), "2+2 would become 2+1");
+    assert!(keeps(zoned(nodes(&[1; 4]), "abca"), zoned(nodes(&[1; 5]), "abcaa")), "3+2 tolerates no zone");
+    assert!(!keeps(zoned(nodes(&[1; 4]), "abca"), zoned(nodes(&[1; 5]), "abcab")));
+    assert!(
+        !keeps(zoned(nodes(&[1; 2]), "ab"), zoned(nodes(&[1; 3]), "abb")),
+        "two zones have no quorum to keep"
+    );
+    for count in 1..9 {
+        for drives in [1, 2, 8] {
+            assert!(
+                !keeps(nodes(&vec![drives; count]), nodes(&vec![drives; count + 1])),
+                "{count} of {drives}"
+            );
+        }
+    }
+    let kept = Policy { kept: Some(profile(4, 2)), ..Policy::default() };
+    assert_eq!(Layout::new(nodes(&[6, 1, 1]), kept).profile(), profile(2, 2));
+}
+
+/// Regression: a pinned 8+4 became 2+1 as soon as one drive was gone.
+#[test]
+fn a_profile_that_does_not_fit_keeps_its_parity() {
+    assert_eq!(pinned(nodes(&[4, 4, 3]), profile(8, 4)).profile(), profile(7, 4));
+    let full = pinned(nodes(&[4; 3]), profile(8, 4));
+    let placed = |working: [u16; 3]| {
+        let works = |id: DriveId| id.number() < working[usize::from(id.node()) - 1];
+        full.place(7, full.profile(), works).map(|(profile, _)| profile)
+    };
+    assert_eq!(placed([4, 4, 3]), Some(profile(7, 4)));
+    assert_eq!(placed([4, 4, 0]), Some(profile(4, 4)));
+    assert_eq!(placed([4, 1, 0]), Some(profile(1, 4)));
+    assert_eq!(placed([2, 1, 1]), Some(profile(1, 3)));
+    assert_eq!(placed([4, 0, 0]), None);
+}
+
+/// Regression: a node with two drives acknowledged single copies while one was full.
+#[test]
+fn a_write_has_no_parity_only_if_the_profile_has_none() {
+    let on_first = |layout: Layout| layout.place(7, layout.profile(), |id| id.number() == 0);
+    assert_eq!(on_first(layout(nodes(&[2]))), None);
+    assert!(on_first(pinned(nodes(&[2]), profile(1, 0))).is_some());
+}
+
+/// Regression: spreading over two zones, of which neither may fail, put two shards on one node.
+#[test]
+fn one_zone_label_costs_no_tolerance() {
+    let layout = layout(zoned(nodes(&[2; 5]), "aaaab"));
+    for partition in 0..100 {
+        let [.., per_node] = spread(&layout, &choose(&layout, partition, layout.profile()));
+        assert_eq!(per_node, [1; 5]);
+    }
+}
+
+/// Nodes of two versions must choose the same drives. The values are those of version 0.2.
+#[test]
+fn the_legacy_placement_never_changes() {
+    let legacy = Policy { is_legacy: true, ..Policy::default() };
+    let cases = [
+        zoned(weighted(nodes(&[2; 5]), &[1, 2, 3]), "aaaab"),
+        weighted(nodes(&[2, 1, 3, 2]), &[3, 1]),
+        with_role(weighted(nodes(&[3; 8]), &[5, 1]), 2, Role::Out),
+        weighted(nodes(&[9]), &[1, 4]),
+    ];
+    let digests = cases.map(|drives| {
+        let layout = Layout::new(drives, legacy);
+        let mut digest = 0;
+        for partition in 0..PARTITIONS {
+            for profile in [layout.profile(), layout.profile().for_small()] {
+                for drive in layout.choose(partition, profile, |at| layout.drives()[at].role == Role::Active)
+                {
+                    digest = crate::ids::mix64(digest ^ u64::from(drive.0));
+                }
+            }
+        }
+        digest
+    });
+    assert_eq!(
+        digests,
+        [14318609001911873955, 9784968395878975056, 1151141107133725875, 14087966329205641812]
+    );
+}
+
+#[test]
 fn a_pinned_profile_applies_only_if_it_fits_and_survives_the_loss_of_a_node() {
     let applies = |counts: &[u16], k, m| {
-        let layout = Layout::new(nodes(counts), Some(profile(k, m)), None);
-        assert_eq!(layout.allows(profile(k, m)), layout.profile() == profile(k, m));
+        let layout = pinned(nodes(counts), profile(k, m));
+        assert!(!layout.allows(profile(k, m)) || layout.profile() == profile(k, m));
         layout.allows(profile(k, m))
     };
     assert!(
@@ -103,7 +221,8 @@ fn a_pinned_profile_applies_only_if_it_fits_and_survives_the_loss_of_a_node() {
 #[test]
 fn a_write_is_narrowed_before_it_uses_a_draining_drive_and_never_lands_on_one_node_of_several() {
     let place = |drives, down: &[u16]| {
-        let placed = Layout::new(drives, None, None).place(7, |drive| !down.contains(&drive.node()));
+        let layout = layout(drives);
+        let placed = layout.place(7, layout.profile(), |drive| !down.contains(&drive.node()));
         placed.map(|(profile, drives)| (profile, drives.iter().any(|drive| drive.node() == 1)))
     };
     let draining = |count| with_role(nodes(&vec![1; count]), 1, Role::Draining);
@@ -114,36 +233,57 @@ fn a_write_is_narrowed_before_it_uses_a_draining_drive_and_never_lands_on_one_no
     assert_eq!(place(nodes(&[4]), &[1]), None);
 }
 
+/// Regression: three nodes on one machine tolerated the loss of a host, because their zones differed.
 #[test]
-fn hosts_of_the_same_name_in_different_zones_are_different_machines() {
+fn hosts_of_the_same_name_are_one_machine_in_every_zone() {
     let on_host = |node, zone| LayoutDrive { host: "same".to_owned(), ..drive(node, 0, zone) };
-    let layout = Layout::new(vec![on_host(1, "a"), on_host(2, "b"), on_host(3, "a")], None, None);
-    let [first, second, third] = [0, 1, 2].map(|at| layout.domains(at)[1]);
-    assert!(first == third && first != second);
+    let layout = layout(vec![on_host(1, "a"), on_host(2, "b"), on_host(3, "c")]);
+    assert_eq!([0, 1, 2].map(|at| layout.domains(at)[HOST]), [0; 3]);
+}
+
+/// The zones, hosts, nodes and file systems that may fail, given the names of each shard's domains.
+fn tolerated(shards: &[&[String; LEVELS]], parity: u8) -> [usize; LEVELS] {
+    std::array::from_fn(|level| {
+        let mut sizes = BTreeMap::new();
+        for domains in shards {
+            *sizes.entry(&domains[level]).or_insert(0) += 1;
+        }
+        let mut sizes: Vec<u8> = sizes.into_values().collect();
+        sizes.sort_by(|a, b| b.cmp(a));
+        (1..=sizes.len()).take_while(|count| sizes[..*count].iter().sum::<u8>() <= parity).count()
+    })
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1500))]
+
     #[test]
-    fn shards_are_spread_over_zones_then_hosts_then_nodes(
-        layout in layouts(),
+    fn no_other_placement_tolerates_strictly_more(
+        layout in layouts_of(7, 3, Just(true)),
         partition in 0..PARTITIONS,
         profile in profiles(),
+        masks: [u32; 3],
     ) {
-        let chosen = choose(&layout, partition, profile);
-        prop_assert_eq!(chosen.len() == profile.shards(), layout.fits(profile, |_| true));
-        for (at, drive) in chosen.iter().enumerate() {
-            let crowding = |drive: DriveId| [0, 1, 2, 3].map(|level| {
-                let own = domain(&layout, drive, level);
-                chosen[..at].iter().filter(|other| domain(&layout, **other, level) == own).count()
-            });
-            let has_room = |[.., node, drive]: &[usize; 4]| {
-                *drive == 0 && (!layout.has_several_nodes() || *node < profile.m.max(1).into())
-            };
-            let least = layout.drives().iter().map(|drive| crowding(drive.id)).filter(has_room).min();
-            prop_assert_eq!(Some(crowding(*drive)), least);
+        let is_usable = |at: usize| at < 14 && (masks[0] | masks[1] | masks[2]) >> at & 1 == 1;
+        let chosen = layout.choose(partition, profile, is_usable);
+        let fits = layout.fits(profile, |drive| layout.position(drive.id).is_some_and(is_usable));
+        prop_assert_eq!(chosen.len() == profile.shards(), fits);
+        let names = |id: DriveId| std::array::from_fn(|level| domain(&layout, id, level));
+        let all: Vec<[String; LEVELS]> = layout.drives().iter().map(|drive| names(drive.id)).collect();
+        let usable: Vec<usize> = (0..all.len()).filter(|at| is_usable(*at)).collect();
+        let own: Vec<_> = chosen.iter().filter_map(|id| layout.position(*id)).map(|at| &all[at]).collect();
+        let own = tolerated(&own, profile.m);
+        for set in (0_u32..1 << usable.len()).filter(|set| set.count_ones() as usize == profile.shards()) {
+            let shards = usable.iter().enumerate().filter(|(bit, _)| set >> bit & 1 == 1);
+            let other = tolerated(&shards.map(|(_, at)| &all[*at]).collect::<Vec<_>>(), profile.m);
+            // A placement must survive the loss of a node. Comparing wider levels first is stricter than comparing all at once.
+            let is_allowed = other[NODE] > 0 || !layout.has_several_nodes();
+            prop_assert!(!is_allowed || other <= own, "{other:?} beats {own:?} of {chosen:?}");
         }
     }
+}
 
+proptest! {
     #[test]
     fn every_write_that_is_placed_survives_the_loss_of_a_node(
         layout in layouts(),
@@ -154,14 +294,17 @@ proptest! {
         let mut writable: Vec<u16> =
             layout.drives().iter().filter(|drive| is_writable(drive.id)).map(|drive| drive.id.node()).collect();
         writable.dedup();
-        let placed = layout.place(partition, is_writable);
-        prop_assert_eq!(placed.is_some(), writable.len() > usize::from(layout.has_several_nodes()));
+        let placed = layout.place(partition, layout.profile(), is_writable);
+        let drive_count = layout.drives().iter().filter(|drive| is_writable(drive.id)).count();
+        let has_parity = layout.profile().m > 0;
+        let places = if layout.has_several_nodes() { writable.len() } else { drive_count };
+        prop_assert_eq!(placed.is_some(), places > usize::from(has_parity));
         if let Some((profile, drives)) = placed {
             prop_assert!(drives.len() == profile.shards() && drives.iter().all(|drive| is_writable(*drive)));
             prop_assert!((1..drives.len()).all(|at| !drives[..at].contains(&drives[at])));
-            // A small blob has its copies on the first drives.
-            for profile in [profile, profile.for_small()].into_iter().filter(|_| layout.has_several_nodes()) {
-                let [.., per_node] = spread(&layout, &drives[..profile.shards()]);
+            prop_assert_eq!(profile.m > 0, has_parity);
+            if layout.has_several_nodes() {
+                let [.., per_node] = spread(&layout, &drives);
                 prop_assert!(per_node[0] <= profile.m.into(), "{profile} on {drives:?}");
             }
         }
@@ -169,7 +312,8 @@ proptest! {
 
     #[test]
     fn the_order_of_the_drives_does_not_matter(layout in layouts(), partition in 0..PARTITIONS) {
-        let reversed = Layout::new(layout.drives().iter().rev().cloned().collect(), Some(layout.profile()), None);
-        prop_assert_eq!(layout.place(partition, |_| true), reversed.place(partition, |_| true));
+        let reversed = Layout::new(layout.drives().iter().rev().cloned().collect(), layout.policy());
+        let place = |layout: &Layout| layout.place(partition, layout.profile(), |_| true);
+        prop_assert_eq!(place(&layout), place(&reversed));
     }
 }

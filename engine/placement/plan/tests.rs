@@ -2,8 +2,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::placement::generate::{
-    drive, group, group_seeds, healthy, layouts, nodes, profile, spread, topologies, with_role,
+    drive, group, group_seeds, healthy, layout, layouts, layouts_of, nodes, profile, spread, topologies,
+    with_role,
 };
+use crate::placement::layout::Policy;
 use crate::placement::redundancy::{State, Tolerance};
 
 /// The group that a step puts its blobs into.
@@ -44,8 +46,11 @@ fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
         }
         assert!(new.zones >= old.zones, "{old:?} to {new:?}");
     }
-    if step.reason == Reason::Rebalance {
-        assert_eq!(old, new);
+    let is_all_up = (layout.drives().iter().zip(&topology.conditions))
+        .all(|(drive, condition)| drive.role != Role::Active || *condition == Condition::Up);
+    if step.reason == Reason::Rebalance || (step.reason == Reason::Spread && !is_all_up) {
+        let widest_first = |it: Tolerance| [it.zones, it.hosts, it.nodes, it.drives];
+        assert!(widest_first(new) >= widest_first(old), "{old:?} to {new:?}");
     }
 }
 
@@ -66,7 +71,7 @@ fn follow(topology: &Topology, mut group: Group) -> Group {
                 assert_eq!((*profile, to.len()), (group.wanted(layout.profile()), profile.shards()));
                 let is_forced = !layout.may_keep(group.profile, *profile);
                 assert!(
-                    profile.m > group.profile.m
+                    layout.required_parity() > group.profile.m
                         || group.is_provisional
                         || is_forced
                         || layout.is_optimizing()
@@ -99,7 +104,7 @@ proptest! {
 
     #[test]
     fn a_readable_group_ends_whole_on_the_drives_that_a_new_blob_would_get(
-        layout in layouts(),
+        layout in layouts_of(9, 4, Just(true)),
         seed in group_seeds(),
     ) {
         let (group, topology) = (seed.in_layout(&layout), Topology::healthy(Rc::new(layout)));
@@ -112,7 +117,7 @@ proptest! {
         }
         if is_readable && layout.drives().iter().all(|drive| drive.role != Role::Out) && !own.is_empty() {
             prop_assert_eq!(topology.assess(&topology, &end).state, State::Healthy);
-            prop_assert!(end.profile.m >= wanted.m && (end.profile == wanted || !layout.is_optimizing()));
+            prop_assert!(end.profile.m >= layout.required_parity() && (end.profile == wanted || !layout.is_optimizing()));
         }
     }
 
@@ -120,10 +125,11 @@ proptest! {
     fn a_new_blob_needs_no_step(layout in layouts(), partition in 0..4096u16, is_small: bool) {
         let topology = Topology::healthy(Rc::new(layout));
         let is_active = |id| topology.layout.drive(id).is_some_and(|drive| drive.role == Role::Active);
-        let placed = topology.layout.place(partition, is_active);
-        if let Some((large, drives)) = placed.filter(|(profile, _)| *profile == topology.layout.profile()) {
-            let profile = if is_small { large.for_small() } else { large };
-            let group = Group { profile, is_small, drives: drives[..profile.shards()].into(), ..Group::first_of(partition) };
+        let large = topology.layout.profile();
+        let wanted = if is_small { large.for_small() } else { large };
+        let placed = topology.layout.place(partition, wanted, is_active);
+        if let Some((profile, drives)) = placed.filter(|(profile, _)| *profile == wanted) {
+            let group = Group { profile, is_small, drives, ..Group::first_of(partition) };
             prop_assert_eq!(topology.plan(&group), None);
         }
     }
@@ -172,11 +178,15 @@ fn reencoding_is_automatic_only_if_it_adds_parity_or_undoes_a_degraded_write() {
     assert_eq!(reencodes(&three, &group(1, 0, &[1])), Some(Reason::Repair));
     assert_eq!(reencodes(&three, &pair), None);
     assert_eq!(reencodes(&three, &Group { is_provisional: true, ..pair.clone() }), Some(Reason::Repair));
-    let optimizing = |to| Topology::healthy(Rc::new(Layout::new(nodes(&[1; 3]), None, Some(to))));
+    let optimizing = |to| {
+        let policy = Policy { optimize_to: Some(to), ..Policy::default() };
+        Topology::healthy(Rc::new(Layout::new(nodes(&[1; 3]), policy)))
+    };
     assert_eq!(reencodes(&optimizing(profile(2, 1)), &pair), Some(Reason::Optimize));
     assert_eq!(reencodes(&optimizing(profile(2, 1)), &Group { is_small: true, ..pair.clone() }), None);
     assert_eq!(reencodes(&optimizing(profile(4, 2)), &pair), None, "it was asked for another profile");
     let wide = group(2, 1, &[1, 2, 3]);
+    assert_eq!(reencodes(&healthy(nodes(&[2; 3])), &wide), None, "the parity of 4+2 is optional");
     assert_eq!(reencodes(&healthy(with_role(nodes(&[1; 3]), 3, Role::Out)), &wide), None);
     assert_eq!(reencodes(&healthy(with_role(nodes(&[1; 3]), 3, Role::Draining)), &wide), Some(Reason::Drain));
 }
@@ -215,8 +225,8 @@ fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect_or_an_old_
         drive.zone = ["a", "a", "b", "c"][usize::from(drive.id.node()) - 1].to_owned();
     }
     drives.pop();
-    assert!(Layout::new(drives, None, None).may_keep(profile(4, 2), profile(2, 1)));
-    let five = Layout::new(nodes(&[2; 5]), None, None);
-    assert!(!five.may_keep(profile(4, 2), profile(3, 2)));
-    assert!(five.keeping_all_that_fits().may_keep(profile(4, 2), profile(3, 2)));
+    assert!(layout(drives).may_keep(profile(4, 2), profile(2, 1)));
+    assert!(!layout(nodes(&[2; 5])).may_keep(profile(4, 2), profile(3, 2)));
+    let legacy = Policy { is_legacy: true, ..Policy::default() };
+    assert!(Layout::new(nodes(&[2; 5]), legacy).may_keep(profile(4, 2), profile(3, 2)));
 }

@@ -77,6 +77,17 @@ fn the_table_of_states() {
     }
 }
 
+/// Regression: with one of three nodes down, `status` promised a rebuild after the out delay.
+#[test]
+fn a_rebuild_is_awaited_only_if_a_drive_can_take_the_shard() {
+    let awaits = |counts: &[u16]| {
+        assess(&healthy(nodes(counts)).with(2, Condition::Down), &group(2, 1, &[1, 2, 3])).awaits_out_delay
+    };
+    assert!(awaits(&[1; 4]));
+    assert!(!awaits(&[1; 3]));
+    assert!(!awaits(&[4; 3]), "no node may hold two shards");
+}
+
 #[test]
 fn the_sum_has_the_lowest_tolerance_of_each_kind_and_the_shards_of_each_drive() {
     let topology =

@@ -5,15 +5,17 @@ use std::sync::Arc;
 use super::index::Derived;
 use super::{Change, Session};
 use crate::Result;
-use crate::state::census::depends_on;
+use crate::state::census::{depends_on, depends_on_legacy};
 use crate::state::command::{ChangeMember, Join, JoinRefusal, Outcome};
+use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, DriveRecord, DriveState, SettingsRecord};
 use crate::state::record::{Member, MemberRecord, MemberState, Record, TokenRecord};
+use crate::state::topology::{Consent, settings_after};
 use crate::state::{key, read};
 use engine::placement::DriveId;
 use engine::placement::group::BlobCount;
-use engine::placement::layout::Role;
+use engine::placement::layout::{Layout, Role};
 
 impl<R: Reader> Session<'_, R> {
     /// Adds a node. A node that retries with the same id and key, because the reply was lost, gets the same number.
@@ -82,12 +84,20 @@ impl<R: Reader> Session<'_, R> {
         (record.is_replacement, record.drives) =
             (replaced.is_some_and(|old| counted(&old.record)), Vec::new());
         record.state = MemberState::Joining.into();
+        let before = self.applier.derived.layout.clone();
+        if generation >= SAFEGUARD_GENERATION {
+            let is_replaced = |id: DriveId| replaced.is_some_and(|old| old.number == id.node());
+            let drives =
+                before.drives().iter().filter(|drive| drive.role != Role::Draining && is_replaced(drive.id));
+            record.expected_drives = drives.count() as u32;
+        }
         // The new member comes first: without it, the removal could raise the generation above its own.
         self.put_member(number, &record, changes)?;
         if let Some(replaced) = replaced {
             let record = MemberRecord { state: MemberState::Removed.into(), ..replaced.record.clone() };
             self.put_member(replaced.number, &record, changes)?;
         }
+        self.update_kept_profile(&before, Consent::NotAsked, changes)?;
         Ok(Outcome::Joined { number })
     }
 
@@ -109,20 +119,25 @@ impl<R: Reader> Session<'_, R> {
         self.rows.put(key::token(token_id), TokenRecord { member: number.into(), expires_ms }.to_row());
         // A new key means that the data directory is lost, and the CA's key with it.
         let has_new_key = public_key != record.public_key;
-        self.put_member(number, &MemberRecord { public_key, address, generation, ..record }, changes)?;
+        let record = MemberRecord { public_key, address, generation, ..record };
+        self.change_record(number, &record, Consent::NotAsked, changes)?;
         if has_new_key {
             self.expose_ca()?;
         }
         self.repeat_ca_phase(number).map(|()| Outcome::Joined { number })
     }
 
-    /// Counts the blobs that cannot be rebuilt without the `leaving` drives, from those that are neither out nor `unavailable`.
+    /// Counts the blobs that may be impossible to rebuild without the `leaving` drives, from those that are neither out nor `unavailable`.
     pub(super) fn dependents(&self, leaving: impl Fn(DriveId) -> bool, unavailable: &[u32]) -> BlobCount {
         let Derived { census, layout, .. } = &self.applier.derived;
         let is_available = |id: DriveId| {
             layout.drive(id).is_some_and(|drive| drive.role != Role::Out) && !unavailable.contains(&id.0)
         };
-        census.count(|group| depends_on(group, &leaving, |drive| self.exists(drive), is_available))
+        let exists = |drive| self.exists(drive);
+        if layout.policy().is_legacy {
+            return census.count(|group| depends_on_legacy(group, &leaving, exists, is_available));
+        }
+        census.count(|group| depends_on(group, &leaving, exists, is_available))
     }
 
     /// Updates a member's record with the values that the node reports at start-up, except for its id, key and labels, and the
@@ -130,10 +145,15 @@ impl<R: Reader> Session<'_, R> {
     pub(super) fn update_member(
         &mut self,
         number: u16,
-        reported: MemberRecord,
+        mut reported: MemberRecord,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let known = self.record::<MemberRecord>(&key::member(number))?;
+        let generation = if known.is_some() { self.applier.derived.generation } else { reported.generation };
+        if generation < SAFEGUARD_GENERATION {
+            // The members that run an earlier version drop this field.
+            reported.drives.iter_mut().for_each(|drive| drive.file_system = 0);
+        }
         let drives = if known.is_none() {
             merge_drives(&[], reported.drives.clone())
         } else {
@@ -145,6 +165,7 @@ impl<R: Reader> Session<'_, R> {
             state: MemberState::Active.into(),
             is_replacement: false,
             is_detached: false,
+            expected_drives: 0,
             ..reported
         };
         if let Some(known) = &known {
@@ -160,7 +181,7 @@ impl<R: Reader> Session<'_, R> {
             }
         }
         if known.as_ref() != Some(&record) {
-            self.put_member(number, &record, changes)?;
+            self.change_record(number, &record, Consent::NotAsked, changes)?;
         }
         Ok(())
     }
@@ -183,12 +204,38 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn put_member(
+    /// Stores a member's record after a change that may affect the profile.
+    pub(super) fn change_record(
         &mut self,
         number: u16,
         record: &MemberRecord,
+        consent: Consent,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
+        let before = self.applier.derived.layout.clone();
+        self.put_member(number, record, changes)?;
+        self.update_kept_profile(&before, consent, changes)
+    }
+
+    /// Follows a change of the members from the layout `before`; see [`settings_after`].
+    fn update_kept_profile(
+        &mut self,
+        before: &Layout,
+        consent: Consent,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        let old = read::settings(&self.rows)?;
+        let new = settings_after(before, &read::members(&self.rows)?, old, consent);
+        if new != old {
+            engine::reach!("earlier-profile-kept", new.kept_profile.is_some());
+            self.rows.put(key::SETTINGS.to_vec(), new.to_row());
+            self.reload_layout()?;
+            changes.push(Change::Settings(new));
+        }
+        Ok(())
+    }
+
+    fn put_member(&mut self, number: u16, record: &MemberRecord, changes: &mut Vec<Change>) -> Result<()> {
         self.rows.put(key::member(number), record.to_row());
         let members = read::members(&self.rows)?;
         self.agree_on_signing(&members);
@@ -252,8 +299,11 @@ fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveR
             continue;
         }
         drive.path = new.path;
-        // The size of a missing drive is unknown.
-        drive.capacity_bytes = if new.capacity_bytes > 0 { new.capacity_bytes } else { drive.capacity_bytes };
+        // The file system of a missing drive is unknown.
+        if new.capacity_bytes > 0 {
+            drive.capacity_bytes = new.capacity_bytes;
+            drive.file_system = new.file_system;
+        }
         if new.is_retired != drive.is_retired {
             drive.is_retired = new.is_retired;
             drive.set_state(if new.is_retired { DriveState::Draining } else { DriveState::Active });

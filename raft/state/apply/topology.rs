@@ -13,7 +13,7 @@ use crate::state::command::{
 };
 use crate::state::kv::Reader;
 use crate::state::record::{DriveRecord, DriveState, MemberRecord, MemberState, Record, SettingsRecord};
-use crate::state::topology::{layout, staying_drives};
+use crate::state::topology::{Consent, layout, settings_after, staying_drives};
 use crate::state::{key, read};
 
 impl ChangeTopology {
@@ -90,8 +90,9 @@ impl<R: Reader> Session<'_, R> {
             return refused(TopologyRefusal::DrivesChanged);
         }
         if matches!(command.change(), TopologyChange::Drain | TopologyChange::Remove) {
-            let (before, after) =
-                (&self.applier.derived.layout, layout(&members, &read::settings(&self.rows)?));
+            let before = &self.applier.derived.layout;
+            let settings = settings_after(before, &members, read::settings(&self.rows)?, Consent::Asked);
+            let after = layout(&members, &settings);
             let serves =
                 |id: DriveId| members.iter().any(|it| it.number == id.node() && it.record.is_counted());
             if !after.drives().iter().any(|drive| drive.role != Role::Draining && serves(drive.id)) {
@@ -117,7 +118,7 @@ impl<R: Reader> Session<'_, R> {
                 });
             }
         }
-        self.put_member(members[at].number, &record, changes)?;
+        self.change_record(members[at].number, &record, Consent::Asked, changes)?;
         Ok(Outcome::Done)
     }
 
@@ -137,7 +138,7 @@ impl<R: Reader> Session<'_, R> {
             capacity_bytes: command.capacity_bytes.unwrap_or(known.capacity_bytes),
             ..known
         };
-        self.put_member(number, &record, changes)?;
+        self.change_record(number, &record, Consent::NotAsked, changes)?;
         Ok(Outcome::Done)
     }
 
@@ -158,6 +159,7 @@ impl<R: Reader> Session<'_, R> {
             ..old
         };
         if let Some(profile) = command.profile {
+            new.kept_profile = None;
             new.profile = Some(profile).filter(|profile| profile.k > 0);
             if new.profile.is_some() && !profile.profile().is_some_and(|profile| current.allows(profile)) {
                 return Ok(Outcome::TopologyRefused(TopologyRefusal::ProfileDoesNotFit));

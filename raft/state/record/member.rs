@@ -53,6 +53,9 @@ pub struct DriveRecord {
     /// Its node has given it up for other drives: it is drained, and then removed without a command.
     #[prost(bool, tag = "5")]
     pub is_retired: bool,
+    /// Equal for the drives of one node that share a file system; 0 if it shares none. Since generation 8.
+    #[prost(uint32, tag = "6")]
+    pub file_system: u32,
 }
 
 /// A node of the cluster. Its number is in the row's key.
@@ -107,12 +110,26 @@ pub struct MemberRecord {
     /// The cluster was recovered without it. It is draining, and cannot connect until an operator readmits it.
     #[prost(bool, tag = "16")]
     pub is_detached: bool,
+    /// While `is_replacement` is set, the number of drives that it is expected to bring: as many as the replaced member had.
+    /// Apply decides this. Since generation 8.
+    #[prost(uint32, tag = "17")]
+    pub expected_drives: u32,
 }
 
 impl MemberRecord {
     /// Whether `key` is the pinned key, or no key is pinned yet.
     pub fn has_key(&self, key: &[u8]) -> bool {
         self.public_key.is_empty() || self.public_key == key
+    }
+
+    /// Returns the part of its file system that one of the member's drives stands for, bytes. Drives that share one divide it.
+    pub fn share_of(&self, drive: &DriveRecord) -> u64 {
+        let shares_it = |other: &&DriveRecord| {
+            drive.file_system != 0
+                && other.file_system == drive.file_system
+                && other.state() != DriveState::Removed
+        };
+        drive.capacity_bytes / self.drives.iter().filter(shares_it).count().max(1) as u64
     }
 
     /// Whether the member counts for quorum and profile: it has served, and was not removed.

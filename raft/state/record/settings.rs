@@ -87,6 +87,10 @@ pub struct SettingsRecord {
     /// A new bucket has ACLs enabled unless its request says otherwise.
     #[prost(bool, tag = "14")]
     pub acls_by_default: bool,
+    /// An earlier profile that applies in place of the default, which would tolerate fewer failures. Apply decides this. Since
+    /// generation 8.
+    #[prost(message, optional, tag = "15")]
+    pub kept_profile: Option<ProfileRecord>,
 }
 
 impl SettingsRecord {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use engine::drives::DriveStatus;
 use engine::ids::NodeId;
 use engine::io::{self, Fallback, spawn_urgent, timeout, unix_ms};
-use engine::placement::DriveId;
-use engine::placement::layout::Role;
+use engine::placement::layout::{Layout, Policy, Role};
 use engine::placement::plan::{Condition, Reason, Topology};
 use engine::placement::redundancy::{Redundancy, State};
+use engine::placement::{DriveId, Profile};
 use engine::transport::{peer_health, wire};
 use futures_lite::future;
 use prost::Message;
@@ -199,6 +199,8 @@ fn member(admin: &Admin, record::Member { number, record }: record::Member, driv
         record::MemberState::Leaving | record::MemberState::Removed => MemberState::Leaving,
     };
     let reachable = admin.peers.cluster.is_reachable(number);
+    let present = record.drives.iter().filter(|drive| drive.state() != record::DriveState::Removed);
+    let size_bytes = present.map(|drive| record.share_of(drive)).sum();
     let silence = admin.last_contact.borrow().get(&number).map(|at| at.elapsed().as_millis() as u64);
     Member {
         node_id: NodeId(record.node_id.to_bytes()).to_string(),
@@ -209,7 +211,7 @@ fn member(admin: &Admin, record::Member { number, record }: record::Member, driv
         host: record.host,
         zone: record.zone,
         capacity_bytes: match record.capacity_bytes {
-            0 => drives.iter().map(|drive| drive.capacity_bytes).sum(),
+            0 => size_bytes,
             chosen => chosen,
         },
         number: number.into(),
@@ -314,10 +316,18 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         lost,
         other_profile: redundancy.other_profile.into(),
         stuck: redundancy.stuck.into(),
+        awaiting_out_delay: redundancy.awaiting_out_delay.into(),
+        weaker_default: weaker_default(&topology.layout).map(|profile| profile.to_string()),
         tolerates: redundancy.tolerance.map_or_else(|| tolerance::of_new_blobs(topology), Into::into),
         pending: Pending { repair, drain, spread, optimize, rebalance },
         out_delay_ms: settings.out_delay().as_millis() as u64,
     }
+}
+
+/// Returns the default profile if an earlier one is kept in its place.
+fn weaker_default(layout: &Layout) -> Option<Profile> {
+    layout.policy().kept?;
+    Some(Layout::new(layout.drives().to_vec(), Policy { kept: None, ..layout.policy() }).profile())
 }
 
 fn job(node: &str, stats: JobStats) -> Job {

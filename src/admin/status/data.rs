@@ -37,7 +37,8 @@ impl fmt::Display for Count {
 /// How many further failures of one kind leave every object readable, whichever they hit.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, serde::Deserialize, JsonSchema)]
 pub struct Tolerates {
-    /// Drives. This counts object data only: a node also needs the disk of its data directory.
+    /// Drives; those that share a file system are one. This counts object data only: a node also needs the disk of its data
+    /// directory.
     #[prost(uint32, tag = "1")]
     pub drives: u32,
     /// Nodes. Like hosts and zones, they must also leave a quorum.
@@ -165,7 +166,7 @@ pub struct Data {
     /// Unreadable until drives return.
     #[prost(message, required, tag = "14")]
     pub unavailable: Count,
-    /// Too few intact shards exist.
+    /// Too few intact shards exist. Repair still succeeds if every stripe has enough intact blocks.
     #[prost(message, required, tag = "15")]
     pub lost: Count,
     /// The blobs, in any state, whose profile differs from the cluster's.
@@ -187,6 +188,12 @@ pub struct Data {
     /// writes try them as a last resort.
     #[prost(bool, tag = "21")]
     pub skips_drives: bool,
+    /// Those of the stuck blobs for which a step can be taken once the out delay has passed.
+    #[prost(message, required, tag = "22")]
+    pub awaiting_out_delay: Count,
+    /// The default profile, if an earlier one applies in its place because that tolerates more failures.
+    #[prost(string, optional, tag = "23")]
+    pub weaker_default: Option<String>,
 }
 
 impl Data {

@@ -10,7 +10,7 @@ use engine::limits::RESERVE_BYTES;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{DiskFault, Drive, DriveState, LinkFault, Member, MemberState, Status, by_name};
+use super::{Data, DiskFault, Drive, DriveState, LinkFault, Member, MemberState, Status, by_name};
 use crate::admin::text::{bytes, counted, duration};
 use crate::limits::JOB_BACKOFF_MAX;
 
@@ -113,9 +113,21 @@ pub fn why_stuck(status: &Status) -> (String, &'static str) {
     if counted().any(|member| member.detached) {
         ("their shards are on nodes that the recovery left out".to_owned(), "readmit or remove those nodes")
     } else if active().any(|(member, drive)| !member.reachable || drive.fault.is_some()) {
-        let delay = duration(Duration::from_millis(status.data.out_delay_ms));
-        let why = format!("a node or drive is down, and its shards are rebuilt elsewhere only after {delay}");
-        (why, "bring it back, or run `hamster drain` on it to rebuild them now")
+        let Data { awaiting_out_delay, stuck, out_delay_ms, .. } = status.data;
+        let delay = duration(Duration::from_millis(out_delay_ms));
+        if awaiting_out_delay.blobs == 0 {
+            let why = "a node or drive is down, and no other drive may take its shards".to_owned();
+            (why, "bring it back, replace it, or add a drive or a node")
+        } else if awaiting_out_delay.blobs < stuck.blobs {
+            let why = format!(
+                "a node or drive is down; after {delay}, other drives can take the shards of only {awaiting_out_delay}"
+            );
+            (why, "bring it back, replace it, or add a drive or a node")
+        } else {
+            let why =
+                format!("a node or drive is down, and its shards are rebuilt elsewhere only after {delay}");
+            (why, "bring it back, or run `hamster drain` on it to rebuild them now")
+        }
     } else if status.data.skips_drives {
         ("some drives are behind a failing link".to_owned(), "check the network between the nodes")
     } else if active().any(|(_, drive)| drive.full) {
@@ -156,7 +168,9 @@ fn blobs(health: &mut Health, status: &Status) {
         true => {
             "first bring back what is down, whose shards may still repair them; `hamster damaged` lists the objects"
         }
-        false => "`hamster damaged` lists the objects: upload them again, or delete them",
+        false => {
+            "`hamster damaged` lists those that repair cannot piece together: upload them again, or delete them"
+        }
     };
     let mut bring_back = "bring back the nodes and drives that are down; `hamster damaged` lists the objects";
     let mut unreadable = "that cannot be read now";
@@ -164,9 +178,13 @@ fn blobs(health: &mut Health, status: &Status) {
         unreadable = "that this node can read only over failing links, if at all";
         bring_back = "mend the network and bring back what is down; other nodes may still read these objects";
     }
-    let hurry =
+    let mut hurry =
         "stop no other node; bring back what is down, or wait for repair (`hamster tune --repair-rate`)";
-    let wait = "bring back what is down, or wait for repair";
+    let mut wait = "bring back what is down, or wait for repair";
+    if data.pending.repair.blobs == 0 && data.awaiting_out_delay.blobs == 0 {
+        hurry = "stop no other node; bring back or replace what is down or full: repair cannot help before";
+        wait = "bring back or replace what is down or full: repair cannot help before";
+    }
     let shares = "with shards that share a failure domain or are on a draining drive";
     for (severity, name, count, meaning, next_step) in [
         (Error, "lost", data.lost, "with too few intact shards", restore),
@@ -481,13 +499,20 @@ fn notes(health: &mut Health, status: &Status) {
             format!("the drives cannot hold the pinned profile {pinned}, so {} applies", data.profile);
         note("pinned_profile", &message, "add drives or nodes, or run `hamster profile auto`");
     }
+    if let Some(default) = &data.weaker_default {
+        let message = format!(
+            "the profile stays {}, because the default {default} would tolerate fewer failures",
+            data.profile
+        );
+        note(
+            "kept_profile",
+            &message,
+            "even out the drives, hosts and zones, or accept that with `hamster profile auto`",
+        );
+    }
     if data.other_profile.blobs > 0 {
         let message = format!("{} with another profile than {}", data.other_profile, data.profile);
-        note(
-            "other_profile",
-            &message,
-            "`hamster optimize` re-encodes those that repair leaves as they are, even if that lowers their parity",
-        );
+        note("other_profile", &message, "`hamster optimize` re-encodes those that repair leaves as they are");
     }
     if data.pending.rebalance.blobs > 0 {
         let message = format!("rebalancing {} to even out the drives", data.pending.rebalance);

@@ -16,19 +16,26 @@ const SAMPLED_PARTITIONS: usize = 32;
 /// Whether a write is attempted at all. As a last resort it uses drives behind failing links.
 pub fn attempts_writes(topology: &Topology) -> bool {
     let has_room = |drive| matches!(topology.condition(drive), Condition::Up | Condition::Skipped);
-    topology.layout.place(0, has_room).is_some()
+    topology.layout.place(0, topology.layout.profile(), has_room).is_some()
 }
 
 /// Whether a new blob can be written without the `excluded` drives, and without drives behind failing links.
 pub fn accepts_writes(topology: &Topology, excluded: impl Fn(DriveId) -> bool) -> bool {
-    topology.layout.place(0, |drive| !excluded(drive) && topology.condition(drive) == Condition::Up).is_some()
+    topology
+        .layout
+        .place(0, topology.layout.profile(), |drive| {
+            !excluded(drive) && topology.condition(drive) == Condition::Up
+        })
+        .is_some()
 }
 
 /// Returns the failures that a new large blob would tolerate.
 pub fn of_new_blobs(topology: &Topology) -> Tolerates {
     let mut redundancy = Redundancy::default();
     for partition in (0..PARTITIONS).take(SAMPLED_PARTITIONS) {
-        let placed = topology.layout.place(partition, |drive| topology.condition(drive) == Condition::Up);
+        let placed = topology
+            .layout
+            .place(partition, topology.layout.profile(), |drive| topology.condition(drive) == Condition::Up);
         if let Some((profile, drives)) = placed {
             let group = Group { profile, drives, ..Group::first_of(partition) };
             redundancy.add(&group, BlobCount::one(0), topology.assess(topology, &group));
@@ -59,8 +66,7 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
         let ready: Vec<&Member> = status.ready_among(voters).collect();
         let spare = ready.len().saturating_sub(voters.len() / 2 + 1 + badly_linked);
         tolerates.nodes = tolerates.nodes.min(spare as u32);
-        tolerates.hosts =
-            tolerates.hosts.min(domains_within(ready.iter().map(|it| (&it.zone, &it.host)), spare));
+        tolerates.hosts = tolerates.hosts.min(domains_within(ready.iter().map(|it| &it.host), spare));
         tolerates.zones = tolerates.zones.min(domains_within(ready.iter().map(|it| &it.zone), spare));
     }
     tolerates
@@ -79,7 +85,7 @@ fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) ->
 mod tests {
     use std::rc::Rc;
 
-    use engine::placement::layout::{Layout, LayoutDrive, Role};
+    use engine::placement::layout::{Layout, LayoutDrive, Policy};
 
     use super::*;
     use crate::admin::status::examples::{cluster, report};
@@ -90,11 +96,10 @@ mod tests {
         let drives = [1, 2].map(|node| LayoutDrive {
             id: DriveId::new(node, 0),
             weight: 1 << 40,
-            zone: String::new(),
             host: format!("h{node}"),
-            role: Role::Active,
+            ..LayoutDrive::default()
         });
-        let mut topology = Topology::healthy(Rc::new(Layout::new(drives.to_vec(), None, None)));
+        let mut topology = Topology::healthy(Rc::new(Layout::new(drives.to_vec(), Policy::default())));
         topology.conditions[1] = Condition::Skipped;
         assert!(attempts_writes(&topology));
         assert!(!accepts_writes(&topology, |_| false));

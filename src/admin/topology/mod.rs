@@ -21,7 +21,7 @@ use raft::state::command::{
 };
 use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState, Member};
-use raft::state::topology::{layout, staying_drives};
+use raft::state::topology::{Consent, layout, settings_after, staying_drives};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -149,7 +149,8 @@ impl Proposal {
             changed.record =
                 command.applied_to(&changed.record).ok_or(refused(TopologyRefusal::NotFound, &name))?;
         }
-        let after = Rc::new(layout(&members, &admin.metadata.settings()));
+        let settings = settings_after(&topology.layout, &members, admin.metadata.settings(), Consent::Asked);
+        let after = Rc::new(layout(&members, &settings));
         if change != TopologyChange::Undrain
             && after.drives().iter().all(|drive| drive.role == Role::Draining)
         {
@@ -269,7 +270,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     if forecast.weakened.blobs > 0 {
         report.facts.push(format!(
             "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED); `hamster optimize` \
-             re-encodes those that keep an earlier profile, even if that lowers their parity",
+             re-encodes those that keep an earlier profile",
             Count::from(forecast.weakened)
         ));
     }
@@ -308,7 +309,8 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     let Proposal { command, topology, report, .. } = &mut proposal;
     (command.force, command.accepted_loss) = (request.force, request.accepted_loss);
     command.unavailable_drives = dependents::unverified_drives(topology);
-    let leaving = |drive: DriveId| command.concerns(drive) && topology.layout.position(drive).is_some();
+    let concerned = command.clone();
+    let leaving = |drive: DriveId| concerned.concerns(drive) && topology.layout.position(drive).is_some();
     let mut held = BlobCount::default();
     admin
         .metadata
@@ -332,6 +334,10 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         let lost =
             dependents::find(admin, leaving, |drive| dependents::is_dependable(topology, drive)).await?;
         report.lost = lost.count.into();
+        if lost.count.blobs <= request.accepted_loss {
+            // Apply cannot read shards, so it also counts the blobs that were found to survive.
+            command.accepted_loss = request.accepted_loss.max(lost.at_risk.blobs);
+        }
         report.facts.push(match lost.count.blobs {
             0 => format!(
                 "no object is lost; {} lose a shard, and tolerate fewer failures, or none, until repair has rebuilt it",

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use engine::limits::RESERVE_BYTES;
 use engine::placement::group::{BlobCount, Group};
-use engine::placement::layout::{Layout, LayoutDrive, Role};
+use engine::placement::layout::{Layout, LayoutDrive, Policy, Role};
 use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
 use engine::placement::{DriveId, Profile};
 
@@ -47,7 +47,7 @@ fn without_outages(layout: &Layout) -> Rc<Layout> {
     for drive in drives.iter_mut().filter(|drive| drive.role == Role::Out) {
         drive.role = Role::Active;
     }
-    Rc::new(Layout::new(drives, Some(layout.profile()), None))
+    Rc::new(Layout::new(drives, layout.policy()))
 }
 
 /// Describes how the profile and the tolerated failures of new blobs change; nothing if they do not.
@@ -198,6 +198,8 @@ fn next_action(topology: &Topology, group: &Group) -> Option<Action> {
 mod tests {
     use super::*;
 
+    const PINNED: Policy =
+        Policy { pinned: Some(Profile { k: 2, m: 1 }), kept: None, optimize_to: None, is_legacy: false };
     const BLOBS: BlobCount = BlobCount { blobs: 3, bytes: 600 };
 
     fn layout(drives: &[(u16, u16, Role)]) -> Rc<Layout> {
@@ -206,9 +208,10 @@ mod tests {
             weight: 1,
             zone: node.to_string(),
             host: node.to_string(),
+            file_system: None,
             role,
         };
-        Rc::new(Layout::new(drives.iter().map(drive).collect(), None, None))
+        Rc::new(Layout::new(drives.iter().map(drive).collect(), Policy::default()))
     }
 
     /// Forecasts one 2+1 group on drive 1 of the nodes 1 to 3, given the room of each drive.
@@ -256,11 +259,12 @@ mod tests {
                         weight: 1,
                         zone: (node % 3).to_string(),
                         host: node.to_string(),
+                        file_system: None,
                         role: if is_drained { Role::Draining } else { Role::Active },
                     });
                 }
             }
-            let layout = Layout::new(drives, Some(Profile { k: 2, m: 1 }), None);
+            let layout = Layout::new(drives, PINNED);
             let mut forecast = Forecast::new(Rc::new(layout), &BTreeMap::new());
             let drives = (1..=3).flat_map(|node| [1, 2].map(|number| DriveId::new(node, number))).collect();
             forecast.add(Group { profile: Profile { k: 4, m: 2 }, drives, ..Group::first_of(0) }, BLOBS);
@@ -281,9 +285,10 @@ mod tests {
             weight: 1,
             zone: String::new(),
             host: id.node().to_string(),
+            file_system: None,
             role,
         });
-        let layout = Layout::new(drives.collect(), Some(Profile { k: 2, m: 1 }), None);
+        let layout = Layout::new(drives.collect(), PINNED);
         let mut forecast = Forecast::new(Rc::new(layout), &BTreeMap::new());
         let drives = ids.into_iter().collect();
         forecast.add(Group { profile: Profile { k: 4, m: 2 }, drives, ..Group::first_of(0) }, BLOBS);
@@ -308,9 +313,10 @@ mod tests {
             weight: 1,
             zone: zone.to_string(),
             host: node.to_string(),
+            file_system: None,
             role: *role,
         });
-        Rc::new(Layout::new(drives.collect(), None, None))
+        Rc::new(Layout::new(drives.collect(), Policy::default()))
     }
 
     /// Regression: only a lower profile needed consent, although the same one may no longer survive the loss of a zone.

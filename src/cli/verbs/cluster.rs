@@ -146,12 +146,12 @@ exits, and the machine can return only with a new data directory.",
         group: "operate",
         summary: "Re-encode all objects to the cluster's current profile",
         description: "\
-After the cluster has grown, repair re-encodes objects only where that adds parity. This command
-re-encodes the others, which usually saves space. Objects that have more parity than the profile lose
-it, and then tolerate fewer failures. The command runs at the repair rate, and waits until it is done.
-Ctrl-C stops only the waiting.",
+After nodes or drives were added, repair re-encodes objects only where the number of nodes or a
+pinned profile calls for more parity. This command re-encodes the others, which saves space or adds
+parity. If some objects would then tolerate fewer failures, it needs --yes. It runs at the repair
+rate, and waits until it is done. Ctrl-C stops only the waiting.",
         examples: &["hamster optimize --data-dir /var/lib/hamster", "hamster optimize --cancel"],
-        flags: jobs::Flags::augment_args,
+        flags: jobs::OptimizeFlags::augment_args,
         run: |matches, out| jobs::optimize(&flags(matches)?, out),
     },
     Verb {

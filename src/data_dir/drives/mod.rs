@@ -123,6 +123,8 @@ pub struct Drive {
     pub marker: Option<Vec<u8>>,
     /// The size of its file system in bytes, or why it is missing.
     pub size: std::result::Result<u64, String>,
+    /// The device of its file system; `None` if it is missing.
+    pub device: Option<u64>,
 }
 
 /// The result of [`DataDir::open_drives`].
@@ -239,6 +241,16 @@ impl DataDir {
             }
         }
         Ok((given, names_data_dir))
+    }
+}
+
+impl Drives {
+    /// Returns a number that is equal for the drives on one file system; 0 for a drive that shares none.
+    pub fn file_system_of(&self, drive: &Drive) -> u32 {
+        let sharing =
+            || self.all.iter().filter(|other| other.device.is_some() && other.device == drive.device);
+        let lowest = sharing().map(|other| u32::from(other.number)).min();
+        if sharing().count() > 1 { lowest.unwrap_or(0) + 1 } else { 0 }
     }
 }
 
@@ -476,6 +488,7 @@ impl Matcher<'_> {
                 stores: known.stores.clamp(1, super::CORES_MAX.into()) as u16,
                 is_retired: known.is_retired,
                 marker: (!known.path.is_empty()).then(|| marker.to_file()),
+                device: measured.as_ref().ok().map(|(_, device)| *device),
                 size: measured.map(|(size, _)| size),
                 path,
             });

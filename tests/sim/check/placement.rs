@@ -2,10 +2,12 @@
 //! In a healthy cluster every blob is fully redundant and spread over zones, hosts and nodes. The rules are implemented again
 //! here, so that a bug in the server's version cannot hide.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::DriveId;
+use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::read;
 use raft::state::record::{BlobRecord, DriveRecord, DriveState, Member, MemberState};
@@ -16,6 +18,9 @@ use super::blobs::each_blob;
 pub type Blobs = BTreeMap<[u8; 16], BlobRecord>;
 /// The numbers of data and parity shards.
 pub type Profile = (u32, u32);
+
+/// The numbers of zones, hosts and nodes that may fail.
+type Tolerated = [usize; 3];
 
 /// The blobs that versions and parts refer to.
 pub fn blobs(kv: &MemoryKv) -> Blobs {
@@ -58,7 +63,10 @@ impl Site {
 pub struct Topology {
     pub sites: Vec<Site>,
     pinned: Option<Profile>,
+    kept: Option<Profile>,
     generation: u32,
+    /// The results of [`Topology::best_tolerance`].
+    best: RefCell<BTreeMap<(Profile, Vec<DriveId>), Tolerated>>,
 }
 
 impl Topology {
@@ -68,7 +76,8 @@ impl Topology {
         for Member { number, mut record } in members(kv) {
             let state = record.state();
             if state == MemberState::Joining && record.is_replacement {
-                record.drives.push(DriveRecord::default());
+                let numbers = 0..record.expected_drives.max(1);
+                record.drives.extend(numbers.map(|number| DriveRecord { number, ..DriveRecord::default() }));
             } else if !record.is_counted() {
                 continue;
             }
@@ -84,6 +93,8 @@ impl Topology {
         let settings = read::settings(&kv.snapshot()).expect("the rows are valid");
         Topology {
             sites,
+            kept: settings.kept_profile.map(|profile| (profile.k, profile.m)),
+            best: RefCell::default(),
             pinned: settings.profile.map(|profile| (profile.k, profile.m)),
             generation: settings.generation(),
         }
@@ -121,12 +132,72 @@ impl Topology {
         self.pinned.is_some_and(|pinned| !self.fits(pinned))
     }
 
-    /// The profile of large blobs.
-    pub fn profile(&self) -> Profile {
+    /// Whether the cluster follows the rules of the generations before 8.
+    pub fn is_legacy(&self) -> bool {
+        self.generation < SAFEGUARD_GENERATION
+    }
+
+    /// The profile that follows from the number of nodes, or of a single node's drives.
+    fn basic_profile(&self) -> Profile {
         let staying = self.staying();
         let steps = if self.has_several_nodes() { node_count(&staying) } else { staying.len() };
-        let default = [(1, 0), (1, 1), (2, 1), (2, 1), (3, 2), (4, 2)][steps.clamp(1, 6) - 1];
-        self.pinned.filter(|pinned| self.fits(*pinned)).unwrap_or(default)
+        [(1, 0), (1, 1), (2, 1), (2, 1), (3, 2), (4, 2)][steps.clamp(1, 6) - 1]
+    }
+
+    /// The profile with the most parity, and then the most data shards, that fits and has no more of either than this one.
+    fn narrow(&self, (k, m): Profile) -> Option<Profile> {
+        let mut narrower = (m.min(1)..=m).rev().flat_map(|m| (1..=k).rev().map(move |k| (k, m)));
+        narrower.find(|profile| self.fits(*profile))
+    }
+
+    /// The profile of large blobs.
+    pub fn profile(&self) -> Profile {
+        let basic = self.basic_profile();
+        if self.is_legacy() {
+            return self.pinned.filter(|pinned| self.fits(*pinned)).unwrap_or(basic);
+        }
+        if let Some(profile) = self.pinned.or(self.kept).and_then(|profile| self.narrow(profile)) {
+            return profile;
+        }
+        let wide = (2 * basic.0, 2);
+        if basic.1 != 1 || !self.has_several_nodes() || !self.fits(wide) {
+            return basic;
+        }
+        if self.is_as_safe(wide, basic) { wide } else { basic }
+    }
+
+    /// The parity that every blob gets without `optimize`.
+    fn required_parity(&self) -> u32 {
+        let (_, m) = self.profile();
+        if self.pinned.is_some() { m } else { m.min(self.basic_profile().1) }
+    }
+
+    /// Whether a profile tolerates as many failures of each kind as another.
+    fn is_as_safe(&self, profile: Profile, other: Profile) -> bool {
+        let [own, other] = [profile, other].map(|profile| self.best_tolerance(profile, &self.staying()));
+        own.into_iter().zip(other).all(|(own, other)| own >= other)
+    }
+
+    /// Tries every distribution of a profile's shards over the nodes of these drives. Returns the best tolerance, zones first.
+    fn best_tolerance(&self, (k, m): Profile, drives: &[DriveId]) -> Tolerated {
+        let key = ((k, m), drives.to_vec());
+        if let Some(known) = self.best.borrow().get(&key) {
+            return *known;
+        }
+        let sites: Vec<&Site> = self.sites.iter().filter(|site| drives.contains(&site.id)).collect();
+        let mut placements: Vec<Vec<&Site>> = vec![Vec::new()];
+        for node in sites.chunk_by(|one, other| one.id.node() == other.id.node()) {
+            let counts = 0..=node.len().min(self.node_limit(m));
+            let extend = |shards: &Vec<_>| {
+                Vec::from_iter(counts.clone().map(|count| [shards, &node[..count]].concat()))
+            };
+            placements = placements.iter().flat_map(extend).collect();
+            placements.retain(|shards| shards.len() as u32 <= k + m);
+        }
+        placements.retain(|shards| shards.len() as u32 == k + m);
+        let best = placements.iter().map(|shards| tolerated(shards, m)).max().unwrap_or_default();
+        self.best.borrow_mut().insert(key, best);
+        best
     }
 
     /// The profile of a new blob of this one's size.
@@ -152,13 +223,12 @@ impl Topology {
     ) -> Result<(), String> {
         let live: Vec<DriveId> = self.staying().into_iter().filter(|drive| live.contains(drive)).collect();
         let (own, (k, m)) = ((blob.k, blob.m), self.profile_of(blob));
-        // Two of its shards would share a node, where a new blob has a node for each.
-        let nodes = node_count(&self.staying()) as u32;
-        let is_weaker = self.generation >= raft::state::generation::SAFEGUARD_GENERATION
-            && blob.m == m
-            && m > 0
-            && (k + m..blob.k + blob.m).contains(&nodes);
-        let may_keep = !is_optimized && !blob.is_provisional && blob.m >= m && self.fits(own) && !is_weaker;
+        let is_weaker = || blob.m == m && self.is_as_safe((k, m), own) && !self.is_as_safe(own, (k, m));
+        let may_keep = !is_optimized
+            && !blob.is_provisional
+            && blob.m >= self.required_parity()
+            && self.fits(own)
+            && !is_weaker();
         // Nothing is re-encoded while there are too few drives for the profile.
         let has_profile = own == (k, m) || may_keep || self.room(&live, m) < k + m;
         let shards = shards_on(blob, &live);
@@ -176,8 +246,38 @@ impl Topology {
         if !others.is_empty() && chosen.iter().any(|site| on_node(site) > self.node_limit(blob.m)) {
             return Err(format!("placement: a blob has too many shards at one node: {blob:?}"));
         }
-        check_spread(&chosen, &others).map_err(|what| format!("placement: a shard is on {what}: {blob:?}"))
+        let found = tolerated(&chosen, blob.m);
+        let best = self.best_tolerance(own, &live);
+        if found < best {
+            return Err(format!(
+                "placement: a blob tolerates {found:?} where {best:?} is possible: {blob:?}"
+            ));
+        }
+        Ok(())
     }
+}
+
+/// Returns the failures that leave all but `m` of these shards.
+fn tolerated(shards: &[&Site], m: u32) -> Tolerated {
+    let same: [fn(&Site, &Site) -> bool; 3] = [
+        |one, other| one.zone == other.zone,
+        |one, other| one.host == other.host,
+        |one, other| one.id.node() == other.id.node(),
+    ];
+    same.map(|same| {
+        let mut left = shards.to_vec();
+        let mut failures = 0;
+        while let Some(worst) =
+            left.iter().copied().max_by_key(|one| left.iter().filter(|it| same(one, it)).count())
+        {
+            left.retain(|site| !same(site, worst));
+            if shards.len() - left.len() > m as usize {
+                break;
+            }
+            failures += 1;
+        }
+        failures
+    })
 }
 
 /// The number of nodes that these drives belong to.

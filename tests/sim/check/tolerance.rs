@@ -26,7 +26,8 @@ impl Level {
             let name = match self {
                 Level::Drive => id.to_string(),
                 Level::Node => id.node().to_string(),
-                Level::Host => format!("{zone}/{host}"),
+                Level::Host if topology.is_legacy() => format!("{zone}/{host}"),
+                Level::Host => host.clone(),
                 Level::Zone => zone.clone(),
             };
             domains.entry(name).or_default().push(*id);

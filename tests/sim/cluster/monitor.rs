@@ -276,7 +276,11 @@ fn excuse_by_drives(cluster: &Cluster, view: &View) {
     }
     let mut writable = cluster.working_drives(Loss::Silent);
     writable.retain(|drive| view.topology.sites.iter().any(|site| site.id == *drive));
-    let can_write = placement::node_count(&writable) > usize::from(view.topology.has_several_nodes());
+    let can_write = if view.topology.has_several_nodes() {
+        placement::node_count(&writable) > 1
+    } else {
+        writable.len() > usize::from(view.topology.profile().1 > 0)
+    };
     let is_whole = |node: &Rc<Node>| node.working_drives().len() == node.drives().len();
     // Without a quorum no node has to serve, but then none may report that it is ready.
     let lacks_drives = !can_write && !cluster.nodes().iter().filter(|node| node.is_healthy()).all(is_whole);

@@ -85,7 +85,7 @@ fn change(target: Target) -> ChangeRequest {
 
 /// Builds the request that starts or cancels a job.
 pub fn job(action: JobAction) -> JobRequest {
-    JobRequest { action: action.into() }
+    JobRequest { action: action.into(), confirmed: true }
 }
 
 /// Uses one verb, and returns when a drain that it began has ended.
@@ -126,6 +126,7 @@ async fn tune(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(),
             (request.zone, request.host) = (Some(zone), Some(host));
             request.capacity_bytes = random.one_in(2).then(|| random.below(4) << 40);
             request.node = Some(node.number.to_string());
+            request.confirmed = true;
         }
     }
     control::record_fault(Fault::Operator, &format!("{request:?}"));

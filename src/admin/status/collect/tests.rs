@@ -37,9 +37,11 @@ fn a_peers_own_report_can_only_make_its_drives_look_worse() {
         weight: 1,
         zone: String::new(),
         host: String::new(),
+        file_system: None,
         role: Role::Active,
     };
-    let mut topology = Topology::healthy(Rc::new(Layout::new((1..=4).map(drive).collect(), None, None)));
+    let mut topology =
+        Topology::healthy(Rc::new(Layout::new((1..=4).map(drive).collect(), Default::default())));
     topology.conditions[3] = Condition::Down;
     let mut status = cluster(4);
     report(&mut status, 1).members[1].drives[0].set_fault(DiskFault::Hung);

@@ -1,0 +1,66 @@
+//! Decides whether a blob with damaged shards can still be read. A damaged shard may have lost only some of its blocks, so that
+//! is decided for each stripe.
+
+use std::rc::Rc;
+
+use super::run::{Run, read_run};
+use crate::budget::Class;
+use crate::erasure::{Layout, Position};
+use crate::error::{Error, Result};
+use crate::frame::block_count;
+use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
+use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
+
+/// What is known of one shard.
+#[derive(Clone)]
+pub enum Source {
+    /// None of its blocks count.
+    Absent,
+    /// All of its blocks count, without being read.
+    Trusted,
+    /// Its blocks count as far as they are intact.
+    Damaged(Holder),
+}
+
+/// Whether every stripe of a blob has k intact blocks. `sources` has an entry for each shard. Only the damaged shards are read.
+///
+/// # Errors
+/// A drive or node does not respond, or no memory is free: the answer is then unknown.
+pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]) -> Result<bool> {
+    let layout = Layout { profile: blob.profile, size: blob.size };
+    let mut readers = Vec::new();
+    for (index, source) in (0..).zip(sources) {
+        if let Source::Damaged(holder) = source {
+            readers.push((index, Rc::new(ShardReader::new(holder, blob, index, Hold::All, None))));
+        }
+    }
+    let _held =
+        bytes.budget().background_holder().acquire(Class::Large, REBUILD_BLOCKS * BLOCK_BYTES).await?;
+    let stripe_count = block_count(layout.shard_payload(0));
+    for first in (0..stripe_count).step_by(REBUILD_BLOCKS) {
+        let stripes = first..stripe_count.min(first + REBUILD_BLOCKS as u64);
+        // A data shard that ends before a stripe is known there, even if it is lost.
+        let is_empty =
+            |index: u8, stripe| layout.payload(Position { shard: blob.shard_at(index), stripe }) == 0;
+        let count_known = |stripe| {
+            let known = (0..)
+                .zip(sources)
+                .filter(|(index, source)| matches!(source, Source::Trusted) || is_empty(*index, stripe));
+            known.count()
+        };
+        let mut known: Vec<usize> = stripes.clone().map(count_known).collect();
+        for (index, reader) in &readers {
+            let run = match read_run(bytes.clone(), reader.clone(), blob, *index, stripes.clone()).await {
+                Err(Error::NotFound | Error::Corrupt(_) | Error::Io { .. }) => Run::default(),
+                run => run?,
+            };
+            for (stripe, count) in stripes.clone().zip(&mut known) {
+                *count += usize::from(run.block(stripe).is_some());
+            }
+        }
+        if known.iter().any(|count| *count < blob.profile.k.into()) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,191 @@
+//! Orders the drives for each partition by weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights:
+//! Schindelhauer and Schomaker 2005). Pure.
+//!
+//! Each drive has a pseudo-random distance from the partition, and a drive of twice the weight is nearest twice as often. So a
+//! new drive takes its share from all others, and nothing else changes. Only integer arithmetic and the basic operations of IEEE
+//! 754 are used, so every node computes the same order.
+//!
+//! A blob takes several drives, and only so many from one failure domain. With plain weights the small drives and domains would
+//! therefore get more than their share. The weights are corrected for that: a unit of weight w is among the nearest with a
+//! probability of about 1 - e^(-tw) (Rosén 1997, "Asymptotic theory for order sampling"), which can be solved for w.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use super::{DriveId, PARTITIONS, Partition};
+use crate::ids::mix64;
+
+/// The highest probability with which a unit is among the nearest. Certainty would need an infinite weight.
+const PROBABILITY_MAX: f64 = 255.0 / 256.0;
+/// The number of halvings with which an equation is solved.
+const BISECTIONS: u32 = 48;
+
+/// The positions of the drives, nearest first.
+type Order = Box<[u16]>;
+
+/// The order of the drives for each partition, computed at its first use.
+#[derive(Clone, Debug)]
+pub(super) struct Orders {
+    /// Each drive with its corrected weight.
+    drives: Vec<(DriveId, u64)>,
+    by_partition: Box<[OnceCell<Order>]>,
+}
+
+impl Orders {
+    pub(super) fn new(drives: Vec<(DriveId, u64)>) -> Orders {
+        Orders { drives, by_partition: vec![OnceCell::new(); PARTITIONS.into()].into() }
+    }
+
+    /// Returns the positions of the drives, nearest first.
+    pub(super) fn of(&self, partition: Partition) -> &[u16] {
+        self.by_partition[usize::from(partition % PARTITIONS)].get_or_init(|| {
+            let mut order = Vec::with_capacity(self.drives.len());
+            for (at, (id, weight)) in (0..).zip(&self.drives) {
+                order.push((u128::from(distance(partition, *id)), u128::from(*weight).max(1), at));
+            }
+            // By distance divided by weight. The sort is stable, so equal drives stay ordered by id.
+            order.sort_by(|(a_distance, a_weight, _), (b_distance, b_weight, _)| {
+                (a_distance * b_weight).cmp(&(b_distance * a_weight))
+            });
+            order.into_iter().map(|(_, _, at)| at).collect()
+        })
+    }
+}
+
+/// A drive that gets shards, as the correction of the weights sees it.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate {
+    /// The position of the drive in the layout.
+    pub(super) position: usize,
+    /// Its plain weight, at least 1.
+    pub(super) weight: u64,
+    /// The domain, or the drive itself, from which a blob takes at most one shard.
+    pub(super) unit: u16,
+    /// The wider domain from which a blob takes a limited number of shards.
+    pub(super) group: u16,
+}
+
+/// Returns the position and the corrected weight of each candidate, for blobs of this many shards, of which at most
+/// `group_limit` share a group.
+pub(super) fn correct_weights(
+    candidates: &[Candidate],
+    shards: usize,
+    group_limit: usize,
+) -> Vec<(usize, u64)> {
+    let mut groups: BTreeMap<u16, BTreeMap<u16, f64>> = BTreeMap::new();
+    for candidate in candidates {
+        *groups.entry(candidate.group).or_default().entry(candidate.unit).or_default() +=
+            candidate.weight as f64;
+    }
+    let capacity = |units: &BTreeMap<u16, f64>| units.len().min(group_limit) as f64;
+    let weight_of = |units: &BTreeMap<u16, f64>| units.values().sum::<f64>();
+    let share = |units: &BTreeMap<u16, f64>, scale: f64| capacity(units).min(scale * weight_of(units));
+    let share_scale = solve(shards as f64, |scale| groups.values().map(|units| share(units, scale)).sum());
+    // If every group is used to its limit, or there is only one, a unit competes only within its group.
+    let is_independent = groups.len() == 1 || groups.values().map(capacity).sum::<f64>() <= shards as f64;
+    let mut scales = BTreeMap::new();
+    for (group, units) in &groups {
+        let limit = if is_independent { units.len() } else { group_limit };
+        let wanted = share(units, share_scale).min(capacity(units) * PROBABILITY_MAX);
+        let is_plain = shards == 1 || (is_independent && capacity(units) == 1.0);
+        // For small probabilities, the correction leaves the ratios of the weights as they are.
+        let wanted = if is_plain { wanted / 1024.0 } else { wanted };
+        scales.insert(*group, solve(wanted, |scale| expected_shards(units.values(), scale, limit)));
+    }
+    let correct = |candidate: &Candidate| {
+        let unit_weight = groups[&candidate.group][&candidate.unit];
+        let left_out = 1.0 - (scales[&candidate.group] * unit_weight).min(PROBABILITY_MAX);
+        let corrected = (minus_log2((left_out * u64::MAX as f64) as u64) << 16) as f64;
+        (candidate.position, (corrected * candidate.weight as f64 / unit_weight) as u64)
+    };
+    candidates.iter().map(correct).collect()
+}
+
+/// Returns the expected number of units that are among the nearest, counting at most `limit`, if each is with the probability
+/// `scale` times its weight.
+fn expected_shards<'a>(weights: impl ExactSizeIterator<Item = &'a f64>, scale: f64, limit: usize) -> f64 {
+    let is_limited = limit < weights.len();
+    let probabilities = weights.map(|weight| (scale * weight).min(PROBABILITY_MAX));
+    if !is_limited {
+        return probabilities.sum();
+    }
+    // The probabilities that exactly 0, 1, ... units are among the nearest.
+    let mut exactly = vec![0.0; limit];
+    exactly[0] = 1.0;
+    for probability in probabilities {
+        for count in (1..limit).rev() {
+            exactly[count] = exactly[count] * (1.0 - probability) + exactly[count - 1] * probability;
+        }
+        exactly[0] *= 1.0 - probability;
+    }
+    let shortfall: f64 =
+        exactly.iter().enumerate().map(|(count, chance)| (limit - count) as f64 * chance).sum();
+    limit as f64 - shortfall
+}
+
+/// Returns the scale of the weights at which an increasing function reaches `wanted`; a scale that saturates every weight if it
+/// never does.
+fn solve(wanted: f64, function: impl Fn(f64) -> f64) -> f64 {
+    let mut high = 64.0;
+    while high > f64::MIN_POSITIVE && function(high / 16.0) >= wanted {
+        high /= 16.0;
+    }
+    let mut low = 0.0;
+    for _ in 0..BISECTIONS {
+        let middle = (low + high) / 2.0;
+        if function(middle) >= wanted {
+            high = middle;
+        } else {
+            low = middle;
+        }
+    }
+    high
+}
+
+/// Returns the weight of a drive as versions before generation 8 correct it, if a blob takes at most one of its `shards` from
+/// the drive's domain. `total` is the weight of all domains.
+pub(super) fn legacy_weight(weight: u64, domain_weight: u128, total: u128, shards: usize) -> u64 {
+    // As a fraction of 2^32. No domain can get more than one shard of every blob.
+    let share = ((domain_weight * shards as u128) << 32) / total;
+    let left_out = (1u128 << 32).saturating_sub(share).clamp(1 << 24, (1 << 32) - 1);
+    let corrected = u128::from(minus_log2((left_out << 32) as u64)) << 16;
+    u64::try_from(corrected * u128::from(weight) / domain_weight).unwrap_or(u64::MAX)
+}
+
+/// Fractional bits of a fixed-point distance.
+const FRACTION_BITS: u32 = 32;
+
+/// The distance of a drive from a partition: -log2 of a hash between 0 and 1, and so exponentially distributed.
+fn distance(partition: Partition, drive: DriveId) -> u64 {
+    minus_log2(mix64(mix64(u64::from(drive.0)) ^ u64::from(partition)) | 1)
+}
+
+/// Returns -log2 of a positive fraction of 2^64, with [`FRACTION_BITS`] fractional bits.
+fn minus_log2(fraction: u64) -> u64 {
+    let whole = fraction.leading_zeros();
+    // In [1, 2), with 63 fractional bits. Squaring doubles the logarithm, whose next bit is 1 if the square reaches 2.
+    let mut mantissa = fraction << whole;
+    let mut logarithm = 0;
+    for _ in 0..FRACTION_BITS {
+        let square = u128::from(mantissa) * u128::from(mantissa);
+        let carry = (square >> 127) as u32;
+        mantissa = (square >> (63 + carry)) as u64;
+        logarithm = logarithm << 1 | u64::from(carry);
+    }
+    (u64::from(whole + 1) << FRACTION_BITS) - logarithm
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_distance_is_a_logarithm() {
+        for (partition, drive) in [(0, 1), (17, 2), (4095, 9), (3, 0x2_0001)] {
+            let hash = mix64(mix64(u64::from(drive)) ^ u64::from(partition)) | 1;
+            let exact = 64.0 - (hash as f64).log2();
+            let found = distance(partition, DriveId(drive)) as f64 / f64::from(1 << 16) / f64::from(1 << 16);
+            assert!((found - exact).abs() < 1e-6, "{found} for {exact}");
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Spreads the shards of a blob over failure domains, so that it tolerates as many failures as the drives allow. Pure.
+//!
+//! Zones come first, then hosts, nodes and file systems. A level on which no failure can be tolerated is ignored, so it costs
+//! neither the tolerance of a narrower level nor the balance of the drives.
+//!
+//! Each level has a *threshold*: the number of shards that one of its domains holds before it is crowded. With a threshold of θ
+//! and e shards beyond it, any t domains hold at most tθ + e shards, and for some θ that bound is exact. [`best_thresholds`] tries
+//! them, once for all partitions. For given thresholds, taking the least crowded drive shard by shard minimises the excess, because
+//! the domains nest; and any other placement reaches that minimum by moves of single shards, each of which lowers it.
+//!
+//! The result is optimal for up to four parity shards, unless a host has nodes in several zones. Otherwise a narrower level may
+//! tolerate less than it could. What a stored blob tolerates is always computed from its drives ([`super::redundancy`]).
+
+use smallvec::SmallVec;
+
+use super::Profile;
+
+/// The number of kinds of failure domains.
+pub const LEVELS: usize = 4;
+/// The index of zones in [`Domains`].
+pub const ZONE: usize = 0;
+/// The index of hosts.
+pub const HOST: usize = 1;
+/// The index of nodes.
+pub const NODE: usize = 2;
+/// The index of file systems. Drives that share one fail together.
+pub const FILE_SYSTEM: usize = 3;
+
+/// The failure domains of a drive, widest first. Equal numbers on one level mean the same domain.
+pub type Domains = [u16; LEVELS];
+
+/// For each level, the number of shards that one domain holds before it is crowded; `None` if the level is ignored.
+pub(super) type Thresholds = [Option<u8>; LEVELS];
+
+/// For each level, the number of domains that may fail.
+pub(super) type Tolerated = [u8; LEVELS];
+
+/// Positions of drives in a layout.
+pub(super) type Positions = SmallVec<[usize; 8]>;
+
+/// The thresholds with which shards are spread as evenly as possible over zones, hosts and nodes, whatever that gains.
+pub(super) const EVEN: Thresholds = [Some(0), Some(0), Some(0), None];
+
+/// What a further shard on a drive costs. Less is better.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Crowding {
+    /// The node would hold more shards than the profile can lose.
+    exceeds_node: bool,
+    /// For each level, whether the shard would exceed the threshold.
+    is_crowded: [bool; LEVELS],
+    /// For each level, by how many shards. This evens out an excess that cannot be avoided.
+    excess: [u8; LEVELS],
+}
+
+/// The rule by which the shards of one profile are spread.
+#[derive(Clone, Copy)]
+pub(super) struct Spread<'a> {
+    /// The domains of each drive of the layout.
+    pub(super) domains: &'a [Domains],
+    /// The maximum number of shards on one node.
+    pub(super) node_limit: usize,
+    pub(super) thresholds: Thresholds,
+}
+
+impl Spread<'_> {
+    /// Returns the cost of a shard on the drive at a position, given the positions of the `others`.
+    pub(super) fn crowding(&self, at: usize, others: &[usize]) -> Crowding {
+        let mut sharing = [0_u8; LEVELS];
+        for other in others {
+            for (level, count) in sharing.iter_mut().enumerate() {
+                *count += u8::from(self.domains[*other][level] == self.domains[at][level]);
+            }
+        }
+        let excess: [u8; LEVELS] = std::array::from_fn(|level| {
+            self.thresholds[level].map_or(0, |threshold| (sharing[level] + 1).saturating_sub(threshold))
+        });
+        Crowding {
+            exceeds_node: usize::from(sharing[NODE]) >= self.node_limit,
+            is_crowded: excess.map(|excess| excess > 0),
+            excess,
+        }
+    }
+
+    /// Returns the first of the `candidates` that is least crowded, given the positions of the `others`.
+    pub(super) fn best(&self, candidates: impl Iterator<Item = usize>, others: &[usize]) -> Option<usize> {
+        let mut best: Option<(Crowding, usize)> = None;
+        for at in candidates.filter(|at| !others.contains(at)) {
+            let crowding = self.crowding(at, others);
+            if crowding == Crowding::default() {
+                return Some(at);
+            }
+            if !crowding.exceeds_node && best.is_none_or(|(least, _)| crowding < least) {
+                best = Some((crowding, at));
+            }
+        }
+        best.map(|(_, at)| at)
+    }
+
+    /// Chooses `count` of the `candidates`, preferring earlier ones; fewer if they do not fit.
+    pub(super) fn choose(&self, candidates: impl Iterator<Item = usize> + Clone, count: usize) -> Positions {
+        let mut chosen = Positions::new();
+        while chosen.len() < count {
+            let Some(next) = self.best(candidates.clone(), &chosen) else { break };
+            chosen.push(next);
+        }
+        chosen
+    }
+
+    /// Moves single shards for as long as that makes them less crowded. After [`Spread::choose`], that is possible only if the
+    /// domains do not nest.
+    pub(super) fn improve(&self, candidates: impl Iterator<Item = usize> + Clone, chosen: &mut Positions) {
+        let mut shard = 0;
+        while shard < chosen.len() {
+            let mut others = chosen.clone();
+            let current = others.remove(shard);
+            let best = self.best(candidates.clone(), &others).unwrap_or(current);
+            if self.crowding(best, &others) < self.crowding(current, &others) {
+                chosen[shard] = best;
+                shard = 0;
+            } else {
+                shard += 1;
+            }
+        }
+    }
+
+    /// Returns how many domains of a level may certainly fail if a blob is placed on the `usable` drives by this rule.
+    fn guaranteed(&self, usable: &[usize], profile: Profile, level: usize) -> u8 {
+        let Some(threshold) = self.thresholds[level] else { return 0 };
+        let chosen = self.choose(usable.iter().copied(), profile.shards());
+        let is_excess = |shard: &usize| self.crowding(chosen[*shard], &chosen[..*shard]).is_crowded[level];
+        let excess = (0..chosen.len()).filter(is_excess).count() as u8;
+        profile.m.saturating_sub(excess) / threshold
+    }
+
+    /// Finds the best thresholds of this level and the narrower ones, given those of the wider levels.
+    fn search(self, usable: &[usize], profile: Profile, level: usize) -> (Tolerated, Thresholds) {
+        if level == LEVELS {
+            return ([0; LEVELS], self.thresholds);
+        }
+        let mut options = Vec::new();
+        for threshold in (1..=profile.m).rev() {
+            let mut option = self;
+            option.thresholds[level] = Some(threshold);
+            options.push((option.guaranteed(usable, profile, level), option));
+        }
+        let most = options.iter().map(|(tolerated, _)| *tolerated).max().unwrap_or(0);
+        if most == 0 {
+            return self.search(usable, profile, level + 1);
+        }
+        options.retain(|(tolerated, _)| *tolerated == most);
+        if most == 1 {
+            // The highest threshold allows every placement that tolerates one failure.
+            options.truncate(1);
+        }
+        let results = options.into_iter().map(|(_, option)| option.search(usable, profile, level + 1));
+        // Of equal results this takes the last, whose thresholds are the highest and leave the most to the weights.
+        let (mut tolerated, thresholds) =
+            results.rev().max_by_key(|(tolerated, _)| *tolerated).unwrap_or_default();
+        tolerated[level] = most;
+        (tolerated, thresholds)
+    }
+}
+
+/// Returns how many domains of each level may fail, whichever they are, if the shards are in these `domains` and `margin` of them
+/// may be lost.
+pub(super) fn tolerated(domains: &[Domains], margin: usize) -> Tolerated {
+    std::array::from_fn(|level| {
+        let mut all: SmallVec<[u16; 8]> = domains.iter().map(|domains| domains[level]).collect();
+        all.sort_unstable();
+        // The worst failures hit the domains with the most shards.
+        let mut sizes: SmallVec<[usize; 8]> = all.chunk_by(u16::eq).map(<[u16]>::len).collect();
+        sizes.sort_unstable_by(|a, b| b.cmp(a));
+        (1..=sizes.len()).take_while(|count| sizes[..*count].iter().sum::<usize>() <= margin).count() as u8
+    })
+}
+
+/// Returns the most failures that a blob on the `usable` drives can tolerate, wider levels first, and the thresholds that reach
+/// them.
+pub(super) fn best_thresholds(
+    domains: &[Domains],
+    node_limit: usize,
+    usable: &[usize],
+    profile: Profile,
+) -> (Tolerated, Thresholds) {
+    Spread { domains, node_limit, thresholds: [None; LEVELS] }.search(usable, profile, 0)
+}
