@@ -58,6 +58,8 @@ pub const ABORT_AFTER_STALL: Duration = Duration::from_secs(1);
 pub const PIECE_BLOCKS: usize = if cfg!(sim) { 8 } else { 16 };
 /// Maximum number of writes in flight for one request.
 pub const WRITES_IN_FLIGHT: usize = 4;
+/// Maximum number of writes of large blobs that one core has in flight on one drive. A drive that hangs keeps their buffers.
+pub const WRITES_PER_DRIVE: usize = if cfg!(sim) { 4 } else { 16 };
 /// Maximum number of blobs that one core copies concurrently. A copy holds its read buffers while it waits for write
 /// buffers, so too many copies could hold the whole budget and deadlock.
 pub const COPY_CONCURRENCY: usize = if cfg!(sim) { 1 } else { 16 };

@@ -6,6 +6,7 @@ use crate::telemetry::event_log;
 /// Logs the error and exits with its code. Acknowledged writes are durable already; writes in flight may be lost.
 pub fn exit(error: &Error) -> ! {
     if event_log::finish(Some(error)) {
+        engine::io::close_sockets();
         std::process::exit(error.exit_code().into());
     }
     engine::io::end_process(&format!("hamster: {error}"), error.exit_code())

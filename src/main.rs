@@ -14,6 +14,7 @@ fn main() -> ExitCode {
     let arguments = std::env::args_os().skip(1).collect();
     let result = hamster::cli::run(arguments, &mut std::io::stdout());
     let is_logged = hamster::telemetry::event_log::finish(result.as_ref().err());
+    engine::io::close_sockets();
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -33,6 +34,7 @@ fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
+        engine::io::close_sockets();
         std::process::abort();
     }));
 }

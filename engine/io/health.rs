@@ -289,11 +289,19 @@ impl DiskSpace {
         InFlight { counters, result: None }
     }
 
-    /// Keeps [`DiskSpace::fault`] current for as long as this core runs. Call it on one core. `system` is the disk of
+    /// Keeps [`DiskSpace::fault`] and the free space current for as long as this core runs. Call it on one core. `system` is the disk of
     /// the data directory, which may be this one.
     pub fn start_monitor(self: &Arc<DiskSpace>, system: &Arc<DiskSpace>) {
         spawn_urgent(self.clone().probe(system.clone()));
         spawn_urgent(self.clone().monitor());
+        spawn_urgent(self.clone().keep_measuring());
+    }
+
+    async fn keep_measuring(self: Arc<DiskSpace>) {
+        while self.missing_cause().is_none() {
+            self.measure().await;
+            sleep(TICK).await;
+        }
     }
 
     async fn monitor(self: Arc<DiskSpace>) {

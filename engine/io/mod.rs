@@ -28,9 +28,10 @@ pub use fallback::{Fallback, HAS_EPOLL};
 use glommio as machine;
 pub use health::{DiskFault, PROBE_FILE, WriteSource, probe_count, probe_page};
 pub use machine::{
-    Accepted, Executors, File, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool, Stream,
-    begin_request, block_on, busy_share, create_dir_all, end_process, file_exists, file_identity,
-    fill_random, free_bytes, log_line, now, preemption_point, read_dir, read_small_file, remove_file, rename,
+    Accepted, Executors, File, Isolation, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool,
+    Stream, begin_request, block_on, busy_share, close_sockets, create_dir_all, end_process, file_exists,
+    file_identity, fill_random, free_bytes, is_core_blocked, isolate, list_or_create_dir, log_line,
+    measure_file_system, now, preemption_point, read_dir, read_small_file, remove_file, rename,
     requests_in_flight, resolve, run_executors, sleep, spawn, spawn_thread, spawn_urgent, spawn_worker,
     sync_dir, unix_ms, yield_if_needed,
 };
@@ -38,7 +39,7 @@ pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
 pub use pacer::{Pacer, Writer, Writers};
 #[cfg(sim)]
 use sim as machine;
-pub use space::{Claim, DiskSpace};
+pub use space::{Claim, DiskSpace, FileSystemSize};
 pub use sync::{Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now};
 pub use time::{Elapsed, Instant, timeout};
 #[cfg(all(not(sim), not(feature = "glommio")))]

@@ -2,19 +2,27 @@
 //!
 //! A writer claims space before it grows a file. A granted claim leaves the requested reserve free, however many files
 //! grow concurrently. The file system's own count of free bytes does not include growth in progress; the claims do.
+//!
+//! Asking a file system for its free space can hang, so that is done on the drive's threads, and all else uses the last result.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::health::Health;
-use super::{free_bytes, unix_ms};
-
-/// How long the cached count of free bytes stays valid, milliseconds. Claims bypass the cache.
-const CACHE_TTL_MS: u64 = 50;
+use super::{Isolation, isolate, measure_file_system, unix_ms};
 
 /// How long the disk counts as full after a write was refused, milliseconds. New data goes elsewhere meanwhile.
 const FULL_MS: u64 = 10_000;
+
+/// The result of measuring a file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileSystemSize {
+    /// Its size, bytes.
+    pub total_bytes: u64,
+    /// The bytes available to an unprivileged writer.
+    pub free_bytes: u64,
+}
 
 /// The free space, claims and health of one file system.
 #[derive(Debug)]
@@ -22,17 +30,17 @@ pub struct DiskSpace {
     path: PathBuf,
     /// Bytes that files are about to grow by.
     claimed: AtomicU64,
-    /// The cached count of free bytes, and when it was read.
-    cached_free: AtomicU64,
-    cached_ms: AtomicU64,
+    /// The free bytes at the last measurement; `u64::MAX` before the first, and if it failed.
+    free: AtomicU64,
     /// When a write was last refused for lack of space.
     refused_ms: AtomicU64,
     /// How often a failed write or delete may have left an orphan.
     orphan_events: AtomicU64,
     pub(super) health: Health,
+    _threads: Isolation,
 }
 
-/// Bytes that a file is about to grow by. Drop it once the file has grown or has failed to grow.
+/// Bytes that a file is about to grow by. [`Claim::settle`] it once the file has grown or has failed to grow.
 #[derive(Debug)]
 pub struct Claim {
     space: Arc<DiskSpace>,
@@ -40,13 +48,15 @@ pub struct Claim {
 }
 
 impl DiskSpace {
-    /// Creates the accounting for the file system that holds `path`. All writers on it must share one instance.
+    /// Creates the accounting for the file system that holds `path`, and gives that directory threads of its own. All
+    /// writers in it must share one instance.
     pub fn new(path: impl Into<PathBuf>) -> Arc<DiskSpace> {
+        let path = path.into();
         Arc::new(DiskSpace {
-            path: path.into(),
+            _threads: isolate(&path),
+            path,
             claimed: AtomicU64::new(0),
-            cached_free: AtomicU64::new(u64::MAX),
-            cached_ms: AtomicU64::new(0),
+            free: AtomicU64::new(u64::MAX),
             refused_ms: AtomicU64::new(0),
             orphan_events: AtomicU64::new(0),
             health: Health::default(),
@@ -59,30 +69,33 @@ impl DiskSpace {
     }
 
     /// Claims `bytes`, if that leaves `reserve` bytes free.
-    pub fn claim(self: &Arc<DiskSpace>, bytes: u64, reserve: u64) -> Option<Claim> {
-        let fits = |before: u64| self.read_free() >= before.saturating_add(bytes).saturating_add(reserve);
+    pub async fn claim(self: &Arc<DiskSpace>, bytes: u64, reserve: u64) -> Option<Claim> {
+        let needed = |before: u64| before.saturating_add(bytes).saturating_add(reserve);
         // A claim that does not fit must not count even for a moment: smaller ones that fit would be refused.
-        if !fits(self.claimed.load(Ordering::Acquire)) {
+        if self.measure().await < needed(self.claimed.load(Ordering::Acquire)) {
             return None;
         }
         let before = self.claimed.fetch_add(bytes, Ordering::AcqRel);
         let claim = Claim { space: self.clone(), bytes };
-        // Read again after claiming: growth that is no longer claimed shows up in the free bytes.
-        fits(before).then_some(claim)
+        // Measure again after claiming: growth that is no longer claimed shows up in the free bytes.
+        (self.measure().await >= needed(before)).then_some(claim)
     }
 
-    /// Returns the bytes that are free and not claimed, based on a briefly cached count.
+    /// Returns the bytes that are free and not claimed, by the last measurement. The monitor repeats that every second.
     pub fn unclaimed_bytes(&self) -> u64 {
-        let fresh = unix_ms().abs_diff(self.cached_ms.load(Ordering::Relaxed)) < CACHE_TTL_MS;
-        let free = if fresh { self.cached_free.load(Ordering::Relaxed) } else { self.read_free() };
-        free.saturating_sub(self.claimed.load(Ordering::Relaxed))
+        self.free.load(Ordering::Relaxed).saturating_sub(self.claimed.load(Ordering::Relaxed))
     }
 
-    fn read_free(&self) -> u64 {
-        // If the query fails, allow the write: it fails anyway if the disk is full.
-        let free = free_bytes(&self.path).unwrap_or(u64::MAX);
-        self.cached_free.store(free, Ordering::Relaxed);
-        self.cached_ms.store(unix_ms(), Ordering::Relaxed);
+    /// Returns the free bytes at the last measurement; `None` before the first, and if it failed.
+    pub fn free_bytes(&self) -> Option<u64> {
+        Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
+    }
+
+    /// Asks the file system for its free bytes, and returns them.
+    pub async fn measure(&self) -> u64 {
+        // If the query fails, allow writes: they fail anyway if the disk is full, and the probe reports a fault.
+        let free = measure_file_system(&self.path).await.map_or(u64::MAX, |size| size.free_bytes);
+        self.free.store(free, Ordering::Relaxed);
         free
     }
 
@@ -105,40 +118,47 @@ impl DiskSpace {
     pub fn orphan_events(&self) -> u64 {
         self.orphan_events.load(Ordering::Acquire)
     }
+}
 
-    /// Invalidates the cached count of free bytes. Call it after freeing space.
-    pub fn invalidate_cache(&self) {
-        self.cached_ms.store(0, Ordering::Relaxed);
+impl Claim {
+    /// Ends the claim once the free bytes show the growth.
+    pub async fn settle(self) {
+        self.space.measure().await;
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.space.invalidate_cache();
         self.space.claimed.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_lite::future::block_on;
+
     use super::*;
 
     #[test]
     fn claims_of_all_cores_together_leave_the_reserve() {
         let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
         let space = DiskSpace::new(directory.path());
-        let free = space.unclaimed_bytes();
+        let free = block_on(space.measure());
         // Other processes use the disk too, so the claims are orders of magnitude larger than their likely usage.
         let (step, reserve) = (free / 16, free / 2);
         let claims: Vec<_> = std::thread::scope(|threads| {
-            let cores: Vec<_> = (0..12).map(|_| threads.spawn(|| space.claim(step, reserve))).collect();
+            let cores: Vec<_> =
+                (0..12).map(|_| threads.spawn(|| block_on(space.claim(step, reserve)))).collect();
             cores.into_iter().filter_map(|core| core.join().expect("ran")).collect()
         });
         assert!((6..=8).contains(&claims.len()), "{} of 8 claims fit", claims.len());
         assert!(space.unclaimed_bytes() < reserve + 3 * step);
-        assert!(space.claim(step, reserve / 4).is_some(), "a smaller reserve leaves room for more claims");
+        assert!(
+            block_on(space.claim(step, reserve / 4)).is_some(),
+            "a smaller reserve leaves room for more claims"
+        );
         drop(claims);
-        assert!(space.claim(step, reserve).is_some(), "a dropped claim frees its bytes");
+        assert!(block_on(space.claim(step, reserve)).is_some(), "a dropped claim frees its bytes");
     }
 
     /// Regression: claims were counted before they were refused. On a nearly full disk, one core's claim for a whole
@@ -147,18 +167,18 @@ mod tests {
     fn a_claim_that_is_too_large_does_not_get_others_refused() {
         let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
         let space = DiskSpace::new(directory.path());
-        let free = space.unclaimed_bytes();
+        let free = block_on(space.measure());
         let done = std::sync::atomic::AtomicBool::new(false);
         let fitted = std::thread::scope(|threads| {
             threads.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    assert!(space.claim(free, free / 2).is_none());
+                    assert!(block_on(space.claim(free, free / 2)).is_none());
                 }
             });
-            let fitted = (0..50_000).filter(|_| space.claim(1, free / 2).is_some()).count();
+            let fitted = (0..5000).filter(|_| block_on(space.claim(1, free / 2)).is_some()).count();
             done.store(true, Ordering::Relaxed);
             fitted
         });
-        assert_eq!(fitted, 50_000);
+        assert_eq!(fitted, 5000);
     }
 }

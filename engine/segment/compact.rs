@@ -58,7 +58,7 @@ impl Shared {
         }
         done |= self.punch(low_space).await?;
         if done {
-            self.config.disk.invalidate_cache();
+            self.config.disk.measure().await;
         }
         if self.pool.is_starved() {
             match self.prepare_ahead().await {
@@ -141,7 +141,6 @@ impl Shared {
         } else {
             extents.add_backed(at)
         }
-        self.config.disk.invalidate_cache();
         is_truncated
     }
 

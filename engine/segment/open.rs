@@ -88,12 +88,8 @@ fn failed(error: &std::io::Error) -> Error {
 /// Opens a core's directory, creating it if necessary. Returns the shared state and the segment to append to.
 pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSegment>)> {
     let dir = core_dir(&config.data_dir, config.core);
-    // On a frozen file system, even an attempt to create an existing directory blocks.
-    if !io::file_exists(&dir) {
-        io::create_dir_all(&dir).map_err(|error| failed(&error))?;
-    }
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
-    for path in io::read_dir(&dir).map_err(|error| failed(&error))? {
+    for path in io::list_or_create_dir(&dir).await.map_err(|error| failed(&error))? {
         if let Some((role, id)) = names::parse(&path) {
             files.entry(role).or_default().push(id);
         }
@@ -126,6 +122,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSeg
         adopt_free(&shared, id).await?;
     }
     let active = resume(&shared, unsealed, newest).await?;
+    config.disk.measure().await;
     Ok((shared, active))
 }
 

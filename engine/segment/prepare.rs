@@ -126,12 +126,14 @@ impl Shared {
             return self.init_segment(file, Role::Free, old).await.map_err(|error| failed(&error));
         }
         let claim =
-            self.config.disk.claim(self.config.sizes.log_segment_bytes, self.config.reserve_bytes / 2);
+            self.config.disk.claim(self.config.sizes.log_segment_bytes, self.config.reserve_bytes / 2).await;
         self.pool.starved.set(claim.is_none());
         crate::reach!("no-space-for-a-log-segment", claim.is_none());
-        let Some(_growth) = claim else { return Err(Error::Full) };
+        let Some(growth) = claim else { return Err(Error::Full) };
         let name = self.take_id();
-        match self.zero_fill(name).await {
+        let filled = self.zero_fill(name).await;
+        growth.settle().await;
+        match filled {
             Ok(file) => self.init_segment(file, Role::New, name).await.map_err(|error| failed(&error)),
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");

@@ -85,6 +85,10 @@ impl Store {
             return Err(Error::Invalid("the blob is too large for a log record"));
         }
         if !self.has_room_in_log(bytes as u64) {
+            // Space may have been freed since the last measurement.
+            Box::pin(shared.config.disk.measure()).await;
+        }
+        if !self.has_room_in_log(bytes as u64) {
             crate::reach!("log-full");
             shared.config.disk.note_refusal();
             return Err(Error::Full);
@@ -134,14 +138,24 @@ impl Store {
         let config = &shared.config;
         let least = io::align_up(length);
         let most = config.extent_growth_bytes.clamp(least, config.sizes.extent_segment_bytes.max(least));
-        let claim = |bytes| Some((bytes, config.disk.claim(bytes, config.reserve_bytes)?));
-        let Some((step, _claim)) = claim(most).or_else(|| claim(least)) else {
-            crate::reach!("no-space-for-an-extent");
-            config.disk.note_refusal();
-            shared.reclaim.notify();
-            return Err(Error::Full);
-        };
-        crate::reach!("extents-grow-by-less-than-a-step", step < most);
+        for step in [most, least] {
+            if let Some(claim) = config.disk.claim(step, config.reserve_bytes).await {
+                crate::reach!("extents-grow-by-less-than-a-step", step < most);
+                let allocated = self.allocate(least, step).await;
+                claim.settle().await;
+                return allocated;
+            }
+        }
+        crate::reach!("no-space-for-an-extent");
+        config.disk.note_refusal();
+        shared.reclaim.notify();
+        Err(Error::Full)
+    }
+
+    /// Allocates from `least` to `step` bytes of disk space for extents, in a hole or at the end of a segment.
+    async fn allocate(&self, least: u64, step: u64) -> Result<()> {
+        let shared = &self.shared;
+        let config = &shared.config;
         let extend = |error: &std::io::Error| Error::io("extend an extent segment", error);
         let sparse = shared.state.borrow_mut().extents.take_sparse(least, step);
         if let Some(at) = sparse {

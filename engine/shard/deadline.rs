@@ -1,5 +1,6 @@
 //! Timeouts for operations on this node's disk and on peers. A wait can also end early, for example on a disk fault.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Poll, ready};
@@ -12,6 +13,9 @@ use crate::limits::DISK_TIMEOUT;
 
 /// How often a wait checks whether to abort.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A read times out after this many checks in which its drive was hung.
+const HUNG_READ_CHECKS: u32 = 4;
 
 pub(super) const DISK_STALLED: Error = Error::Busy("a disk of this node does not respond");
 
@@ -63,14 +67,19 @@ impl LocalDrive {
     }
 
     /// Waits for a read from this drive. A frozen file system still serves reads, so a hung drive is tried until one read
-    /// has timed out. The kernel keeps the buffer of such a read, so no more are started.
+    /// has timed out. No more are started then, because each would keep its caller waiting.
     pub(super) async fn wait_for_read<F: Future>(&self, read: Pin<&mut F>) -> Result<F::Output> {
         let timed_out = &self.state().read_timed_out;
         if timed_out.get() {
             self.check_disk()?;
             timed_out.set(false);
         }
-        wait(read, DISK_TIMEOUT, || false).await.ok_or_else(|| {
+        let hung_checks = Cell::new(0);
+        let is_stuck = || {
+            hung_checks.update(|checks| checks + u32::from(self.disk().is_hung()));
+            hung_checks.get() >= HUNG_READ_CHECKS
+        };
+        wait(read, DISK_TIMEOUT, is_stuck).await.ok_or_else(|| {
             timed_out.set(true);
             DISK_STALLED
         })

@@ -14,8 +14,8 @@ use super::{
 use crate::drives::{NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
-use crate::io::{DiskFault, DiskSpace, spawn};
-use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES};
+use crate::io::{DiskFault, DiskSpace, Semaphore, spawn};
+use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES, WRITES_PER_DRIVE};
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Config, Files, Location};
 
@@ -28,6 +28,8 @@ pub(super) struct DriveState {
     files: Rc<Files>,
     /// Whether a read has timed out.
     pub(super) read_timed_out: Cell<bool>,
+    /// Bounds the writes of extents in flight.
+    pub(super) write_slots: Semaphore,
 }
 
 /// Opens the stores of `core` on all drives, concurrently. A drive that fails or hangs is marked as missing.
@@ -70,7 +72,8 @@ pub(super) async fn open_stores(
         let limit = (MAX_OPEN_FILES / drives.all().len()).max(MIN_OPEN_FILES);
         let files = Rc::new(Files::with_limit(drive.disk.path(), limit));
         spawn(Files::keep_closing_idle(Rc::downgrade(&files)));
-        states.push(DriveState { homes, files, read_timed_out: Cell::new(false) });
+        let write_slots = Semaphore::new(WRITES_PER_DRIVE);
+        states.push(DriveState { homes, files, read_timed_out: Cell::new(false), write_slots });
     }
     Ok(states)
 }

@@ -11,8 +11,9 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
-use super::{LocalDrive, ReservedSpace, WrittenExtent};
+use super::{LocalDrive, ReservedSpace, WrittenExtent, deadline};
 use crate::budget::{BudgetHolder, BudgetPermit};
 use crate::buf::Buf;
 use crate::erasure::Layout;
@@ -20,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::framed_len;
 use crate::hash::Ranges;
-use crate::io::{self, ALIGNMENT, File, JoinHandle, WriteSource};
+use crate::io::{self, ALIGNMENT, File, JoinHandle, Permit, WriteSource};
 use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, MAX_EXTENTS, PIECE_BLOCKS, WRITES_IN_FLIGHT};
 use crate::placement::{Partition, Profile};
 use crate::segment::Class;
@@ -126,6 +127,12 @@ impl LocalWriter {
         Ok(())
     }
 
+    /// Waits until the drive may take another write of this core.
+    async fn write_slot(&self) -> Result<Permit> {
+        self.drive.check_disk()?;
+        self.drive.wait_for_write(pin!(self.drive.state().write_slots.acquire(1))).await
+    }
+
     /// Writes some pages of the incomplete next block, starting at byte `from` of that block.
     pub(crate) async fn spill(
         &mut self,
@@ -135,12 +142,13 @@ impl LocalWriter {
         pages: Buf,
     ) -> Result<()> {
         self.open_extent(holder, extent_bytes).await?;
+        let slot = self.write_slot().await?;
         let extent = self.extents.last().unwrap_or_else(|| unreachable!("opened above"));
         let (file, place) = (extent.file.clone(), extent.lease.clone());
         let position = place.at.offset + extent.framed + from as u64;
         let write = io::spawn(async move {
             let result = file.write_at(pages, position).await;
-            drop(place);
+            drop((place, slot));
             result
         });
         self.drive.wait_for_task(write).await?.map(drop).map_err(|error| Error::io("write an extent", &error))
@@ -178,10 +186,11 @@ impl LocalWriter {
 
     /// Starts writing blocks that fit the extent.
     async fn write(&mut self, holder: &Rc<BudgetHolder>, extent_bytes: u64, blocks: Blocks) -> Result<()> {
-        let Blocks { mut buf, held, unhashed } = blocks;
+        let Blocks { mut buf, mut held, unhashed } = blocks;
         let len = buf.len();
         self.make_room().await?;
         self.open_extent(holder, extent_bytes).await?;
+        let slot = self.write_slot().await?;
         let extent = self.extents.last_mut().unwrap_or_else(|| unreachable!("opened above"));
         buf.pad_to(ALIGNMENT);
         if extent.framed + buf.len() as u64 > extent.lease.at.length {
@@ -194,9 +203,17 @@ impl LocalWriter {
         self.framed += len as u64;
         let disk = self.drive.disk().clone();
         self.writes.push_back(io::spawn(async move {
-            let result = disk.track(WriteSource::Segments, file.write_at(buf, position)).await;
+            let mut write = pin!(disk.track(WriteSource::Segments, file.write_at(buf, position)));
+            let result = match deadline::wait(write.as_mut(), Duration::MAX, || disk.is_hung()).await {
+                Some(result) => result,
+                None => {
+                    // The slots bound this memory from now on. Several hung drives would otherwise use up the budget.
+                    held = None;
+                    write.await
+                }
+            };
             crate::reach!("abandoned-extent-written", Rc::strong_count(&place) == 1);
-            drop(place);
+            drop((place, slot));
             let buf = result?;
             Ok((!unhashed.is_empty()).then_some(Blocks { buf, held, unhashed }))
         }));

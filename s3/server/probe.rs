@@ -23,6 +23,7 @@ pub(super) async fn respond(
     out: &mut Vec<u8>,
 ) -> Next {
     let (status, text) = match probe {
+        Probe::Live | Probe::Ready if engine::io::is_core_blocked() => (503, "a core is blocked\n"),
         Probe::Live => (200, "live\n"),
         Probe::Ready if service.is_ready() => (200, "ready\n"),
         Probe::Ready => (503, "not ready\n"),

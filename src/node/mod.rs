@@ -279,6 +279,8 @@ pub fn run(startup: Startup) -> Result<()> {
     };
     // An interrupted `init` can leave the founding mark in a directory that `join` uses later.
     let founds = number == 1 && data.has_founding_mark()?;
+    // The Raft log must not queue behind the segments in the data directory.
+    let _log_threads = engine::io::isolate(&data.path().join(LOG_DIR));
     let group = GroupConfig::new(number, data.path().join(LOG_DIR), drives.system.clone(), cores, on_fatal());
     let group = GroupConfig {
         row_cache_bytes: memory.row_cache,

@@ -24,6 +24,7 @@ fn start() -> Result<Latch> {
         let mut closed = Some(opener);
         for signal in signals.forever() {
             if closed.take().is_none() {
+                engine::io::close_sockets();
                 // The status that a shell reports for a process ended by a signal.
                 std::process::exit(128 + signal);
             }

@@ -112,7 +112,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
 
 fn system(disk: &io::DiskSpace) -> SystemStats {
     SystemStats {
-        disk_available_bytes: io::free_bytes(disk.path()).ok(),
+        disk_available_bytes: disk.free_bytes(),
         disk_fault: disk.fault(),
         memory_bytes: resident_bytes(),
     }

@@ -3,7 +3,7 @@
 //! | path | response | needs |
 //! |---|---|---|
 //! | `/metrics` | Prometheus text | |
-//! | `/health/live` | 200 while the process responds | |
+//! | `/health/live` | 200 while the process responds; 503 while a core is blocked | |
 //! | `/health/ready` | 200 when the node serves, else 503 with the reasons | |
 //! | `/`, `/assets/` | the console's files | |
 //! | `/api/openapi.json` | the description of the routes below | |
@@ -114,9 +114,17 @@ fn listen(name: &'static str, address: SocketAddr, tls: Option<Arc<FileTls>>, ro
 fn monitoring_routes(registry: Arc<StatsRegistry>) -> Router {
     Router::new()
         .route("/metrics", get(serve_metrics))
-        .route("/health/live", get(async || text(StatusCode::OK, "live\n".to_owned())))
+        .route("/health/live", get(serve_liveness))
         .route("/health/ready", get(serve_readiness))
         .with_state(registry)
+}
+
+async fn serve_liveness() -> Response {
+    if engine::io::is_core_blocked() {
+        text(StatusCode::SERVICE_UNAVAILABLE, "a core is blocked\n".to_owned())
+    } else {
+        text(StatusCode::OK, "live\n".to_owned())
+    }
 }
 
 fn router(app: Arc<App>) -> Router {
@@ -167,6 +175,7 @@ async fn serve_metrics(State(registry): State<Arc<StatsRegistry>>) -> impl IntoR
 
 async fn serve_readiness(State(registry): State<Arc<StatsRegistry>>) -> Response {
     match registry.waits_for().as_slice() {
+        _ if engine::io::is_core_blocked() => serve_liveness().await,
         [] => text(StatusCode::OK, "ready\n".to_owned()),
         waits => text(StatusCode::SERVICE_UNAVAILABLE, format!("waits for: {}\n", waits.join(", "))),
     }

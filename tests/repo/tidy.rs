@@ -29,8 +29,14 @@ const ENGINE_FOR_RAFT: [&str; 14] = [
     "reach",
 ];
 /// Where `unsafe` is allowed.
-const UNSAFE_ALLOWED: [&str; 5] =
-    ["engine/io/uring", "engine/io/glommio", "engine/buf", "engine/hash", "engine/crypto"];
+const UNSAFE_ALLOWED: [&str; 6] = [
+    "engine/io/uring",
+    "engine/io/host/os.rs",
+    "engine/io/glommio",
+    "engine/buf",
+    "engine/hash",
+    "engine/crypto",
+];
 const STRAY: [&str; 7] = ["println!", "eprintln!", "print!", "eprint!", "dbg!", "todo!", "unimplemented!"];
 
 /// One file: its path relative to the repository, its text, and the text with comments and literals blanked.

@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, Mode, OFlags};
 use super::executor::{is_primed, operate, set_primed};
 use crate::buf::Buf;
 use crate::io::ALIGNMENT;
-use crate::io::host::blocking;
+use crate::io::host::isolation::change;
 
 /// A file open for direct I/O on this core. Any core may open the same path.
 pub struct File {
@@ -37,7 +37,7 @@ async fn prime(path: &Path, truncates: bool) -> io::Result<()> {
     let opened = if is_filled && !truncates {
         DmaFile::open(path).await
     } else {
-        let file = anonymous_file(directory.to_owned()).await?;
+        let file = anonymous_file(directory).await?;
         DmaFile::open(format!("/proc/self/fd/{}", file.as_raw_fd())).await
     };
     opened.map_err(os_error)?.close().await.map_err(os_error)?;
@@ -46,8 +46,8 @@ async fn prime(path: &Path, truncates: bool) -> io::Result<()> {
 }
 
 /// Creates a non-empty anonymous file, which is deleted on close.
-async fn anonymous_file(directory: PathBuf) -> io::Result<std::fs::File> {
-    blocking(move || {
+async fn anonymous_file(directory: &Path) -> io::Result<std::fs::File> {
+    change(directory, |directory| {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let mut file = std::fs::File::from(rustix::fs::open(&directory, flags, Mode::RUSR | Mode::WUSR)?);
         file.write_all(&[1; ALIGNMENT])?;
@@ -116,8 +116,8 @@ impl File {
     pub async fn allocate(&self, pos: u64, len: u64) -> io::Result<()> {
         let file = self.inner.clone();
         operate(async move {
-            let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-            let allocated = blocking(move || {
+            let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+            let allocated = change(&path, move |path| {
                 let opened = rustix::fs::open(&path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
                 Ok(rustix::fs::fallocate(&opened, FallocateFlags::empty(), pos, len)?)
             });

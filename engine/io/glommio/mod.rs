@@ -8,8 +8,8 @@
 //! - A stopping executor drops its tasks, and memory that the kernel still uses, in the wrong order. So its tasks are
 //!   cancelled and its file operations awaited first ([`executor`]).
 //!
-//! Limitations: glommio has its own buffers, so every file read and write copies its bytes; and a busy core does not
-//! batch I/O events.
+//! Limitations: glommio has its own buffers, so every file read and write copies its bytes; a busy core does not
+//! batch I/O events; and the drives share the rings, so one that hangs can hold up the others.
 
 #![allow(clippy::disallowed_methods)]
 

@@ -4,24 +4,43 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::blocking;
+use super::isolation::{change, query};
+use crate::io::FileSystemSize;
 
 /// Makes entries created, renamed or removed in `path` durable.
 pub async fn sync_dir(path: &Path) -> io::Result<()> {
-    let path = path.to_owned();
-    blocking(move || std::fs::File::open(path)?.sync_all()).await
+    change(path, |path| std::fs::File::open(path)?.sync_all()).await
 }
 
 /// Renames a file within one file system, replacing the target.
 pub async fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    let (from, to) = (from.to_owned(), to.to_owned());
-    blocking(move || std::fs::rename(from, to)).await
+    let to = to.to_owned();
+    change(from, move |from| std::fs::rename(from, to)).await
 }
 
 /// Removes a file.
 pub async fn remove_file(path: &Path) -> io::Result<()> {
-    let path = path.to_owned();
-    blocking(move || std::fs::remove_file(path)).await
+    change(path, std::fs::remove_file).await
+}
+
+/// Returns the entries of a directory, sorted by name. Creates it and its parents if it does not exist.
+pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
+    // On a frozen file system, even an attempt to create an existing directory blocks.
+    match query(path, |path| read_dir(&path)).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            change(path, std::fs::create_dir_all).await.map(|()| Vec::new())
+        }
+        listed => listed,
+    }
+}
+
+/// Returns the size and the free space of the file system of `path`.
+pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
+    let stat = query(path, |path| Ok(rustix::fs::statvfs(&path)?)).await?;
+    Ok(FileSystemSize {
+        total_bytes: stat.f_blocks * stat.f_frsize,
+        free_bytes: stat.f_bavail * stat.f_frsize,
+    })
 }
 
 /// Creates a directory and its parents. Blocking; use it only at start-up.
@@ -58,7 +77,7 @@ pub fn read_small_file(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     std::fs::read(path)
 }
 
-/// Returns the bytes available to an unprivileged writer on the file system of `path`.
+/// Returns the bytes available to an unprivileged writer on the file system of `path`. Blocking; do not use it on a core.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(path)?;
     Ok(stat.f_bavail * stat.f_frsize)

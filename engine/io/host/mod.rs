@@ -1,33 +1,36 @@
 //! Code shared by the io_uring and glommio backends: threads, clocks, directories, and TLS over a socket.
 //!
 //! - [`cores`]: one thread per core; [`watchdog`]: aborts the process when a core is stuck.
-//! - [`blocking`](mod@blocking): thread pools; [`directory`]: directory operations; [`spool`]: temporary files.
+//! - [`thread_pool`]: threads for blocking calls; [`isolation`]: a set of them for each drive.
+//! - [`directory`]: directory operations; [`spool`]: temporary files.
 //! - [`stream`]: a connection over a backend's socket; [`tls`]: TLS between nodes; [`resolver`]: DNS lookups.
 //! - [`load`]: counts requests in flight; [`os`]: time, randomness and threads.
 
 #![allow(clippy::disallowed_methods)]
 
-mod blocking;
 pub mod cores;
 mod directory;
+pub mod isolation;
 mod load;
 mod os;
 mod resolver;
 mod spool;
 pub mod stream;
+pub mod thread_pool;
 mod tls;
 pub mod watchdog;
 
-pub use blocking::*;
 pub use cores::Executors;
 pub use directory::{
-    create_dir_all, file_exists, file_identity, free_bytes, read_dir, read_small_file, remove_file, rename,
-    sync_dir,
+    create_dir_all, file_exists, file_identity, free_bytes, list_or_create_dir, measure_file_system,
+    read_dir, read_small_file, remove_file, rename, sync_dir,
 };
+pub use isolation::{Isolation, isolate};
 pub use load::{RequestInFlight, begin_request, requests_in_flight};
 pub use os::{
-    busy_share, end_process, fill_random, log_line, now, preemption_point, spawn_thread, spawn_worker,
-    unix_ms,
+    busy_share, close_sockets, end_process, fill_random, log_line, now, preemption_point, spawn_thread,
+    spawn_worker, unix_ms,
 };
 pub use resolver::resolve;
 pub use spool::Spool;
+pub use watchdog::is_core_blocked;

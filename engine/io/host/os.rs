@@ -77,8 +77,27 @@ pub fn log_line(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
+/// Shuts down all network sockets of the process, which is about to end. The kernel cannot end a thread that waits for a hung
+/// disk, and keeps the sockets open until then. Clients would go on connecting to a process that never responds.
+#[allow(unsafe_code)]
+pub fn close_sockets() {
+    use rustix::net::{AddressFamily, Shutdown, getsockname, shutdown};
+    let Ok(entries) = std::fs::read_dir("/proc/self/fd") else { return };
+    let numbers = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    for number in numbers.filter(|number| *number > libc::STDERR_FILENO) {
+        // SAFETY: if another thread closes or reuses the descriptor meanwhile, the calls fail or end another socket.
+        let descriptor = unsafe { std::os::fd::BorrowedFd::borrow_raw(number) };
+        let family = getsockname(descriptor).map(|address| address.address_family());
+        if matches!(family, Ok(AddressFamily::INET | AddressFamily::INET6)) {
+            // It fails only for a socket that is not connected any more.
+            let _ = shutdown(descriptor, Shutdown::Both);
+        }
+    }
+}
+
 /// Prints a line for the operator and exits the process. Durable data survives; unacknowledged writes may be lost.
 pub fn end_process(line: &str, code: u8) -> ! {
     log_line(line);
+    close_sockets();
     std::process::exit(i32::from(code))
 }

@@ -9,38 +9,46 @@ use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags};
 
-use super::{blocking, drop_in_background};
+use super::isolation::{Workers, change, workers_of};
 
 /// An anonymous temporary file, deleted when its last handle is dropped. Clones share the file position.
 #[derive(Clone, Debug)]
 pub struct Spool(Arc<Unlinked>);
 
 /// A file that is closed on another thread. Freeing gigabytes takes seconds, during which a core would miss its pings.
-#[derive(Debug)]
-struct Unlinked(Option<File>);
+struct Unlinked {
+    file: Option<File>,
+    workers: Arc<Workers>,
+}
+
+impl std::fmt::Debug for Unlinked {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.file.fmt(f)
+    }
+}
 
 impl Deref for Unlinked {
     type Target = File;
 
     fn deref(&self) -> &File {
-        self.0.as_ref().unwrap_or_else(|| unreachable!("the file is taken only on drop"))
+        self.file.as_ref().unwrap_or_else(|| unreachable!("the file is taken only on drop"))
     }
 }
 
 impl Drop for Unlinked {
     fn drop(&mut self) {
-        drop_in_background(self.0.take());
+        self.workers.reads.drop_in_background(self.file.take());
     }
 }
 
 impl Spool {
     /// Creates an empty file on the file system of `directory`.
     pub async fn create(directory: &Path) -> io::Result<Spool> {
-        let directory = directory.to_owned();
-        blocking(move || {
+        let workers = workers_of(directory);
+        change(directory, move |directory| {
             let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
             let file = rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)?;
-            Ok(Spool(Arc::new(Unlinked(Some(File::from(file))))))
+            Ok(Spool(Arc::new(Unlinked { file: Some(File::from(file)), workers })))
         })
         .await
     }
@@ -48,13 +56,13 @@ impl Spool {
     /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
         let file = self.0.clone();
-        blocking(move || Ok(file.metadata()?.len())).await
+        self.0.workers.reads.run(move || Ok(file.metadata()?.len())).await
     }
 
     /// Reads up to `len` bytes from `offset` on; fewer only at the end.
     pub async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let file = self.0.clone();
-        blocking(move || {
+        let read = move || {
             let mut bytes = vec![0; len];
             let mut read = 0;
             while read < len {
@@ -65,14 +73,14 @@ impl Spool {
             }
             bytes.truncate(read);
             Ok(bytes)
-        })
-        .await
+        };
+        self.0.workers.reads.run(read).await
     }
 
     /// Writes `bytes` at `offset`.
     pub async fn write_at(&self, offset: u64, bytes: Vec<u8>) -> io::Result<()> {
         let file = self.0.clone();
-        blocking(move || file.write_all_at(&bytes, offset)).await
+        self.0.workers.changes.run(move || file.write_all_at(&bytes, offset)).await
     }
 }
 

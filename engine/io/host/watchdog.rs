@@ -1,14 +1,24 @@
-//! A watchdog thread that checks that each core's event loop makes progress, and aborts the process with a message when
-//! a core has been stuck for too long.
+//! A watchdog thread that checks that each core's event loop makes progress. It reports a core that is blocked, and aborts
+//! the process with a message when that lasts.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{Builder, JoinHandle, park_timeout};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// The process aborts if a core is awake but starts no round of its event loop for this long.
+/// A core is blocked if it is awake but starts no round of its event loop for this long.
+const BLOCKED_AFTER: Duration = Duration::from_secs(10);
+/// The process aborts after this long.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
+
+/// The number of blocked cores of this process.
+static BLOCKED_CORES: AtomicUsize = AtomicUsize::new(0);
+
+/// Whether a core of this process has been stuck in one task or system call for ten seconds.
+pub fn is_core_blocked() -> bool {
+    BLOCKED_CORES.load(Ordering::Relaxed) > 0
+}
 
 /// A core's liveness signal for the watchdog.
 pub trait Heartbeat: Send + Sync + 'static {
@@ -45,27 +55,72 @@ impl Drop for Watchdog {
     }
 }
 
-fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
-    let mut seen: Vec<(u64, Instant)> =
-        cores.iter().map(|core| (core.heartbeat().0, Instant::now())).collect();
-    while !stop.load(Ordering::Acquire) {
-        park_timeout(P::INTERVAL);
-        for (number, (core, seen)) in cores.iter().zip(&mut seen).enumerate() {
-            let (rounds, asleep) = core.heartbeat();
-            if asleep || rounds != seen.0 {
-                *seen = (rounds, Instant::now());
-            } else if seen.1.elapsed() > STUCK_AFTER {
-                report_and_abort(number);
-            }
+/// The watchdog's record of one core. It counts checks rather than time, so a pause of the process is no stall.
+#[derive(Default)]
+struct Progress {
+    rounds: u64,
+    stalled: Duration,
+}
+
+impl Progress {
+    fn update(&mut self, (rounds, is_asleep): (u64, bool), interval: Duration) {
+        if is_asleep || rounds != self.rounds {
+            *self = Progress { rounds, stalled: Duration::ZERO };
+        } else {
+            self.stalled += interval;
         }
     }
 }
 
+fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
+    let mut progress: Vec<Progress> = cores.iter().map(|_| Progress::default()).collect();
+    let mut reported = 0;
+    while !stop.load(Ordering::Acquire) {
+        park_timeout(P::INTERVAL);
+        for (number, (core, progress)) in cores.iter().zip(&mut progress).enumerate() {
+            progress.update(core.heartbeat(), P::INTERVAL);
+            if progress.stalled > STUCK_AFTER {
+                report_and_abort(number);
+            }
+        }
+        let blocked = progress.iter().filter(|core| core.stalled >= BLOCKED_AFTER).count();
+        BLOCKED_CORES.fetch_add(blocked, Ordering::Relaxed);
+        BLOCKED_CORES.fetch_sub(reported, Ordering::Relaxed);
+        reported = blocked;
+    }
+    BLOCKED_CORES.fetch_sub(reported, Ordering::Relaxed);
+}
+
 #[allow(clippy::print_stderr)]
 fn report_and_abort(core: usize) -> ! {
+    super::close_sockets();
     eprintln!(
         "hamster: core {core} has been stuck in one task for {STUCK_AFTER:?}; \
          aborting the process so that it can be restarted"
     );
     std::process::abort();
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::io::{block_on, is_core_blocked, sleep};
+
+    use super::*;
+
+    #[test]
+    fn a_blocked_core_is_reported_until_it_goes_on() {
+        let step = Duration::from_millis(50);
+        let test = async {
+            // The watchdog would abort the process if it did not report the core first.
+            while !is_core_blocked() {
+                std::thread::sleep(step);
+            }
+            while is_core_blocked() {
+                sleep(step).await;
+            }
+        };
+        block_on(async { crate::io::timeout(2 * STUCK_AFTER, test).await })
+            .expect("executor")
+            .expect("in time");
+    }
 }

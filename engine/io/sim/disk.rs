@@ -217,6 +217,10 @@ impl Disk {
         self.pages_free() * PAGE
     }
 
+    pub fn total_bytes(&self) -> u64 {
+        self.pages_total.saturating_mul(PAGE)
+    }
+
     fn pages_free(&self) -> u64 {
         self.pages_total.saturating_sub(self.pages_used + self.pages_taken)
     }

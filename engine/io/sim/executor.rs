@@ -411,3 +411,11 @@ impl Drop for RequestInFlight {
         self.0.set(self.0.get() - 1);
     }
 }
+
+/// Does nothing: a simulated process that ends always closes its sockets.
+pub fn close_sockets() {}
+
+/// Returns false: a simulated core cannot block.
+pub fn is_core_blocked() -> bool {
+    false
+}

@@ -10,7 +10,7 @@ use super::disk::{Disk, FileId};
 use super::faults::{Fault, FaultRates};
 use super::world::{Event, NodeId, ProcessId, SLOW, World, current, try_with, with};
 use crate::buf::Buf;
-use crate::io::{ALIGNMENT, oneshot};
+use crate::io::{ALIGNMENT, FileSystemSize, oneshot};
 
 /// Latency range of a normal operation.
 const LATENCY: [Duration; 2] = [Duration::from_micros(10), Duration::from_micros(200)];
@@ -399,4 +399,30 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
         disk.free_seen.push((now, free));
         Ok(free)
     })
+}
+
+/// Returns the entries of a directory, sorted by name. Creates it and its parents if it does not exist.
+pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !file_exists(path) {
+        create_dir_all(path)?;
+    }
+    read_dir(path)
+}
+
+/// Returns the size and the free space of the file system of `path`. A real one answers from memory, so only other tasks delay it.
+pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
+    let total_bytes = with(|world| disk(world, path).map(|disk| disk.total_bytes()))?;
+    let free_bytes = free_bytes(path)?;
+    crate::io::yield_now().await;
+    Ok(FileSystemSize { total_bytes, free_bytes })
+}
+
+/// Stands for the threads of a directory. Simulated disks share nothing.
+#[derive(Debug)]
+#[must_use]
+pub struct Isolation;
+
+/// See [`Isolation`].
+pub fn isolate(_directory: &Path) -> Isolation {
+    Isolation
 }

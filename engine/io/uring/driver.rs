@@ -21,7 +21,7 @@ pub enum Driver {
 }
 
 /// Whether the process uses epoll instead of io_uring. Unit tests select it with `HAMSTER_IO=epoll`.
-pub fn uses_epoll() -> bool {
+fn uses_epoll() -> bool {
     Fallback::Epoll.is_enabled() || cfg!(test) && std::env::var("HAMSTER_IO").is_ok_and(|io| io == "epoll")
 }
 
@@ -46,7 +46,7 @@ impl Driver {
         }
     }
 
-    /// Returns the ring; `None` with epoll, where a thread pool does the file I/O.
+    /// Returns the ring; `None` with epoll, where a thread pool reads the files.
     pub fn ring(&mut self) -> Option<&mut Ring> {
         match self {
             Driver::Ring(ring) => Some(ring),

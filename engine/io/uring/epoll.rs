@@ -6,7 +6,6 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -38,17 +37,6 @@ pub struct Epoll {
     /// The registered sockets, by the key in [`Readiness::reads`].
     sockets: Slab<Rc<Readiness>>,
     events: Vec<Event>,
-    /// Each file operation of this core holds a clone until its thread has finished it.
-    pub file_operations: Arc<()>,
-}
-
-impl Drop for Epoll {
-    /// Waits for the file operations that were abandoned, as a ring does: no write outlives its core.
-    fn drop(&mut self) {
-        while Arc::get_mut(&mut self.file_operations).is_none() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-    }
 }
 
 impl Epoll {
@@ -59,12 +47,7 @@ impl Epoll {
     pub fn new(doorbell: &OwnedFd) -> io::Result<Epoll> {
         let fd = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&fd, doorbell, EventData::new_u64(DOORBELL), EventFlags::IN | EventFlags::ET)?;
-        Ok(Epoll {
-            fd,
-            sockets: Slab::new(),
-            events: Vec::with_capacity(EVENTS),
-            file_operations: Arc::default(),
-        })
+        Ok(Epoll { fd, sockets: Slab::new(), events: Vec::with_capacity(EVENTS) })
     }
 
     /// Registers the task to be woken when the socket is readable.

@@ -23,12 +23,13 @@ use rustix::event::{EventfdFlags, eventfd};
 use slab::Slab;
 
 use super::batching::EventBatcher;
-use super::driver::{Driver, uses_epoll};
+use super::driver::Driver;
+use super::file::FileOperations;
 use super::timer::Timers;
 use crate::io::Instant;
 use crate::io::host::cores::{self, Executor, Executors};
+use crate::io::host::now;
 use crate::io::host::watchdog::Heartbeat;
-use crate::io::host::{FILE_READS, FILE_WRITES, now};
 
 /// How long tasks run before the core polls for I/O events again, and before [`yield_if_needed`] yields.
 const SLICE: Duration = Duration::from_micros(500);
@@ -83,7 +84,7 @@ impl Remote {
 }
 
 impl Heartbeat for Remote {
-    const INTERVAL: Duration = Duration::from_secs(5);
+    const INTERVAL: Duration = Duration::from_secs(1);
 
     fn heartbeat(&self) -> (u64, bool) {
         (self.rounds.load(Ordering::Relaxed), self.asleep.load(Ordering::Relaxed))
@@ -129,6 +130,7 @@ pub struct Core {
     tasks: RefCell<Slab<Waker>>,
     pub timers: RefCell<Timers>,
     pub driver: RefCell<Driver>,
+    pub files: FileOperations,
     batcher: EventBatcher,
     round_began: Cell<Instant>,
     /// Whether a task has found the time slice over, and yielded.
@@ -171,6 +173,7 @@ impl Core {
         let driver = Driver::new(&remote.doorbell)?;
         Ok(Core {
             remote,
+            files: FileOperations::default(),
             ready: RefCell::default(),
             tasks: RefCell::default(),
             timers: RefCell::default(),
@@ -334,10 +337,6 @@ where
     G: Fn(usize) -> F + Clone + Send + 'static,
     F: Future<Output = ()> + 'static,
 {
-    if uses_epoll() {
-        FILE_READS.start()?;
-        FILE_WRITES.start()?;
-    }
     Executors::start::<Remote, G, F>(cores, main)
 }
 

@@ -1,29 +1,36 @@
-//! Files with direct I/O, through io_uring or a thread pool. Falls back where the file system lacks direct I/O,
-//! preallocation or hole punching.
+//! Files with direct I/O. Falls back where the file system lacks direct I/O, preallocation or hole punching.
+//!
+//! A core never waits for a drive in the kernel. io_uring first tries an operation in the submitting thread, where ext4 can wait
+//! for its journal, so reads go straight to the ring's workers. Changes run on the drive's own threads, because those workers
+//! queue the writes of all drives by a hash of the inode, and a write that hangs would hold up others.
 
+use std::cell::RefCell;
 use std::future::Future;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use io_uring::{opcode, squeue, types};
+use io_uring::{opcode, squeue};
 use rustix::fs::{FallocateFlags, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::descriptor::Descriptor;
-use super::driver::Driver;
 use super::executor;
 use super::ring::{Resources, Ring};
 use crate::buf::Buf;
-use crate::io::host::{FILE_READS, FILE_WRITES, blocking};
-use crate::io::{ALIGNMENT, Fallback};
+use crate::io::host::isolation::{Workers, workers_of};
+use crate::io::host::thread_pool::ThreadPool;
+use crate::io::{ALIGNMENT, Fallback, Permit, Semaphore};
 
 /// A file open for direct I/O on this core. Any core may open the same path.
 pub struct File {
     descriptor: Arc<Descriptor>,
+    /// Bounds this core's reads of the file's drive. A read keeps its slot until the kernel has finished it.
+    read_slots: Semaphore,
 }
 
 /// The next step for an operator whose file system lacks a feature.
@@ -31,38 +38,57 @@ const USE_A_LOCAL_DISK: &str = "put the data directory on ext4 or XFS";
 
 /// The size of the writes that stand in for `fallocate`.
 const ZERO_FILL_BYTES: usize = 1 << 20;
+/// The most reads that one core has in flight on one drive.
+const READS_PER_DRIVE: usize = 32;
+/// A larger write is a bulk write, bytes.
+const SMALL_WRITE_BYTES: usize = 256 << 10;
 
-/// An operation on a file. Reads fill the whole buffer, and writes take all of it.
-#[derive(Clone, Copy)]
-enum Request {
-    Read { pos: u64 },
-    Write { pos: u64 },
-    SyncData,
-    Fallocate { mode: FallocateFlags, pos: u64, len: u64 },
+/// One core's record of its file operations.
+#[derive(Default)]
+pub struct FileOperations {
+    /// Each call of this core holds a clone until its thread has finished it.
+    on_threads: Arc<()>,
+    read_slots: RefCell<Vec<(Weak<Workers>, Semaphore)>>,
 }
 
-impl Request {
-    /// Builds the submission queue entry. `len` is the length of `buf`.
-    fn entry(self, fd: types::Fd, buf: &Buf, len: u32) -> squeue::Entry {
-        match self {
-            Request::Read { pos } => opcode::Read::new(fd, buf.as_raw_ptr(), len).offset(pos).build(),
-            Request::Write { pos } => opcode::Write::new(fd, buf.as_raw_ptr(), len).offset(pos).build(),
-            Request::SyncData => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
-            Request::Fallocate { mode, pos, len } => {
-                opcode::Fallocate::new(fd, len).offset(pos).mode(mode.bits().cast_signed()).build()
-            }
+impl FileOperations {
+    fn read_slots_of(&self, workers: &Arc<Workers>) -> Semaphore {
+        let mut all = self.read_slots.borrow_mut();
+        all.retain(|(workers, _)| workers.strong_count() > 0);
+        if let Some((_, slots)) = all.iter().find(|(known, _)| known.as_ptr() == Arc::as_ptr(workers)) {
+            return slots.clone();
         }
+        let slots = Semaphore::new(READS_PER_DRIVE);
+        all.push((Arc::downgrade(workers), slots.clone()));
+        slots
     }
+}
 
-    /// Performs the operation as a blocking system call.
-    fn call(self, fd: &OwnedFd, buf: &mut [u8]) -> rustix::io::Result<usize> {
-        match self {
-            Request::Read { pos } => rustix::io::pread(fd, buf, pos),
-            Request::Write { pos } => rustix::io::pwrite(fd, buf, pos),
-            Request::SyncData => rustix::fs::fdatasync(fd).map(|()| 0),
-            Request::Fallocate { mode, pos, len } => rustix::fs::fallocate(fd, mode, pos, len).map(|()| 0),
+impl Drop for FileOperations {
+    /// Waits for the calls that were abandoned, as a ring does: no write outlives its core.
+    fn drop(&mut self) {
+        while Arc::get_mut(&mut self.on_threads).is_none() {
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
+}
+
+/// Makes a system call on one of the threads of `pool`, and repeats it if it was interrupted.
+async fn call_on<T: Send + 'static>(
+    pool: &ThreadPool,
+    descriptor: &Arc<Descriptor>,
+    mut buf: Buf,
+    call: impl Fn(&OwnedFd, &mut [u8]) -> rustix::io::Result<T> + Send + 'static,
+) -> io::Result<(T, Buf)> {
+    let in_flight = executor::with(|core| core.files.on_threads.clone());
+    let descriptor = descriptor.clone();
+    let call = move || {
+        let _in_flight = in_flight;
+        let result = retry_on_intr(|| call(descriptor.get(), &mut buf))?;
+        Ok((result, buf))
+    };
+    // Boxed, so that its state does not enlarge every caller.
+    Box::pin(pool.run(call)).await
 }
 
 /// Calls `body` with this core's ring, if it has one.
@@ -95,11 +121,13 @@ impl Drop for Operation {
 
 impl File {
     async fn open_with(path: &Path, flags: OFlags) -> io::Result<File> {
+        let workers = workers_of(path);
         let path = path.to_owned();
         let open = move |direct| {
             rustix::fs::open(&path, flags | direct | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)
         };
-        let opened = blocking(move || match open(OFlags::DIRECT) {
+        let pool = if flags.contains(OFlags::CREATE) { &workers.changes } else { &workers.reads };
+        let opened = pool.run(move || match open(OFlags::DIRECT) {
             Err(Errno::INVAL) => {
                 let buffered = open(OFlags::empty())?;
                 Fallback::BufferedIo
@@ -108,7 +136,13 @@ impl File {
             }
             opened => Ok(opened?),
         });
-        Ok(File { descriptor: Arc::new(Descriptor::new(opened.await?)) })
+        let fd = opened.await?;
+        let read_slots = executor::with(|core| core.files.read_slots_of(&workers));
+        Ok(File { descriptor: Arc::new(Descriptor::new(fd, workers)), read_slots })
+    }
+
+    fn workers(&self) -> &Workers {
+        &self.descriptor.workers
     }
 
     /// Opens an existing file for reading and writing.
@@ -121,24 +155,13 @@ impl File {
         File::open_with(path, OFlags::CREATE | OFlags::TRUNC).await
     }
 
-    /// Performs one operation, retrying if it was interrupted. Returns the number of bytes moved, and the buffer.
-    async fn operate(&self, request: Request, mut buf: Buf) -> io::Result<(usize, Buf)> {
-        let (len, file) = (length_of(buf.len())?, self.descriptor.clone());
-        let without_ring = executor::with(|core| match &*core.driver.borrow() {
-            Driver::Ring(_) => None,
-            Driver::Epoll(epoll) => Some(epoll.file_operations.clone()),
-        });
-        if let Some(in_flight) = without_ring {
-            let call = move || {
-                let _in_flight = in_flight;
-                Ok((retry_on_intr(|| request.call(file.get(), &mut buf))?, buf))
-            };
-            let pool = if matches!(request, Request::Read { .. }) { &FILE_READS } else { &FILE_WRITES };
-            return Box::pin(pool.run(call)).await;
-        }
-        let mut resources = Resources { file, buf };
+    /// Fills `buf` through the ring, retrying if that was interrupted. Returns the number of bytes read, and the buffer.
+    async fn read_on_ring(&self, pos: u64, buf: Buf, slot: Permit) -> io::Result<(usize, Buf)> {
+        let len = length_of(buf.len())?;
+        let mut resources = Resources { file: self.descriptor.clone(), buf, slot };
         loop {
-            let entry = request.entry(self.descriptor.raw(), &resources.buf, len);
+            let read = opcode::Read::new(self.descriptor.raw(), resources.buf.as_raw_ptr(), len).offset(pos);
+            let entry = read.build().flags(squeue::Flags::ASYNC);
             let (result, back) = Operation(with_ring(|ring| ring.begin(entry, resources))).await;
             if let Ok(count) = usize::try_from(result) {
                 return Ok((count, back.buf));
@@ -150,13 +173,39 @@ impl File {
         }
     }
 
+    /// Like [`File::read_on_ring`], without a ring. A task keeps the slot, even if the caller stops waiting.
+    async fn read_on_thread(&self, pos: u64, buf: Buf, slot: Permit) -> io::Result<(usize, Buf)> {
+        let descriptor = self.descriptor.clone();
+        let read = executor::spawn(async move {
+            let _slot = slot;
+            let read = move |fd: &OwnedFd, buf: &mut [u8]| rustix::io::pread(fd, buf, pos);
+            call_on(&descriptor.workers.reads, &descriptor, buf, read).await
+        });
+        read.await.unwrap_or_else(|| Err(io::Error::other("the core is stopping")))
+    }
+
+    /// Makes a system call that needs no buffer.
+    async fn call<T: Send + 'static>(
+        &self,
+        pool: &ThreadPool,
+        call: impl Fn(&OwnedFd) -> rustix::io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (result, _) = call_on(pool, &self.descriptor, Buf::empty(), move |fd, _| call(fd)).await?;
+        Ok(result)
+    }
+
     /// Reads up to `len` bytes at `pos`, both multiples of the alignment. Returns fewer at the file's end.
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         length_of(len)?;
+        let slot = self.read_slots.acquire(1).await;
         let mut buf = Buf::with_capacity(len);
         buf.set_len(len);
-        let (count, mut buf) = self.operate(Request::Read { pos }, buf).await?;
+        let (count, mut buf) = if with_ring(|_| ()).is_some() {
+            self.read_on_ring(pos, buf, slot).await?
+        } else {
+            self.read_on_thread(pos, buf, slot).await?
+        };
         buf.set_len(count);
         Ok(buf)
     }
@@ -164,7 +213,10 @@ impl File {
     /// Writes the whole of `buf`, whose length is a multiple of the alignment, at `pos`, and returns it.
     pub async fn write_at(&self, buf: Buf, pos: u64) -> io::Result<Buf> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
-        let (count, buf) = self.operate(Request::Write { pos }, buf).await?;
+        let Workers { commits, bulk_writes, .. } = self.workers();
+        let pool = if buf.len() <= SMALL_WRITE_BYTES { commits } else { bulk_writes };
+        let write = move |fd: &OwnedFd, buf: &mut [u8]| rustix::io::pwrite(fd, buf, pos);
+        let (count, buf) = call_on(pool, &self.descriptor, buf, write).await?;
         if count != buf.len() {
             return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
         }
@@ -173,7 +225,7 @@ impl File {
 
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
-        self.operate(Request::SyncData, Buf::empty()).await.map(drop)
+        self.call(&self.workers().commits, |fd| rustix::fs::fdatasync(fd)).await
     }
 
     /// Calls `fallocate`. Returns false, and enables `fallback`, if the file system lacks this mode.
@@ -184,12 +236,12 @@ impl File {
         len: u64,
         fallback: Fallback,
     ) -> io::Result<bool> {
-        match self.operate(Request::Fallocate { mode, pos, len }, Buf::empty()).await {
+        match self.call(&self.workers().changes, move |fd| rustix::fs::fallocate(fd, mode, pos, len)).await {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
                 fallback.enable(&format!("the file system does not support it: {USE_A_LOCAL_DISK}"));
                 Ok(false)
             }
-            result => result.map(|_| true),
+            result => result.map(|()| true),
         }
     }
 
@@ -222,13 +274,12 @@ impl File {
 
     /// Truncates or extends the file to `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
-        let file = self.descriptor.get().try_clone()?;
-        blocking(move || Ok(rustix::fs::ftruncate(&file, len)?)).await
+        self.call(&self.workers().changes, move |fd| rustix::fs::ftruncate(fd, len)).await
     }
 
     /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
-        let stat = rustix::fs::fstat(self.descriptor.get().as_fd())?;
+        let stat = self.call(&self.workers().reads, |fd| rustix::fs::fstat(fd)).await?;
         u64::try_from(stat.st_size).map_err(io::Error::other)
     }
 

@@ -1,4 +1,4 @@
-//! The default I/O backend: one executor per core on io_uring, or on epoll and a thread pool where io_uring is
+//! The default I/O backend: one executor per core on io_uring, or on epoll where io_uring is
 //! unavailable.
 //!
 //! Each module imports only modules listed before it:

@@ -3,8 +3,8 @@
 //! Guarantees: memory that the kernel reads or writes stays alive and in place until the kernel is done with it, even
 //! if the task stops waiting; a completion wakes the task that waits for it.
 //!
-//! Each socket is watched by a multishot poll (one submission for the life of a connection). The kernel reads and
-//! writes files asynchronously. Kernel task work runs only inside `enter` (DEFER_TASKRUN), so events do not interrupt
+//! Each socket is watched by a multishot poll (one submission for the life of a connection). The kernel's workers
+//! read files. Kernel task work runs only inside `enter` (DEFER_TASKRUN), so events do not interrupt
 //! the thread and many events cost one wake-up.
 
 use std::io;
@@ -20,9 +20,13 @@ use slab::Slab;
 use super::descriptor::Descriptor;
 use super::readiness::{Readiness, keep_waker};
 use crate::buf::Buf;
+use crate::io::Permit;
 
 /// Entries of the submission queue. The completion queue has four times as many, and the kernel keeps what overflows.
 const ENTRIES: u32 = 512;
+/// The limit on the ring's kernel workers, which start on demand. Each drive's reads are bounded instead, because one drive
+/// could use up any limit that all share.
+const KERNEL_WORKERS_MAX: u32 = 1 << 14;
 /// Tags a completion that has no waiter.
 const IGNORED: u64 = u64::MAX;
 /// Tags the poll of the doorbell: the eventfd with which other threads wake this thread.
@@ -38,6 +42,8 @@ pub struct Resources {
     #[expect(dead_code, reason = "it keeps the file open")]
     pub file: Arc<Descriptor>,
     pub buf: Buf,
+    #[expect(dead_code, reason = "it counts the operation against its drive's share")]
+    pub slot: Permit,
 }
 
 enum InFlight {
@@ -91,6 +97,10 @@ impl Ring {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let min_wait = params.is_feature_min_timeout();
+        if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [KERNEL_WORKERS_MAX, 0]) {
+            // Before Linux 5.15.
+            tracing::warn!(%error, "cannot raise the number of io_uring's workers, so a hung drive can hold up the reads of others; use --io epoll");
+        }
         Ok(Ring {
             ring,
             entries: Slab::new(),
@@ -326,6 +336,8 @@ mod tests {
     use rustix::event::{EventfdFlags, eventfd};
 
     use super::*;
+    use crate::io::Semaphore;
+    use crate::io::host::isolation::workers_of;
 
     #[derive(Default)]
     struct Woken(AtomicBool);
@@ -347,8 +359,9 @@ mod tests {
         let waker = Waker::from(woken.clone());
         let cx = &mut Context::from_waker(&waker);
         let resources = || Resources {
-            file: Arc::new(Descriptor::new(doorbell.try_clone().expect("clone"))),
+            file: Arc::new(Descriptor::new(doorbell.try_clone().expect("clone"), workers_of("".as_ref()))),
             buf: Buf::empty(),
+            slot: Semaphore::new(1).try_acquire(1).expect("free"),
         };
         let key = ring.begin(nop(), resources());
         assert!(ring.poll_operation(key, cx).is_pending());

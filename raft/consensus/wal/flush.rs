@@ -236,9 +236,11 @@ impl Wal {
                 segment::recycle(&config.directory, spare, id).await?
             }
             None => {
-                let claim = config.disk.claim(config.segment_bytes, METADATA_STORE_RESERVE_BYTES);
-                let _growth = claim.ok_or(io::ErrorKind::StorageFull)?;
-                segment::create(&config.directory, id, config.segment_bytes).await?
+                let claim = config.disk.claim(config.segment_bytes, METADATA_STORE_RESERVE_BYTES).await;
+                let growth = claim.ok_or(io::ErrorKind::StorageFull)?;
+                let created = segment::create(&config.directory, id, config.segment_bytes).await;
+                growth.settle().await;
+                created?
             }
         };
         let mut state = self.0.state.borrow_mut();

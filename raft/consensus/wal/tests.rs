@@ -113,7 +113,8 @@ fn a_log_reopens_after_the_disk_was_full() {
         let disk = wal.0.config.disk.clone();
         // Leave a margin for other processes, which are assumed to write less than half of the reserve meanwhile.
         let rest = METADATA_STORE_RESERVE_BYTES / 2;
-        let all = disk.claim(disk.unclaimed_bytes() - rest, 0).expect("the disk has room");
+        disk.measure().await;
+        let all = disk.claim(disk.unclaimed_bytes() - rest, 0).await.expect("the disk has room");
         wal.append((1..60).map(|index| entry(index, 5000)), IOFlushed::noop()).expect("appends");
         let disk_full = async {
             while !wal.stats().disk_full {

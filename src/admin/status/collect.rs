@@ -256,8 +256,7 @@ fn drives(
         let (stored, report) =
             (redundancy.drives.get(&id).copied().unwrap_or_default(), reported(reports, id));
         let disk = admin.drives.position(id).map(|at| &admin.drives.all()[at].disk);
-        // Asking a faulty disk for its free space could block the core.
-        let free = disk.filter(|_| fault.is_none()).and_then(|disk| io::free_bytes(disk.path()).ok());
+        let free = disk.filter(|_| fault.is_none()).and_then(|disk| disk.free_bytes());
         let cause = disk.and_then(|disk| disk.missing_cause()).map(str::to_owned);
         let state = match topology.layout.drive(id).map(|drive| drive.role) {
             Some(Role::Active) => DriveState::Active,

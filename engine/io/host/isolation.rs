@@ -1,0 +1,125 @@
+//! Gives each drive its own threads for blocking calls, so that a drive that hangs cannot use up those of another.
+//!
+//! A path belongs to the innermost directory that is [`isolate`]d. All other paths share one set of threads.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock, PoisonError, RwLock, Weak};
+
+use super::thread_pool::ThreadPool;
+
+static ISOLATED: RwLock<Vec<(PathBuf, Weak<Workers>)>> = RwLock::new(Vec::new());
+static SHARED: LazyLock<Arc<Workers>> = LazyLock::new(Workers::new);
+
+/// The threads of one drive. A frozen file system blocks changes and still serves reads, so each kind of call has its own.
+#[cfg_attr(feature = "glommio", expect(dead_code, reason = "glommio reads and writes files itself"))]
+pub struct Workers {
+    /// For reading, opening, closing and querying files.
+    pub reads: ThreadPool,
+    /// For syncs and small writes, which must not queue behind large writes.
+    pub commits: ThreadPool,
+    /// For large writes.
+    pub bulk_writes: ThreadPool,
+    /// For changes of directories and of the lengths of files.
+    pub changes: ThreadPool,
+}
+
+impl Workers {
+    fn new() -> Arc<Workers> {
+        Arc::new(Workers {
+            reads: ThreadPool::new("file-read", 16),
+            commits: ThreadPool::new("file-commit", 32),
+            bulk_writes: ThreadPool::new("file-write", 16),
+            changes: ThreadPool::new("file-change", 4),
+        })
+    }
+}
+
+/// Keeps a directory isolated until it is dropped.
+#[must_use]
+pub struct Isolation {
+    _workers: Arc<Workers>,
+}
+
+impl std::fmt::Debug for Isolation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Isolation")
+    }
+}
+
+/// Gives the files under `directory` threads of their own. Paths are compared as they are written, without asking the disk.
+pub fn isolate(directory: &Path) -> Isolation {
+    let workers = Workers::new();
+    let mut isolated = ISOLATED.write().unwrap_or_else(PoisonError::into_inner);
+    isolated.retain(|(_, workers)| workers.strong_count() > 0);
+    isolated.push((directory.to_owned(), Arc::downgrade(&workers)));
+    Isolation { _workers: workers }
+}
+
+/// Returns the threads that serve a path.
+pub fn workers_of(path: &Path) -> Arc<Workers> {
+    let isolated = ISOLATED.read().unwrap_or_else(PoisonError::into_inner);
+    let enclosing = isolated.iter().filter(|(directory, _)| path.starts_with(directory));
+    let alive = enclosing.filter_map(|(directory, workers)| Some((directory, workers.upgrade()?)));
+    match alive.max_by_key(|(directory, _)| directory.as_os_str().len()) {
+        Some((_, workers)) => workers,
+        None => SHARED.clone(),
+    }
+}
+
+/// Runs a call that changes the file system of `path` on one of its threads, and waits for the result.
+pub async fn change<T: Send + 'static>(
+    path: &Path,
+    call: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let owned = path.to_owned();
+    workers_of(path).changes.run(move || call(owned)).await
+}
+
+/// Like [`change`], for a call that only reads.
+pub async fn query<T: Send + 'static>(
+    path: &Path,
+    call: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let owned = path.to_owned();
+    workers_of(path).reads.run(move || call(owned)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::io::{block_on, spawn, timeout, yield_now};
+
+    #[test]
+    fn a_path_belongs_to_the_innermost_isolated_directory() {
+        let of = |path: &str| Arc::as_ptr(&workers_of(Path::new(path)));
+        let _outer = isolate(Path::new("/innermost/data"));
+        let inner = isolate(Path::new("/innermost/data/raft"));
+        assert_ne!(of("/innermost/data/raft/log"), of("/innermost/data/meta"));
+        assert_eq!(of("/innermost/data/raft2"), of("/innermost/data"));
+        assert_eq!(of("/innermost/data2"), Arc::as_ptr(&SHARED));
+        drop(inner);
+        assert_eq!(of("/innermost/data/raft/log"), of("/innermost/data"));
+    }
+
+    #[test]
+    fn calls_that_hang_on_one_drive_hold_up_neither_its_reads_nor_another_drive() {
+        let [hung, other] = ["/hanging/1", "/hanging/2"].map(Path::new);
+        let _isolated = [hung, other].map(isolate);
+        let (release, released) = flume::unbounded::<()>();
+        let test = async {
+            for _ in 0..100 {
+                let released = released.clone();
+                spawn(change(hung, move |_| Ok(released.recv().is_ok())));
+                yield_now().await;
+            }
+            change(other, |_| Ok(())).await?;
+            query(hung, |_| Ok(())).await
+        };
+        let result = block_on(async { timeout(Duration::from_secs(60), test).await });
+        result.expect("executor").expect("in time").expect("called");
+        drop(release);
+    }
+}

@@ -1,0 +1,150 @@
+//! A bounded pool of threads for blocking calls. Threads start when they are needed, and end after they have been idle.
+
+use std::collections::VecDeque;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::spawn_thread;
+
+/// A thread ends after it has had no call for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+type Call = Box<dyn FnOnce() + Send>;
+
+/// Threads that take calls in FIFO order. The callers bound the queue.
+pub struct ThreadPool(Arc<Shared>);
+
+struct Shared {
+    name: &'static str,
+    threads_max: usize,
+    state: Mutex<State>,
+    queued: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    calls: VecDeque<Call>,
+    threads: usize,
+    /// The threads that are not in a call.
+    idle: usize,
+}
+
+impl ThreadPool {
+    /// Creates a pool that has no threads yet.
+    pub fn new(name: &'static str, threads_max: usize) -> ThreadPool {
+        ThreadPool(Arc::new(Shared { name, threads_max, state: Mutex::default(), queued: Condvar::new() }))
+    }
+
+    /// Runs `call` on one of the threads and waits for its result. Once polled, it runs even if the future is dropped.
+    ///
+    /// # Errors
+    /// Returns the error of `call`, or of starting the pool's first thread.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        call: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (sender, result) = flume::bounded(1);
+        self.submit(Box::new(move || {
+            // The caller may have stopped waiting.
+            let _ = sender.send(call());
+        }))?;
+        result.recv_async().await.map_err(|_| io::Error::other("a blocking call panicked"))?
+    }
+
+    /// Drops `value` on one of the threads.
+    pub fn drop_in_background<T: Send + 'static>(&self, value: T) {
+        if let Err(error) = self.submit(Box::new(move || drop(value))) {
+            tracing::warn!(%error, "cannot start a thread, so a core has closed a file itself");
+        }
+    }
+
+    fn submit(&self, call: Call) -> io::Result<()> {
+        let mut state = self.0.lock();
+        if state.calls.len() >= state.idle && state.threads < self.0.threads_max {
+            let shared = self.0.clone();
+            match spawn_thread(self.0.name, move || shared.work()) {
+                Ok(_) => {
+                    state.threads += 1;
+                    state.idle += 1;
+                }
+                Err(error) if state.threads == 0 => return Err(error),
+                Err(error) => tracing::debug!(%error, "cannot add a thread for file operations"),
+            }
+        }
+        state.calls.push_back(call);
+        drop(state);
+        self.0.queued.notify_one();
+        Ok(())
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn work(&self) {
+        let mut state = self.lock();
+        loop {
+            let waited = self.queued.wait_timeout_while(state, IDLE_TIMEOUT, |state| state.calls.is_empty());
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state.idle -= 1;
+            let Some(call) = state.calls.pop_front() else {
+                state.threads -= 1;
+                return;
+            };
+            drop(state);
+            // A panic drops the call's sender, which tells the caller.
+            let _ = catch_unwind(AssertUnwindSafe(call));
+            state = self.lock();
+            state.idle += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::thread::sched_getaffinity;
+
+    use super::*;
+    use crate::io::run_executors;
+
+    /// Regression: threads that a pinned core started competed for that core's CPU.
+    #[test]
+    fn threads_that_a_core_starts_run_on_all_cpus() {
+        let (sender, cpus) = std::sync::mpsc::channel();
+        let cores = run_executors(1, move |_| {
+            let sender = sender.clone();
+            async move {
+                let allowed = ThreadPool::new("test", 1).run(|| Ok(sched_getaffinity(None)?.count())).await;
+                sender.send(allowed.expect("called")).expect("waited for");
+            }
+        });
+        cores.expect("started").join().expect("ended");
+        assert_eq!(cpus.iter().collect::<Vec<_>>(), [sched_getaffinity(None).expect("known").count()]);
+    }
+
+    #[test]
+    fn calls_run_side_by_side_up_to_the_limit_and_then_wait() {
+        let pool = ThreadPool::new("test", 3);
+        let (release, released) = flume::unbounded::<()>();
+        let (begin, begun) = flume::unbounded();
+        for _ in 0..10 {
+            let released = released.clone();
+            let begin = begin.clone();
+            let call = move || {
+                begin.send(()).expect("waited for");
+                released.iter().for_each(drop);
+            };
+            pool.submit(Box::new(call)).expect("queued");
+        }
+        let wait_for_one = || begun.recv_timeout(Duration::from_secs(60)).expect("a call begins");
+        (0..3).for_each(|_| wait_for_one());
+        assert_eq!(pool.0.lock().calls.len(), 7);
+        assert_eq!(pool.0.lock().threads, 3);
+        drop(release);
+        (3..10).for_each(|_| wait_for_one());
+    }
+}
