@@ -163,6 +163,12 @@ pub const FREE_LOG_SEGMENTS: usize = 4;
 pub const KEPT_FREE_EXTENT_BYTES: u64 = if cfg!(sim) { 2 << 20 } else { 512 << 20 };
 /// Free space of the file system that new data leaves for deletes and metadata, bytes.
 pub const RESERVE_BYTES: u64 = if cfg!(sim) { 4 << 20 } else { 256 << 20 };
+/// A drive with less room than this is full, bytes. Any small blob fits.
+pub const LEAST_ROOM_BYTES: u64 = MAX_RECORD_BODY_BYTES as u64;
+/// Clients leave one part in this many of each drive for repair and drains, if the cluster has several drives.
+pub const REPAIR_HEADROOM_DIVISOR: u64 = 100;
+/// The largest such part, bytes.
+pub const REPAIR_HEADROOM_MAX_BYTES: u64 = 8 << 30;
 /// The part of [`RESERVE_BYTES`] that new log segments, which deletes need, leave for the metadata, bytes.
 pub const METADATA_RESERVE_BYTES: u64 = RESERVE_BYTES / 2;
 /// The part of [`METADATA_RESERVE_BYTES`] that the Raft log leaves for the metadata store, bytes.
@@ -191,7 +197,7 @@ pub const REBUILD_BLOCKS: usize = if cfg!(sim) { 2 } else { PIECE_BLOCKS };
 pub const REBUILD_STEPS_IN_FLIGHT: usize = 3;
 /// Maximum number of shards from peers that no command has named yet. Beyond it, an inventory finds the orphans.
 pub const MAX_ARRIVALS: usize = if cfg!(sim) { 64 } else { 1 << 19 };
-/// Maximum number of shards that wait for verification after a failed read.
+/// Maximum number of shards of one drive that wait for verification after a failed read.
 pub const MAX_SUSPECTS: usize = 10_000;
 /// Number of orphans that are deleted per batch.
 pub const ORPHANS_PER_BATCH: usize = 1000;

@@ -268,3 +268,36 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, drive: '2'}
             exp_annotations: {summary: "Drive 2 of a has 5% of its space left", runbook_url: docs/MONITORING.md#hamsterdrivealmostfull}
+
+  - interval: 1m
+    input_series:
+      - {series: 'hamster_drive_corrupting{instance="a",drive="1"}', values: '0x10 1x10'}
+      - {series: 'hamster_drive_corrupting{instance="a",drive="2"}', values: '0x20'}
+      - {series: 'hamster_drive_slow{instance="a",drive="1"}', values: '0x18 1x2'}
+      - {series: 'hamster_drive_unstable{instance="a",drive="1"}', values: '0x20'}
+      - {series: 'hamster_drive_slow{instance="a",drive="2"}', values: '0x20'}
+      - {series: 'hamster_drive_unstable{instance="a",drive="2"}', values: '1x20'}
+      - {series: 'hamster_drive_read_errors_total{instance="a",drive="1"}', values: '7x20'}
+      - {series: 'hamster_drive_write_errors_total{instance="a",drive="1"}', values: '0x20'}
+      - {series: 'hamster_drive_corrupt_shards_total{instance="a",drive="1"}', values: '0x10 20x10'}
+      - {series: 'hamster_drive_hangs_total{instance="a",drive="1"}', values: '0x20'}
+      - {series: 'hamster_drive_read_errors_total{instance="a",drive="2"}', values: '7x20'}
+      - {series: 'hamster_drive_write_errors_total{instance="a",drive="2"}', values: '0x20'}
+      - {series: 'hamster_drive_corrupt_shards_total{instance="a",drive="2"}', values: '0x20'}
+      - {series: 'hamster_drive_hangs_total{instance="a",drive="2"}', values: '0x20'}
+    alert_rule_test:
+      - alertname: HamsterDriveCorrupting
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a, drive: "1"}
+            exp_annotations: {summary: "Drive 1 of a keeps corrupting shards", runbook_url: docs/MONITORING.md#hamsterdrivecorrupting}
+      - alertname: HamsterDriveErrors
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, drive: "1"}
+            exp_annotations: {summary: "Drive 1 of a has had errors, corrupt shards or hangs", runbook_url: docs/MONITORING.md#hamsterdriveerrors}
+      - alertname: HamsterDriveSlow
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, drive: "2"}
+            exp_annotations: {summary: "Drive 2 of a is slow or unstable", runbook_url: docs/MONITORING.md#hamsterdriveslow}

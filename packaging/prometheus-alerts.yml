@@ -148,6 +148,25 @@ groups:
         annotations:
           summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is missing, hung or failing"
           runbook_url: docs/MONITORING.md#hamsterdrivefault
+      - alert: HamsterDriveCorrupting
+        expr: hamster_drive_corrupting == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} keeps corrupting shards"
+          runbook_url: docs/MONITORING.md#hamsterdrivecorrupting
+      - alert: HamsterDriveErrors
+        expr: increase(hamster_drive_read_errors_total[1h]) + increase(hamster_drive_write_errors_total[1h]) + increase(hamster_drive_corrupt_shards_total[1h]) + increase(hamster_drive_hangs_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} has had errors, corrupt shards or hangs"
+          runbook_url: docs/MONITORING.md#hamsterdriveerrors
+      - alert: HamsterDriveSlow
+        expr: hamster_drive_slow + hamster_drive_unstable > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is slow or unstable"
+          runbook_url: docs/MONITORING.md#hamsterdriveslow
       - alert: HamsterDriveAlmostFull
         expr: hamster_drive_free_bytes / (hamster_drive_free_bytes + hamster_drive_used_bytes) < 0.1
         for: 15m

@@ -12,7 +12,7 @@ use crate::error::{Corrupt, Error, Result};
 use crate::frame::{BlockId, Content, block_count, block_len, content_of, verify_block};
 use crate::io;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
-use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
+use crate::shard::{BlobRef, ByteStore, Drive, Hold, Holder, ShardReader};
 
 /// The intact blocks of a run.
 #[derive(Default)]
@@ -143,7 +143,7 @@ pub async fn verify_shard(
             match Run::default().read(&reader, blob, blob.shard_at(index), stripes.clone()).await {
                 Ok(()) => break,
                 Err(error) if !is_damage(&error) => return Err(error),
-                Err(_) if holder.drive.is_avoided() => return Err(Error::Busy("the drive is faulty")),
+                Err(_) if is_faulty(&holder.drive) => return Err(Error::Busy("the drive is faulty")),
                 Err(error) if attempt == ATTEMPTS => return Ok(Verdict::Damaged(error)),
                 Err(_) => reader = open(),
             }
@@ -155,6 +155,14 @@ pub async fn verify_shard(
         }
     }
     Ok(Verdict::Intact(total))
+}
+
+/// Whether a drive's errors say nothing about its shards. A drive that is only slow still tells the truth.
+fn is_faulty(drive: &Drive) -> bool {
+    match drive {
+        Drive::Local(drive) => drive.disk().fault().is_some(),
+        Drive::Remote(_) => drive.is_avoided(),
+    }
 }
 
 /// Whether an error of a read is the shard's fault, rather than a shortage of this process, such as of file descriptors.

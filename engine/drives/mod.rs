@@ -5,52 +5,21 @@
 //! start. So the number of cores can change, and the open log segments number about the larger of cores and drives.
 
 mod pending;
+mod status;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use pending::{Arrivals, Suspects, UnconfirmedShard};
+pub use status::DriveStatus;
 
-use crate::io::{DiskFault, DiskSpace};
+use crate::io::DiskSpace;
+use crate::limits::{LEAST_ROOM_BYTES, REPAIR_HEADROOM_DIVISOR, REPAIR_HEADROOM_MAX_BYTES};
 use crate::placement::{DriveId, Partition};
 
-/// What a node reports of one of its drives.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DriveStatus {
-    /// Why the drive accepts no writes. It includes a fault of the disk that holds the node's metadata.
-    pub fault: Option<DiskFault>,
-    /// Whether it recently had no room for new data.
-    pub is_full: bool,
-    /// Whether it has compared its contents with the placement index since the node started.
-    pub is_verified: bool,
-    /// Whether it works, but takes much too long.
-    pub is_slow: bool,
-}
-
-impl DriveStatus {
-    fn encode(self) -> u8 {
-        u8::from(self.is_full)
-            | u8::from(self.is_verified) << 1
-            | DiskFault::encode(self.fault) << 2
-            | u8::from(self.is_slow) << 4
-    }
-
-    /// Whether reads use it only if the other drives are not enough.
-    pub(crate) fn is_avoided(self) -> bool {
-        self.fault.is_some() || self.is_slow
-    }
-
-    /// Finds a drive in a node's report; see [`NodeDrives::report`]. A drive that the node does not list is missing.
-    pub(crate) fn in_report(report: &[u8], number: u16) -> DriveStatus {
-        let entry = report.as_chunks::<3>().0.iter().find(|entry| entry[..2] == number.to_le_bytes());
-        let missing = DriveStatus { fault: Some(DiskFault::Missing), ..DriveStatus::default() };
-        entry.map_or(missing, |[_, _, status]| DriveStatus {
-            fault: DiskFault::decode(status >> 2 & 3),
-            is_slow: status & 16 != 0,
-            is_full: status & 1 != 0,
-            is_verified: status & 2 != 0,
-        })
-    }
+/// Returns the part of a file system of this size that clients leave for repair and drains, bytes.
+pub fn repair_headroom(total_bytes: u64) -> u64 {
+    (total_bytes / REPAIR_HEADROOM_DIVISOR).min(REPAIR_HEADROOM_MAX_BYTES)
 }
 
 /// A drive to open.
@@ -84,6 +53,12 @@ impl NodeDrive {
         usize::from(partition) % self.stores
     }
 
+    /// Whether reads use it only if the other drives are not enough.
+    pub(crate) fn is_avoided(&self) -> bool {
+        let disk = &self.disk;
+        disk.fault().is_some() || disk.is_slow() || disk.is_unstable() || disk.is_corrupting()
+    }
+
     /// Records that the drive has compared its contents with the placement index, and reported what it lacks.
     pub fn set_verified(&self) {
         self.is_verified.store(true, Ordering::Relaxed);
@@ -103,6 +78,7 @@ pub struct NodeDrives {
     pub suspects: Suspects,
     all: Vec<NodeDrive>,
     cores: usize,
+    keeps_headroom: AtomicBool,
 }
 
 impl NodeDrives {
@@ -116,7 +92,8 @@ impl NodeDrives {
             NodeDrive { id, disk, stores, first_store, is_verified: AtomicBool::new(false) }
         });
         let (arrivals, suspects) = Default::default();
-        Arc::new(NodeDrives { node, system, arrivals, suspects, all: all.collect(), cores })
+        let keeps_headroom = AtomicBool::new(false);
+        Arc::new(NodeDrives { node, system, arrivals, suspects, all: all.collect(), cores, keeps_headroom })
     }
 
     /// Describes a node whose only drive is its data directory, with one store per core.
@@ -144,24 +121,43 @@ impl NodeDrives {
         (drive.first_store + store) % self.cores
     }
 
+    /// Sets whether clients leave the [`repair_headroom`] of each drive. The only drive of a cluster needs none.
+    pub(crate) fn set_keeps_headroom(&self, keeps_headroom: bool) {
+        self.keeps_headroom.store(keeps_headroom, Ordering::Relaxed);
+    }
+
     /// Returns the status of one of the drives.
     pub fn status(&self, drive: &NodeDrive) -> DriveStatus {
+        let disk = &drive.disk;
+        let keeps_headroom = self.keeps_headroom.load(Ordering::Relaxed);
+        let headroom = if keeps_headroom { repair_headroom(disk.total_bytes()) } else { 0 };
+        let all_room = disk.room_bytes();
+        let room = all_room.saturating_sub(headroom);
         DriveStatus {
-            fault: drive.disk.fault().or(self.system.fault()),
-            is_full: drive.disk.is_full(),
-            is_slow: drive.disk.is_slow(),
+            fault: disk.fault().or(self.system.fault()),
+            is_full: room < LEAST_ROOM_BYTES,
+            has_repair_room: all_room >= LEAST_ROOM_BYTES,
+            room_bytes: Some(room),
             is_verified: drive.is_verified.load(Ordering::Relaxed),
+            is_slow: disk.is_slow(),
+            is_unstable: disk.is_unstable(),
+            is_corrupting: disk.is_corrupting(),
         }
     }
 
-    /// Returns the status of all drives as a pong carries it. Each drive has three bytes: its number (little-endian), and
-    /// 1 if it is full, plus 2 if it is verified, plus 4 times its fault, plus 16 if it is slow.
+    /// Returns the status of all drives as a pong carries it; see [`status`].
     pub(crate) fn report(&self) -> Vec<u8> {
-        let entry = |drive: &NodeDrive| {
-            let [low, high] = drive.id.number().to_le_bytes();
-            [low, high, self.status(drive).encode()]
-        };
-        self.all.iter().flat_map(entry).collect()
+        let mut report = Vec::new();
+        for drive in &self.all {
+            self.status(drive).append_to(&mut report, drive.id.number());
+        }
+        report
+    }
+
+    /// Returns the number of suspect shards on the drives that have no fault. The others are verified once their drives work.
+    pub fn suspects_waiting(&self) -> usize {
+        let working = self.all.iter().filter(|drive| drive.disk.fault().is_none());
+        working.map(|drive| self.suspects.waiting_on(drive.id)).sum()
     }
 
     /// Monitors the data directory and all drives for as long as this core runs. Call it on one core.

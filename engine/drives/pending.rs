@@ -1,7 +1,8 @@
 //! Shards of this node that a background job has to compare with the metadata. Any core adds them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
+use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -86,31 +87,64 @@ impl Arrivals {
 /// The shards of this node that reads, here or at a peer, found missing or corrupt. The node verifies each before it reports
 /// damage, because the read may have raced with a delete or a move.
 #[derive(Debug, Default)]
-pub struct Suspects(Mutex<BTreeSet<UnconfirmedShard>>);
+pub struct Suspects(Mutex<BTreeMap<DriveId, BTreeSet<UnconfirmedShard>>>);
 
 impl Suspects {
-    /// Adds a shard. Returns false if the queue is full.
+    /// Adds a shard. Returns false if its drive's queue is full.
     pub fn add(&self, shard: UnconfirmedShard) -> bool {
         let mut all = lock(&self.0);
-        let has_room = all.len() < MAX_SUSPECTS;
+        let queue = all.entry(shard.drive).or_default();
+        let has_room = queue.len() < MAX_SUSPECTS;
         if has_room {
-            all.insert(shard);
+            queue.insert(shard);
         }
         has_room
     }
 
-    /// Returns up to `count` shards. They go on waiting until they are removed.
-    pub fn first(&self, count: usize) -> Vec<UnconfirmedShard> {
-        lock(&self.0).iter().take(count).copied().collect()
+    /// Returns up to `count` shards of a drive: those that follow `after`, and then those from the beginning. They go on waiting
+    /// until they are removed.
+    pub fn next(
+        &self,
+        drive: DriveId,
+        after: Option<UnconfirmedShard>,
+        count: usize,
+    ) -> Vec<UnconfirmedShard> {
+        let all = lock(&self.0);
+        let Some(queue) = all.get(&drive) else { return Vec::new() };
+        let later = queue.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        later.chain(queue).take(count.min(queue.len())).copied().collect()
     }
 
     /// Removes a shard whose state is known.
     pub fn remove(&self, shard: &UnconfirmedShard) {
-        lock(&self.0).remove(shard);
+        if let Some(queue) = lock(&self.0).get_mut(&shard.drive) {
+            queue.remove(shard);
+        }
     }
 
-    /// The number of shards that wait.
-    pub fn waiting(&self) -> usize {
-        lock(&self.0).len()
+    /// The number of shards of a drive that wait.
+    pub fn waiting_on(&self, drive: DriveId) -> usize {
+        lock(&self.0).get(&drive).map_or(0, BTreeSet::len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shard(drive: u16, number: usize) -> UnconfirmedShard {
+        let data_id = DataId((number as u128).to_be_bytes());
+        UnconfirmedShard { drive: DriveId::new(1, drive), partition: 0, data_id }
+    }
+
+    #[test]
+    fn a_suspect_that_stays_holds_up_neither_its_drive_nor_another() {
+        let suspects = Suspects::default();
+        assert!((0..MAX_SUSPECTS).all(|number| suspects.add(shard(1, number))));
+        assert!(!suspects.add(shard(1, MAX_SUSPECTS)));
+        assert!((0..3).all(|number| suspects.add(shard(2, number))));
+        let next = |after, count| suspects.next(DriveId::new(1, 2), after, count);
+        assert_eq!(next(None, 2), [shard(2, 0), shard(2, 1)]);
+        assert_eq!(next(Some(shard(2, 1)), 9), [shard(2, 2), shard(2, 0), shard(2, 1)]);
     }
 }

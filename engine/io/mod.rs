@@ -26,7 +26,7 @@ mod uring;
 pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
 use glommio as machine;
-pub use health::{DiskFault, PROBE_FILE, WriteSource, probe_count, probe_page};
+pub use health::{Device, DiskFault, DriveHistory, Integrity, IoSource, PROBE_FILE, probe_count, probe_page};
 pub use machine::{
     Accepted, Executors, File, Isolation, JoinHandle, Listener, Parked, RequestInFlight, Sleep, Spool,
     Stream, begin_request, block_on, busy_share, close_sockets, create_dir_all, end_process, file_exists,
@@ -39,7 +39,7 @@ pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
 pub use pacer::{Pacer, Writer, Writers};
 #[cfg(sim)]
 use sim as machine;
-pub use space::{Claim, DiskSpace, FileSystemSize};
+pub use space::{Claim, DiskSpace, FileSystemSize, StoreUsage};
 pub use sync::{Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now};
 pub use time::{Elapsed, Instant, timeout};
 #[cfg(all(not(sim), not(feature = "glommio")))]

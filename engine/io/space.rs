@@ -10,10 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::health::Health;
-use super::{Isolation, isolate, measure_file_system, unix_ms};
-
-/// How long the disk counts as full after a write was refused, milliseconds. New data goes elsewhere meanwhile.
-const FULL_MS: u64 = 10_000;
+use super::{Isolation, isolate, measure_file_system};
+use crate::limits::RESERVE_BYTES;
 
 /// The result of measuring a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +22,15 @@ pub struct FileSystemSize {
     pub free_bytes: u64,
 }
 
+/// The space inside the files of stores.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreUsage {
+    /// What the shards take, with their headers, checksums and padding, bytes.
+    pub live_bytes: u64,
+    /// What is allocated on the disk and free for new extents, bytes.
+    pub reusable_bytes: u64,
+}
+
 /// The free space, claims and health of one file system.
 #[derive(Debug)]
 pub struct DiskSpace {
@@ -32,8 +39,10 @@ pub struct DiskSpace {
     claimed: AtomicU64,
     /// The free bytes at the last measurement; `u64::MAX` before the first, and if it failed.
     free: AtomicU64,
-    /// When a write was last refused for lack of space.
-    refused_ms: AtomicU64,
+    total: AtomicU64,
+    /// The sums of [`StoreUsage`].
+    live: AtomicU64,
+    reusable: AtomicU64,
     /// How often a failed write or delete may have left an orphan.
     orphan_events: AtomicU64,
     pub(super) health: Health,
@@ -57,7 +66,9 @@ impl DiskSpace {
             path,
             claimed: AtomicU64::new(0),
             free: AtomicU64::new(u64::MAX),
-            refused_ms: AtomicU64::new(0),
+            total: AtomicU64::new(0),
+            live: AtomicU64::new(0),
+            reusable: AtomicU64::new(0),
             orphan_events: AtomicU64::new(0),
             health: Health::default(),
         })
@@ -94,19 +105,39 @@ impl DiskSpace {
     /// Asks the file system for its free bytes, and returns them.
     pub async fn measure(&self) -> u64 {
         // If the query fails, allow writes: they fail anyway if the disk is full, and the probe reports a fault.
-        let free = measure_file_system(&self.path).await.map_or(u64::MAX, |size| size.free_bytes);
+        let unknown = FileSystemSize { total_bytes: 0, free_bytes: u64::MAX };
+        let FileSystemSize { total_bytes, free_bytes: free } =
+            measure_file_system(&self.path).await.unwrap_or(unknown);
+        self.total.store(total_bytes, Ordering::Relaxed);
         self.free.store(free, Ordering::Relaxed);
         free
     }
 
-    /// Records that a write was refused for lack of space.
-    pub fn note_refusal(&self) {
-        self.refused_ms.store(unix_ms(), Ordering::Relaxed);
+    /// Returns the size of the file system at the last measurement, bytes; 0 before the first.
+    pub fn total_bytes(&self) -> u64 {
+        self.total.load(Ordering::Relaxed)
     }
 
-    /// Whether a write was recently refused for lack of space.
-    pub fn is_full(&self) -> bool {
-        unix_ms().abs_diff(self.refused_ms.load(Ordering::Relaxed)) < FULL_MS
+    /// Returns the sum of what the stores on the disk have last published.
+    pub fn usage(&self) -> StoreUsage {
+        StoreUsage {
+            live_bytes: self.live.load(Ordering::Relaxed),
+            reusable_bytes: self.reusable.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Replaces the usage that one store has published before.
+    pub(crate) fn replace_usage(&self, old: StoreUsage, new: StoreUsage) {
+        // Additions wrap, so this also subtracts.
+        self.live.fetch_add(new.live_bytes.wrapping_sub(old.live_bytes), Ordering::Relaxed);
+        self.reusable.fetch_add(new.reusable_bytes.wrapping_sub(old.reusable_bytes), Ordering::Relaxed);
+    }
+
+    /// Returns the bytes of new shards that fit, and leave [`RESERVE_BYTES`] for deletes and metadata. Growth in progress is
+    /// for new shards too, so claims do not count.
+    pub fn room_bytes(&self) -> u64 {
+        let free = self.free.load(Ordering::Relaxed);
+        free.saturating_sub(RESERVE_BYTES).saturating_add(self.reusable.load(Ordering::Relaxed))
     }
 
     /// Records that the disk may hold an orphan: a shard that no record will ever reference.

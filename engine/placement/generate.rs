@@ -120,7 +120,14 @@ pub(super) fn layouts_of(
 
 /// Layouts whose drives are in any condition.
 pub(super) fn topologies() -> impl Strategy<Value = Topology> {
-    let others = select(vec![Condition::Down, Condition::Faulty, Condition::Skipped, Condition::Full]);
+    let others = select(vec![
+        Condition::Down,
+        Condition::Faulty,
+        Condition::Skipped,
+        Condition::Full,
+        Condition::AlmostFull,
+        Condition::Corrupting,
+    ]);
     let state = (prop_oneof![8 => Just(Condition::Up), 1 => others], prop::bool::weighted(0.05));
     (layouts(), prop::collection::vec(state, 36)).prop_map(|(layout, states)| {
         let states = || layout.drives().iter().zip(&states);

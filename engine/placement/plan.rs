@@ -26,6 +26,10 @@ pub enum Condition {
     Skipped,
     /// It works, and has no room for more shards.
     Full,
+    /// It works, and has room only for the shards of repairs and drains.
+    AlmostFull,
+    /// It keeps corrupting shards. They count as available but unverified, and move to other drives where there is room.
+    Corrupting,
     /// It works.
     Up,
 }
@@ -33,7 +37,7 @@ pub enum Condition {
 impl Condition {
     /// Whether the drive's shards count as available.
     pub fn is_available(self) -> bool {
-        matches!(self, Condition::Full | Condition::Up)
+        !matches!(self, Condition::Down | Condition::Faulty | Condition::Skipped)
     }
 }
 
@@ -44,7 +48,7 @@ pub struct Topology {
     pub layout: Rc<Layout>,
     /// The condition of each drive of the layout, in its order.
     pub conditions: Vec<Condition>,
-    /// The available drives that have not yet compared their contents with the placement index.
+    /// The available drives that have not yet compared their contents with the placement index, or keep corrupting them.
     pub unverified: Vec<DriveId>,
 }
 
@@ -61,7 +65,7 @@ impl PartialEq for Topology {
 pub enum Reason {
     /// A shard is missing, the blob was written while drives were down, or it lacks the required parity.
     Repair,
-    /// A shard is on a draining drive, or the remaining drives cannot hold the profile as safely as the cluster's.
+    /// A shard is on a draining or corrupting drive, or the remaining drives cannot hold the profile as safely as the cluster's.
     Drain,
     /// The shards share more failure domains than necessary.
     Spread,
@@ -165,7 +169,7 @@ impl Topology {
         group.drives.iter().enumerate().any(is_awaited)
             && self
                 .layout
-                .best(group.partition, group.profile, &others, |at| planner.accepts_shards(at))
+                .best(group.partition, group.profile, &others, |at| planner.accepts_repairs(at))
                 .is_some()
     }
 
@@ -203,8 +207,8 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn next(&self) -> Option<(Reason, Action)> {
-        let reencode =
-            reencode_reason(self.layout, self.group).and_then(|reason| Some((reason, self.reencode()?)));
+        let reencode = reencode_reason(self.layout, self.group)
+            .and_then(|reason| Some((reason, self.reencode(reason)?)));
         if reencode.as_ref().is_some_and(|(reason, _)| *reason != Reason::Optimize) {
             return reencode;
         }
@@ -215,7 +219,8 @@ impl Planner<'_> {
         if let Some(action) = shards().filter(is_lost).find_map(|shard| self.relocate(shard)) {
             return Some((Reason::Repair, action));
         }
-        let mut draining = shards().filter(|shard| self.role(*shard) == Some(Role::Draining));
+        let mut draining =
+            shards().filter(|shard| self.role(*shard) == Some(Role::Draining) || self.is_rotting(*shard));
         let drain = draining.find_map(|shard| self.relocate(shard)).map(|action| (Reason::Drain, action));
         // The optional steps wait until the group is whole, so that they never compete with its repair.
         let is_whole =
@@ -234,7 +239,11 @@ impl Planner<'_> {
 
     /// Whether a shard is intact and may remain on its drive.
     fn stays(&self, shard: usize) -> bool {
-        !self.group.is_damaged(shard) && self.role(shard) == Some(Role::Active)
+        !self.group.is_damaged(shard) && self.role(shard) == Some(Role::Active) && !self.is_rotting(shard)
+    }
+
+    fn is_rotting(&self, shard: usize) -> bool {
+        self.topology.condition(self.group.drives[shard]) == Condition::Corrupting
     }
 
     /// Whether some blocks of a shard may be readable.
@@ -246,6 +255,12 @@ impl Planner<'_> {
         self.topology.conditions[at] == Condition::Up && self.layout.drives()[at].role == Role::Active
     }
 
+    /// Whether a drive takes the shards of repairs and drains, which may use the room that clients leave.
+    fn accepts_repairs(&self, at: usize) -> bool {
+        matches!(self.topology.conditions[at], Condition::Up | Condition::AlmostFull)
+            && self.layout.drives()[at].role == Role::Active
+    }
+
     /// The positions of the other shards, except those that will be rebuilt elsewhere because their drives are out.
     fn others(&self, shard: usize) -> Positions {
         let others = (0..self.group.drives.len())
@@ -253,13 +268,16 @@ impl Planner<'_> {
         others.filter_map(|other| self.layout.position(self.group.drives[other])).collect()
     }
 
-    fn reencode(&self) -> Option<Action> {
+    fn reencode(&self, reason: Reason) -> Option<Action> {
         let sources = (0..self.group.drives.len()).filter(|shard| self.is_source(*shard)).count();
         // A damaged shard helps only where the others have good blocks, so it needs at least one spare.
         let needed = usize::from(self.group.profile.k)
             + usize::from(self.group.margin(|drive| self.topology.condition(drive) != Condition::Down) < 0);
         let profile = self.group.wanted(self.layout.profile());
-        let to = self.layout.choose(self.group.partition, profile, |at| self.accepts_shards(at));
+        // A blob that was written round a full drive must not follow it there.
+        let is_urgent = reason != Reason::Optimize && !self.group.is_provisional;
+        let accepts = |at| if is_urgent { self.accepts_repairs(at) } else { self.accepts_shards(at) };
+        let to = self.layout.choose(self.group.partition, profile, accepts);
         (sources >= needed && to.len() == profile.shards()).then_some(Action::Reencode { profile, to })
     }
 
@@ -271,8 +289,14 @@ impl Planner<'_> {
         if !can_copy && sources.count() < profile.k.into() {
             return None;
         }
-        let at = self.layout.best(*partition, *profile, &self.others(shard), |at| self.accepts_shards(at))?;
-        Some(Action::Move { shard, to: self.layout.drives()[at].id })
+        let best = self.layout.best(*partition, *profile, &self.others(shard), |at| self.accepts_repairs(at));
+        if let Some(at) = best {
+            return Some(Action::Move { shard, to: self.layout.drives()[at].id });
+        }
+        // A shard that may rot again is better than none.
+        let is_last_resort =
+            self.group.is_damaged(shard) && self.is_rotting(shard) && self.role(shard) == Some(Role::Active);
+        is_last_resort.then(|| Action::Move { shard, to: drives[shard] })
     }
 
     /// Whether a whole group tolerates fewer failures, wider domains first, if a shard moves between two positions.

@@ -56,6 +56,8 @@ pub(super) struct Shared {
     /// Data syncs of extent segments.
     pub(super) syncs: Syncs,
     pub(super) report: RefCell<Report>,
+    /// The usage that the disk's sum includes.
+    published: Cell<io::StoreUsage>,
     /// Set when the writer has ended.
     pub(super) ended: Outcome,
     #[cfg(test)]
@@ -142,7 +144,7 @@ impl Shared {
             reclaiming: Semaphore::new(1),
             syncs: Syncs::default(),
             report: RefCell::default(),
-
+            published: Cell::default(),
             ended: Outcome::default(),
             #[cfg(test)]
             fail: Cell::new(None),
@@ -175,7 +177,7 @@ impl Shared {
         &self,
         write: impl Future<Output = std::io::Result<T>>,
     ) -> impl Future<Output = std::io::Result<T>> {
-        self.config.disk.track(io::WriteSource::Segments, write)
+        self.config.disk.track(io::IoSource::Segments, write)
     }
 
     /// Waits until no background task touches files.
@@ -200,6 +202,18 @@ impl Shared {
         self.pacer.queued(self.queue.records());
         self.work.notify();
         Ok(ticket)
+    }
+
+    /// Updates this store's part of its disk's usage.
+    pub(super) fn publish_usage(&self) {
+        let state = self.state.borrow();
+        let (_, _, log_live_bytes) = state.logs.totals();
+        let (_, extent_live_bytes, _) = state.extents.totals();
+        let usage = io::StoreUsage {
+            live_bytes: log_live_bytes + extent_live_bytes,
+            reusable_bytes: state.extents.backed_bytes(),
+        };
+        self.config.disk.replace_usage(self.published.replace(usage), usage);
     }
 
     /// Whether `bytes` of new data leave the reserve untouched.

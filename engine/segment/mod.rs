@@ -30,6 +30,7 @@ mod state;
 mod stats;
 mod store;
 mod syncs;
+mod trial;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -34,6 +34,7 @@
 //! been found ([`Store::end_withholding`](super::Store::end_withholding)). For batches see [`super::recovery`].
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -85,6 +86,15 @@ fn failed(error: &std::io::Error) -> Error {
     Error::io("open a data directory", error)
 }
 
+/// Ignores the failure of a change because the file system is read-only, so that its shards can still be read. Such a file
+/// system has written all that it had accepted, or never will.
+fn unless_read_only(result: std::io::Result<()>) -> Result<()> {
+    match result {
+        Err(error) if error.kind() != ErrorKind::ReadOnlyFilesystem => Err(failed(&error)),
+        _ => Ok(()),
+    }
+}
+
 /// Opens a core's directory, creating it if necessary. Returns the shared state and the segment to append to.
 pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSegment>)> {
     let dir = core_dir(&config.data_dir, config.core);
@@ -98,7 +108,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<Shared>, Option<ActiveSeg
     let mut ids = |role: Role| files.remove(&role).unwrap_or_default();
     for id in ids(Role::New) {
         crate::reach!("unfilled-segment-removed");
-        io::remove_file(&dir.join(file_name(Role::New, id))).await.map_err(|error| failed(&error))?;
+        unless_read_only(io::remove_file(&dir.join(file_name(Role::New, id))).await)?;
     }
     let mut state = State::default();
     load_extents(&dir, &ids(Role::Extent), &mut state.extents).await?;
@@ -142,7 +152,7 @@ async fn adopt_free(shared: &Shared, id: u32) -> Result<()> {
     let file = File::open(&path).await.map_err(|error| failed(&error))?;
     let length = file.len().await.map_err(|error| failed(&error))?;
     if length != shared.config.sizes.log_segment_bytes {
-        return io::remove_file(&path).await.map_err(|error| failed(&error));
+        return unless_read_only(io::remove_file(&path).await);
     }
     crate::reach!("free-segment-found-at-open");
     shared.pool.add(id);
@@ -245,9 +255,9 @@ async fn resume(
     unsealed: Vec<(ActiveSegment, bool)>,
     newest: u32,
 ) -> Result<Option<ActiveSegment>> {
-    io::sync_dir(&shared.dir).await.map_err(|error| failed(&error))?;
+    unless_read_only(io::sync_dir(&shared.dir).await)?;
     for (segment, _) in unsealed.iter().filter(|(segment, _)| segment.batch > 0) {
-        segment.file.sync_data().await.map_err(|error| failed(&error))?;
+        unless_read_only(segment.file.sync_data().await)?;
     }
     let mut active = None;
     for (segment, footer_torn) in unsealed.into_iter().rev() {
@@ -272,7 +282,11 @@ async fn resume(
                 continue;
             }
             crate::reach!("unused-log-retired-at-open");
-            shared.retire(id, length).await?;
+            match shared.retire(id, length).await {
+                // The next start finds the empty segment again.
+                Err(Error::Io { kind: ErrorKind::ReadOnlyFilesystem, .. }) => {}
+                retired => retired?,
+            }
         }
     }
     Ok(active)

@@ -54,6 +54,7 @@ impl Store {
     pub async fn open(config: Config) -> Result<Store> {
         let background = config.background;
         let (shared, active) = open::open(config).await?;
+        shared.publish_usage();
         io::spawn(run(shared.clone(), active));
         prepare_in_background(&shared).await;
         if background {
@@ -90,7 +91,6 @@ impl Store {
         }
         if !self.has_room_in_log(bytes as u64) {
             crate::reach!("log-full");
-            shared.config.disk.note_refusal();
             return Err(Error::Full);
         }
         let room = shared.permit(&record).await;
@@ -120,7 +120,8 @@ impl Store {
             if shared.queue.is_closed() {
                 return Err(Error::Closed);
             }
-            if let Some(found) = shared.state.borrow_mut().extents.reserve(length) {
+            let reserved = shared.state.borrow_mut().extents.reserve(length);
+            if let Some(found) = reserved {
                 return Ok(found);
             }
             match growing {
@@ -142,12 +143,12 @@ impl Store {
             if let Some(claim) = config.disk.claim(step, config.reserve_bytes).await {
                 crate::reach!("extents-grow-by-less-than-a-step", step < most);
                 let allocated = self.allocate(least, step).await;
+                shared.publish_usage();
                 claim.settle().await;
                 return allocated;
             }
         }
         crate::reach!("no-space-for-an-extent");
-        config.disk.note_refusal();
         shared.reclaim.notify();
         Err(Error::Full)
     }
@@ -519,7 +520,6 @@ impl Store {
         self.shared.fail_extent_sync.set(true);
     }
 
-    #[cfg(test)]
     pub(super) fn shared(&self) -> &Rc<Shared> {
         &self.shared
     }
@@ -532,7 +532,10 @@ async fn reclaim_loop(shared: Rc<Shared>) {
     while is_open() {
         let _ = io::timeout(RECLAIM_EVERY, shared.reclaim.wait()).await;
         while is_open() {
-            match shared.reclaim_once().await {
+            shared.publish_usage();
+            let reclaimed = shared.reclaim_once().await;
+            shared.publish_usage();
+            match reclaimed {
                 Ok(true) => failures.set(0),
                 Ok(false) => break,
                 Err(error) => {

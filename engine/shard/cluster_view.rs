@@ -4,9 +4,10 @@
 //! Writes skip a drive that is unreachable, full or faulty. If too few remain, the blob is written with fewer data shards.
 //! If only one node or one drive of several remains, writes are refused: losing it would destroy acknowledged data.
 //!
-//! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), unless they are impossible without it.
+//! Writes also skip a node whose links keep failing ([`crate::transport::peer_health`]), or a drive that keeps corrupting shards,
+//! unless they are impossible without it. They avoid a slow or unstable drive if that costs no parity, and few drives are so.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,17 +16,21 @@ use smallvec::SmallVec;
 use super::{ByteStore, Drive, Holder, Placement, RemoteDrive, ShardAddress};
 use crate::drives::DriveStatus;
 use crate::error::{Error, Result};
+use crate::frame::framed_len;
 use crate::ids::DataId;
 use crate::io::DiskFault;
 use crate::limits::SMALL_BLOB_BYTES;
 use crate::placement::layout::Layout;
 use crate::placement::plan::{Condition, Topology};
-use crate::placement::{DriveId, Partition, Profile};
+use crate::placement::{DriveId, DriveIds, Partition, Profile};
 use crate::transport::link_pool::{Links, SkippedPeer};
 use crate::transport::peer_health::LinkFault;
 
 /// Links that fail within this time of each other probably have one cause, such as a pause of this node.
 const COMMON_CAUSE_WINDOW: Duration = Duration::from_secs(2);
+
+/// Writes avoid slow and unstable drives while at most one in this many is so. More of them mean overload, not faults.
+const LIMPING_SHARE: usize = 3;
 
 struct Inner {
     local: ByteStore,
@@ -47,6 +52,7 @@ impl ClusterView {
 
     /// Changes where new shards go.
     pub fn set_layout(&self, layout: Layout) {
+        self.0.local.node_drives().set_keeps_headroom(layout.drives().len() > 1);
         *self.0.layout.borrow_mut() = Rc::new(layout);
     }
 
@@ -84,8 +90,7 @@ impl ClusterView {
             return Some(self.0.links.link(drive.node())?.drive_status(drive.number()));
         }
         let drives = self.0.local.node_drives();
-        let missing = DriveStatus { fault: Some(DiskFault::Missing), ..DriveStatus::default() };
-        Some(drives.position(drive).map_or(missing, |at| drives.status(&drives.all()[at])))
+        Some(drives.position(drive).map_or(DriveStatus::missing(), |at| drives.status(&drives.all()[at])))
     }
 
     /// Returns how the links to a node keep failing, if they do.
@@ -96,7 +101,11 @@ impl ClusterView {
     fn condition(&self, drive: DriveId) -> Condition {
         match self.reported_condition(drive) {
             Condition::Up if self.0.links.is_skipped(drive.node()) => Condition::Skipped,
-            Condition::Full if self.0.links.is_skipped(drive.node()) => Condition::Faulty,
+            Condition::Full | Condition::AlmostFull | Condition::Corrupting
+                if self.0.links.is_skipped(drive.node()) =>
+            {
+                Condition::Faulty
+            }
             reported => reported,
         }
     }
@@ -106,6 +115,8 @@ impl ClusterView {
         match self.drive_status(drive) {
             None | Some(DriveStatus { fault: Some(DiskFault::Missing), .. }) => Condition::Down,
             Some(DriveStatus { fault: Some(_), .. }) => Condition::Faulty,
+            Some(DriveStatus { is_corrupting: true, .. }) => Condition::Corrupting,
+            Some(DriveStatus { is_full: true, has_repair_room: true, .. }) => Condition::AlmostFull,
             Some(DriveStatus { is_full: true, .. }) => Condition::Full,
             Some(_) => Condition::Up,
         }
@@ -116,7 +127,8 @@ impl ClusterView {
         let layout = self.layout();
         let drives = || layout.drives().iter().map(|drive| drive.id);
         let is_unverified = |drive: &DriveId| {
-            self.drive_status(*drive).is_some_and(|status| status.fault.is_none() && !status.is_verified)
+            self.drive_status(*drive)
+                .is_some_and(|status| status.fault.is_none() && (!status.is_verified || status.is_corrupting))
         };
         let conditions = drives().map(|drive| self.condition(drive)).collect();
         let unverified = drives().filter(is_unverified).collect();
@@ -151,24 +163,9 @@ impl ClusterView {
         if let Some(only) = only {
             return only.check_disk().map(|()| Placement::local(&only));
         }
-        let is_up = |drive| self.condition(drive) == Condition::Up;
-        // A small blob is written in one message, so a link that flaps hardly ever breaks under it.
-        let is_streamed = size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
-        let is_avoided = |drive: DriveId| is_streamed && self.0.links.is_on_probation(drive.node());
         let wanted = layout.profile().for_size(size.unwrap_or(u64::MAX));
-        let mut placed = layout.place(partition, wanted, |drive| is_up(drive) && !is_avoided(drive));
-        if placed.is_none() {
-            placed = layout.place(partition, wanted, is_up);
-        }
-        if placed.is_none() {
-            placed = readmit_until_placed(self.0.links.skipped(), |avoided| {
-                let is_avoided = |drive: DriveId| avoided.iter().any(|peer| peer.node == drive.node());
-                layout.place(partition, wanted, |drive| {
-                    self.reported_condition(drive) == Condition::Up && !is_avoided(drive)
-                })
-            });
-            crate::reach!("written-to-a-skipped-node", placed.is_some());
-        }
+        let write = Write { cluster: self, layout: &layout, partition, wanted, size };
+        let placed = write.on_sound_drives().or_else(|| write.as_last_resort());
         let Some((profile, drives)) = placed else {
             let are_full = layout
                 .place(partition, wanted, |drive| self.reported_condition(drive).is_available())
@@ -181,7 +178,10 @@ impl ClusterView {
         };
         crate::reach!(
             "written-round-a-full-node",
-            layout.drives().iter().any(|drive| self.condition(drive.id) == Condition::Full)
+            layout
+                .drives()
+                .iter()
+                .any(|drive| matches!(self.condition(drive.id), Condition::Full | Condition::AlmostFull))
         );
         crate::reach!("written-narrower", profile != wanted);
         Ok(self.place_on(profile, &drives)?.within(self))
@@ -196,7 +196,11 @@ impl ClusterView {
         tried: &[DriveId],
     ) -> Option<Drive> {
         let writable = |drive| !tried.contains(&drive) && self.condition(drive) == Condition::Up;
-        let id = self.layout().place_beside(partition, profile, others, writable)?;
+        let is_sound = |drive| self.drive_status(drive).is_some_and(|status| !status.is_limping());
+        let layout = self.layout();
+        let id = layout
+            .place_beside(partition, profile, others, |drive| writable(drive) && is_sound(drive))
+            .or_else(|| layout.place_beside(partition, profile, others, writable))?;
         Some(self.drive(id))
     }
 
@@ -227,6 +231,78 @@ impl ClusterView {
             is_damaged,
         };
         shards.map(holder).collect()
+    }
+}
+
+/// A new blob that needs drives.
+struct Write<'a> {
+    cluster: &'a ClusterView,
+    layout: &'a Layout,
+    partition: Partition,
+    wanted: Profile,
+    /// Its length in bytes, if that is known.
+    size: Option<u64>,
+}
+
+type Placed = Option<(Profile, DriveIds)>;
+
+impl Write<'_> {
+    /// Places the blob on drives that have no fault, have room for its shards, and are `allowed`.
+    fn place(&self, allowed: impl Fn(DriveId, DriveStatus) -> bool) -> Placed {
+        let mut k = self.wanted.k;
+        loop {
+            let shard_bytes = framed_len(self.size.unwrap_or(0).div_ceil(k.into()));
+            let is_writable = |drive| {
+                let status = self.cluster.drive_status(drive);
+                status.is_some_and(|it| it.fault.is_none() && it.fits(shard_bytes) && allowed(drive, it))
+            };
+            let (profile, drives) = self.layout.place(self.partition, self.wanted, is_writable)?;
+            if profile.k >= k {
+                return Some((profile, drives));
+            }
+            // Fewer data shards are larger.
+            k = profile.k;
+        }
+    }
+
+    /// Places the blob without skipped nodes and corrupting drives, and if possible without what is on probation or slow.
+    fn on_sound_drives(&self) -> Placed {
+        let links = &self.cluster.0.links;
+        let is_up =
+            |drive: DriveId, status: DriveStatus| !status.is_corrupting && !links.is_skipped(drive.node());
+        // A small blob is written in one message, so a link that flaps hardly ever breaks under it.
+        let is_streamed = self.size.is_none_or(|size| size > SMALL_BLOB_BYTES as u64);
+        let saw_limping = Cell::new(false);
+        let is_preferred = |drive: DriveId, status: DriveStatus| {
+            saw_limping.set(saw_limping.get() || status.is_limping());
+            is_up(drive, status) && !(is_streamed && links.is_on_probation(drive.node()))
+        };
+        let Some(placed) = self.place(is_preferred) else { return self.place(is_up) };
+        if saw_limping.get() && self.few_drives_limp() {
+            let without = self.place(|drive, status| is_preferred(drive, status) && !status.is_limping());
+            if without.as_ref().is_some_and(|(profile, _)| profile.m >= placed.0.m) {
+                crate::reach!("written-round-a-slow-drive");
+                return without;
+            }
+        }
+        Some(placed)
+    }
+
+    fn few_drives_limp(&self) -> bool {
+        let drives = self.layout.drives();
+        let statuses = drives.iter().filter_map(|drive| self.cluster.drive_status(drive.id));
+        statuses.filter(|status| status.is_limping()).count() * LIMPING_SHARE <= drives.len()
+    }
+
+    /// Places the blob on skipped nodes, and failing that on corrupting drives too.
+    fn as_last_resort(&self) -> Placed {
+        let placed = readmit_until_placed(self.cluster.0.links.skipped(), |avoided| {
+            self.place(|drive, status| {
+                !status.is_corrupting && !avoided.iter().any(|peer| peer.node == drive.node())
+            })
+        });
+        crate::reach!("written-to-a-skipped-node", placed.is_some());
+        placed.or_else(|| self.place(|_, _| true))
     }
 }
 

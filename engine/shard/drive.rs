@@ -65,10 +65,10 @@ impl Drive {
         }
     }
 
-    /// Whether it is down, faulty or slow.
+    /// Whether it is down, faulty, slow, unstable or corrupting.
     pub(crate) fn is_avoided(&self) -> bool {
         match self {
-            Drive::Local(drive) => drive.disk().fault().is_some() || drive.disk().is_slow(),
+            Drive::Local(drive) => drive.shared().is_avoided(),
             Drive::Remote(drive) => drive.is_avoided(),
         }
     }

@@ -63,7 +63,10 @@ impl ByteStore {
     /// Takes the shards that reads have reported.
     pub(crate) fn take_suspects(&self) -> Vec<UnconfirmedShard> {
         let suspects = &self.node_drives().suspects;
-        suspects.first(usize::MAX).into_iter().inspect(|shard| suspects.remove(shard)).collect()
+        self.drives()
+            .flat_map(|drive| suspects.next(drive.id(), None, usize::MAX))
+            .inspect(|shard| suspects.remove(shard))
+            .collect()
     }
 }
 

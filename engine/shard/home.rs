@@ -133,6 +133,7 @@ impl Home {
                 data_ids.retain(|data_id| !store.mark(*data_id));
                 Ok(Reply::Blobs(data_ids))
             }
+            Request::TryWrite => store.try_write().await.map(|()| Reply::Done),
             Request::Unmarked => Ok(Reply::Blobs(store.unmarked().await)),
             Request::Withhold(is_needed) => {
                 if !is_needed {

@@ -14,12 +14,15 @@ use super::{
 use crate::drives::{NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
-use crate::io::{DiskFault, DiskSpace, Semaphore, spawn};
+use crate::io::{DiskFault, DiskSpace, Semaphore, sleep, spawn};
 use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES, WRITES_PER_DRIVE};
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Config, Files, Location};
 
 pub(super) const DRIVE_MISSING: Error = Error::Busy("a drive is missing");
+
+/// How often a drive is checked for a trial that is due.
+const TRIAL_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// One core's state of one drive.
 pub(super) struct DriveState {
@@ -282,6 +285,33 @@ impl LocalDrive {
                 matches!(self.call(store, Request::Withhold(is_needed)).await?, Reply::Withholds(true));
         }
         Ok(withholds)
+    }
+
+    /// Runs the trials that the drive's monitor asks for, until the drive is missing. Call it on one core.
+    pub async fn run_trials(self) {
+        while self.check_present().is_ok() {
+            sleep(TRIAL_CHECK_INTERVAL).await;
+            if !self.disk().begin_trial() {
+                continue;
+            }
+            let result = self.try_writes().await;
+            crate::reach!("drive-passed-its-trial", result.is_ok());
+            if let Err(error) = &result {
+                tracing::warn!(drive = %self.id(), %error, "a drive still fails to store data");
+            }
+            self.disk().end_trial(result.is_ok());
+        }
+    }
+
+    async fn try_writes(&self) -> Result<()> {
+        for store in self.stores() {
+            match self.call(store, Request::TryWrite).await {
+                // A full drive must get the deletes that make room on it.
+                Ok(_) | Err(Error::Full) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     async fn call_for_ids(&self, partition: Partition, request: Request) -> Result<Vec<DataId>> {

@@ -193,6 +193,8 @@ pub enum Request {
     Unmarked,
     /// Tells whether the space that recovery withheld is still needed.
     Withhold(bool),
+    /// Tests whether the store can be written.
+    TryWrite,
 }
 
 /// Names a store of this node.

@@ -14,7 +14,7 @@ use super::drive::StoredShard;
 use super::{Hold, LocalDrive, LocatedShard};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
-use crate::io::{align_down, align_up};
+use crate::io::{IoSource, align_down, align_up};
 use crate::limits::{BLOCK_BYTES, SMALL_BLOB_BYTES};
 use crate::segment::Location;
 
@@ -34,7 +34,8 @@ pub(super) async fn read_located(
     let from = align_down(start);
     let read = pin!(async {
         let file = drive.files().get(located.store, location.class, location.segment).await?;
-        let read = file.read_at(from, (align_up(start + len) - from) as usize).await;
+        let read = file.read_at(from, (align_up(start + len) - from) as usize);
+        let read = drive.disk().track(IoSource::Reads, read).await;
         read.map_err(|error| Error::io("read a blob", &error))
     });
     let buf = drive.wait_for_read(read).await??;

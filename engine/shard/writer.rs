@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::framed_len;
 use crate::hash::Ranges;
-use crate::io::{self, ALIGNMENT, File, JoinHandle, Permit, WriteSource};
+use crate::io::{self, ALIGNMENT, File, IoSource, JoinHandle, Permit};
 use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, MAX_EXTENTS, PIECE_BLOCKS, WRITES_IN_FLIGHT};
 use crate::placement::{Partition, Profile};
 use crate::segment::Class;
@@ -146,8 +146,9 @@ impl LocalWriter {
         let extent = self.extents.last().unwrap_or_else(|| unreachable!("opened above"));
         let (file, place) = (extent.file.clone(), extent.lease.clone());
         let position = place.at.offset + extent.framed + from as u64;
+        let disk = self.drive.disk().clone();
         let write = io::spawn(async move {
-            let result = file.write_at(pages, position).await;
+            let result = disk.track(IoSource::Segments, file.write_at(pages, position)).await;
             drop((place, slot));
             result
         });
@@ -203,7 +204,7 @@ impl LocalWriter {
         self.framed += len as u64;
         let disk = self.drive.disk().clone();
         self.writes.push_back(io::spawn(async move {
-            let mut write = pin!(disk.track(WriteSource::Segments, file.write_at(buf, position)));
+            let mut write = pin!(disk.track(IoSource::Segments, file.write_at(buf, position)));
             let result = match deadline::wait(write.as_mut(), Duration::MAX, || disk.is_hung()).await {
                 Some(result) => result,
                 None => {

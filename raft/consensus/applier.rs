@@ -13,7 +13,7 @@ use crate::state::census::Census;
 use crate::state::record::BlobRecord;
 use engine::drives::NodeDrives;
 use engine::ids::Origin;
-use engine::io::{Receiver, Sender, WriteSource, mailbox, now, preemption_point, spawn_worker};
+use engine::io::{IoSource, Receiver, Sender, mailbox, now, preemption_point, spawn_worker};
 use engine::placement::home_core;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
@@ -327,7 +327,7 @@ impl<K: Kv> ApplyThread<K> {
     async fn apply(&mut self, entries: &[Entry]) -> crate::Result<()> {
         let Some(last) = entries.last() else { return Ok(()) };
         let (started, disk) = (now(), self.drives.system.clone());
-        let uses_disk = disk.watch(WriteSource::Metadata);
+        let uses_disk = disk.watch(IoSource::Metadata);
         let cores = self.feeds.len();
         let mut updates: Vec<Applied> = (0..cores).map(|_| Applied::default()).collect();
         let mut batch = self.execute(entries, &mut updates)?;

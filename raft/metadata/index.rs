@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use engine::ids::DataId;
 use engine::placement::group::Group;
-use engine::placement::{PARTITIONS, Partition};
+use engine::placement::{DriveId, PARTITIONS, Partition};
 
 use super::Metadata;
 use super::reader_pool::{Snapshot, View};
@@ -70,20 +70,20 @@ impl Metadata {
         Ok(Some(entries))
     }
 
-    /// Reads some entries of the blobs that have a shard on `node`, from the row `start` to the partition `end` (exclusive).
+    /// Reads some entries of the blobs that have a shard on `drive`, from the row `start` to the partition `end` (exclusive).
     /// Also returns the next `start`, unless the range has ended. A blob that moves between two calls may be missed.
     ///
     /// # Errors
     /// The store can't be read.
     pub async fn entries_on(
         &self,
-        node: u16,
+        drive: DriveId,
         start: Vec<u8>,
         end: Partition,
     ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
         let chunk = move |view: &View<'_>| {
             let (end, budget) = (key::index_of_partition(end), ScanBudget { rows_left: JOB_BATCH });
-            index::entries(view, (&start, &end), budget, |group| has_shard_on(group, node))
+            index::entries(view, (&start, &end), budget, |group| group.drives.contains(&drive))
         };
         self.0.readers.background(chunk).await
     }

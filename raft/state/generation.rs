@@ -9,7 +9,7 @@
 //!    until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
 
-use super::command::{ChangeBucket, CommandKind, Precondition, Setting, VersionChange};
+use super::command::{ChangeBucket, CommandKind, Precondition, Setting, TopologyChange, VersionChange};
 use super::record::SettingsRecord;
 pub use crate::limits::GENERATION;
 use crate::{Error, Result};
@@ -38,7 +38,12 @@ impl CommandKind {
             {
                 SAFEGUARD_GENERATION
             }
-            Self::ChangeTopology(change) if !change.expected_drives.is_empty() => SAFEGUARD_GENERATION,
+            Self::ChangeTopology(change)
+                if !change.expected_drives.is_empty() || change.change() == TopologyChange::SaveOutage =>
+            {
+                SAFEGUARD_GENERATION
+            }
+            Self::SaveScrub(save) if !save.progress.drive_cursors.is_empty() => SAFEGUARD_GENERATION,
             Self::CreateUpload(create)
                 if create.upload.is_conditional || create.upload.policy_headers.is_some() =>
             {

@@ -87,15 +87,31 @@ pub fn entries(
     mut budget: ScanBudget,
     wanted: impl Fn(&Group) -> bool,
 ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
+    /// After this many unwanted rows, a seek past the rest of their group is cheaper than reading on.
+    const ROWS_PER_SEEK: usize = 16;
     let mut found = Vec::new();
-    let next = budget.scan(reader, start, end, &mut |row, value| {
-        let (group, data_id) = key::decode_index(row)?;
-        if wanted(&group) {
-            found.push(IndexEntry { group, data_id, record: IndexRecord::from_row(value)? });
+    let mut start = start.to_vec();
+    loop {
+        let mut unwanted = 0;
+        let mut seek = None;
+        let next = budget.scan(reader, &start, end, &mut |row, value| {
+            let (group, data_id) = key::decode_index(row)?;
+            if wanted(&group) {
+                found.push(IndexEntry { group, data_id, record: IndexRecord::from_row(value)? });
+                unwanted = 0;
+            } else if unwanted == ROWS_PER_SEEK {
+                seek = Some(key::prefix_end(&key::index_of_group(&group)));
+                return Ok(ControlFlow::Break(()));
+            } else {
+                unwanted += 1;
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        match seek.filter(|seek| &seek[..] < end) {
+            Some(seek) => start = seek,
+            None => return Ok((found, next)),
         }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok((found, next))
+    }
 }
 
 /// Finds a blob by its partition and data id, with one seek and one point read per group of the partition.

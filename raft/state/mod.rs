@@ -10,6 +10,7 @@ pub mod index;
 pub mod key;
 pub mod kv;
 pub mod list;
+pub mod outage;
 pub(crate) mod outcome;
 pub mod read;
 pub mod record;

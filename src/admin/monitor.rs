@@ -9,7 +9,7 @@ use engine::placement::DriveId;
 use super::Admin;
 use super::status::{self, Health, Severity, Status, json_name};
 use crate::limits::REPORT_INTERVAL;
-use crate::telemetry::metrics::{ClusterStats, DriveStats};
+use crate::telemetry::metrics::ClusterStats;
 
 /// For this long after the start, the verdict is not logged: the links and the drives' checks are not complete yet.
 const START_GRACE: Duration = Duration::from_secs(5);
@@ -46,13 +46,7 @@ fn stats(status: &Status) -> ClusterStats {
         checks.entry(check.name.clone()).or_insert(check.status);
     }
     let own = status.members.iter().filter(|member| member.number == status.number);
-    let drives = own.flat_map(|member| &member.drives).map(|drive| DriveStats {
-        number: drive.number,
-        state: json_name(drive.state()),
-        has_fault: drive.fault.is_some(),
-        used_bytes: drive.used_bytes,
-        free_bytes: drive.free_bytes,
-    });
+    let drives = own.flat_map(|member| &member.drives).cloned();
     ClusterStats {
         health: status.health.status,
         checks,

@@ -107,8 +107,10 @@ fn scrub_problems(nodes: &[NodeScrub]) -> Vec<String> {
         if !finished {
             problems.push(format!("{name} is down, and scrubs its drives when it returns"));
         } else if *skipped > 0 {
-            problems
-                .push(format!("{name} skipped {} on missing or faulty drives", counted(*skipped, "shard")));
+            problems.push(format!(
+                "{name} skipped {} on missing or faulty drives, or that did not respond",
+                counted(*skipped, "shard")
+            ));
         }
     }
     problems

@@ -5,6 +5,7 @@
 //! | `identity/`      | the node's identity                                     | `src/identity`                 |
 //! | `lock`           | locked while a process uses the directory               | here                           |
 //! | `drives`         | the drives that this node has                           | [`drives`]                     |
+//! | `drive-history`  | the counts of their faults                              | [`drives`]                     |
 //! | `addresses`      | the listen addresses of the running node                | here                           |
 //! | `founding`       | lets the first start after `init` create the Raft group | `src/identity`                 |
 //! | `generation`     | the generation that a binary needs for this directory   | here                           |

@@ -19,8 +19,8 @@ use engine::shard::LocalDrive;
 use raft::metadata::IndexCursor;
 use raft::state::index::IndexEntry;
 
-use super::{Context, Job, JobError, Next};
-use crate::limits::{HIDDEN_RETRY_DELAY, INVENTORY_INTERVAL, ORPHAN_GC_INTERVAL};
+use super::{Context, Job, JobError, Next, backoff};
+use crate::limits::{HIDDEN_RETRY_DELAY, INVENTORY_INTERVAL, JOB_BACKOFF_MAX, ORPHAN_GC_INTERVAL};
 use crate::telemetry::metrics::JobProgress;
 
 /// The inventory job.
@@ -40,11 +40,45 @@ struct DriveState {
     undecided: BTreeSet<DataId>,
     /// The last inventory has kept its orphans, because a recovery was not confirmed.
     keeps_orphans: bool,
+    /// How often in a row its inventory has failed, and when to try again. Its failures hold up no other drive.
+    failures: u32,
+    retry_at: Instant,
 }
 
 impl DriveState {
     fn works(&self) -> bool {
         self.drive.disk().fault().is_none()
+    }
+
+    /// Ends a pass: deletes the orphans, and releases the space that was withheld.
+    async fn sweep(
+        &mut self,
+        findings: Findings,
+        is_orphan: impl Fn(&(Partition, DataId)) -> bool,
+        progress: &JobProgress,
+    ) -> Result<(), JobError> {
+        // The shards that the pass has not reached are unmarked too.
+        if let Some(error) = findings.error {
+            return Err(error);
+        }
+        let unmarked = if self.keeps_orphans { Vec::new() } else { self.drive.unmarked().await? };
+        let (orphans, others): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
+        let (drive, missing, blobs) = (self.drive.id(), findings.missing, orphans.len() as u64);
+        self.drive.delete_orphans(orphans).await?;
+        progress.add(BlobCount { blobs, bytes: 0 });
+        self.withholds_space = self.drive.end_withholding(findings.hidden.iter().copied()).await?;
+        self.undecided = others.into_iter().map(|(_, id)| id).collect();
+        if missing > 0 {
+            tracing::error!(%drive, shards = missing, "a drive lacks shards; repair rebuilds them where it can");
+        }
+        if blobs > 0 {
+            tracing::info!(%drive, blobs, "orphan collection finished");
+        }
+        if self.withholds_space {
+            engine::reach!("space-withheld-for-a-hidden-blob");
+            tracing::warn!(%drive, "a damaged segment hides a blob; free space near it is not reused");
+        }
+        Ok(())
     }
 
     /// The time until the next inventory; `None` if it needs none.
@@ -66,6 +100,8 @@ struct Findings {
     /// The partitions in which a large shard is missing.
     hidden: BTreeSet<Partition>,
     missing: u64,
+    /// Why the pass was given up on this drive.
+    error: Option<JobError>,
 }
 
 impl Inventory {
@@ -77,20 +113,25 @@ impl Inventory {
             withholds_space: false,
             undecided: BTreeSet::new(),
             keeps_orphans: false,
+            failures: 0,
+            retry_at: now(),
         };
         Inventory { drives: context.bytes.drives().map(state).collect(), context, asked: now() }
     }
 
     /// Marks the shards that the index names on the `due` drives, and records which are damaged.
-    async fn mark(&self, due: &[usize], progress: &JobProgress) -> Result<Vec<Findings>, JobError> {
+    async fn mark(
+        &self,
+        due: &[usize],
+        findings: &mut [Findings],
+        progress: &JobProgress,
+    ) -> Result<(), JobError> {
         let Context { metadata, cluster, .. } = &self.context;
         let mut cursor = IndexCursor::new(cluster.number());
-        let mut findings: Vec<Findings> = due.iter().map(|_| Findings::default()).collect();
         while let Some(entries) = metadata.next_entries(&mut cursor).await? {
-            for (at, findings) in due.iter().zip(&mut findings) {
-                let suspects = mark_entries(&self.drives[*at].drive, &entries, findings).await?;
-                for is_damaged in self.context.verify_all(&suspects).await {
-                    findings.missing += u64::from(is_damaged?);
+            for (at, findings) in due.iter().zip(&mut *findings) {
+                if findings.error.is_none() {
+                    findings.error = self.mark_drive(&self.drives[*at].drive, &entries, findings).await.err();
                 }
             }
             if let Some(last) = entries.last() {
@@ -98,7 +139,20 @@ impl Inventory {
             }
         }
         progress.set_fraction(None);
-        Ok(findings)
+        Ok(())
+    }
+
+    async fn mark_drive(
+        &self,
+        drive: &LocalDrive,
+        entries: &[IndexEntry],
+        findings: &mut Findings,
+    ) -> Result<(), JobError> {
+        let suspects = mark_entries(drive, entries, findings).await?;
+        for is_damaged in self.context.verify_all(&suspects).await {
+            findings.missing += u64::from(is_damaged?);
+        }
+        Ok(())
     }
 
     /// Takes the inventory of the `due` drives. No command can newly reference the shards in `ended`.
@@ -110,16 +164,19 @@ impl Inventory {
     ) -> Result<(), JobError> {
         let began: Vec<_> =
             due.iter().map(|at| (now(), self.drives[*at].drive.disk().orphan_events())).collect();
-        for state in due.iter().map(|at| &self.drives[*at]) {
+        let mut findings: Vec<Findings> = due.iter().map(|_| Findings::default()).collect();
+        for (state, findings) in due.iter().map(|at| &self.drives[*at]).zip(&mut findings) {
             // Recovery leaves all shards unmarked. New shards are marked, but their writes may have been abandoned since.
             // A pass that only decides about earlier shards keeps the marks, or under load it would always find new ones.
             if state.drive.disk().orphan_events() != state.last.map_or(0, |(_, events)| events) {
-                state.drive.unmark().await?;
+                findings.error = state.drive.unmark().await.err().map(Into::into);
             }
         }
         let incarnations = self.context.metadata.incarnations().await?;
-        let findings = self.mark(due, progress).await?;
-        due.iter().for_each(|at| self.drives[*at].drive.shared().set_verified());
+        self.mark(due, &mut findings, progress).await?;
+        for (at, _) in due.iter().zip(&findings).filter(|(_, findings)| findings.error.is_none()) {
+            self.drives[*at].drive.shared().set_verified();
+        }
         // A core that lags may still hand out a record that names an unmarked shard.
         self.context.metadata.wait_for_cores().await?;
         let is_orphan = |(_, id): &(Partition, DataId)| {
@@ -129,22 +186,16 @@ impl Inventory {
         for ((at, began), findings) in due.iter().zip(began).zip(findings) {
             let state = &mut self.drives[*at];
             state.keeps_orphans = self.context.metadata.settings().is_recovering;
-            let unmarked = if state.keeps_orphans { Vec::new() } else { state.drive.unmarked().await? };
-            let (orphans, others): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
-            let (drive, missing, blobs) = (state.drive.id(), findings.missing, orphans.len() as u64);
-            state.drive.delete_orphans(orphans).await?;
-            progress.add(BlobCount { blobs, bytes: 0 });
-            state.withholds_space = state.drive.end_withholding(findings.hidden.iter().copied()).await?;
-            (state.last, state.undecided) = (Some(began), others.into_iter().map(|(_, id)| id).collect());
-            if missing > 0 {
-                tracing::error!(%drive, shards = missing, "a drive lacks shards; repair rebuilds them where it can");
-            }
-            if blobs > 0 {
-                tracing::info!(%drive, blobs, "orphan collection finished");
-            }
-            if state.withholds_space {
-                engine::reach!("space-withheld-for-a-hidden-blob");
-                tracing::warn!(%drive, "a damaged segment hides a blob; free space near it is not reused");
+            match state.sweep(findings, is_orphan, progress).await {
+                Ok(()) => {
+                    state.last = Some(began);
+                    state.failures = 0;
+                }
+                Err(error) => {
+                    state.failures += 1;
+                    state.retry_at = now() + backoff(state.failures, JOB_BACKOFF_MAX);
+                    progress.fail(&format_args!("{}: {error}", state.drive.id()));
+                }
             }
         }
         Ok(())
@@ -207,7 +258,11 @@ impl Job for Inventory {
                 || state.keeps_orphans && !is_recovering
                 || !state.undecided.is_disjoint(&ended)
         };
-        let due: Vec<usize> = working.iter().copied().filter(|at| is_due(&self.drives[*at])).collect();
+        let due: Vec<usize> = working
+            .iter()
+            .copied()
+            .filter(|at| self.drives[*at].retry_at <= now() && is_due(&self.drives[*at]))
+            .collect();
         if due.is_empty() {
             let has_work = |state: &DriveState| !state.undecided.is_empty() || state.due_in().is_some();
             return Ok(if working.iter().any(|at| has_work(&self.drives[*at])) {

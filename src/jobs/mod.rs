@@ -23,6 +23,7 @@ pub(crate) mod backup;
 pub(crate) mod identity;
 pub(crate) mod inventory;
 pub(crate) mod key_rotation;
+mod lanes;
 pub(crate) mod lifecycle;
 pub(crate) mod orphan_gc;
 pub(crate) mod repair;

@@ -3,21 +3,27 @@
 //! A pass follows the placement index, so it also finds the shards that a drive has lost. The continuous scrub spreads the
 //! partitions evenly over the scrub interval. `hamster scrub` begins a new pass that runs at the scrub rate. The position
 //! is saved in the metadata, so a pass continues after a restart.
+//!
+//! Each drive has its own position, so one that is slow holds up no other. A shard that cannot be verified now is counted as
+//! skipped, and left to [`super::verify`]. A drive with a burst of corrupt shards begins its pass again, at the scrub rate.
 
-use std::pin::pin;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::blob::{RateLimiter, Verdict, verify_shard};
 use engine::drives::UnconfirmedShard;
-use engine::io::{Instant, now, spawn, timeout, unix_ms};
+use engine::io::{Instant, Integrity, now, spawn, unix_ms};
 use engine::placement::group::BlobCount;
-use engine::placement::{PARTITIONS, Partition};
+use engine::placement::{DriveId, PARTITIONS, Partition};
+use engine::shard::LocalDrive;
 use raft::state::command::{CommandKind, SaveScrub};
+use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::index::IndexEntry;
 use raft::state::key;
 use raft::state::record::{ScrubFindings, ScrubRecord, SettingsRecord};
 
+use super::lanes::Lanes;
 use super::{Context, Job, JobError, Next};
 use crate::limits::{JOB_POLL_INTERVAL, SCRUB_CONCURRENCY};
 use crate::telemetry::metrics::JobProgress;
@@ -35,6 +41,32 @@ pub struct Scrub {
     record: Option<ScrubRecord>,
     /// The progress that was last saved, and when.
     saved: (ScrubRecord, Instant),
+    lanes: Lanes<Advance>,
+    /// What this process has seen of the current pass on each drive. Steps of an earlier pass are ignored.
+    passes: BTreeMap<DriveId, DrivePass>,
+    /// The number of drives' passes that were begun.
+    begun: u64,
+    /// The drives that began their pass again because of a burst of corrupt shards.
+    hurried: BTreeSet<DriveId>,
+}
+
+/// The current pass on one drive.
+struct DrivePass {
+    number: u64,
+    /// The drive's count of corrupt shards at the start; `None` if a part of the pass was skipped, or came before a restart.
+    corrupt_before: Option<u64>,
+}
+
+/// The result of one step on one drive.
+struct Advance {
+    /// See [`DrivePass::number`].
+    pass: u64,
+    cursor: Vec<u8>,
+    found: ScrubFindings,
+}
+
+fn cursor_of(record: &ScrubRecord, drive: DriveId) -> &[u8] {
+    record.drive_cursors.get(&drive.number().into()).unwrap_or(&record.cursor)
 }
 
 fn is_requested(record: &ScrubRecord) -> bool {
@@ -43,6 +75,7 @@ fn is_requested(record: &ScrubRecord) -> bool {
 
 fn begin_pass(record: &mut ScrubRecord) {
     (record.cursor, record.started_ms, record.current) = (Vec::new(), unix_ms(), ScrubFindings::default());
+    record.drive_cursors.clear();
 }
 
 /// Follows the operator's requests. Returns the partition up to which the pass is due (exclusive).
@@ -72,6 +105,10 @@ impl Scrub {
             limiter: Arc::new(RateLimiter::new(SLOWEST_RATE)),
             record: None,
             saved: Default::default(),
+            lanes: Lanes::new(),
+            passes: BTreeMap::new(),
+            begun: 0,
+            hurried: BTreeSet::new(),
         }
     }
 
@@ -84,56 +121,74 @@ impl Scrub {
             own.map(|(_, count)| count.bytes + count.blobs * engine::io::ALIGNMENT as u64).sum();
         let needed = (2 * stored / settings.scrub_interval().as_secs().max(1)).max(SLOWEST_RATE);
         let hurries = record.finished_request < settings.scrub_request && !settings.is_scrub_cancelled;
-        self.limiter.set_rate(if hurries {
+        self.limiter.set_rate(if hurries || !self.hurried.is_empty() {
             settings.scrub_rate()
         } else {
             needed.min(settings.scrub_rate())
         });
     }
 
-    /// Verifies this node's shards of some entries, concurrently.
-    async fn verify(&self, entries: &[IndexEntry], record: &ScrubRecord) -> Result<ScrubFindings, JobError> {
-        self.set_rate(record);
-        let start = |entry: &IndexEntry| {
-            spawn(verify_entry(self.context.clone(), self.limiter.clone(), entry.clone()))
-        };
-        let mut sum = ScrubFindings::default();
-        for task in entries.iter().map(start).collect::<Vec<_>>() {
-            let mut task = pin!(task);
-            let found = loop {
-                match timeout(JOB_POLL_INTERVAL, &mut task).await {
-                    Ok(found) => break found.ok_or("the node is stopping")??,
-                    Err(_) => self.set_rate(record),
-                }
-            };
-            add(&mut sum, found);
-        }
-        Ok(sum)
+    /// Moves the position of one drive, and that of the pass to the drive that is last.
+    fn set_cursor(&self, record: &mut ScrubRecord, moved: DriveId, cursor: Vec<u8>) {
+        let drives = self.context.bytes.drives().map(|drive| drive.id());
+        let mut cursors: BTreeMap<u32, Vec<u8>> =
+            drives.map(|drive| (drive.number().into(), cursor_of(record, drive).to_vec())).collect();
+        cursors.insert(moved.number().into(), cursor);
+        record.cursor = cursors.values().min().cloned().unwrap_or_default();
+        cursors.retain(|_, cursor| *cursor != record.cursor);
+        record.drive_cursors = cursors;
     }
 
-    /// Continues the pass for about a second, up to the partition `end`.
-    async fn advance(
-        &self,
-        record: &mut ScrubRecord,
-        end: Partition,
-        progress: &JobProgress,
-    ) -> Result<(), JobError> {
-        let (began, start) = (now(), record.cursor.clone().max(key::index_of_partition(0)));
-        let (entries, next) =
-            self.context.metadata.entries_on(self.context.cluster.number(), start, end).await?;
-        for some in entries.chunks(SCRUB_CONCURRENCY) {
-            if began.elapsed() > JOB_POLL_INTERVAL {
-                return Ok(());
+    /// Starts a step on a drive if one is due. Returns whether the drive has shards to read before the partition `end`.
+    fn start_step(&mut self, record: &mut ScrubRecord, drive: LocalDrive, mut end: Partition) -> bool {
+        let id = drive.id();
+        let history = drive.disk().history();
+        if history.integrity() != Integrity::Suspect || drive.disk().fault().is_some() {
+            self.hurried.remove(&id);
+        } else if !is_requested(record) || key::partition_in_index(cursor_of(record, id)) >= PARTITIONS {
+            // The part that was read before the burst may have been damaged since.
+            if self.hurried.insert(id) {
+                self.set_cursor(record, id, Vec::new());
+                self.passes.remove(&id);
             }
-            let found = self.verify(some, record).await?;
-            progress.add(BlobCount { blobs: found.shards, bytes: found.bytes });
-            progress.add_traffic(found.bytes, 0);
-            add(&mut record.current, found);
-            let last = &some[some.len() - 1];
-            record.cursor = [key::index(&last.group, last.data_id), vec![0]].concat();
+            end = PARTITIONS;
         }
-        record.cursor = next.unwrap_or(key::index_of_partition(end));
-        Ok(())
+        let cursor = cursor_of(record, id).to_vec();
+        if key::partition_in_index(&cursor) >= end {
+            return false;
+        }
+        if self.lanes.is_ready(id) {
+            let pass = self.passes.entry(id).or_insert_with(|| {
+                self.begun += 1;
+                DrivePass {
+                    number: self.begun,
+                    corrupt_before: cursor.is_empty().then_some(history.corrupt_shards),
+                }
+            });
+            let step = Advance { pass: pass.number, cursor, found: ScrubFindings::default() };
+            let reader = DriveReader { context: self.context.clone(), limiter: self.limiter.clone(), drive };
+            self.lanes.start(id, reader.advance(step, end));
+        }
+        true
+    }
+
+    /// Records the result of a step.
+    fn end_step(&mut self, record: &mut ScrubRecord, id: DriveId, step: Advance) {
+        let Some(pass) = self.passes.get_mut(&id).filter(|pass| pass.number == step.pass) else { return };
+        if step.found.skipped > 0 {
+            pass.corrupt_before = None;
+        }
+        let is_complete = key::partition_in_index(&step.cursor) >= PARTITIONS;
+        if let Some(drive) =
+            self.context.bytes.drive(id).filter(|drive| is_complete && drive.disk().fault().is_none())
+        {
+            drive.disk().update_history(|history| {
+                history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards), is_requested(record));
+            });
+            self.hurried.remove(&id);
+        }
+        add(&mut record.current, step.found);
+        self.set_cursor(record, id, step.cursor);
     }
 
     async fn save(&mut self, record: &ScrubRecord) -> Result<(), JobError> {
@@ -144,7 +199,10 @@ impl Scrub {
         let is_due = record.current != saved.current
             && at.elapsed() >= SAVE_INTERVALS[usize::from(!is_requested(record))];
         if is_due || milestones(record) != milestones(saved) {
-            let save = SaveScrub { node: self.context.cluster.number().into(), progress: record.clone() };
+            let mut save = SaveScrub { node: self.context.cluster.number().into(), progress: record.clone() };
+            if self.context.metadata.generation() < SAFEGUARD_GENERATION {
+                save.progress.drive_cursors.clear();
+            }
             self.context.metadata.commit(CommandKind::SaveScrub(save)).await?;
             self.saved = (record.clone(), now());
         }
@@ -152,22 +210,43 @@ impl Scrub {
     }
 
     async fn work(&mut self, record: &mut ScrubRecord, progress: &JobProgress) -> Result<Next, JobError> {
+        let request = record.started_request;
         let end = schedule(record, &self.context.metadata.settings());
+        if record.started_request != request {
+            self.passes.clear();
+            self.hurried.clear();
+        }
+        let mut is_behind = false;
+        for drive in self.context.bytes.clone().drives() {
+            is_behind |= self.start_step(record, drive, end);
+        }
+        self.set_rate(record);
+        let is_running = self.lanes.is_running();
+        for (drive, step) in self.lanes.collect(progress).await {
+            progress.add(BlobCount { blobs: step.found.shards, bytes: step.found.bytes });
+            progress.add_traffic(step.found.bytes, 0);
+            self.end_step(record, drive, step);
+        }
         let position = key::partition_in_index(&record.cursor);
         progress.set_fraction(Some(f64::from(position) / f64::from(PARTITIONS)));
-        if position < end {
-            self.advance(record, end, progress).await?;
-        } else if position >= PARTITIONS {
+        let has_no_drive = self.context.bytes.drives().next().is_none();
+        if end == PARTITIONS && (position >= PARTITIONS || has_no_drive) {
             let ScrubFindings { shards, bytes, damaged, skipped } = record.current;
             tracing::info!(shards, bytes, damaged, skipped, "scrub finished");
             engine::reach!("scrub-finished");
             (record.last, record.last_finished_ms) = (record.current, unix_ms());
             record.finished_request = record.started_request;
             begin_pass(record);
+            self.passes.clear();
         }
         self.save(record).await?;
-        let is_behind = key::partition_in_index(&record.cursor) < end || end == PARTITIONS;
-        Ok(if position < end && is_behind { Next::Continue } else { Next::Idle })
+        Ok(match (is_running, is_behind) {
+            (true, _) if position < end || !self.hurried.is_empty() || self.lanes.is_running() => {
+                Next::Continue
+            }
+            (false, true) => Next::Wait,
+            _ => Next::Idle,
+        })
     }
 }
 
@@ -176,38 +255,64 @@ fn add(sum: &mut ScrubFindings, more: ScrubFindings) {
     (sum.damaged, sum.skipped) = (sum.damaged + more.damaged, sum.skipped + more.skipped);
 }
 
-/// Verifies this node's shards of one blob.
-async fn verify_entry(
+/// Reads the shards of one drive.
+#[derive(Clone)]
+struct DriveReader {
     context: Context,
     limiter: Arc<RateLimiter>,
-    entry: IndexEntry,
-) -> Result<ScrubFindings, JobError> {
-    let (mut found, blob) = (ScrubFindings::default(), entry.blob());
-    for index in
-        (0..entry.group.drives.len()).filter(|at| entry.group.drives[*at].node() == context.cluster.number())
-    {
-        let shard = entry.shard(index);
-        let works = || context.bytes.drive(shard.drive).is_some_and(|drive| drive.disk().fault().is_none());
-        let holder = context.cluster.holders([shard].into_iter()).remove(0);
-        let verdict = match works() {
-            true => verify_shard(&context.bytes, &holder, blob, index as u8, Some(&limiter)).await,
-            false => Err(engine::Error::Closed),
-        };
-        if verdict.is_err() && !works() {
-            found.skipped += 1;
-            continue;
-        }
-        found.shards += 1;
-        match verdict? {
-            Verdict::Intact(bytes) if !shard.is_damaged => found.bytes += bytes,
-            _ => {
-                let suspect =
-                    UnconfirmedShard { drive: shard.drive, partition: blob.partition, data_id: blob.data_id };
-                found.damaged += u64::from(context.verify(suspect).await?);
+    drive: LocalDrive,
+}
+
+impl DriveReader {
+    /// Continues the pass for about a second, up to the partition `end`.
+    async fn advance(self, mut step: Advance, end: Partition) -> Result<Advance, JobError> {
+        let began = now();
+        let start = step.cursor.clone().max(key::index_of_partition(0));
+        let (entries, next) = self.context.metadata.entries_on(self.drive.id(), start, end).await?;
+        for (number, some) in entries.chunks(SCRUB_CONCURRENCY).enumerate() {
+            if number > 0 && began.elapsed() > JOB_POLL_INTERVAL {
+                return Ok(step);
             }
+            let tasks: Vec<_> = some.iter().map(|entry| spawn(self.clone().verify(entry.clone()))).collect();
+            for task in tasks {
+                add(&mut step.found, task.await.ok_or("the node is stopping")??);
+            }
+            let last = &some[some.len() - 1];
+            step.cursor = [key::index(&last.group, last.data_id), vec![0]].concat();
         }
+        step.cursor = next.unwrap_or(key::index_of_partition(end));
+        Ok(step)
     }
-    Ok(found)
+
+    /// Verifies the drive's shard of one blob.
+    async fn verify(self, entry: IndexEntry) -> Result<ScrubFindings, JobError> {
+        let DriveReader { context, limiter, drive } = self;
+        let skipped = ScrubFindings { skipped: 1, ..ScrubFindings::default() };
+        let index = entry.group.drives.iter().position(|it| *it == drive.id());
+        let Some(index) = index.filter(|_| drive.disk().fault().is_none()) else { return Ok(skipped) };
+        let blob = entry.blob();
+        let shard = entry.shard(index);
+        let holder = context.cluster.holders([shard].into_iter()).remove(0);
+        let suspect =
+            UnconfirmedShard { drive: drive.id(), partition: blob.partition, data_id: blob.data_id };
+        let read = ScrubFindings { shards: 1, ..ScrubFindings::default() };
+        let verdict = verify_shard(&context.bytes, &holder, blob, index as u8, Some(&limiter)).await;
+        let error = match verdict {
+            Ok(Verdict::Intact(bytes)) if !shard.is_damaged => return Ok(ScrubFindings { bytes, ..read }),
+            Ok(_) => match context.verify(suspect).await {
+                Ok(is_damaged) => return Ok(ScrubFindings { damaged: is_damaged.into(), ..read }),
+                // Without a quorum nothing can be recorded, so the scrub waits.
+                Err(error) if error.is::<raft::Error>() => return Err(error),
+                Err(error) => error,
+            },
+            Err(error) => error.into(),
+        };
+        engine::reach!("scrub-skipped-a-shard");
+        tracing::warn!(drive = %drive.id(), blob = %blob.data_id, %error, "the scrub cannot verify a shard now");
+        // If the queue is full, the next pass comes back to it.
+        drive.node_drives().suspects.add(suspect);
+        Ok(skipped)
+    }
 }
 
 impl Job for Scrub {

@@ -5,9 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine::io::{Instant, now};
+use engine::io::now;
 use engine::placement::DriveId;
 use raft::state::command::{ChangeSettings, ChangeTopology, CommandKind, Outcome, TopologyChange};
+use raft::state::generation::SAFEGUARD_GENERATION;
+use raft::state::outage::{Observation, OutageClock};
 use raft::state::record::{DriveRecord, DriveState, MemberState};
 
 use super::{Context, Job, JobError, Next};
@@ -17,8 +19,8 @@ use crate::telemetry::metrics::JobProgress;
 pub struct Upkeep {
     context: Context,
     group: raft::Node,
-    /// When this node first saw each drive's fault. It counts while following too, so that an election does not restart it.
-    faulty_since: BTreeMap<DriveId, Instant>,
+    /// For how long each drive has been faulty. They run while this node follows too.
+    outages: BTreeMap<DriveId, OutageClock>,
     /// The removed members that are known to be in no reclaim row.
     reclaimed: BTreeSet<u16>,
 }
@@ -26,25 +28,47 @@ pub struct Upkeep {
 impl Upkeep {
     /// Creates the job.
     pub fn new(context: Context, group: raft::Node) -> Upkeep {
-        Upkeep { context, group, faulty_since: BTreeMap::new(), reclaimed: BTreeSet::new() }
+        Upkeep { context, group, outages: BTreeMap::new(), reclaimed: BTreeSet::new() }
     }
 
-    /// Returns the change that a drive needs.
-    fn change_of(&mut self, id: DriveId, drive: &DriveRecord) -> Option<TopologyChange> {
+    /// Returns the command that a drive needs.
+    fn change_of(&mut self, id: DriveId, drive: &DriveRecord) -> Option<ChangeTopology> {
         let Context { metadata, cluster, registry, .. } = &self.context;
+        let command = |change: TopologyChange| ChangeTopology {
+            node: id.node().into(),
+            drive: Some(drive.number),
+            change: change.into(),
+            ..ChangeTopology::default()
+        };
         if drive.state() == DriveState::Draining && drive.is_retired {
             // Apply checks that again.
-            return (!registry.redundancy().drives.contains_key(&id)).then_some(TopologyChange::Remove);
+            return (!registry.redundancy().drives.contains_key(&id))
+                .then(|| command(TopologyChange::Remove));
         }
         let status = cluster.drive_status(id)?;
-        if status.fault.is_none() {
-            self.faulty_since.remove(&id);
-            return (drive.state() == DriveState::Out && status.is_verified)
-                .then_some(TopologyChange::MarkIn);
+        let delay = metadata.settings().out_delay();
+        let observation = match drive.state() {
+            DriveState::Out => Observation::Out,
+            DriveState::Active if status.fault.is_some() => Observation::Down,
+            DriveState::Active => Observation::Up,
+            DriveState::Draining | DriveState::Removed => return None,
+        };
+        let clock = self.outages.entry(id).or_insert_with(|| OutageClock::resume(drive.outage_ms, now()));
+        clock.observe(observation, now(), delay);
+        if observation == Observation::Out
+            && status.fault.is_none()
+            && status.is_verified
+            && !status.is_unstable
+        {
+            return Some(command(TopologyChange::MarkIn));
         }
-        let is_overdue =
-            self.faulty_since.entry(id).or_insert_with(now).elapsed() > metadata.settings().out_delay();
-        (drive.state() == DriveState::Active && is_overdue).then_some(TopologyChange::MarkOut)
+        if clock.is_overdue(delay) {
+            return Some(command(TopologyChange::MarkOut));
+        }
+        let outage_ms = clock
+            .to_save(drive.outage_ms, delay)
+            .filter(|_| metadata.generation() >= SAFEGUARD_GENERATION)?;
+        Some(ChangeTopology::save_outage(id.node(), Some(drive.number), outage_ms))
     }
 
     /// Ends `optimize` once all blobs have its profile, or the cluster's profile has changed.
@@ -76,17 +100,7 @@ impl Job for Upkeep {
         let members = metadata.members();
         for member in members.iter().filter(|member| member.record.is_counted()) {
             for drive in &member.record.drives {
-                let Some(change) = self.change_of(DriveId::new(member.number, drive.number as u16), drive)
-                else {
-                    continue;
-                };
-                let (node, drive) = (member.number.into(), Some(drive.number));
-                commands.push(ChangeTopology {
-                    node,
-                    drive,
-                    change: change.into(),
-                    ..ChangeTopology::default()
-                });
+                commands.extend(self.change_of(DriveId::new(member.number, drive.number as u16), drive));
             }
         }
         if !self.group.is_leader() {
@@ -95,7 +109,10 @@ impl Job for Upkeep {
         for command in commands {
             // A refusal means that this node's view was out of date.
             let outcome = metadata.commit(CommandKind::ChangeTopology(command.clone())).await?;
-            engine::reach!("drive-out-or-back", command.change() != TopologyChange::Remove);
+            engine::reach!(
+                "drive-out-or-back",
+                matches!(command.change(), TopologyChange::MarkOut | TopologyChange::MarkIn)
+            );
             if outcome != Outcome::Done {
                 tracing::debug!(?command, ?outcome, "a change of a drive was refused");
             }

@@ -4,15 +4,18 @@
 //! A damaged shard stays in its record, so that its good blocks can still be used. If it is found intact again, as after its
 //! file was restored, the mark is removed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use engine::blob::{Verdict, verify_shard};
 use engine::drives::UnconfirmedShard;
-use engine::io::spawn;
+use engine::io::{DriveHistory, spawn};
+use engine::placement::DriveId;
 use engine::placement::group::BlobCount;
 use raft::state::command::Outcome;
 use raft::state::record::BlobRecord;
 
+use super::lanes::Lanes;
 use super::{Context, Job, JobError, Next, change_blob, object_of};
 use crate::limits::VERIFY_CONCURRENCY;
 use crate::telemetry::metrics::JobProgress;
@@ -44,7 +47,10 @@ impl Context {
             engine::reach!("damaged-blob-found", is_damaged);
             match verdict {
                 Verdict::Damaged(error) => {
-                    tracing::error!(object, %drive, %error, "a shard is missing or corrupt; check the drive")
+                    tracing::error!(object, %drive, %error, "a shard is missing or corrupt; check the drive");
+                    if let Some(drive) = self.bytes.drive(drive).filter(|_| is_corruption(&error)) {
+                        drive.disk().update_history(DriveHistory::add_corrupt_shard);
+                    }
                 }
                 Verdict::Intact(_) => {
                     tracing::info!(object, %drive, "a shard that was damaged is intact again")
@@ -75,37 +81,65 @@ impl Context {
     }
 }
 
+/// Whether the drive has returned wrong bytes or none. A file that was deleted is not the drive's fault.
+fn is_corruption(error: &engine::Error) -> bool {
+    match error {
+        engine::Error::Io { kind, .. } => *kind != std::io::ErrorKind::NotFound,
+        other => matches!(other, engine::Error::Corrupt(_)),
+    }
+}
+
 /// The job that verifies the shards that reads could not use.
-pub struct Verify(pub Context);
+pub struct Verify {
+    context: Context,
+    lanes: Lanes<()>,
+    /// The last suspect of each drive that was tried. One whose state stays unknown has its next turn after all others.
+    tried: BTreeMap<DriveId, UnconfirmedShard>,
+}
+
+impl Verify {
+    /// Creates the job.
+    pub fn new(context: Context) -> Verify {
+        Verify { context, lanes: Lanes::new(), tried: BTreeMap::new() }
+    }
+}
+
+/// Verifies suspects, and removes those whose state is then known. Fails if that is none of them.
+async fn settle(
+    context: Context,
+    shards: Vec<UnconfirmedShard>,
+    progress: Arc<JobProgress>,
+) -> Result<(), JobError> {
+    // The reader may have seen a record that this node has not applied yet.
+    context.metadata.read_barrier().await?;
+    let results = context.verify_all(&shards).await;
+    for (shard, _) in shards.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
+        context.bytes.node_drives().suspects.remove(shard);
+        progress.add(BlobCount::one(0));
+    }
+    results.into_iter().reduce(Result::or).map_or(Ok(()), |result| result.map(drop))
+}
 
 impl Job for Verify {
     const NAME: &'static str = "verify";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let (context, suspects) = (&self.0, &self.0.bytes.node_drives().suspects);
-        if suspects.waiting() == 0 {
+        let drives = self.context.bytes.node_drives();
+        if drives.suspects_waiting() == 0 && !self.lanes.is_running() {
             return Ok(Next::Idle);
         }
         let _busy = progress.busy();
-        // A faulty drive counts as down, and cannot tell which of its shards are damaged.
-        let (shards, on_faulty): (Vec<_>, Vec<_>) =
-            suspects.first(VERIFY_CONCURRENCY).into_iter().partition(|shard| {
-                context.bytes.drive(shard.drive).is_some_and(|drive| drive.disk().fault().is_none())
-            });
-        on_faulty.iter().for_each(|shard| suspects.remove(shard));
-        // The reader may have seen a record that this node has not applied yet.
-        context.metadata.read_barrier().await?;
-        let results = context.verify_all(&shards).await;
-        let mut next = Ok(Next::Continue);
-        for (shard, result) in shards.into_iter().zip(results) {
-            match result {
-                Ok(_) => {
-                    suspects.remove(&shard);
-                    progress.add(BlobCount::one(0));
-                }
-                Err(error) => next = Err(error),
+        // A faulty drive cannot tell which of its shards are damaged, so its suspects wait until it works.
+        for drive in drives.all().iter().filter(|drive| drive.disk.fault().is_none()) {
+            let shards =
+                drives.suspects.next(drive.id, self.tried.get(&drive.id).copied(), VERIFY_CONCURRENCY);
+            if let Some(last) = shards.last().filter(|_| self.lanes.is_ready(drive.id)) {
+                self.tried.insert(drive.id, *last);
+                self.lanes.start(drive.id, settle(self.context.clone(), shards, progress.clone()));
             }
         }
-        next
+        let next = if self.lanes.is_running() { Next::Continue } else { Next::Wait };
+        self.lanes.collect(progress).await;
+        Ok(next)
     }
 }

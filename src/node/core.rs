@@ -72,6 +72,9 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     let bytes = bytes
         .await
         .unwrap_or_else(|error| fatal::exit(&Error::refused(format!("cannot open the segments: {error}"))));
+    if core == 0 {
+        bytes.drives().for_each(|drive| drop(spawn(drive.run_trials())));
+    }
     bytes.homes().for_each(|home| stats::log_damage(home.segments()));
     shared.core_opened(bytes.homes().map(|home| home.segments().stats().index_entries).sum());
     let metadata = parts.metadata.start(&bytes);
@@ -176,7 +179,7 @@ fn start_jobs(shared: &NodeContext, context: &Context) {
     if context.bytes.core() + 1 == shared.cores {
         jobs::start(registry, Inventory::new(context.clone()));
         jobs::start(registry, OrphanGc::new(context.clone()));
-        jobs::start(registry, Verify(context.clone()));
+        jobs::start(registry, Verify::new(context.clone()));
         jobs::start(registry, Scrub::new(context.clone()));
     }
 }

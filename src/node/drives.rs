@@ -10,6 +10,7 @@ use raft::state::read;
 use raft::state::record::{DriveRecord, DriveState};
 
 use super::Plan;
+use crate::data_dir::drives::device;
 use crate::data_dir::drives::{Drive, MARKER_FILE, Request};
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
@@ -39,6 +40,9 @@ pub fn open(data: &DataDir, plan: &mut Plan, cores: u16, rows: &impl Reader) -> 
     let drives =
         data.open_drives(Request { node: &record.node, cores, paths, replaces, removed: &removed })?;
     system.set_probe_count(drives.probe_count);
+    if removed.contains(&0) && drives.all.iter().all(|drive| drive.marker.is_some()) {
+        data.remove_stores();
+    }
     let (mut configs, mut records) = (Vec::new(), Vec::new());
     for drive in &drives.all {
         let disk = if drive.marker.is_some() { DiskSpace::new(&drive.path) } else { system.clone() };
@@ -55,6 +59,9 @@ pub fn open(data: &DataDir, plan: &mut Plan, cores: u16, rows: &impl Reader) -> 
                     (0..drive.stores.into()).map(|store| core_dir(&drive.path, store)).collect(),
                 );
             }
+        }
+        if let Some(device) = drive.device {
+            disk.set_device(device::describe(device));
         }
         configs.push(DriveConfig { number: drive.number, disk, stores: drive.stores });
         records.push(DriveRecord {
@@ -78,14 +85,17 @@ pub fn open(data: &DataDir, plan: &mut Plan, cores: u16, rows: &impl Reader) -> 
 /// Creates the directories of a drive's stores, inaccessible to other users. One that was lost is created again and filled by
 /// repair, unless the drive has the only copy of all data.
 fn create_stores(drive: &Drive, has_served: bool, is_only_copy: bool) -> std::result::Result<(), String> {
+    let mut is_changed = !has_served;
     for path in (0..drive.stores.into()).map(|store| core_dir(&drive.path, store)) {
         if has_served && !path.exists() {
             if is_only_copy {
                 return Err(format!("{} is missing: {}", path.display(), raft::RESTORE_ADVICE));
             }
+            is_changed = true;
             tracing::error!("{} is missing; repair rebuilds its shards where it can", path.display());
         }
         files::restrict_dir(&path).map_err(|error| error.to_string())?;
     }
-    files::sync_dir(&drive.path).map_err(|error| error.to_string())
+    // A read-only file system may refuse even a sync that has nothing to write.
+    if is_changed { files::sync_dir(&drive.path).map_err(|error| error.to_string()) } else { Ok(()) }
 }

@@ -144,9 +144,10 @@ impl HealthCheck {
             let by = if offset.unsigned_abs() > SKEW_LIMIT_MS { "15 minutes" } else { "2 s" };
             format!("the clock is over {by} {side} that of {} (set all clocks by NTP)", self.name(*member))
         };
-        let is_full = self.shared.drives.system.is_full();
-        let full = is_full
-            .then(|| "the disk is full and accepts no new shards (delete objects or enlarge it)".to_owned());
+        let is_full = self.shared.drives.system.room_bytes() < engine::limits::LEAST_ROOM_BYTES;
+        let full = is_full.then(|| {
+            "the disk of the data directory is full (delete objects or other files, or enlarge it)".to_owned()
+        });
         let plan = &self.shared.plan;
         let has_unused_key =
             plan.keys.fingerprints().next().is_some() && self.metadata.encryption().is_none();

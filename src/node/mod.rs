@@ -30,6 +30,7 @@ use crate::cluster::LocalNode;
 use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::peer_pool::Handover;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_PER_CORE};
+use crate::data_dir::drives::HistoryKeeper;
 use crate::data_dir::{Addresses, LOG_DIR};
 use crate::error::{Error, Result};
 use crate::fatal;
@@ -268,6 +269,7 @@ pub fn run(startup: Startup) -> Result<()> {
     let (kv, resyncs) = store::open(&data, &plan.identity.cluster_tls, memory.store)?;
     let drives::OpenDrives { shared: drives, records, locks: _locks } =
         drives::open(&data, &mut plan, cores, &kv.snapshot())?;
+    let _history = HistoryKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);
     let number = plan.identity.record.number().into();
     let signing = |&credential| SigningRecord { credential, region: plan.config.settings.region.clone() };

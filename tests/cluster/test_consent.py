@@ -28,7 +28,7 @@ def test_no_zone_is_given_up_without_consent(lab):
 
     # With the drained node back, there are five nodes in the zones a a a b c, and the profile becomes 3+2.
     first.does("profile", "auto")
-    first.does("tune", "--node", drained["name"], "--zone", "a")
+    first.does("tune", "--node", drained["name"], "--zone", "a", "--yes")
     assert call(admin, "undrain", node=drained["name"])[1]["applied"] is False
     assert "zones 1 -> 0 (REDUCED)" in first.refuses("undrain", drained["name"])
     assert second.status()["data"]["profile"] == "2+1"

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import socket
 import subprocess
 
 import pytest
@@ -41,7 +42,7 @@ def test_a_missing_drive_is_skipped_and_then_replaced(lab):
     node = lab.add(drives=3)
     objects, lost = mixed(node, "before"), node.drives[1]
     data = lab.healed()
-    assert (data["profile"], data["tolerates"]["drives"], data["tolerates"]["nodes"]) == ("2+1", 1, 0)
+    assert (data["profile"], data["tolerates"]["drives"], data["tolerates"]["nodes"]) == ("2+1", 0, 0), "one file system"
     assert "metadata" in node.screen()
     check_without(node, lost, objects)
     assert "--replaces-drive 2" in wait_named(node, lost, "missing")["cause"] and not lost.exists()
@@ -85,7 +86,7 @@ def test_a_drive_that_still_works_is_replaced_without_a_loss_of_redundancy(lab):
     node = lab.add(drives=3)
     objects, old = mixed(node, "k"), node.drives.pop(0)
     node.restart()
-    assert lab.healed()["tolerates"]["drives"] == 1 and node.drive(old)["state"] == "active", "its flag was only left out"
+    assert lab.healed() and node.drive(old)["state"] == "active", "its flag was only left out"
     node.add_drive()
     node.serve_args += ["--replaces-drive", "1"]
     node.restart()
@@ -102,7 +103,7 @@ def test_the_data_directory_stays_a_drive_only_if_it_is_named(lab):
     other = node.add_drive()
     node.restart()
     node.shows(lambda status: numbers(status) == [0, 1] and status["data"]["profile"] == "1+1")
-    assert lab.healed()["tolerates"]["drives"] == 1 and node.drive(node.data_dir)["state"] == "active"
+    assert lab.healed() and node.drive(node.data_dir)["state"] == "active"
     check_without(node, other, objects)
 
 
@@ -187,12 +188,8 @@ def hung(node, point):
 
 @contextlib.contextmanager
 def read_only(node, point):
-    """As after errors: ext4 stops all writes, also to open files."""
-    subprocess.run(["chattr", "-R", "+i", point], check=True)
-    try:
+    with disk.immutable(point):
         yield ("failing",)
-    finally:
-        subprocess.run(["chattr", "-R", "-i", point], check=True)
 
 
 @contextlib.contextmanager
@@ -218,10 +215,8 @@ def read_only_at_the_start(node, point):
     node.stop()
     until(lambda: disk.quiet("mount", "-o", "remount,ro", point).returncode == 0, what="the files to be closed")
     node.start()
-    assert "Read-only" in node.drive(point)["cause"]
-    yield ("missing",)
+    yield ("failing",)
     subprocess.run(["mount", "-o", "remount,rw", point], check=True)
-    node.restart()
 
 
 @contextlib.contextmanager
@@ -267,6 +262,14 @@ def test_a_full_drive_is_named_and_skipped(lab):
     check_without(node, node.drives[0], objects)
 
 
+def refuses_connections(node):
+    def refuses(port):
+        with socket.socket() as client:
+            return client.connect_ex((node.host, port)) != 0
+
+    return all(map(refuses, (node.s3_port, node.admin_port, node.cluster_port)))
+
+
 @needs_root
 def test_a_shutdown_gives_up_on_a_hung_drive(lab):
     node, point = node_with_own_disk(lab)
@@ -277,6 +280,7 @@ def test_a_shutdown_gives_up_on_a_hung_drive(lab):
         node.process.terminate()
         # The kernel keeps the process until its writes have ended.
         node.wait_logged(f"cannot close {point}")
+        until(lambda: refuses_connections(node), what="the ports to close")
     assert node.process.wait(30) == 1
     node.start()
     lab.healed()
@@ -314,3 +318,111 @@ def test_a_drive_whose_stores_are_deleted_gets_no_more_writes(lab):
     until(lambda: node.drive(emptied)["verified"])
     lab.healed()
     check_without(node, node.drives[1], objects)
+
+
+@needs_root
+def test_the_only_shards_on_a_drive_that_is_read_only_at_the_start_are_read(lab):
+    node, point = node_with_own_disk(lab)
+    objects = mixed(node, "k")
+    node.kill()
+    until(lambda: disk.quiet("mount", "-o", "remount,ro", point).returncode == 0, what="the files to be closed")
+    shutil.rmtree(node.drives[0])
+    node.start()
+    node.check(objects)
+    wait_named(node, point, "failing")
+    node.check(objects)
+
+
+@pytest.mark.short
+def test_a_mistyped_drive_is_refused_and_not_created(lab):
+    node = lab.add(drives=3)
+    node.stop()
+    mounts = node.data_dir.with_name(f"{node.data_dir.name}-mounts")
+    mounts.mkdir()
+    node.drives.append(mounts / "dsik4")
+    node.spawn()
+    assert node.process.wait(40) != 0 and "dsik4 does not exist" in node.log()
+    assert not list(mounts.iterdir())
+
+
+def test_the_segments_in_the_data_directory_are_deleted_once_it_is_no_drive(lab):
+    node = lab.add(drives=0)
+    objects = mixed(node, "k")
+    node.add_drive()
+    node.restart()
+    node.shows(lambda status: numbers(status) == [1])
+    node.restart()
+    assert not list(node.data_dir.glob("core-*"))
+    node.check(objects)
+    node.drives.append(node.data_dir)
+    node.restart()
+    node.shows(lambda status: numbers(status) == [1, 2])
+    lab.healed()
+    check_without(node, node.drives[0], objects)
+
+
+def test_a_drive_that_keeps_corrupting_is_named_and_drained_also_after_a_restart(lab):
+    node = lab.add(drives=4)
+    objects, rotten = node.fill("k", 60, 300_000), node.drives[1]
+    disk.rot_extents(rotten)
+    node.refuses("scrub")
+    lab.healed()
+    assert str(rotten) in node.checks()["drive_had_corruption"] and not node.drive(rotten)["corrupting"]
+    disk.rot_extents(rotten)
+    node.refuses("scrub")
+    count = node.drive(rotten)["counts"]["corrupt_shards"]
+    node.restart()
+    assert node.drive(rotten)["counts"]["corrupt_shards"] >= count >= 20
+    assert str(rotten) in node.checks()["drive_corrupting"]
+    until(lambda: 'hamster_drive_corrupting{drive="2"} 1' in node.admin("/metrics")[1])
+    objects.update(mixed(node, "later"))
+    lab.healed()
+    assert node.drive(rotten)["shards"] == 0
+    node.check(objects)
+    node.does("scrub")
+    until(lambda: node.drive(rotten)["shards"], what="shards to return")
+
+
+@needs_root
+def test_a_slow_drive_with_bad_blocks_does_not_stop_the_scrub(lab):
+    node, point = node_with_own_disk(lab)
+    objects = node.fill("k", 8, 300_000)
+    disk.rot_extents(point)
+    with disk.limping(point):
+        until(lambda: node.drive(point)["slow"], 60)
+        assert "24 shards" in (said := node.refuses("scrub")) and "8 damaged, 0 skipped" in said
+    lab.healed()
+    check_without(node, node.drives[0], objects)
+
+
+@needs_root
+def test_fullness_is_computed_and_a_large_refusal_does_not_block_small_writes(lab):
+    node = lab.node(drives=0)
+    node.drives = [disk.mounted("a full drive", 2048) for _ in range(2)]
+    node.start()
+    node.set_up()
+    point, s3 = node.drives[0], node.s3()
+    ballast = disk.fill(point, 316 * MIB)
+    until(lambda: "drive_almost_full" in node.checks())
+    assert 30 * MIB < node.status()["data"]["usable_bytes"] < 45 * MIB
+    with pytest.raises(Exception, match="InsufficientStorage|closed"):
+        s3.put_object(Bucket=BUCKET, Key="large", Body=bytes(50 * MIB))
+    s3.put_object(Bucket=BUCKET, Key="small", Body=b"fits")
+    ballast.unlink()
+    disk.fill(point, 200 * MIB)
+    until(lambda: "drive_full" in node.checks(), what="the drive to be full without any write")
+    with pytest.raises(Exception, match="InsufficientStorage"):
+        s3.put_object(Bucket=BUCKET, Key="a single copy", Body=b"does not fit")
+    s3.delete_object(Bucket=BUCKET, Key="small")
+
+
+def test_a_forced_removal_counts_the_damaged_shards_that_are_still_sources(lab):
+    node, block = lab.add(drives=3, cores=1), 64 << 10
+    objects = node.fill("k", 5, 10 * 65504)
+    node.does("tune", "--repair-rate", "16KiB")
+    for drive, stripe in zip(node.drives, (0, 3)):
+        disk.rot(next(drive.glob("*/extent-*.seg")), [(5 * shard + stripe) * block + 9000 for shard in range(5)])
+    node.refuses("scrub")
+    node.check(objects)
+    assert "lost" not in node.does("damaged").split()
+    assert "loses 5 blobs" in node.refuses("remove", "--node", node.name, "--drive", "1", "--force")

@@ -10,6 +10,8 @@ pub const SEEDS_MIN: u64 = 2000;
 
 /// The states that a run of [`SEEDS_MIN`] seeds must reach.
 pub const REACHED: &[&str] = &[
+    "drive-passed-its-trial",
+    "repair-group-interrupted",
     "quota-exceeded",
     "version-expired",
     "bucket-counted",
@@ -165,6 +167,8 @@ pub const REACHED: &[&str] = &[
 /// The states that such a run may miss, grouped by reason.
 pub const RARE: &[&str] = &[
     "client-left-during-its-commit",
+    "scrub-skipped-a-shard",
+    "written-round-a-slow-drive",
     // These need one particular fault of a cluster at the right moment.
     "command-cancelled",
     "entry-arrived-after-its-deadline",

@@ -4,6 +4,7 @@ import atexit
 import contextlib
 import os
 import subprocess
+import threading
 
 from .server import temp_dir
 from .skips import skip
@@ -15,12 +16,14 @@ def quiet(*command):
     return subprocess.run(command, capture_output=True, text=True)
 
 
-def mounted(test, mib):
-    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. It is unmounted at exit."""
+def mounted(test, mib, on=None):
+    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. It is unmounted at exit.
+
+    Its image lies in the directory `on`, if that is given."""
     if os.geteuid() != 0:
         skip(test, "mounting a file system needs root")
     folder = temp_dir("loop")
-    image, point = folder / "image", folder / "mnt"
+    image, point = (on or folder) / "image", folder / "mnt"
     point.mkdir()
     with open(image, "wb") as out:
         out.truncate(mib * MIB)
@@ -33,6 +36,12 @@ def mounted(test, mib):
             skip(test, f"{command[0]} is not possible here: {done.stderr.strip()}")
     atexit.register(quiet, "umount", "-l", str(point))
     return point
+
+
+def release(point):
+    """Unmounts a file system of `mounted` now, and frees its space."""
+    quiet("umount", "-l", str(point))
+    (point.parent / "image").unlink(missing_ok=True)
 
 
 def free_bytes(point):
@@ -56,6 +65,41 @@ def frozen(point):
         yield
     finally:
         subprocess.run(["fsfreeze", "-u", point], check=True)
+
+
+@contextlib.contextmanager
+def immutable(*paths):
+    """Makes all writes under these paths fail, also to open files, as ext4 does after errors."""
+    subprocess.run(["chattr", "-R", "+i", *paths], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["chattr", "-R", "-i", *paths], check=True)
+
+
+@contextlib.contextmanager
+def limping(point):
+    """Makes each write to a file system wait for up to three seconds, which is too short for a hang."""
+    stop = threading.Event()
+
+    def limp():
+        while not stop.wait(0.3):
+            with frozen(point):
+                stop.wait(3.2)
+
+    thread = threading.Thread(target=limp)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+def rot_extents(drive):
+    """Corrupts every block of the large shards in the first 64 MiB of each of a drive's extent segments."""
+    for path in drive.glob("core-*/extent-*.seg"):
+        rot(path, range(1000, min(path.stat().st_size, 64 * MIB), 32 << 10))
 
 
 def rot(path, offsets):

@@ -1,9 +1,10 @@
 //! A file descriptor that is shared by a file and its operations in flight, and closed on a thread of its drive.
 
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use io_uring::types;
+use rustix::fs::{Mode, OFlags};
 
 use crate::io::host::isolation::Workers;
 
@@ -11,6 +12,8 @@ use crate::io::host::isolation::Workers;
 /// happens on another thread.
 pub struct Descriptor {
     fd: Option<OwnedFd>,
+    /// `Some` if `fd` is open only for reading. It gets a descriptor for writing once the file system allows that.
+    reopened: Option<OnceLock<OwnedFd>>,
     /// The threads of the file's drive.
     pub workers: Arc<Workers>,
 }
@@ -18,7 +21,28 @@ pub struct Descriptor {
 impl Descriptor {
     /// Takes ownership of a descriptor.
     pub fn new(fd: OwnedFd, workers: Arc<Workers>) -> Descriptor {
-        Descriptor { fd: Some(fd), workers }
+        Descriptor { fd: Some(fd), reopened: None, workers }
+    }
+
+    /// Takes ownership of a descriptor that is open only for reading.
+    pub fn read_only(fd: OwnedFd, workers: Arc<Workers>) -> Descriptor {
+        Descriptor { fd: Some(fd), reopened: Some(OnceLock::new()), workers }
+    }
+
+    /// Returns a descriptor of the same file that can be written. It may block.
+    ///
+    /// # Errors
+    /// The file system is still read-only.
+    pub fn writable(&self) -> rustix::io::Result<&OwnedFd> {
+        let Some(reopened) = &self.reopened else { return Ok(self.get()) };
+        if let Some(fd) = reopened.get() {
+            return Ok(fd);
+        }
+        let direct = rustix::fs::fcntl_getfl(self.get())? & OFlags::DIRECT;
+        // The file's own path may lead to another file by now.
+        let path = format!("/proc/self/fd/{}", self.get().as_raw_fd());
+        let fd = rustix::fs::open(path, direct | OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+        Ok(reopened.get_or_init(|| fd))
     }
 
     /// Returns the underlying descriptor.
@@ -35,6 +59,6 @@ impl Descriptor {
 impl Drop for Descriptor {
     fn drop(&mut self) {
         // The same threads open files, so descriptors cannot pile up while they are stuck.
-        self.workers.reads.drop_in_background(self.fd.take());
+        self.workers.reads.drop_in_background((self.fd.take(), self.reopened.take()));
     }
 }

@@ -73,18 +73,31 @@ impl Drop for FileOperations {
     }
 }
 
+/// Opens a file, with direct I/O if the file system has it. Blocking.
+fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
+    let open = |direct| rustix::fs::open(path, flags | direct | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+    match open(OFlags::DIRECT) {
+        Err(Errno::INVAL) => {
+            let buffered = open(OFlags::empty())?;
+            Fallback::BufferedIo.enable(&format!("the file system has no direct I/O: {USE_A_LOCAL_DISK}"));
+            Ok(buffered)
+        }
+        opened => opened,
+    }
+}
+
 /// Makes a system call on one of the threads of `pool`, and repeats it if it was interrupted.
 async fn call_on<T: Send + 'static>(
     pool: &ThreadPool,
     descriptor: &Arc<Descriptor>,
     mut buf: Buf,
-    call: impl Fn(&OwnedFd, &mut [u8]) -> rustix::io::Result<T> + Send + 'static,
+    call: impl Fn(&Descriptor, &mut [u8]) -> rustix::io::Result<T> + Send + 'static,
 ) -> io::Result<(T, Buf)> {
     let in_flight = executor::with(|core| core.files.on_threads.clone());
     let descriptor = descriptor.clone();
     let call = move || {
         let _in_flight = in_flight;
-        let result = retry_on_intr(|| call(descriptor.get(), &mut buf))?;
+        let result = retry_on_intr(|| call(&descriptor, &mut buf))?;
         Ok((result, buf))
     };
     // Boxed, so that its state does not enlarge every caller.
@@ -123,29 +136,24 @@ impl File {
     async fn open_with(path: &Path, flags: OFlags) -> io::Result<File> {
         let workers = workers_of(path);
         let path = path.to_owned();
-        let open = move |direct| {
-            rustix::fs::open(&path, flags | direct | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)
-        };
-        let pool = if flags.contains(OFlags::CREATE) { &workers.changes } else { &workers.reads };
-        let opened = pool.run(move || match open(OFlags::DIRECT) {
-            Err(Errno::INVAL) => {
-                let buffered = open(OFlags::empty())?;
-                Fallback::BufferedIo
-                    .enable(&format!("the file system has no direct I/O: {USE_A_LOCAL_DISK}"));
-                Ok(buffered)
-            }
-            opened => Ok(opened?),
-        });
-        let fd = opened.await?;
+        let creates = flags.contains(OFlags::CREATE);
         let read_slots = executor::with(|core| core.files.read_slots_of(&workers));
-        Ok(File { descriptor: Arc::new(Descriptor::new(fd, workers)), read_slots })
+        let owner = workers.clone();
+        let call = move || match open(&path, flags | OFlags::RDWR) {
+            Err(Errno::ROFS | Errno::PERM) if !creates => {
+                Ok(Descriptor::read_only(open(&path, OFlags::RDONLY)?, owner))
+            }
+            opened => Ok(Descriptor::new(opened?, owner)),
+        };
+        let pool = if creates { &workers.changes } else { &workers.reads };
+        Ok(File { descriptor: Arc::new(pool.run(call).await?), read_slots })
     }
 
     fn workers(&self) -> &Workers {
         &self.descriptor.workers
     }
 
-    /// Opens an existing file for reading and writing.
+    /// Opens an existing file for reading and writing. On a read-only file system, writes fail until that is writable again.
     pub async fn open(path: &Path) -> io::Result<File> {
         File::open_with(path, OFlags::empty()).await
     }
@@ -178,7 +186,7 @@ impl File {
         let descriptor = self.descriptor.clone();
         let read = executor::spawn(async move {
             let _slot = slot;
-            let read = move |fd: &OwnedFd, buf: &mut [u8]| rustix::io::pread(fd, buf, pos);
+            let read = move |file: &Descriptor, buf: &mut [u8]| rustix::io::pread(file.get(), buf, pos);
             call_on(&descriptor.workers.reads, &descriptor, buf, read).await
         });
         read.await.unwrap_or_else(|| Err(io::Error::other("the core is stopping")))
@@ -188,9 +196,9 @@ impl File {
     async fn call<T: Send + 'static>(
         &self,
         pool: &ThreadPool,
-        call: impl Fn(&OwnedFd) -> rustix::io::Result<T> + Send + 'static,
+        call: impl Fn(&Descriptor) -> rustix::io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (result, _) = call_on(pool, &self.descriptor, Buf::empty(), move |fd, _| call(fd)).await?;
+        let (result, _) = call_on(pool, &self.descriptor, Buf::empty(), move |file, _| call(file)).await?;
         Ok(result)
     }
 
@@ -215,7 +223,7 @@ impl File {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
         let Workers { commits, bulk_writes, .. } = self.workers();
         let pool = if buf.len() <= SMALL_WRITE_BYTES { commits } else { bulk_writes };
-        let write = move |fd: &OwnedFd, buf: &mut [u8]| rustix::io::pwrite(fd, buf, pos);
+        let write = move |file: &Descriptor, buf: &mut [u8]| rustix::io::pwrite(file.writable()?, buf, pos);
         let (count, buf) = call_on(pool, &self.descriptor, buf, write).await?;
         if count != buf.len() {
             return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
@@ -225,7 +233,7 @@ impl File {
 
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
-        self.call(&self.workers().commits, |fd| rustix::fs::fdatasync(fd)).await
+        self.call(&self.workers().commits, |file| rustix::fs::fdatasync(file.writable()?)).await
     }
 
     /// Calls `fallocate`. Returns false, and enables `fallback`, if the file system lacks this mode.
@@ -236,7 +244,12 @@ impl File {
         len: u64,
         fallback: Fallback,
     ) -> io::Result<bool> {
-        match self.call(&self.workers().changes, move |fd| rustix::fs::fallocate(fd, mode, pos, len)).await {
+        match self
+            .call(&self.workers().changes, move |file| {
+                rustix::fs::fallocate(file.writable()?, mode, pos, len)
+            })
+            .await
+        {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
                 fallback.enable(&format!("the file system does not support it: {USE_A_LOCAL_DISK}"));
                 Ok(false)
@@ -274,12 +287,12 @@ impl File {
 
     /// Truncates or extends the file to `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
-        self.call(&self.workers().changes, move |fd| rustix::fs::ftruncate(fd, len)).await
+        self.call(&self.workers().changes, move |file| rustix::fs::ftruncate(file.writable()?, len)).await
     }
 
     /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
-        let stat = self.call(&self.workers().reads, |fd| rustix::fs::fstat(fd)).await?;
+        let stat = self.call(&self.workers().reads, |file| rustix::fs::fstat(file.get())).await?;
         u64::try_from(stat.st_size).map_err(io::Error::other)
     }
 

@@ -12,7 +12,8 @@ fn assess(topology: &Topology, group: &Group) -> Assessment {
 fn brute_force(topology: &Topology, group: &Group, level: usize) -> u32 {
     let counts = |(shard, drive): &(usize, &DriveId)| {
         group.damaged >> shard & 1 == 0
-            && [Condition::Up, Condition::Full].contains(&topology.condition(**drive))
+            && [Condition::Up, Condition::Full, Condition::AlmostFull, Condition::Corrupting]
+                .contains(&topology.condition(**drive))
             && !topology.unverified.contains(drive)
     };
     let shards = group.drives.iter().enumerate().filter(counts);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine::io::{Instant, now, sleep, timeout, unix_ms};
+use engine::io::{now, sleep, timeout, unix_ms};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers};
 
@@ -14,9 +14,11 @@ use crate::consensus::runtime;
 use crate::consensus::types::Membership;
 use crate::limits::MEMBERSHIP_INTERVAL;
 use crate::metadata::reader_pool::Readers;
-use crate::state::command::{ChangeMember, Command, CommandKind};
+use crate::state::command::{ChangeMember, ChangeTopology, Command, CommandKind};
+use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::outage::{Observation, OutageClock};
 use crate::state::read;
-use crate::state::record::{Member, MemberState};
+use crate::state::record::{Member, MemberState, SettingsRecord};
 use crate::{Error, Result};
 
 /// A member that has responded within this time is up.
@@ -31,19 +33,18 @@ type Change = ChangeMembers<u64, BasicNode>;
 
 /// Reconciles the membership periodically whenever this node is the leader, until Raft stops.
 pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
-    // When this leader first saw each member down.
-    let mut down_since: BTreeMap<u16, Instant> = BTreeMap::new();
+    let mut outages: BTreeMap<u16, OutageClock> = BTreeMap::new();
     let mut term = 0;
     while raft.is_running() {
         sleep(MEMBERSHIP_INTERVAL).await;
         if raft.leader() != Some(raft.id) {
             continue;
         }
-        // In a new term, another leader may have reached those members in between.
+        // In a new term, the saved totals apply: another leader may have reached the members in between.
         if std::mem::replace(&mut term, raft.group.metrics().borrow_watched().current_term) != term {
-            down_since.clear();
+            outages.clear();
         }
-        let round = timeout(ROUND_TIMEOUT, reconcile(&raft, &readers, &mut down_since)).await;
+        let round = timeout(ROUND_TIMEOUT, reconcile(&raft, &readers, &mut outages)).await;
         if let Err(error) = round.unwrap_or(Err(Error::OutcomeUnknown)) {
             tracing::warn!("cannot update the Raft membership, and will retry: {error}");
         }
@@ -54,7 +55,7 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
 async fn reconcile(
     raft: &RaftHandle,
     readers: &Readers,
-    down_since: &mut BTreeMap<u16, Instant>,
+    outages: &mut BTreeMap<u16, OutageClock>,
 ) -> Result<()> {
     // A new leader's rows may lack members that vote already. The monitor reports a lost quorum.
     let Some(index) = raft.local_read_index(None).await else { return Ok(()) };
@@ -76,20 +77,23 @@ async fn reconcile(
     };
     let membership = metrics.membership_config.membership();
     let may_vote = |member: u16| membership.voter_ids().any(|voter| voter == u64::from(member));
-    down_since.retain(|member, _| !is_up((*member).into()));
+    let mut commands = Vec::new();
     for member in &members {
-        let down_for = (!is_up(member.number.into()))
-            .then(|| down_since.entry(member.number).or_insert_with(now).elapsed());
-        let to = match (member.record.state(), down_for) {
-            (MemberState::Active, Some(time)) if time > settings.out_delay() => MemberState::Out,
-            (MemberState::Leaving, _) if !may_vote(member.number) => MemberState::Removed,
-            (MemberState::Out, None) => MemberState::Active,
-            _ => continue,
-        };
-        engine::reach!("member-out-or-back");
-        let change = ChangeMember { number: member.number.into(), from: member.record.state, to: to.into() };
-        let command = Command::new([0; 16], CommandKind::ChangeMember(change));
-        let result = raft.propose(Proposal::of(unix_ms(), vec![command])).await;
+        let clock = outages
+            .entry(member.number)
+            .or_insert_with(|| OutageClock::resume(member.record.outage_ms, now()));
+        commands.extend(change_of(
+            member,
+            is_up(member.number.into()),
+            may_vote(member.number),
+            clock,
+            &settings,
+        ));
+    }
+    // A change of a state comes before the saving of a time.
+    if let Some(kind) = commands.into_iter().min_by_key(|kind| matches!(kind, CommandKind::ChangeTopology(_)))
+    {
+        let result = raft.propose(Proposal::of(unix_ms(), vec![Command::new([0; 16], kind)])).await;
         return if result == ProposalResult::Committed { Ok(()) } else { Err(Error::OutcomeUnknown) };
     }
     let stays = |member: &&Member| member.record.is_counted();
@@ -108,6 +112,41 @@ async fn reconcile(
         changed.map_err(|error| Error::Refused(error.to_string()))?;
     }
     Ok(())
+}
+
+/// Updates a member's clock, and returns the command that its record needs.
+fn change_of(
+    member: &Member,
+    is_up: bool,
+    may_vote: bool,
+    clock: &mut OutageClock,
+    settings: &SettingsRecord,
+) -> Option<CommandKind> {
+    let state = member.record.state();
+    let delay = settings.out_delay();
+    let observation = match state {
+        MemberState::Out => Observation::Out,
+        MemberState::Active if !is_up => Observation::Down,
+        _ => Observation::Up,
+    };
+    clock.observe(observation, now(), delay);
+    let to = match state {
+        MemberState::Active if clock.is_overdue(delay) => MemberState::Out,
+        MemberState::Leaving if !may_vote => MemberState::Removed,
+        MemberState::Out if is_up => MemberState::Active,
+        MemberState::Active | MemberState::Out if settings.generation() >= SAFEGUARD_GENERATION => {
+            let outage_ms = clock.to_save(member.record.outage_ms, delay)?;
+            return Some(CommandKind::ChangeTopology(ChangeTopology::save_outage(
+                member.number,
+                None,
+                outage_ms,
+            )));
+        }
+        _ => return None,
+    };
+    engine::reach!("member-out-or-back");
+    let change = ChangeMember { number: member.number.into(), from: member.record.state, to: to.into() };
+    Some(CommandKind::ChangeMember(change))
 }
 
 /// Returns the next change towards the membership that the member records specify, and whether demoted voters stay as

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use engine::buf::Buf;
-use engine::io::{ALIGNMENT, WriteSource, align_up, now, remove_file, sleep, spawn, sync_dir};
+use engine::io::{ALIGNMENT, IoSource, align_up, now, remove_file, sleep, spawn, sync_dir};
 use engine::limits::METADATA_STORE_RESERVE_BYTES;
 
 use super::record::LogRecord;
@@ -111,8 +111,8 @@ impl Wal {
         let len = buf.len() as u64;
         let start = if fresh { 0 } else { position };
         let disk = &self.0.config.disk;
-        disk.track(WriteSource::RaftLog, file.write_at(buf, start)).await?;
-        disk.track(WriteSource::RaftLog, file.sync_data()).await?;
+        disk.track(IoSource::RaftLog, file.write_at(buf, start)).await?;
+        disk.track(IoSource::RaftLog, file.sync_data()).await?;
         let state = &mut *self.0.state.borrow_mut();
         state.sequence += 1;
         state.position = start + len;

@@ -172,6 +172,7 @@ impl<R: Reader> Session<'_, R> {
             (record.node_id, record.joined_ms) = (known.node_id, known.joined_ms);
             (record.zone, record.host) = (known.zone.clone(), known.host.clone());
             record.capacity_bytes = known.capacity_bytes;
+            record.outage_ms = known.outage_ms;
             record.drives = merge_drives(&known.drives, record.drives);
             if known.state() != MemberState::Joining {
                 record.state = known.state;

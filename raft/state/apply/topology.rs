@@ -20,7 +20,7 @@ impl ChangeTopology {
     /// Returns a member's record after this change, without any check of the stored data; `None` if the member or drive was
     /// removed or never existed. A change that is already in effect returns the same record.
     pub fn applied_to(&self, member: &MemberRecord) -> Option<MemberRecord> {
-        use TopologyChange::{Drain, MarkIn, MarkOut, Remove, Undrain};
+        use TopologyChange::{Drain, MarkIn, MarkOut, Remove, SaveOutage, Undrain};
         let mut member = Some(member.clone()).filter(|member| member.state() != MemberState::Removed)?;
         let Some(number) = self.drive else {
             let state = match (self.change(), member.state()) {
@@ -35,6 +35,9 @@ impl ChangeTopology {
                 (_, state) => state,
             };
             member.set_state(state);
+            if self.change() == SaveOutage {
+                member.outage_ms = self.outage_ms;
+            }
             return Some(member);
         };
         let is_named =
@@ -48,6 +51,9 @@ impl ChangeTopology {
             (_, state) => state,
         };
         drive.set_state(state);
+        if self.change() == SaveOutage {
+            drive.outage_ms = self.outage_ms;
+        }
         drive.is_retired &= state == DriveState::Draining;
         Some(member)
     }

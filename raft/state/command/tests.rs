@@ -123,6 +123,7 @@ fn topology() -> [CommandKind; 5] {
             accepted_profile: Some(StatedProfile::default()),
             unavailable_drives: vec![2],
             expected_drives: Vec::new(),
+            outage_ms: 0,
         }),
         CommandKind::ChangeLabels(ChangeLabels {
             node: 3,
@@ -147,11 +148,11 @@ fn topology() -> [CommandKind; 5] {
 
 #[test]
 fn the_numbers_of_topology_changes_are_frozen_and_a_later_one_is_not_taken_for_a_drain() {
-    use TopologyChange::{Drain, MarkIn, MarkOut, Remove, Undrain};
-    assert_eq!([Drain, Undrain, Remove, MarkOut, MarkIn].map(i32::from), [0, 1, 2, 3, 4]);
+    use TopologyChange::{Drain, MarkIn, MarkOut, Remove, SaveOutage, Undrain};
+    assert_eq!([Drain, Undrain, Remove, MarkOut, MarkIn, SaveOutage].map(i32::from), [0, 1, 2, 3, 4, 5]);
     let of =
         |change| command(CommandKind::ChangeTopology(ChangeTopology { change, ..ChangeTopology::default() }));
-    assert!(of(4).is_known() && !of(5).is_known());
+    assert!(of(5).is_known() && !of(6).is_known());
 }
 
 /// Encodes a log entry as earlier releases did: the version byte and one command.

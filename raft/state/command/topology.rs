@@ -18,6 +18,8 @@ pub enum TopologyChange {
     MarkOut = 3,
     /// Use a drive that was out again.
     MarkIn = 4,
+    /// Save the time for which it has been down. Since generation 8.
+    SaveOutage = 5,
 }
 
 /// Changes the state of a node or of one of its drives. Repeating it changes nothing.
@@ -51,6 +53,9 @@ pub struct ChangeTopology {
     /// change is refused once they differ. Since generation 8.
     #[prost(uint32, repeated, tag = "9")]
     pub expected_drives: Vec<u32>,
+    /// The time that [`TopologyChange::SaveOutage`] saves, milliseconds.
+    #[prost(uint64, tag = "10")]
+    pub outage_ms: u64,
 }
 
 /// The protection that a layout gives to new blobs.
@@ -144,4 +149,12 @@ pub struct SaveScrub {
     /// Its progress.
     #[prost(message, required, tag = "2")]
     pub progress: ScrubRecord,
+}
+
+impl ChangeTopology {
+    /// Builds the command that saves the time for which a node, or one of its drives, has been down.
+    pub fn save_outage(node: u16, drive: Option<u32>, outage_ms: u64) -> ChangeTopology {
+        let change = TopologyChange::SaveOutage.into();
+        ChangeTopology { node: node.into(), drive, change, outage_ms, ..ChangeTopology::default() }
+    }
 }

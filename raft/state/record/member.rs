@@ -56,6 +56,9 @@ pub struct DriveRecord {
     /// Equal for the drives of one node that share a file system; 0 if it shares none. Since generation 8.
     #[prost(uint32, tag = "6")]
     pub file_system: u32,
+    /// The saved total of its [`OutageClock`](crate::state::outage::OutageClock), milliseconds. Since generation 8.
+    #[prost(uint64, tag = "7")]
+    pub outage_ms: u64,
 }
 
 /// A node of the cluster. Its number is in the row's key.
@@ -114,6 +117,9 @@ pub struct MemberRecord {
     /// Apply decides this. Since generation 8.
     #[prost(uint32, tag = "17")]
     pub expected_drives: u32,
+    /// The saved total of its [`OutageClock`](crate::state::outage::OutageClock), milliseconds. Since generation 8.
+    #[prost(uint64, tag = "18")]
+    pub outage_ms: u64,
 }
 
 impl MemberRecord {

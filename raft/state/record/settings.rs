@@ -129,7 +129,7 @@ impl Record for SettingsRecord {
 /// The saved progress of one node's scrub.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ScrubRecord {
-    /// The key in the placement index at which the current pass continues; empty at its start.
+    /// The key in the placement index at which the current pass continues on the drive that is last; empty at its start.
     #[prost(bytes = "vec", tag = "1")]
     pub cursor: Vec<u8>,
     /// When the current pass started, milliseconds since 1970.
@@ -150,6 +150,9 @@ pub struct ScrubRecord {
     /// When that pass ended, milliseconds since 1970; 0 if none has.
     #[prost(uint64, tag = "7")]
     pub last_finished_ms: u64,
+    /// The keys at which it continues on the drives that are ahead of `cursor`, by their numbers. Since generation 8.
+    #[prost(btree_map = "uint32, bytes", tag = "8")]
+    pub drive_cursors: std::collections::BTreeMap<u32, Vec<u8>>,
 }
 
 /// The findings of one pass of a node's scrub.
@@ -164,7 +167,7 @@ pub struct ScrubFindings {
     /// Shards that are missing or corrupt.
     #[prost(uint64, tag = "3")]
     pub damaged: u64,
-    /// Shards that were not read, because their drive was missing or faulty.
+    /// Shards that were not read, because their drive was missing or faulty, or did not respond.
     #[prost(uint64, tag = "4")]
     pub skipped: u64,
 }

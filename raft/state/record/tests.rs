@@ -218,8 +218,14 @@ fn the_bytes_of_the_placement_index_are_frozen() {
 #[test]
 fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
     let state = DriveState::Draining.into();
-    let drives =
-        vec![DriveRecord { number: 1, path: "/d".into(), capacity_bytes: 300, state, is_retired: true }];
+    let drives = vec![DriveRecord {
+        number: 1,
+        path: "/d".into(),
+        capacity_bytes: 300,
+        state,
+        is_retired: true,
+        ..DriveRecord::default()
+    }];
     let state = MemberState::Leaving.into();
     assert_golden(
         &MemberRecord { state, drives, is_replacement: true, ..MemberRecord::default() },
@@ -251,6 +257,7 @@ fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
         current: ScrubFindings { shards: 5, bytes: 6, damaged: 7, skipped: 8 },
         last: ScrubFindings::default(),
         last_finished_ms: 9,
+        ..ScrubRecord::default()
     };
     assert_golden(&scrub, GOLDEN_SCRUB);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use engine::drives::DriveStatus;
 use engine::ids::NodeId;
-use engine::io::{self, Fallback, spawn_urgent, timeout, unix_ms};
+use engine::io::{self, Fallback, Integrity, IoSource, spawn_urgent, timeout, unix_ms};
 use engine::placement::layout::{Layout, Policy, Role};
 use engine::placement::plan::{Condition, Reason, Topology};
 use engine::placement::redundancy::{Redundancy, State};
@@ -16,8 +16,8 @@ use prost::Message;
 use raft::state::record::{self, DriveRecord};
 
 use super::{
-    Data, DiskFault, Drive, DriveState, Encryption, IoBackend, Job, LinkFault, Member, MemberRole,
-    MemberState, Pending, Raft, Status, cores, eta_seconds, tolerance, verdict,
+    Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job, LinkFault, Member,
+    MemberRole, MemberState, Pending, Raft, Status, cores, eta_seconds, space, tolerance, verdict,
 };
 use crate::admin::Admin;
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
@@ -139,7 +139,7 @@ fn build(
         warnings: stats.health().warnings,
         drive_notes: admin.drive_notes.clone(),
         fallbacks: Fallback::describe_all(),
-        suspect_shards: admin.drives.suspects.waiting() as u64,
+        suspect_shards: admin.drives.suspects_waiting() as u64,
         io: if Fallback::Epoll.is_enabled() { IoBackend::Epoll } else { IoBackend::IoUring }.into(),
         data: Data { is_current, ..data(admin, topology, redundancy, &members) },
         members,
@@ -251,13 +251,12 @@ fn drives(
 ) -> Vec<Drive> {
     let describe = |record: &DriveRecord| {
         let id = DriveId::new(member.number, record.number as u16);
-        let DriveStatus { fault, is_full, is_slow, .. } =
-            admin.peers.cluster.drive_status(id).unwrap_or_default();
-        let (stored, report) =
-            (redundancy.drives.get(&id).copied().unwrap_or_default(), reported(reports, id));
-        let disk = admin.drives.position(id).map(|at| &admin.drives.all()[at].disk);
-        let free = disk.filter(|_| fault.is_none()).and_then(|disk| disk.free_bytes());
-        let cause = disk.and_then(|disk| disk.missing_cause()).map(str::to_owned);
+        let status = admin.peers.cluster.drive_status(id).unwrap_or_default();
+        let stored = redundancy.drives.get(&id).copied().unwrap_or_default();
+        let own = match admin.drives.position(id) {
+            Some(at) => own_drive(&admin.drives.all()[at].disk, status),
+            None => reported(reports, id).cloned().unwrap_or_default(),
+        };
         let state = match topology.layout.drive(id).map(|drive| drive.role) {
             Some(Role::Active) => DriveState::Active,
             Some(Role::Out) => DriveState::Out,
@@ -267,16 +266,18 @@ fn drives(
             number: record.number,
             path: record.path.clone(),
             state: state.into(),
-            fault: report.and_then(|own| own.fault).or(fault.map(fault_number)),
-            cause: cause.or_else(|| report?.cause.clone()),
+            fault: own.fault.or(status.fault.map(fault_number)),
             verified: topology.is_verified(id)
                 || (topology.condition(id) == Condition::Skipped && !topology.unverified.contains(&id)),
-            full: is_full || report.is_some_and(|own| own.full),
-            slow: is_slow || report.is_some_and(|own| own.slow),
+            full: status.is_full || own.full,
+            slow: status.is_slow || own.slow,
+            unstable: status.is_unstable || own.unstable,
+            corrupting: status.is_corrupting || own.corrupting,
             capacity_bytes: record.capacity_bytes,
-            used_bytes: stored.bytes,
-            free_bytes: free.or_else(|| report?.free_bytes),
+            // The drive's own figure is up to a second old.
+            used_bytes: stored.bytes.max(own.used_bytes),
             shards: stored.blobs,
+            ..own
         }
     };
     member
@@ -288,13 +289,41 @@ fn drives(
         .collect()
 }
 
+/// Returns what only this node knows of one of its drives.
+fn own_drive(disk: &io::DiskSpace, status: DriveStatus) -> Drive {
+    let history = disk.history();
+    let device = disk.device().cloned().unwrap_or_default();
+    let micros = |source| disk.latency(source).map(|latency| latency.as_micros() as u64);
+    let free_bytes = disk.free_bytes().filter(|_| status.fault.is_none());
+    Drive {
+        cause: disk.missing_cause().map(str::to_owned),
+        used_bytes: if disk.missing_cause().is_some() { 0 } else { disk.usage().live_bytes },
+        free_bytes,
+        room_bytes: free_bytes.and(status.room_bytes),
+        device: device.name,
+        serial: device.serial,
+        file_system_id: device.file_system_id,
+        counts: Some(DriveCounts {
+            read_errors: history.read_errors,
+            write_errors: history.write_errors,
+            corrupt_shards: history.corrupt_shards,
+            slow_operations: history.slow_operations,
+            hangs: history.hangs,
+            read_latency_us: micros(IoSource::Reads),
+            write_latency_us: micros(IoSource::Segments),
+            recently_corrupt: history.integrity() != Integrity::Sound,
+        }),
+        ..Drive::default()
+    }
+}
+
 fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[Member]) -> Data {
     let (totals, settings) = (admin.metadata.census().totals(), admin.metadata.settings());
     let [healthy, misplaced, degraded, critical, unavailable, lost] =
         State::ALL.map(|it| redundancy.count(it).into());
     let [repair, drain, spread, optimize, rebalance] = redundancy.work.map(Into::into);
     let drives = || members.iter().flat_map(|member| &member.drives);
-    let active = drives().filter(|drive| drive.state() == DriveState::Active);
+    let space = space::of(members, topology.layout.profile());
     Data {
         is_current: false,
         // The layout is empty only before a new node has read its metadata.
@@ -306,7 +335,8 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         objects: totals.objects,
         object_bytes: totals.object_bytes,
         used_bytes: drives().map(|drive| drive.used_bytes).sum(),
-        free_bytes: active.filter_map(|drive| drive.free_bytes).sum(),
+        free_bytes: space.free_bytes,
+        usable_bytes: space.usable_bytes,
         healthy,
         misplaced,
         degraded,

@@ -145,10 +145,10 @@ pub struct Data {
     /// Their size, bytes.
     #[prost(uint64, tag = "7")]
     pub object_bytes: u64,
-    /// The size of all shards, bytes.
+    /// The space that all shards take, bytes.
     #[prost(uint64, tag = "8")]
     pub used_bytes: u64,
-    /// The free space of the active drives whose nodes have reported it, bytes.
+    /// The free space of the active drives whose nodes have reported it, bytes. A file system counts once.
     #[prost(uint64, tag = "9")]
     pub free_bytes: u64,
     /// All shards are available, and spread as well as the drives allow.
@@ -194,6 +194,9 @@ pub struct Data {
     /// The default profile, if an earlier one applies in its place because that tolerates more failures.
     #[prost(string, optional, tag = "23")]
     pub weaker_default: Option<String>,
+    /// An estimate of the large objects that still fit on those drives, after parity and reserves, bytes.
+    #[prost(uint64, tag = "24")]
+    pub usable_bytes: u64,
 }
 
 impl Data {
@@ -243,13 +246,13 @@ pub struct Drive {
     /// Whether it works, and has compared its contents with the placement index since its node started.
     #[prost(bool, tag = "6")]
     pub verified: bool,
-    /// Whether it recently had no room for new data.
+    /// Whether it has no room for new objects.
     #[prost(bool, tag = "7")]
     pub full: bool,
     /// The size of its file system, bytes.
     #[prost(uint64, tag = "8")]
     pub capacity_bytes: u64,
-    /// The size of the shards that records place on it, bytes.
+    /// The space that its shards take, with checksums and padding, bytes; a lower bound unless its node has reported it.
     #[prost(uint64, tag = "9")]
     pub used_bytes: u64,
     /// The free space of its file system, bytes; absent unless its node has reported it.
@@ -258,9 +261,67 @@ pub struct Drive {
     /// The number of shards that records place on it.
     #[prost(uint64, tag = "11")]
     pub shards: u64,
-    /// Whether it takes half a second or more to write one page.
+    /// Whether it takes half a second or more to write one page, or a second for every write.
     #[prost(bool, tag = "12")]
     pub slow: bool,
+    /// Whether it has hung or failed repeatedly, and has not worked for long since.
+    #[prost(bool, tag = "13")]
+    pub unstable: bool,
+    /// Whether it keeps corrupting shards, so that it gets no new ones.
+    #[prost(bool, tag = "14")]
+    pub corrupting: bool,
+    /// The room for the shards of new objects, bytes; absent unless its node has reported it.
+    #[prost(uint64, optional, tag = "15")]
+    pub room_bytes: Option<u64>,
+    /// The name of its block device, if the system tells it.
+    #[prost(string, optional, tag = "16")]
+    pub device: Option<String>,
+    /// The serial number of its disk, if the system tells it.
+    #[prost(string, optional, tag = "17")]
+    pub serial: Option<String>,
+    /// Equal for all drives on one file system; 0 if it is unknown.
+    #[prost(fixed64, tag = "18")]
+    #[serde(skip)]
+    pub file_system_id: u64,
+    /// Its faults and its latency; absent unless its node has reported them.
+    #[prost(message, optional, tag = "19")]
+    pub counts: Option<DriveCounts>,
+}
+
+/// The faults of a drive over its whole life, and its recent latency.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct DriveCounts {
+    /// Reads that returned an error.
+    #[prost(uint64, tag = "1")]
+    pub read_errors: u64,
+    /// Writes and syncs that returned an error, other than for lack of space.
+    #[prost(uint64, tag = "2")]
+    pub write_errors: u64,
+    /// Shards that were found corrupt or unreadable.
+    #[prost(uint64, tag = "3")]
+    pub corrupt_shards: u64,
+    /// Operations that took a second or more.
+    #[prost(uint64, tag = "4")]
+    pub slow_operations: u64,
+    /// How often it has hung.
+    #[prost(uint64, tag = "5")]
+    pub hangs: u64,
+    /// The mean duration of its recent reads, µs; absent before the first.
+    #[prost(uint64, optional, tag = "6")]
+    pub read_latency_us: Option<u64>,
+    /// The same for its writes and syncs.
+    #[prost(uint64, optional, tag = "7")]
+    pub write_latency_us: Option<u64>,
+    /// Whether it has had a burst of corrupt shards, and no clean scrub since.
+    #[prost(bool, tag = "8")]
+    pub recently_corrupt: bool,
+}
+
+impl DriveCounts {
+    /// Whether any fault was counted. Slow operations are none.
+    pub fn has_faults(&self) -> bool {
+        self.read_errors > 0 || self.write_errors > 0 || self.corrupt_shards > 0 || self.hangs > 0
+    }
 }
 
 /// A background job, summed over the nodes that responded. Counters start at zero with each process.

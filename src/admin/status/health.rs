@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use engine::drives::repair_headroom;
 use engine::limits::RESERVE_BYTES;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -130,6 +131,11 @@ pub fn why_stuck(status: &Status) -> (String, &'static str) {
         }
     } else if status.data.skips_drives {
         ("some drives are behind a failing link".to_owned(), "check the network between the nodes")
+    } else if active().any(|(_, drive)| drive.corrupting) {
+        (
+            "a drive keeps corrupting shards, and no other may take them".to_owned(),
+            "replace it, or add a drive or a node",
+        )
     } else if active().any(|(_, drive)| drive.full) {
         (
             "the drives that could take their shards are full".to_owned(),
@@ -388,14 +394,32 @@ fn is_unverified(status: &Status, member: &Member, drive: &Drive) -> bool {
     own.flat_map(|it| &it.drives).any(|it| it.number == drive.number && !it.verified)
 }
 
+/// Names a drive so that an operator can find its disk.
+fn drive_name(member: &Member, drive: &Drive) -> String {
+    let device = drive.device.as_ref().map(|device| format!(", device {device}")).unwrap_or_default();
+    let serial = drive.serial.as_ref().map(|serial| format!(", serial number {serial}")).unwrap_or_default();
+    format!("drive {} of {} ({}{device}{serial})", drive.number, member.name, drive.path)
+}
+
 fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
-    let name = format!("drive {} of {} ({})", drive.number, member.name, drive.path);
+    let name = drive_name(member, drive);
     let flags = format!("--node {} --drive {}", member.name, drive.number);
+    let replace = format!(
+        "check dmesg and its SMART data; if it is failing, run `hamster drain {flags}` and replace it"
+    );
+    if let Some(counts) = drive.counts.filter(|counts| counts.recently_corrupt && !drive.corrupting) {
+        let message = format!("{name} has had {}", counted(counts.corrupt_shards, "corrupt shard"));
+        health.add(Severity::Ok, "drive_had_corruption", message, &replace);
+    }
     let mut warn = |check, problem: &str, next_step: &str| {
         health.add(Severity::Warn, check, format!("{name} {problem}"), next_step);
     };
-    let is_low =
-        |free: &u64| *free < RESERVE_BYTES + free.saturating_add(drive.used_bytes) / ALMOST_FULL_DIVISOR;
+    let is_low = |free: &u64| {
+        *free
+            < RESERVE_BYTES
+                + repair_headroom(drive.capacity_bytes)
+                + free.saturating_add(drive.used_bytes) / ALMOST_FULL_DIVISOR
+    };
     let make_room = "add a drive or a node, enlarge it, or delete objects";
     if drive.fault.is_some() {
         let (fault, action) = match drive.fault() {
@@ -407,6 +431,15 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
         let next_step =
             format!("{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it");
         warn("drive_fault", &format!("is {fault}{cause}"), &next_step);
+    } else if drive.corrupting {
+        let next_step = format!(
+            "replace it, or run `hamster drain {flags}` and remove it; if the cause is mended, a clean `hamster scrub` takes it back"
+        );
+        warn(
+            "drive_corrupting",
+            "keeps corrupting shards, so they move to other drives where there is room",
+            &next_step,
+        );
     } else if is_unverified(status, member, drive) {
         warn(
             "drive_unverified",
@@ -425,10 +458,10 @@ fn drive(health: &mut Health, status: &Status, member: &Member, drive: &Drive) {
         }
     } else if drive.state() == DriveState::Out && member.state() != MemberState::Out {
         warn("drive_out", "is marked out", "wait: it works again, and becomes active shortly");
+    } else if drive.unstable {
+        warn("drive_unstable", "hangs or fails again and again: requests prefer other drives", &replace);
     } else if drive.slow {
-        let next_step =
-            format!("check dmesg and its load; if it is failing, run `hamster drain {flags}` and replace it");
-        warn("drive_slow", "is slow: reads prefer other drives, and writes wait for it", &next_step);
+        warn("drive_slow", "is slow: requests prefer other drives", &replace);
     } else if drive.full {
         warn("drive_full", "is full", make_room);
     } else if let Some(free) = drive.free_bytes.filter(is_low) {

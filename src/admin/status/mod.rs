@@ -6,11 +6,12 @@ mod data;
 #[cfg(test)]
 pub(crate) mod examples;
 pub mod health;
+mod space;
 pub(super) mod tolerance;
 
 pub(super) use collect::{get, local, with_peers};
 pub(super) use data::eta_seconds;
-pub use data::{Count, Data, Drive, DriveState, Job, Pending, Tolerates};
+pub use data::{Count, Data, Drive, DriveCounts, DriveState, Job, Pending, Tolerates};
 pub use health::{Check, Health, Severity, bad_links, faulty_links, verdict};
 use raft::Role;
 use raft::state::record::EncryptionRecord;

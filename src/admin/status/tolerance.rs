@@ -13,9 +13,11 @@ use super::{Member, Status, Tolerates, bad_links};
 /// The number of partitions that stand for all. They differ only if the failure domains have unequal sizes.
 const SAMPLED_PARTITIONS: usize = 32;
 
-/// Whether a write is attempted at all. As a last resort it uses drives behind failing links.
+/// Whether a write is attempted at all. As a last resort it uses drives behind failing links, and corrupting ones.
 pub fn attempts_writes(topology: &Topology) -> bool {
-    let has_room = |drive| matches!(topology.condition(drive), Condition::Up | Condition::Skipped);
+    let has_room = |drive| {
+        matches!(topology.condition(drive), Condition::Up | Condition::Skipped | Condition::Corrupting)
+    };
     topology.layout.place(0, topology.layout.profile(), has_room).is_some()
 }
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use engine::limits::RESERVE_BYTES;
 use engine::placement::group::{BlobCount, Group};
-use engine::placement::layout::{Layout, LayoutDrive, Policy, Role};
+use engine::placement::layout::{Layout, LayoutDrive, Role};
 use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
 use engine::placement::{DriveId, Profile};
 
@@ -128,7 +128,7 @@ impl Forecast {
                 Action::Reencode { profile, .. } => count.bytes.div_ceil(profile.k.into()),
             };
             for (at, condition) in self.limited.conditions.iter_mut().enumerate() {
-                if condition.is_available() {
+                if condition.is_available() && *condition != Condition::Corrupting {
                     *condition = if self.room[at] < size { Condition::Full } else { Condition::Up };
                 }
             }
@@ -197,6 +197,7 @@ fn next_action(topology: &Topology, group: &Group) -> Option<Action> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use engine::placement::layout::Policy;
 
     const PINNED: Policy =
         Policy { pinned: Some(Profile { k: 2, m: 1 }), kept: None, optimize_to: None, is_legacy: false };

@@ -20,13 +20,19 @@ pub fn table(status: &Status) -> String {
     let heads = ["member", "name", "host", "zone", "role", "state", "seen by", "contact", "used", "capacity"];
     page.table(heads, status.members.iter().map(|member| member_row(status, member)));
     let has_problem = |drive: &Drive| {
-        drive.fault.is_some() || drive.full || drive.slow || drive.state() != DriveState::Active
+        drive.fault.is_some()
+            || drive.full
+            || drive.slow
+            || drive.unstable
+            || drive.corrupting
+            || drive.state() != DriveState::Active
     };
     if status.members.iter().any(|member| member.drives.len() > 1 || member.drives.iter().any(has_problem)) {
         let rows =
             status.members.iter().flat_map(|member| member.drives.iter().map(|it| drive_row(member, it)));
         page.table(["node", "drive", "path", "state", "shards", "used", "free", "capacity"], rows);
     }
+    drive_faults(&mut page, status);
     // The planner is busy whenever one of its jobs is.
     let is_shown =
         |job: &&Job| job.running && job.name != "planner" || job.error_within(RECENT_ERROR).is_some();
@@ -71,7 +77,11 @@ fn data(page: &mut Page, status: &Status) {
     let scope = if data.tolerates.drives > 0 { " (drives: of object data, not of metadata)" } else { "" };
     page.paragraph("tolerates", &format!("{}{scope}", data.tolerates));
     let (used, free) = (bytes(data.used_bytes), bytes(data.free_bytes));
-    page.paragraph("space", &format!("{used} used, {free} free, profile {}", data.profile));
+    let usable = bytes(data.usable_bytes);
+    page.paragraph(
+        "space",
+        &format!("{used} used, {free} free, room for {usable} of objects, profile {}", data.profile),
+    );
     let (buckets, objects) = (counted(data.buckets, "bucket"), counted(data.objects, "object"));
     page.paragraph("data", &format!("{buckets}, {objects}, {}", bytes(data.object_bytes)));
     let states = data.by_state().filter(|(_, count)| count.blobs > 0);
@@ -156,7 +166,9 @@ fn drive_row(member: &Member, drive: &Drive) -> [String; 8] {
     let condition = match drive.fault {
         _ if !member.reachable => Some("down".to_owned()),
         Some(_) => Some(json_name(drive.fault())),
+        None if drive.corrupting => Some("corrupting".to_owned()),
         None if !drive.verified => Some("unverified".to_owned()),
+        None if drive.unstable => Some("unstable".to_owned()),
         None if drive.slow => Some("slow".to_owned()),
         None => drive.full.then(|| "full".to_owned()),
     };
@@ -174,6 +186,35 @@ fn drive_row(member: &Member, drive: &Drive) -> [String; 8] {
         drive.free_bytes.map_or("-".to_owned(), bytes),
         bytes(drive.capacity_bytes),
     ]
+}
+
+/// Lists the counts and the latency of the drives that have ever had a fault, or are slow.
+fn drive_faults(page: &mut Page, status: &Status) {
+    let millis =
+        |micros: Option<u64>| micros.map_or("-".to_owned(), |micros| format!("{:.1}", micros as f64 / 1e3));
+    let mut rows = Vec::new();
+    for member in &status.members {
+        for drive in &member.drives {
+            let Some(counts) = drive.counts.filter(|counts| counts.has_faults() || drive.slow) else {
+                continue;
+            };
+            rows.push([
+                member.name.clone(),
+                drive.number.to_string(),
+                drive.device.clone().unwrap_or("-".to_owned()),
+                (counts.read_errors + counts.write_errors).to_string(),
+                counts.corrupt_shards.to_string(),
+                counts.hangs.to_string(),
+                counts.slow_operations.to_string(),
+                millis(counts.read_latency_us),
+                millis(counts.write_latency_us),
+            ]);
+        }
+    }
+    if !rows.is_empty() {
+        let heads = ["node", "drive", "device", "errors", "corrupt", "hangs", "slow", "read ms", "write ms"];
+        page.table(heads, rows);
+    }
 }
 
 fn jobs(page: &mut Page, status: &Status, jobs: &[&Job]) {

@@ -7,7 +7,7 @@
 //! |     | found                                                 | meaning                          | action                                             |
 //! |-----|-------------------------------------------------------|----------------------------------|----------------------------------------------------|
 //! | V1  | no `--drive`, and no drive on record                  | the default                      | the data directory is the drive                    |
-//! | V2  | an empty or absent directory at a new path            | a new drive                      | add it; retire the data directory's default drive  |
+//! | V2  | an empty directory at a new path                      | a new drive                      | add it; retire the data directory's default drive  |
 //! | V3  | a drive on record, at any path                        | mounted as before, or elsewhere  | use it                                             |
 //! | V4  | an empty or absent directory where a drive was        | unmounted, wiped or replaced     | the drive is missing; nothing is written           |
 //! | V5  | as V4, with `--replaces-drive`                        | a new disk                       | add it; retire the old drive                       |
@@ -20,8 +20,11 @@
 //! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it, if `recover` or `join` has claimed it      |
 //! | V13 | as V12, but unclaimed, even if a `--drive` names it   | perhaps a test of a backup       | the drive is missing; nothing is written           |
 //! | V14 | as V8, but it has stores and the record was rebuilt   | it is newer than the backup      | skip it until it is claimed; nothing is written    |
+//! | V15 | as V2 or V5, but the directory does not exist         | a typing error, or no mount      | refuse, unless it is in or beside the data directory |
 
 mod adopt;
+pub mod device;
+mod history;
 mod probe;
 
 use std::collections::BTreeMap;
@@ -30,6 +33,7 @@ use std::path::{Path, PathBuf};
 
 pub(super) use adopt::marker_owners;
 pub use adopt::{numbers, owner};
+pub use history::HistoryKeeper;
 pub use probe::MARKER_FILE;
 use probe::{Found, Marker, Opened};
 
@@ -172,7 +176,7 @@ impl DataDir {
             last_recorded: old.last_number,
             added: 0,
         };
-        matcher.match_directories(&given);
+        matcher.match_directories(&given, &self.path)?;
         let probe_count = matcher.check_age(&self.path)?;
         matcher.match_data_dir(names_data_dir, given.is_empty());
         matcher.retire_replaced()?;
@@ -182,6 +186,21 @@ impl DataDir {
             self.write_drives(&record)?;
         }
         Ok(Drives { probe_count: self.count_start(&drives, probe_count), ..drives })
+    }
+
+    /// Deletes the segments in the data directory, once that is no drive any more. What cannot be deleted waits for the next start.
+    pub fn remove_stores(&self) {
+        let remove = || {
+            for store in super::core_dirs(&self.path)? {
+                let path = engine::segment::core_dir(&self.path, store);
+                std::fs::remove_dir_all(&path).map_err(|error| files::cannot("remove", &path, &error))?;
+                tracing::info!("removed {}, because the data directory is no longer a drive", path.display());
+            }
+            Ok::<_, Error>(())
+        };
+        if let Err(error) = remove() {
+            tracing::warn!("{error}");
+        }
     }
 
     /// Reads the file `drives`; `None` if it does not exist.
@@ -267,7 +286,7 @@ impl Matcher<'_> {
         0..self.record.drives.len()
     }
 
-    fn match_directories(&mut self, given: &[String]) {
+    fn match_directories(&mut self, given: &[String], data_dir: &Path) -> Result<()> {
         let remembered = self
             .positions()
             .filter(|at| !self.is_removed(*at) && !self.record.drives[*at].is_unclaimed())
@@ -295,6 +314,12 @@ impl Matcher<'_> {
                 }
                 Found::Unusable(cause) => others.push((path, Some(cause))),
                 Found::Empty => others.push((path, None)),
+                Found::Absent => {
+                    if given.contains(&path) && self.is_vacant(&before, &path) {
+                        check_may_create(Path::new(&path), data_dir)?;
+                    }
+                    others.push((path, None));
+                }
             }
         }
         for (path, cause) in others {
@@ -329,6 +354,12 @@ impl Matcher<'_> {
                 None => {}
             }
         }
+        Ok(())
+    }
+
+    /// Whether a directory would become a new drive if it were empty: none of the drives `before` belongs there any more.
+    fn is_vacant(&self, before: &[Known], path: &str) -> bool {
+        before.iter().rposition(|known| known.path == path).is_none_or(|at| self.is_replaced(at))
     }
 
     /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards that its
@@ -417,7 +448,7 @@ impl Matcher<'_> {
             );
         } else if is_named || has_no_other_flag && self.positions().all(|at| self.is_removed(at)) {
             let number = if last.is_some() { self.record.last_number + 1 } else { 0 };
-            // The stores of an earlier drive are still there.
+            // The stores of an earlier drive may still be there.
             let stores = last.map_or(0, |at| self.record.drives[at].stores);
             self.add("", Marker { number, ..Marker::default() }, None);
             self.record
@@ -500,6 +531,19 @@ impl Matcher<'_> {
         record.drives.retain(|known| !is_removed(known) || is_wanted(known));
         Ok((record, drives))
     }
+}
+
+/// Refuses to create the directory of a new drive, except in or beside the data directory, as on a machine for trying things out.
+/// Elsewhere its absence means a typing error or a missing mount, and the drive would fill the wrong file system.
+fn check_may_create(path: &Path, data_dir: &Path) -> Result<()> {
+    let data_dir = std::path::absolute(data_dir).map_err(|error| files::cannot("find", data_dir, &error))?;
+    if path.parent() == data_dir.parent() || path.parent() == Some(&data_dir) {
+        return Ok(());
+    }
+    Err(Error::usage(format!(
+        "--drive {} does not exist: check the path, and that its disk is mounted; then create the directory",
+        path.display()
+    )))
 }
 
 fn removed_cause(number: u32) -> String {

@@ -42,7 +42,7 @@ impl Marker {
     }
 }
 
-/// A drive's directory that this process has locked and can write.
+/// A drive's directory that this process has locked.
 #[derive(Debug)]
 pub struct Opened {
     /// The lock, which lasts as long as the descriptor.
@@ -58,7 +58,9 @@ pub struct Opened {
 /// What a directory holds.
 #[derive(Debug)]
 pub enum Found {
-    /// Nothing, or it does not exist.
+    /// It does not exist.
+    Absent,
+    /// Nothing.
     Empty,
     /// A drive of this node.
     Own(Marker, Opened),
@@ -89,7 +91,7 @@ pub fn for_each<T: Send + 'static>(
 pub fn examine(path: &Path, node: &[u8], check: impl Fn(u32) -> Result<(), String>) -> Result<Found, String> {
     let names: Vec<_> =
         match std::fs::read_dir(path).and_then(|names| names.map(|name| Ok(name?.file_name())).collect()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Absent),
             names => names.map_err(|error| format!("it cannot be listed: {error}"))?,
         };
     let Some(marker) = read_marker(path)? else {
@@ -119,19 +121,19 @@ pub fn read_marker(path: &Path) -> Result<Option<Marker>, String> {
     })
 }
 
-/// Locks a directory, and checks that it can be written.
+/// Locks a directory, and checks that it responds.
 fn open(path: &Path) -> Result<Opened, String> {
     let lock = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
     lock.try_lock().map_err(|error| match error {
         TryLockError::WouldBlock => "another process uses it, or it was given twice".to_owned(),
         TryLockError::Error(error) => format!("it cannot be locked: {error}"),
     })?;
-    // A full drive is still readable, and gets room again when shards are deleted.
+    // A full or read-only drive is still read, and the monitor finds out when it can be written.
     let probe =
         std::fs::OpenOptions::new().write(true).create(true).truncate(false).open(path.join(PROBE_FILE));
     // A frozen file system blocks a write, but neither the open nor the sync.
     match probe.and_then(|mut probe| probe.write_all(&[0]).and_then(|()| probe.sync_all())) {
-        Err(error) if error.kind() != ErrorKind::StorageFull => {
+        Err(error) if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::ReadOnlyFilesystem) => {
             return Err(format!(
                 "it cannot be written ({error}); to keep its shards, copy it with `cp -a` to another disk"
             ));

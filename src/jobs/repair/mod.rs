@@ -4,6 +4,9 @@
 //! There is no coordinator. Each core plans the groups of its share of the partitions, and takes the steps whose new shards
 //! go to its node, most urgent first. The placement index is the queue: a blob leaves its group when its step is committed.
 //! A record changes by compare-and-swap, so two nodes that disagree only waste work.
+//!
+//! Nothing holds up urgent work for long: a plan is renewed every few seconds, even within a group, and steps that are optional
+//! or write to a slow drive get only half of the permits.
 
 mod step;
 
@@ -15,19 +18,20 @@ use std::time::Duration;
 
 use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
-use engine::io::{ALIGNMENT, Instant, Semaphore, now, spawn};
+use engine::io::{ALIGNMENT, Instant, Permit, Semaphore, now, spawn};
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::home_core;
-use engine::placement::plan::{Step, Topology};
+use engine::placement::plan::{Action, Reason, Step, Topology};
 use raft::state::index::ReferencedBlob;
+use raft::state::key;
 use raft::state::record::{Bytes16, Member};
 
 use super::{Context, Job, JobError, Next, backoff, object_of};
 use crate::limits::{JOB_POLL_INTERVAL, REPAIR_BACKOFF_MAX, REPAIR_CONCURRENCY};
 use crate::telemetry::metrics::JobProgress;
 
-/// After this long, the job plans again before it starts another group, because more urgent work may have come up.
+/// After this long, the job plans again before it starts another blob, because more urgent work may have come up.
 const PLAN_LIFETIME: Duration = Duration::from_secs(5);
 /// A blob counts towards [`REPAIR_CONCURRENCY`] once per this many bytes, and for at most a quarter of it.
 const BYTES_PER_PERMIT: u64 = 512 << 10;
@@ -36,6 +40,10 @@ const BYTES_PER_PERMIT: u64 = 512 << 10;
 pub struct Repair {
     shared: Rc<Shared>,
     permits: Semaphore,
+    /// Steps of the second rank need these too.
+    minor_permits: Semaphore,
+    /// The row at which each group goes on that was interrupted.
+    resume: BTreeMap<Group, Vec<u8>>,
     /// The topology of `settled` and of the back-off.
     topology: Option<Topology>,
     /// The groups in which this node has nothing to do.
@@ -44,6 +52,16 @@ pub struct Repair {
     idle_at: Option<u64>,
     /// Whether the log says that the job has started.
     is_announced: bool,
+}
+
+/// The carrying out of one plan.
+struct Round {
+    topology: Topology,
+    ends: Instant,
+    /// Whether a step was started for any blob.
+    has_started: bool,
+    /// Whether a group was interrupted, so that the plan must be renewed.
+    is_over: bool,
 }
 
 /// The state that the job shares with its tasks.
@@ -68,6 +86,8 @@ impl Repair {
         Repair {
             shared: Rc::new(Shared { context, keys, limiter, in_flight, failed, done }),
             permits: Semaphore::new(REPAIR_CONCURRENCY),
+            minor_permits: Semaphore::new(REPAIR_CONCURRENCY.div_ceil(2)),
+            resume: BTreeMap::new(),
             topology: None,
             settled: BTreeSet::new(),
             idle_at: None,
@@ -100,8 +120,11 @@ impl Repair {
             .failed
             .borrow_mut()
             .retain(|group, _| steps.binary_search_by(|(it, _)| it.cmp(group)).is_ok());
+        self.resume.retain(|group, _| steps.binary_search_by(|(it, _)| it.cmp(group)).is_ok());
         // A blob with too few intact shards can rarely be repaired, and must not hold up the endangered ones.
-        steps.sort_by_key(|(_, step)| (step.reason, step.margin < 0, step.priority()));
+        steps.sort_by_cached_key(|(_, step)| {
+            (self.is_minor(step), step.reason, step.margin < 0, step.priority())
+        });
         engine::reach!(
             "most-endangered-repaired-first",
             steps.windows(2).any(|two| two[0].1.margin < two[1].1.margin)
@@ -109,35 +132,66 @@ impl Repair {
         steps
     }
 
-    /// Starts a task for each blob of a group, for as long as the topology stays the same. Returns whether it started any.
-    async fn start_group(&self, topology: &Topology, group: Group, step: Step) -> Result<bool, JobError> {
-        let Shared { context: Context { metadata, cluster, .. }, limiter, in_flight, .. } = &*self.shared;
-        let (planned, mut start, mut started, mut checked) = (Rc::new((group, step)), None, false, now());
+    /// Whether a step is of the second rank: it is optional, or writes to a drive that is slow or unstable.
+    fn is_minor(&self, step: &Step) -> bool {
+        let targets = match &step.action {
+            Action::Move { to, .. } => std::slice::from_ref(to),
+            Action::Reencode { to, .. } => &to[..],
+        };
+        let mut statuses =
+            targets.iter().filter_map(|drive| self.shared.context.cluster.drive_status(*drive));
+        step.reason != Reason::Repair || statuses.any(|status| status.is_limping())
+    }
+
+    /// Waits for the permits for a blob of this size; `None` if that takes longer than a plan lasts.
+    async fn admit(&self, size: u64, is_minor: bool) -> Option<(Permit, Option<Permit>)> {
+        let weight = usize::try_from(size.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
+        let weight = weight.min(REPAIR_CONCURRENCY.div_ceil(4));
+        let minor = if is_minor {
+            Some(self.minor_permits.acquire_within(weight, PLAN_LIFETIME).await?)
+        } else {
+            None
+        };
+        Some((self.permits.acquire_within(weight, PLAN_LIFETIME).await?, minor))
+    }
+
+    /// Starts a task for each blob of a group, until the round is over.
+    async fn start_group(&mut self, round: &mut Round, group: Group, step: Step) -> Result<(), JobError> {
+        let shared = self.shared.clone();
+        let Shared { context: Context { metadata, cluster, .. }, limiter, in_flight, .. } = &*shared;
+        let is_minor = self.is_minor(&step);
+        let mut start = self.resume.remove(&group);
+        let planned = Rc::new((group, step));
+        let mut checked = now();
         loop {
             let (blobs, next) = metadata.blobs_of(&planned.0, start).await?;
             for (_, (row, blob)) in
                 blobs.into_iter().filter(|(entry, _)| !in_flight.borrow().contains(&entry.data_id))
             {
-                let weight = usize::try_from(blob.size.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
-                let permit = self.permits.acquire(weight.min(REPAIR_CONCURRENCY.div_ceil(4))).await;
-                if blob.size <= SMALL_BLOB_BYTES as u64 {
+                let has_time = !round.has_started || now() <= round.ends;
+                let permits = if has_time { self.admit(blob.size, is_minor).await } else { None };
+                if permits.is_some() && blob.size <= SMALL_BLOB_BYTES as u64 {
                     limiter.acquire((blob.size as usize).max(ALIGNMENT)).await;
                 }
+                round.is_over = permits.is_none();
                 if checked.elapsed() > JOB_POLL_INTERVAL / 4 {
                     checked = now();
-                    if cluster.topology() != *topology {
-                        return Ok(true);
-                    }
+                    round.is_over |= cluster.topology() != round.topology;
+                }
+                if round.is_over {
+                    engine::reach!("repair-group-interrupted");
+                    self.resume.insert(planned.0.clone(), key::index(&planned.0, blob.data_id));
+                    return Ok(());
                 }
                 in_flight.borrow_mut().insert(blob.data_id);
                 let (shared, planned) = (self.shared.clone(), planned.clone());
                 spawn(async move {
                     shared.run(&planned.0, &planned.1, (row, blob)).await;
-                    drop(permit);
+                    drop(permits);
                 });
-                started = true;
+                round.has_started = true;
             }
-            let Some(next) = next else { return Ok(started) };
+            let Some(next) = next else { return Ok(()) };
             start = Some(next);
         }
     }
@@ -181,16 +235,18 @@ impl Job for Repair {
             self.idle_at = Some(version);
             return Ok(Next::Idle);
         }
-        let (began, mut started) = (now(), false);
+        let mut round = Round { topology, ends: now() + PLAN_LIFETIME, has_started: false, is_over: false };
         for (group, step) in steps {
-            if started && (began.elapsed() > PLAN_LIFETIME || cluster.topology() != topology) {
-                break;
+            if round.is_over
+                || round.has_started && (now() > round.ends || cluster.topology() != round.topology)
+            {
+                return Ok(Next::Continue);
             }
             if self.shared.failed.borrow().get(&group).is_none_or(|(_, retry_at)| *retry_at <= now()) {
-                started |= self.start_group(&topology, group, step).await?;
+                self.start_group(&mut round, group, step).await?;
             }
         }
-        Ok(if started { Next::Continue } else { Next::Wait })
+        Ok(if round.has_started || round.is_over { Next::Continue } else { Next::Wait })
     }
 }
 

@@ -9,6 +9,7 @@ use raft::state::record::UsageRecord;
 
 use super::families::Families;
 use super::{JobStats, StatsRegistry};
+use crate::admin::status::{Drive, DriveCounts, json_name};
 
 /// The cluster's health as this node sees it without asking its peers.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +21,7 @@ pub struct ClusterStats {
     /// The tolerated failures, by domain.
     pub tolerates: Vec<(&'static str, u32)>,
     /// This node's drives.
-    pub drives: Vec<DriveStats>,
+    pub drives: Vec<Drive>,
     /// When this node last completed a scrub pass, milliseconds since 1970.
     pub scrub_finished_ms: Option<u64>,
     /// The time that a pass of the continuous scrub should take.
@@ -29,21 +30,6 @@ pub struct ClusterStats {
     pub generation: u32,
     /// The number of members, and of those that vote.
     pub members: (usize, usize),
-}
-
-/// One drive of this node.
-#[derive(Clone, Debug)]
-pub struct DriveStats {
-    /// Its number.
-    pub number: u32,
-    /// `active`, `out` or `draining`.
-    pub state: String,
-    /// Whether it is missing, hung or failing.
-    pub has_fault: bool,
-    /// The size of its shards, bytes.
-    pub used_bytes: u64,
-    /// The free space of its file system, bytes; `None` if it cannot be measured.
-    pub free_bytes: Option<u64>,
 }
 
 /// Adds the families of this module.
@@ -122,11 +108,20 @@ fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
     });
 }
 
-fn drives(out: &mut Families, drives: &[DriveStats]) {
+fn drives(out: &mut Families, drives: &[Drive]) {
     let help = "1 for the state of each drive of this node: active, out or draining";
     let family = out.gauge("hamster_drive_state", help, &["drive", "state"]);
-    drives.iter().for_each(|drive| family.sample(&[&drive.number.to_string(), &drive.state], 1.0));
-    let mut gauge = |name, help, value: fn(&DriveStats) -> Option<u64>| {
+    drives
+        .iter()
+        .for_each(|drive| family.sample(&[&drive.number.to_string(), &json_name(drive.state())], 1.0));
+    let help = "1 for each drive of this node, with its directory, block device and serial number";
+    let family = out.gauge("hamster_drive_info", help, &["drive", "path", "device", "serial"]);
+    for drive in drives {
+        let [device, serial] =
+            [&drive.device, &drive.serial].map(|label| label.as_deref().unwrap_or_default());
+        family.sample(&[&drive.number.to_string(), &drive.path, device, serial], 1.0);
+    }
+    let mut gauge = |name, help, value: fn(&Drive) -> Option<u64>| {
         let family = out.gauge(name, help, &["drive"]);
         for drive in drives {
             value(drive)
@@ -135,10 +130,47 @@ fn drives(out: &mut Families, drives: &[DriveStats]) {
         }
     };
     gauge("hamster_drive_fault", "1 when the drive is missing, hung or failing", |it| {
-        Some(it.has_fault.into())
+        Some(it.fault.is_some().into())
     });
-    gauge("hamster_drive_used_bytes", "Size of the shards on the drive", |it| Some(it.used_bytes));
+    gauge("hamster_drive_used_bytes", "Space that the shards take on the drive", |it| Some(it.used_bytes));
     gauge("hamster_drive_free_bytes", "Free bytes on the file system of the drive", |it| it.free_bytes);
+    gauge("hamster_drive_room_bytes", "Room for the shards of new objects on the drive", |it| it.room_bytes);
+    gauge("hamster_drive_slow", "1 when the drive is slow", |it| Some(it.slow.into()));
+    gauge("hamster_drive_unstable", "1 when the drive hangs or fails again and again", |it| {
+        Some(it.unstable.into())
+    });
+    gauge("hamster_drive_corrupting", "1 when the drive keeps corrupting shards", |it| {
+        Some(it.corrupting.into())
+    });
+    let counted = drives.iter().filter_map(|drive| Some((drive.number.to_string(), drive.counts?)));
+    drive_counts(out, &counted.collect::<Vec<_>>());
+}
+
+fn drive_counts(out: &mut Families, drives: &[(String, DriveCounts)]) {
+    let mut counter = |name, help, value: fn(&DriveCounts) -> u64| {
+        let family = out.counter(name, help, &["drive"]);
+        drives.iter().for_each(|(number, counts)| family.sample(&[number], value(counts) as f64));
+    };
+    counter("hamster_drive_read_errors_total", "Reads of the drive that failed", |it| it.read_errors);
+    counter("hamster_drive_write_errors_total", "Writes and syncs of the drive that failed", |it| {
+        it.write_errors
+    });
+    counter("hamster_drive_corrupt_shards_total", "Shards found corrupt or unreadable on the drive", |it| {
+        it.corrupt_shards
+    });
+    counter(
+        "hamster_drive_slow_operations_total",
+        "Operations of the drive that took a second or more",
+        |it| it.slow_operations,
+    );
+    counter("hamster_drive_hangs_total", "Times that the drive has hung", |it| it.hangs);
+    let help = "Mean duration of the drive's recent reads, and of its writes and syncs";
+    let family = out.gauge("hamster_drive_latency_seconds", help, &["drive", "kind"]);
+    for (number, counts) in drives {
+        for (kind, micros) in [("read", counts.read_latency_us), ("write", counts.write_latency_us)] {
+            micros.into_iter().for_each(|micros| family.sample(&[number, kind], micros as f64 / 1e6));
+        }
+    }
 }
 
 fn jobs(out: &mut Families, jobs: &[JobStats]) {

@@ -10,7 +10,7 @@ use super::families::Family;
 use super::prometheus::gather;
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
-const NOT_SHOWN: [(&str, &str); 11] = [
+const NOT_SHOWN: [(&str, &str); 13] = [
     ("hamster_cluster_generation", "only relevant during an upgrade; `hamster status` shows it"),
     ("hamster_members", "`hamster status` lists the members; for comparing with the number of targets"),
     ("hamster_requests_shed_total", "explains the alert HamsterSlowDown, which counts all refusals"),
@@ -20,6 +20,8 @@ const NOT_SHOWN: [(&str, &str); 11] = [
     ("hamster_log_dropped_total", "explains a gap in the event log; for reading by hand"),
     ("hamster_key_rotation_pending_blobs", "only relevant during a rotation; `hamster status` shows it"),
     ("hamster_peer_disk_fault", "the alert comes from the node that has the disk"),
+    ("hamster_drive_info", "names the disk of a drive that an alert reports"),
+    ("hamster_drive_room_bytes", "follows from the free bytes, which are shown"),
     ("hamster_raft_term", "grows only by elections; for reading by hand"),
     ("hamster_orphans_deleted_total", "grows only after crashes and abandoned writes; for reading by hand"),
 ];

@@ -49,15 +49,31 @@ function drainButton(label, state, request) {
   return button(`${verb} ${request.drive ? "drive" : "node"}`, () => change(verb, label, request), "small", { "aria-label": `${verb} ${label}`, "data-focus": `drain ${label}` });
 }
 
+function driveCounts(counts) {
+  const faults = [
+    [counts.read_errors, "read error"], [counts.write_errors, "write error"], [counts.corrupt_shards, "corrupt shard"],
+    [counts.hangs, "hang"], [counts.slow_operations, "slow operation"],
+  ];
+  const latencies = [["reads", counts.read_latency_us], ["writes", counts.write_latency_us]];
+  const parts = [
+    ...latencies.filter(([, us]) => us != null).map(([kind, us]) => `${kind} ${micros(us)}`),
+    ...faults.filter(([count]) => count > 0).map(([count, noun]) => counted(count, noun)),
+  ];
+  return parts.length > 0 && h("small", parts.join(" · "));
+}
+
 function drive(member, it) {
   const label = `drive ${it.number} of ${member.name}`;
   const [state, tone] =
-    !member.reachable ? ["down", "error"] : it.fault ? [it.fault, "error"] : it.state !== "active" ? [it.state, "warn"]
+    !member.reachable ? ["down", "error"] : it.fault ? [it.fault, "error"] : it.corrupting ? ["corrupting", "error"]
+    : it.state !== "active" ? [it.state, "warn"] : it.unstable ? ["unstable", "warn"]
     : it.full ? ["full", "warn"] : it.slow ? ["slow", "warn"] : it.verified ? ["ok", "ok"] : ["verifying", "warn"];
   return h(".drive",
     h(".row", h("strong", `Drive ${it.number}`), h("span.path", { title: it.path }, h("bdi", it.path)), badge(state, tone)),
     meter(it.used_bytes / (it.free_bytes == null ? it.capacity_bytes : it.used_bytes + it.free_bytes), `Used space of ${label}`),
     h("small", `${bytes(it.used_bytes)} in ${counted(it.shards, "shard")}`, it.free_bytes != null && ` · ${bytes(it.free_bytes)} free`),
+    it.device && h("small", it.serial ? `${it.device} · serial number ${it.serial}` : it.device),
+    it.counts && driveCounts(it.counts),
     it.cause && h("small", it.cause),
     member.drives.length > 1 && h(".actions",
       whatIf(label, [{ node: member.number, drive: it.number }]),

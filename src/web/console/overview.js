@@ -56,7 +56,7 @@ function tiles({ data, members }) {
   const used = data.used_bytes / (data.used_bytes + data.free_bytes);
   const drives = members.flatMap((member) => member.drives);
   return h(".grid.tiles",
-    tile("Capacity", `${bytes(data.used_bytes)} used`, [meter(used, "Used capacity", used > 0.9 ? "error" : "accent"), h("small", `${bytes(data.free_bytes)} free`)]),
+    tile("Capacity", `${bytes(data.used_bytes)} used`, [meter(used, "Used capacity", used > 0.9 ? "error" : "accent"), h("small", `${bytes(data.free_bytes)} free, room for ${bytes(data.usable_bytes)} of objects`)]),
     tile("Objects", number(data.objects), h("small", `${bytes(data.object_bytes)} in ${counted(data.buckets, "bucket")}`)),
     tile("Nodes", `${members.filter((member) => member.reachable).length} of ${members.length} up`, h("small", counted(drives.length, "drive"))),
     tile("Tolerates the loss of", counted(data.tolerates.nodes, "node"),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use engine::io::sim::control::PartitionKind;
 use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
-use engine::io::{JoinHandle, now, sleep, spawn, timeout};
+use engine::io::{JoinHandle, PROBE_FILE, now, sleep, spawn, timeout};
 
 use super::mistakes::LogLoss;
 use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, drives, links, mistakes, verbs};
@@ -168,7 +168,8 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
             control::set_network_rates(NetworkRates::default());
         }
         Fault::HungDisk | Fault::ReadOnlyDisk => stop_disk(&cluster, node, fault, any, random).await,
-        Fault::NoSpace | Fault::SlowDisk | Fault::WriteError | Fault::SyncError => {
+        Fault::SlowDisk => disturb_disk(&cluster, &node, fault, any, random).await,
+        Fault::NoSpace | Fault::WriteError | Fault::SyncError => {
             disturb_disk(&cluster, &node, fault, short, random).await
         }
         Fault::ReadError | Fault::MisdirectedWrite | Fault::BitRot => {
@@ -341,6 +342,10 @@ async fn stop_disk(cluster: &Cluster, node: Rc<Node>, fault: Fault, duration: Du
     let disk = drive.as_ref().map_or(node.id, |drive| drive.disk);
     if fault == Fault::HungDisk {
         control::hang_disk(disk, duration);
+    } else if let Some(drive) = drive.as_ref().filter(|_| random.one_in(2)) {
+        // Only the writes of data fail, so only real work shows the fault.
+        let probe = crate::drive::path(drive.id).join(PROBE_FILE);
+        control::make_read_only(disk, duration, Some(probe.display().to_string().leak()));
     } else {
         control::make_read_only(disk, duration, random.one_in(2).then_some(WAL_DIR));
     }

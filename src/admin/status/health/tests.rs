@@ -17,7 +17,7 @@ fn failed_job(age: Duration) -> Job {
 #[test]
 fn each_problem_has_a_named_check_with_a_next_step() {
     use Severity::{Error, Ok, Warn};
-    let cases: [(Change, Severity, &str); 24] = [
+    let cases: [(Change, Severity, &str); 26] = [
         (|it| it.data.is_current = false, Error, "no_quorum"),
         (|it| it.data.accepts_writes = false, Error, "writes_impossible"),
         (|it| it.data.lost = SOME, Error, "lost"),
@@ -34,6 +34,8 @@ fn each_problem_has_a_named_check_with_a_next_step() {
         (|it| it.members[1].drives[0].set_fault(DiskFault::Missing), Warn, "drive_fault"),
         (|it| report(it, 1).members[1].drives[0].verified = false, Warn, "drive_unverified"),
         (|it| it.members[1].drives[0].full = true, Warn, "drive_full"),
+        (|it| it.members[1].drives[0].corrupting = true, Warn, "drive_corrupting"),
+        (|it| it.members[1].drives[0].unstable = true, Warn, "drive_unstable"),
         (|it| it.members[1].drives[0].used_bytes = 20 << 40, Warn, "drive_almost_full"),
         (|it| it.jobs.push(failed_job(RECENT_ERROR)), Warn, "job_failing"),
         (|it| it.data.other_profile = SOME, Ok, "other_profile"),

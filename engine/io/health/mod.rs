@@ -1,18 +1,23 @@
-//! Detects a disk that hangs or fails, and its recovery.
+//! Detects a disk that hangs, fails, is slow or corrupts data, and its recovery.
 //!
-//! Writers report their operations with [`DiskSpace::track`], and a periodic probe write checks an idle disk. Once a
-//! second the monitor derives the disk's state from the counts. The monitor counts its own ticks rather than time, so a
-//! paused process does not mistake the pause for a hang. A disk that completes writes, however long its queue, is busy
-//! and not hung. If the probes take long it is *slow*, which is no fault: reads prefer other drives, and writes go on.
+//! Operations are reported with [`DiskSpace::track`], and a periodic probe write checks an idle disk. Once a second the monitor
+//! gives the counts to the [`detector`]. A disk that completes writes, however long its queue, is busy and not hung. A probe can
+//! only prove a fault: a disk whose segments have failed must pass a *trial*, which is a real write in each of its stores.
+
+mod detector;
+mod history;
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
-use super::{ALIGNMENT, DiskSpace, File, sleep, spawn_urgent, sync_dir};
+use detector::{Detector, Sample, Verdict};
+pub use history::{DriveHistory, Integrity};
+
+use super::{ALIGNMENT, DiskSpace, File, Instant, now, sleep, spawn_urgent, sync_dir};
 use crate::buf::Buf;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -27,17 +32,12 @@ const SLOW_PROBE: Duration = Duration::from_millis(500);
 const SLOW_PROBES: u32 = 3;
 /// Reads of a marker with the wrong contents before the drive counts as missing.
 const MARKER_READS: usize = 3;
-/// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
-const HUNG_TICKS: u32 = 6;
 /// A stall of this many ticks is logged.
 const SLOW_TICKS: u32 = 3;
-/// A stalled write that this many probes have overtaken is stuck rather than queued.
-const OVERTAKING_PROBES: u64 = 3;
-/// A disk is failing after this many ticks with errors from one source, with no success of that source in between.
-const FAILING_TICKS: u32 = 3;
-/// Errors expire after this many error-free ticks, because a failing disk gets no shard writes that could show
-/// recovery.
-const RETRY_TICKS: u32 = 10;
+/// An operation is slow if it takes this long.
+const SLOW_OPERATION: Duration = Duration::from_secs(1);
+/// Each tick with operations moves the mean latency by one part in this many.
+const LATENCY_SMOOTHING: u64 = 4;
 
 /// Why a disk accepts no writes. The numbers are sent to peers and must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,10 +85,10 @@ impl fmt::Display for DiskFault {
     }
 }
 
-/// The origin of a write. Sources are evaluated separately, so that progress in one does not hide a fault in another.
+/// The origin of an operation. Sources are evaluated separately, so that progress in one does not hide a fault in another.
 #[derive(Clone, Copy, Debug)]
-pub enum WriteSource {
-    /// The segments of all cores.
+pub enum IoSource {
+    /// The writes to the segments of all cores.
     Segments,
     /// The Raft log.
     RaftLog,
@@ -96,16 +96,47 @@ pub enum WriteSource {
     Probe,
     /// The Raft apply thread, which reads and writes the metadata store.
     Metadata,
+    /// The reads of shards.
+    Reads,
 }
 
-const SOURCES: usize = 4;
+const SOURCES: usize = 5;
+
+/// The block device of a disk, as far as the system tells.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Device {
+    /// Its name, such as `sdb1`.
+    pub name: Option<String>,
+    /// The serial number of the hardware.
+    pub serial: Option<String>,
+    /// Equal for all directories on one file system, also those of several nodes; 0 if it is unknown.
+    pub file_system_id: u64,
+}
+
+/// The progress of a trial.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Trial {
+    #[default]
+    None,
+    Due,
+    Ended {
+        has_passed: bool,
+    },
+}
 
 /// The shared state of one disk.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     sources: [Counters; SOURCES],
     fault: AtomicU8,
-    is_slow: AtomicBool,
+    has_slow_probes: AtomicBool,
+    has_slow_writes: AtomicBool,
+    is_unstable: AtomicBool,
+    /// Mirrors [`DriveHistory::integrity`], for the placement of each write.
+    is_corrupting: AtomicBool,
+    history: Mutex<DriveHistory>,
+    trial: Mutex<Trial>,
+    device: OnceLock<Device>,
     /// Why the drive is missing.
     missing: OnceLock<String>,
     /// The file that identifies the drive, and its contents.
@@ -140,6 +171,32 @@ struct Counters {
     in_flight: AtomicU64,
     succeeded: AtomicU64,
     failed: AtomicU64,
+    slow: AtomicU64,
+    micros: AtomicU64,
+    /// The mean duration of recent operations; 0 before the first.
+    latency_micros: AtomicU64,
+}
+
+impl Counters {
+    /// Takes the counts since the last call.
+    fn sample(&self) -> Sample {
+        let sample = Sample {
+            in_flight: self.in_flight.load(Relaxed),
+            succeeded: self.succeeded.swap(0, Relaxed),
+            failed: self.failed.swap(0, Relaxed),
+            slow: self.slow.swap(0, Relaxed),
+            micros: self.micros.swap(0, Relaxed),
+        };
+        if let Some(mean) = sample.micros.checked_div(sample.completed()) {
+            let before = Some(self.latency_micros.load(Relaxed)).filter(|micros| *micros > 0).unwrap_or(mean);
+            self.latency_micros.store((before * (LATENCY_SMOOTHING - 1) + mean) / LATENCY_SMOOTHING, Relaxed);
+        }
+        sample
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Counts an operation as in flight until dropped.
@@ -147,11 +204,19 @@ struct InFlight<'a> {
     counters: &'a Counters,
     /// The counter to increment on drop; `None` if the operation was cancelled.
     result: Option<&'a AtomicU64>,
+    began: Instant,
 }
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.result.map(|count| count.fetch_add(1, Relaxed));
+        if let Some(count) = self.result {
+            let took = self.began.elapsed();
+            self.counters.micros.fetch_add(took.as_micros() as u64, Relaxed);
+            if took >= SLOW_OPERATION {
+                self.counters.slow.fetch_add(1, Relaxed);
+            }
+            count.fetch_add(1, Relaxed);
+        }
         self.counters.in_flight.fetch_sub(1, Relaxed);
     }
 }
@@ -165,24 +230,102 @@ impl DiskSpace {
         }
     }
 
-    /// Whether the last probes were slow.
+    /// Whether the last probes, or all recent writes, were slow.
     pub fn is_slow(&self) -> bool {
-        self.health.is_slow.load(Relaxed)
+        self.health.has_slow_probes.load(Relaxed) || self.health.has_slow_writes.load(Relaxed)
     }
 
-    /// Records the duration of a probe. `streak` counts the probes in a row that contradict [`DiskSpace::is_slow`].
+    /// Whether the disk has hung or failed repeatedly, and has not worked for long since.
+    pub fn is_unstable(&self) -> bool {
+        self.health.is_unstable.load(Relaxed)
+    }
+
+    /// Whether the drive's integrity is [`Integrity::Corrupting`].
+    pub fn is_corrupting(&self) -> bool {
+        self.health.is_corrupting.load(Relaxed)
+    }
+
+    /// Returns the mean duration of a source's recent operations; `None` before the first.
+    pub fn latency(&self, source: IoSource) -> Option<Duration> {
+        let micros = self.health.sources[source as usize].latency_micros.load(Relaxed);
+        (micros > 0).then(|| Duration::from_micros(micros))
+    }
+
+    /// Returns the lasting counts.
+    pub fn history(&self) -> DriveHistory {
+        *lock(&self.health.history)
+    }
+
+    /// Changes the lasting counts, and logs it if the drive's integrity has changed.
+    pub fn update_history(&self, change: impl FnOnce(&mut DriveHistory)) {
+        let mut history = lock(&self.health.history);
+        let before = history.integrity();
+        change(&mut history);
+        let after = history.integrity();
+        self.health.is_corrupting.store(after == Integrity::Corrupting, Relaxed);
+        drop(history);
+        let path = self.path().display();
+        match after {
+            _ if after == before => {}
+            Integrity::Suspect => {
+                tracing::error!(%path, "the drive has many corrupt shards, and is scrubbed now")
+            }
+            Integrity::Corrupting => {
+                tracing::error!(%path, "the drive keeps corrupting shards, and gets no new ones; replace it")
+            }
+            Integrity::Sound | Integrity::Scarred => {
+                tracing::info!(%path, "the damage of the drive is known")
+            }
+        }
+    }
+
+    /// Returns the block device; `None` unless it was set.
+    pub fn device(&self) -> Option<&Device> {
+        self.health.device.get()
+    }
+
+    /// Sets the block device, once.
+    pub fn set_device(&self, device: Device) {
+        self.health.device.get_or_init(|| device);
+    }
+
+    /// Returns whether a trial is due. If so, the caller must run one and call [`DiskSpace::end_trial`].
+    pub(crate) fn begin_trial(&self) -> bool {
+        let mut trial = lock(&self.health.trial);
+        let is_due = *trial == Trial::Due;
+        if is_due {
+            *trial = Trial::None;
+        }
+        is_due
+    }
+
+    /// Records the result of a trial.
+    pub(crate) fn end_trial(&self, has_passed: bool) {
+        *lock(&self.health.trial) = Trial::Ended { has_passed };
+    }
+
+    /// Takes the result of a trial that has ended.
+    fn take_trial_result(&self) -> Option<bool> {
+        let mut trial = lock(&self.health.trial);
+        let Trial::Ended { has_passed } = *trial else { return None };
+        *trial = Trial::None;
+        Some(has_passed)
+    }
+
+    /// Records the duration of a probe. `streak` counts the probes in a row that contradict the earlier ones.
     fn note_probe(&self, took: Duration, streak: &mut u32) {
-        *streak = if (took >= SLOW_PROBE) == self.is_slow() { 0 } else { *streak + 1 };
+        let was_slow = self.health.has_slow_probes.load(Relaxed);
+        *streak = if (took >= SLOW_PROBE) == was_slow { 0 } else { *streak + 1 };
         if *streak < SLOW_PROBES {
             return;
         }
         *streak = 0;
+        self.health.has_slow_probes.store(!was_slow, Relaxed);
         let path = self.path().display();
-        match self.health.is_slow.fetch_xor(true, Relaxed) {
-            false => {
-                tracing::warn!(%path, "the disk is slow: one page takes {took:.1?}; reads prefer other drives")
-            }
-            true => tracing::info!(%path, "the disk is no longer slow"),
+        if was_slow {
+            tracing::info!(%path, "the disk is no longer slow");
+        } else {
+            tracing::warn!(%path, "the disk is slow: one page takes {took:.1?}; requests prefer other drives");
         }
     }
 
@@ -260,13 +403,13 @@ impl DiskSpace {
         Ok(())
     }
 
-    /// Runs a write or a sync and counts its result. Running out of space does not count as a fault.
+    /// Runs an operation and counts its result. Running out of space does not count as a fault.
     ///
     /// # Errors
     /// Returns the error of `write`.
     pub async fn track<T>(
         &self,
-        source: WriteSource,
+        source: IoSource,
         write: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let mut in_flight = self.begin(source);
@@ -277,16 +420,16 @@ impl DiskSpace {
     }
 
     /// Monitors an operation for a hang until the returned guard is dropped. For operations whose errors are fatal.
-    pub fn watch(&self, source: WriteSource) -> impl Drop {
+    pub fn watch(&self, source: IoSource) -> impl Drop {
         let mut in_flight = self.begin(source);
         in_flight.result = Some(&in_flight.counters.succeeded);
         in_flight
     }
 
-    fn begin(&self, source: WriteSource) -> InFlight<'_> {
+    fn begin(&self, source: IoSource) -> InFlight<'_> {
         let counters = &self.health.sources[source as usize];
         counters.in_flight.fetch_add(1, Relaxed);
-        InFlight { counters, result: None }
+        InFlight { counters, result: None, began: now() }
     }
 
     /// Keeps [`DiskSpace::fault`] and the free space current for as long as this core runs. Call it on one core. `system` is the disk of
@@ -308,16 +451,39 @@ impl DiskSpace {
         let mut detector = Detector::default();
         loop {
             sleep(TICK).await;
-            let samples = self.health.sources.each_ref().map(|counters| Sample {
-                in_flight: counters.in_flight.load(Relaxed),
-                succeeded: counters.succeeded.swap(0, Relaxed),
-                failed: counters.failed.swap(0, Relaxed),
-            });
-            self.set_fault(detector.tick(samples));
-            if detector.sources.iter().any(|history| history.stalled_ticks == SLOW_TICKS) {
-                tracing::warn!(path = %self.path().display(), "the disk is slow: a write has waited for {SLOW_TICKS} s");
+            let samples = self.health.sources.each_ref().map(Counters::sample);
+            let verdict = detector.tick(samples, self.take_trial_result());
+            self.count(&samples, verdict);
+            self.set_fault(verdict.fault);
+            if verdict.begins_trial {
+                *lock(&self.health.trial) = Trial::Due;
+            }
+            let path = self.path().display();
+            if !self.health.is_unstable.swap(verdict.is_unstable, Relaxed) && verdict.is_unstable {
+                tracing::warn!(%path, "the disk hangs or fails again and again; requests prefer other drives");
+            }
+            if !self.health.has_slow_writes.swap(verdict.has_slow_writes, Relaxed) && verdict.has_slow_writes
+            {
+                tracing::warn!(%path, "the disk is slow: each write takes {SLOW_OPERATION:?} or more");
+            }
+            if detector.stalled_ticks() == SLOW_TICKS {
+                tracing::warn!(%path, "the disk is slow: an operation has waited for {SLOW_TICKS} s");
             }
         }
+    }
+
+    /// Adds a tick to the lasting counts. Call it before the fault is updated.
+    fn count(&self, samples: &[Sample; SOURCES], verdict: Verdict) {
+        let of = |source: IoSource| samples[source as usize];
+        let writes = [IoSource::Segments, IoSource::RaftLog].map(of);
+        let reads = of(IoSource::Reads);
+        let begins_to_hang = verdict.fault == Some(DiskFault::Hung) && !self.is_hung();
+        self.update_history(|history| {
+            history.read_errors += reads.failed;
+            history.write_errors += writes.iter().map(|sample| sample.failed).sum::<u64>();
+            history.slow_operations += reads.slow + writes.iter().map(|sample| sample.slow).sum::<u64>();
+            history.hangs += u64::from(begins_to_hang);
+        });
     }
 
     pub(crate) fn set_fault(&self, fault: Option<DiskFault>) {
@@ -338,7 +504,7 @@ impl DiskSpace {
         let (mut open, mut was_failing, mut streak) = (None, false, 0);
         while self.missing_cause().is_none() {
             sleep(PROBE_INTERVAL).await;
-            let began = super::now();
+            let began = now();
             let write = async {
                 self.check_marker().await?;
                 self.check_stores().await?;
@@ -356,7 +522,7 @@ impl DiskSpace {
                 open = Some(file);
                 Ok(())
             };
-            let result = self.track(WriteSource::Probe, write).await;
+            let result = self.track(IoSource::Probe, write).await;
             if !was_failing && let Err(error) = &result {
                 tracing::warn!(path = %path.display(), %error, "cannot write the disk probe");
             }
@@ -368,63 +534,6 @@ impl DiskSpace {
 
 fn is_fault(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-/// The writes of one source during one tick.
-#[derive(Clone, Copy)]
-struct Sample {
-    in_flight: u64,
-    succeeded: u64,
-    failed: u64,
-}
-
-/// The recent stalls and errors of one source.
-#[derive(Default)]
-struct History {
-    stalled_ticks: u32,
-    /// Probes that succeeded during the stall.
-    overtaken: u64,
-    failed_ticks: u32,
-    ticks_since_error: u32,
-}
-
-/// Derives the fault state from the samples of each tick. Performs no I/O.
-#[derive(Default)]
-struct Detector {
-    sources: [History; SOURCES],
-    /// Ticks since any write completed.
-    silent_ticks: u32,
-}
-
-impl Detector {
-    fn tick(&mut self, samples: [Sample; SOURCES]) -> Option<DiskFault> {
-        let is_silent = |sample: &Sample| sample.succeeded + sample.failed == 0;
-        // The apply thread's writes only reach the page cache, so they prove nothing about the disk.
-        let synced = &samples[..WriteSource::Metadata as usize];
-        self.silent_ticks = if synced.iter().all(is_silent) { self.silent_ticks + 1 } else { 0 };
-        for (history, sample) in self.sources.iter_mut().zip(&samples) {
-            if sample.in_flight > 0 && is_silent(sample) {
-                history.stalled_ticks += 1;
-                history.overtaken += samples[WriteSource::Probe as usize].succeeded;
-            } else {
-                (history.stalled_ticks, history.overtaken) = (0, 0);
-            }
-            history.ticks_since_error = if sample.failed > 0 { 0 } else { history.ticks_since_error + 1 };
-            if sample.succeeded > 0 || history.ticks_since_error >= RETRY_TICKS {
-                history.failed_ticks = 0;
-            } else if sample.failed > 0 {
-                history.failed_ticks += 1;
-            }
-        }
-        let is_hung = |history: &History| {
-            history.stalled_ticks >= HUNG_TICKS
-                && (self.silent_ticks >= HUNG_TICKS || history.overtaken >= OVERTAKING_PROBES)
-        };
-        if self.sources.iter().any(is_hung) {
-            return Some(DiskFault::Hung);
-        }
-        self.sources.iter().any(|history| history.failed_ticks >= FAILING_TICKS).then_some(DiskFault::Failing)
-    }
 }
 
 #[cfg(test)]
@@ -439,54 +548,6 @@ mod tests {
             u8::from(disk.is_slow())
         });
         assert_eq!(states, [0, 0, 0, 0, 0, 1, 1, 1, 1, 1, 1, 0]);
-    }
-
-    /// Runs the detector on one letter per tick for the segments, the Raft log, the probe and optionally the apply
-    /// thread: `w`aits, `o`k, `e`rror, or idle.
-    fn verdicts<const N: usize>(sources: [&str; N]) -> String {
-        let sources: [&str; SOURCES] = std::array::from_fn(|at| *sources.get(at).unwrap_or(&"."));
-        let mut detector = Detector::default();
-        let verdict = |tick| {
-            let samples = sources.map(|source| {
-                let is = |letter| u64::from(source.as_bytes()[tick % source.len()] == letter);
-                Sample { in_flight: is(b'w'), succeeded: is(b'o'), failed: is(b'e') }
-            });
-            detector.tick(samples).map_or(".", |fault| &fault.name()[..1])
-        };
-        (0..14).map(verdict).collect()
-    }
-
-    #[test]
-    fn an_idle_disk_is_hung_until_the_probe_completes() {
-        assert_eq!(verdicts([".", ".", "o.wwwwwwwwo.o."]), ".......hhh....");
-    }
-
-    #[test]
-    fn a_disk_with_a_long_queue_is_not_hung() {
-        assert_eq!(verdicts(["wwwwo", "w", "w"]), "..............");
-        assert_eq!(verdicts(["o", "wwwwwwwwwo", "wwo.wwwwwwww"]), "..............");
-    }
-
-    #[test]
-    fn a_stuck_raft_log_counts_although_other_writes_complete() {
-        assert_eq!(verdicts(["o", "wwwwwwwwoooooo", ".o"]), ".....hhh......");
-    }
-
-    #[test]
-    fn a_stuck_metadata_store_counts_and_a_working_one_hides_no_hang() {
-        assert_eq!(verdicts(["o", "o", ".o", "wwwwwwwwoooooo"]), ".....hhh......");
-        assert_eq!(verdicts([".", "w", "w", "o"]), ".....hhhhhhhhh");
-    }
-
-    #[test]
-    fn only_persistent_errors_are_a_fault() {
-        assert_eq!(verdicts(["eeo", "o", "e.o."]), "..............");
-        assert_eq!(verdicts([".", ".", "e.e.e.e.o.o.o."]), "....ffff......");
-    }
-
-    #[test]
-    fn segments_that_failed_are_tried_again() {
-        assert_eq!(verdicts(["eee...........", "o", ".o"]), "..ffffffffff..");
     }
 
     #[test]

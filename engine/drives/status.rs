@@ -1,0 +1,134 @@
+//! What a node tells its peers of each of its drives, and the encoding of that report in a pong.
+//!
+//! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive holds its
+//! flags, and the second its room. Nodes before generation 8 send only the first, and ignore the second.
+//!
+//! | bits of the flags | meaning |
+//! |---|---|
+//! | 0 | full |
+//! | 1 | verified |
+//! | 2, 3 | the [`DiskFault`] |
+//! | 4 | slow |
+//! | 5 | has room for repair |
+//! | 6 | unstable |
+//! | 7 | corrupting |
+
+use crate::io::{ALIGNMENT, DiskFault};
+
+/// What a node reports of one of its drives.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DriveStatus {
+    /// Why the drive accepts no writes. It includes a fault of the disk that holds the node's metadata.
+    pub fault: Option<DiskFault>,
+    /// Whether it has no room for the data of clients.
+    pub is_full: bool,
+    /// Whether it has room for repair and drains, even if it is full.
+    pub has_repair_room: bool,
+    /// The largest shard of a client that fits, bytes; `None` if that is unknown. A peer's figure is up to a fifth too low.
+    pub room_bytes: Option<u64>,
+    /// Whether it has compared its contents with the placement index since the node started.
+    pub is_verified: bool,
+    /// Whether it works, but takes much too long.
+    pub is_slow: bool,
+    /// Whether it has hung or failed repeatedly, and has not worked for long since.
+    pub is_unstable: bool,
+    /// Whether it keeps corrupting shards.
+    pub is_corrupting: bool,
+}
+
+impl DriveStatus {
+    /// The status of a drive that its node does not have.
+    pub(crate) fn missing() -> DriveStatus {
+        DriveStatus { fault: Some(DiskFault::Missing), ..DriveStatus::default() }
+    }
+
+    /// Whether reads use it only if the other drives are not enough.
+    pub(crate) fn is_avoided(self) -> bool {
+        self.fault.is_some() || self.is_limping() || self.is_corrupting
+    }
+
+    /// Whether it is slow or unstable, so that a write had better go elsewhere.
+    pub fn is_limping(self) -> bool {
+        self.is_slow || self.is_unstable
+    }
+
+    /// Whether a client's shard of this many bytes fits.
+    pub(crate) fn fits(self, bytes: u64) -> bool {
+        !self.is_full && self.room_bytes.is_none_or(|room| room >= bytes)
+    }
+
+    /// Appends the entries of the drive with this number to a report.
+    pub(super) fn append_to(self, report: &mut Vec<u8>, number: u16) {
+        let flags = u8::from(self.is_full)
+            | u8::from(self.is_verified) << 1
+            | DiskFault::encode(self.fault) << 2
+            | u8::from(self.is_slow) << 4
+            | u8::from(self.has_repair_room) << 5
+            | u8::from(self.is_unstable) << 6
+            | u8::from(self.is_corrupting) << 7;
+        for value in [flags].into_iter().chain(self.room_bytes.map(encode_room)) {
+            report.extend_from_slice(&number.to_le_bytes());
+            report.push(value);
+        }
+    }
+
+    /// Finds a drive in a node's report. A drive that the node does not list is missing.
+    pub(crate) fn in_report(report: &[u8], number: u16) -> DriveStatus {
+        let entries = report.as_chunks::<3>().0.iter().filter(|entry| entry[..2] == number.to_le_bytes());
+        let mut values = entries.map(|[_, _, value]| *value);
+        let Some(flags) = values.next() else { return DriveStatus::missing() };
+        let has = |bit: u8| flags & 1 << bit != 0;
+        DriveStatus {
+            is_full: has(0),
+            is_verified: has(1),
+            fault: DiskFault::decode(flags >> 2 & 3),
+            is_slow: has(4),
+            has_repair_room: has(5),
+            is_unstable: has(6),
+            is_corrupting: has(7),
+            room_bytes: values.next().map(decode_room),
+        }
+    }
+}
+
+/// Rounds down to a number of pages with three significant bits: a floating-point number of one byte.
+fn encode_room(bytes: u64) -> u8 {
+    let pages = bytes / ALIGNMENT as u64;
+    let shift = pages.max(4).ilog2() - 2;
+    (4 * u64::from(shift) + (pages >> shift)) as u8
+}
+
+fn decode_room(code: u8) -> u64 {
+    let shift = (code / 4).saturating_sub(1);
+    (u64::from(code - 4 * shift) << shift.min(60)).saturating_mul(ALIGNMENT as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_report_carries_every_flag_and_never_overstates_the_room(flags: u8, room: u64, scale in 0..64_u32) {
+            let room = room >> scale;
+            let sent = DriveStatus { room_bytes: Some(room), ..DriveStatus::in_report(&[7, 0, flags], 7) };
+            let mut report = Vec::new();
+            DriveStatus::missing().append_to(&mut report, 6);
+            sent.append_to(&mut report, 7);
+            prop_assert_eq!(report[5], flags);
+            let got = DriveStatus::in_report(&report, 7);
+            prop_assert_eq!(DriveStatus { room_bytes: Some(room), ..got }, sent);
+            let least = (room / 5 * 4).saturating_sub(ALIGNMENT as u64);
+            prop_assert!((least..=room).contains(&got.room_bytes.unwrap()));
+        }
+    }
+
+    #[test]
+    fn the_drive_of_an_earlier_version_has_room_until_it_is_full() {
+        assert!(DriveStatus::in_report(&[1, 0, 2], 1).fits(u64::MAX));
+        assert!(!DriveStatus::in_report(&[1, 0, 3], 1).fits(1));
+        assert_eq!(DriveStatus::in_report(&[1, 0, 2], 2), DriveStatus::missing());
+    }
+}

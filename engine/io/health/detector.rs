@@ -1,0 +1,249 @@
+//! Derives a disk's state from the counts of each tick. Performs no I/O, and knows time only as a number of ticks.
+//!
+//! | state | begins | ends |
+//! |---|---|---|
+//! | hung | an operation has stalled for [`HUNG_TICKS`] | when it completes |
+//! | failing | the probe or the Raft log fails in [`FAILING_TICKS`] without a success | with a success |
+//! | failing | writes of segments fail in as many ticks, even among successes | when a trial passes, after a back-off |
+//! | unstable | the disk has hung or failed repeatedly | after a probation; see [`crate::breaker`] |
+//! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, or when none tell for a while |
+
+use super::{DiskFault, IoSource, SOURCES, TICK};
+use crate::breaker::{BreakerState, CircuitBreaker};
+use crate::io::Instant;
+
+/// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
+const HUNG_TICKS: u32 = 6;
+/// A stalled operation that this many probes have overtaken is stuck rather than queued.
+const OVERTAKING_PROBES: u64 = 3;
+/// A disk is failing after this many ticks with errors from one source.
+const FAILING_TICKS: u32 = 3;
+/// Errors are forgotten after this many ticks without one.
+const ERROR_MEMORY_TICKS: u32 = 10;
+/// Writes count as slow after this many ticks in which all that completed were slow.
+const SLOW_WRITE_TICKS: u32 = 3;
+/// That is forgotten after this many ticks without a write, because new data avoids a slow disk.
+const SLOW_MEMORY_TICKS: u32 = 30;
+
+/// The operations of one source during one tick.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Sample {
+    pub(super) in_flight: u64,
+    pub(super) succeeded: u64,
+    pub(super) failed: u64,
+    /// Those that completed, and were slow.
+    pub(super) slow: u64,
+    /// The total duration of those that completed, microseconds.
+    pub(super) micros: u64,
+}
+
+impl Sample {
+    pub(super) fn completed(&self) -> u64 {
+        self.succeeded + self.failed
+    }
+}
+
+/// The state of a disk after a tick.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Verdict {
+    pub(super) fault: Option<DiskFault>,
+    pub(super) is_unstable: bool,
+    pub(super) has_slow_writes: bool,
+    /// Whether a trial is due. A later tick must be told its result.
+    pub(super) begins_trial: bool,
+}
+
+/// The recent stalls and errors of one source.
+#[derive(Default)]
+struct History {
+    stalled_ticks: u32,
+    /// Probes that succeeded during the stall.
+    overtaken: u64,
+    failed_ticks: u32,
+    ticks_since_error: u32,
+}
+
+#[derive(Default)]
+pub(super) struct Detector {
+    now: Instant,
+    sources: [History; SOURCES],
+    /// Ticks since any write completed.
+    silent_ticks: u32,
+    slow_write_ticks: u32,
+    ticks_since_write: u32,
+    errors: CircuitBreaker,
+    hangs: CircuitBreaker,
+}
+
+impl Detector {
+    /// Takes the samples of a tick, and whether a trial that has ended in it has passed.
+    pub(super) fn tick(&mut self, samples: [Sample; SOURCES], trial: Option<bool>) -> Verdict {
+        self.now += TICK;
+        self.update_histories(&samples);
+        let is_hung = self.is_hung();
+        if is_hung {
+            self.hangs.record_failure(self.now);
+        } else if self.hangs.begin_probe(self.now) {
+            // The operation that has completed was real work.
+            self.hangs.end_probe(true, self.now);
+            self.hangs.record_success();
+        }
+        if let Some(has_passed) = trial {
+            self.errors.end_probe(has_passed, self.now);
+            self.errors.record_success();
+            self.sources[IoSource::Segments as usize].failed_ticks = 0;
+        }
+        let keeps_failing = |source: IoSource| self.sources[source as usize].failed_ticks >= FAILING_TICKS;
+        let has_proven_fault = keeps_failing(IoSource::Probe) || keeps_failing(IoSource::RaftLog);
+        if keeps_failing(IoSource::Segments) {
+            self.errors.record_failure(self.now);
+        }
+        let is_failing = has_proven_fault || self.errors.state() != BreakerState::Closed;
+        Verdict {
+            fault: if is_hung { Some(DiskFault::Hung) } else { is_failing.then_some(DiskFault::Failing) },
+            is_unstable: self.errors.keeps_failing(self.now) || self.hangs.keeps_failing(self.now),
+            has_slow_writes: self.has_slow_writes(&samples[IoSource::Segments as usize]),
+            begins_trial: !is_hung && !has_proven_fault && self.errors.begin_probe(self.now),
+        }
+    }
+
+    /// Returns the ticks for which the source that has stalled longest has made no progress.
+    pub(super) fn stalled_ticks(&self) -> u32 {
+        self.sources.iter().map(|history| history.stalled_ticks).max().unwrap_or(0)
+    }
+
+    fn update_histories(&mut self, samples: &[Sample; SOURCES]) {
+        // The apply thread's writes only reach the page cache, and a frozen disk serves reads, so neither proves anything.
+        let synced = &samples[..IoSource::Metadata as usize];
+        let is_silent = synced.iter().all(|sample| sample.completed() == 0);
+        self.silent_ticks = if is_silent { self.silent_ticks + 1 } else { 0 };
+        for (source, (history, sample)) in self.sources.iter_mut().zip(samples).enumerate() {
+            if sample.in_flight > 0 && sample.completed() == 0 {
+                history.stalled_ticks += 1;
+                history.overtaken += samples[IoSource::Probe as usize].succeeded;
+            } else {
+                history.stalled_ticks = 0;
+                history.overtaken = 0;
+            }
+            history.ticks_since_error = if sample.failed > 0 { 0 } else { history.ticks_since_error + 1 };
+            // The segments are many files, of which some may work.
+            let has_recovered = sample.succeeded > 0 && source != IoSource::Segments as usize;
+            if has_recovered || history.ticks_since_error >= ERROR_MEMORY_TICKS {
+                history.failed_ticks = 0;
+            } else if sample.failed > 0 {
+                history.failed_ticks += 1;
+            }
+        }
+    }
+
+    fn is_hung(&self) -> bool {
+        self.sources.iter().any(|history| {
+            history.stalled_ticks >= HUNG_TICKS
+                && (self.silent_ticks >= HUNG_TICKS || history.overtaken >= OVERTAKING_PROBES)
+        })
+    }
+
+    fn has_slow_writes(&mut self, writes: &Sample) -> bool {
+        self.ticks_since_write = if writes.completed() > 0 { 0 } else { self.ticks_since_write + 1 };
+        if writes.slow < writes.completed() || self.ticks_since_write >= SLOW_MEMORY_TICKS {
+            self.slow_write_ticks = 0;
+        } else if writes.completed() > 0 {
+            self.slow_write_ticks += 1;
+        }
+        self.slow_write_ticks >= SLOW_WRITE_TICKS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs the detector on one letter per tick for each source, in the order of [`IoSource`]: `w`aits, `o`k, `e`rror, `m`ixed,
+    /// `s`low, or idle. A trial takes one tick.
+    fn run(sources: &[&str], ticks: usize, trials_pass: bool) -> String {
+        let sources: [&str; SOURCES] = std::array::from_fn(|at| *sources.get(at).unwrap_or(&"."));
+        let mut detector = Detector::default();
+        let mut trial = None;
+        let verdict = |tick| {
+            let samples = sources.map(|source| {
+                let is =
+                    |letters: &[u8]| u64::from(letters.contains(&source.as_bytes()[tick % source.len()]));
+                Sample {
+                    in_flight: is(b"w"),
+                    succeeded: is(b"oms"),
+                    failed: is(b"em"),
+                    slow: is(b"s"),
+                    micros: 0,
+                }
+            });
+            let verdict = detector.tick(samples, trial);
+            trial = verdict.begins_trial.then_some(trials_pass);
+            match verdict.fault {
+                Some(fault) => &fault.name()[..1],
+                None if verdict.is_unstable => "u",
+                None if verdict.has_slow_writes => "s",
+                None => ".",
+            }
+        };
+        (0..ticks).map(verdict).collect()
+    }
+
+    fn verdicts<const N: usize>(sources: [&str; N]) -> String {
+        run(&sources, 14, true)
+    }
+
+    #[test]
+    fn an_idle_disk_is_hung_until_the_probe_completes() {
+        assert_eq!(verdicts([".", ".", "o.wwwwwwwwo.o."]), ".......hhh....");
+    }
+
+    #[test]
+    fn a_disk_with_a_long_queue_is_not_hung() {
+        assert_eq!(verdicts(["wwwwo", "w", "w"]), "..............");
+        assert_eq!(verdicts(["o", "wwwwwwwwwo", "wwo.wwwwwwww"]), "..............");
+    }
+
+    #[test]
+    fn a_stuck_raft_log_counts_although_other_writes_complete() {
+        assert_eq!(verdicts(["o", "wwwwwwwwoooooo", ".o"]), ".....hhh......");
+    }
+
+    #[test]
+    fn a_stuck_metadata_store_counts_and_a_working_one_hides_no_hang() {
+        assert_eq!(verdicts(["o", "o", ".o", "wwwwwwwwoooooo"]), ".....hhh......");
+        assert_eq!(verdicts([".", "w", "w", "o"]), ".....hhhhhhhhh");
+    }
+
+    #[test]
+    fn a_stuck_read_counts_although_writes_complete() {
+        assert_eq!(verdicts(["o", "o", ".o", ".", "wwwwwwwwoooooo"]), ".....hhh......");
+    }
+
+    #[test]
+    fn only_persistent_errors_of_writes_are_a_fault() {
+        assert_eq!(verdicts(["eeoooooooooooo", "o", "e.o."]), "..............");
+        assert_eq!(verdicts([".", ".", "e.e.e.e.o.o.o."]), "....ffff......");
+        assert_eq!(verdicts(["o", "o", ".o", ".", "e"]), "..............", "bad sectors are repaired");
+    }
+
+    /// Regression: the fault expired after ten ticks, and each success hid the errors beside it.
+    #[test]
+    fn segments_that_fail_while_the_probe_works_are_a_fault_until_a_trial_passes() {
+        let failed_once = format!("mmm{}", ".".repeat(297));
+        assert_eq!(run(&[&failed_once, "o", ".o"], 300, false), format!("..{}", "f".repeat(298)));
+        assert_eq!(run(&[&failed_once, "o", ".o"], 8, true), "..ff....");
+    }
+
+    #[test]
+    fn a_disk_that_fails_or_hangs_again_stays_on_probation() {
+        assert_eq!(verdicts(["eee..eee......", "o", ".o"]), "..ff...fffuuuu");
+        let hangs_twice = format!("wwwwwwo.wwwwwwo{}", ".".repeat(45));
+        let expected = format!(".....h.......h{}{}", "u".repeat(29), ".".repeat(17));
+        assert_eq!(run(&[".", ".", &hangs_twice], 60, true), expected);
+    }
+
+    #[test]
+    fn a_disk_whose_probe_is_fast_is_slow_while_all_its_writes_are() {
+        assert_eq!(verdicts(["s.s.s.s.o.ssos", "o", ".o"]), "....ssss......");
+    }
+}

@@ -1,0 +1,111 @@
+//! What is known of a drive over its whole life: the counts of its faults, and whether it keeps corrupting shards.
+//!
+//! One bad region can cost hundreds of shards, so a count alone does not condemn a drive. A burst of corrupt shards has it
+//! scrubbed at once, which finds all that were damaged by then. Only a further burst shows that the drive goes on corrupting.
+
+/// This many corrupt shards are a burst.
+const BURST_SHARDS: u64 = 10;
+
+/// The lasting counts of a drive. They are stored and sent to peers, so field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct DriveHistory {
+    /// Reads that returned an error.
+    #[prost(uint64, tag = "1")]
+    pub read_errors: u64,
+    /// Writes and syncs that returned an error, other than for lack of space.
+    #[prost(uint64, tag = "2")]
+    pub write_errors: u64,
+    /// Shards that were found corrupt or unreadable.
+    #[prost(uint64, tag = "3")]
+    pub corrupt_shards: u64,
+    /// Operations that took a second or more.
+    #[prost(uint64, tag = "4")]
+    pub slow_operations: u64,
+    /// How often the drive has hung.
+    #[prost(uint64, tag = "5")]
+    pub hangs: u64,
+    /// The corrupt shards that no complete scrub has accounted for.
+    #[prost(uint64, tag = "6")]
+    recent_corrupt_shards: u64,
+    /// Whether a burst was followed by a complete scrub, and no later scrub has found the drive clean.
+    #[prost(bool, tag = "7")]
+    had_burst: bool,
+}
+
+/// How far a drive can be trusted to return what it was given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Integrity {
+    /// It has had no burst of corrupt shards lately.
+    Sound,
+    /// It has a burst, and a scrub must find the extent of the damage.
+    Suspect,
+    /// It has had a burst, whose shards are all known.
+    Scarred,
+    /// It has corrupted many shards again after that.
+    Corrupting,
+}
+
+impl DriveHistory {
+    /// Counts a shard that was found corrupt or unreadable.
+    pub fn add_corrupt_shard(&mut self) {
+        self.corrupt_shards += 1;
+        self.recent_corrupt_shards += 1;
+    }
+
+    /// Returns the drive's integrity.
+    pub fn integrity(&self) -> Integrity {
+        match (self.had_burst, self.recent_corrupt_shards >= BURST_SHARDS) {
+            (false, false) => Integrity::Sound,
+            (false, true) => Integrity::Suspect,
+            (true, false) => Integrity::Scarred,
+            (true, true) => Integrity::Corrupting,
+        }
+    }
+
+    /// Records that a scrub has read the whole drive. `is_clean` tells that no corrupt shard was found meanwhile, and
+    /// `is_requested` that an operator has asked for the scrub.
+    pub fn end_scrub(&mut self, is_clean: bool, is_requested: bool) {
+        match self.integrity() {
+            // A drained drive is always clean, so only an operator can give it another chance.
+            Integrity::Corrupting if !(is_clean && is_requested) => return,
+            Integrity::Suspect | Integrity::Corrupting => self.had_burst = true,
+            Integrity::Sound | Integrity::Scarred => self.had_burst &= !is_clean,
+        }
+        self.recent_corrupt_shards = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn corrupt(history: &mut DriveHistory, shards: u64) -> Integrity {
+        (0..shards).for_each(|_| history.add_corrupt_shard());
+        history.integrity()
+    }
+
+    #[test]
+    fn one_burst_of_any_size_is_forgiven_after_a_clean_scrub() {
+        let mut history = DriveHistory::default();
+        assert_eq!(corrupt(&mut history, BURST_SHARDS - 1), Integrity::Sound);
+        assert_eq!(corrupt(&mut history, 1000), Integrity::Suspect);
+        history.end_scrub(false, false);
+        assert_eq!(history.integrity(), Integrity::Scarred);
+        history.end_scrub(true, false);
+        assert_eq!((history.integrity(), history.corrupt_shards), (Integrity::Sound, 1009));
+    }
+
+    #[test]
+    fn a_second_burst_lasts_until_an_operator_asks_for_a_scrub_that_is_clean() {
+        let mut history = DriveHistory::default();
+        corrupt(&mut history, BURST_SHARDS);
+        history.end_scrub(false, true);
+        assert_eq!(corrupt(&mut history, BURST_SHARDS), Integrity::Corrupting);
+        history.end_scrub(false, true);
+        history.end_scrub(true, false);
+        assert_eq!(history.integrity(), Integrity::Corrupting);
+        history.end_scrub(true, true);
+        assert_eq!(history.integrity(), Integrity::Scarred);
+        assert_eq!(corrupt(&mut history, BURST_SHARDS), Integrity::Corrupting);
+    }
+}

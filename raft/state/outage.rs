@@ -1,0 +1,115 @@
+//! Adds up the time for which a node or a drive has been down, to decide when it is marked out. Pure.
+//!
+//! Time up works the total off at half the pace, so a part that flaps is marked out if it is down for more than a third of the
+//! time. The leader saves the total in the member's record, from which its successor goes on.
+
+use std::time::Duration;
+
+use engine::io::Instant;
+
+/// Time up takes this many times as long to work off as time down takes to add up.
+const RECOVERY_FACTOR: u32 = 2;
+/// The total is saved when it has changed by one part in this many of the out delay.
+const SAVES_PER_DELAY: u32 = 20;
+/// It is not saved more precisely than this, because each save makes all nodes plan again.
+const LEAST_SAVED_CHANGE: Duration = Duration::from_secs(2);
+/// A part is marked out only after it was seen down for this long: a new leader has not heard from anybody yet.
+const LEAST_OUTAGE: Duration = Duration::from_secs(3);
+/// A longer gap between two observations counts as this much, because the observer was paused.
+const LONGEST_STEP: Duration = Duration::from_secs(5);
+
+/// What was observed of a node or a drive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Observation {
+    /// It works.
+    Up,
+    /// It is down or faulty.
+    Down,
+    /// It is marked out, whether or not it works.
+    Out,
+}
+
+/// The time down of one node or drive.
+#[derive(Clone, Copy, Debug)]
+pub struct OutageClock {
+    total: Duration,
+    /// The part of the total since it was last seen up.
+    current: Duration,
+    observed_at: Instant,
+}
+
+impl OutageClock {
+    /// Goes on from a saved total.
+    pub fn resume(saved_ms: u64, now: Instant) -> OutageClock {
+        OutageClock { total: Duration::from_millis(saved_ms), current: Duration::ZERO, observed_at: now }
+    }
+
+    /// Accounts for the time since the last observation. `delay` is the out delay.
+    pub fn observe(&mut self, observation: Observation, now: Instant, delay: Duration) {
+        let step = (now - self.observed_at).min(LONGEST_STEP);
+        self.observed_at = now;
+        self.current = if observation == Observation::Down { self.current + step } else { Duration::ZERO };
+        self.total = match observation {
+            Observation::Up => self.total.saturating_sub(step / RECOVERY_FACTOR),
+            Observation::Down => self.total + step,
+            // A part that returns may restart once more without being marked out at once.
+            Observation::Out => delay / 2,
+        };
+    }
+
+    /// Whether the part is to be marked out.
+    pub fn is_overdue(&self, delay: Duration) -> bool {
+        self.total > delay && self.current >= LEAST_OUTAGE.min(delay)
+    }
+
+    /// Returns the total in milliseconds, if it differs enough from the saved one.
+    pub fn to_save(&self, saved_ms: u64, delay: Duration) -> Option<u64> {
+        let total = self.total.min(delay);
+        let change = total.abs_diff(Duration::from_millis(saved_ms));
+        let is_worked_off = total.is_zero() && saved_ms > 0;
+        let is_due = is_worked_off || change >= LEAST_SAVED_CHANGE.max(delay / SAVES_PER_DELAY);
+        is_due.then_some(total.as_millis() as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DELAY: Duration = Duration::from_secs(600);
+
+    /// Returns the second at which a part is marked out, if a new leader takes over every `term` seconds.
+    fn marked_out_at(term: u64, is_down: impl Fn(u64) -> bool) -> Option<u64> {
+        let mut now = Instant::default();
+        let mut clock = OutageClock::resume(0, now);
+        let mut saved_ms = 0;
+        (1..20_000).find(|second| {
+            if second % term == 0 {
+                clock = OutageClock::resume(saved_ms, now);
+            }
+            now += Duration::from_secs(1);
+            clock.observe(if is_down(*second) { Observation::Down } else { Observation::Up }, now, DELAY);
+            saved_ms = clock.to_save(saved_ms, DELAY).unwrap_or(saved_ms);
+            clock.is_overdue(DELAY)
+        })
+    }
+
+    #[test]
+    fn an_election_costs_at_most_one_unsaved_step() {
+        assert_eq!(marked_out_at(u64::MAX, |_| true), Some(601));
+        assert!((601..=601 + 30 * 7).contains(&marked_out_at(100, |_| true).unwrap()));
+    }
+
+    #[test]
+    fn flapping_adds_up_and_occasional_restarts_do_not() {
+        assert!((700..1000).contains(&marked_out_at(u64::MAX, |second| second % 60 < 50).unwrap()));
+        assert_eq!(marked_out_at(u64::MAX, |second| second % 1800 < 500), None);
+    }
+
+    #[test]
+    fn a_new_leader_does_not_mark_out_a_part_that_it_has_yet_to_hear_from() {
+        let mut clock = OutageClock::resume(600_000, Instant::default());
+        clock.observe(Observation::Down, Instant::default() + Duration::from_secs(1), DELAY);
+        assert!(!clock.is_overdue(DELAY));
+    }
+}

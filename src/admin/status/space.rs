@@ -1,0 +1,90 @@
+//! Computes how much clients can still store, from the room of each drive. Does no I/O.
+
+use std::collections::BTreeMap;
+
+use engine::placement::Profile;
+
+use super::{Drive, DriveState, Member};
+
+/// The free space of the cluster.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Space {
+    /// The free bytes of the active drives' file systems, each counted once.
+    pub free_bytes: u64,
+    /// The bytes of large objects that fit with the full profile.
+    pub usable_bytes: u64,
+}
+
+/// Sums the space of the active drives whose nodes have reported it.
+pub fn of(members: &[Member], profile: Profile) -> Space {
+    fn active(member: &Member) -> impl Iterator<Item = &Drive> {
+        member.drives.iter().filter(|drive| drive.state() == DriveState::Active && drive.free_bytes.is_some())
+    }
+    let mut sharing: BTreeMap<u64, u64> = BTreeMap::new();
+    for drive in members.iter().flat_map(active).filter(|drive| drive.file_system_id != 0) {
+        *sharing.entry(drive.file_system_id).or_default() += 1;
+    }
+    let share = |drive: &Drive, bytes: Option<u64>| {
+        bytes.unwrap_or(0) / sharing.get(&drive.file_system_id).copied().unwrap_or(1)
+    };
+    let rooms_of = |member| -> Vec<u64> {
+        let trusted = active(member).filter(|drive| !drive.corrupting);
+        trusted.map(|drive| share(drive, drive.room_bytes.or(drive.free_bytes))).collect()
+    };
+    let nodes: Vec<Vec<u64>> = members.iter().map(rooms_of).filter(|rooms| !rooms.is_empty()).collect();
+    Space {
+        free_bytes: members.iter().flat_map(active).map(|drive| share(drive, drive.free_bytes)).sum(),
+        usable_bytes: usable_bytes(&nodes, profile),
+    }
+}
+
+/// Returns the bytes that fit if each drive takes at most one shard of a blob, and the shards are spread evenly over the nodes.
+/// If too few drives are known, blobs have fewer data shards.
+fn usable_bytes(nodes: &[Vec<u64>], profile: Profile) -> u64 {
+    let drives: usize = nodes.iter().map(Vec::len).sum();
+    let shards = profile.shards().min(drives);
+    let Some(k) = shards.checked_sub(profile.m.into()).filter(|k| *k > 0) else { return 0 };
+    let holds_all = |most: &usize| nodes.iter().map(|rooms| rooms.len().min(*most)).sum::<usize>() >= shards;
+    let per_node = (1..=shards).find(holds_all).unwrap_or(shards) as u128;
+    let fits = |shard_bytes: u64| {
+        let of_node = |rooms: &Vec<u64>| {
+            let room: u128 = rooms.iter().map(|room| u128::from(shard_bytes.min(*room))).sum();
+            room.min(per_node * u128::from(shard_bytes))
+        };
+        nodes.iter().map(of_node).sum::<u128>() >= shards as u128 * u128::from(shard_bytes)
+    };
+    let mut shard_bytes = 0;
+    for bit in (0..u64::BITS).rev() {
+        if fits(shard_bytes | 1 << bit) {
+            shard_bytes |= 1 << bit;
+        }
+    }
+    shard_bytes.saturating_mul(k as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::status::examples::cluster;
+
+    #[test]
+    fn usable_space_is_what_fits_after_parity_on_the_fullest_domain() {
+        let usable = |nodes: &[&[u64]], k, m| {
+            usable_bytes(&nodes.iter().map(|rooms| rooms.to_vec()).collect::<Vec<_>>(), Profile { k, m })
+        };
+        assert_eq!(usable(&[&[100]], 1, 0), 100);
+        assert_eq!(usable(&[&[100], &[100], &[100]], 2, 1), 200);
+        assert_eq!(usable(&[&[10], &[100], &[100]], 2, 1), 20);
+        assert_eq!(usable(&[&[90], &[90], &[90], &[90]], 2, 1), 240);
+        assert_eq!(usable(&[&[100, 100], &[10], &[100]], 2, 1), 20, "a node takes only one of three shards");
+        assert_eq!(usable(&[&[100], &[100]], 2, 1), 100, "one node is down");
+        assert_eq!(usable(&[], 2, 1), 0);
+    }
+
+    #[test]
+    fn a_file_system_counts_once_however_many_drives_and_nodes_share_it() {
+        let mut members = cluster(4).members;
+        members[1..].iter_mut().for_each(|member| member.drives[0].file_system_id = 7);
+        assert!(of(&members, Profile { k: 1, m: 0 }).free_bytes.abs_diff(2 << 40) < 3);
+    }
+}

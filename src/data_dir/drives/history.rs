@@ -1,0 +1,107 @@
+//! Keeps the lasting counts of the drives in the file `drive-history` of the data directory, since a drive that fails could not.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::drives::NodeDrives;
+use engine::io::DriveHistory;
+
+use crate::data_dir::files::{self, Secrecy};
+use crate::data_dir::record::{self, RecordType};
+use crate::error::{Error, Result};
+
+const HISTORY_FILE: &str = "drive-history";
+const HISTORY_RECORD: RecordType = RecordType { tag: *b"drvh", version: 1 };
+/// Changed counts are saved this often. A crash loses the rest.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a node that stops waits for the last save.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The contents of the file. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct HistoryRecord {
+    /// By the drive's number.
+    #[prost(btree_map = "uint32, message", tag = "1")]
+    drives: BTreeMap<u32, DriveHistory>,
+}
+
+impl HistoryRecord {
+    fn of(drives: &NodeDrives) -> HistoryRecord {
+        let histories = drives.all().iter().map(|drive| (drive.id.number().into(), drive.disk.history()));
+        HistoryRecord { drives: histories.collect() }
+    }
+
+    fn read(file: &Path) -> Result<HistoryRecord> {
+        if !file.exists() {
+            return Ok(HistoryRecord::default());
+        }
+        record::decode(HISTORY_RECORD, &files::read(file, Secrecy::Public)?, file)
+    }
+}
+
+/// The thread that saves the counts. Dropping this saves them once more.
+pub struct HistoryKeeper {
+    stop: flume::Sender<()>,
+    stopped: flume::Receiver<()>,
+}
+
+impl HistoryKeeper {
+    /// Gives the drives their saved counts, and starts saving them.
+    ///
+    /// # Errors
+    /// No thread can be started. A file that cannot be read is only logged: the node works without it.
+    pub fn start(data_dir: &Path, drives: Arc<NodeDrives>) -> Result<HistoryKeeper> {
+        let file = data_dir.join(HISTORY_FILE);
+        let saved = HistoryRecord::read(&file).unwrap_or_else(|error| {
+            tracing::warn!("the counts of the drives' faults begin again at 0: {error}");
+            HistoryRecord::default()
+        });
+        for drive in drives.all() {
+            if let Some(history) = saved.drives.get(&drive.id.number().into()) {
+                drive.disk.update_history(|own| *own = *history);
+            }
+        }
+        let (stop, stopping) = flume::bounded(1);
+        let (running, stopped) = flume::bounded(0);
+        let body = move || {
+            keep_saving(file, &drives, &stopping);
+            drop(running);
+        };
+        engine::io::spawn_thread("drive-history", body)
+            .map_err(|error| Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`")))?;
+        Ok(HistoryKeeper { stop, stopped })
+    }
+}
+
+impl Drop for HistoryKeeper {
+    fn drop(&mut self) {
+        if self.stop.send(()).is_ok()
+            && self.stopped.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout)
+        {
+            tracing::warn!("cannot save the counts of the drives' faults: the disk does not respond");
+        }
+    }
+}
+
+fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()>) {
+    let mut saved = HistoryRecord::of(drives);
+    let mut was_failing = false;
+    loop {
+        let is_last = stopping.recv_timeout(SAVE_INTERVAL) != Err(flume::RecvTimeoutError::Timeout);
+        let current = HistoryRecord::of(drives);
+        if current != saved {
+            let result = files::replace_secret(&file, &record::encode(HISTORY_RECORD, &current));
+            match &result {
+                Ok(()) => saved = current,
+                Err(_) if was_failing => {}
+                Err(error) => tracing::warn!("cannot save the counts of the drives' faults: {error}"),
+            }
+            was_failing = result.is_err();
+        }
+        if is_last {
+            return;
+        }
+    }
+}

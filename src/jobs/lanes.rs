@@ -1,0 +1,86 @@
+//! Runs a job's steps for each drive in a task of its own, so that a drive that is slow or fails holds up no other.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use engine::io::{Event, Instant, now, spawn, timeout};
+use engine::placement::DriveId;
+
+use super::{JobError, backoff};
+use crate::limits::{JOB_BACKOFF_MAX, JOB_POLL_INTERVAL};
+use crate::telemetry::metrics::JobProgress;
+
+/// The steps in progress, at most one for each drive. Each yields a `T`.
+pub struct Lanes<T> {
+    lanes: BTreeMap<DriveId, Lane>,
+    ended: Rc<Ended<T>>,
+}
+
+#[derive(Default)]
+struct Lane {
+    is_running: bool,
+    failures: u32,
+    retry_at: Instant,
+}
+
+struct Ended<T> {
+    results: RefCell<Vec<(DriveId, Result<T, JobError>)>>,
+    event: Event,
+}
+
+impl<T: 'static> Lanes<T> {
+    /// Creates the lanes, all idle.
+    pub fn new() -> Lanes<T> {
+        Lanes {
+            lanes: BTreeMap::new(),
+            ended: Rc::new(Ended { results: RefCell::default(), event: Event::new() }),
+        }
+    }
+
+    /// Whether a drive has no step in progress, and is not backing off after an error.
+    pub fn is_ready(&self, drive: DriveId) -> bool {
+        self.lanes.get(&drive).is_none_or(|lane| !lane.is_running && lane.retry_at <= now())
+    }
+
+    /// Whether any step is in progress.
+    pub fn is_running(&self) -> bool {
+        self.lanes.values().any(|lane| lane.is_running)
+    }
+
+    /// Starts a step for a drive that is ready.
+    pub fn start(&mut self, drive: DriveId, step: impl Future<Output = Result<T, JobError>> + 'static) {
+        self.lanes.entry(drive).or_default().is_running = true;
+        let ended = self.ended.clone();
+        spawn(async move {
+            let result = step.await;
+            ended.results.borrow_mut().push((drive, result));
+            ended.event.notify();
+        });
+    }
+
+    /// Returns the results of the steps that have ended, and reports their errors. If there are none, waits for one for at most
+    /// [`JOB_POLL_INTERVAL`].
+    pub async fn collect(&mut self, progress: &JobProgress) -> Vec<(DriveId, T)> {
+        if self.is_running() && timeout(JOB_POLL_INTERVAL, self.ended.event.wait()).await.is_err() {
+            return Vec::new();
+        }
+        let mut outputs = Vec::new();
+        for (drive, result) in self.ended.results.take() {
+            let lane = self.lanes.entry(drive).or_default();
+            lane.is_running = false;
+            match result {
+                Ok(output) => {
+                    lane.failures = 0;
+                    outputs.push((drive, output));
+                }
+                Err(error) => {
+                    lane.failures += 1;
+                    lane.retry_at = now() + backoff(lane.failures, JOB_BACKOFF_MAX);
+                    progress.fail(&format_args!("{drive}: {error}"));
+                }
+            }
+        }
+        outputs
+    }
+}

@@ -1,0 +1,128 @@
+"""Each way in which a drive half works, on a real file system, under checked load: on one node with four drives and on three nodes
+with two each, on io_uring and on epoll."""
+
+import contextlib
+import os
+import time
+
+import pytest
+
+from support import disk
+from support.lab import BUCKET, MIB, until
+from support.traffic import Load
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+
+
+class Victim:
+    """The drive that gets the fault. Its image lies on another file system, which stands for its hardware."""
+
+    def __init__(self, mount):
+        self.hardware = mount(1600)
+        self.point = mount(1400, on=self.hardware)
+        self.node = None
+
+
+@pytest.fixture
+def mount(lab):
+    """Mounts file systems for one test."""
+    points = []
+
+    def mount(mib, on=None):
+        points.append(disk.mounted("a faulty drive", mib, on))
+        return points[-1]
+
+    yield mount
+    lab.close()
+    for point in reversed(points):
+        disk.release(point)
+
+
+@contextlib.contextmanager
+def hung(victim):
+    with disk.frozen(victim.hardware):
+        yield "drive_fault"
+
+
+@contextlib.contextmanager
+def frozen(victim):
+    with disk.frozen(victim.point):
+        yield "drive_fault"
+
+
+@contextlib.contextmanager
+def slow(victim):
+    with disk.limping(victim.point):
+        yield "drive_slow"
+
+
+@contextlib.contextmanager
+def read_only(victim):
+    with disk.immutable(victim.point):
+        yield "drive_fault"
+
+
+@contextlib.contextmanager
+def failing_writes(victim):
+    """The probe still works."""
+    with disk.immutable(*victim.point.glob("core-*")):
+        yield "drive_fault"
+
+
+@contextlib.contextmanager
+def full(victim):
+    ballast = disk.fill(victim.point, 20 * MIB)
+    yield "drive_full"
+    ballast.unlink()
+
+
+@contextlib.contextmanager
+def corrupting(victim):
+    for _ in range(2):
+        disk.rot_extents(victim.point)
+        victim.node.refuses("scrub")
+        victim.node.shows(lambda status: not status["data"]["pending"]["repair"]["blobs"])
+    yield "drive_corrupting"
+    victim.node.does("scrub")
+
+
+def drive_warnings(node):
+    checks = node.status()["health"]["checks"]
+    return [check for check in checks if check["name"].startswith("drive_") and check["status"] != "OK"]
+
+
+@pytest.mark.parametrize("fault", [hung, frozen, slow, read_only, failing_writes, full, corrupting])
+@pytest.mark.parametrize("io", ["uring", "epoll"])
+@pytest.mark.parametrize("nodes, drives", [(1, 4), (3, 2)])
+def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, mount, nodes, drives, io, fault):
+    victim = Victim(mount)
+    for number in range(nodes):
+        node = lab.node(drives=drives, serve_args=["--io", "epoll"] if io == "epoll" else [])
+        if number == nodes - 1:
+            victim.node, node.drives[-1] = node, victim.point
+        # Equal weights give the small file system its share of the shards.
+        node.drives = [path if path == victim.point else mount(1400) for path in node.drives]
+        node.start()
+        if number == 0:
+            node.set_up()
+    lab.settle()
+    asked = lab.nodes[0]
+    objects = {**asked.fill("small", 20, 5000), **asked.fill("large", 30, 300_000)}
+    with Load(lab).running():
+        with fault(victim) as check:
+            until(lambda: any(it["name"] == check for it in drive_warnings(asked)), 60, check)
+            # A drive that flaps would be used again meanwhile.
+            deadline = time.monotonic() + (14 if fault is failing_writes else 1)
+            s3 = asked.s3()
+            while time.monotonic() < deadline:
+                for size in (5000, 300_000):
+                    s3.put_object(Bucket=BUCKET, Key="without retries", Body=bytes(size))
+                named = drive_warnings(asked)
+                assert named and all(str(victim.point) in it["message"] for it in named), named
+            assert all(node.is_ready() and node.admin("/health/live")[0] == 200 for node in lab.nodes)
+            objects.update(asked.fill("during", 6, 300_000))
+            asked.check(objects)
+        until(lambda: not drive_warnings(asked), 90, "the drive to recover")
+    lab.healed()
+    asked.shows(lambda status: status["health"]["status"] == "OK")
+    asked.check(objects)
