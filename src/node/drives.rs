@@ -73,12 +73,13 @@ pub fn open(data: &DataDir, plan: &mut Plan, cores: u16, rows: &impl Reader) -> 
             ..DriveRecord::default()
         });
     }
-    drives.notes.iter().for_each(|note| tracing::warn!("{note}"));
-    (plan.skipped_drives, plan.drive_notes) = (drives.skipped, drives.notes);
+    plan.drive_notes = drives.notes();
+    plan.drive_notes.iter().for_each(|note| tracing::warn!("{note}"));
+    plan.skipped_drives = drives.skipped;
     Ok(OpenDrives {
         shared: NodeDrives::new(record.number(), cores.into(), system, configs),
         records,
-        locks: drives.locks,
+        locks: drives.all.into_iter().filter_map(|drive| drive.lock).collect(),
     })
 }
 

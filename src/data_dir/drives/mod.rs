@@ -1,30 +1,13 @@
-//! Matches the directories of `--drive` with the drives that this node has had, at each start.
+//! Finds this node's drives: at each start, and while it runs.
 //!
 //! The file `drives` in the data directory lists the drives, and the file `drive` on each one identifies it. So a drive is
-//! recognised at any path, and is remembered when its flag is left out. A directory is written only if it holds a drive of this
-//! node, or if it is empty and has never held one: an empty directory where a drive was may be a bare mount point.
-//!
-//! |     | found                                                 | meaning                          | action                                             |
-//! |-----|-------------------------------------------------------|----------------------------------|----------------------------------------------------|
-//! | V1  | no `--drive`, and no drive on record                  | the default                      | the data directory is the drive                    |
-//! | V2  | an empty directory at a new path                      | a new drive                      | add it; retire the data directory's default drive  |
-//! | V3  | a drive on record, at any path                        | mounted as before, or elsewhere  | use it                                             |
-//! | V4  | an empty or absent directory where a drive was        | unmounted, wiped or replaced     | the drive is missing; nothing is written           |
-//! | V5  | as V4, with `--replaces-drive`                        | a new disk                       | add it; retire the old drive                       |
-//! | V6  | other files, a corrupt `drive`, another node's drive  | swapped or overwritten           | skip it; a drive that was there is missing         |
-//! | V7  | a drive that was removed                              | its flag was left in             | skip it                                            |
-//! | V8  | a drive of this node that is newer than `drives`      | a crash while it was added       | add it                                             |
-//! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it                                            |
-//! | V10 | no usable directory, and no drive on record           | wrong flags                      | refuse                                             |
-//! | V11 | a drive with a higher probe count                     | a restored data directory        | refuse                                             |
-//! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it, if `recover` or `join` has claimed it      |
-//! | V13 | as V12, but unclaimed, even if a `--drive` names it   | perhaps a test of a backup       | the drive is missing; nothing is written           |
-//! | V14 | as V8, but it has stores and the record was rebuilt   | it is newer than the backup      | skip it until it is claimed; nothing is written    |
-//! | V15 | as V2 or V5, but the directory does not exist         | a typing error, or no mount      | refuse, unless it is in or beside the data directory |
+//! recognised at any path, and is remembered when its flag is left out. [`probe`] looks into the directories, and [`matcher`]
+//! decides what they are.
 
 mod adopt;
 pub mod device;
 mod history;
+mod matcher;
 mod probe;
 
 use std::collections::BTreeMap;
@@ -34,8 +17,11 @@ use std::path::{Path, PathBuf};
 pub(super) use adopt::marker_owners;
 pub use adopt::{numbers, owner};
 pub use history::HistoryKeeper;
+use matcher::{
+    Decision, Finding, Matching, Whereabouts, Wishes, match_drives, paths_to_examine, removed_cause,
+};
 pub use probe::MARKER_FILE;
-use probe::{Found, Marker, Opened};
+use probe::{Marker, Opened};
 
 use super::files::{self, Secrecy};
 use super::record::{self, RecordType};
@@ -129,6 +115,8 @@ pub struct Drive {
     pub size: std::result::Result<u64, String>,
     /// The device of its file system; `None` if it is missing.
     pub device: Option<u64>,
+    /// Keeps other processes from using it. The data directory has a lock of its own.
+    pub lock: Option<File>,
 }
 
 /// The result of [`DataDir::open_drives`].
@@ -138,24 +126,63 @@ pub struct Drives {
     pub all: Vec<Drive>,
     /// A sentence for each `--drive` that is not used and is no missing drive either.
     pub skipped: Vec<String>,
-    /// The locks of the directories: keep them for as long as the node runs.
-    pub locks: Vec<File>,
-    /// A sentence for each file system that several drives share.
-    pub notes: Vec<String>,
     /// The [`engine::io::probe_count`] from which the data directory goes on.
     pub probe_count: u64,
 }
 
-/// The state of the matching.
-struct Matcher<'a> {
-    request: Request<'a>,
-    record: DrivesRecord,
-    /// For each drive on record: its open directory, or why it is missing.
-    states: Vec<Option<std::result::Result<Opened, String>>>,
-    skipped: Vec<String>,
-    /// The highest number on record before this start.
-    last_recorded: u32,
-    added: usize,
+/// What the directories hold, and the locks of those that hold a drive of this node.
+#[derive(Default)]
+struct Survey {
+    findings: Vec<(String, Finding)>,
+    opened: BTreeMap<String, Opened>,
+}
+
+impl Survey {
+    /// Sets the finding of a directory.
+    fn note(&mut self, path: &str, found: std::result::Result<probe::Found, String>) {
+        let finding = match found {
+            Ok(probe::Found::Absent) => Finding::Absent,
+            Ok(probe::Found::Empty) => Finding::Empty,
+            Ok(probe::Found::Own(Marker { number, nonce, .. }, opened)) => {
+                self.opened.insert(path.to_owned(), opened);
+                Finding::Own { number, nonce }
+            }
+            Err(cause) => Finding::Unusable(cause),
+        };
+        match self.findings.iter_mut().find(|(known, _)| known == path) {
+            Some((_, known)) => *known = finding,
+            None => self.findings.push((path.to_owned(), finding)),
+        }
+    }
+
+    /// Examines these directories, concurrently.
+    fn examine(&mut self, paths: &[String], record: &DrivesRecord, request: Request<'_>) {
+        let node = request.node.to_vec();
+        let record = record.clone();
+        let removed = request.removed.to_vec();
+        let found = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
+            probe::examine(path, &node, |number| match record.is_unclaimed(number, path) {
+                true if removed.contains(&number) => Err(removed_cause(number)),
+                true => Err(unclaimed_cause(path)),
+                false => Ok(()),
+            })
+        });
+        paths.iter().zip(found).for_each(|(path, found)| self.note(path, found));
+    }
+
+    /// Matches the directories with the record, and makes drives of those that are new.
+    fn match_with(&mut self, record: &DrivesRecord, wishes: Wishes<'_>, node: &[u8]) -> Result<Matching> {
+        loop {
+            let (path, number) = match match_drives(record, wishes, &self.findings)? {
+                Decision::Matched(matching) => return Ok(matching),
+                Decision::Format { path, number } => (path, number),
+            };
+            let marker = Marker { node: node.to_vec(), number, nonce: engine::io::random_u64() };
+            let format =
+                move |path: &Path| Ok(probe::Found::Own(marker.clone(), probe::format(path, &marker)?));
+            self.note(&path, probe::for_each(vec![path.clone().into()], format).remove(0));
+        }
+    }
 }
 
 impl DataDir {
@@ -167,25 +194,171 @@ impl DataDir {
     pub fn open_drives(&self, request: Request<'_>) -> Result<Drives> {
         let old = self.read_drives()?.unwrap_or_default();
         let (given, names_data_dir) = self.given_paths(request.paths)?;
-        let states = old.drives.iter().map(|_| None).collect();
-        let mut matcher = Matcher {
-            request,
-            record: old.clone(),
-            states,
-            skipped: Vec::new(),
-            last_recorded: old.last_number,
-            added: 0,
-        };
-        matcher.match_directories(&given, &self.path)?;
-        let probe_count = matcher.check_age(&self.path)?;
-        matcher.match_data_dir(names_data_dir, given.is_empty());
-        matcher.retire_replaced()?;
-        let is_wanted = |known: &Known| given.contains(&known.path) || known.path.is_empty();
-        let (record, drives) = matcher.finish(&self.path, is_wanted)?;
+        let replaces: Vec<u32> = request.replaces.iter().copied().map(u32::from).collect();
+        let removed = request.removed;
+        let wishes =
+            Wishes { given: &given, names_data_dir, replaces: &replaces, removed, data_dir: &self.path };
+        let mut survey = Survey::default();
+        survey.examine(&paths_to_examine(&old, wishes), &old, request);
+        let mut matching = survey.match_with(&old, wishes, request.node)?;
+        let probe_count = self.check_age(&matching, &survey)?;
+        let mut all = Vec::new();
+        for at in 0..matching.record.drives.len() {
+            if !removed.contains(&matching.record.drives[at].number) {
+                all.push(self.describe(&mut matching, at, &mut survey, request)?);
+            }
+        }
+        let Matching { mut record, skipped, .. } = matching;
+        // A removed drive stays on record while a flag names its path, so that its bare mount point is not written.
+        record
+            .drives
+            .retain(|it| !removed.contains(&it.number) || it.path.is_empty() || given.contains(&it.path));
         if record != old {
             self.write_drives(&record)?;
         }
+        let drives = Drives { all, skipped, probe_count };
         Ok(Drives { probe_count: self.count_start(&drives, probe_count), ..drives })
+    }
+
+    /// Opens one more directory while the node runs, and records the result. The directory is the only one of `request.paths`, and
+    /// is empty or holds a drive that is missing. The drives `in_use` are not examined. Returns the drive, and the numbers of all
+    /// that are retired.
+    ///
+    /// # Errors
+    /// The directory cannot be used for that. The record is then unchanged.
+    pub fn open_drive(&self, request: Request<'_>, in_use: &[u16]) -> Result<(Drive, Vec<u32>)> {
+        let old = self.read_drives()?.unwrap_or_default();
+        let (given, _) = self.given_paths(request.paths)?;
+        let [path] = &given[..] else {
+            return Err(Error::usage(
+                "the data directory becomes a drive only by a restart with a --drive that names it",
+            ));
+        };
+        let is_in_use = |known: &&Known| in_use.iter().any(|number| u32::from(*number) == known.number);
+        let overlaps = |known: &&Known| {
+            !known.path.is_empty()
+                && (Path::new(path).starts_with(&known.path) || Path::new(&known.path).starts_with(path))
+        };
+        if let Some(known) = old.drives.iter().filter(is_in_use).find(overlaps) {
+            return Err(Error::usage(format!(
+                "{path} is, contains or lies in drive {}, which is in use",
+                known.number
+            )));
+        }
+        // The operator has named the path, so the drive that was removed from it does not hold it any more.
+        let was_here = old.drives.iter().filter(|known| known.path == *path).map(|known| known.number);
+        let mut replaces: Vec<u32> = was_here.filter(|number| request.removed.contains(number)).collect();
+        replaces.extend(request.replaces.iter().copied().map(u32::from));
+        let removed = request.removed;
+        let wishes = Wishes {
+            given: &given,
+            names_data_dir: false,
+            replaces: &replaces,
+            removed,
+            data_dir: &self.path,
+        };
+        let mut survey = Survey::default();
+        for known in old.drives.iter().filter(is_in_use).filter(|known| !known.path.is_empty()) {
+            survey
+                .findings
+                .push((known.path.clone(), Finding::Own { number: known.number, nonce: known.nonce }));
+        }
+        survey.examine(&given, &old, request);
+        let mut matching = survey.match_with(&old, wishes, request.node)?;
+        let mut here = matching.record.drives.iter().zip(&matching.whereabouts);
+        let found = here.rposition(|(known, it)| known.path == *path && *it != Whereabouts::Unmatched);
+        let at = match (found.map(|at| (at, &matching.whereabouts[at])), matching.skipped.first()) {
+            (Some((_, Whereabouts::Missing(cause))), _) => {
+                return Err(Error::refused(format!("cannot use {path}: {cause}")));
+            }
+            (Some((at, _)), None) => at,
+            (_, sentence) => {
+                let sentence = sentence.map_or("", |sentence| sentence.trim_start_matches("--drive "));
+                return Err(Error::refused(sentence));
+            }
+        };
+        self.check_age(&matching, &survey)?;
+        let drive = self.describe(&mut matching, at, &mut survey, request)?;
+        if matching.record != old {
+            self.write_drives(&matching.record)?;
+        }
+        Ok((
+            drive,
+            matching
+                .record
+                .drives
+                .iter()
+                .filter(|known| known.is_retired)
+                .map(|known| known.number)
+                .collect(),
+        ))
+    }
+
+    /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards that its
+    /// metadata does not name. Returns the probe count from which the node goes on.
+    fn check_age(&self, matching: &Matching, survey: &Survey) -> Result<u64> {
+        let drives = matching.record.drives.iter().zip(&matching.whereabouts);
+        let present = drives.filter(|(_, whereabouts)| **whereabouts == Whereabouts::Present);
+        let counts = present
+            .filter_map(|(known, _)| Some((survey.opened.get(&known.path)?.probe_count?, &known.path)));
+        match (probe::read_probe_count(&self.path), counts.max()) {
+            // A crash may have lost the last count, after a restart had read it.
+            (Some(own), Some((count, path))) if count.saturating_sub(own) > 1 => {
+                Err(Error::refused(format!(
+                    "{} is an older copy of the data directory that used the drive {path}, and would delete the newer \
+                     objects: start with the current data directory, or {}",
+                    self.path.display(),
+                    raft::RESTORE_ADVICE
+                )))
+            }
+            (Some(own), _) => Ok(own),
+            // Counts rise more slowly than seconds, so this also exceeds those of the drives that are missing.
+            (None, newest) => Ok((engine::io::unix_ms() / 1000).max(newest.map_or(0, |(count, _)| count))),
+        }
+    }
+
+    /// Describes the drive at this position of the record, and decides its number of stores if it is new.
+    fn describe(
+        &self,
+        matching: &mut Matching,
+        at: usize,
+        survey: &mut Survey,
+        request: Request<'_>,
+    ) -> Result<Drive> {
+        let stays = |known: &&Known| !request.removed.contains(&known.number) && !known.is_retired;
+        let staying = matching.record.drives.iter().filter(stays).count().max(1);
+        let known = &mut matching.record.drives[at];
+        let path = if known.path.is_empty() { self.path.clone() } else { PathBuf::from(&known.path) };
+        if known.stores == 0 {
+            // A drive that is newer than a restored record has its stores already.
+            let existing = super::core_dirs(&path)?.last().map(|last| *last as u32 + 1);
+            known.stores = existing.unwrap_or(u32::from(request.cores).div_ceil(staying as u32));
+        }
+        let mut lock = None;
+        let measured = match &matching.whereabouts[at] {
+            Whereabouts::Unmatched if known.path.is_empty() => probe::measure(&self.path),
+            Whereabouts::Unmatched if known.is_unclaimed() => Err(unclaimed_cause(&path)),
+            Whereabouts::Unmatched => Err("another drive is at its path".to_owned()),
+            Whereabouts::Missing(cause) => Err(cause.clone()),
+            Whereabouts::Present => {
+                let opened = survey.opened.remove(&known.path).ok_or("it is in use already".to_owned());
+                opened.map(|opened| {
+                    lock = Some(opened.lock);
+                    (opened.size, opened.device)
+                })
+            }
+        };
+        let marker = Marker { node: request.node.to_vec(), number: known.number, nonce: known.nonce };
+        Ok(Drive {
+            number: known.number as u16,
+            stores: known.stores.clamp(1, super::CORES_MAX.into()) as u16,
+            is_retired: known.is_retired,
+            marker: (!known.path.is_empty()).then(|| marker.to_file()),
+            device: measured.as_ref().ok().map(|(_, device)| *device),
+            size: measured.map(|(size, _)| size),
+            path,
+            lock,
+        })
     }
 
     /// Deletes the segments in the data directory, once that is no drive any more. What cannot be deleted waits for the next start.
@@ -264,6 +437,20 @@ impl DataDir {
 }
 
 impl Drives {
+    /// Returns a sentence for each file system that several drives share.
+    pub fn notes(&self) -> Vec<String> {
+        let mut sharing: BTreeMap<u64, Vec<String>> = BTreeMap::new();
+        for drive in self.all.iter().filter(|drive| !drive.is_retired) {
+            if let Some(device) = drive.device {
+                sharing.entry(device).or_default().push(drive.number.to_string());
+            }
+        }
+        let note = |numbers: Vec<String>| {
+            format!("the drives {} share a file system, and one failure takes them all", numbers.join(", "))
+        };
+        sharing.into_values().filter(|numbers| numbers.len() > 1).map(note).collect()
+    }
+
     /// Returns a number that is equal for the drives on one file system; 0 for a drive that shares none.
     pub fn file_system_of(&self, drive: &Drive) -> u32 {
         let sharing =
@@ -271,283 +458,6 @@ impl Drives {
         let lowest = sharing().map(|other| u32::from(other.number)).min();
         if sharing().count() > 1 { lowest.unwrap_or(0) + 1 } else { 0 }
     }
-}
-
-impl Matcher<'_> {
-    fn is_removed(&self, at: usize) -> bool {
-        self.request.removed.contains(&self.record.drives[at].number)
-    }
-
-    fn is_replaced(&self, at: usize) -> bool {
-        self.request.replaces.iter().any(|number| u32::from(*number) == self.record.drives[at].number)
-    }
-
-    fn positions(&self) -> std::ops::Range<usize> {
-        0..self.record.drives.len()
-    }
-
-    fn match_directories(&mut self, given: &[String], data_dir: &Path) -> Result<()> {
-        let remembered = self
-            .positions()
-            .filter(|at| !self.is_removed(*at) && !self.record.drives[*at].is_unclaimed())
-            .map(|at| self.record.drives[at].path.clone());
-        // The remembered paths come first, so that a drive wins over its copy.
-        let mut paths: Vec<String> = Vec::new();
-        for path in remembered.chain(given.iter().cloned()).filter(|path| !path.is_empty()) {
-            paths.extend((!paths.contains(&path)).then_some(path));
-        }
-        let node = self.request.node.to_vec();
-        let record = self.record.clone();
-        let removed = self.request.removed.to_vec();
-        let found = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
-            probe::examine(path, &node, |number| match record.is_unclaimed(number, path) {
-                true if removed.contains(&number) => Err(removed_cause(number)),
-                true => Err(unclaimed_cause(path)),
-                false => Ok(()),
-            })
-        });
-        let (before, mut others) = (self.record.drives.clone(), Vec::new());
-        for (path, found) in paths.into_iter().zip(found) {
-            match found.unwrap_or_else(Found::Unusable) {
-                Found::Own(marker, opened) => {
-                    others.extend(self.recognise(&path, &marker, opened).map(|cause| (path, Some(cause))))
-                }
-                Found::Unusable(cause) => others.push((path, Some(cause))),
-                Found::Empty => others.push((path, None)),
-                Found::Absent => {
-                    if given.contains(&path) && self.is_vacant(&before, &path) {
-                        check_may_create(Path::new(&path), data_dir)?;
-                    }
-                    others.push((path, None));
-                }
-            }
-        }
-        for (path, cause) in others {
-            // The drive that belongs here: the last one that was, or one that has traded places with it.
-            let is_absent = |at: &usize| self.states[*at].is_none();
-            let was_here =
-                self.positions().rev().find(|at| before.get(*at).is_some_and(|known| known.path == path));
-            let is_displaced = |at: &usize| {
-                self.record.drives.iter().filter(|it| it.path == self.record.drives[*at].path).count() > 1
-            };
-            let expected = was_here.and_then(|at| {
-                Some(at).filter(is_absent).or(self.positions().filter(is_absent).find(is_displaced))
-            });
-            let is_free = expected.is_none_or(|at| self.is_replaced(at));
-            let cause = match cause {
-                None if !given.contains(&path) => "its directory is empty or absent".to_owned(),
-                None if is_free => match self.format(&path) {
-                    Ok(()) => continue,
-                    Err(cause) => cause,
-                },
-                None => format!(
-                    "its directory is empty or absent: mount the drive, or if this is a new disk, restart with --replaces-drive {}",
-                    expected.map_or(0, |at| self.record.drives[at].number)
-                ),
-                Some(cause) => cause,
-            };
-            match expected.filter(|at| !self.is_removed(*at)) {
-                Some(at) => (self.record.drives[at].path, self.states[at]) = (path, Some(Err(cause))),
-                None if given.contains(&path) => {
-                    self.skipped.push(format!("--drive {path} is not used: {cause}"))
-                }
-                None => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether a directory would become a new drive if it were empty: none of the drives `before` belongs there any more.
-    fn is_vacant(&self, before: &[Known], path: &str) -> bool {
-        before.iter().rposition(|known| known.path == path).is_none_or(|at| self.is_replaced(at))
-    }
-
-    /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards that its
-    /// metadata does not name. Returns the probe count from which the node goes on.
-    fn check_age(&self, data_dir: &Path) -> Result<u64> {
-        let counts =
-            self.record.drives.iter().zip(&self.states).filter_map(|(known, state)| {
-                Some((state.as_ref()?.as_ref().ok()?.probe_count?, &known.path))
-            });
-        match (probe::read_probe_count(data_dir), counts.max()) {
-            // A crash may have lost the last count, after a restart had read it.
-            (Some(own), Some((count, path))) if count.saturating_sub(own) > 1 => {
-                Err(Error::refused(format!(
-                    "{} is an older copy of the data directory that used the drive {path}, and would delete the newer \
-                 objects: start with the current data directory, or {}",
-                    data_dir.display(),
-                    raft::RESTORE_ADVICE
-                )))
-            }
-            (Some(own), _) => Ok(own),
-            // Counts rise more slowly than seconds, so this also exceeds those of the drives that are missing.
-            (None, newest) => Ok((engine::io::unix_ms() / 1000).max(newest.map_or(0, |(count, _)| count))),
-        }
-    }
-
-    /// Uses a drive of this node, or returns why not.
-    fn recognise(&mut self, path: &str, marker: &Marker, opened: Opened) -> Option<String> {
-        let is_it = |known: &Known| (known.number, known.nonce) == (marker.number, marker.nonce);
-        let is_taken = self.record.drives.iter().any(|known| known.number == marker.number);
-        match self.record.drives.iter().position(is_it).filter(|at| !self.is_removed(*at)) {
-            Some(at) if self.states[at].is_some() => {
-                return Some(format!("it holds a copy of drive {}", marker.number));
-            }
-            Some(at) => (self.record.drives[at].path, self.states[at]) = (path.to_owned(), Some(Ok(opened))),
-            None if marker.number > self.last_recorded && !is_taken => {
-                self.add(path, marker.clone(), Some(Ok(opened)))
-            }
-            None => return Some(removed_cause(marker.number)),
-        }
-        None
-    }
-
-    fn format(&mut self, path: &str) -> std::result::Result<(), String> {
-        if self.record.last_number >= u16::MAX.into() {
-            return Err("this node has used all of its drive numbers".to_owned());
-        }
-        let marker = Marker {
-            node: self.request.node.to_vec(),
-            number: self.record.last_number + 1,
-            nonce: engine::io::random_u64(),
-        };
-        let written = marker.clone();
-        let opened =
-            probe::for_each(vec![path.into()], move |path| probe::format(path, &written)).remove(0)?;
-        self.add(path, marker, Some(Ok(opened)));
-        Ok(())
-    }
-
-    fn add(
-        &mut self,
-        path: &str,
-        Marker { number, nonce, .. }: Marker,
-        state: Option<std::result::Result<Opened, String>>,
-    ) {
-        self.record.last_number = self.record.last_number.max(number);
-        self.record.drives.push(Known { number, path: path.to_owned(), nonce, ..Known::default() });
-        self.states.push(state);
-        self.added += 1;
-    }
-
-    fn match_data_dir(&mut self, is_named: bool, has_no_other_flag: bool) {
-        let last = self.record.drives.iter().rposition(|known| known.path.is_empty());
-        let has_others = self.states.iter().any(|state| matches!(state, Some(Ok(_))));
-        if let Some(known) = last.filter(|at| !self.is_removed(*at)).map(|at| &mut self.record.drives[at]) {
-            known.is_default &= !is_named;
-            known.is_retired = match known.is_default {
-                true => has_others || known.is_retired && !has_no_other_flag,
-                false => known.is_retired && !is_named,
-            };
-        } else if is_named
-            && last.is_some_and(|at| !self.is_replaced(at) && !self.record.drives[at].is_retired)
-        {
-            self.skipped.push(
-                "the data directory is not used as a drive: that drive was removed; leave out its flag"
-                    .to_owned(),
-            );
-        } else if is_named || has_no_other_flag && self.positions().all(|at| self.is_removed(at)) {
-            let number = if last.is_some() { self.record.last_number + 1 } else { 0 };
-            // The stores of an earlier drive may still be there.
-            let stores = last.map_or(0, |at| self.record.drives[at].stores);
-            self.add("", Marker { number, ..Marker::default() }, None);
-            self.record
-                .drives
-                .last_mut()
-                .into_iter()
-                .for_each(|known| (known.is_default, known.stores) = (!is_named, stores));
-        }
-    }
-
-    fn retire_replaced(&mut self) -> Result<()> {
-        if let Some(number) =
-            self.request.replaces.iter().find(|number| u32::from(**number) > self.record.last_number)
-        {
-            return Err(Error::usage(format!(
-                "--replaces-drive {number}: this node has no such drive; `hamster status` lists the drives"
-            )));
-        }
-        let is_new = |at: &usize| {
-            self.is_replaced(*at) && !self.is_removed(*at) && !self.record.drives[*at].is_retired
-        };
-        let replaced: Vec<usize> = self.positions().filter(is_new).collect();
-        for (count, at) in replaced.into_iter().enumerate() {
-            let known = &mut self.record.drives[at];
-            known.is_retired = count < self.added;
-            if !known.is_retired {
-                self.skipped.push(format!(
-                    "--replaces-drive {} has no effect: no --drive names a new, empty directory",
-                    known.number
-                ));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the new record and the drives. A removed drive stays on record for as long as `is_wanted` holds for it.
-    fn finish(self, data_dir: &Path, is_wanted: impl Fn(&Known) -> bool) -> Result<(DrivesRecord, Drives)> {
-        let Matcher { request, mut record, states, skipped, .. } = self;
-        let is_removed = |known: &Known| request.removed.contains(&known.number);
-        let staying = record.drives.iter().filter(|known| !is_removed(known) && !known.is_retired).count();
-        if record.drives.is_empty() {
-            return Err(Error::refused(format!("this node has no drive: {}", skipped.join("; "))));
-        }
-        let (mut drives, mut devices) = (Drives { skipped, ..Drives::default() }, BTreeMap::new());
-        for (known, state) in record.drives.iter_mut().zip(states).filter(|(known, _)| !is_removed(known)) {
-            let path = if known.path.is_empty() { data_dir.to_owned() } else { PathBuf::from(&known.path) };
-            if known.stores == 0 {
-                // A drive that is newer than a restored record has its stores already.
-                let existing = super::core_dirs(&path)?.last().map(|last| *last as u32 + 1);
-                known.stores = existing.unwrap_or(u32::from(request.cores).div_ceil(staying.max(1) as u32));
-            }
-            let measured = match state {
-                None if known.path.is_empty() => probe::measure(data_dir),
-                None if known.is_unclaimed() => Err(unclaimed_cause(&path)),
-                None => Err("another drive is at its path".to_owned()),
-                Some(opened) => opened.map(|Opened { lock, size, device, .. }| {
-                    drives.locks.push(lock);
-                    (size, device)
-                }),
-            };
-            if let Some((_, device)) = measured.as_ref().ok().filter(|_| !known.is_retired) {
-                let sharing: &mut Vec<String> = devices.entry(*device).or_default();
-                sharing.push(known.number.to_string());
-            }
-            let marker = Marker { node: request.node.to_vec(), number: known.number, nonce: known.nonce };
-            drives.all.push(Drive {
-                number: known.number as u16,
-                stores: known.stores.clamp(1, super::CORES_MAX.into()) as u16,
-                is_retired: known.is_retired,
-                marker: (!known.path.is_empty()).then(|| marker.to_file()),
-                device: measured.as_ref().ok().map(|(_, device)| *device),
-                size: measured.map(|(size, _)| size),
-                path,
-            });
-        }
-        let note = |numbers: Vec<String>| {
-            format!("the drives {} share a file system, and one failure takes them all", numbers.join(", "))
-        };
-        drives.notes = devices.into_values().filter(|numbers| numbers.len() > 1).map(note).collect();
-        record.drives.retain(|known| !is_removed(known) || is_wanted(known));
-        Ok((record, drives))
-    }
-}
-
-/// Refuses to create the directory of a new drive, except in or beside the data directory, as on a machine for trying things out.
-/// Elsewhere its absence means a typing error or a missing mount, and the drive would fill the wrong file system.
-fn check_may_create(path: &Path, data_dir: &Path) -> Result<()> {
-    let data_dir = std::path::absolute(data_dir).map_err(|error| files::cannot("find", data_dir, &error))?;
-    if path.parent() == data_dir.parent() || path.parent() == Some(&data_dir) {
-        return Ok(());
-    }
-    Err(Error::usage(format!(
-        "--drive {} does not exist: check the path, and that its disk is mounted; then create the directory",
-        path.display()
-    )))
-}
-
-fn removed_cause(number: u32) -> String {
-    format!("it holds drive {number}, which was removed; leave out its flag")
 }
 
 fn unclaimed_cause(path: &Path) -> String {

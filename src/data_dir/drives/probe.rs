@@ -64,8 +64,6 @@ pub enum Found {
     Empty,
     /// A drive of this node.
     Own(Marker, Opened),
-    /// Anything else, or it cannot be used: the cause, as the end of a sentence.
-    Unusable(String),
 }
 
 /// Runs `work` for each path, concurrently. A path whose work does not end in time gets `Err`.
@@ -87,7 +85,8 @@ pub fn for_each<T: Send + 'static>(
     threads.into_iter().map(wait).collect()
 }
 
-/// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`.
+/// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`. The error is why the
+/// directory cannot be used, as the end of a sentence.
 pub fn examine(path: &Path, node: &[u8], check: impl Fn(u32) -> Result<(), String>) -> Result<Found, String> {
     let names: Vec<_> =
         match std::fs::read_dir(path).and_then(|names| names.map(|name| Ok(name?.file_name())).collect()) {

@@ -1,0 +1,320 @@
+//! Decides which directory is which drive, from the record and from what each directory holds. A pure function.
+//!
+//! A directory is written only if it holds a drive of this node, or if it is empty and has never held one: an empty directory
+//! where a drive was may be a bare mount point. The caller decides V11 and V13.
+//!
+//! |     | found                                                 | meaning                          | action                                             |
+//! |-----|-------------------------------------------------------|----------------------------------|----------------------------------------------------|
+//! | V1  | no `--drive`, and no drive on record                  | the default                      | the data directory is the drive                    |
+//! | V2  | an empty directory at a new path                      | a new drive                      | add it; retire the data directory's default drive  |
+//! | V3  | a drive on record, at any path                        | mounted as before, or elsewhere  | use it                                             |
+//! | V4  | an empty or absent directory where a drive was        | unmounted, wiped or replaced     | the drive is missing; nothing is written           |
+//! | V5  | as V4, with `--replaces-drive`                        | a new disk                       | add it; retire the old drive                       |
+//! | V6  | other files, a corrupt `drive`, another node's drive  | swapped or overwritten           | skip it; a drive that was there is missing         |
+//! | V7  | a drive that was removed                              | its flag was left in             | skip it                                            |
+//! | V8  | a drive of this node that is newer than `drives`      | a crash while it was added       | add it                                             |
+//! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it                                            |
+//! | V10 | no usable directory, and no drive on record           | wrong flags                      | refuse                                             |
+//! | V11 | a drive with a higher probe count                     | a restored data directory        | refuse                                             |
+//! | V12 | a drive on a record that was rebuilt from metadata    | the data directory was lost      | use it, if `recover` or `join` has claimed it      |
+//! | V13 | as V12, but unclaimed, even if a `--drive` names it   | perhaps a test of a backup       | the drive is missing; nothing is written           |
+//! | V14 | as V8, but it has stores and the record was rebuilt   | it is newer than the backup      | skip it until it is claimed; nothing is written    |
+//! | V15 | as V2 or V5, but the directory does not exist         | a typing error, or no mount      | refuse, unless it is in or beside the data directory |
+
+use std::path::Path;
+
+use super::{DrivesRecord, Known};
+use crate::error::{Error, Result};
+
+/// What a directory holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// It does not exist.
+    Absent,
+    /// Nothing.
+    Empty,
+    /// A drive of this node, which this process has locked.
+    Own { number: u32, nonce: u64 },
+    /// Anything else, or it cannot be used: the cause, as the end of a sentence.
+    Unusable(String),
+}
+
+/// What the operator has asked for, and what the metadata says.
+#[derive(Clone, Copy)]
+pub struct Wishes<'a> {
+    /// The absolute paths of the `--drive` flags, except for the data directory.
+    pub given: &'a [String],
+    /// Whether a `--drive` names the data directory.
+    pub names_data_dir: bool,
+    /// The numbers of the drives that new ones replace.
+    pub replaces: &'a [u32],
+    /// The numbers of the drives that were removed.
+    pub removed: &'a [u32],
+    /// The absolute path of the data directory.
+    pub data_dir: &'a Path,
+}
+
+/// The answer of [`match_drives`].
+#[derive(Debug)]
+pub enum Decision {
+    /// Make this directory the drive with this number, and ask again with the result as its finding.
+    Format { path: String, number: u32 },
+    /// All directories are decided.
+    Matched(Matching),
+}
+
+/// Where a drive on record is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Whereabouts {
+    /// No directory was matched with it. The data directory needs none.
+    Unmatched,
+    /// At its path.
+    Present,
+    /// Not at its path, for this cause.
+    Missing(String),
+}
+
+/// The drives after the matching.
+#[derive(Debug, PartialEq)]
+pub struct Matching {
+    /// The new record.
+    pub record: DrivesRecord,
+    /// For each drive on that record.
+    pub whereabouts: Vec<Whereabouts>,
+    /// A sentence for each flag that has no effect.
+    pub skipped: Vec<String>,
+}
+
+/// Returns the directories that must be examined. The remembered ones come first, so that a drive wins over its copy.
+pub fn paths_to_examine(record: &DrivesRecord, wishes: Wishes<'_>) -> Vec<String> {
+    let in_use = |known: &&Known| !wishes.removed.contains(&known.number) && !known.is_unclaimed();
+    let remembered = record.drives.iter().filter(in_use).map(|known| &known.path);
+    let mut paths = Vec::new();
+    for path in remembered.chain(wishes.given) {
+        if !path.is_empty() && !paths.contains(path) {
+            paths.push(path.clone());
+        }
+    }
+    paths
+}
+
+/// Matches the `findings` in the [`paths_to_examine`] with the drives on record.
+///
+/// # Errors
+/// A new drive's directory does not exist, a drive to replace has never existed, or the node would have no drive.
+pub fn match_drives(
+    before: &DrivesRecord,
+    wishes: Wishes<'_>,
+    findings: &[(String, Finding)],
+) -> Result<Decision> {
+    let whereabouts = vec![Whereabouts::Unmatched; before.drives.len()];
+    let mut matcher = Matcher {
+        before,
+        wishes,
+        matching: Matching { record: before.clone(), whereabouts, skipped: Vec::new() },
+    };
+    let mut others = Vec::new();
+    for (path, finding) in findings {
+        match finding {
+            Finding::Own { number, nonce } => {
+                others.extend(
+                    matcher
+                        .recognise(path, *number, *nonce)
+                        .err()
+                        .map(|cause| (path, Finding::Unusable(cause))),
+                );
+            }
+            other => others.push((path, other.clone())),
+        }
+    }
+    matcher.check_flags(&others)?;
+    for (path, finding) in others {
+        if let Some(number) = matcher.explain(path, finding) {
+            return Ok(Decision::Format { path: path.clone(), number });
+        }
+    }
+    matcher.match_data_dir();
+    matcher.retire_replaced();
+    let matching = matcher.matching;
+    if matching.record.drives.is_empty() {
+        return Err(Error::refused(format!("this node has no drive: {}", matching.skipped.join("; "))));
+    }
+    Ok(Decision::Matched(matching))
+}
+
+struct Matcher<'a> {
+    before: &'a DrivesRecord,
+    wishes: Wishes<'a>,
+    matching: Matching,
+}
+
+impl Matcher<'_> {
+    fn drives(&self) -> &[Known] {
+        &self.matching.record.drives
+    }
+
+    fn is_removed(&self, at: usize) -> bool {
+        self.wishes.removed.contains(&self.drives()[at].number)
+    }
+
+    fn is_replaced(&self, at: usize) -> bool {
+        self.wishes.replaces.contains(&self.drives()[at].number)
+    }
+
+    /// Uses a drive of this node, or returns why not.
+    fn recognise(&mut self, path: &str, number: u32, nonce: u64) -> std::result::Result<(), String> {
+        let found = self.drives().iter().position(|known| (known.number, known.nonce) == (number, nonce));
+        let is_taken = self.drives().iter().any(|known| known.number == number);
+        match found.filter(|at| !self.is_removed(*at)) {
+            Some(at) if self.matching.whereabouts[at] == Whereabouts::Present => {
+                return Err(format!("it holds a copy of drive {number}"));
+            }
+            Some(at) => self.settle(at, path, Whereabouts::Present),
+            None if number > self.before.last_number && !is_taken => {
+                self.add(
+                    Known { number, path: path.to_owned(), nonce, ..Known::default() },
+                    Whereabouts::Present,
+                );
+            }
+            None => return Err(removed_cause(number)),
+        }
+        Ok(())
+    }
+
+    fn settle(&mut self, at: usize, path: &str, whereabouts: Whereabouts) {
+        self.matching.record.drives[at].path = path.to_owned();
+        self.matching.whereabouts[at] = whereabouts;
+    }
+
+    fn add(&mut self, known: Known, whereabouts: Whereabouts) {
+        let record = &mut self.matching.record;
+        record.last_number = record.last_number.max(known.number);
+        record.drives.push(known);
+        self.matching.whereabouts.push(whereabouts);
+    }
+
+    /// Returns the drive that belongs at a path: the last one that was there, or one that has traded places with that.
+    fn expected_at(&self, path: &str) -> Option<usize> {
+        let drives = self.drives();
+        let is_unmatched = |at: &usize| self.matching.whereabouts[*at] == Whereabouts::Unmatched;
+        let is_displaced = |at: &usize| {
+            let mut others =
+                (0..drives.len()).filter(|other| other != at && drives[*other].path == drives[*at].path);
+            !self.is_removed(*at)
+                && others.any(|other| self.matching.whereabouts[other] == Whereabouts::Present)
+        };
+        let was_here = self.before.drives.iter().rposition(|known| known.path == path)?;
+        Some(was_here)
+            .filter(is_unmatched)
+            .or_else(|| (0..drives.len()).filter(is_unmatched).find(is_displaced))
+    }
+
+    /// Whether an empty directory at this path becomes a new drive.
+    fn is_vacant(&self, path: &String) -> bool {
+        self.wishes.given.contains(path) && self.expected_at(path).is_none_or(|at| self.is_replaced(at))
+    }
+
+    /// Refuses wrong flags before anything is written.
+    fn check_flags(&self, others: &[(&String, Finding)]) -> Result<()> {
+        if let Some(number) =
+            self.wishes.replaces.iter().find(|number| **number > self.matching.record.last_number)
+        {
+            return Err(Error::usage(format!(
+                "--replaces-drive {number}: this node has no such drive; `hamster status` lists the drives"
+            )));
+        }
+        // Elsewhere than in or beside the data directory, a new drive would fill the wrong file system.
+        let may_create = |path: &str| {
+            let parent = Path::new(path).parent();
+            parent == self.wishes.data_dir.parent() || parent == Some(self.wishes.data_dir)
+        };
+        let is_mistyped = |(path, finding): &&(&String, Finding)| {
+            *finding == Finding::Absent && self.is_vacant(path) && !may_create(path)
+        };
+        match others.iter().find(is_mistyped) {
+            Some((path, _)) => Err(Error::usage(format!(
+                "the drive {path} does not exist: check the path, and that its disk is mounted; then create the directory"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Records why a directory is not used. Returns a number instead if it is to become that drive.
+    fn explain(&mut self, path: &String, finding: Finding) -> Option<u32> {
+        let expected = self.expected_at(path);
+        let last_number = self.matching.record.last_number;
+        let cause = match (finding, expected) {
+            (Finding::Unusable(cause), _) => cause,
+            _ if self.is_vacant(path) && last_number < u16::MAX.into() => return Some(last_number + 1),
+            _ if self.is_vacant(path) => "this node has used all of its drive numbers".to_owned(),
+            (_, Some(at)) => format!(
+                "its directory is empty or absent: mount the drive, or if this is a new disk, run `hamster drive replace {0} {path}`, \
+                 or restart with --replaces-drive {0}",
+                self.drives()[at].number
+            ),
+            (_, None) => return None,
+        };
+        match expected.filter(|at| !self.is_removed(*at)) {
+            Some(at) => self.settle(at, path, Whereabouts::Missing(cause)),
+            None if self.wishes.given.contains(path) => {
+                self.matching.skipped.push(format!("--drive {path} is not used: {cause}"));
+            }
+            None => {}
+        }
+        None
+    }
+
+    fn match_data_dir(&mut self) {
+        let is_named = self.wishes.names_data_dir;
+        let has_no_other_flag = self.wishes.given.is_empty();
+        let last = self.drives().iter().rposition(|known| known.path.is_empty());
+        let has_others = self.matching.whereabouts.contains(&Whereabouts::Present);
+        if let Some(at) = last.filter(|at| !self.is_removed(*at)) {
+            let known = &mut self.matching.record.drives[at];
+            known.is_default &= !is_named;
+            known.is_retired = if known.is_default {
+                has_others || known.is_retired && !has_no_other_flag
+            } else {
+                known.is_retired && !is_named
+            };
+        } else if is_named && last.is_some_and(|at| !self.is_replaced(at) && !self.drives()[at].is_retired) {
+            let sentence =
+                "the data directory is not used as a drive: that drive was removed; leave out its flag";
+            self.matching.skipped.push(sentence.to_owned());
+        } else if is_named || has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at)) {
+            let number = if last.is_some() { self.matching.record.last_number + 1 } else { 0 };
+            // The stores of an earlier drive may still be there.
+            let stores = last.map_or(0, |at| self.drives()[at].stores);
+            self.add(
+                Known { number, stores, is_default: !is_named, ..Known::default() },
+                Whereabouts::Unmatched,
+            );
+        }
+    }
+
+    /// Retires one replaced drive for each new one.
+    fn retire_replaced(&mut self) {
+        let added = self.drives().len() - self.before.drives.len();
+        let is_due =
+            |at: &usize| self.is_replaced(*at) && !self.is_removed(*at) && !self.drives()[*at].is_retired;
+        let replaced: Vec<usize> = (0..self.before.drives.len()).filter(is_due).collect();
+        for (count, at) in replaced.into_iter().enumerate() {
+            let known = &mut self.matching.record.drives[at];
+            known.is_retired = count < added;
+            if !known.is_retired {
+                self.matching.skipped.push(format!(
+                    "--replaces-drive {} has no effect: no --drive names a new, empty directory",
+                    known.number
+                ));
+            }
+        }
+    }
+}
+
+/// Says why a drive that was removed is not used.
+pub fn removed_cause(number: u32) -> String {
+    format!("it holds drive {number}, which was removed; leave out its flag")
+}
+
+#[cfg(test)]
+mod tests;
